@@ -124,7 +124,7 @@ impl<DB: Store> Inbox<DB> {
             let (connection, mark) = self.transaction.parts();
             within(DB::STATEMENT_TIMEOUT, DB::claim(connection, mark, request)).await
         };
-        let mut claim = claim.map_err(claim_failed)?;
+        let mut claim = claim.map_err(|error| setup_failed("claiming", error))?;
         failpoint::reached(Point::AfterClaim);
         self.claimed = claim.consumer;
         self.mark_expired(request, &mut claim).await?;
@@ -490,7 +490,8 @@ impl<DB: Store> Inbox<DB> {
     }
 }
 
-fn claim_failed(error: sqlx::Error) -> Failure {
+/// Explains the failure of BEGIN or the claim, which are the first statements to need the inbox.
+pub(crate) fn setup_failed(step: &'static str, error: sqlx::Error) -> Failure {
     if let sqlx::Error::Configuration(refusal) = &error {
         return Failure::new(FailureKind::Configuration, refusal.to_string());
     }
@@ -504,7 +505,7 @@ fn claim_failed(error: sqlx::Error) -> Failure {
         }
         // Citus garbles the claim if it distributes the whole schema.
         Some(Condition::SyntaxError) => "the database cannot run the claim: run `handstamp doctor`",
-        _ => "claiming",
+        _ => step,
     };
     Failure::environment(step, error)
 }

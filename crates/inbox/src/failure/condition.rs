@@ -45,7 +45,7 @@ impl Condition {
             "42501" => Self::InsufficientPrivilege,
             "42601" => Self::SyntaxError,
             // SQLite reports all SQL errors as code 1. The inbox's statements are valid if its tables are up to date.
-            "42P01" | "42703" | "3F000" | "1" => Self::UndefinedObject,
+            "42P01" | "42703" | "42883" | "3F000" | "1" => Self::UndefinedObject,
             "55P03" => Self::LockTimeout,
             "57014" => Self::Cancelled,
             "5" => Self::Busy,

@@ -50,6 +50,7 @@ macro_rules! include_migrations {
             "0030_erasure"
             "0031_shared"
             "0032_timers"
+            "0033_limits"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -79,7 +79,7 @@ impl<DB: Store> Transaction<DB> {
                 within(DB::BEGIN_TIMEOUT, Box::pin(DB::join(joined, &mut this.mark, options.into()))).await
             }
         };
-        begun.map_err(|error| Failure::environment("opening a transaction", error))?;
+        begun.map_err(|error| crate::inbox::setup_failed("opening a transaction", error))?;
         failpoint::reached(Point::AfterBegin);
         Ok(this)
     }

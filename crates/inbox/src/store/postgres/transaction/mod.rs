@@ -80,7 +80,7 @@ impl ClaimStore for Postgres {
         let is_reused = !matches!(session, SessionCache::None);
         let level = options.isolation.map_or("", isolation_clause);
         let mut script =
-            vec![format!("BEGIN {level}READ WRITE"), session.settings(connection, options.limit).await?];
+            vec![format!("BEGIN {level}READ WRITE"), session.settings(connection, options).await?];
         // Under SERIALIZABLE, a sequential scan of the small progress table would make all partitions conflict.
         let is_serializable =
             options.isolation.map_or(session.is_serializable(), |level| level == Isolation::Serializable);

@@ -3,6 +3,8 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, PgConnection, query_as};
 
 use super::claim::IS_CITUS;
+use crate::store::claim::Begin;
+use crate::store::schema::here;
 use handstamp_flow::Millis;
 
 /// A cache of a connection's settings outside any transaction.
@@ -65,13 +67,14 @@ impl SessionCache {
     pub(super) async fn settings(
         &mut self,
         connection: &mut PgConnection,
-        limit: Duration,
+        Begin { limit, claims, .. }: Begin,
     ) -> sqlx::Result<String> {
         let limits = Limits::for_handlers_of(limit);
         Ok(match self {
             Self::None => {
                 *self = Self::Met;
-                limits.compared_by_the_server()
+                // Other transactions must also work on an older schema.
+                if claims { limits.compared_by_procedure() } else { limits.compared_by_the_server() }
             }
             Self::Met => {
                 let settings = Settings::read(connection).await?;
@@ -152,6 +155,11 @@ impl Limits {
             "SET LOCAL synchronous_commit = {synchronous_commit}; SET LOCAL statement_timeout = {statement}; \
              SET LOCAL lock_timeout = {lock}; SET LOCAL idle_in_transaction_session_timeout = {idle}{client_check}"
         )
+    }
+
+    fn compared_by_procedure(&self) -> String {
+        let Self { statement, lock, idle } = self;
+        format!("CALL {}({statement}, {lock}, {idle}, {CLIENT_CHECK})", here("handstamp.limit_transaction"))
     }
 
     fn compared_by_the_server(&self) -> String {
