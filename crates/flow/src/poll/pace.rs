@@ -4,8 +4,8 @@ use crate::Millis;
 
 /// Full scans rest for this many times their duration. A worker has up to four kinds, which then take 4% of a core.
 const REST: u64 = 100;
-/// A scan passes about 5,000 rows a millisecond. A slow one of fewer rows waited for something else, and needs no rest.
-const ROWS_PER_MILLI: u64 = 5_000;
+/// A scan passes about 1,000 dead rows a millisecond. A slow one of fewer waited for something else, and needs no rest.
+const ROWS_PER_MILLI: u64 = 1_000;
 /// Health reports a stall after 45 seconds, and needs samples before that.
 const MAX_REST: Millis = Millis(20_000);
 /// A shorter rest would save no poll.
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn only_repeatedly_slow_scans_of_many_rows_rest() {
         for (first, second, rows, rest) in
-            [(50, 60, 600_000, 5_000), (1, 900, 600_000, 0), (900, 900, 100, 0)]
+            [(150, 160, 200_000, 15_000), (50, 60, 600_000, 5_000), (1, 900, 600_000, 0), (900, 900, 100, 0)]
         {
             let mut pace = ScanPace::default();
             pace.scanned(Millis(0), Millis(first), rows);

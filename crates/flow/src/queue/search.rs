@@ -16,6 +16,10 @@ const ROUND: usize = 16;
 /// The pause after a page of new rows of which none can run, while there is no other work.
 const BLOCKED_DELAY: Millis = Millis(25);
 
+/// While deleted rows make scans expensive, each new row delays the next scan by this much, so that steady traffic is
+/// leased in batches. A full page is a backlog, and delays nothing.
+const GATHER_PER_ROW: u64 = 10;
+
 /// The most rows that a worker reads behind a leased one: a scheduler's buffer.
 const MAX_READ_AHEAD: usize = 1_000;
 
@@ -50,6 +54,7 @@ pub struct HeldSearch {
     /// The keys that a worker died with, and how many more of their rows are leased one by one.
     suspects: HashMap<Vec<u8>, usize>,
     recent: RecentRows,
+    gathers_until: Millis,
     /// Whether the rear cursor has begun at the first row since the poller's last full scan.
     has_cycled: bool,
     /// Set once a message with an order key has finished.
@@ -83,6 +88,9 @@ impl HeldSearch {
     /// Returns the scans that are due.
     #[must_use]
     pub fn scans(&self, now: Millis) -> Vec<Scan> {
+        if now < self.gathers_until {
+            return Vec::new();
+        }
         let rear = Scan { after: self.rear.after, until: self.front.after, limit: PAGE };
         let front = Scan { after: self.front.after, until: i64::MAX, limit: PAGE };
         let needs_more = self.front.due <= now && self.candidates.len() < PAGE;
@@ -102,6 +110,9 @@ impl HeldSearch {
             } else {
                 self.poll
             };
+            if self.recent.rest > Millis(0) && !is_full {
+                self.gathers_until = now + Millis((page.len() as u64 * GATHER_PER_ROW).min(self.poll.0 / 2));
+            }
             // A new search may see only deleted rows, which do not move the cursor.
             let last = if last == 0 { self.recent.after[0] } else { last };
             self.front = Cursor { after: last, due: now + delay };
@@ -171,7 +182,11 @@ impl HeldSearch {
     /// Returns when there is next something to scan or take.
     #[must_use]
     pub fn due(&self) -> Millis {
-        if self.candidates.is_empty() { self.front.due.min(self.rear.due) } else { Millis(0) }
+        if self.candidates.is_empty() {
+            self.front.due.min(self.rear.due).max(self.gathers_until)
+        } else {
+            Millis(0)
+        }
     }
 }
 
@@ -180,6 +195,19 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+
+    #[test]
+    fn steady_traffic_gathers_only_while_scans_are_expensive() {
+        for (rest, rows, due) in [(0, 50, 0), (1_000, 1, 10), (1_000, 50, 125), (1_000, 500, 0)] {
+            let mut search = HeldSearch::new(Millis(250));
+            search.limit_to(Millis(0), RecentRows { rest: Millis(rest), ..RecentRows::default() });
+            let front = search.scans(Millis(0)).pop().unwrap();
+            search.scanned(Millis(0), front, &(1..=rows).map(|id| (id, true)).collect());
+            search.take(PAGE);
+            search.finished_unordered();
+            assert_eq!((search.due(), search.scans(Millis(0)).is_empty()), (Millis(due), due > 0));
+        }
+    }
 
     const POLL: u64 = 250;
 
