@@ -88,7 +88,7 @@ fn only_the_macro_entry_point_uses_proc_macro() {
 #[test]
 fn unsafe_code_is_only_in_bindings_to_c() {
     let unsafe_code = ["unsafe {", "unsafe fn", "unsafe impl", "unsafe extern"];
-    assert_confined(&unsafe_code, "crates", &["crates/kafka/src/ffi.rs", "crates/core/src/format/zlib.rs"]);
+    assert_confined(&unsafe_code, "crates", &["crates/kafka/src/ffi.rs"]);
     assert_confined(&unsafe_code, "runtime/src", &[]);
     assert_confined(&unsafe_code, "macros/src", &[]);
 }

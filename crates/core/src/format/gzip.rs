@@ -34,17 +34,33 @@ pub(crate) fn stated_size(payload: &[u8]) -> usize {
     payload.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize).min(MAX_SIZE)
 }
 
+/// Decompresses one or more concatenated members, and stops as soon as the output exceeds the limit.
 #[cfg(feature = "gzip")]
-pub(crate) fn decompress(payload: &[u8]) -> Result<Bytes, String> {
-    match super::zlib::gunzip(payload, MAX_SIZE) {
-        Ok(Some(content)) => Ok(content.into_boxed_slice().into()),
-        Ok(None) => Err(format!(
-            "the gzip payload expands to more than {} MiB; {}",
-            MAX_SIZE >> 20,
-            super::appearance::READ_BYTES
-        )),
-        Err(cause) => Err(format!("failed to decompress the gzip payload: {cause}")),
-    }
+pub(crate) fn decompress(mut payload: &[u8]) -> Result<Bytes, String> {
+    use std::io::{ErrorKind, Read as _};
+
+    let mut content = Vec::new();
+    // `MultiGzDecoder` would report trailing data as a truncated or corrupt member.
+    let cause = loop {
+        let room = (MAX_SIZE + 1 - content.len()) as u64;
+        let read = flate2::bufread::GzDecoder::new(&mut payload).take(room).read_to_end(&mut content);
+        match read.map_err(|error| error.kind()) {
+            Ok(_) if content.len() > MAX_SIZE => {
+                let advice = super::appearance::READ_BYTES;
+                return Err(format!(
+                    "the gzip payload expands to more than {} MiB; {advice}",
+                    MAX_SIZE >> 20
+                ));
+            }
+            Ok(_) if payload.is_empty() => return Ok(content.into_boxed_slice().into()),
+            Ok(_) if payload.starts_with(MAGIC) => {}
+            Ok(_) => break "it is followed by other data",
+            Err(ErrorKind::UnexpectedEof) => break "it is truncated",
+            Err(ErrorKind::OutOfMemory) => break "out of memory",
+            Err(_) => break "it is corrupt",
+        }
+    };
+    Err(format!("failed to decompress the gzip payload: {cause}"))
 }
 
 #[cfg(not(feature = "gzip"))]

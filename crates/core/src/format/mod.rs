@@ -7,8 +7,6 @@ mod envelope;
 pub(crate) mod frame;
 pub(crate) mod gzip;
 mod registry;
-#[cfg(feature = "gzip")]
-mod zlib;
 
 use std::fmt;
 
