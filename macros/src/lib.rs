@@ -66,7 +66,7 @@ use proc_macro::TokenStream;
 #[doc = "[upgrading]: ../handstamp/docs/upgrading/index.html"]
 #[doc = "[versions]: ../handstamp/docs/versions/index.html"]
 #[doc = ""]
-#[doc = include_str!("../docs/reference/attribute.md")]
+#[doc = include_str!(concat!(env!("HANDSTAMP_DOCS"), "/reference/attribute.md"))]
 #[proc_macro_attribute]
 pub fn idempotent(attribute: TokenStream, item: TokenStream) -> TokenStream {
     expand::idempotent(attribute.into(), &item.into()).into()

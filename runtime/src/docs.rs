@@ -89,7 +89,7 @@ macro_rules! page {
         #[doc = "[webhooks]: crate::docs::webhooks"]
         #[doc = "[writing-a-source]: crate::docs::writing_a_source"]
         #[doc = ""]
-        #[doc = include_str!(concat!("../docs/", $file))]
+        #[doc = include_str!(concat!(env!("HANDSTAMP_DOCS"), "/", $file))]
         pub mod $module {}
     };
 }
@@ -145,7 +145,7 @@ page!(writing_a_source, "sources/writing-a-source.md");
 /// The example of [`writing_a_source`].
 ///
 #[cfg(not(doctest))]
-#[doc = concat!("```\n", include_str!("../docs/sources/table_source.rs"), "```")]
+#[doc = concat!("```\n", include_str!(concat!(env!("HANDSTAMP_DOCS"), "/sources/table_source.rs")), "```")]
 pub mod table_source {}
 
 /// The regression cases are listed in the repository's `tests/cases.md`. See also [`verification`].

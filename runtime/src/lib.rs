@@ -231,7 +231,7 @@ struct Readme;
 
 /// Tests the attribute reference here, because the macro crate cannot depend on this one.
 #[cfg(doctest)]
-#[doc = include_str!("../docs/reference/attribute.md")]
+#[doc = include_str!(concat!(env!("HANDSTAMP_DOCS"), "/reference/attribute.md"))]
 struct Manual;
 
 /// Items used by generated code. Not public API.

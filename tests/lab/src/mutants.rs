@@ -16,7 +16,7 @@ use crate::{guard, services};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// A patch to this file needs a real database. All others patch `crates/flow`.
-const GUARD: &str = "migrations/postgres/0028_partitions.sql";
+const GUARD: &str = "crates/inbox/migrations/postgres/0028_partitions.sql";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
