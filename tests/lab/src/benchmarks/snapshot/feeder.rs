@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
 use handstamp::{Outbox, Record};
 use sqlx::{Connection, PgConnection};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -11,6 +12,10 @@ use super::variant::{Variant, Workload};
 use crate::benchmarks::consumers::{Consumer, table};
 use crate::benchmarks::feed::{Feed, deposit};
 
+/// Each message takes a round trip, so one connection cannot hold the rate on a busy machine.
+pub const CONNECTIONS: u64 = 6;
+/// The messages that one transaction takes before a second connection is worth its commit.
+const MIN_SHARE: u64 = 8;
 const TICK: Duration = Duration::from_millis(10);
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 const JOB_CONSUMER: &str = "wallet-credits";
@@ -20,7 +25,7 @@ pub struct Feeder {
     pub variant: Variant,
     /// The topic that a consumer reads or a relay writes.
     pub feed: Feed,
-    pub connection: PgConnection,
+    pub connections: Vec<PgConnection>,
     pub accounts: i64,
     pub submitted: u64,
 }
@@ -34,7 +39,7 @@ impl Feeder {
         let started = Instant::now();
         while !sqlx::query_scalar::<_, bool>(IS_REGISTERED)
             .bind(JOB_CONSUMER)
-            .fetch_one(&mut self.connection)
+            .fetch_one(&mut self.connections[0])
             .await?
         {
             ensure!(started.elapsed() < START_TIMEOUT, "the worker did not register its consumer");
@@ -54,6 +59,11 @@ impl Feeder {
                 self.submit(rate.min(due - self.submitted)).await?;
             }
         }
+        let achieved =
+            (self.submitted - before) * 1_000 / u64::try_from(started.elapsed().as_millis())?.max(1);
+        if achieved * 100 < rate * 95 {
+            eprintln!("{} was fed only {achieved} messages a second: lower --rate", self.variant.name());
+        }
         Ok(())
     }
 
@@ -69,19 +79,26 @@ impl Feeder {
     }
 
     async fn insert(&mut self, count: u64) -> Result<()> {
-        let outbox = Outbox::without_relay();
-        let mut transaction = self.connection.begin().await?;
-        for number in self.submitted..self.submitted + count {
-            let deposit = deposit(number, self.accounts)?;
-            if self.variant.is_handwritten {
-                table::insert(&mut transaction, &deposit).await?;
-            } else if self.variant.workload == Workload::Jobs {
-                outbox.enqueue(&mut transaction, JOB_CONSUMER, &deposit).await?;
-            } else {
-                let record = Record::to(self.feed.topic()).key(deposit.account.to_string()).json(&deposit)?;
-                outbox.publish(&mut transaction, record).await?;
+        let (variant, accounts, topic) = (self.variant, self.accounts, self.feed.topic());
+        let (end, share) = (self.submitted + count, count.div_ceil(CONNECTIONS).max(MIN_SHARE));
+        let starts = (self.submitted..end).step_by(usize::try_from(share)?);
+        let inserts = self.connections.iter_mut().zip(starts).map(|(connection, start)| async move {
+            let outbox = Outbox::without_relay();
+            let mut transaction = connection.begin().await?;
+            for number in start..end.min(start + share) {
+                let deposit = deposit(number, accounts)?;
+                if variant.is_handwritten {
+                    table::insert(&mut transaction, &deposit).await?;
+                } else if variant.workload == Workload::Jobs {
+                    outbox.enqueue(&mut transaction, JOB_CONSUMER, &deposit).await?;
+                } else {
+                    let record = Record::to(topic).key(deposit.account.to_string()).json(&deposit)?;
+                    outbox.publish(&mut transaction, record).await?;
+                }
             }
-        }
-        Ok(transaction.commit().await?)
+            transaction.commit().await?;
+            anyhow::Ok(())
+        });
+        try_join_all(inserts).await.map(drop)
     }
 }

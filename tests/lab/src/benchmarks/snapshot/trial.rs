@@ -9,7 +9,7 @@ use shipped::Deposit;
 use sqlx::{Connection, PgConnection};
 use tokio::time::{Instant, sleep};
 
-use super::feeder::Feeder;
+use super::feeder::{CONNECTIONS, Feeder};
 use super::probe::{Probe, UNMETERED};
 use super::report::Series;
 use super::variant::{Variant, Workload};
@@ -55,7 +55,11 @@ impl Trial {
             database: bench_db.url(),
             options: vec![format!("--lanes={PARTITIONS}")],
         };
-        let feeder = Feeder { variant, feed, connection, accounts, submitted: 0 };
+        let mut connections = vec![connection];
+        for _ in 1..CONNECTIONS {
+            connections.push(PgConnection::connect_with(&options).await?);
+        }
+        let feeder = Feeder { variant, feed, connections, accounts, submitted: 0 };
         Ok(Self { variant, process: launch.start()?, feeder, probe, bench_db })
     }
 
