@@ -37,7 +37,7 @@ public class Publisher {
                 }
                 long account = number % accounts;
                 String payload = "{\"number\":" + number + ",\"account\":" + account + ",\"amount\":" + arguments[6] + "}";
-                var record = new ProducerRecord<>(topic, (int) (account % partitions), "", payload);
+                var record = new ProducerRecord<>(topic, (int) (account % partitions), Long.toString(account), payload);
                 record.headers().add("event_id", UUID.randomUUID().toString().getBytes(UTF_8));
                 sent.add(new Sent(ChronoUnit.MICROS.between(Instant.EPOCH, Instant.now()), producer.send(record)));
             }

@@ -1,5 +1,5 @@
 use handstamp::{BoxError, Effects, EventId, Json, State, idempotent};
-use sqlx::PgConnection;
+use sqlx::{PgConnection, PgTransaction};
 
 use crate::{CREDIT, Deposit, RECORD, Work};
 
@@ -38,6 +38,17 @@ pub async fn credit_by_key(
     conn: &mut PgConnection,
 ) -> Result<(), BoxError> {
     credit(event, deposit, work, conn).await
+}
+
+/// Has the order and the transaction argument that the guide recommends.
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
+pub async fn credit_as_guide(
+    event: EventId,
+    deposit: Json<Deposit>,
+    work: State<Work>,
+    tx: &mut PgTransaction<'_>,
+) -> Result<(), BoxError> {
+    credit(event, deposit, work, tx).await
 }
 
 /// Stores each message first, and applies it from the database.

@@ -11,4 +11,4 @@ pub use deposit::Deposit;
 pub use relay::{relay, relay_application};
 pub use stall::Stall;
 pub use work::{CREDIT, OnCall, RECORD, Work};
-pub use worker::{Handling, ProcessedRecord, Source, run, run_jobs};
+pub use worker::{Handling, ProcessedRecord, Source, apply, run, run_jobs};

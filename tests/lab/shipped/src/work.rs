@@ -32,7 +32,8 @@ impl OnCall {
         Self(Some(Arc::new(what)))
     }
 
-    pub(crate) fn notify(&self) {
+    /// Invokes the callback.
+    pub fn notify(&self) {
         if let Some(what) = &self.0 {
             what();
         }

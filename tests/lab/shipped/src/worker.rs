@@ -1,8 +1,10 @@
-use handstamp::{Kafka, Notice, Worker, WorkerError};
+use handstamp::{Failure, Kafka, Message, Notice, Worker, WorkerError};
 use sqlx::PgPool;
 
 use crate::Work;
-use crate::handlers::{credit, credit_all, credit_alone, credit_by_key, credit_stored, record};
+use crate::handlers::{
+    credit, credit_all, credit_alone, credit_as_guide, credit_by_key, credit_stored, record,
+};
 
 /// A worker's Kafka configuration.
 #[derive(Clone, Debug)]
@@ -32,6 +34,8 @@ pub enum Handling {
     Stored,
     /// With `order = key`.
     OrderKey,
+    /// With `order = key` and `&mut PgTransaction`.
+    Guide,
 }
 
 /// A message that a worker has processed.
@@ -67,6 +71,7 @@ pub async fn run(
         Handling::Adaptive => worker.consume::<credit>(source.topic),
         Handling::Batch1 => worker.consume::<credit_alone>(source.topic),
         Handling::OrderKey => worker.consume::<credit_by_key>(source.topic),
+        Handling::Guide => worker.consume::<credit_as_guide>(source.topic),
         Handling::Bulk => worker.consume::<credit_all>(source.topic),
         Handling::WriteOnly => worker.consume::<record>(source.topic),
         Handling::Stored => worker.consume::<credit_stored>(source.topic),
@@ -80,4 +85,12 @@ pub async fn run(
 /// Those of the worker.
 pub async fn run_jobs(pool: PgPool, work: Work) -> Result<(), WorkerError> {
     Worker::builder(pool).state(work).consume_enqueued::<credit>().run().await
+}
+
+/// Applies one deposit without a worker.
+///
+/// # Errors
+/// Those of the handler or the database.
+pub async fn apply(pool: &PgPool, work: &Work, message: &Message) -> Result<(), Failure> {
+    Box::pin(handstamp::apply_with_state::<credit>(pool, work, message)).await.map(drop)
 }

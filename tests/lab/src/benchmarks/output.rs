@@ -1,7 +1,7 @@
 //! Where results go: a table or JSON on standard output, charts into a folder; progress is on standard error.
 
 use std::fmt::{self, Display};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::Args;
@@ -34,10 +34,14 @@ impl Output {
     }
 
     pub fn draw(&self, name: &str, chart: &Chart) -> Result<()> {
+        self.draw_with(name, |path| chart.write(path))
+    }
+
+    pub fn draw_with(&self, name: &str, write: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         let Some(charts) = &self.charts else { return Ok(()) };
         std::fs::create_dir_all(charts)?;
         let path = charts.join(name).with_extension("svg");
-        chart.write(&path)?;
+        write(&path)?;
         eprintln!("chart: {}", path.display());
         Ok(())
     }

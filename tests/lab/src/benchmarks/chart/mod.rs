@@ -1,7 +1,8 @@
-//! Bar charts of the results.
+//! Charts of the results.
 
 mod axis;
 mod draw;
+pub mod latency;
 
 use std::path::Path;
 

@@ -2,6 +2,7 @@
 
 mod auto_commit;
 mod auto_commit_batch;
+mod backlog;
 mod commit_after;
 mod evictions;
 mod frozen;
@@ -45,6 +46,8 @@ pub enum Consumer {
     Stored,
     /// c with `order = key`.
     OrderKey,
+    /// c with `order = key` and `&mut PgTransaction`.
+    Guide,
     SeedLoop,
     Handwritten,
     HandwrittenKept,
@@ -59,6 +62,12 @@ pub enum Consumer {
     /// c for enqueued messages.
     Jobs,
     HandwrittenJobs,
+    /// c for a backlog that the process enqueues itself.
+    Backlog,
+    HandwrittenBacklog,
+    /// c through `apply`.
+    Apply,
+    HandwrittenApply,
     /// The relay of an application's outbox.
     Relay,
     HandwrittenRelay,
@@ -113,6 +122,11 @@ impl Consumer {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
+    /// Whether it generates its own messages, which it applies with an inbox.
+    pub fn feeds_itself(self) -> bool {
+        matches!(self, Self::Backlog | Self::HandwrittenBacklog | Self::Apply | Self::HandwrittenApply)
+    }
+
     /// Returns the handling mode, for variants that use unmodified handstamp.
     pub fn handling(self) -> Option<Handling> {
         match self {
@@ -122,6 +136,7 @@ impl Consumer {
             Self::WriteOnly => Some(Handling::WriteOnly),
             Self::Stored => Some(Handling::Stored),
             Self::OrderKey => Some(Handling::OrderKey),
+            Self::Guide => Some(Handling::Guide),
             _ => None,
         }
     }
@@ -164,7 +179,15 @@ pub async fn run(arguments: &Arguments) -> Result<()> {
         Consumer::A2 => auto_commit_batch::run(&task).await,
         Consumer::B => commit_after::run(&task).await,
         Consumer::Jobs => Ok(shipped::run_jobs(task.pool, task.work).await?),
-        Consumer::HandwrittenJobs => Box::pin(loops::jobs::run(&task)).await,
+        Consumer::HandwrittenJobs => {
+            Box::pin(loops::jobs::run(task.pool, task.work, loops::jobs::BATCH)).await
+        }
+        Consumer::Backlog | Consumer::HandwrittenBacklog => {
+            Box::pin(backlog::run(task, consumer == Consumer::HandwrittenBacklog)).await
+        }
+        Consumer::Apply | Consumer::HandwrittenApply => {
+            loops::callers::run(task, consumer == Consumer::HandwrittenApply).await
+        }
         Consumer::Relay => Ok(shipped::relay_application(&task.source.brokers, task.pool).await?),
         Consumer::HandwrittenRelay => Box::pin(loops::relay::run(&task)).await,
         _ => frozen::run(task).await,

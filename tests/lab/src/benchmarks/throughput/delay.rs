@@ -5,10 +5,17 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
+use sqlx::ConnectOptions as _;
 use sqlx::postgres::PgConnectOptions;
 
+/// Returns the server's URL, over a 1 ms link if it is to be remote.
+pub fn database_url(server: PgConnectOptions, is_remote: bool) -> io::Result<String> {
+    let server = if is_remote { through_proxy(server, Duration::from_millis(1))? } else { server };
+    Ok(server.to_url_lossy().to_string())
+}
+
 /// Starts a proxy that lives as long as the process, and returns the options that connect through it.
-pub fn through_proxy(server: PgConnectOptions, delay: Duration) -> io::Result<PgConnectOptions> {
+fn through_proxy(server: PgConnectOptions, delay: Duration) -> io::Result<PgConnectOptions> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let (port, target) = (listener.local_addr()?.port(), (server.get_host().to_owned(), server.get_port()));
     thread::spawn(move || -> io::Result<()> {

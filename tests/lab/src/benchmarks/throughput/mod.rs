@@ -84,6 +84,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         for (name, chart) in report.charts() {
             arguments.output.draw(name, &chart)?;
         }
+        report.latency.draw(&arguments.output)?;
     }
     arguments.output.print(&[report.json()], &report)?;
     Ok(failures)
@@ -104,7 +105,7 @@ async fn all_variants(arguments: &Arguments) -> Result<(Vec<Summary>, Vec<String
             line.set_message(format!("{}, round {round}", variant.name));
             let feed = contents.of(variant)?;
             let of = format!("throughput {}, round {round}, {messages} messages", variant.name);
-            let trial = async || trial::run(variant.consumer, feed, round).await;
+            let trial = async || trial::run(variant, feed, round).await;
             match record.get_or_make(of, trial).await {
                 Ok(trial) => trials.push(trial),
                 Err(error) => failures.push(format!("{}, round {round}: {error:#}", variant.name)),

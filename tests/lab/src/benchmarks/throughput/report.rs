@@ -55,7 +55,7 @@ impl Report {
             let variant = summary.variant;
             let rounds = summary.trials.iter().map(|trial| format!("{:.0}", trial.messages_per_second()));
             table.add([
-                format!("{:<17}  {}", variant.name, variant.what),
+                format!("{:<18}  {}", variant.name, variant.what),
                 summary.messages().to_string(),
                 figure(Some(summary.messages_per_second()), 0),
                 figure(ratio(&self.summaries, variant.name, "seed_loop"), 2),
@@ -70,17 +70,13 @@ impl Report {
     }
 
     /// Returns each chart with its file name.
-    pub fn charts(&self) -> [(&'static str, Chart); 3] {
+    pub fn charts(&self) -> [(&'static str, Chart); 2] {
         let each = [("messages per second, one transaction per message", Kind::Each)];
         let many = [
             ("messages per second, batched", Kind::Batch),
             ("messages per second, set-based SQL", Kind::Bulk),
         ];
-        [
-            ("throughput", self.chart(&each)),
-            ("throughput-batches", self.chart(&many)),
-            ("latency", self.latency.chart()),
-        ]
+        [("throughput", self.chart(&each)), ("throughput-batches", self.chart(&many))]
     }
 
     fn chart(&self, panels: &[(&str, Kind)]) -> Chart {

@@ -9,6 +9,8 @@ use super::super::database::BenchDatabase;
 use super::super::feed::Feed;
 use super::super::group::Group;
 use super::super::launch::{Launch, until_finished};
+use super::delay::database_url;
+use super::variant::Variant;
 
 /// As many as there are partitions.
 pub const LANES: &str = "--lanes=6";
@@ -40,7 +42,8 @@ impl Trial {
 }
 
 /// Has one consumer read a whole topic, with its own group and database.
-pub async fn run(consumer: Consumer, feed: &Feed, round: u64) -> Result<Trial> {
+pub async fn run(variant: &Variant, feed: &Feed, round: u64) -> Result<Trial> {
+    let consumer = variant.consumer;
     let mut bench_db = BenchDatabase::open().await?;
     bench_db.require_durability().await?;
     bench_db.checkpoint().await?;
@@ -49,18 +52,20 @@ pub async fn run(consumer: Consumer, feed: &Feed, round: u64) -> Result<Trial> {
         consumer,
         topic: feed.topic().to_owned(),
         group: group.clone(),
-        database: bench_db.url(),
+        database: database_url(bench_db.options(), variant.is_remote)?,
         options: options(consumer, messages),
     };
     let member = launch.start()?;
     let reading =
         until_finished(&member, Duration::from_mins(1) + SLOWEST * u32::try_from(messages)?).await?;
     let handwritten_loop = consumer.handwritten_loop();
-    if handwritten_loop.is_none_or(Loop::reads_kafka) {
+    if !consumer.feeds_itself() && handwritten_loop.is_none_or(Loop::reads_kafka) {
         all_committed(&group, feed).await?;
     }
     member.stop().await;
-    let retained = consumer.handling().is_some() || handwritten_loop.is_some_and(Loop::has_inbox);
+    let retained = consumer.feeds_itself()
+        || consumer.handling().is_some()
+        || handwritten_loop.is_some_and(Loop::has_inbox);
     if let Some(wrong) = bench_db.balance(messages, retained).await? {
         bail!(wrong);
     }

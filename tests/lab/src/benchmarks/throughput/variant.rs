@@ -5,6 +5,8 @@ pub struct Variant {
     pub name: &'static str,
     pub consumer: Consumer,
     pub kind: Kind,
+    /// Whether each request to the database is delayed by 1 ms.
+    pub is_remote: bool,
     /// It gets one in so many of the messages, so that slow variants do not take all of the time.
     pub one_in: u64,
     /// A reference rate in messages per second, from a Python consumer on another machine.
@@ -25,7 +27,7 @@ pub enum Kind {
 
 /// Each variant has a line here, a consumer of the same name, and targets in `ratios.rs`. All have six lanes and a
 /// matching pool, unless their description says one lane.
-pub const VARIANTS: [Variant; 19] = [
+pub const VARIANTS: [Variant; 26] = [
     published("a1", Consumer::A1, 445.1, "one lane, no inbox, automatic offset commits"),
     published("a2", Consumer::A2, 447.5, "the same, 100 messages at a time"),
     published("b", Consumer::B, 347.8, "one lane, no inbox, an offset commit for each message"),
@@ -57,6 +59,7 @@ pub const VARIANTS: [Variant; 19] = [
     variant("no_inbox", Consumer::NoInbox, Kind::Batch, 4, "500 per transaction, no inbox"),
     variant("adaptive", Consumer::C, Kind::Batch, 4, "handstamp with default options"),
     variant("order_key", Consumer::OrderKey, Kind::Batch, 4, "handstamp with order = key"),
+    variant("guide", Consumer::Guide, Kind::Batch, 4, "the same, with &mut PgTransaction"),
     variant("write_only", Consumer::WriteOnly, Kind::Batch, 4, "handstamp with an Effects handler"),
     variant("raw", Consumer::Raw, Kind::Batch, 4, "statements only, 500 per transaction, from memory"),
     variant(
@@ -69,6 +72,18 @@ pub const VARIANTS: [Variant; 19] = [
     variant("bulk_no_inbox", Consumer::BulkNoInbox, Kind::Bulk, 1, "the same, no inbox"),
     variant("bulk", Consumer::Bulk, Kind::Bulk, 1, "handstamp with a Vec handler"),
     variant("bulk_raw", Consumer::BulkRaw, Kind::Bulk, 1, "set-based statements only, from memory"),
+    remote("handwritten_remote", Consumer::HandwrittenBatch, "handwritten_batch over a 1 ms link"),
+    remote("remote", Consumer::C, "default options over a 1 ms link"),
+    variant("handwritten_apply", Consumer::HandwrittenApply, Kind::Each, 20, "inbox, four callers on a pool"),
+    variant("apply", Consumer::Apply, Kind::Each, 20, "handstamp's apply, four callers on a pool"),
+    variant(
+        "handwritten_jobs",
+        Consumer::HandwrittenBacklog,
+        Kind::Batch,
+        20,
+        "inbox, one lane, SKIP LOCKED, 100 per transaction",
+    ),
+    variant("jobs", Consumer::Backlog, Kind::Batch, 20, "handstamp on an enqueued backlog"),
 ];
 
 const fn variant(
@@ -78,11 +93,15 @@ const fn variant(
     one_in: u64,
     what: &'static str,
 ) -> Variant {
-    Variant { name, consumer, kind, one_in, published: None, what }
+    Variant { name, consumer, kind, is_remote: false, one_in, published: None, what }
 }
 
 const fn published(name: &'static str, consumer: Consumer, figure: f64, what: &'static str) -> Variant {
     Variant { published: Some(figure), ..variant(name, consumer, Kind::Each, 100, what) }
+}
+
+const fn remote(name: &'static str, consumer: Consumer, what: &'static str) -> Variant {
+    Variant { is_remote: true, ..variant(name, consumer, Kind::Batch, 20, what) }
 }
 
 impl Variant {

@@ -1,6 +1,7 @@
 //! Consumers that are hand-written for speed, and the same statements without Kafka. Unless noted, each lane keeps a
 //! connection. No loop waits for a batch to fill.
 
+pub mod callers;
 mod claims;
 pub mod jobs;
 mod lane;

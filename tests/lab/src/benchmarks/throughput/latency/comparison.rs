@@ -1,13 +1,13 @@
-//! Default options against the hand-written consumer, under each load.
+//! Default options and the guide's handler against the hand-written consumer, under each load.
 
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use super::{LOADS, Latency, Load, measure};
-use crate::benchmarks::chart::{Chart, Group, Panel, median_of};
+use super::{LOADS, Latency, Load, measure, quotient};
+use crate::benchmarks::chart::latency::{self, Curve};
 use crate::benchmarks::consumers::Consumer;
 use crate::benchmarks::database::BenchDatabase;
-use crate::benchmarks::output::Table;
+use crate::benchmarks::output::{Output, Table};
 use crate::benchmarks::statistics::median;
 use crate::benchmarks::throughput::Arguments;
 
@@ -27,19 +27,24 @@ struct Runs {
     #[serde(skip)]
     load: Load,
     handstamp: Vec<Latency>,
+    guide: Vec<Latency>,
     handwritten: Vec<Latency>,
 }
 
 impl Runs {
     /// Returns the median of the rounds' ratios.
-    fn ratio(&self, measure: Measure) -> Option<f64> {
-        let rounds = self.handstamp.iter().zip(&self.handwritten);
+    fn ratio(&self, side: &[Latency], measure: Measure) -> Option<f64> {
+        let rounds = side.iter().zip(&self.handwritten);
         let ratios = rounds.map(|(ours, theirs)| Some(measure(ours)? / measure(theirs)?));
         ratios.collect::<Option<Vec<_>>>().map(median)
     }
 
-    fn sides(&self) -> [(&'static str, &[Latency]); 2] {
-        [("handstamp", &self.handstamp), ("hand-written", &self.handwritten)]
+    fn sides(&self) -> [(&'static str, &[Latency]); 3] {
+        [
+            ("README's handler", &self.handstamp),
+            ("guide's handler", &self.guide),
+            ("hand-written", &self.handwritten),
+        ]
     }
 }
 
@@ -53,12 +58,22 @@ impl Comparison {
         let seconds = arguments.latency_seconds;
         let loads = LOADS.into_iter().filter(|load| seconds > 0 && arguments.selects(load.name));
         let mut all: Vec<_> = loads
-            .map(|load| Runs { name: load.name, load, handstamp: Vec::new(), handwritten: Vec::new() })
+            .map(|load| Runs {
+                name: load.name,
+                load,
+                handstamp: Vec::new(),
+                guide: Vec::new(),
+                handwritten: Vec::new(),
+            })
             .collect();
         for round in 0..arguments.rounds {
-            for Runs { load, handstamp, handwritten, .. } in &mut all {
-                let mut sides = [(Consumer::C, handstamp), (Consumer::HandwrittenBatch, handwritten)];
-                sides.rotate_left(usize::from(round % 2 == 1));
+            for Runs { load, handstamp, guide, handwritten, .. } in &mut all {
+                let mut sides = [
+                    (Consumer::C, handstamp),
+                    (Consumer::Guide, guide),
+                    (Consumer::HandwrittenBatch, handwritten),
+                ];
+                sides.rotate_left(usize::try_from(round % 3)?);
                 for (consumer, runs) in sides {
                     let measured = measure(&mut BenchDatabase::open().await?, consumer, *load, seconds).await;
                     runs.push(measured.with_context(|| format!("{}, {}", load.name, consumer.name()))?);
@@ -71,8 +86,10 @@ impl Comparison {
     /// Returns each ratio with its name and its upper limit.
     pub fn ratios(&self) -> impl Iterator<Item = (String, Option<f64>, f64)> {
         self.0.iter().flat_map(|runs| {
-            TARGETS.map(|(name, measure, at_most)| {
-                (format!("{}_{name}", runs.name), runs.ratio(measure), at_most)
+            [("", &runs.handstamp), ("_guide", &runs.guide)].into_iter().flat_map(move |(suffix, side)| {
+                TARGETS.map(|(name, measure, at_most)| {
+                    (format!("{}{suffix}_{name}", runs.name), runs.ratio(side, measure), at_most)
+                })
             })
         })
     }
@@ -82,6 +99,7 @@ impl Comparison {
             "latency, send to commit",
             "p50 ms",
             "p99 ms",
+            "CPU µs/message",
             "PostgreSQL CPU µs/message",
             "batch size",
             "p99 of each round",
@@ -94,27 +112,26 @@ impl Comparison {
                 };
                 let [p50, p99, cpu] = TARGETS.map(|(_, measure, _)| middle(measure));
                 let tails: Vec<_> = rounds.iter().map(|round| format!("{:.1}", round.p99_ms)).collect();
+                let own = middle(|run| Some(run.consumer_cpu_us));
                 let batch = middle(|run| Some(run.messages_per_transaction));
-                table.add([format!("{}, {side}", runs.name), p50, p99, cpu, batch, tails.join(" ")]);
+                table.add([format!("{}, {side}", runs.name), p50, p99, own, cpu, batch, tails.join(" ")]);
             }
         }
         table
     }
 
-    /// Draws the median latency against the message rate.
-    pub fn chart(&self) -> Chart {
-        let comparable = self.0.iter().filter(|runs| !runs.load.is_wide() && !runs.load.is_remote);
-        let groups = comparable.flat_map(|runs| {
-            runs.sides().map(|(side, rounds)| Group {
-                label: vec![format!("{}/s", runs.load.messages_per_second), side.to_owned()],
-                runs: rounds.iter().map(|round| (round.p50_ms * 10.0).round() / 10.0).collect(),
-            })
-        });
-        Chart {
-            title: "Latency from send to commit, by load".to_owned(),
-            subtitle: "6 partitions and 6 connections; lower is better".to_owned(),
-            legend: median_of(self.0.first().map_or(0, |runs| runs.handstamp.len())),
-            panels: vec![Panel { title: "p50, milliseconds".to_owned(), groups: groups.collect() }],
+    /// Draws the steady loads, if any ran. Each point is the median of the rounds.
+    pub fn draw(&self, output: &Output) -> Result<()> {
+        let steady = || self.0.iter().filter(|runs| !runs.load.is_wide() && !runs.load.is_remote);
+        let Some(first) = steady().next() else { return Ok(()) };
+        let mut curves = first.sides().map(|(name, _)| Curve { name, points: Vec::new() });
+        for runs in steady() {
+            for (curve, (_, rounds)) in curves.iter_mut().zip(runs.sides()) {
+                let p50 = median(rounds.iter().map(|round| round.p50_ms));
+                let p99 = median(rounds.iter().map(|round| round.p99_ms));
+                curve.points.push((quotient(runs.load.messages_per_second, 1), [p50, p99]));
+            }
         }
+        output.draw_with("latency", |path| latency::write(&curves, path))
     }
 }

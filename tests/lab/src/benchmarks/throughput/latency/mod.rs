@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
-use sqlx::ConnectOptions as _;
 
 pub use self::comparison::Comparison;
 pub use self::load::{LOADS, Load};
-use super::delay::through_proxy;
+use super::delay::database_url;
 use super::trial::options;
 use crate::benchmarks::consumers::{Consumer, Done};
 use crate::benchmarks::database::BenchDatabase;
@@ -42,6 +41,7 @@ pub struct Latency {
     pub messages_per_transaction: f64,
     /// PostgreSQL's CPU time per message, if it is visible.
     pub database_cpu_us: Option<f64>,
+    pub consumer_cpu_us: f64,
 }
 
 /// Publishes a load for this many seconds to an otherwise idle consumer.
@@ -61,16 +61,11 @@ pub async fn measure(
     let times = folder.path().join("times.json");
     let mut options = options(consumer, messages);
     options.push(format!("--times={}", times.display()));
-    let server = if load.is_remote {
-        through_proxy(bench_db.options(), Duration::from_millis(1))?
-    } else {
-        bench_db.options()
-    };
     let launch = Launch {
         consumer,
         topic: feed.topic().to_owned(),
         group: handstamp_tests::unique("group"),
-        database: server.to_url_lossy().to_string(),
+        database: database_url(bench_db.options(), load.is_remote)?,
         options,
     };
     let member = launch.start()?;
@@ -93,6 +88,7 @@ pub async fn measure(
         p99_ms: milliseconds(990),
         p999_ms: milliseconds(999),
         messages_per_transaction: quotient(messages, bench_db.transactions().await? - transactions),
+        consumer_cpu_us: quotient(reading.consumer_cpu_ms * 1_000, messages),
         database_cpu_us: reading.database_cpu_ms.map(|spent| quotient(spent * 1_000, messages)),
     })
 }

@@ -1,4 +1,4 @@
-//! Compares the default handler and `Effects` with `batch = 1`, on workloads that are not batching's best case.
+//! Compares the default handler, the guide's and `Effects` with `batch = 1`, on workloads that are not batching's best case.
 
 mod trial;
 mod workload;
@@ -31,6 +31,8 @@ struct WorkloadResult {
 struct Rates {
     batch1: f64,
     default: f64,
+    /// `None` in a `--record` file that lacks it.
+    guide: Option<f64>,
     /// `None` if the handler sleeps, which one that takes `Effects` cannot.
     effects: Option<f64>,
 }
@@ -50,6 +52,7 @@ impl Workloads {
                     Ok(Rates {
                         batch1: backlog.consume(Consumer::Batch1, limit).await?,
                         default: backlog.consume(Consumer::C, limit).await?,
+                        guide: Some(backlog.consume(Consumer::Guide, limit).await?),
                         effects: match workload.pause_ms {
                             0 => Some(backlog.consume(Consumer::WriteOnly, limit).await?),
                             _ => None,
@@ -92,8 +95,10 @@ impl Workloads {
             "workload",
             "batch = 1",
             "default",
+            "guide",
             "Effects",
             "default / batch = 1",
+            "guide / default",
             "Effects / batch = 1",
         ]);
         let cell = |value: Option<f64>, digits| {
@@ -104,8 +109,10 @@ impl Workloads {
                 result.name.to_owned(),
                 cell(result.median(|rates| Some(rates.batch1)), 0),
                 cell(result.median(|rates| Some(rates.default)), 0),
+                cell(result.median(|rates| rates.guide), 0),
                 cell(result.median(|rates| rates.effects), 0),
                 cell(result.default_ratio(), 2),
+                cell(result.median(|rates| Some(rates.guide? / rates.default)), 2),
                 cell(result.effects_ratio(), 2),
             ]);
         }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use handstamp_tests::{ChildProcess, Record, TestTopic, unique};
-use sqlx::ConnectOptions as _;
 use tokio::time::sleep;
 use uuid::Uuid;
 
@@ -14,7 +13,7 @@ use super::workload::{Workload, draw};
 use crate::benchmarks::consumers::Consumer;
 use crate::benchmarks::database::BenchDatabase;
 use crate::benchmarks::launch::{Launch, until_working};
-use crate::benchmarks::throughput::delay::through_proxy;
+use crate::benchmarks::throughput::delay::database_url;
 
 /// Handler connections, over all processes.
 const CONNECTIONS: usize = 6;
@@ -25,23 +24,35 @@ pub struct Backlog {
     workload: Workload,
     topic: TestTopic,
     records: u64,
+    /// The records that are neither duplicates nor rejected.
+    effective: u32,
 }
 
 impl Backlog {
     pub async fn produce(workload: Workload, messages: u64) -> Result<Self> {
-        let mut records = Vec::new();
+        let (mut records, mut effective) = (Vec::new(), HashSet::new());
         for offset in 0..=i64::try_from(messages)? / i64::from(workload.partitions) {
             for partition in 0..workload.partitions {
                 let event = workload.event(partition, offset);
                 let id = Uuid::from_u64_pair(draw(event.number, "id"), event.number).to_string();
+                // A rejected event has its own key, or `order = key` would park its account's later events.
+                let key = if event.amount < 0 {
+                    id.clone()
+                } else {
+                    effective.insert(event.number);
+                    format!("{partition}-{}", event.account)
+                };
                 records.push(
-                    Record::new(serde_json::to_vec(&event)?).header("event_id", &*id).partition(partition),
+                    Record::new(serde_json::to_vec(&event)?)
+                        .key(key)
+                        .header("event_id", &*id)
+                        .partition(partition),
                 );
             }
         }
         let topic = TestTopic::create(workload.partitions).await;
         let records = topic.produce_all(records).await.len() as u64;
-        Ok(Self { workload, topic, records })
+        Ok(Self { workload, topic, records, effective: u32::try_from(effective.len())? })
     }
 
     /// Consumes for `limit` or to the end, checks the results, and returns the messages per second.
@@ -52,16 +63,11 @@ impl Backlog {
         let mut bench_db = BenchDatabase::of(accounts).await?;
         bench_db.require_durability().await?;
         bench_db.checkpoint().await?;
-        let server = if is_remote {
-            through_proxy(bench_db.options(), Duration::from_millis(1))?
-        } else {
-            bench_db.options()
-        };
         let launch = Launch {
             consumer,
             topic: self.topic.name().to_owned(),
             group: unique("group"),
-            database: server.to_url_lossy().to_string(),
+            database: database_url(bench_db.options(), is_remote)?,
             options: vec![
                 format!("--lanes={}", CONNECTIONS / processes),
                 format!("--pause-ms={pause_ms}"),
@@ -72,6 +78,7 @@ impl Backlog {
         for member in &members {
             until_working(member, Duration::from_mins(1)).await?;
         }
+        let (is_by_key, effects) = (consumer == Consumer::Guide, bench_db.effects().await?);
         let (first, started) = (bench_db.progress().await?, Instant::now());
         ensure!(first < self.records, "the backlog is too small to measure: raise --messages");
         let mut last = first;
@@ -79,30 +86,48 @@ impl Backlog {
             sleep(POLL_INTERVAL).await;
             last = bench_db.progress().await?;
         }
-        let rate = f64::from(u32::try_from(last - first)?) / started.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
+        // With `order = key`, the stored offsets lag behind the work.
+        let processed = if is_by_key {
+            (bench_db.effects().await? - effects) * self.records / u64::from(self.effective)
+        } else {
+            last - first
+        };
+        let rate = f64::from(u32::try_from(processed)?) / seconds;
         join_all(members.into_iter().map(ChildProcess::stop)).await;
-        self.verify(&mut bench_db).await?;
+        self.verify(&mut bench_db, is_by_key).await?;
         Ok(rate)
     }
 
-    /// Compares the database with the records below the stored offsets.
-    async fn verify(&self, bench_db: &mut BenchDatabase) -> Result<()> {
+    /// Compares the database with the records below the stored offsets. `order = key` may have processed later ones too.
+    async fn verify(&self, bench_db: &mut BenchDatabase, is_by_key: bool) -> Result<()> {
+        let mut unmatched = HashSet::new();
+        for event in bench_db.events().await? {
+            ensure!(unmatched.insert(Uuid::parse_str(&event)?.as_u64_pair().1), "{event} was applied twice");
+        }
+        let applied = unmatched.clone();
         let mut balances = vec![0; usize::try_from(self.workload.accounts)?];
-        let (mut applied, mut rejected) = (HashSet::new(), 0);
+        let (mut min_rejected, mut max_rejected) = (0, 0);
+        let length = self.records.cast_signed() / i64::from(self.workload.partitions);
         for (partition, next) in (0..).zip(bench_db.offsets().await?) {
-            for event in (0..next).map(|offset| self.workload.event(partition, offset)) {
+            let end = if is_by_key { length } else { next };
+            for offset in 0..end {
+                let event = self.workload.event(partition, offset);
                 if event.amount < 0 {
-                    rejected += 1;
-                } else if applied.insert(event.number) {
+                    min_rejected += u64::from(offset < next);
+                    max_rejected += 1;
+                } else if unmatched.remove(&event.number) {
                     for (account, amount) in event.postings() {
                         balances[usize::try_from(account)?] += amount;
                     }
+                } else {
+                    ensure!(offset >= next || applied.contains(&event.number), "{event:?} was lost");
                 }
             }
         }
-        let (found, expected) =
-            ((bench_db.effects().await?, bench_db.dead_letters().await?), (applied.len() as u64, rejected));
-        ensure!(found == expected, "found {found:?} effects and dead letters, expected {expected:?}");
+        ensure!(unmatched.is_empty(), "{} effects match no processed record", unmatched.len());
+        let (found, expected) = (bench_db.dead_letters().await?, min_rejected..=max_rejected);
+        ensure!(expected.contains(&found), "found {found} dead letters, expected {expected:?}");
         ensure!(bench_db.balances().await? == balances, "the balances are wrong");
         Ok(())
     }
