@@ -85,9 +85,10 @@ pub fn regressions() -> impl Iterator<Item = (u64, &'static str)> {
 mod tests {
     use super::*;
 
+    /// `.ci/run` runs 500 seeds with `lab sim`.
     #[test]
-    fn every_invariant_holds_on_three_hundred_seeds() {
-        for seed in regressions().map(|(seed, _)| seed).chain(0..300) {
+    fn every_invariant_holds_on_the_regressions_and_twenty_seeds() {
+        for seed in regressions().map(|(seed, _)| seed).chain(0..20) {
             let (_, violation) = run(seed, false);
             if let Some(violation) = violation {
                 panic!("{violation}; replay: cargo run --release --bin lab -- sim --seed {seed}");
