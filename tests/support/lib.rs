@@ -25,7 +25,7 @@ use uuid::Uuid;
 
 pub use cluster::{KafkaCluster, ReplicaState};
 pub use database::TestDatabase;
-pub use eventually::eventually;
+pub use eventually::{eventually, reached};
 pub use held::lease_next;
 pub use instance::{PrivateKafka, PrivatePostgres, PrivateRabbitMq};
 pub use introduce::introduce;

@@ -1,11 +1,11 @@
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::Context;
 use handstamp_inbox::store::dead_letters::Selection;
 use handstamp_inbox::store::replays;
 use sqlx::PgPool;
 
-use crate::eventually;
+use crate::{eventually, reached};
 
 /// Requests a replay of all of a consumer's dead letters, and waits until workers have closed the given number.
 pub async fn replay_all(pool: &PgPool, consumer: &str, letters: u64, patience: Duration) {
@@ -13,8 +13,7 @@ pub async fn replay_all(pool: &PgPool, consumer: &str, letters: u64, patience: D
     let plan = replays::request(pool, &all).await.expect("failed to request the replay");
     eventually(patience, async || {
         let tally = replays::progress(pool, &plan.letters).await?;
-        ensure!(tally.replayed == letters, "{tally:?}");
-        Ok(())
+        reached(tally.replayed, letters).with_context(|| format!("{tally:?}"))
     })
     .await;
 }

@@ -1,5 +1,6 @@
 //! A worker that runs in the background of a test.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use handstamp::{Disposition, Notice, Position, Store, WorkerBuilder, WorkerError};
@@ -90,14 +91,24 @@ impl Running {
     }
 
     /// Waits until `next` is committed to Kafka for a partition, which then has nothing left to commit.
+    /// The timeout restarts whenever another offset of the partition is processed.
     pub async fn until_committed(&mut self, partition: i32, next: i64) {
-        self.next(SOON, |notice| match notice {
-            Notice::OffsetsCommitted { offsets, error: None, .. } => {
-                offsets.iter().any(|at| at.partition == partition && at.offset == next)
-            }
-            _ => false,
-        })
-        .await;
+        let mut processed = BTreeSet::new();
+        loop {
+            let notice = self
+                .next(SOON, |notice| match notice {
+                    Notice::OffsetsCommitted { offsets, error: None, .. } => {
+                        offsets.iter().any(|at| at.partition == partition && at.offset == next)
+                    }
+                    Notice::Done { position, .. } => {
+                        position.partition == partition && !processed.contains(&position.offset)
+                    }
+                    _ => false,
+                })
+                .await;
+            let Notice::Done { position, .. } = notice else { return };
+            processed.insert(position.offset);
+        }
     }
 
     /// Returns all notices so far, including skipped ones.

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::ensure;
 use handstamp::{Disposition, Kafka, Notice};
-use handstamp_tests::{Running, eventually};
+use handstamp_tests::{Running, eventually, reached};
 
 use crate::fixture::{OffsetsFixture, SOON, event, ids, started, until_started};
 use crate::ledger::{Gate, ledger};
@@ -70,8 +69,7 @@ impl Group {
         // The handlers are slow on purpose, and more so on a busy machine.
         eventually(5 * SOON, async || {
             let distinct: BTreeSet<_> = self.fixture.applied().await.into_iter().collect();
-            ensure!(distinct.len() == self.written, "{} of {}", distinct.len(), self.written);
-            Ok(())
+            reached(distinct.len(), self.written)
         })
         .await;
     }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use handstamp::source::Terms;
 use handstamp::testing::MemoryQueue;
 use handstamp::{Job, Message, MessageBuilder, Outbox, Timer};
 use handstamp_inbox::store::dead_letters::{self, Selection};
 use handstamp_inbox::store::replays;
 use handstamp_ops::Intervals;
-use handstamp_tests::{Record, TestDatabase, TestTopic, eventually};
+use handstamp_tests::{Record, TestDatabase, TestTopic, eventually, reached};
 use sqlx::{AssertSqlSafe, PgPool};
 
 use crate::handlers::{CONSUMER, Consume, SCHEMA, default_order};
@@ -148,8 +148,7 @@ impl Fixture {
     pub fn until_timers_fired(&self) -> impl Future<Output = ()> {
         eventually(SOON, async move || {
             let waiting = self.count("SELECT count(*) FROM handstamp.timers").await;
-            ensure!(waiting == 0, "{waiting} timers have not fired");
-            Ok(())
+            reached(waiting, 0).context("timers that have not fired")
         })
     }
 
@@ -248,8 +247,11 @@ impl Fixture {
         eventually(SOON, async move || {
             let applied = self.applied().await;
             let missing: Vec<_> = numbers(events).filter(|number| !applied.contains(number)).collect();
-            ensure!(missing.is_empty(), "{missing:?} are not applied: {}", self.describe().await);
-            Ok(())
+            if missing.is_empty() {
+                return Ok(());
+            }
+            let held = self.describe().await;
+            reached(missing.len(), 0).with_context(|| format!("{missing:?} are not applied: {held}"))
         })
     }
 

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::ensure;
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp::{BoxError, Disposition, EventId, Inbox, Notice, idempotent};
-use handstamp_tests::{Record, Running, eventually, replay_all};
+use handstamp_tests::{Record, Running, eventually, reached, replay_all};
 use sqlx::{PgConnection, Postgres};
 
 use crate::fixture::{PoolerFixture, SOON, credit, event, event_id};
@@ -45,8 +44,7 @@ async fn until_both_have_done(workers: &mut [Running; 2], count: usize) -> (usiz
     eventually(Duration::from_mins(2), async || {
         done = workers.iter_mut().flat_map(done_by).collect();
         let different: BTreeSet<_> = done.iter().map(|(position, _)| position).collect();
-        ensure!(different.len() == count, "{} of {count}", different.len());
-        Ok(())
+        reached(different.len(), count)
     })
     .await;
     let count = |wanted| done.iter().filter(|(_, disposition)| *disposition == wanted).count();

@@ -4,7 +4,7 @@ use handstamp::testing::MemoryQueue;
 use handstamp::{BoxError, Inbox, Message, Worker, WorkerBuilder, reject};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
 use handstamp_inbox::store::replays;
-use handstamp_tests::{TestDatabase, eventually};
+use handstamp_tests::{TestDatabase, eventually, reached};
 use sqlx::{PgPool, Postgres};
 
 pub const SOON: Duration = Duration::from_mins(1);
@@ -45,15 +45,7 @@ impl QueueFixture {
             let effects = sqlx::query_scalar("SELECT event FROM effects ORDER BY id");
             effects.fetch_all(self.pool()).await.expect("the effects")
         };
-        let mut seen = 0;
-        while seen < count {
-            seen = eventually(SOON, async || {
-                let found = read().await.len();
-                anyhow::ensure!(found > seen, "stalled at {found} of {count} effects");
-                Ok(found)
-            })
-            .await;
-        }
+        eventually(SOON, async || reached(read().await.len().min(count), count)).await;
         until(async || self.queue.is_empty()).await;
         read().await
     }

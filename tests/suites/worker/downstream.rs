@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use handstamp::{BoxError, EventId, Handler, Problem, State, idempotent};
-use handstamp_tests::{Running, eventually};
+use handstamp_tests::{Running, eventually, reached};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
@@ -45,7 +45,8 @@ async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access
     })
     .await;
     eventually(3 * SOON, async || {
-        ensure!(health.is_ready() && fixture.effects().await.len() >= 240, "{health:?}");
+        reached(fixture.effects().await.len(), 240)?;
+        ensure!(health.is_ready(), "{health:?}");
         Ok(())
     })
     .await;

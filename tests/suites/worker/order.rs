@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::ensure;
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp::{BoxError, EventId, Inbox, idempotent};
-use handstamp_tests::{Record, Running, eventually};
+use handstamp_tests::{Record, Running, eventually, reached};
 use sqlx::Postgres;
 
 use crate::credit::{credit_by_key, write_effect};
@@ -94,8 +93,7 @@ async fn a_kill_after_out_of_order_commits_applies_each_once() {
     fixture.topic.produce_all(events(OTHERS)).await;
     eventually(SOON, async || {
         let done = fixture.effects().await.len();
-        ensure!(done >= OTHERS / 2, "{done} are done");
-        Ok(())
+        reached(done.min(OTHERS / 2), OTHERS / 2)
     })
     .await;
     process.kill().await;

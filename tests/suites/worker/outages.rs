@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
 use handstamp::{FailureKind, Notice};
-use handstamp_tests::{PrivateKafka, PrivatePostgres, Running, eventually, kafka_brokers, postgres_url};
+use handstamp_tests::{
+    PrivateKafka, PrivatePostgres, Running, eventually, kafka_brokers, postgres_url, reached,
+};
 use tokio::time::sleep;
 
 use crate::credit::credit;
@@ -29,8 +30,7 @@ async fn assert_applied_once(fixture: &WorkerFixture, count: usize) {
 async fn until_applied(fixture: &WorkerFixture, count: usize) {
     eventually(Duration::from_mins(1), async || {
         let effects = fixture.effects().await.len();
-        ensure!(effects >= count, "{effects} of {count}");
-        Ok(())
+        reached(effects.min(count), count)
     })
     .await;
 }

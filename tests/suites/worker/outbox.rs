@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Parked};
 use handstamp::{BoxError, EventId, Inbox, State, WorkerBuilder, idempotent, reject};
-use handstamp_tests::{Record, Running, TestTopic, eventually, kafka_brokers, unique};
+use handstamp_tests::{Record, Running, TestTopic, eventually, kafka_brokers, reached, unique};
 use sqlx::{Connection as _, Postgres};
 
 use crate::fixture::{SOON, WorkerFixture, count, event, events};
@@ -41,8 +41,7 @@ fn orders(invoices: &[Record]) -> Vec<String> {
 async fn read(topic: &TestTopic, count: usize) -> Vec<Record> {
     eventually(SOON, async || {
         let there = topic.read_all().await.len();
-        anyhow::ensure!(there >= count, "{there} of {count} are there");
-        Ok(())
+        reached(there.min(count), count)
     })
     .await;
     topic.read_all().await
@@ -189,7 +188,7 @@ async fn indexes(topic: &TestTopic, count: usize) -> Vec<usize> {
         let delivered = orders(&topic.read_all().await[2..]);
         let indexes = delivered.iter().map(|index| index.trim().parse().expect("a number"));
         let indexes: Vec<usize> = indexes.filter(|index| seen.insert(*index)).collect();
-        anyhow::ensure!(indexes.len() >= count, "{} of {count} have arrived", indexes.len());
+        reached(indexes.len().min(count), count)?;
         Ok(indexes)
     })
     .await

@@ -7,7 +7,7 @@ use handstamp::testing::MemoryQueue;
 use handstamp::{EventId, Health, Json, Message, Problem, Worker, WorkerBuilder, idempotent};
 use handstamp_inbox::store::pauses;
 use handstamp_ops::Intervals;
-use handstamp_tests::{Record, Running, eventually};
+use handstamp_tests::{Record, Running, eventually, reached};
 use sqlx::{PgConnection, Postgres};
 
 use crate::credit::write_effect;
@@ -61,15 +61,13 @@ async fn until_paused(fixture: &WorkerFixture, health: &Health) {
 }
 
 async fn count(fixture: &WorkerFixture, event: &str) -> usize {
-    fixture.effects().await.iter().filter(|effect| *effect == event).count()
+    let count = sqlx::query_scalar("SELECT count(*) FROM effects WHERE event = $1").bind(event);
+    let count: i64 = count.fetch_one(&mut fixture.connect().await).await.expect("the server answers");
+    usize::try_from(count).expect("a count")
 }
 
 async fn until_counted(fixture: &WorkerFixture, event: &str, expected: usize) {
-    eventually(5 * SOON, async || {
-        ensure!(count(fixture, event).await == expected);
-        Ok(())
-    })
-    .await;
+    eventually(5 * SOON, async || reached(count(fixture, event).await, expected)).await;
 }
 
 async fn resume(fixture: &WorkerFixture, health: &Health) {
@@ -152,15 +150,7 @@ async fn dead_letters_that_will_be_retried_pause_nothing() {
         sqlx::query_scalar::<_, i64>("SELECT count(*) FROM handstamp.dead_letters")
             .fetch_one(fixture.database.pool())
     };
-    // Each record first retries the oldest, so the wait fails only on time without progress.
-    for count in (20..=220).step_by(20) {
-        eventually(SOON, async || {
-            ensure!(parked().await? >= count);
-            Ok(())
-        })
-        .await;
-    }
-    assert_eq!(parked().await.expect("a count"), 220);
+    eventually(SOON, async || reached(parked().await?, 220)).await;
     let mut connection = fixture.database.pool().acquire().await.expect("a connection");
     write_effect(&mut connection, "parent", 1).await.expect("the parent arrives");
     drop(connection);

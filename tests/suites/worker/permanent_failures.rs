@@ -6,7 +6,7 @@ use handstamp::Disposition::{Applied, Parked};
 use handstamp::{BoxError, EventId, Inbox, Notice, WorkerError, idempotent, reject, retry_after};
 use handstamp_inbox::store::dead_letters::Selection;
 use handstamp_inbox::store::replays;
-use handstamp_tests::{Running, eventually, replay_all};
+use handstamp_tests::{Running, eventually, reached, replay_all};
 use sqlx::{PgConnection, Postgres};
 
 use crate::credit::write_effect;
@@ -146,8 +146,7 @@ async fn a_replay_applies_blocked_messages_in_order() {
     replays::request(fixture.database.pool(), &first).await.expect("it is asked for");
     eventually(SOON, async || {
         let open = fixture.dead_letters().await.iter().filter(|letter| letter.closed_at.is_none()).count();
-        anyhow::ensure!(open == 0, "{open} letters are open");
-        Ok(())
+        reached(open, 0)
     })
     .await;
     fixture.topic.produce(of("a", "evt-6")).await;

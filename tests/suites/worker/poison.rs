@@ -4,7 +4,7 @@ use std::iter::repeat_n;
 
 use handstamp::Disposition::{Applied, Parked};
 use handstamp::{BoxError, EventId, Headers, Json, idempotent, reject};
-use handstamp_tests::{Record, Running, TestTopic, eventually, kafka_brokers};
+use handstamp_tests::{Record, Running, TestTopic, eventually, kafka_brokers, reached};
 use sqlx::PgConnection;
 
 use crate::credit::{credit, write_effect};
@@ -271,8 +271,7 @@ async fn slow_copies_are_each_sent_once() {
     eventually(SOON, async || {
         let left = sqlx::query_scalar("SELECT count(*) FROM handstamp.dead_letters WHERE relayed_at IS NULL");
         let left: i64 = left.fetch_one(fixture.database.pool()).await?;
-        anyhow::ensure!(left == 0, "{left} are not copied");
-        Ok(())
+        reached(left, 0)
     })
     .await;
     assert_eq!(copies.end_offset(0).await, 30);

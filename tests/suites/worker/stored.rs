@@ -10,7 +10,7 @@ use handstamp_inbox::retention::{Window, horizon, now};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::Selection;
 use handstamp_inbox::store::replays;
-use handstamp_tests::{Record, Running, eventually};
+use handstamp_tests::{Record, Running, eventually, reached};
 use sqlx::Postgres;
 
 use crate::credit::write_effect;
@@ -47,8 +47,7 @@ fn start(fixture: &WorkerFixture) -> Running {
 async fn effects(fixture: &WorkerFixture, count: usize) -> Vec<String> {
     eventually(SOON, async || {
         let there = fixture.effects().await.len();
-        anyhow::ensure!(there >= count, "{there} of {count} are there");
-        Ok(())
+        reached(there.min(count), count)
     })
     .await;
     fixture.effects().await
@@ -91,8 +90,7 @@ async fn concurrent_workers_keep_the_order_of_a_key() {
     let effects = effects(&fixture, 127).await;
     eventually(SOON, async || {
         let left = stored(&fixture).await;
-        anyhow::ensure!(left == 0, "{left} are stored");
-        Ok(())
+        reached(left, 0)
     })
     .await;
     one.stop().await.expect("a clean stop");

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use handstamp::{EventId, State, idempotent};
-use handstamp_tests::{Running, eventually};
+use handstamp_tests::{Running, eventually, reached};
 use sqlx::PgConnection;
 use tokio::sync::Barrier;
 
@@ -33,15 +33,15 @@ async fn assert_not_blocking(key_of_resend: &str) {
     barrier.wait().await;
     fixture.topic.produce_all([event("slow").key(key_of_resend)].into_iter().chain(events(160))).await;
     eventually(SOON, async || {
-        ensure!(fixture.effects().await.len() == 160 && health.is_ready(), "{health:?}");
+        reached(fixture.effects().await.len(), 160)?;
+        ensure!(health.is_ready(), "{health:?}");
         Ok(())
     })
     .await;
     barrier.wait().await;
     eventually(2 * SOON, async || {
         let waiting = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM handstamp.dead_letters");
-        ensure!(waiting.fetch_one(fixture.database.pool()).await? == 0);
-        Ok(())
+        reached(waiting.fetch_one(fixture.database.pool()).await?, 0)
     })
     .await;
     assert_eq!(fixture.effects().await.len(), 161);

@@ -55,8 +55,7 @@ pub async fn number(database: &crate::database::Database<Store>, sql: &str) -> i
 pub async fn until_count(database: &crate::database::Database<Store>, rows: &str, expected: i64) {
     handstamp_tests::eventually(crate::database::WAIT_TIMEOUT, async || {
         let found = number(database, &format!("SELECT count(*) FROM {rows}")).await;
-        anyhow::ensure!(found == expected, "{rows} has {found} rows, not {expected}");
-        Ok(())
+        handstamp_tests::reached(found, expected).map_err(|error| error.context(format!("rows of {rows}")))
     })
     .await;
 }
