@@ -35,6 +35,12 @@ impl Running {
         Self::with_intervals(builder, intervals)
     }
 
+    /// Starts a worker whose drain outlasts the timeout of [`Self::ended`], so a drain that hangs fails the test.
+    #[must_use]
+    pub fn with_long_drain<DB: Store, S: Send + 'static>(builder: WorkerBuilder<DB, S>) -> Self {
+        Self::with_intervals(builder, Intervals { drain: 2 * SOON, ..Intervals::default() })
+    }
+
     /// Starts a worker with these timers.
     #[must_use]
     pub fn with_intervals<DB: Store, S: Send + 'static>(

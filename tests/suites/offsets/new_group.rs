@@ -14,9 +14,8 @@ const QUEUE: &str = "CREATE FUNCTION queue() RETURNS trigger LANGUAGE plpgsql AS
          BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NEW; END $$;
      CREATE TRIGGER queue BEFORE INSERT ON handstamp.progress FOR EACH ROW EXECUTE FUNCTION queue()";
 
-async fn until_queued(connection: &mut PgConnection, members: i64) {
-    // Nobody waits longer than five seconds for a lock.
-    eventually(Duration::from_secs(4), async || {
+async fn until_queued(connection: &mut PgConnection, members: i64, within: Duration) {
+    eventually(within, async || {
         let queued: i64 = sqlx::query_scalar(
             "SELECT count(*) FROM pg_locks JOIN pg_database ON pg_database.oid = database
              WHERE locktype = 'advisory' AND NOT granted AND datname = current_database()",
@@ -44,10 +43,11 @@ async fn racing_members_start_at_the_first_saved_end_offset() {
         Running::start(fixture.builder(kafka).consume::<latecomer>(fixture.topic.name()))
     };
     let first = member("b");
-    until_queued(&mut queue, 1).await;
+    until_queued(&mut queue, 1, SOON).await;
     fixture.produce(0, ids("between", 0..2)).await;
     let mut second = member("a");
-    until_queued(&mut queue, 2).await;
+    // The first member waits five seconds for its lock.
+    until_queued(&mut queue, 2, Duration::from_secs(4)).await;
     queue.close().await.expect("the server answers");
 
     let start = second.next(SOON, |notice| started(notice).is_some()).await;

@@ -1,5 +1,6 @@
-//! A service that the handler needs is down for 20 seconds.
+//! A service that the handler needs is down for at least 20 seconds.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -11,8 +12,14 @@ use sqlx::PgConnection;
 use crate::credit::write_effect;
 use crate::fixture::{SOON, WorkerFixture, event_id, events};
 
-/// When the service was first called.
-type Service = Arc<OnceLock<Instant>>;
+#[derive(Debug, Default)]
+struct Outage {
+    first_call: OnceLock<Instant>,
+    /// The outage lasts until the test has seen the open breaker.
+    is_reported: AtomicBool,
+}
+
+type Service = Arc<Outage>;
 
 #[idempotent(consumer = "dependent", key = header("event_id"))]
 async fn dependent(
@@ -20,7 +27,9 @@ async fn dependent(
     State(service): State<Service>,
     conn: &mut PgConnection,
 ) -> Result<(), BoxError> {
-    if service.get_or_init(Instant::now).elapsed() < Duration::from_secs(20) {
+    if service.first_call.get_or_init(Instant::now).elapsed() < Duration::from_secs(20)
+        || !service.is_reported.load(Ordering::Relaxed)
+    {
         return Err("503 Service Unavailable".into());
     }
     Ok(write_effect(conn, &event, 1).await?)
@@ -37,13 +46,15 @@ async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access
 ) -> usize {
     let fixture = WorkerFixture::new(partitions).await;
     fixture.topic.produce_all(events(240)).await;
-    let builder = fixture.worker().state(Service::default()).consume::<H>(fixture.topic.name());
+    let service = Service::default();
+    let builder = fixture.worker().state(Arc::clone(&service)).consume::<H>(fixture.topic.name());
     let (health, worker) = (builder.health(), Running::start(builder));
     eventually(SOON, async || {
         ensure!(health.report().problems == [Problem::CircuitOpen { consumer: "dependent" }], "{health:?}");
         Ok(())
     })
     .await;
+    service.is_reported.store(true, Ordering::Relaxed);
     eventually(3 * SOON, async || {
         reached(fixture.effects().await.len(), 240)?;
         ensure!(health.is_ready(), "{health:?}");

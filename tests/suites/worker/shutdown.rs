@@ -1,7 +1,5 @@
 //! Graceful shutdown.
 
-use std::time::{Duration, Instant};
-
 use handstamp::Disposition::Applied;
 use handstamp_tests::{Running, Signal};
 
@@ -12,22 +10,30 @@ use crate::logs::Logs;
 
 #[tokio::test]
 async fn a_clean_shutdown_under_load_redelivers_nothing() {
+    // More than a full batch follows the gated event in its partition.
+    const EVENTS: usize = 2_100;
+    const GATED: usize = 100;
+    let logs = Logs::capture();
     let fixture = WorkerFixture::new(3).await;
-    fixture.topic.produce_all(events(600)).await;
-    let mut first = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
-    first.until_done(100).await;
-    let stopping = Instant::now();
-    first.stop().await.expect("a clean stop");
-    assert!(stopping.elapsed() < Duration::from_secs(10), "the drain took {:?}", stopping.elapsed());
+    let mut gate = Gate::close(&fixture).await;
+    let mut records: Vec<_> = events(EVENTS).collect();
+    records[GATED] = gated(&event_id(GATED)).key(event_id(GATED));
+    fixture.topic.produce_all(records).await;
+    let mut first = Running::with_long_drain(fixture.worker().consume::<credit>(fixture.topic.name()));
+    gate.wait_for_handlers(1).await;
+    first.ask_to_stop();
+    logs.wait_for("shutting down: finishing running handlers").await;
+    gate.open().await;
+    first.ended().await.expect("a clean stop");
     let before = fixture.effects().await.len();
-    assert!(before < 600, "it was not under load any more");
+    assert!(before < EVENTS, "it was not under load any more");
     let mut second = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
-    let done = second.until_done(600 - before).await;
+    let done = second.until_done(EVENTS - before).await;
     second.stop().await.expect("a clean stop");
     assert_eq!(count(&done, Applied), done.len());
     let mut effects = fixture.effects().await;
     effects.sort();
-    let mut expected: Vec<_> = (0..600).map(event_id).collect();
+    let mut expected: Vec<_> = (0..EVENTS).map(event_id).collect();
     expected.sort();
     assert_eq!(effects, expected);
 }

@@ -1,13 +1,12 @@
 //! Publishing, enqueuing and applying inside the application's own transaction.
 
-use std::time::Duration;
-
 use handstamp::testing::{enqueued, json_message, parked, published, register};
 use handstamp::{
     BoxError, Disposition, EventId, FailureKind, Inbox, Outbox, Record, apply_in, idempotent, reject,
 };
 use handstamp_inbox::store::outbox_admin;
 use sqlx::{Connection as _, Pool, Transaction};
+use tokio::sync::Notify;
 
 use super::{Connection, Store, effects, keys, new_database};
 use crate::database::POOL;
@@ -23,6 +22,8 @@ async fn begin(pool: &Pool<Store>) -> Transaction<'static, Store> {
     transaction
 }
 
+static IS_HANGING: Notify = Notify::const_new();
+
 #[idempotent(consumer = "imports", key = header("event_id"), retention = "14d")]
 async fn import(EventId(id): EventId, inbox: &mut Inbox<Store>) -> Result<(), BoxError> {
     write(inbox, &id).await?;
@@ -32,7 +33,10 @@ async fn import(EventId(id): EventId, inbox: &mut Inbox<Store>) -> Result<(), Bo
             Err(reject(sqlx::query("SELECT missing").execute(&mut **inbox).await.unwrap_err()).into())
         }
         "failing" => Err("no".into()),
-        "hanging" => std::future::pending().await,
+        "hanging" => {
+            IS_HANGING.notify_one();
+            std::future::pending().await
+        }
         "leaking" => {
             std::mem::forget(inbox.begin().await?);
             Ok(())
@@ -129,7 +133,10 @@ async fn a_failed_or_cancelled_call_rolls_back_the_whole_transaction() {
     }
     let hanging = message("hanging");
     let call = apply_in::<import>(pool, begin(pool).await, &hanging);
-    tokio::time::timeout(Duration::from_secs(1), call).await.unwrap_err();
+    tokio::select! {
+        _ = call => panic!("the hanging call returned"),
+        () = IS_HANGING.notified() => {}
+    }
     // A connection that was pooled inside its transaction would commit the leftovers, or nothing.
     begin(pool).await.commit().await.unwrap();
     assert_eq!((effects(&database).await, keys(&database).await), (vec!["before".to_owned()], 0));

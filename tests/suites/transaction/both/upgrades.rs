@@ -103,7 +103,8 @@ async fn check(database: &Database<Store>, version: usize, pairs: i64) {
         assert_eq!(assigned.run(&credits, &applied).await.unwrap(), Duplicate, "version {version}");
         assert_eq!(assigned.run(&credits, &parked).await.unwrap(), AlreadyParked, "version {version}");
     }
-    let letters = dead_letters::list(&database.pool, None, false, 1_000).await.unwrap();
+    let limit = u32::try_from(pairs + 1).unwrap();
+    let letters = dead_letters::list(&database.pool, None, false, limit).await.unwrap();
     assert_eq!(letters.len(), usize::try_from(pairs).unwrap());
     let letter = &letters[0];
     let job = Job { coordination: None, attempt: 1, origin: Origin::replay(letter.id), task: Task::Apply };
