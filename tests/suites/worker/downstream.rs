@@ -41,10 +41,8 @@ async fn stored(event: EventId, service: State<Service>, conn: &mut PgConnection
 }
 
 /// Returns how many messages were parked on the way.
-async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access = PgConnection>>(
-    partitions: i32,
-) -> usize {
-    let fixture = WorkerFixture::new(partitions).await;
+async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access = PgConnection>>() -> usize {
+    let fixture = WorkerFixture::new(1).await;
     fixture.topic.produce_all(events(240)).await;
     let service = Service::default();
     let builder = fixture.worker().state(Arc::clone(&service)).consume::<H>(fixture.topic.name());
@@ -70,18 +68,13 @@ async fn recovers<H: Handler<Arguments = (EventId, (State<Service>, ())), Access
 }
 
 #[tokio::test]
-async fn twelve_partitions_pause_and_resume_without_a_dead_letter() {
-    assert_eq!(recovers::<dependent>(12).await, 0);
-}
-
-#[tokio::test]
 async fn one_partition_replays_what_it_parked_before_the_breaker_opened() {
-    assert_eq!(recovers::<dependent>(1).await, 2);
+    assert_eq!(recovers::<dependent>().await, 2);
 }
 
 #[tokio::test]
 async fn stored_messages_pause_and_resume() {
-    assert_eq!(recovers::<stored>(1).await, 0);
+    assert_eq!(recovers::<stored>().await, 0);
 }
 
 #[idempotent(consumer = "constrained", key = header("event_id"))]

@@ -82,28 +82,23 @@ async fn until_applied(fixture: &WorkerFixture, expected: &[&str]) {
     .await;
 }
 
-async fn recovers_after_a_restart<H: Calls>(expected: [&str; 2]) {
+async fn recovers_after_a_restart<H: Calls>() {
     let (fixture, is_up, worker) = outage::<H>().await;
     failed_dead_letter(&fixture, |letter| letter.replays > 0 && letter.retry_at().is_some()).await;
     worker.stop().await.expect("a clean stop");
     is_up.store(true, Ordering::Relaxed);
     let _worker = start::<H>(&fixture, &is_up);
-    until_applied(&fixture, &expected).await;
-}
-
-#[tokio::test]
-async fn a_retried_event_lands_after_later_ones() {
-    recovers_after_a_restart::<calls>(["later", "call"]).await;
+    until_applied(&fixture, &["call", "later"]).await;
 }
 
 #[tokio::test]
 async fn a_retried_event_keeps_its_keys_order() {
-    recovers_after_a_restart::<by_key>(["call", "later"]).await;
+    recovers_after_a_restart::<by_key>().await;
 }
 
 #[tokio::test]
 async fn a_stored_message_is_retried_in_order() {
-    recovers_after_a_restart::<stored>(["call", "later"]).await;
+    recovers_after_a_restart::<stored>().await;
 }
 
 #[tokio::test]

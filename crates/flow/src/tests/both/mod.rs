@@ -2,4 +2,5 @@
 
 mod batching;
 mod harness;
+mod outages;
 mod waiting;
