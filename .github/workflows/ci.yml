@@ -15,6 +15,6 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install --yes libssl-dev pkg-config python3-venv
+      - run: sudo apt-get update && sudo apt-get install --yes libssl-dev pkg-config python3-venv redis-server
       - run: rustup update stable
-      - run: .ci/run
+      - run: REDIS_URL=redis://127.0.0.1:6379 .ci/run
