@@ -1,4 +1,4 @@
-//! Feeds and checks the README's program. `tests/scripts/downstream` builds it in the same project as that program.
+//! Feeds and checks the README's program. `tests/scripts/release` builds it in the same project as that program.
 
 use std::time::{Duration, Instant};
 
