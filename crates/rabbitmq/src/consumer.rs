@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
-use futures_util::future::{OptionFuture, try_join_all};
+use futures_util::future::{OptionFuture, try_join, try_join_all};
 use handstamp_core::source::SourceError;
 use lapin::message::Delivery;
 use lapin::options::{
@@ -36,6 +36,7 @@ pub(crate) struct Consumer {
     is_ordered: bool,
     /// Whether the queue has a single active consumer, if that is known.
     pub single_active: Option<bool>,
+    pub is_version_3: bool,
     waiting_since: WaitingSince,
     tags: Mutex<Tags>,
     tags_changed: Notify,
@@ -60,6 +61,7 @@ impl Consumer {
             queue,
             is_ordered,
             single_active: None,
+            is_version_3: false,
             waiting_since,
             tags: Mutex::new(Tags::new(prefetch)),
             tags_changed: Notify::new(),
@@ -110,7 +112,7 @@ impl Consumer {
             self.acknowledge(Vec::new()).await;
             let stream = stream.insert(self.consume(count).await?);
             self.is_consuming.store(true, Ordering::Relaxed);
-            self.forward(stream, to).await?;
+            try_join(self.prevent_recovery(), self.forward(stream, to)).await?;
             self.started_first.store(false, Ordering::Relaxed);
             call(self.channel.basic_cancel(stream.tag(), BasicCancelOptions::default())).await?;
             // A later acknowledgement would cover any delivery that was skipped here.
@@ -147,6 +149,20 @@ impl Consumer {
             arguments,
         ))
         .await
+    }
+
+    /// RabbitMQ 3 moves a consumer to a quickly recreated quorum queue, and then discards its deliveries. Such a queue
+    /// refuses a new consumer whose channel has a global prefetch count, so the broker cancels it instead. `consume`
+    /// clears that count.
+    async fn prevent_recovery(&self) -> Result<(), SourceError> {
+        if !self.is_version_3 {
+            return Ok(());
+        }
+        // No timeout applies, because the answer may wait behind deliveries for which the worker has no room.
+        self.channel
+            .basic_qos(u16::MAX, BasicQosOptions { global: true })
+            .await
+            .map_err(|error| classify(&error))
     }
 
     /// Returns when the consumer is to be replaced.

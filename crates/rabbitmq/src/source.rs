@@ -143,6 +143,7 @@ impl Source for RabbitMq {
             self.prefetch_count(demand.prefetch),
             Arc::clone(&self.waiting_since),
         );
+        consumer.is_version_3 = wire.lock().is_version_3;
         consumer.inspect().await?;
         let management = self
             .management

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use bytes::{Buf, BytesMut};
+use lapin::types::parsing::parse_field_table;
 use tracing::warn;
 
 use crate::repair::Removed;
@@ -16,6 +17,8 @@ const HEARTBEAT: u8 = 8;
 /// A frame's type, channel and size.
 const PREFIX: usize = 7;
 const FRAME_END: u8 = 0xCE;
+/// The class and method of `connection.start`.
+const START: [u8; 4] = [0, 10, 0, 10];
 /// The class and method of `basic.deliver`.
 const DELIVER: [u8; 4] = [0, 60, 0, 60];
 
@@ -27,6 +30,8 @@ pub(crate) struct Wire(Arc<Mutex<Frames>>);
 #[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub(crate) struct Frames {
     pub frame_max: usize,
+    /// Whether the server is RabbitMQ 3. lapin does not keep the server's properties.
+    pub is_version_3: bool,
     /// The tag of the latest delivery.
     pub last_tag: u64,
     /// The payload bytes that lapin has and the worker has not received.
@@ -81,6 +86,7 @@ impl Frames {
             }
             if kind == METHOD {
                 self.skips = is_delivery && self.is_closing;
+                self.is_version_3 |= major_version(payload) == Some(3);
             }
             if !self.skips {
                 let repaired = self.repair(kind, is_delivery, payload);
@@ -135,4 +141,12 @@ impl Frames {
         self.is_closing = true;
         self.reader.take().into_iter().for_each(Waker::wake);
     }
+}
+
+/// Returns the server's major version, if `method` is `connection.start`.
+fn major_version(method: &[u8]) -> Option<u32> {
+    // The protocol's version precedes the table.
+    let (_, properties) = parse_field_table(method.strip_prefix(&START)?.get(2..)?).ok()?;
+    let version = properties.inner().get("version")?.as_long_string()?;
+    str::from_utf8(version.as_bytes()).ok()?.split('.').next()?.parse().ok()
 }
