@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sqlx::{ConnectOptions, Pool};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::error::WorkerError;
@@ -18,14 +18,34 @@ use handstamp_ops::tasks::ConsumerScope;
 
 /// The timeout of the direct connection attempt that diagnoses a pool failure.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a step is retried on a locked database. A lock that lasts longer needs an operator.
+const LOCK_TIMEOUT: Duration = Duration::from_mins(2);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Repeats an idempotent step while other transactions hold its locks, as busy workers do on SQLite.
+pub(crate) async fn retry_locked<T, F>(step: impl Fn() -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        match step().await {
+            Err(failure) if failure.is_locked() && Instant::now() < deadline => {
+                warn!("the worker cannot start yet; retrying: {failure}");
+            }
+            result => return result,
+        }
+        sleep(LOCK_RETRY_DELAY).await;
+    }
+}
 
 pub(crate) async fn check_database<DB: Store>(pool: &Pool<DB>) -> Result<(), WorkerError> {
-    let ready = async {
+    let ready = || async move {
         let warnings = server::examine(pool).await?;
         migrate::require_migrated(pool).await?;
         id_sequences::repair(pool).await.map(|()| warnings)
     };
-    match ready.await {
+    match retry_locked(ready).await {
         Ok(warnings) => warnings.iter().for_each(|warning| warn!("{warning}")),
         Err(failure) => return Err(unreachable(pool).await.unwrap_or_else(|| WorkerError::startup(failure))),
     }
@@ -63,14 +83,18 @@ pub(crate) async fn register<DB: Store>(
     queues: &[&str],
     scopes: &watch::Sender<Vec<ConsumerScope>>,
 ) -> Result<ConsumerId, Failure> {
-    readers::check_owner(pool, registration, queues).await?;
-    let (name, options, id) =
-        (consumer.name(), consumer.options(), consumers::register(pool, registration).await?);
-    check_pending(pool, consumer, id).await?;
-    retention::declare_option(pool, id, options.retention).await?;
-    if options.by_day && options.retention.is_some() {
-        days::prepare(pool, id).await?;
-    }
+    let id = retry_locked(|| async move {
+        readers::check_owner(pool, registration, queues).await?;
+        let (options, id) = (consumer.options(), consumers::register(pool, registration).await?);
+        check_pending(pool, consumer, id).await?;
+        retention::declare_option(pool, id, options.retention).await?;
+        if options.by_day && options.retention.is_some() {
+            days::prepare(pool, id).await?;
+        }
+        Ok(id)
+    })
+    .await?;
+    let (name, options) = (consumer.name(), consumer.options());
     let (group, topics) =
         (registration.group.map(Into::into), registration.topics.iter().map(|&topic| topic.into()).collect());
     scopes.send_modify(|scopes| {
@@ -89,7 +113,7 @@ pub(crate) async fn register_provisionally<DB: Store>(
     queues: &[&str],
     scopes: &watch::Sender<Vec<ConsumerScope>>,
 ) -> Result<(), Failure> {
-    let Some(id) = consumers::check(pool, registration).await? else {
+    let Some(id) = retry_locked(|| consumers::check(pool, registration)).await? else {
         return register(pool, consumer, registration, queues, scopes).await.map(drop);
     };
     readers::check_owner(pool, registration, queues).await?;

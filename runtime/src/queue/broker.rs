@@ -18,6 +18,7 @@ use crate::context::{WorkerContext, lock, stopped};
 use crate::error::WorkerError;
 use crate::job::report::{self, MessageOrigin};
 use crate::job::{CrashStore, JobRequest, Slot};
+use crate::startup::retry_locked;
 use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
@@ -145,7 +146,7 @@ impl<DB: Store> BrokerFeed<DB> {
         // The first bookmark keeps `start_at = latest` in force if the broker loses the group.
         let backlog = with_request_timeout(self.source.backlog()).await.ok();
         let report = QueueReport { backlog: backlog.as_ref(), ..self.report(&terms) };
-        for other in readers::register(&self.binding.context.pool, report, keys_by_position)
+        for other in retry_locked(|| readers::register(&self.binding.context.pool, report, keys_by_position))
             .await
             .map_err(WorkerError::startup)?
         {

@@ -8,6 +8,7 @@ mod no_broker;
 mod options;
 mod readers;
 mod rescue;
+mod startup;
 mod storing;
 
 use std::time::Duration;

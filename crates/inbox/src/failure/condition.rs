@@ -48,7 +48,8 @@ impl Condition {
             "42P01" | "42703" | "42883" | "3F000" | "1" => Self::UndefinedObject,
             "55P03" => Self::LockTimeout,
             "57014" => Self::Cancelled,
-            "5" => Self::Busy,
+            // SQLITE_BUSY, and its variants RECOVERY, SNAPSHOT and TIMEOUT.
+            "5" | "261" | "517" | "773" => Self::Busy,
             _ if code.starts_with("22") => Self::InvalidData,
             _ if code.starts_with("25") => Self::TransactionState,
             _ => return None,
@@ -62,6 +63,13 @@ impl Condition {
 }
 
 impl Failure {
+    /// Returns whether another transaction's lock failed the statement.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_locked(&self) -> bool {
+        matches!(self.condition(), Some(Condition::Busy | Condition::LockTimeout | Condition::Deadlock))
+    }
+
     pub(crate) fn condition(&self) -> Option<Condition> {
         Condition::of_code(&self.sqlstate()?)
     }

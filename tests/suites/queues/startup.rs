@@ -1,0 +1,40 @@
+//! What a starting worker waits for.
+
+use std::time::Duration;
+
+use handstamp::testing::MemoryQueue;
+use handstamp::{Worker, idempotent};
+use sqlx::sqlite::SqliteConnectOptions;
+use sqlx::{SqliteConnection, SqlitePool};
+
+use crate::fixture::until;
+
+#[idempotent(consumer = "events", key = header("event_id"))]
+async fn event(connection: &mut SqliteConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT 1").execute(connection).await.map(drop)
+}
+
+async fn database(folder: &tempfile::TempDir, busy_timeout: Duration) -> SqlitePool {
+    let file = SqliteConnectOptions::new().filename(folder.path().join("inbox.db")).create_if_missing(true);
+    let pool = SqlitePool::connect_with(file.busy_timeout(busy_timeout)).await.unwrap();
+    handstamp::migrate(&pool).await.unwrap();
+    pool
+}
+
+#[tokio::test]
+async fn a_worker_outwaits_a_writer_that_exceeds_the_busy_timeout() {
+    let (folder, queue) = (tempfile::tempdir().unwrap(), MemoryQueue::new("events"));
+    let pool = database(&folder, Duration::from_millis(20)).await;
+    let writer = pool.begin_with("BEGIN IMMEDIATE").await.unwrap();
+    let worker = Worker::builder(pool).consume_from::<event>(queue.source());
+    let health = worker.health();
+    let started = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        writer.commit().await.unwrap();
+        until(async || health.is_serving()).await;
+    };
+    tokio::select! {
+        ended = worker.run() => panic!("{ended:?}"),
+        () = started => {}
+    }
+}
