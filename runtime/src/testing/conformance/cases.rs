@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{sleep, timeout};
 
 use super::TestQueue;
-use super::scene::{Process, Scene, demand, event, events, open, until};
+use super::scene::{Process, Scene, demand, event, events, open, receive, until};
 use super::tap::{Fault, event_id};
 use crate::queue::erase;
 use crate::{Message, WorkerError};
@@ -166,9 +166,7 @@ pub async fn a_frozen_worker_harms_nothing(queue: &impl TestQueue) {
 async fn receive_one<S: Source>(source: &S) -> Delivery<S::Receipt> {
     let received = async {
         loop {
-            if let Some(delivery) =
-                source.receive(1, Duration::from_secs(1)).await.expect("`receive` failed").pop()
-            {
+            if let Some(delivery) = receive(source, Duration::from_secs(1)).await {
                 return delivery;
             }
         }

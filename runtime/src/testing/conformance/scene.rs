@@ -13,7 +13,7 @@ use super::handlers::{by_key, in_order};
 use super::tap::{Controls, Fault, TICK, Tap, event_id};
 use crate::queue::{AnySource, erase};
 use crate::{Message, Worker, WorkerError};
-use handstamp_core::source::{Demand, Source, Terms};
+use handstamp_core::source::{Delivery, Demand, Source, SourceError, Terms};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter};
 use handstamp_ops::Intervals;
 
@@ -208,9 +208,34 @@ impl<'a, Q: TestQueue> Scene<'a, Q> {
             "the dead letters have other reasons than expected"
         );
         let (source, _) = open(self.queue).await;
-        let left = source.receive(1, quiet).await.expect("`receive` failed");
-        assert_eq!(left.first().map(|delivery| event_id(&delivery.message)), None, "the queue is not empty");
+        let left = receive(&source, quiet).await;
+        assert_eq!(left.map(|delivery| event_id(&delivery.message)), None, "the queue is not empty");
         source.close().await;
+    }
+}
+
+/// Receives at most one message. Like a worker, it reconnects if the broker is unavailable.
+pub(super) async fn receive<S: Source>(source: &S, wait: Duration) -> Option<Delivery<S::Receipt>> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match source.receive(1, wait).await {
+            Err(SourceError::Unavailable(_)) if Instant::now() < deadline => {}
+            received => return received.expect("`receive` failed").pop(),
+        }
+        source.close().await;
+        sleep(TICK).await;
+        connect(source).await;
+    }
+}
+
+async fn connect(source: &impl Source) -> Terms {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match source.open(&demand()).await {
+            Err(SourceError::Unavailable(_)) if Instant::now() < deadline => {}
+            opened => return opened.expect("`open` failed"),
+        }
+        sleep(TICK).await;
     }
 }
 
@@ -220,6 +245,6 @@ pub(super) fn demand() -> Demand {
 
 pub(super) async fn open<Q: TestQueue>(queue: &Q) -> (Q::Source, Terms) {
     let source = queue.source();
-    let terms = source.open(&demand()).await.expect("`open` failed");
+    let terms = connect(&source).await;
     (source, terms)
 }
