@@ -34,6 +34,8 @@ from azure.servicebus.management import ServiceBusAdministrationClient
 CONNECTION_STRING = os.environ["SERVICE_BUS_CONNECTION_STRING"]
 AMQP_ADDRESS = urlsplit(CONNECTION_STRING.split(";")[0].removeprefix("Endpoint=")).netloc
 MANAGEMENT_ADDRESS = urlsplit(os.environ["SERVICE_BUS_MANAGEMENT_URL"]).netloc
+# The seconds to wait for a message that must arrive.
+PATIENCE = 30
 
 
 class PlainTransport(RequestsTransport):
@@ -97,7 +99,7 @@ class FakeTest(unittest.TestCase):
         self.send(ServiceBusMessage(b"\0\xff", message_id="e1", application_properties={"event_id": "7"}))
         with self.receiver() as receiver:
             self.assertEqual(receiver.peek_messages(1)[0].message_id, "e1")
-            [message] = receiver.receive_messages(5, 1)
+            [message] = receiver.receive_messages(5, PATIENCE)
             self.assertEqual(b"".join(message.body), b"\0\xff")
             self.assertEqual(message.application_properties, {b"event_id": b"7"})
             self.assertEqual((message.delivery_count, message.sequence_number), (0, 1))
@@ -109,7 +111,7 @@ class FakeTest(unittest.TestCase):
         self.create_queue(lock_seconds=2)
         self.send(ServiceBusMessage("a"))
         with self.receiver() as receiver, self.receiver() as other:
-            [message] = receiver.receive_messages(1, 1)
+            [message] = receiver.receive_messages(1, PATIENCE)
             for _ in range(7):
                 before = message.locked_until_utc
                 assert before is not None
@@ -121,8 +123,8 @@ class FakeTest(unittest.TestCase):
         self.create_queue(lock_seconds=1)
         self.send(ServiceBusMessage("a"))
         with self.receiver() as receiver, self.receiver() as other:
-            [first] = receiver.receive_messages(1, 1)
-            [second] = other.receive_messages(1, 3)
+            [first] = receiver.receive_messages(1, PATIENCE)
+            [second] = other.receive_messages(1, PATIENCE)
             self.assertEqual((second.delivery_count, second.sequence_number), (1, first.sequence_number))
             self.assertNotEqual(second.lock_token, first.lock_token)
             # Otherwise the SDK refuses by its own clock, without asking the broker.
@@ -136,15 +138,15 @@ class FakeTest(unittest.TestCase):
         self.send(ServiceBusMessage("a"))
         with self.receiver() as receiver:
             for count in range(3):
-                [message] = receiver.receive_messages(1, 1)
+                [message] = receiver.receive_messages(1, PATIENCE)
                 self.assertEqual(message.delivery_count, count)
                 receiver.abandon_message(message)
             self.assertFalse(receiver.receive_messages(1, 0.5))
             self.send(ServiceBusMessage("b"))
-            [message] = receiver.receive_messages(1, 1)
+            [message] = receiver.receive_messages(1, PATIENCE)
             receiver.dead_letter_message(message, reason="mine")
         with self.receiver(sub_queue=ServiceBusSubQueue.DEAD_LETTER) as receiver:
-            reasons = [message.dead_letter_reason for message in receiver.receive_messages(2, 1)]
+            reasons = [message.dead_letter_reason for message in receiver.receive_messages(2, PATIENCE)]
         self.assertEqual(reasons, ["MaxDeliveryCountExceeded", "mine"])
 
     def test_a_session_is_exclusive_and_ordered_until_its_lock_expires(self) -> None:
@@ -152,7 +154,7 @@ class FakeTest(unittest.TestCase):
         self.send(*(ServiceBusMessage(f"A{number}", session_id="A") for number in range(3)))
         self.send(ServiceBusMessage("B0", session_id="B"))
         with self.receiver(session_id=NEXT_AVAILABLE_SESSION) as first:
-            messages = first.receive_messages(3, 1)
+            messages = first.receive_messages(3, PATIENCE)
             self.assertEqual((first.session.session_id, texts(messages)), ("A", ["A0", "A1", "A2"]))
             with self.assertRaises(SessionCannotBeLockedError), self.receiver(session_id="A"):
                 pass
@@ -164,7 +166,7 @@ class FakeTest(unittest.TestCase):
             first.complete_message(messages[0])
             time.sleep(6.5)
             with self.receiver(session_id="A") as successor:
-                messages = successor.receive_messages(2, 1)
+                messages = successor.receive_messages(2, PATIENCE)
                 counts = [message.delivery_count for message in messages]
                 self.assertEqual((texts(messages), counts), (["A1", "A2"], [1, 1]))
 
@@ -187,7 +189,7 @@ class FakeTest(unittest.TestCase):
             sender.send_messages(ServiceBusMessage("a"))
         for subscription in ("one", "two"):
             with self.client.get_subscription_receiver(self.name, subscription) as receiver:
-                [message] = receiver.receive_messages(2, 1)
+                [message] = receiver.receive_messages(2, PATIENCE)
                 self.assertEqual(str(message), "a")
                 receiver.complete_message(message)
 
@@ -206,20 +208,21 @@ class FakeTest(unittest.TestCase):
         self.send(ServiceBusMessage("a"))
         client = ServiceBusClient(AMQP_ADDRESS, BearerCredential(), use_tls=False, retry_total=0)
         with client, client.get_queue_receiver(self.name) as receiver:
-            [message] = receiver.receive_messages(1, 1)
+            [message] = receiver.receive_messages(1, PATIENCE)
             assert message.lock_token is not None
             receiver._settle_message_via_mgmt_link("completed", [message.lock_token])
             self.assertFalse(receiver.peek_messages(1, sequence_number=1))
 
     def test_a_backlog_arrives_in_order(self) -> None:
-        self.create_queue(lock_seconds=60)
+        self.create_queue(lock_seconds=300)
         sent = [str(number) for number in range(5000)]
         for start in range(0, len(sent), 500):
             self.send(*map(ServiceBusMessage, sent[start : start + 500]))
         self.assertEqual(self.admin.get_queue_runtime_properties(self.name).active_message_count, len(sent))
-        received = []
-        with self.receiver() as receiver:
-            while messages := receiver.receive_messages(500, 1):
+        received: list[str] = []
+        # Without prefetch, the SDK releases what arrives between calls. Its keep-alive thread races for the frames.
+        with self.receiver(prefetch_count=500, keep_alive=0) as receiver:
+            while len(received) < len(sent) and (messages := receiver.receive_messages(500, PATIENCE)):
                 received += texts(messages)
                 for message in messages:
                     receiver.complete_message(message)
