@@ -141,9 +141,10 @@ pub struct Terms {
     pub closes_for_free: bool,
     /// Whether groups can read different parts of the source, so that each needs its own bookmark, which must be one
     /// line without tabs. [`Demand::bookmark`] then has a line per group, latest first. Its first tab-separated field is
-    /// the bookmark, and its last is the group. The slowest group sets the retention cutoff.
+    /// the bookmark, if any, and its last is the group. A replaced group's line has no others. The slowest group sets the
+    /// retention cutoff.
     pub bookmark_per_group: bool,
-    /// The groups from which this one takes over, so that they no longer hold back the retention cutoff.
+    /// The groups from which this one takes over. They hold back the retention cutoff only while workers read them.
     pub replaced_groups: Vec<String>,
     /// Set if the broker keeps no order, to the remedy, such as `use a FIFO queue`.
     pub unordered: Option<String>,

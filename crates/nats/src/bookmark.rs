@@ -1,5 +1,6 @@
 //! The position that the database stores: `FLOOR STREAM_CREATED TIME SCOPE`. Older releases know the first three words.
 
+use handstamp_core::source::Demand;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -14,6 +15,8 @@ pub(crate) struct Bookmark {
     /// The server's time.
     pub time: String,
     pub scope: Option<Scope>,
+    /// The durable consumer under whose name it is stored.
+    pub group: Option<String>,
 }
 
 /// The durable consumer for which a bookmark vouches.
@@ -45,8 +48,9 @@ impl Bookmark {
         let filter = own
             .filter(|_| spec.subjects.is_empty())
             .map_or_else(|| Filter::of(&spec.subjects), |scope| scope.filter.clone());
-        let index = all.iter().position(|bookmark| {
-            bookmark.scope.as_ref().is_some_and(|scope| !scope.filter.intersection(&filter).0.is_empty())
+        let index = all.iter().position(|bookmark| match &bookmark.scope {
+            Some(scope) => !scope.filter.intersection(&filter).0.is_empty(),
+            None => bookmark.group.as_ref() == Some(&spec.name),
         });
         all.into_iter().nth(index.unwrap_or(0))
     }
@@ -63,8 +67,29 @@ impl Bookmark {
             stream_created: words.next()?.to_owned(),
             time: words.next()?.to_owned(),
             scope: words.next().and_then(|scope| serde_json::from_str(scope).ok()),
+            group: group(line).map(str::to_owned),
         })
     }
+}
+
+fn group(line: &str) -> Option<&str> {
+    Some(line.rsplit_once('\t')?.1)
+}
+
+/// Returns the other durable consumers that have certainly read some of this one's subjects.
+pub(crate) fn predecessors(demand: &Demand, own: &Scope) -> Vec<String> {
+    let reads_all = own.filter.0 == [">"];
+    let lines = demand.bookmark.as_deref().unwrap_or_default().split('\n');
+    let names = lines.filter_map(|line| match Bookmark::parse(line).and_then(|bookmark| bookmark.scope) {
+        Some(scope) => (!scope.filter.intersection(&own.filter).0.is_empty()).then_some(scope.durable),
+        None => group(line).or(demand.group.as_deref()).filter(|_| reads_all).map(str::to_owned),
+    });
+    names.filter(|name| *name != own.durable).collect()
+}
+
+/// Returns whether a durable consumer has stopped holding back the retention cutoff.
+pub(crate) fn is_replaced(demand: &Demand, name: &str) -> bool {
+    demand.bookmark.as_deref().unwrap_or_default().lines().any(|line| line.split('\t').skip(1).eq([name]))
 }
 
 /// Returns the consumer's bookmark, unless its floor is unknown.

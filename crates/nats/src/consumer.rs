@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
 use crate::api::{ApiError, ConsumerInfo, RawConsumerInfo, StreamInfo};
-use crate::bookmark::{Bookmark, Scope, bookmark};
+use crate::bookmark::{Bookmark, Scope, bookmark, predecessors};
 use crate::connection::Connection;
 use crate::position::Position;
 use crate::settings;
@@ -79,13 +79,7 @@ impl Consumer {
         let raw = raw.ok_or_else(|| SourceError::unavailable("the JetStream consumer was just deleted"))?;
         let scope = position.scope(&opened, raw.config);
         let (is_widened, first_unread) = (position.is_widened(&opened), position.first_unread(&opened));
-        let predecessors = scopes
-            .iter()
-            .filter(|other| {
-                other.durable != spec.name && !other.filter.intersection(&scope.filter).0.is_empty()
-            })
-            .map(|other| other.durable.clone())
-            .collect();
+        let predecessors = predecessors(demand, &scope);
         let reread_to = AtomicU64::new(scope.reread_to);
         let (is_deleted, is_edited) = Default::default();
         Ok(Self {

@@ -4,7 +4,7 @@ use handstamp_core::source::{Demand, SourceError};
 use serde_json::{Map, Value, json};
 
 use crate::api::{ApiError, ConsumerInfo, MessageResponse, StoredMessage, StreamInfo};
-use crate::bookmark::{Bookmark, Scope};
+use crate::bookmark::{Bookmark, Scope, is_replaced};
 use crate::connection::Connection;
 use crate::consumer::ConsumerSpec;
 use crate::filter::Filter;
@@ -60,8 +60,11 @@ impl Position<'_> {
     /// Refuses a recreated consumer that would skip messages, or repeat some whose keys the inbox may lack.
     pub async fn check(&self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         let Some(bookmark) = self.log_bookmark() else { return Ok(()) };
-        if !self.is_successor(consumer) || self.is_restored(bookmark) {
+        if self.is_restored(bookmark) {
             return Ok(());
+        }
+        if !self.is_successor(consumer) {
+            return self.check_revived(consumer, bookmark).await;
         }
         let filter = self.vouched(&Filter::of(consumer.config.filters()));
         let next = self.next_sequence(bookmark).await?;
@@ -77,6 +80,21 @@ impl Position<'_> {
             "would {harm}; recreate it with `deliver_policy: by_start_sequence` and `opt_start_seq: {next}`, or accept \
              its position with `handstamp progress drop`"
         )))
+    }
+
+    /// Refuses a replaced consumer that is behind its successor, which alone has set the retention cutoff since.
+    async fn check_revived(&self, consumer: &ConsumerInfo, bookmark: &Bookmark) -> Result<(), SourceError> {
+        if !(self.may_lack_keys() && is_replaced(self.demand, &self.spec.name)) {
+            return Ok(());
+        }
+        let (filter, next) = (Filter::of(consumer.config.filters()), self.next_sequence(bookmark).await?);
+        if self.has_message(&filter, consumer.floor() + 1, next).await? {
+            return Err(self.refusal(
+                "was replaced by another, and could repeat messages whose keys the inbox may lack; delete it, or \
+                 accept its position with `handstamp progress drop`",
+            ));
+        }
+        Ok(())
     }
 
     /// Returns the scope of the consumer's future bookmarks.
@@ -157,8 +175,9 @@ impl Position<'_> {
     }
 
     fn is_renamed(&self) -> bool {
-        self.remembered().is_none()
-            && self.demand.group.as_ref().is_some_and(|group| *group != self.spec.name)
+        let unscoped = self.bookmark.as_ref().filter(|bookmark| bookmark.scope.is_none());
+        let writer = unscoped.and_then(|bookmark| bookmark.group.as_ref()).or(self.demand.group.as_ref());
+        self.remembered().is_none() && writer.is_some_and(|group| *group != self.spec.name)
     }
 
     /// Returns whether the consumer replaces the one that wrote the bookmark.

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
 use super::SharedConnection;
-use super::bookmarks::GroupReport;
+use super::bookmarks::Groups;
 use super::consumers::{Consumer, ConsumerId};
 use super::dialect::Dialect;
 use super::progress::TrackedPartition;
@@ -148,11 +148,12 @@ pub(super) async fn write<DB: Store>(
         && let Some(group) = &terms.group
     {
         let known = read::<DB>(connection, consumer).await?;
-        merged_with = known.into_iter().find(|queue| queue.source == source).and_then(|queue| queue.bookmark);
-        let stored = merged_with.as_deref().unwrap_or_default();
-        let own = GroupReport { group, replaced: &terms.replaced_groups, caught_up_at };
-        bookmark = bookmark.map(|bookmark| own.merge(&bookmark, stored));
-        caught_up_at = own.slowest(stored);
+        let known = known.into_iter().find(|queue| queue.source == source);
+        let mut groups = known.as_ref().map(Groups::of).unwrap_or_default();
+        groups.report(group, bookmark, caught_up_at, now);
+        groups.replace(&terms.replaced_groups, now);
+        (bookmark, caught_up_at) = (Some(groups.encode()), groups.slowest());
+        merged_with = Some(known.and_then(|queue| queue.bookmark).unwrap_or_default());
     }
     // An older release writes only `seen_at`. Its worker counts as active, because it cannot say.
     let written: Vec<i32> = sql(r#"

@@ -172,3 +172,21 @@ async fn a_durable_replaces_only_those_that_read_its_subjects() -> Result<()> {
     }
     queue.delete().await
 }
+
+#[tokio::test]
+async fn a_replaced_durable_halts_if_its_keys_may_be_pruned() -> Result<()> {
+    let (queue, mut resumed) = filtered().await?;
+    queue.publish_to("eu", &numbered(2..3)).await?;
+    let successor = queue.source()?.durable("new").subject(queue.subject("eu"));
+    successor.open(&resumed).await?;
+    settle(&successor, &take(&successor, 1).await?, Settle::Ack).await;
+    let both = successor.backlog().await?.bookmark.zip(resumed.bookmark.take());
+    for (times, prunes, halts) in [("", true, true), ("", false, false), ("1\t1\t", true, false)] {
+        resumed.bookmark =
+            both.as_ref().map(|(new, old)| format!("{new}\t1\t1\tnew\n{old}\t{times}{DURABLE}"));
+        resumed.prunes = prunes;
+        let error = queue.source()?.open(&resumed).await.err();
+        assert_eq!(error.map(|error| error.to_string().contains("was replaced")), halts.then_some(true));
+    }
+    queue.delete().await
+}
