@@ -241,7 +241,8 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// # Ok(()) }
     /// ```
     ///
-    /// The server starts at once, and gets 10 seconds to finish its requests. The outbox relay stops after it.
+    /// The server starts once the database knows the consumers, so that its first request can submit a job. It gets 10
+    /// seconds to finish its requests. The outbox relay stops after it.
     ///
     /// So that the server stays available, the worker plans with half of the pool, and waits for a broker that is
     /// unreachable at startup. No handler runs until every broker has answered, but the outbox is relayed. A wrong

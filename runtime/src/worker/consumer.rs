@@ -11,7 +11,7 @@ use crate::startup;
 use handstamp_inbox::apply::{Consumer, banner};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::consumers::{self, ConsumerId};
 use handstamp_ops::tasks::ConsumerScope;
 
 pub(super) type ScopeSender = watch::Sender<Vec<ConsumerScope>>;
@@ -87,4 +87,19 @@ impl<DB: Store> WorkerConsumer<DB> {
         let registration = self.handler.registration(self.group.as_deref(), &topics);
         startup::register_provisionally(pool, &self.handler, &registration, &queues, scopes).await
     }
+}
+
+/// Registers the consumers that the database does not know, without waiting for their brokers.
+pub(super) async fn register_new<DB: Store>(
+    pool: &Pool<DB>,
+    all: &[WorkerConsumer<DB>],
+    scopes: &ScopeSender,
+) -> Result<(), Failure> {
+    let known = consumers::list(pool).await?;
+    for consumer in all {
+        if known.iter().all(|known| known.name != consumer.handler.name()) {
+            consumer.register_provisionally(pool, scopes).await?;
+        }
+    }
+    Ok(())
 }

@@ -37,13 +37,14 @@ async fn run<DB: Store>(
 async fn supervise<DB: Store>(
     config: WorkerConfig<DB>,
     mut signal: Running,
-    server: Option<Server>,
+    mut server: Option<Server>,
 ) -> Result<(), WorkerError> {
     let health = config.health.clone();
     let (spawner, mut new_drivers) = mpsc::unbounded_channel();
     let mut tasks = Tasks::new(spawner);
     let mut drivers = JoinSet::new();
     let has_server = server.is_some();
+    let gate = server.as_mut().and_then(|server| server.gate.take());
     let stopping = stopped(tasks.stop_drivers.subscribe());
     match server {
         Some(server) => drivers.spawn(serve(server, stopping, config.intervals.drain)),
@@ -51,7 +52,7 @@ async fn supervise<DB: Store>(
         None => drivers.spawn(stopping.map(Ok)),
     };
     let mut result = {
-        let mut startup = Box::pin(start(config, &mut tasks));
+        let mut startup = Box::pin(start(config, &mut tasks, gate));
         let mut has_started = false;
         loop {
             tokio::select! {

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tracing::warn;
@@ -33,10 +34,14 @@ impl fmt::Debug for Shutdown {
     }
 }
 
+/// Holds back a server until it is dropped.
+pub(super) type ServerGate = oneshot::Sender<()>;
+
 /// A running server. Dropping it tells the server to stop.
 pub(super) struct Server {
     task: JoinHandle<Result<(), WorkerError>>,
     stop: StopSignal,
+    pub(super) gate: Option<ServerGate>,
 }
 
 impl Server {
@@ -47,8 +52,12 @@ impl Server {
     {
         let stop = StopSignal::default();
         let serving = start(Shutdown(Box::pin(stopped(stop.subscribe())))).into_future();
-        let task = tokio::spawn(async { serving.await.map_err(|error| WorkerError::Server(error.into())) });
-        Self { task, stop }
+        let (gate, opened) = oneshot::channel::<()>();
+        let task = tokio::spawn(async {
+            let _dropped = opened.await;
+            serving.await.map_err(|error| WorkerError::Server(error.into()))
+        });
+        Self { task, stop, gate: Some(gate) }
     }
 
     /// Completes when the server ends. Do not use the server afterwards.

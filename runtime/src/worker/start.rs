@@ -12,7 +12,8 @@ use tracing::warn;
 
 use super::brokers::{Brokers, OpenSources};
 use super::config::WorkerConfig;
-use super::consumer::{ScopeSender, WorkerConsumer};
+use super::consumer::{ScopeSender, WorkerConsumer, register_new};
+use super::server::ServerGate;
 use super::tasks::Tasks;
 use crate::context::WorkerContext;
 use crate::error::WorkerError;
@@ -38,6 +39,7 @@ use handstamp_ops::{batching, names};
 pub(super) async fn start<DB: Store>(
     mut config: WorkerConfig<DB>,
     tasks: &mut Tasks,
+    gate: Option<ServerGate>,
 ) -> Result<(), WorkerError> {
     let (max_running, jobs) = config.check()?;
     let consumers = WorkerConsumer::all(&config);
@@ -86,10 +88,14 @@ pub(super) async fn start<DB: Store>(
         waits_for_brokers: config.has_server,
     });
     let scopes = ScopeSender::default();
-    // A server can enqueue for these as soon as they are registered.
     for consumer in consumers.iter().filter(|consumer| !consumer.reads_broker()) {
         consumer.register(&pool, &scopes).await.map_err(WorkerError::startup)?;
     }
+    // The server's first request may enqueue for any consumer.
+    if gate.is_some() {
+        register_new(&pool, &consumers, &scopes).await.map_err(WorkerError::startup)?;
+    }
+    drop(gate);
     let brokers = Brokers {
         #[cfg(feature = "kafka")]
         log: config.log,

@@ -38,3 +38,25 @@ async fn a_worker_outwaits_a_writer_that_exceeds_the_busy_timeout() {
         () = started => {}
     }
 }
+
+#[idempotent(consumer = "jobs", key = header("event_id"))]
+async fn job(connection: &mut SqliteConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT 1").execute(connection).await.map(drop)
+}
+
+#[tokio::test]
+async fn the_first_request_of_a_first_deploy_can_enqueue() {
+    let (folder, queue) = (tempfile::tempdir().unwrap(), MemoryQueue::new("events"));
+    let pool = database(&folder, Duration::from_mins(1)).await;
+    let mut worker =
+        Worker::builder(pool.clone()).consume_from::<event>(queue.source()).consume_enqueued::<job>();
+    let outbox = worker.outbox();
+    let served = worker.run_with(|_| async move {
+        let mut transaction = pool.begin().await?;
+        for consumer in ["jobs", "events"] {
+            outbox.enqueue(&mut transaction, consumer, &0).await.unwrap();
+        }
+        transaction.commit().await
+    });
+    served.await.unwrap();
+}
