@@ -28,6 +28,7 @@ pub struct Endpoint {
     scope: Arc<ReadScope>,
     respond: Arc<dyn Fn(Request) -> BoxFuture<'static, Reply> + Send + Sync>,
     body_limit: usize,
+    challenge: &'static str,
 }
 
 /// Creates an axum handler that runs `H` once for a caller's `Idempotency-Key`, and repeats its reply to every retry.
@@ -77,6 +78,7 @@ pub fn endpoint_with_state<H: RequestHandler>(
         scope: Arc::new(scope),
         respond: Arc::new(move |request| Box::pin(Arc::clone(&responder).respond(request))),
         body_limit: BODY_LIMIT,
+        challenge: "Bearer",
     }
 }
 
@@ -86,10 +88,17 @@ impl Endpoint {
         Self { body_limit: bytes, ..self }
     }
 
+    /// Sets the `WWW-Authenticate` header of a 401, which names your authentication scheme. The default is `Bearer`.
+    pub fn challenge(self, challenge: &'static str) -> Self {
+        Self { challenge, ..self }
+    }
+
     async fn read(&self, mut head: Parts, body: Body) -> Result<Request, Reply> {
         let invalid = |detail| Reply::problem(400, "The request is invalid", detail);
-        let scope = (self.scope)(&head)
-            .ok_or_else(|| Reply::problem(401, "The caller is unknown", "authenticate the request"))?;
+        let scope = (self.scope)(&head).ok_or_else(|| {
+            Reply::problem(401, "The caller is unknown", "authenticate the request")
+                .header("www-authenticate", self.challenge)
+        })?;
         // A nested router strips its prefix from `head.uri`.
         let uri = head.extensions.get().map_or(&head.uri, |OriginalUri(uri)| uri);
         let mut request =

@@ -8,7 +8,7 @@ use std::time::Instant;
 use axum::body::{Bytes, to_bytes};
 use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::http::header::RETRY_AFTER;
+use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
 use http_body_util::LengthLimitError;
@@ -170,7 +170,7 @@ impl WebhookReceiver {
         }
         // A custom verifier's error may quote a secret.
         let text = if self.signature.scheme().is_some() { reason } else { "verification failed".to_owned() };
-        self.refuse(StatusCode::UNAUTHORIZED, text)
+        ([(WWW_AUTHENTICATE, "Signature")], self.refuse(StatusCode::UNAUTHORIZED, text)).into_response()
     }
 
     /// Logs at a limited rate, because anyone can send such a request.

@@ -69,6 +69,8 @@ async fn a_clients_mistake_gets_a_problem_and_parks_nothing() {
     ] {
         let response = send(&pool, mistake).await;
         assert_eq!(response.status().as_u16(), status);
+        let challenge = response.headers().get("www-authenticate").map(|value| value.to_str().unwrap());
+        assert_eq!(challenge, (status == 401).then_some("Bearer"));
         assert_eq!(response.headers()["content-type"], "application/problem+json");
     }
     assert_eq!((effects(&pool).await.len(), parked(&pool).await.len()), (1, 0));
