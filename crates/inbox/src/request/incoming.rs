@@ -126,16 +126,17 @@ impl Request {
 /// Reads the draft's quoted string (RFC 8941, section 3.3.3), or the bare text that most clients send.
 fn parse_key(value: &[u8]) -> Option<Vec<u8>> {
     let key = match value.trim_ascii() {
-        [b'"', quoted @ .., b'"'] => {
+        [b'"', quoted @ ..] => {
             let (mut key, mut bytes) = (Vec::new(), quoted.iter().copied());
-            while let Some(byte) = bytes.next() {
-                key.push(match byte {
+            loop {
+                key.push(match bytes.next()? {
                     b'\\' => bytes.next().filter(|escaped| matches!(escaped, b'"' | b'\\'))?,
-                    b'"' => return None,
+                    b'"' => break,
                     other => other,
                 });
             }
-            key
+            // Parameters are not part of the key, and the draft defines none.
+            matches!(bytes.next(), None | Some(b';')).then_some(key)?
         }
         bare => bare.to_vec(),
     };
@@ -148,4 +149,21 @@ pub(crate) fn fingerprint(body: Fingerprint, message: &Message) -> Fingerprint {
     let identity = message.headers().get_all(IDENTITY).find_map(|hash| hash?.first_chunk().copied());
     let mix = |hash| hash ^ identity.map_or(0, i64::from_be_bytes);
     Fingerprint { raw: mix(body.raw), canonical: mix(body.canonical), stable: body.stable.map(mix) }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn parameters_are_not_part_of_a_quoted_key() {
+        for (value, key) in [
+            (r#""a";v=1"#, Some("a")),
+            (r#""a";v="b""#, Some("a")),
+            (r#""a\";b""#, Some("a\";b")),
+            ("a;v=1", Some("a;v=1")),
+            (r#""a", "b""#, None),
+            ("\"a", None),
+        ] {
+            assert_eq!(super::parse_key(value.as_bytes()).as_deref(), key.map(str::as_bytes), "{value}");
+        }
+    }
 }
