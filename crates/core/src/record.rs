@@ -29,7 +29,7 @@ pub fn check_destination(name: &str) -> Result<(), String> {
 }
 
 /// A record to publish.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     destination: Option<String>,
     topic: String,

@@ -24,9 +24,9 @@ use handstamp_core::record::Record;
 /// ```
 ///
 /// The message has an `event_id` header and, with the feature `opentelemetry`, the trace context.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a job does nothing until it is passed to `submit` or a `Timer`"]
-pub struct Job(FollowUp);
+pub struct Job(pub(super) FollowUp);
 
 impl Job {
     /// Creates a job for the handler `H`. The payload is the `T` of its `Json<T>`, or `()` if it reads none. If the payload

@@ -23,7 +23,7 @@ pub(crate) enum Recipient {
 }
 
 /// A job or an event, for now or for later.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FollowUp {
     recipient: Recipient,
     /// Its contents, or the error of serializing them.
@@ -101,6 +101,24 @@ pub enum RecordedStep {
 impl RecordedStep {
     pub(crate) fn write(follow_up: impl Into<FollowUp>) -> Self {
         Self::Write(Box::new(follow_up.into()))
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl RecordedStep {
+    pub(crate) fn job(&self) -> Option<Job> {
+        let Self::Write(follow_up) = self else { return None };
+        follow_up.due.is_none().then(|| Job(FollowUp::clone(follow_up)))
+    }
+
+    pub(crate) fn timer(&self) -> Option<Timer> {
+        let Self::Write(follow_up) = self else { return None };
+        follow_up.due.is_some().then(|| Timer(FollowUp::clone(follow_up)))
+    }
+
+    pub(crate) fn cancelled_timer(&self) -> Option<TimerName> {
+        let Self::Cancel(name) = self else { return None };
+        Some(name.clone())
     }
 }
 

@@ -29,9 +29,9 @@ const MAX_MS: i64 = 1_000 * 365 * 86_400_000;
 ///     sqlx::query("DELETE FROM orders WHERE id = $1 AND NOT paid").bind(id).execute(conn).await.map(drop)
 /// }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a timer does nothing until it is passed to `schedule`"]
-pub struct Timer(FollowUp);
+pub struct Timer(pub(super) FollowUp);
 
 /// What a [`Timer`] does: run a [`Job`], or publish a [`Record`].
 #[diagnostic::on_unimplemented(
@@ -111,7 +111,7 @@ pub(super) fn check_name(name: &str) -> sqlx::Result<()> {
 }
 
 /// A timer is due once both its delay and its time have passed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DueTime {
     pub(crate) delay_ms: i64,
     pub(crate) unix_ms: i64,

@@ -140,6 +140,39 @@ impl Effects {
         &self.output.records
     }
 
+    /// Returns the submitted jobs, in order.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use handstamp::{Effects, Job, Timer, TimerName};
+    ///
+    /// let reminder = Timer::after(Duration::from_secs(90), Job::untyped("reminders", &7));
+    /// let mut fx = Effects::new();
+    /// fx.submit(Job::untyped("invoices", &7));
+    /// fx.schedule(reminder.clone());
+    /// fx.cancel_timer(TimerName::untyped_job("expiries", "7"));
+    ///
+    /// assert_eq!(fx.jobs(), [Job::untyped("invoices", &7)]);
+    /// assert_eq!(fx.timers(), [reminder]);
+    /// assert_eq!(fx.cancelled_timers(), [TimerName::untyped_job("expiries", "7")]);
+    /// ```
+    #[must_use]
+    pub fn jobs(&self) -> Vec<Job> {
+        self.output.steps.iter().filter_map(RecordedStep::job).collect()
+    }
+
+    /// Returns the scheduled timers in order, including any that a later call replaces or cancels.
+    #[must_use]
+    pub fn timers(&self) -> Vec<Timer> {
+        self.output.steps.iter().filter_map(RecordedStep::timer).collect()
+    }
+
+    /// Returns the names of the cancelled timers, in order.
+    #[must_use]
+    pub fn cancelled_timers(&self) -> Vec<TimerName> {
+        self.output.steps.iter().filter_map(RecordedStep::cancelled_timer).collect()
+    }
+
     /// Returns the recorded statements, in order.
     #[must_use]
     pub fn recorded(&self) -> &[Effect] {
