@@ -39,6 +39,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An open inbox transaction, for handlers that need more than its connection. Dereferences to that connection.
 ///
+/// Pass `&mut **inbox` to an sqlx query. With fewer stars, the compiler reports that `Executor` is not implemented.
+///
 /// Only the runtime can make one, so a handler that takes it can only be called through its inbox.
 #[derive(Debug)]
 pub struct Inbox<DB: Store> {
