@@ -6,8 +6,8 @@ use shipped::Deposit;
 use uuid::Uuid;
 
 pub const PARTITIONS: i32 = 6;
-/// The number of accounts. Each belongs to one partition.
-pub const ACCOUNTS: i64 = 120;
+/// The number of accounts. Each belongs to one partition, so every partition count must divide this.
+pub const ACCOUNTS: i64 = 1_080;
 /// The amount of every deposit.
 pub const AMOUNT: i64 = 5;
 
