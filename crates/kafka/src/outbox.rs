@@ -62,13 +62,12 @@ impl Sink for Sender {
 impl Sender {
     pub fn new(kafka: &Kafka) -> Self {
         let batch_bytes = kafka.get("batch.size").and_then(|size| size.parse().ok()).unwrap_or(BATCH_BYTES);
-        Self {
-            kafka: kafka.clone(),
-            config: dlq::config(kafka),
-            batch_bytes,
-            described: BTreeSet::new(),
-            producer: None,
+        let mut config = dlq::config(kafka);
+        // A round queues all its events at once, so the default of 5 ms would wait for nothing.
+        if config.get("linger.ms").is_none() {
+            config.set("linger.ms", "1");
         }
+        Self { kafka: kafka.clone(), config, batch_bytes, described: BTreeSet::new(), producer: None }
     }
 
     /// Lowers the batch size to the limits of topics. Without the `DescribeConfigs` privilege, refusals lower it
