@@ -50,7 +50,8 @@ impl Outbox {
 
     /// Publishes an event if and only if `transaction` commits. Returns the event's id, by default a version 7 UUID.
     ///
-    /// An idle relay finds the event within 200 ms of the commit. Delivery is at least once.
+    /// An idle relay finds the event within 200 ms of the commit, and usually much sooner in the same process.
+    /// Delivery is at least once.
     ///
     /// Of two events with the same topic and key, the first is sent first if it was published earlier in the same
     /// transaction, or its transaction had committed when the second was published. So publish *after* the statement that

@@ -68,9 +68,17 @@ impl<DB: Store, S: Sink> MaintenanceTask for OutboxRelay<DB, S> {
         {
             return;
         }
-        tokio::time::sleep(delay).await;
+        let is_empty = self.scheduler.is_empty() && self.route.conflict.is_none();
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = self.known.until_hinted(WorkKind::Events, &self.destination), if is_empty => return,
+        }
         if self.scheduler.is_empty() && self.route.unconfirmed().is_none() {
-            self.known.until(WorkKind::Events, Some(&self.destination)).await;
+            tokio::select! {
+                biased;
+                () = self.known.until_hinted(WorkKind::Events, &self.destination) => {}
+                () = self.known.until(WorkKind::Events, Some(&self.destination)) => {}
+            }
         }
     }
 }

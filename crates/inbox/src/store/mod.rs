@@ -11,6 +11,7 @@ pub mod dead_letters;
 mod dialect;
 pub mod effects;
 mod floors;
+pub mod hints;
 pub mod id_sequences;
 pub mod leases;
 pub(crate) mod migrations;

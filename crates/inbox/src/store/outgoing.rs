@@ -2,8 +2,9 @@
 
 use super::consumers::{self, ConsumerId};
 use super::dead_letters::{DIRECT_SOURCE, NO_UNIT, digest};
-use super::id_sequences;
+use super::poll::WorkKind;
 use super::sql::{Session, Syntax, Value};
+use super::{hints, id_sequences};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, KAFKA, NewEvent};
@@ -43,6 +44,7 @@ pub(crate) async fn publish(
     ];
     for _ in 0..id_sequences::INSERT_ATTEMPTS {
         if session.has_rows(insert, &values).await? {
+            hints::send(WorkKind::Events, destination);
             return Ok(());
         }
         id_sequences::repair_in(session).await?;
@@ -90,6 +92,7 @@ pub(crate) async fn enqueue(
     ];
     for _ in 0..id_sequences::INSERT_ATTEMPTS {
         if session.has_rows(INSERT, &values).await? {
+            hints::send(WorkKind::Due, consumer);
             return Ok(());
         }
         require_consumer(session, consumer).await?;

@@ -1,14 +1,16 @@
 //! Polls for all of a worker's parts at once. A part that has found nothing to do waits for [`KnownWork`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::MaintenanceTask;
 use handstamp_core::error::BoxError;
 use handstamp_flow::poll::{RecentRows, ScanPace};
 use handstamp_flow::relay::RelayScheduler;
+use handstamp_inbox::store::hints::HintListener;
 pub use handstamp_inbox::store::poll::WorkKind;
 use handstamp_inbox::store::{SharedConnection, Store, id_sequences, poll};
 
@@ -18,26 +20,40 @@ struct Findings {
     recent: RecentRows,
 }
 
+type Wakers = BTreeMap<(WorkKind, String), Arc<Notify>>;
+
 /// What the last poll found. Without one, any work may exist, so each part polls and reports errors by itself.
 #[derive(Clone, Debug, Default)]
-pub struct KnownWork(watch::Sender<Option<Findings>>);
+pub struct KnownWork {
+    findings: watch::Sender<Option<Findings>>,
+    wakers: Arc<Mutex<Wakers>>,
+}
 
 impl KnownWork {
     /// Returns whether work may exist for a consumer or destination, or with `None` for any.
     #[must_use]
     pub fn has(&self, kind: WorkKind, name: Option<&str>) -> bool {
-        may_have(self.0.borrow().as_ref(), kind, name)
+        may_have(self.findings.borrow().as_ref(), kind, name)
     }
 
     /// Completes once [`Self::has`] is true.
     pub async fn until(&self, kind: WorkKind, name: Option<&str>) {
         // This holds a sender, so the channel never closes.
-        drop(self.0.subscribe().wait_for(|found| may_have(found.as_ref(), kind, name)).await);
+        drop(self.findings.subscribe().wait_for(|found| may_have(found.as_ref(), kind, name)).await);
+    }
+
+    /// Completes once a poll has found work that this process wrote, even if that was before the call.
+    pub async fn until_hinted(&self, kind: WorkKind, name: &str) {
+        self.waker((kind, name.to_owned())).notified().await;
+    }
+
+    fn waker(&self, subject: (WorkKind, String)) -> Arc<Notify> {
+        self.wakers.lock().unwrap_or_else(PoisonError::into_inner).entry(subject).or_default().clone()
     }
 
     #[must_use]
     pub fn recent(&self) -> RecentRows {
-        self.0.borrow().as_ref().map(|found| found.recent).unwrap_or_default()
+        self.findings.borrow().as_ref().map(|found| found.recent).unwrap_or_default()
     }
 
     /// Returns the least time between two scans of a whole table.
@@ -55,6 +71,7 @@ fn may_have(found: Option<&Findings>, kind: WorkKind, name: Option<&str>) -> boo
 pub struct Poller<DB: Store> {
     connection: SharedConnection<DB>,
     known: KnownWork,
+    hints: Arc<HintListener>,
     consumers: Vec<&'static str>,
     has_outbox: bool,
     period: Duration,
@@ -77,6 +94,7 @@ impl<DB: Store> Poller<DB> {
         Self {
             connection: connection.clone(),
             known: known.clone(),
+            hints: HintListener::register(consumers.clone(), has_outbox),
             consumers,
             has_outbox,
             period: period.min(RelayScheduler::POLL_INTERVAL.into()),
@@ -100,6 +118,9 @@ impl<DB: Store> Poller<DB> {
             id_sequences::repair(self.connection.pool()).await?;
         }
         self.last_ids = polled.last_ids;
+        for subject in self.hints.polled(started, &polled.work) {
+            self.known.waker(subject).notify_one();
+        }
         self.work.extend(polled.work);
         Ok(Findings { work: self.work.clone(), recent: self.pace.polled(polled.last_ids) })
     }
@@ -111,8 +132,18 @@ impl<DB: Store> MaintenanceTask for Poller<DB> {
     async fn pass(&mut self) -> Result<Duration, BoxError> {
         let polled = self.poll().await;
         let found = polled.as_ref().ok();
-        self.known.0.send_if_modified(|known| std::mem::replace(known, found.cloned()).as_ref() != found);
+        self.known
+            .findings
+            .send_if_modified(|known| std::mem::replace(known, found.cloned()).as_ref() != found);
         polled.map(|_| self.period)
+    }
+
+    async fn wait(&mut self, delay: Duration) {
+        let has_succeeded = self.known.findings.borrow().is_some();
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = self.hints.until_due(), if has_succeeded => {}
+        }
     }
 
     async fn finish(&mut self) {
@@ -122,6 +153,6 @@ impl<DB: Store> MaintenanceTask for Poller<DB> {
 
 impl<DB: Store> Drop for Poller<DB> {
     fn drop(&mut self) {
-        self.known.0.send_replace(None);
+        self.known.findings.send_replace(None);
     }
 }

@@ -51,6 +51,7 @@ impl<DB: Store> HeldFeed<DB> {
                     search.expect_new();
                     self.pace().expect_more();
                 }
+                () = context.known.until_hinted(WorkKind::Due, consumer.name()) => search.expect_new(),
                 () = may_have_work => {}
                 () = self.shared.changed.notified() => continue,
             }
