@@ -3,6 +3,7 @@
 use super::{QueueAction, QueueConfig, QueueScheduler};
 use crate::{OnFailure, Order};
 
+/// Low, because the messages' size and the handler's speed are unknown at the start.
 const MIN_PREFETCH: usize = 16;
 /// One message runs while the next arrives, however large they are.
 const MIN_LARGE: usize = 2;

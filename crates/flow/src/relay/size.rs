@@ -5,6 +5,7 @@ use crate::Millis;
 
 /// How long a round should take at most. A sink has five seconds.
 const TARGET: Millis = Millis(3_500);
+/// Limits growth per round, because a small round's duration says little about a large one's.
 const MAX_GROWTH: u64 = 4;
 
 /// The maximum number of events in a round.

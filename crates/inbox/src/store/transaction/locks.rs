@@ -14,6 +14,7 @@ use crate::store::transaction::within;
 use handstamp_flow::{Interruption, LockLimits, LockProbe, LockWatch, Millis};
 
 /// How long a probe waits for an exhausted pool before it opens a connection of its own.
+/// Short, because the calls that it must watch may hold every connection.
 const POOL_TIMEOUT: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
