@@ -3,6 +3,7 @@
 //! applied twice is seen.
 
 mod backlog;
+mod batch_savepoint;
 mod bulk;
 mod contention;
 mod crash_isolation;
