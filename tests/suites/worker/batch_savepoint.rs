@@ -33,6 +33,7 @@ enum Fault {
     SwallowedError,
     NestedSavepoint,
     CancelledBegin,
+    CancelledCommit,
     Hang,
 }
 
@@ -52,6 +53,10 @@ async fn post(Json(entry): Json<Entry>, transaction: &mut PgTransaction<'_>) -> 
     let Entry { number, fault } = entry;
     let connection: &mut PgConnection = transaction;
     let place = insert(connection, number).await?;
+    if fault == Fault::CancelledCommit && place == CULPRIT_PLACE - 10 {
+        // sqlx leaves this savepoint defined, and gives the culprit's the same name.
+        connection.begin().await?.rollback().await?;
+    }
     let Some(calls) = count_culprit_call(fault, number, place) else { return Ok(()) };
     match fault {
         Fault::Rejection => return Err(reject("the account is closed").into()),
@@ -75,6 +80,10 @@ async fn post(Json(entry): Json<Entry>, transaction: &mut PgTransaction<'_>) -> 
         Fault::CancelledBegin if calls <= FAULTY_CALLS => {
             // The server occasionally answers within one poll.
             while connection.begin().now_or_never().is_some() {}
+        }
+        Fault::CancelledCommit if calls == 1 => {
+            while connection.begin().await?.commit().now_or_never().is_some() {}
+            sqlx::query("SELECT 1").execute(connection).await?;
         }
         Fault::Hang => drop(HANG.acquire().await),
         _ => {}
@@ -190,5 +199,11 @@ async fn other_keys_finish_while_one_hangs() {
     assert!(rest_of_key(culprit).iter().all(|number| !applied.contains(number)));
     assert!(fixture.committed(0).await.unwrap_or(0) <= culprit);
     HANG.close();
+    finish(&fixture, worker, &[]).await;
+}
+
+#[tokio::test]
+async fn a_cancelled_nested_commit_loses_no_write() {
+    let (fixture, worker, _) = start(Fault::CancelledCommit).await;
     finish(&fixture, worker, &[]).await;
 }
