@@ -72,7 +72,10 @@ impl HeldSearch {
     pub fn limit_to(&mut self, now: Millis, recent: RecentRows) {
         self.has_cycled &= self.recent.scanned_at == recent.scanned_at;
         self.recent = recent;
-        if self.rear.after == 0 && self.rear.due <= now && std::mem::replace(&mut self.has_cycled, true) {
+        if self.rear.after == 0
+            && self.rear.due.max(self.gathers_until) <= now
+            && std::mem::replace(&mut self.has_cycled, true)
+        {
             self.rear.after = recent.after[0];
         }
     }
@@ -195,6 +198,15 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+
+    #[test]
+    fn gathering_does_not_use_up_the_scan_of_old_rows() {
+        let mut search = HeldSearch { gathers_until: Millis(100), ..HeldSearch::new(Millis(250)) };
+        let recent = RecentRows { rest: Millis(1_000), scanned_at: Millis(1), after: [5_000; 3] };
+        search.limit_to(Millis(50), recent);
+        search.limit_to(Millis(100), recent);
+        assert_eq!(search.scans(Millis(100))[0].after, 0);
+    }
 
     #[test]
     fn steady_traffic_gathers_only_while_scans_are_expensive() {
