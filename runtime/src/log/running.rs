@@ -32,7 +32,7 @@ impl RunningJob {
             lane,
             sub_lane,
             records: positions.collect(),
-            is_shared: job.parts.len() > 1,
+            is_shared: job.parts.len() > 1 || !job.parts[0].joined.is_empty(),
             first: Arc::clone(&records[0].handle),
             attempt: job.attempt,
             started: Instant::now(),
