@@ -34,6 +34,8 @@ enum Fault {
     NestedSavepoint,
     CancelledBegin,
     CancelledCommit,
+    CancelledCommitAfterRollback,
+    CancelledCommitOnConnection,
     Hang,
 }
 
@@ -50,12 +52,26 @@ struct Entry {
 
 #[idempotent(consumer = "entries", key = header("event_id"), order = key, attempts = 5, timeout = "10 minutes")]
 async fn post(Json(entry): Json<Entry>, transaction: &mut PgTransaction<'_>) -> Result<(), BoxError> {
-    let Entry { number, fault } = entry;
-    let connection: &mut PgConnection = transaction;
+    write(entry, transaction).await
+}
+
+#[idempotent(consumer = "entries", key = header("event_id"), order = key, attempts = 5)]
+async fn post_on_connection(Json(entry): Json<Entry>, connection: &mut PgConnection) -> Result<(), BoxError> {
+    write(entry, connection).await
+}
+
+async fn write(Entry { number, fault }: Entry, connection: &mut PgConnection) -> Result<(), BoxError> {
     let place = insert(connection, number).await?;
-    if fault == Fault::CancelledCommit && place == CULPRIT_PLACE - 10 {
-        // sqlx leaves this savepoint defined, and gives the culprit's the same name.
-        connection.begin().await?.rollback().await?;
+    let follows_rollback =
+        matches!(fault, Fault::CancelledCommitAfterRollback | Fault::CancelledCommitOnConnection);
+    // The fault recurs in every batch, so it meets the worker both before and after it takes precautions.
+    if follows_rollback && (MESSAGES / 2..MESSAGES * 3 / 4).contains(&number) {
+        match place {
+            // sqlx leaves this savepoint defined, and gives the later one the same name.
+            1 => connection.begin().await?.rollback().await?,
+            10 => cancel_commit(connection).await?,
+            _ => {}
+        }
     }
     let Some(calls) = count_culprit_call(fault, number, place) else { return Ok(()) };
     match fault {
@@ -81,14 +97,16 @@ async fn post(Json(entry): Json<Entry>, transaction: &mut PgTransaction<'_>) -> 
             // The server occasionally answers within one poll.
             while connection.begin().now_or_never().is_some() {}
         }
-        Fault::CancelledCommit if calls == 1 => {
-            while connection.begin().await?.commit().now_or_never().is_some() {}
-            sqlx::query("SELECT 1").execute(connection).await?;
-        }
+        Fault::CancelledCommit if calls == 1 => cancel_commit(connection).await?,
         Fault::Hang => drop(HANG.acquire().await),
         _ => {}
     }
     Ok(())
+}
+
+async fn cancel_commit(connection: &mut PgConnection) -> sqlx::Result<()> {
+    while connection.begin().await?.commit().now_or_never().is_some() {}
+    sqlx::query("SELECT 1").execute(connection).await.map(drop)
 }
 
 /// Writes an entry, and returns its place in the transaction.
@@ -119,7 +137,12 @@ async fn start(fault: Fault) -> (WorkerFixture, Running, i64) {
             .key(format!("account-{}", number % KEYS))
     });
     fixture.topic.produce_all(records).await;
-    let worker = Running::start(fixture.worker().max_connections(4).consume::<post>(fixture.topic.name()));
+    let worker = fixture.worker().max_connections(4);
+    let worker = Running::start(if fault == Fault::CancelledCommitOnConnection {
+        worker.consume::<post_on_connection>(fixture.topic.name())
+    } else {
+        worker.consume::<post>(fixture.topic.name())
+    });
     let (culprit, _) = eventually(SOON, async || {
         CULPRITS.lock().expect("no holder panics").get(&fault).copied().context("no batch is large enough")
     })
@@ -205,5 +228,17 @@ async fn other_keys_finish_while_one_hangs() {
 #[tokio::test]
 async fn a_cancelled_nested_commit_loses_no_write() {
     let (fixture, worker, _) = start(Fault::CancelledCommit).await;
+    finish(&fixture, worker, &[]).await;
+}
+
+#[tokio::test]
+async fn a_cancelled_commit_does_not_reach_the_savepoint_of_an_earlier_call() {
+    let (fixture, worker, _) = start(Fault::CancelledCommitAfterRollback).await;
+    finish(&fixture, worker, &[]).await;
+}
+
+#[tokio::test]
+async fn a_cancelled_commit_on_a_plain_connection_does_not_either() {
+    let (fixture, worker, _) = start(Fault::CancelledCommitOnConnection).await;
     finish(&fixture, worker, &[]).await;
 }

@@ -20,6 +20,8 @@ pub(super) type Cancel<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 pub(super) struct Work<'a, DB: Store> {
     pub(super) handler: &'a HandlerInstance<DB>,
     pub(super) step: HandlerStep<'a, DB>,
+    /// Whether the step runs in a savepoint, whose release removes those that the handler leaves.
+    pub(super) has_savepoint: bool,
 }
 
 pub(super) enum HandlerStep<'a, DB: Store> {
@@ -38,13 +40,18 @@ impl<DB: Store> Work<'_, DB> {
         cancel: Cancel<'_>,
     ) -> Result<(), Failure> {
         let (handler, watcher) = (self.handler, inbox.transaction().watch_locks());
+        let has_savepoint = self.has_savepoint;
         let work = async {
+            if has_savepoint {
+                run_script(inbox, "SAVEPOINT handstamp_call").await?;
+            }
             match handler.code.hook().zip(message) {
                 Some((hook, message)) => {
                     hook::run(hook, message, self, inbox).await.and_then(|()| is_intact(inbox))
                 }
                 None => self.run_bare(inbox).await,
-            }
+            }?;
+            if has_savepoint { run_script(inbox, "RELEASE handstamp_call").await } else { Ok(()) }
         };
         let ended = watcher.run(limited(&handler.spec, work, cancel)).await;
         classified(ended, inbox).await
@@ -70,6 +77,10 @@ impl<DB: Store> Work<'_, DB> {
             }
         }
     }
+}
+
+async fn run_script<DB: Store>(inbox: &mut Inbox<DB>, script: &'static str) -> Result<(), Failure> {
+    Box::pin(DB::run_script(inbox, script)).await.map_err(Failure::from_handler)
 }
 
 fn is_intact<DB: Store>(inbox: &mut Inbox<DB>) -> Result<(), Failure> {

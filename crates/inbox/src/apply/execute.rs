@@ -2,10 +2,12 @@ mod order;
 mod savepoint;
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use self::savepoint::Savepoints;
 use super::call::{Cancel, HandlerStep, Work, cancelled};
 use super::cause::{Gap, ParkCause, blocked, collision, form_conflict, late, version_conflict};
 use super::context::{BatchContext, CallPhase};
@@ -60,7 +62,7 @@ pub(super) async fn execute<DB: Store>(
         ))
         .await
         {
-            Err(failed) if failed.sharing.found_role_change => {}
+            Err(failed) if failed.sharing.needs_precaution => {}
             // The live jobs that waited behind this one are backing off, so its unit is probably free now.
             Err(failed) if failed.sharing.has_old_snapshot && job.held().is_some() && conflicts == 0 => {
                 conflicts = 1;
@@ -186,6 +188,7 @@ async fn execute_once<DB: Store>(
         times: Times::default(),
         reply: None,
         footprint: None,
+        savepoints: Savepoints::of(handler, messages.len()),
         restores_role: CHANGES_ROLE.contains(spec.type_id),
         monitor: BatchMonitor::new(job, messages.len(), handler, is_unobserved),
     };
@@ -244,6 +247,7 @@ struct Executor<'a, DB: Store> {
     footprint: Option<Footprint>,
     /// Whether the inbox's statements switch back to the worker's role.
     restores_role: bool,
+    savepoints: Savepoints,
     monitor: BatchMonitor<'a>,
 }
 
@@ -517,7 +521,7 @@ impl<DB: Store> Executor<'_, DB> {
         }
         let begun = Instant::now();
         let answer = match step {
-            Step::Call(index) if self.handler.spec.shares_savepoint && self.batch.len() > 1 => {
+            Step::Call(index) if self.shares_savepoint(index, machine) => {
                 Box::pin(self.call_in_savepoint(index, machine, inbox)).await
             }
             Step::Call(index) => self.call(index, inbox).await,
@@ -525,7 +529,8 @@ impl<DB: Store> Executor<'_, DB> {
             _ => {
                 let before =
                     if let CallPhase::Made { effects, .. } = &*self.phase { Some(effects) } else { None };
-                let work = Work { handler: self.handler, step: HandlerStep::Write(before) };
+                let work =
+                    Work { handler: self.handler, step: HandlerStep::Write(before), has_savepoint: false };
                 let written = work.run(None, inbox, self.cancel.as_mut()).await;
                 self.answer(written)
             }
@@ -593,7 +598,11 @@ impl<DB: Store> Executor<'_, DB> {
 
     async fn call_handler(&mut self, arguments: Input, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
         inbox.forward(self.handler.spec.options.forward, self.batch[self.at].message);
-        let work = Work { handler: self.handler, step: HandlerStep::Call(arguments) };
+        let work = Work {
+            handler: self.handler,
+            step: HandlerStep::Call(arguments),
+            has_savepoint: self.savepoints == Savepoints::PerCall,
+        };
         work.run(Some(self.batch[self.at].message), inbox, self.cancel.as_mut()).await
     }
 
@@ -638,6 +647,10 @@ impl<DB: Store> Executor<'_, DB> {
     ) -> StepResult {
         if let Err(failure) = self.end_rehearsal(machine, inbox).await {
             return self.failed(failure);
+        }
+        // Recording a footprint leaves savepoints of its own.
+        if self.savepoints == Savepoints::Refused && self.monitor.has_entered && self.footprint.is_none() {
+            DB::refuse_savepoints(inbox.transaction().parts().1);
         }
         let partitions = self.guarded_partitions(machine);
         // The guard runs under the worker's role, so it cannot see whether the handler has changed its own.
@@ -699,9 +712,17 @@ impl<DB: Store> Executor<'_, DB> {
         let was_denied =
             inbox.was_denied || (is_ours && failure.condition() == Some(Condition::InsufficientPrivilege));
         let failure = inbox.rollback(failure).await;
+        if is_ours
+            && self.savepoints == Savepoints::Refused
+            && failure.condition() == Some(Condition::ActiveTransaction)
+        {
+            self.handler.leaves_savepoints.store(true, Ordering::Relaxed);
+            self.monitor.report.needs_precaution = true;
+            return self.failed(cancelled());
+        }
         if was_denied && !self.restores_role {
             CHANGES_ROLE.insert(self.handler.spec.type_id);
-            self.monitor.report.found_role_change = true;
+            self.monitor.report.needs_precaution = true;
             return self.failed(cancelled());
         }
         self.note_rejection(&failure);

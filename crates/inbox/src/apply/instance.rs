@@ -1,6 +1,6 @@
 //! A handler's state in one process.
 
-use std::sync::atomic::{AtomicU32, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -33,6 +33,8 @@ pub(super) struct HandlerInstance<DB: Store> {
     pub(super) checked_calls: Option<AtomicU32>,
     /// How many messages were batched since a count found no subtransactions.
     pub(super) uncounted: AtomicUsize,
+    /// Whether a batch has ended with a savepoint that a call left defined.
+    pub(super) leaves_savepoints: AtomicBool,
     /// Collects what the handler writes, for `testing::torture`.
     pub(super) footprint: FootprintRecorder,
 }
@@ -53,6 +55,7 @@ impl<DB: Store> HandlerInstance<DB> {
             ingest: Arc::new(IngestGate::new()),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
+            leaves_savepoints: AtomicBool::new(false),
             uncounted: AtomicUsize::new(COUNT_INTERVAL),
             spec,
             code,

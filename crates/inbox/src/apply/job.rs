@@ -225,8 +225,9 @@ pub struct SharingReport {
     pub mispredicted: bool,
     /// Whether the isolation level is above READ COMMITTED.
     pub uses_snapshot: bool,
-    /// Whether the job failed because the handler's role was not yet known to lack privileges on the inbox.
-    pub found_role_change: bool,
+    /// Whether the job failed because the handler was not yet known to leave savepoints, or to take a role that lacks
+    /// privileges on the inbox.
+    pub needs_precaution: bool,
     /// Whether the job failed because other messages of its ordering unit must run or finish first.
     pub is_behind_stored: bool,
     /// Whether the job failed because it waited for its unit, after which its snapshot was out of date.

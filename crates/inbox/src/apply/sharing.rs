@@ -53,7 +53,7 @@ impl<'a> BatchMonitor<'a> {
             coordination: job.coordination,
             messages,
             uncounted: &handler.uncounted,
-            fixed_subtransactions: handler.spec.shares_savepoint.into(),
+            fixed_subtransactions: 2 * u32::from(handler.spec.shares_savepoint),
             guard_inspects: false,
             has_entered: false,
             checked_calls: handler.checked_calls.as_ref().filter(|_| messages > 1),

@@ -15,6 +15,8 @@ pub(crate) enum Condition {
     TransactionAborted,
     /// The server ended a transaction that was idle for too long.
     IdleTimeout,
+    /// The statement cannot run inside a transaction or a savepoint.
+    ActiveTransaction,
     /// Any other state of the transaction that forbids the statement.
     TransactionState,
     LockTimeout,
@@ -24,7 +26,7 @@ pub(crate) enum Condition {
     /// Another process holds the write lock of the whole database.
     Busy,
     InsufficientPrivilege,
-    /// A schema, table or column does not exist.
+    /// A schema, table, column or procedure does not exist.
     UndefinedObject,
     SyntaxError,
 }
@@ -39,6 +41,7 @@ impl Condition {
         Some(match code {
             "23505" => Self::UniqueViolation,
             "23514" => Self::CheckViolation,
+            "25001" => Self::ActiveTransaction,
             "25P02" => Self::TransactionAborted,
             "25P03" => Self::IdleTimeout,
             "40P01" => Self::Deadlock,
@@ -58,7 +61,10 @@ impl Condition {
 
     /// Returns whether the transaction's state forbade the statement.
     pub(crate) fn is_transaction_state(self) -> bool {
-        matches!(self, Self::TransactionAborted | Self::IdleTimeout | Self::TransactionState)
+        matches!(
+            self,
+            Self::TransactionAborted | Self::IdleTimeout | Self::TransactionState | Self::ActiveTransaction
+        )
     }
 }
 

@@ -57,6 +57,9 @@ pub trait SharingStore: ClaimStore {
         async { Ok(BatchStart { budget: Duration::MAX, saw_fallback: false, guard_inspects: true }) }
     }
 
+    /// Makes the last inspection, or else the guard, fail if a savepoint is still defined.
+    fn refuse_savepoints(_mark: &mut Self::Mark) {}
+
     /// Compares the transaction with its state at [`Self::enter_batch`]. The last inspection also runs deferred triggers.
     fn inspect_batch(
         _connection: &mut Self::Connection,

@@ -11,7 +11,7 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 
 use super::TransactionState;
 use super::role::USE_HANDLER_ROLE;
-use super::sharing::TEMPORARY_TABLE;
+use super::sharing::{REFUSE_SAVEPOINTS, TEMPORARY_TABLE};
 use crate::failure::sqlstate;
 use crate::store::claim::{Guard, GuardFailure, Guarded, GuardedPartition};
 use crate::store::progress::{TrackedPartition, encode_anchor, multirange};
@@ -32,7 +32,8 @@ pub(super) async fn commit(
     state: &mut TransactionState,
     guard: &Guard<'_>,
 ) -> sqlx::Result<Guarded> {
-    let calls = calls(state, guard);
+    let mut calls = calls(state, guard);
+    calls.extend(state.refuses_savepoints.then(|| REFUSE_SAVEPOINTS.to_owned()));
     let (guards, mut script) = (calls.len(), calls.concat());
     // Deferred triggers run at COMMIT, and belong to the handler.
     if std::mem::take(&mut state.role_is_switched) {

@@ -35,6 +35,8 @@ pub struct TransactionState {
     /// The transaction-scoped state that the guard aborted it for.
     left_state: Option<&'static str>,
     has_no_deferred_triggers: bool,
+    /// Whether its last inspection or its guard has yet to check that no savepoint is defined.
+    refuses_savepoints: bool,
     scans: Scans,
     /// The role that it began with, if the handler may change it.
     worker_role: Option<String>,
@@ -146,10 +148,10 @@ impl ClaimStore for Postgres {
         // case.
         if claim.uses_snapshot && request.messages.iter().any(|message| message.event_time.is_some()) {
             // Holding the lock would starve the sweeper.
-            let mut savepoint = connection.begin().await?;
+            raw_sql("SAVEPOINT sweep_lock").execute(&mut *connection).await?;
             let lock = query("SELECT FROM handstamp.sweeps WHERE consumer = $1 FOR SHARE");
-            lock.bind(claim.consumer.map(|id| id.0)).execute(&mut *savepoint).await?;
-            savepoint.rollback().await?;
+            lock.bind(claim.consumer.map(|id| id.0)).execute(&mut *connection).await?;
+            raw_sql("ROLLBACK TO sweep_lock; RELEASE sweep_lock").execute(&mut *connection).await?;
         }
         if mark.scans == Scans::Off {
             raw_sql("SET LOCAL enable_seqscan TO DEFAULT; SET LOCAL enable_bitmapscan TO DEFAULT")

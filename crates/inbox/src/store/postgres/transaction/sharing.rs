@@ -124,6 +124,10 @@ impl SharingStore for Postgres {
         Ok(BatchStart { budget, saw_fallback, guard_inspects: state.has_no_deferred_triggers })
     }
 
+    fn refuse_savepoints(state: &mut TransactionState) {
+        state.refuses_savepoints = true;
+    }
+
     async fn inspect_batch(
         connection: &mut PgConnection,
         state: &mut TransactionState,
@@ -139,7 +143,12 @@ impl SharingStore for Postgres {
                 script.push_str(COUNT_SUBTRANSACTIONS);
             }
         }
+        let refuses_savepoints = is_last && std::mem::take(&mut state.refuses_savepoints);
+        if refuses_savepoints {
+            script.insert_str(0, REFUSE_SAVEPOINTS);
+        }
         let rows = connection.fetch_all(AssertSqlSafe(script)).await?;
+        let rows = rows.get(usize::from(refuses_savepoints)..).unwrap_or_default();
         let (xid, settings, has_temporary_schema) =
             <(Option<String>, &str, bool)>::from_row(rows.first().ok_or(sqlx::Error::RowNotFound)?)?;
         let subtransactions =
@@ -165,6 +174,9 @@ pub(super) fn lock_id(purpose: &str, consumer: &str) -> i64 {
     let digest = Sha256::digest(format!("{}.{purpose}.{consumer}", here("handstamp")));
     digest.first_chunk().copied().map_or(0, i64::from_be_bytes)
 }
+
+/// Fails inside a savepoint. PostgreSQL has no direct way to ask for that without a write.
+pub(super) const REFUSE_SAVEPOINTS: &str = "SELECT pg_export_snapshot(); ";
 
 pub(super) const TEMPORARY_TABLE: &str = "a temporary table";
 
