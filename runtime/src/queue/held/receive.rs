@@ -21,8 +21,8 @@ use handstamp_inbox::store::dead_letters::{DIRECT_SOURCE, DeadLetter};
 use handstamp_inbox::store::held::{self, LeaseRequest};
 use handstamp_ops::tasks::poller::WorkKind;
 
-/// The most messages leased in one statement, which bounds the memory of large ones.
-const MAX_LEASED: usize = 64;
+/// The most messages leased in one statement. The statements around it then cost little beside it.
+const MAX_LEASED: usize = 256;
 /// The delay before polling again after a database error.
 const RETRY_DELAY: Millis = Millis(1_000);
 
@@ -57,7 +57,7 @@ impl<DB: Store> HeldFeed<DB> {
             }
             let until = Instant::now() + self.lease;
             let leased = self.lease(&mut search, room.min(MAX_LEASED)).await;
-            runner.held.has_backlog.store(search.candidates() >= MAX_LEASED, Ordering::Relaxed);
+            runner.held.has_backlog.store(search.candidates() >= held::MAX_UNMEASURED, Ordering::Relaxed);
             found_nothing = leased.is_ok();
             match leased {
                 Ok(chains) if chains.is_empty() => {}
@@ -82,7 +82,7 @@ impl<DB: Store> HeldFeed<DB> {
         }
         let now = self.now();
         search.limit_to(now, context.known.recent());
-        let retries = self.pace().retries(now, count);
+        let retries = self.pace().retries(now, count.min(held::MAX_UNMEASURED));
         let almost_due = self.pace().almost_due(now);
         self.pace().suspect(self.binding.runner.held.suspects.swap(0, Ordering::Relaxed));
         let successors = self.pace().successors();

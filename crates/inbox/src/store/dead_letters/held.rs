@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use super::successors::MAX_BYTES;
 use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
@@ -16,6 +17,9 @@ use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use handstamp_flow::Millis;
 use handstamp_flow::queue::HeldSearch;
+
+/// The most messages that are leased whatever their size.
+pub const MAX_UNMEASURED: usize = 64;
 
 /// Which messages to lease.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +64,11 @@ pub async fn lease<DB: Store>(
             search.scanned(now, scan, &DB::scan_due(connection, consumer, scan, floor).await?);
         }
         let mut ids = if retries == 0 { Vec::new() } else { due_retries::<DB>(connection, request).await? };
-        ids.extend(search.take(count));
+        let mut untried = search.take(count);
+        if untried.len() > MAX_UNMEASURED && payload_bytes::<DB>(connection, &untried).await? > MAX_BYTES {
+            search.follow(untried.split_off(MAX_UNMEASURED));
+        }
+        ids.extend(untried);
         if ids.is_empty() {
             return Ok(Vec::new());
         }
@@ -70,6 +78,13 @@ pub async fn lease<DB: Store>(
     let leased = leased.timed::<DB>("leasing held messages").await?;
     transaction.commit().await?;
     Ok(leased)
+}
+
+async fn payload_bytes<DB: Store>(connection: &mut DB::Connection, ids: &[i64]) -> sqlx::Result<i64> {
+    sql("SELECT coalesce(sum(length(payload)), 0) FROM handstamp.dead_letters WHERE id {in $1}")
+        .bind_list(ids)
+        .fetch_one(connection)
+        .await
 }
 
 /// Returns the messages that were tried before and have been due for longest.

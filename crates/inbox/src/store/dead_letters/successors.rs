@@ -9,7 +9,7 @@ use crate::store::sql::{Statement, sql};
 use handstamp_flow::queue::HeldSearch;
 
 /// The most payload that one statement reads ahead: a quarter of what a scheduler buffers.
-const MAX_BYTES: i64 = 8 << 20;
+pub(super) const MAX_BYTES: i64 = 8 << 20;
 
 /// Selects up to `$2` rows behind each of the rows `$1`, and up to `$3` bytes in all.
 macro_rules! behind {
