@@ -3,6 +3,7 @@
 use crate::Millis;
 
 /// The breaker opens at this score.
+/// One bad message scores at most two, so it never opens the breaker.
 const OPEN_AT: usize = 5;
 const MAX_SCORE: usize = 2 * OPEN_AT;
 /// A failure after this long without one starts from a score of zero.

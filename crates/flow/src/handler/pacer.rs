@@ -6,7 +6,7 @@ use crate::Millis;
 
 /// How many times the queueing delay of one round trip a small job waits. A small job has about that many.
 const ROUND_TRIPS: u64 = 8;
-/// The limit of that wait.
+/// The limit of that wait, which adds to the latency of every small job.
 const MAX_GAP: Millis = Millis(10);
 /// A job is small if its calls would take fewer microseconds than this on an idle machine.
 const SMALL_JOB: u64 = 4_000;

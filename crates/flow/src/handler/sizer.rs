@@ -4,8 +4,9 @@ use crate::Millis;
 
 /// How long a batch's handlers should take: short enough that other transactions do not wait long for its locks.
 const TARGET: Millis = Millis(50);
-/// If BEGIN, claim and COMMIT are slow, the handlers may take this many times as long as they do.
-const SHARE: u64 = 9;
+/// If BEGIN, claim and COMMIT are slow, the handlers may take this many times as long, which keeps that overhead
+/// near 3%.
+const SHARE: u64 = 29;
 /// The limit of that allowance. It is well below PostgreSQL's default `deadlock_timeout`.
 const MAX_DURATION: Millis = Millis(250);
 /// How many records a full batch adds to the limit while the sub-lane is cautious. Otherwise the limit doubles.
@@ -229,7 +230,7 @@ mod tests {
             }
             sizer.limit() as u64
         };
-        for (rest, expected) in [(0, 34..=66), (20, 164..=196), (1_000, 234..=266)] {
+        for (rest, expected) in [(0, 34..=66), (6, 158..=190), (1_000, 234..=266)] {
             let limit = settled(rest);
             assert!(expected.contains(&limit), "{rest} ms: {limit}");
         }

@@ -19,6 +19,7 @@ use handstamp_flow::{Coordination, StepResult};
 const CHECKED_CALLS: u32 = 100;
 
 /// A handler's subtransactions are counted once per this many batched messages, and in every batch while it has any.
+/// A count costs a round trip, which this keeps below 1% of the calls.
 pub(super) const COUNT_INTERVAL: usize = 256;
 
 /// Watches a transaction from its first handler statement to its guard.
