@@ -16,8 +16,8 @@ async fn event(connection: &mut SqliteConnection) -> sqlx::Result<()> {
 
 async fn database(folder: &tempfile::TempDir, busy_timeout: Duration) -> SqlitePool {
     let file = SqliteConnectOptions::new().filename(folder.path().join("inbox.db")).create_if_missing(true);
-    let pool = SqlitePool::connect_with(file.busy_timeout(busy_timeout)).await.unwrap();
-    handstamp::migrate(&pool).await.unwrap();
+    let pool = SqlitePool::connect_with(file.busy_timeout(busy_timeout)).await.expect("the lock is free");
+    handstamp::migrate(&pool).await.expect("the lock is free");
     pool
 }
 

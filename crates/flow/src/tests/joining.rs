@@ -48,7 +48,7 @@ fn a_backlog_without_spare_connections_runs_in_offset_order() {
         applied.extend(job.offsets());
         driver.finish(job.id, Outcome::Done);
     }
-    assert_eq!(applied, Vec::from_iter(4..300));
+    assert_eq!(applied, (4..300).collect::<Vec<_>>());
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn postponed_records_stay_with_their_keys() {
     fetch(&mut driver, EPOCH, 4..12);
     let job = driver.start();
     driver.finish_as(job.id, Outcome::Done, JobReport { postponed: 6, ..JobReport::default() });
-    assert_eq!(driver.start().offsets(), Vec::from_iter(6..12));
+    assert_eq!(driver.start().offsets(), (6..12).collect::<Vec<_>>());
 }
 
 #[test]
