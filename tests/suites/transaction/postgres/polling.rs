@@ -102,9 +102,13 @@ impl Fixture {
     }
 
     async fn lease(&self, search: &mut HeldSearch, finished: &[Vec<u8>]) -> usize {
+        self.lease_up_to(10, search, finished).await
+    }
+
+    async fn lease_up_to(&self, count: usize, search: &mut HeldSearch, finished: &[Vec<u8>]) -> usize {
         let request = LeaseRequest {
             consumer: self.assigned.id,
-            count: 10,
+            count,
             retries: 10,
             almost_due: &[],
             successors: (10, 10),
@@ -321,4 +325,19 @@ async fn timers_pass_neither_waiting_ones_nor_those_that_a_snapshot_keeps() {
     fixture.execute(format!("DELETE FROM handstamp.timers WHERE due_ms < {now}")).await;
     let read = fixture.reads(round(Some([0; 3]), now)).await;
     assert!(read < 200, "{read}");
+}
+
+#[tokio::test]
+async fn large_jobs_are_leased_in_smaller_numbers() {
+    for (bytes, expected) in [(100, (200, 0)), (100_000, (64, 136))] {
+        let fixture = Fixture::new().await;
+        fixture.fill(200).await;
+        fixture
+            .execute(format!(
+                "UPDATE handstamp.dead_letters SET order_key = NULL, payload = repeat('x', {bytes})::bytea"
+            ))
+            .await;
+        let mut search = HeldSearch::default();
+        assert_eq!((fixture.lease_up_to(256, &mut search, &[]).await, search.candidates()), expected);
+    }
 }
