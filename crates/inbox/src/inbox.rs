@@ -342,8 +342,14 @@ impl<DB: Store> Inbox<DB> {
         if self.transaction.depth().await > 1 {
             return Err(self.nested_left_open());
         }
-        if self.transaction.guard(guard).await.map_err(|error| self.guard_failed(error))? {
-            return Ok(());
+        let guarded = self.transaction.guard(guard).await.map_err(|error| self.guard_failed(error));
+        match guarded {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(failure) if failure.kind() == FailureKind::Handler => {
+                return Err(Box::pin(self.classify(failure)).await);
+            }
+            Err(failure) => return Err(failure),
         }
         let (connection, mark) = self.transaction.parts();
         let broken = DB::diagnose(connection, mark, guard).timed::<DB>("diagnosing a guard failure").await?;

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
-use handstamp::{BoxError, Json, idempotent, reject};
+use handstamp::{BoxError, Json, WorkerError, idempotent, reject};
 use handstamp_tests::{Record, Running, eventually};
 use sqlx::{Connection as _, PgConnection, PgTransaction};
 use tokio::sync::Semaphore;
@@ -36,6 +36,7 @@ enum Fault {
     CancelledCommit,
     CancelledCommitAfterRollback,
     CancelledCommitOnConnection,
+    CommitThenSavepoint,
     Hang,
 }
 
@@ -98,6 +99,9 @@ async fn write(Entry { number, fault }: Entry, connection: &mut PgConnection) ->
             while connection.begin().now_or_never().is_some() {}
         }
         Fault::CancelledCommit if calls == 1 => cancel_commit(connection).await?,
+        Fault::CommitThenSavepoint => {
+            sqlx::raw_sql("COMMIT; BEGIN; SAVEPOINT forgotten").execute(connection).await?;
+        }
         Fault::Hang => drop(HANG.acquire().await),
         _ => {}
     }
@@ -131,6 +135,12 @@ fn count_culprit_call(fault: Fault, number: i64, place: i32) -> Option<u32> {
 async fn start(fault: Fault) -> (WorkerFixture, Running, i64) {
     let fixture = WorkerFixture::new(1).await;
     sqlx::raw_sql(SCHEMA).execute(fixture.database.pool()).await.expect("the schema is valid");
+    if fault == Fault::CommitThenSavepoint {
+        // With a deferred trigger, every batch is inspected before its guard.
+        let deferred = "CREATE CONSTRAINT TRIGGER delay AFTER DELETE ON entries INITIALLY DEFERRED
+                        FOR EACH ROW EXECUTE FUNCTION delay()";
+        sqlx::raw_sql(deferred).execute(fixture.database.pool()).await.expect("the trigger is valid");
+    }
     let records = (0..MESSAGES).map(|number| {
         Record::new(format!(r#"{{"number":{number},"fault":"{fault:?}"}}"#))
             .header("event_id", format!("evt-{number}"))
@@ -138,11 +148,12 @@ async fn start(fault: Fault) -> (WorkerFixture, Running, i64) {
     });
     fixture.topic.produce_all(records).await;
     let worker = fixture.worker().max_connections(4);
-    let worker = Running::start(if fault == Fault::CancelledCommitOnConnection {
-        worker.consume::<post_on_connection>(fixture.topic.name())
-    } else {
-        worker.consume::<post>(fixture.topic.name())
-    });
+    let worker =
+        Running::start(if matches!(fault, Fault::CancelledCommitOnConnection | Fault::CommitThenSavepoint) {
+            worker.consume::<post_on_connection>(fixture.topic.name())
+        } else {
+            worker.consume::<post>(fixture.topic.name())
+        });
     let (culprit, _) = eventually(SOON, async || {
         CULPRITS.lock().expect("no holder panics").get(&fault).copied().context("no batch is large enough")
     })
@@ -241,4 +252,11 @@ async fn a_cancelled_commit_does_not_reach_the_savepoint_of_an_earlier_call() {
 async fn a_cancelled_commit_on_a_plain_connection_does_not_either() {
     let (fixture, worker, _) = start(Fault::CancelledCommitOnConnection).await;
     finish(&fixture, worker, &[]).await;
+}
+
+#[tokio::test]
+async fn a_savepoint_does_not_hide_that_the_handler_committed() {
+    let (_fixture, mut worker, _) = start(Fault::CommitThenSavepoint).await;
+    let stopped = worker.ended().await.expect_err("it stops");
+    assert!(matches!(stopped, WorkerError::TransactionEnded { .. }), "{stopped:?}");
 }

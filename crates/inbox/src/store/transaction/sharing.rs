@@ -110,7 +110,10 @@ impl<DB: Store> Inbox<DB> {
             })
         };
         match watcher.run(inspected).await {
-            Err(failure) if failure.kind() == FailureKind::Cancelled => Err(self.classify(failure).await),
+            // The error may come from a transaction that the handler began after ending ours.
+            Err(failure) if failure.kind() != FailureKind::Environment || failure.condition().is_some() => {
+                Err(self.classify(failure).await)
+            }
             inspected => inspected,
         }
     }
