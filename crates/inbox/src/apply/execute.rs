@@ -663,6 +663,11 @@ impl<DB: Store> Executor<'_, DB> {
                 return self.failed(failure);
             }
         };
+        if self.batch.len() > 1 && self.handler.leaves_savepoints.load(Ordering::Relaxed) {
+            // Each call has a savepoint, which PostgreSQL 15 cannot count.
+            let counted = &mut self.monitor.report.subtransactions;
+            *counted = counted.or(u32::try_from(self.batch.len()).ok());
+        }
         if let Some(footprint) = self.footprint.take().filter(|_| self.monitor.has_entered) {
             self.handler.footprint.finish::<DB>(inbox.transaction().connection(), footprint).await;
         }
