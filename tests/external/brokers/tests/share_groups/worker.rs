@@ -7,7 +7,7 @@ use handstamp_brokers::share_groups::ShareTopic;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{SqliteConnection, SqlitePool};
 
-use crate::calls::eventually;
+use crate::calls::reaches;
 use crate::{LIMIT, crash_until_archived};
 
 #[idempotent(consumer = "credits", key = header("event_id"), order = none)]
@@ -39,7 +39,7 @@ async fn work(topic: &ShareTopic, pool: &SqlitePool, count: usize) -> Result<()>
     let waiting = async move {
         let _stops_when_dropped = stop;
         let finished = "SELECT 1 FROM deposits UNION ALL SELECT 1 FROM handstamp_dead_letters WHERE closed_at IS NULL AND reason = 'rejected'";
-        eventually(async || Ok(sqlx::query(finished).fetch_all(pool).await?.len() >= count)).await
+        reaches(count, async || Ok(sqlx::query(finished).fetch_all(pool).await?.len())).await
     };
     let (ran, waited) = tokio::join!(running, waiting);
     ran?;

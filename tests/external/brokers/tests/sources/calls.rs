@@ -3,12 +3,13 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use handstamp::source::{Delivery, Demand, Settle, SourceError};
 use handstamp::{Message, Source};
 use handstamp_brokers::{Queue, variable};
 
 pub const WAIT: Duration = Duration::from_millis(200);
+const PATIENCE: Duration = Duration::from_secs(40);
 
 pub fn demand() -> Demand {
     Demand::new("test")
@@ -38,22 +39,38 @@ pub async fn opened<Q: Queue>(queue: &Q) -> Result<Q::Source> {
     Ok(source)
 }
 
+/// Waits for a condition that has no steps. For a count, use [`reaches`].
 pub async fn eventually(mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
-    let started = Instant::now();
-    while !holds().await? {
-        ensure!(started.elapsed() < Duration::from_secs(40), "timed out");
+    reaches(true, async || holds().await).await
+}
+
+/// Polls until the value is at least `target`. Fails after [`PATIENCE`] without a new maximum.
+pub async fn reaches<N: Copy + Ord + std::fmt::Display>(
+    target: N,
+    mut probe: impl AsyncFnMut() -> Result<N>,
+) -> Result<()> {
+    let (mut highest, mut progressed) = (None, Instant::now());
+    loop {
+        let found = tokio::time::timeout(PATIENCE, Box::pin(probe())).await.context("the probe hangs")??;
+        if found >= target {
+            return Ok(());
+        }
+        if Some(found) > highest {
+            (highest, progressed) = (Some(found), Instant::now());
+        }
+        ensure!(progressed.elapsed() < PATIENCE, "no progress for {PATIENCE:?}: {found}, not {target}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Ok(())
 }
 
 pub async fn take<S: Source>(source: &S, count: usize) -> Result<Vec<Delivery<S::Receipt>>> {
     let mut taken = Vec::new();
-    eventually(async || {
+    reaches(count, async || {
         taken.extend(source.receive(count - taken.len(), WAIT).await?);
-        Ok(taken.len() == count)
+        Ok(taken.len())
     })
     .await?;
+    assert_eq!(taken.len(), count);
     Ok(taken)
 }
 

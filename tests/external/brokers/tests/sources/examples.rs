@@ -12,7 +12,7 @@ use handstamp_brokers::{Queue, unique_name, variable};
 use sqlx::{AssertSqlSafe, PgPool};
 use tokio::process::Command;
 
-use crate::calls::eventually;
+use crate::calls::{eventually, reaches};
 
 /// A broker that a test may kill.
 struct PrivateBroker {
@@ -83,10 +83,7 @@ async fn applies_each_deposit_once(
     eventually(async || Ok(count(waiting).await? > 0)).await?;
     interrupt()?;
     blocker.rollback().await?;
-    // Only time without progress counts.
-    for step in (100..=deposits).step_by(100) {
-        eventually(async || Ok(count("SELECT count(DISTINCT amount) FROM deposits").await? >= step)).await?;
-    }
+    reaches(deposits, async || Ok(count("SELECT count(DISTINCT amount) FROM deposits").await?)).await?;
     worker.kill().await?;
     assert_eq!(count("SELECT count(*) FROM deposits").await?, deposits);
     sqlx::raw_sql(AssertSqlSafe(format!(r#"DROP DATABASE "{name}" WITH (FORCE)"#))).execute(&server).await?;

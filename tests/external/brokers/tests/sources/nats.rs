@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::calls::{
-    WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, refuses, settle, take,
+    WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, reaches, refuses, settle, take,
 };
 
 fn unordered() -> Demand {
@@ -326,12 +326,12 @@ async fn a_receive_stops_at_the_byte_limit() -> Result<()> {
     small.max_bytes = 1000;
     source.open(&small).await?;
     let mut received = 0;
-    eventually(async || {
+    reaches(5, async || {
         let deliveries = source.receive(5, WAIT).await?;
         assert!(deliveries.len() <= 1);
         settle(&source, &deliveries, Settle::Ack).await;
         received += deliveries.len();
-        Ok(received == 5)
+        Ok(received)
     })
     .await?;
     queue.delete().await

@@ -10,7 +10,7 @@ use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{SqliteConnection, SqlitePool};
 use tokio::task::JoinSet;
 
-use crate::calls::{WAIT, demand, eventually, from_latest, numbered, numbers, opened, settle, take};
+use crate::calls::{WAIT, demand, eventually, from_latest, numbered, numbers, opened, reaches, settle, take};
 use crate::nats_node::Node;
 use crate::sinks::send;
 
@@ -50,25 +50,25 @@ async fn order_survives_the_death_of_the_consumers_leader() -> Result<()> {
     let source = cluster.queue.source()?;
     assert_eq!(source.open(&demand()).await?.warnings, [""; 0]);
     let (mut next, mut has_killed) = (0, false);
-    eventually(async || {
+    reaches(1000, async || {
         let Ok(deliveries) = source.receive(50, WAIT).await else {
             source.close().await;
             let _still_electing = source.open(&demand()).await;
-            return Ok(false);
+            return Ok(next);
         };
         if next >= 300 && !has_killed {
             has_killed = true;
             // These deliveries are dropped as if the worker had died with the node.
             cluster.kill_leader(&cluster.queue.call_consumer("INFO", None).await?)?;
             source.close().await;
-            return Ok(false);
+            return Ok(next);
         }
         for number in numbers(&deliveries) {
             ensure!(number <= next, "message {number} overtook message {next}");
             next = next.max(number + 1);
         }
         settle(&source, &deliveries, Settle::Ack).await;
-        Ok(next == 1000)
+        Ok(next)
     })
     .await
 }
@@ -150,10 +150,10 @@ async fn two_workers_keep_the_order_while_each_node_dies_or_freezes() -> Result<
                 .event_id(number.to_string())
                 .payload(number.to_string())
         };
-        eventually(async || {
+        reaches(until, async || {
             let results = send(&mut sink, (sent..until).map(event)).await.unwrap_or_default();
             sent += u32::try_from(results.split(' ').take_while(|result| *result == "sent").count())?;
-            Ok(sent == until)
+            Ok(sent)
         })
         .await
     };
@@ -166,7 +166,7 @@ async fn two_workers_keep_the_order_while_each_node_dies_or_freezes() -> Result<
             node.run(fault)?;
             total += 2 * ROUND;
             publish(total).await.context(fault)?;
-            eventually(async || Ok(effects().await?.len() >= total as usize)).await.context(fault)?;
+            reaches(total as usize, async || Ok(effects().await?.len())).await.context(fault)?;
             node.run(repair)?;
         }
     }

@@ -23,7 +23,7 @@ use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{Sqlite, SqlitePool};
 use tokio::sync::Notify;
 
-use crate::calls::{WAIT, eventually, headers, numbers, opened, settle};
+use crate::calls::{WAIT, eventually, headers, numbers, opened, reaches, settle};
 use crate::sinks::send;
 
 const EVENTS: u32 = 18;
@@ -43,7 +43,7 @@ async fn order(Text(topic): Text, inbox: &mut Inbox<Sqlite>) -> sqlx::Result<()>
 /// Receives this many different events, and returns each key's numbers in the order of their first arrival.
 async fn receive(queue: &impl Queue, count: usize) -> Result<Vec<Vec<u32>>> {
     let (source, mut by_key) = (opened(queue).await?, BTreeMap::<_, Vec<u32>>::new());
-    eventually(async || {
+    reaches(count, async || {
         let received = source.receive(10, WAIT).await?;
         for (delivery, number) in received.iter().zip(numbers(&received)) {
             let headers = headers(&delivery.message) + " ";
@@ -59,7 +59,7 @@ async fn receive(queue: &impl Queue, count: usize) -> Result<Vec<Vec<u32>>> {
         if !received.is_empty() {
             settle(&source, &received, Settle::Ack).await;
         }
-        Ok(by_key.values().map(Vec::len).sum::<usize>() >= count)
+        Ok(by_key.values().map(Vec::len).sum::<usize>())
     })
     .await?;
     source.close().await;
@@ -123,7 +123,9 @@ async fn check_kills<S: Sink + 'static>(queue: &impl Queue, topic: &str, sinks: 
     let health = worker.health();
     let worker =
         tokio::spawn(worker.with_graceful_shutdown(async { stopped.await.unwrap_or_default() }).run());
-    eventually(async || Ok(health.report().outbox.is_some_and(|outbox| outbox.pending == 0))).await?;
+    // Negated, so that a shrinking outbox is progress.
+    reaches(0, async || Ok(health.report().outbox.map_or(i128::MIN, |outbox| -i128::from(outbox.pending))))
+        .await?;
     drop(stop);
     worker.await??;
 

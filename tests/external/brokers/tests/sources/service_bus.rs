@@ -17,7 +17,8 @@ use handstamp_brokers::{Queue, variable};
 use tokio::time::sleep;
 
 use crate::calls::{
-    WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, pem, refuses, settle, take,
+    WAIT, demand, eventually, from_latest, headers, numbered, numbers, opened, pem, reaches, refuses, settle,
+    take,
 };
 
 /// A body that fits the Standard tier, but not one frame once the broker has annotated it.
@@ -144,19 +145,16 @@ async fn every_session_is_read_when_there_are_more_than_the_limit() -> Result<()
         source.open(&demand()).await?;
     }
     let mut unread: BTreeSet<_> = (0..1_000).collect();
-    while !unread.is_empty() {
-        let before = unread.len();
-        eventually(async || {
-            for source in &sources {
-                let received = source.receive(1_000, Duration::ZERO).await?;
-                let read = numbers(&received);
-                unread.retain(|number| !read.contains(number));
-                settle(source, &received, Settle::Ack).await;
-            }
-            Ok(unread.len() < before)
-        })
-        .await?;
-    }
+    reaches(1_000, async || {
+        for source in &sources {
+            let received = source.receive(1_000, Duration::ZERO).await?;
+            let read = numbers(&received);
+            unread.retain(|number| !read.contains(number));
+            settle(source, &received, Settle::Ack).await;
+        }
+        Ok(1_000 - unread.len())
+    })
+    .await?;
     queue.delete().await
 }
 
