@@ -8,7 +8,7 @@ SECURED_PASSWORD=canary-password
 # Creates two CAs. `ca` signs the certificates of the servers (`admin`) and of a client (`app`); `other-ca` signs nothing.
 secured_certificates() {
     [[ ! -f $TLS_DIR/complete ]] || return 0
-    command -v openssl >/dev/null || die "--secured needs the openssl command; install the openssl package"
+    command -v openssl >/dev/null || die "the servers' certificates need the openssl command; install the openssl package"
     mkdir -p "$TLS_DIR"
     local name signed=(-CA "$TLS_DIR/ca.pem" -CAkey "$TLS_DIR/ca.key"
         -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1)
