@@ -41,7 +41,8 @@ async fn a_worker_without_handlers_sends_what_the_last_request_published() {
         outbox.publish(&mut *connection, Record::to("last").via("sink")).await.map(drop)
     }));
     assert_eq!(topics.recv().await.unwrap(), "first");
-    assert!(health.is_serving());
+    // The relay can send before startup ends.
+    until(async || health.is_serving()).await;
     stop.send(()).unwrap();
     until(async || !health.is_serving()).await;
     running.await.unwrap().unwrap();
