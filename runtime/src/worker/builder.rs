@@ -241,11 +241,11 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// # Ok(()) }
     /// ```
     ///
-    /// The server starts once the database knows the consumers, so that its first request can submit a job. It gets 10
-    /// seconds to finish its requests. The outbox relay stops after it.
+    /// The server starts once the database knows the consumers, so that its first request can submit a job. It waits
+    /// at most 5 seconds for that, and gets 10 seconds to finish its requests. The outbox relay stops after it.
     ///
     /// So that the server stays available, the worker plans with half of the pool, and waits for a broker that is
-    /// unreachable at startup. No handler runs until every broker has answered, but the outbox is relayed. A wrong
+    /// unreachable at startup. It reads no broker until all have answered, but runs jobs and the relay. A wrong
     /// address looks like an outage, so check `/readyz` after a deployment. Refused credentials still fail.
     ///
     /// # Errors

@@ -34,6 +34,9 @@ impl fmt::Debug for Shutdown {
     }
 }
 
+/// A locked database must not keep the server from answering a liveness probe, which usually allows 30 seconds.
+const GATE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Holds back a server until it is dropped.
 pub(super) type ServerGate = oneshot::Sender<()>;
 
@@ -54,7 +57,7 @@ impl Server {
         let serving = start(Shutdown(Box::pin(stopped(stop.subscribe())))).into_future();
         let (gate, opened) = oneshot::channel::<()>();
         let task = tokio::spawn(async {
-            let _dropped = opened.await;
+            let _dropped = timeout(GATE_TIMEOUT, opened).await;
             serving.await.map_err(|error| WorkerError::Server(error.into()))
         });
         Self { task, stop, gate: Some(gate) }
