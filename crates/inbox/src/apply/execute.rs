@@ -717,10 +717,10 @@ impl<DB: Store> Executor<'_, DB> {
         let was_denied =
             inbox.was_denied || (is_ours && failure.condition() == Some(Condition::InsufficientPrivilege));
         let failure = inbox.rollback(failure).await;
-        if is_ours
-            && self.savepoints == Savepoints::Refused
-            && failure.condition() == Some(Condition::ActiveTransaction)
-        {
+        // A worker that may not run the check assumes the worst.
+        let may_have_savepoint =
+            failure.condition() == Some(Condition::ActiveTransaction) || (was_denied && self.restores_role);
+        if is_ours && self.savepoints == Savepoints::Refused && may_have_savepoint {
             self.handler.leaves_savepoints.store(true, Ordering::Relaxed);
             self.monitor.report.needs_precaution = true;
             return self.failed(cancelled());
