@@ -265,7 +265,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_killed_process_dies_of_sigkill() {
-        let mut process = shell("trap '' TERM; echo ready; read line; sleep 60");
+        let mut process = shell("trap '' TERM; echo ready; read line; exec sleep 60");
         process.signal(Signal::Kill);
         assert_eq!(process.wait(SOON).await.signal(), Some(libc::SIGKILL));
     }
@@ -285,6 +285,6 @@ mod tests {
     #[tokio::test]
     #[should_panic(expected = "output:\nhello")]
     async fn a_missing_line_is_reported_with_the_output() {
-        shell("echo hello; sleep 60").wait_for_line("goodbye", Duration::from_millis(500)).await;
+        shell("echo hello; exec sleep 60").wait_for_line("goodbye", Duration::from_millis(500)).await;
     }
 }
