@@ -64,16 +64,12 @@ pub(crate) async fn fetch(client: &SrSettings, id: u32) -> Result<WriterSchema, 
 /// a proxy, and the client's `retriable` flag excludes 401, 429 and 500.
 impl From<SRCError> for FetchError {
     fn from(error: SRCError) -> Self {
-        match error.source() {
-            Some(source)
-                if let Some(RawError { error_code: 40401..=40403, message, .. }) = source.downcast_ref() =>
-            {
-                Self::Unusable(format!(
-                    "not in the schema registry ({message}); check that the producer uses the same one"
-                ))
-            }
-            Some(source) => Self::Unavailable(format!("{}: {}", error.error, report(source))),
-            None => Self::Unavailable(error.error),
+        let Some(source) = error.source() else { return Self::Unavailable(error.error) };
+        match source.downcast_ref() {
+            Some(RawError { error_code: 40401..=40403, message, .. }) => Self::Unusable(format!(
+                "not in the schema registry ({message}); check that the producer uses the same one"
+            )),
+            _ => Self::Unavailable(format!("{}: {}", error.error, report(source))),
         }
     }
 }

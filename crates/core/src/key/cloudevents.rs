@@ -55,8 +55,7 @@ fn mode(message: &Message) -> Result<ContentMode, KeyError> {
             "content type {} is not supported; structured mode requires application/cloudevents+json",
             Excerpt::text(media_type)
         ))),
-        None if let Some(binding) = Binding::of(message) => Ok(ContentMode::Binary(binding)),
-        None => Err(KeyError::new(
+        None => Binding::of(message).map(ContentMode::Binary).ok_or_else(|| KeyError::new(
             "headers ce_source and ce_id are missing; if the payload is the event, send content-type \
              application/cloudevents+json, or use key = json(\"/source\", \"/id\"), which gives the same keys",
         )),

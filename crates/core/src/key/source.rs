@@ -85,8 +85,10 @@ impl KeySource {
                     parts.iter().map(|part| part.read(message)).collect::<Result<_, _>>()?;
                 Key::composite(parts)
             }
-            Self::Uuid(inner) if let Some(key) = inner.binary_uuid(message) => Ok(key),
-            Self::Uuid(text) => uuid::parse(&text.read(message)?),
+            Self::Uuid(inner) => match inner.binary_uuid(message) {
+                Some(key) => Ok(key),
+                None => uuid::parse(&inner.read(message)?),
+            },
             Self::Unquoted(text) => unquoted::unquote(text.read(message)?),
             Self::ContentHash(ignored) => content_hash::read(ignored, message),
             Self::Debezium => debezium::read(message),

@@ -25,16 +25,16 @@ pub(super) fn parse(key: &Key) -> Result<Key, KeyError> {
         }));
     };
     // The parser accepts `urn:uuid:` only in lower case.
-    match Uuid::try_parse(text).or_else(|_| Uuid::try_parse(&text.to_ascii_lowercase())) {
-        Ok(uuid) => Key::uuid(uuid),
-        Err(_) if let Some(key) = BASE64_STANDARD.decode(&**text).ok().as_deref().and_then(from_bytes) => {
-            Ok(key)
-        }
-        Err(_) if is_json_quoted(text) => Err(KeyError::new(format!(
+    if let Ok(uuid) = Uuid::try_parse(text).or_else(|_| Uuid::try_parse(&text.to_ascii_lowercase())) {
+        return Key::uuid(uuid);
+    }
+    match BASE64_STANDARD.decode(&**text).ok().as_deref().and_then(from_bytes) {
+        Some(key) => Ok(key),
+        None if is_json_quoted(text) => Err(KeyError::new(format!(
             "not a UUID: the value is JSON-quoted ({text}); send it without quotes, or use `uuid(unquoted(…))`",
             text = Excerpt::text(text.as_bytes()),
         ))),
-        Err(_) => Err(KeyError::new(format!("not a UUID: {}", Excerpt::text(text.as_bytes())))),
+        None => Err(KeyError::new(format!("not a UUID: {}", Excerpt::text(text.as_bytes())))),
     }
 }
 

@@ -35,16 +35,14 @@ impl DecodeError {
     /// Describes invalid JSON. Names the likely format if the first bytes identify it.
     pub(crate) fn not_json(payload: &[u8], headers: HeadersIter<'_>, error: &dyn Display) -> Self {
         let (first_bytes, advice) = (Excerpt::hex(payload), appearance::json_advice(payload, headers));
-        Self::NotJson(match payload {
-            [] => "the payload is empty (0 bytes)".to_owned(),
-            _ if advice.is_empty()
-                && let Some((id, _)) = frame::split(payload) =>
-            {
+        Self::NotJson(match (payload, frame::split(payload)) {
+            ([], _) => "the payload is empty (0 bytes)".to_owned(),
+            (_, Some((id, _))) if advice.is_empty() => {
                 format!(
                     "binary data in a schema-registry frame with schema id {id}; for Avro, set `format = avro`"
                 )
             }
-            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            ([0xff, 0xfe, ..] | [0xfe, 0xff, ..], _) => {
                 format!("the payload has a UTF-16 byte order mark (first bytes {first_bytes}); send UTF-8")
             }
             _ => format!("{error} (first bytes {first_bytes}){advice}"),

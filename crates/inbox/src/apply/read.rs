@@ -91,10 +91,11 @@ impl<'a> DecodedMessage<'a> {
             caught(|| Ok::<_, String>(spec.filter.misread_attribute(message, result))).unwrap_or_else(Some)
         };
         match caught(|| spec.filter.evaluate(message, &mut nothing.near_miss)) {
-            Ok(true) if let Some(error) = misread(true) => {
-                return nothing.unreadable(job, Reason::Filter, error);
+            Ok(true) => {
+                if let Some(error) = misread(true) {
+                    return nothing.unreadable(job, Reason::Filter, error);
+                }
             }
-            Ok(true) => {}
             Ok(false) => {
                 let is_deleted = matches!(job.origin, Origin::Queue(_));
                 return match is_deleted

@@ -112,9 +112,9 @@ impl<DB: Store> HeldFeed<DB> {
                 }
                 until_abandoned(cancel, self.binding.runner.park_in_doubt(&messages, &failed.failure)).await
             }
-            _ if is_alone && let Some(delay) = failed.failure.postponed_for() => {
+            _ if is_alone && failed.failure.postponed_for().is_some() => {
                 let letter = &leases[0].held.letter;
-                if letter.is_job() {
+                if let Some(delay) = failed.failure.postponed_for().filter(|_| letter.is_job()) {
                     until_abandoned(cancel, timers::postpone(&self.binding.context.pool, letter, delay)).await
                 } else {
                     // The row's delay and SQLite's clock are both rounded down to seconds.
