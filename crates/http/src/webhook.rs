@@ -25,7 +25,7 @@ pub struct Webhook<H: Handler<Arguments: Arguments>> {
 /// Creates an axum handler that applies each webhook event once.
 ///
 /// Each correctly signed request becomes a message, with the body as its payload and the HTTP headers as its headers.
-/// The handler `H` processes it as with [`apply`](handstamp_inbox::apply::apply).
+/// The handler `H` processes it as with `handstamp::apply`.
 ///
 /// ```no_run
 /// use axum::{Router, routing::post};
