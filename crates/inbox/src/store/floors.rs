@@ -7,6 +7,9 @@ use handstamp_core::sink::KAFKA;
 use handstamp_flow::Millis;
 use handstamp_flow::poll::{IdFloors, IdStatus};
 
+/// The most rows that a search for the floor of held messages reads from one index. Every lease waits for that search.
+const MAX_ROWS: i64 = 1_000;
+
 /// Raises the floor of each of a destination's shards. Returns whether it has any event.
 pub(super) async fn of_outbox<DB: Store>(
     connection: &mut DB::Connection,
@@ -40,17 +43,21 @@ pub(super) async fn of_held<DB: Store>(
     now: Millis,
 ) -> sqlx::Result<i64> {
     let settled = observe::<DB>(connection, "dead_letters", floors, now).await?;
-    // The first search avoids the closed rows, and later ones avoid the deleted rows below the floor.
+    let floor = floors.get().first().copied().filter(|floor| *floor > 1).unwrap_or(0);
+    // Without a floor, a small backlog is read whole, which avoids the closed rows. Otherwise the floor moves up in id
+    // order, which avoids the deleted rows below it.
     let first = sql("
-        SELECT CASE WHEN $2 = 0 THEN (
-            SELECT min(id) FROM (SELECT id FROM handstamp.dead_letters
-                                 WHERE consumer = $1 AND order_key IS NOT NULL AND closed_at IS NULL
-                                 ORDER BY order_key) AS ordered
-        ) ELSE (
-            SELECT id FROM handstamp.dead_letters
-            WHERE id BETWEEN $2 AND $3 AND (consumer = $1 AND order_key IS NOT NULL AND closed_at IS NULL) IS TRUE
-            ORDER BY id LIMIT 1
-        ) END").bind(consumer.0).bind(floors.get().first().copied().filter(|floor| *floor > 1).unwrap_or(0)).bind(settled).fetch_one(connection).await?;
+        SELECT CASE WHEN $2 = 0 AND count(*) < $4 THEN min(id) ELSE (
+            SELECT id FROM (
+                SELECT id, consumer = $1 AND order_key IS NOT NULL AND closed_at IS NULL AS is_held,
+                       row_number() OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS number
+                FROM handstamp.dead_letters WHERE id BETWEEN $2 AND $3) AS above
+            WHERE is_held OR number = $4 ORDER BY id LIMIT 1
+        ) END
+        FROM (SELECT id FROM handstamp.dead_letters
+              WHERE $2 = 0 AND consumer = $1 AND order_key IS NOT NULL AND closed_at IS NULL
+              ORDER BY order_key LIMIT $4) AS backlog");
+    let first = first.bind(consumer.0).bind(floor).bind(settled).bind(MAX_ROWS).fetch_one(connection).await?;
     floors.raise(&[first]);
     Ok(floors.get()[0])
 }

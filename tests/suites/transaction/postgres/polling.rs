@@ -225,6 +225,29 @@ async fn polls_skip_the_rows_that_a_snapshot_keeps() {
 }
 
 #[tokio::test]
+async fn raising_a_floor_reads_neither_a_backlog_nor_all_other_rows() {
+    for others in [0, 10_000] {
+        let fixture = Fixture::new().await;
+        fixture.fill(ROWS).await;
+        fixture
+            .execute(format!(
+                "UPDATE handstamp.dead_letters SET order_key = NULL, replay_at = NULL WHERE id <= {others}"
+            ))
+            .await;
+        fixture.execute("VACUUM handstamp.dead_letters".to_owned()).await;
+        let mut search = HeldSearch::default();
+        search.limit_to(Millis(0), RecentRows { rest: Millis(5_000), ..RecentRows::default() });
+        for _ in 0..12 {
+            let lease = async { assert!(fixture.lease(&mut search, &[vec![0]]).await > 0) };
+            let read = fixture.reads(lease).await;
+            assert!(read < 4_000, "{read}");
+            search.follow([others + 1]);
+        }
+        assert_eq!(search.floors(true).unwrap().get(), [others + 1]);
+    }
+}
+
+#[tokio::test]
 async fn claims_skip_the_progress_that_a_snapshot_keeps() {
     let fixture = Fixture::new().await;
     fixture.claim(0..5).await;
