@@ -31,4 +31,39 @@ END $$;
 
 GRANT EXECUTE ON PROCEDURE handstamp.limit_transaction TO PUBLIC;
 
+-- Creates a day's table, and returns false if it exists. Waiting for a row lock does not refresh the catalogue cache, so
+-- to_regclass can miss a table that the lock's previous holder created.
+CREATE OR REPLACE FUNCTION handstamp.make_day(consumer int2, day date) RETURNS bool
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s'
+AS $$
+DECLARE
+    parent text := handstamp.day_table(consumer);
+    child text := handstamp.day_table(consumer, day);
+BEGIN
+    PERFORM FROM handstamp.consumers WHERE id = consumer FOR NO KEY UPDATE;
+    IF NOT FOUND THEN
+        RAISE EXCEPTION 'there is no consumer %', consumer;
+    END IF;
+    IF to_regclass('handstamp.' || parent) IS NULL THEN
+        BEGIN
+            EXECUTE format('CREATE TABLE handstamp.%I (LIKE handstamp.inbox_by_day) PARTITION BY RANGE (key)', parent);
+            EXECUTE format('ALTER TABLE handstamp.inbox_by_day ATTACH PARTITION handstamp.%I FOR VALUES IN (%s)',
+                           parent, consumer);
+        EXCEPTION WHEN duplicate_table THEN
+            NULL;
+        END;
+    END IF;
+    IF to_regclass('handstamp.' || child) IS NOT NULL THEN
+        RETURN false;
+    END IF;
+    BEGIN
+        EXECUTE format('CREATE TABLE handstamp.%I (LIKE handstamp.inbox_by_day)', child);
+    EXCEPTION WHEN duplicate_table THEN
+        RETURN false;
+    END;
+    EXECUTE format('ALTER TABLE handstamp.%I ATTACH PARTITION handstamp.%I FOR VALUES FROM (%L) TO (%L)',
+                   parent, child, handstamp.first_key(day), handstamp.first_key(day + 1));
+    RETURN true;
+END $$;
+
 INSERT INTO handstamp.migrations (version, name) VALUES (33, 'limits');

@@ -330,3 +330,27 @@ async fn days_are_archived_before_they_are_dropped() {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("{written}{written}"));
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2);
 }
+
+#[tokio::test]
+async fn a_day_that_appears_during_the_wait_is_not_created_again() {
+    let database = new_database().await;
+    let (pool, id) = (&database.pool, dated(&database).await.id);
+    let mut second = pool.acquire().await.unwrap();
+    // A new connection's cache misses hide the race, so one connection waits several times.
+    let wanted = [20_000, 20_001, 20_002].map(Day);
+    for day in wanted {
+        Postgres::days(&mut second, id).await.unwrap();
+        let mut first = pool.begin().await.unwrap();
+        Postgres::make_day(&mut first, id, day).await.unwrap();
+        let commit = async {
+            let is_awaited = "SELECT EXISTS (SELECT FROM pg_locks
+                              WHERE transactionid = pg_current_xact_id()::xid AND NOT granted)";
+            while !sqlx::query_scalar::<_, bool>(is_awaited).fetch_one(&mut *first).await? {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            first.commit().await
+        };
+        tokio::try_join!(Postgres::make_day(&mut second, id, day), commit).unwrap();
+    }
+    assert_eq!(days(pool, id).await, wanted);
+}
