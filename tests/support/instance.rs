@@ -114,7 +114,12 @@ impl PrivateKafka {
         Self::with(properties).await
     }
 
-    /// Returns the path of the first log segment of a topic's partition 0.
+    /// Starts one outside any container, so that a test can change its files.
+    pub async fn on_host() -> Self {
+        Self::node(Vec::new()).await
+    }
+
+    /// Returns the path of the first log segment of a topic's partition 0, for a broker [`on_host`](Self::on_host).
     #[must_use]
     pub fn first_segment(&self, topic: &str) -> PathBuf {
         self.state.join(format!("kafka/data/{topic}-0/{:020}.log", 0))

@@ -134,7 +134,7 @@ async fn the_advice_for_a_row_without_an_anchor_loses_nothing() {
 
 #[tokio::test]
 async fn log_truncation_rewinds_or_halts_each_consumer() {
-    let kafka = PrivateKafka::launch().await;
+    let kafka = PrivateKafka::on_host().await;
     let fixture = async || {
         let fixture = TruncationFixture::new(kafka.brokers()).await;
         let segment = kafka.first_segment(fixture.topic.name());
