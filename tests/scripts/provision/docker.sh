@@ -59,5 +59,8 @@ docker_restore() { docker_on_data 'test -d snapshot && rm -rf 18 && cp -a snapsh
 
 docker_purge() {
     compose rm --stop --force --volumes "$1"
+    # Each project has a network, and Docker runs out of addresses after about 30.
+    local others
+    if others=$(compose ps --all --quiet) && [[ -z $others ]]; then compose down; fi
     rm -rf "${STATE:?}/$1"
 }
