@@ -10,11 +10,16 @@ permissions:
 
 jobs:
   check:
-    # The image has rustup, Docker, Java, Maven, Python, Node.js and shellcheck.
+    # The image has rustup, Java, Maven, Python, Node.js and shellcheck.
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    env:
+      REDIS_URL: redis://127.0.0.1:6379
+      # Lints and the recorded compiler errors change between releases.
+      RUSTUP_TOOLCHAIN: 1.95.0
+      SERVICES_SOURCE: local
     steps:
       - uses: actions/checkout@v4
       - run: sudo apt-get update && sudo apt-get install --yes libssl-dev pkg-config python3-venv redis-server
-      - run: rustup update stable
-      - run: REDIS_URL=redis://127.0.0.1:6379 .ci/run
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - run: .ci/run
