@@ -56,7 +56,7 @@ async fn a_batch_links_to_its_messages_traces() {
     eventually(SOON, async || {
         let published: Vec<TraceId> =
             spans(&fixture, "order").iter().map(|span| span.span_context.trace_id()).collect();
-        ensure!(published.len() == EVENTS, "{published:?}");
+        handstamp_tests::reached(published.len(), EVENTS)?;
         let applied = spans(&fixture, "handstamp.apply");
         let many = applied.iter().max_by_key(|span| span.links.len()).context("no spans yet")?;
         let linked: Vec<TraceId> = many.links.iter().map(|link| link.span_context.trace_id()).collect();

@@ -1,6 +1,5 @@
 //! Recovery keeps order on SQLite, which has its own statements and no advisory locks.
 
-use anyhow::ensure;
 use handstamp::testing::MemoryQueue;
 use handstamp::{Json, Message, Worker, idempotent};
 use handstamp_tests::{Running, eventually};
@@ -72,7 +71,7 @@ async fn after_a_bad_migration(has_further_event: bool) {
 async fn until_rows(pool: &SqlitePool, sql: &'static str, count: usize) -> Vec<i32> {
     eventually(SOON, async || {
         let rows = sqlx::query_scalar(sql).fetch_all(pool).await?;
-        ensure!(rows.len() == count, "{sql} returns {rows:?}");
+        handstamp_tests::reached(rows.len(), count).map_err(|error| error.context(sql))?;
         Ok(rows)
     })
     .await

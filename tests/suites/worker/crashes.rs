@@ -27,8 +27,7 @@ async fn a_crashing_message_is_parked_and_the_rest_apply_once() {
         let mut worker = fixture.process(&[]);
         let all = eventually(Duration::from_mins(1), async || {
             let (applied, parked) = (fixture.effects().await.len(), fixture.dead_letters().await.len());
-            anyhow::ensure!(applied + parked == EVENTS, "{applied} applied, {parked} parked");
-            Ok(())
+            handstamp_tests::reached(applied + parked, EVENTS)
         });
         tokio::select! {
             status = worker.wait(SOON) => assert!(!status.success(), "nobody has stopped it"),

@@ -93,8 +93,7 @@ async fn constraint_violations_in_a_row_do_not_open_the_breaker() {
     eventually(SOON, async || {
         let problems = health.report().problems;
         assert!(!problems.contains(&Problem::CircuitOpen { consumer: "constrained" }));
-        ensure!(fixture.effects().await.len() == 20, "{problems:?}");
-        Ok(())
+        reached(fixture.effects().await.len(), 20).map_err(|error| error.context(format!("{problems:?}")))
     })
     .await;
 }

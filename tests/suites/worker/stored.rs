@@ -217,8 +217,7 @@ async fn a_stored_message_honours_a_requested_retry_delay() {
         eventually(SOON, async || {
             let count = sqlx::query_scalar(waiting).bind(attempt);
             let count: i64 = count.fetch_one(&mut fixture.connect().await).await?;
-            anyhow::ensure!(count == 20, "{count} wait after attempt {attempt}");
-            Ok(())
+            reached(count, 20).map_err(|error| error.context(format!("attempt {attempt}")))
         })
         .await;
         let later = "UPDATE handstamp.dead_letters SET replay_at = now()";
