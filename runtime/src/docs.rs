@@ -32,6 +32,7 @@ macro_rules! page {
         #[doc = "[formats]: crate::docs::formats"]
         #[doc = "[formats#avro]: crate::docs::formats#avro"]
         #[doc = "[getting-started]: crate::docs::getting_started"]
+        #[doc = "[getting-started#charge-or-cancel]: crate::docs::getting_started#charge-or-cancel"]
         #[doc = "[getting-started#deploy]: crate::docs::getting_started#deploy"]
         #[doc = "[getting-started#publish-from-an-endpoint]: crate::docs::getting_started#publish-from-an-endpoint"]
         #[doc = "[getting-started#test-it]: crate::docs::getting_started#test-it"]

@@ -7,7 +7,7 @@ use handstamp::{
     reject,
 };
 use serde_json::{Value, json};
-use sqlx::{PgTransaction, Postgres};
+use sqlx::{PgPool, PgTransaction, Postgres};
 
 use crate::error::Error;
 use crate::events::OrderEvent;
@@ -19,6 +19,13 @@ pub const TIME_TO_PAY: Duration = Duration::from_mins(30);
 /// Where orders are shipped from.
 #[derive(Clone)]
 pub struct Warehouse(pub String);
+
+/// The state of `charge`, which has no transaction and so reads through the pool.
+#[derive(Clone)]
+pub struct Billing {
+    pub pool: PgPool,
+    pub provider: Provider,
+}
 
 #[idempotent(consumer = "orders", key = idempotency_key, retention = "7d")]
 pub async fn place_order(
@@ -47,10 +54,15 @@ pub async fn place_order(
 )]
 pub async fn charge(
     Json(id): Json<String>,
-    State(provider): State<Provider>,
+    State(billing): State<Billing>,
     fx: &mut Effects,
 ) -> Result<(), BoxError> {
-    let charge_id = provider.charge(&id, &fx.call().idempotency_key).await.map_err(may_have_acted)?;
+    // A retry can come after the order has expired. If it expires during the call, or after a call whose
+    // response was lost, `record_payment` parks the payment for a refund.
+    if repository::is_cancelled(&billing.pool, &id).await? {
+        return Ok(());
+    }
+    let charge_id = billing.provider.charge(&id, &fx.call().idempotency_key).await.map_err(may_have_acted)?;
     fx.execute("UPDATE orders SET charge_id = $1 WHERE id = $2", (charge_id, id));
     Ok(())
 }

@@ -23,7 +23,7 @@ use sqlx::{PgPool, Postgres};
 use tokio::net::TcpListener;
 use tracing_subscriber::EnvFilter;
 
-use crate::handlers::{Warehouse, charge, expire_order, fulfil, place_order, record_payment};
+use crate::handlers::{Billing, Warehouse, charge, expire_order, fulfil, place_order, record_payment};
 use crate::provider::Provider;
 
 #[tokio::main]
@@ -50,7 +50,7 @@ async fn main() -> Result<(), BoxError> {
     Ok(worker.run_with(|shutdown| axum::serve(listener, routes).with_graceful_shutdown(shutdown)).await?)
 }
 
-fn build_worker(pool: &PgPool, warehouse: Warehouse) -> WorkerBuilder<Postgres, Provider> {
+fn build_worker(pool: &PgPool, warehouse: Warehouse) -> WorkerBuilder<Postgres, Billing> {
     Worker::builder(pool.clone())
         .prune::<place_order>()
         // The webhook calls this handler. The worker replays its dead letters and prunes its keys.
@@ -58,7 +58,7 @@ fn build_worker(pool: &PgPool, warehouse: Warehouse) -> WorkerBuilder<Postgres, 
         .consume_enqueued::<expire_order>()
         .state(warehouse)
         .consume::<fulfil>(events::TOPIC)
-        .state(Provider(pool.clone()))
+        .state(Billing { pool: pool.clone(), provider: Provider(pool.clone()) })
         .consume_enqueued::<charge>()
 }
 

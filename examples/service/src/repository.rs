@@ -23,6 +23,10 @@ pub async fn find_order(db: impl PgExecutor<'_>, customer: &str, id: &str) -> sq
     select.bind(customer).bind(id).fetch_optional(db).await
 }
 
+pub async fn is_cancelled(db: impl PgExecutor<'_>, id: &str) -> sqlx::Result<bool> {
+    sqlx::query_scalar("SELECT cancelled FROM orders WHERE id = $1").bind(id).fetch_one(db).await
+}
+
 /// Returns the order's id.
 pub async fn insert_order(db: impl PgExecutor<'_>, customer: &str, order: &NewOrder) -> sqlx::Result<String> {
     let insert = "INSERT INTO orders (customer, sku, quantity) VALUES ($1, $2, $3) RETURNING id";

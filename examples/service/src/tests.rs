@@ -4,7 +4,7 @@ use handstamp::testing::{
     advance, advance_timers, json_message, parked, published, run_pending, torture_with_state,
 };
 use handstamp::{
-    BoxError, Disposition, Failure, Message, Reply, Request, Scope, apply, apply_with_state, respond,
+    BoxError, Disposition, Failure, Message, Reply, Request, Scope, Worker, apply, apply_with_state, respond,
 };
 use serde_json::{Value, json};
 use sqlx::PgPool;
@@ -57,6 +57,17 @@ async fn an_unpaid_order_releases_its_stock(pool: PgPool) -> Result<(), BoxError
     run_worker(&pool).await?;
     assert_eq!(number(&pool, "SELECT reserved FROM stock").await?, 0);
     assert_eq!(apply::<record_payment>(&pool, &payment("evt_1", &id)).await?, Disposition::Parked);
+    Ok(())
+}
+
+#[sqlx::test]
+async fn an_expired_order_is_not_charged(pool: PgPool) -> Result<(), BoxError> {
+    place(&pool, "a", 2).await?;
+    advance_timers(&pool, TIME_TO_PAY).await?;
+    // This worker lacks `charge`, so that job waits, as in a provider's outage.
+    run_pending(&Worker::builder(pool.clone()).consume_enqueued::<expire_order>()).await?;
+    assert_eq!(run_worker(&pool).await?, 3, "the charge's job and the order's two events");
+    assert_eq!(number(&pool, "SELECT count(*) FROM provider_charges").await?, 0);
     Ok(())
 }
 

@@ -117,10 +117,13 @@ impl Service {
     }
 
     async fn until_applied_once(&self) {
+        // A cancelled order skips its charge, or the retry that would have recorded a killed process's charge.
         let wrong = "SELECT id FROM orders o
                      WHERE (SELECT reserved FROM stock WHERE sku = o.sku) IS DISTINCT FROM (NOT cancelled)::int4
                          OR NOT (paid OR cancelled)
-                         OR ARRAY(SELECT id FROM provider_charges WHERE order_id = o.id) <> ARRAY[charge_id]
+                         OR CASE WHEN cancelled AND charge_id IS NULL
+                             THEN (SELECT count(*) FROM provider_charges WHERE order_id = o.id) > 1
+                             ELSE ARRAY(SELECT id FROM provider_charges WHERE order_id = o.id) <> ARRAY[charge_id] END
                          OR (SELECT count(*) FROM shipments WHERE order_id = o.id) <> paid::int4
                      UNION SELECT sku FROM stock WHERE sku NOT IN (SELECT sku FROM orders)
                      UNION SELECT id FROM handstamp.timers
