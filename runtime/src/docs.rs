@@ -66,6 +66,7 @@ macro_rules! page {
         #[doc = "[scaling]: crate::docs::scaling"]
         #[doc = "[sea-orm]: crate::docs::sea_orm"]
         #[doc = "[security]: crate::docs::security"]
+        #[doc = "[security#postgresql]: crate::docs::security#postgresql"]
         #[doc = "[service-bus]: crate::docs::service_bus"]
         #[doc = "[services]: crate::docs::services"]
         #[doc = "[services#data-layers]: crate::docs::services#data-layers"]
