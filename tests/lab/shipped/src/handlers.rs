@@ -40,7 +40,7 @@ pub async fn credit_by_key(
     credit(event, deposit, work, conn).await
 }
 
-/// Has the order and the transaction argument that the guide recommends.
+/// Has the order and the transaction argument of the service example.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
 pub async fn credit_as_guide(
     event: EventId,
