@@ -51,6 +51,7 @@ macro_rules! include_migrations {
             "0031_shared"
             "0032_timers"
             "0033_limits"
+            "0034_backlogs"
         )
     };
     ($folder:literal: $($stem:literal)*) => {
