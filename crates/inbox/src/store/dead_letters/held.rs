@@ -72,7 +72,7 @@ pub async fn lease<DB: Store>(
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let heads = DB::lease_held(connection, &ids, seconds(duration), floor).await?;
+        let heads = DB::lease_held(connection, consumer, &ids, seconds(duration), floor).await?;
         super::successors::read::<DB>(connection, search, heads, request).await
     };
     let leased = leased.timed::<DB>("leasing held messages").await?;

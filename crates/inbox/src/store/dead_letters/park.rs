@@ -225,7 +225,8 @@ async fn complete_order<DB: Store>(
         Some((partition, offset)) => sql(r#"
             UPDATE handstamp.dead_letters
             SET order_key = coalesce(order_key, $7), entity = coalesce(entity, $8),
-                version = coalesce(version, $9)
+                version = coalesce(version, $9),
+                gained_order_key = gained_order_key OR (order_key IS NULL AND $7 IS NOT NULL)
             WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5
               AND "offset" = $6
               AND closed_at IS NULL AND reason <> 'stored'"#)
@@ -241,7 +242,8 @@ async fn complete_order<DB: Store>(
         None => sql(r#"
             UPDATE handstamp.dead_letters
             SET order_key = coalesce(order_key, $4), entity = coalesce(entity, $5),
-                version = coalesce(version, $6)
+                version = coalesce(version, $6),
+                gained_order_key = gained_order_key OR (order_key IS NULL AND $4 IS NOT NULL)
             WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL
               AND closed_at IS NULL
               AND reason <> 'stored'"#)

@@ -69,6 +69,7 @@ pub trait MaintenanceStore: Database {
     /// Leases those of `ids` that are still due and first of their key. Returns them as they were before.
     fn lease_held(
         connection: &mut Self::Connection,
+        consumer: ConsumerId,
         ids: &[i64],
         seconds: i32,
         floor: i64,

@@ -6,6 +6,22 @@ use crate::store::schema::{query_as, query_scalar, raw_sql};
 use crate::store::sql::sql;
 use handstamp_flow::queue::{Page, Scan};
 
+/// Lowers a floor to the rows that gained their order key, which it may have passed before. `$1` is the consumer.
+macro_rules! floor {
+    ($floor:literal) => {
+        concat!(
+            "(SELECT CASE WHEN ",
+            $floor,
+            " = 0 THEN 0 ELSE least(",
+            $floor,
+            ", (
+                 SELECT id FROM handstamp.dead_letters
+                 WHERE consumer = $1 AND gained_order_key AND order_key IS NOT NULL AND closed_at IS NULL
+                 ORDER BY id + 0 LIMIT 1)) END)"
+        )
+    };
+}
+
 /// Whether the row `d` has no open predecessor. With `=` instead of a range, the primary key would also satisfy the
 /// order, and the planner might walk it.
 macro_rules! is_head {
@@ -14,7 +30,7 @@ macro_rules! is_head {
             "(d.order_key IS NULL OR d.id = (
               SELECT b.id FROM handstamp.dead_letters b
               WHERE b.consumer = d.consumer AND (b.order_key, b.id) >= (d.order_key, ",
-            $floor,
+            floor!($floor),
             ") AND b.order_key <= d.order_key AND b.closed_at IS NULL
               ORDER BY b.order_key, b.id LIMIT 1))"
         )
@@ -27,12 +43,14 @@ pub(super) async fn heads(
     order_keys: &[Vec<u8>],
     floor: i64,
 ) -> sqlx::Result<Vec<i64>> {
-    let heads = query_scalar(
+    let heads = query_scalar(concat!(
         "SELECT head.id FROM unnest($2::bytea[]) AS k, LATERAL (
              SELECT id FROM handstamp.dead_letters
-             WHERE consumer = $1 AND (order_key, id) >= (k, $3) AND order_key <= k AND closed_at IS NULL
+             WHERE consumer = $1 AND (order_key, id) >= (k, ",
+        floor!("$3"),
+        ") AND order_key <= k AND closed_at IS NULL
              ORDER BY order_key, id LIMIT 1) AS head",
-    );
+    ));
     heads.bind(consumer.0).bind(order_keys).bind(floor).fetch_all(connection).await
 }
 
@@ -66,6 +84,7 @@ pub(super) async fn scan_due(
 
 pub(super) async fn lease_held(
     connection: &mut PgConnection,
+    consumer: ConsumerId,
     ids: &[i64],
     seconds: i32,
     floor: i64,
@@ -74,7 +93,7 @@ pub(super) async fn lease_held(
     // harmless.
     let leased = sql(concat!(
         "WITH due AS (", letters!(),
-        "WHERE d.id = ANY ($1) AND (d.replay_at <= now() AND d.closed_at IS NULL) IS TRUE AND ", is_head!("$3"),
+        "WHERE d.id = ANY ($4) AND (d.replay_at <= now() AND d.closed_at IS NULL) IS TRUE AND ", is_head!("$3"),
         " FOR UPDATE OF d SKIP LOCKED
          ), leased AS (
              UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $2), taken = greatest(taken, 1)
@@ -82,7 +101,7 @@ pub(super) async fn lease_held(
          )
          SELECT *, set_config('synchronous_commit', 'off', true) FROM due ORDER BY id"
     ));
-    leased.bind_list(ids).bind(f64::from(seconds)).bind(floor).fetch_all(connection).await
+    leased.bind(consumer.0).bind(f64::from(seconds)).bind(floor).bind_list(ids).fetch_all(connection).await
 }
 
 pub(super) async fn prepare_search(connection: &mut PgConnection) -> sqlx::Result<()> {

@@ -67,11 +67,12 @@ impl MaintenanceStore for Postgres {
 
     async fn lease_held(
         connection: &mut PgConnection,
+        consumer: ConsumerId,
         ids: &[i64],
         seconds: i32,
         floor: i64,
     ) -> sqlx::Result<Vec<DeadLetter>> {
-        held::lease_held(connection, ids, seconds, floor).await
+        held::lease_held(connection, consumer, ids, seconds, floor).await
     }
 
     async fn schedule_replays(connection: &mut PgConnection, schedule: &[(i64, i32)]) -> sqlx::Result<()> {

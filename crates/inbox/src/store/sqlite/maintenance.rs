@@ -67,6 +67,7 @@ impl MaintenanceStore for Sqlite {
 
     async fn lease_held(
         connection: &mut SqliteConnection,
+        _consumer: ConsumerId,
         ids: &[i64],
         seconds: i32,
         _floor: i64,
