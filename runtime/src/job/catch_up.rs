@@ -17,7 +17,7 @@ impl<DB: Store> JobRunner<DB> {
     /// `behind` is the job's failure, which names the retries.
     pub(super) async fn catch_up(&self, request: JobRequest<'_>, mut behind: JobFailure) -> JobResult {
         let batch = if request.crashes.is_some() { 1 } else { self.consumer.held_batch() };
-        let mut catch_up = CatchUp::new(std::mem::take(&mut behind.earlier_retries), batch);
+        let mut catch_up = CatchUp::new(std::mem::take(&mut behind.earlier_retries.ids), batch);
         let deadline = Instant::now() + MAX_DURATION;
         let rank = request.job.rank(0);
         let is_leased = self.consumer.options().lease.is_some();
@@ -28,6 +28,7 @@ impl<DB: Store> JobRunner<DB> {
         let mut task = Task::Apply;
         let mut was_overtaken = false;
         loop {
+            self.read_more(request, &mut behind, catch_up.wanted(), &mut catch_up).await?;
             let step = catch_up.step();
             if was_overtaken
                 && (matches!(step, CatchUpStep::Overtake(_))
@@ -40,7 +41,7 @@ impl<DB: Store> JobRunner<DB> {
                     Err(failed) if !failed.earlier_retries.is_empty() => failed,
                     result => return result,
                 };
-                catch_up = CatchUp::new(std::mem::take(&mut behind.earlier_retries), batch);
+                catch_up = CatchUp::new(std::mem::take(&mut behind.earlier_retries.ids), batch);
                 continue;
             }
             let result = match step {
@@ -68,10 +69,13 @@ impl<DB: Store> JobRunner<DB> {
                 CatchUpStep::Rehearse => {
                     match self.attempt_as(request, Task::Rehearse).await {
                         Err(failed) if failed.sharing.was_rehearsed => catch_up.rehearsed(),
-                        // It made an external call. If this statement fails, the next message repeats it.
+                        // It made an external call. If a statement fails here, the next message repeats it.
                         Ok(done) if done.dispositions == [Disposition::Applied] => {
-                            let overtake = retries::overtake(self.connections(), catch_up.remaining(), rank);
-                            let _failed = statement(request, overtake).await;
+                            if self.read_more(request, &mut behind, usize::MAX, &mut catch_up).await.is_ok() {
+                                let overtake =
+                                    retries::overtake(self.connections(), catch_up.remaining(), rank);
+                                let _failed = statement(request, overtake).await;
+                            }
                             return Ok(done);
                         }
                         result => return result,
@@ -87,6 +91,19 @@ impl<DB: Store> JobRunner<DB> {
                 return Err(behind);
             }
         }
+    }
+
+    async fn read_more(
+        &self,
+        request: JobRequest<'_>,
+        behind: &mut JobFailure,
+        count: usize,
+        catch_up: &mut CatchUp,
+    ) -> Result<(), JobFailure> {
+        if let Some(rest) = behind.earlier_retries.rest.as_mut().filter(|rest| count > 0 && rest.has_more()) {
+            catch_up.extend(statement(request, rest.scheduled(self.connections(), count)).await?);
+        }
+        Ok(())
     }
 
     async fn attempt_as(&self, request: JobRequest<'_>, task: Task) -> JobResult {

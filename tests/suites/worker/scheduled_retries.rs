@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::ensure;
 use handstamp::testing::MemoryQueue;
-use handstamp::{BoxError, EventId, Handler, Message, State, idempotent};
+use handstamp::{BoxError, Effects, EventId, Handler, Message, State, idempotent};
 use handstamp_inbox::store::dead_letters::{DeadLetter, Selection};
 use handstamp_inbox::store::replays;
-use handstamp_tests::{Running, eventually};
+use handstamp_tests::{Running, eventually, reached};
 use sqlx::PgConnection;
 
 use crate::credit::write_effect;
@@ -172,4 +172,43 @@ async fn a_schedule_that_an_older_worker_dropped_is_resumed() {
     is_up.store(true, Ordering::Relaxed);
     let _worker = start::<calls>(&fixture, &is_up);
     until_applied(&fixture, &["later", "call"]).await;
+}
+
+#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("30 seconds"), on_unknown = retry)]
+#[allow(clippy::unused_async, reason = "a handler is async")]
+async fn leased(
+    EventId(event): EventId,
+    State(is_up): State<IsUp>,
+    fx: &mut Effects,
+) -> Result<(), BoxError> {
+    if event == "call000" || !is_up.load(Ordering::Relaxed) {
+        return Err("503 Service Unavailable".into());
+    }
+    fx.execute("INSERT INTO effects (event, attempt) VALUES ($1, 1)", (event,));
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_external_call_waits_for_retries_far_behind_a_bad_one() {
+    let (fixture, is_up) = (WorkerFixture::new(1).await, IsUp::default());
+    let start =
+        || Running::start(fixture.worker().state(Arc::clone(&is_up)).consume::<leased>(fixture.topic.name()));
+    fixture.topic.produce(event("call000")).await;
+    let worker = start();
+    failed_dead_letter(&fixture, |_| true).await;
+    worker.stop().await.expect("a clean stop");
+    let backlog = r#"
+        UPDATE handstamp.dead_letters SET replay_at = now() + interval '1 hour', taken = 0;
+        INSERT INTO handstamp.dead_letters
+            (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", headers, payload, replay_at)
+        SELECT consumer, reason, error, attempts, cluster, topic, topic_id, 0, n,
+               overlay(headers PLACING n::text::bytea FROM length(headers) - 2), payload,
+               CASE WHEN n > 997 THEN replay_at END
+        FROM handstamp.dead_letters, generate_series(100, 999) AS n ORDER BY n"#;
+    sqlx::raw_sql(backlog).execute(&mut fixture.connect().await).await.unwrap();
+    is_up.store(true, Ordering::Relaxed);
+    fixture.topic.produce(event("later")).await;
+    let _worker = start();
+    eventually(SOON, async || reached(fixture.effects().await.len(), 3)).await;
+    assert_eq!(fixture.effects().await, ["call998", "call999", "later"]);
 }

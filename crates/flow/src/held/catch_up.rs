@@ -117,6 +117,18 @@ impl CatchUp {
         self.evidence = Evidence::Rehearsed;
     }
 
+    /// Returns how many more retries to add before the next step, if there are more. No step then mistakes the last
+    /// known retry for the last one.
+    #[must_use]
+    pub fn wanted(&self) -> usize {
+        (2 * self.max_batch).saturating_sub(self.retries.len())
+    }
+
+    /// Adds retries that follow the known ones.
+    pub fn extend(&mut self, retries: Vec<i64>) {
+        self.retries.extend(retries);
+    }
+
     /// Returns the retries that still precede the message.
     #[must_use]
     pub fn remaining(&self) -> &[i64] {

@@ -24,6 +24,7 @@ use crate::handler::{OnCollision, OnLate};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::Reason;
 use crate::store::footprint::Footprint;
+use crate::store::retries::EarlierRetries;
 
 use crate::store::role::Role;
 use crate::store::versions::{self, Reached};
@@ -179,7 +180,7 @@ async fn execute_once<DB: Store>(
         cancel,
         phase,
         failure: None,
-        earlier_retries: Vec::new(),
+        earlier_retries: EarlierRetries::default(),
         at: 0,
         in_handler: false,
         parked: Vec::new(),
@@ -231,7 +232,7 @@ struct Executor<'a, DB: Store> {
     /// The error of the last failed step.
     failure: Option<Failure>,
     /// See [`JobFailure::earlier_retries`].
-    earlier_retries: Vec<i64>,
+    earlier_retries: EarlierRetries,
     /// The index of the most recently processed message.
     at: usize,
     /// Whether the last step that failed was a handler's.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use super::HandlerSpec;
 use super::HeldOrigin;
 use crate::failure::{Condition, Failure, FailureKind};
+use crate::store::retries::EarlierRetries;
 use handstamp_flow::held::Rank;
 
 use crate::store::dead_letters::Reason;
@@ -252,7 +253,7 @@ pub struct JobFailure {
     /// The message whose handler call failed, if the failure belongs to one call.
     pub culprit: Option<usize>,
     /// The ids of the scheduled retries that must run before the message `at`, oldest first.
-    pub earlier_retries: Vec<i64>,
+    pub earlier_retries: EarlierRetries,
     /// What it learned about sharing transactions and locks.
     pub sharing: SharingReport,
 }
@@ -283,7 +284,7 @@ impl JobFailure {
             failure,
             in_handler: false,
             culprit: None,
-            earlier_retries: Vec::new(),
+            earlier_retries: EarlierRetries::default(),
             sharing: SharingReport::default(),
         }
     }

@@ -1,6 +1,6 @@
 //! Locks a job's ordering units, and finds the retries that precede its messages.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::{HandlerSpec, Job, Origin, Task};
@@ -8,6 +8,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::store::claim::{UnitEntry, UnitWait};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::NO_UNIT;
+use crate::store::retries::{EarlierRetries, RetryCursor};
 use crate::store::sql::Timed as _;
 use crate::store::{Store, retries};
 use handstamp_core::message::Message;
@@ -19,6 +20,8 @@ use handstamp_flow::held::{Rank, Route, UnitLocks};
 const SHARED_PATIENCE: Duration = Duration::from_millis(500);
 /// How long a retry waits for the running calls of its unit. No new one starts meanwhile.
 const EXCLUSIVE_PATIENCE: Duration = Duration::from_secs(4);
+/// How many failed messages of each key one statement reads for a whole job. A key with more needs its own search.
+const SAMPLE: usize = 16;
 
 /// A message that is ordered with others.
 struct OrderedMessage<'a> {
@@ -150,37 +153,70 @@ impl<'a> BatchUnits<'a> {
             .await
     }
 
-    /// Returns the first message that `runs` although scheduled retries precede it, and their ids. Failed messages
+    /// Returns the first message that `runs` although scheduled retries precede it, and those retries. Failed messages
     /// without a schedule are overtaken in this transaction.
     pub(super) async fn first_behind<DB: Store>(
         &self,
         connection: &mut DB::Connection,
         consumer: ConsumerId,
         runs: impl Fn(usize) -> bool,
-    ) -> Result<Option<(usize, Vec<i64>)>, Failure> {
-        let level = self.level();
-        let id = self.messages.iter().map(|message| message.rank.id).max().unwrap_or(0);
-        let failed = retries::with_keys::<DB>(connection, consumer, &self.keys(), Rank { id, level }).await?;
+    ) -> Result<Option<(usize, EarlierRetries)>, Failure> {
+        let last = self.messages.iter().map(|message| message.rank.id).max().unwrap_or(0);
+        // A message with neither key nor unit follows those of every unit, which no index lists in order.
+        let can_search = self.messages.iter().all(|message| message.key.is_some() || message.unit.is_some());
+        // With a bound on the id, a sample could pass any number of rows.
+        let (id, limit) = if can_search { (i64::MAX, SAMPLE) } else { (last, usize::MAX) };
+        let sample = retries::sample::<DB>(
+            connection,
+            consumer,
+            &self.keys(),
+            Rank { id, level: self.level() },
+            limit,
+        )
+        .await?;
         let mut by_key: HashMap<_, Vec<_>> = HashMap::new();
-        for failed in &failed {
-            by_key.entry((&*failed.source, failed.key.as_deref())).or_default().push(failed);
+        for failed in &sample {
+            by_key.entry(failed.key.as_deref().unwrap_or_default()).or_default().push(failed);
         }
+        let (mut in_job, mut searches) = (HashSet::new(), HashMap::new());
         for &OrderedMessage { index, source, unit, key, rank, .. } in &self.messages {
-            let Some(failed) = by_key.get_mut(&(source, key)) else { continue };
-            failed.retain(|failed| failed.rank.id != rank.id);
+            in_job.insert(rank.id);
+            let Some(sample) = by_key.get(key.unwrap_or_default()).filter(|_| runs(index)) else { continue };
+            let later = Rank { id: last, ..rank.recalling(self.recalls_overtaken) };
+            let (unread, cursor) = searches.entry((source, key, unit, rank.level)).or_insert_with(|| {
+                let (found, after) = if sample.len() < limit { (&sample[..], last) } else { (&[][..], 0) };
+                let found = found.iter().copied().filter(|failed| {
+                    (&*failed.source, failed.key.as_deref()) == (source, key)
+                        && (key.is_some() || unit.zip(failed.unit).is_none_or(|(own, other)| own == other))
+                        && failed.rank.precedes(later)
+                });
+                let cursor = RetryCursor {
+                    consumer,
+                    source: source.to_owned(),
+                    key: key.map(Vec::from),
+                    unit,
+                    after,
+                    later,
+                };
+                (found.cloned().collect::<Vec<_>>(), cursor)
+            });
             let (mut scheduled, mut ended) = (Vec::new(), Vec::new());
-            failed.retain(|failed| {
-                let shares_order =
-                    key.is_some() || unit.zip(failed.unit).is_none_or(|(own, other)| own == other);
-                let own = rank.recalling(self.recalls_overtaken && failed.is_scheduled);
-                let precedes = shares_order && failed.rank.precedes(own) && runs(index);
-                if precedes {
+            loop {
+                let earlier = unread.partition_point(|failed| failed.rank.id < rank.id);
+                for failed in unread.drain(..earlier).filter(|failed| !in_job.contains(&failed.rank.id)) {
                     if failed.is_scheduled { &mut scheduled } else { &mut ended }.push(failed.rank.id);
                 }
-                !precedes
-            });
-            if !scheduled.is_empty() {
-                return Ok(Some((index, scheduled)));
+                if !scheduled.is_empty() {
+                    cursor.later.id = rank.id;
+                    return Ok(Some((
+                        index,
+                        EarlierRetries { ids: scheduled, rest: Some(Box::new(cursor.clone())) },
+                    )));
+                }
+                if cursor.after >= rank.id {
+                    break;
+                }
+                unread.extend(cursor.next_page::<DB>(connection).await?);
             }
             if !ended.is_empty() {
                 retries::overtake_in::<DB>(connection, &ended, rank).await?;

@@ -8,6 +8,7 @@ mod calls;
 mod collisions;
 mod delivery;
 mod duplicates;
+pub mod earlier_retries;
 pub mod handlers;
 mod heartbeats;
 mod hooks;

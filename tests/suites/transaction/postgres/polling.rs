@@ -8,15 +8,19 @@ use handstamp_flow::Millis;
 use handstamp_flow::poll::{IdFloors, RecentRows};
 use handstamp_flow::queue::HeldSearch;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::store::dead_letters::{self, NewDeadLetter};
 use handstamp_inbox::store::held::{self, LeaseRequest};
 use handstamp_inbox::store::outbox::{self, LockedEvents, Round};
 use handstamp_inbox::store::{
-    Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, timers, waiting,
+    Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, retries, timers, waiting,
 };
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgConnection, PgPool};
 
+use super::both::earlier_retries::{park_many, retries_before};
 use super::both::handlers::Credits;
+use super::both::number;
 use super::faults::holding;
 use super::{Store, execute, new_database};
 use crate::database::{Database, direct};
@@ -362,5 +366,79 @@ async fn large_jobs_are_leased_in_smaller_numbers() {
             .await;
         let mut search = HeldSearch::default();
         assert_eq!((fixture.lease_up_to(256, &mut search, &[]).await, search.candidates()), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_message_reads_few_of_many_failed_ones() {
+    for (change, first) in [("overtaken = 0", Some(1)), ("overtaken = 1", Some(1)), ("partition = 1", None)] {
+        let fixture = Fixture::new().await;
+        park_many(&fixture.database, &fixture.assigned, ROWS).await;
+        fixture.execute(format!("UPDATE handstamp.dead_letters SET {change}")).await;
+        fixture.execute("VACUUM handstamp.dead_letters".to_owned()).await;
+        let run =
+            async { assert_eq!(retries_before(&fixture.assigned, None).await.ids.first().copied(), first) };
+        let read = fixture.reads(run).await;
+        assert!(read < 1_000, "{change}: {read}");
+    }
+}
+
+#[tokio::test]
+async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first() {
+    let fixture = Fixture::new().await;
+    let message = message_at("first", 0);
+    let park = async |order_key| {
+        let letter = NewDeadLetter {
+            consumer: fixture.assigned.id,
+            reason: Reason::Rejected,
+            error: "",
+            attempts: 1,
+            message: &message,
+            key: None,
+            order_key,
+            sequence: None,
+            position: None,
+            source: "queue",
+            unit: 0,
+            retry_in: None,
+        };
+        dead_letters::park::<Store>(&mut fixture.pool.acquire().await.unwrap(), &letter).await.unwrap();
+    };
+    park(None).await;
+    fixture.fill(300).await;
+    fixture.execute("DELETE FROM handstamp.dead_letters WHERE id > 1".to_owned()).await;
+    let mut search = HeldSearch::default();
+    search.limit_to(Millis(0), RecentRows { rest: Millis(5_000), ..RecentRows::default() });
+    let key: Vec<Vec<u8>> = sqlx::query_scalar("SELECT sha256('')").fetch_all(&fixture.pool).await.unwrap();
+    assert_eq!(fixture.lease(&mut search, &key).await, 0);
+    assert_eq!(search.floors(true).unwrap().get(), [302]);
+
+    park(Some(&key[0])).await;
+    fixture.fill(1).await;
+    assert_eq!(fixture.lease(&mut search, &key).await, 0);
+    fixture.execute("UPDATE handstamp.dead_letters SET replay_at = now() WHERE id = 1".to_owned()).await;
+    assert!(fixture.lease(&mut search, &key).await > 0);
+}
+
+#[tokio::test]
+async fn a_unit_rests_without_a_write_to_each_of_its_retries() {
+    let fixture = Fixture::new().await;
+    let (database, pool, id) = (&fixture.database, &fixture.pool, fixture.assigned.id);
+    park_many(database, &fixture.assigned, 5_000).await;
+    execute(database, "UPDATE {dead_letters} SET retrying_since = now()").await;
+    let letter = retries::load(&Connections::of(pool), &[1]).await.unwrap().remove(0);
+    retries::rest_unit(pool, id, &letter, 0, Duration::from_hours(1)).await.unwrap();
+    assert_eq!(number(database, "SELECT count(*) FROM {dead_letters} WHERE replay_at > now()").await, 1_000);
+    assert_eq!(waiting::sample(pool, id).await.unwrap().backlog.due, None);
+
+    for (change, leased) in [
+        ("taken = 0", 0),
+        ("partition = 1 WHERE id = 5000", 1),
+        // An operator's replay.
+        ("retrying_since = NULL WHERE id = 4999", 2),
+        ("unit_rests_until = unit_rests_until - interval '1 hour'", 10),
+    ] {
+        execute(database, &format!("UPDATE {{dead_letters}} SET {change}")).await;
+        assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, leased, "{change}");
     }
 }

@@ -87,7 +87,7 @@ async fn payload_bytes<DB: Store>(connection: &mut DB::Connection, ids: &[i64]) 
         .await
 }
 
-/// Returns the messages that were tried before and have been due for longest.
+/// Returns the messages that were tried before and have been due for longest, unless their unit rests.
 async fn due_retries<DB: Store>(
     connection: &mut DB::Connection,
     request: LeaseRequest<'_>,
@@ -95,6 +95,9 @@ async fn due_retries<DB: Store>(
     sql("
         SELECT id FROM handstamp.dead_letters d
         WHERE consumer = $1 AND replay_at <= {now} AND closed_at IS NULL AND (attempts > 0 OR replays > 0)
+          AND (retrying_since IS NULL OR (coalesce(topic, source), coalesce(partition, unit, -2)) NOT IN (
+              SELECT coalesce(topic, source), coalesce(partition, unit, -2) FROM handstamp.dead_letters
+              WHERE consumer = $1 AND unit_rests_until > {now}))
           AND NOT id {in $3} AND (order_key IS NULL OR id = (
               SELECT id FROM handstamp.dead_letters
               WHERE consumer = $1 AND order_key BETWEEN d.order_key AND d.order_key AND closed_at IS NULL

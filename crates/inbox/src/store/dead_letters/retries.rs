@@ -10,7 +10,16 @@ use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::{Connections, Dialect, Store};
 use handstamp_flow::held::Rank;
 
+/// How many failed messages a cursor reads at once. A live batch may read a page only to try its first message.
+const PAGE: u16 = 256;
+/// How many retries one rest reschedules. Writing them takes less time than the slow failure that caused it.
+const MAX_POSTPONED: i64 = 1_000;
+/// The units under which the index `dead_letters_failed` lists a message without a stored one, and one with a key.
+const UNKNOWN_UNIT: i32 = -2;
+const ANY_UNIT: i32 = -3;
+
 /// An open `failed` dead letter without an order key.
+#[derive(Clone)]
 pub(crate) struct FailedMessage {
     pub(crate) rank: Rank,
     pub(crate) source: String,
@@ -31,25 +40,131 @@ impl FromRow for FailedMessage {
     }
 }
 
-/// Returns the failed messages with these message keys, up to a rank and oldest first. An empty key stands for none.
-pub(crate) async fn with_keys<DB: Store>(
+/// Returns up to `limit` failed messages for each message key, up to a rank and oldest first. An empty key stands for none.
+pub(crate) async fn sample<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     keys: &[&[u8]],
     last: Rank,
+    limit: usize,
 ) -> Result<Vec<FailedMessage>, Failure> {
     sql("
-        SELECT * FROM handstamp.failed_with_keys($1, ARRAY(SELECT decode(unnest($2::text[]), 'hex')), $3, $4) ORDER BY id")
+        SELECT * FROM handstamp.sample_failed($1, ARRAY(SELECT decode(unnest($2::text[]), 'hex')), $3, $4, $5) ORDER BY id")
     .sqlite(
-        "SELECT id, coalesce(topic, source), coalesce(partition, unit), message_key, overtaken, replay_at IS NOT NULL
-         FROM handstamp.dead_letters INDEXED BY handstamp.dead_letters_failed
-         WHERE consumer = $1 AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
-           AND (overtaken = 0 OR replay_at IS NOT NULL) AND overtaken <= $3 AND id <= $4
-           AND coalesce(message_key, x'') IN (SELECT unhex(value) FROM json_each($2))
-         ORDER BY id",
+        "SELECT d.id, coalesce(topic, source), coalesce(partition, unit), message_key, overtaken, replay_at IS NOT NULL
+         FROM (SELECT DISTINCT value FROM json_each($2)) AS wanted CROSS JOIN handstamp.dead_letters d
+         WHERE d.id IN (
+             SELECT id FROM handstamp.dead_letters INDEXED BY handstamp.dead_letters_failed
+             WHERE consumer = $1 AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+               AND (overtaken = 0 OR replay_at IS NOT NULL) AND overtaken <= $3 AND id <= $4
+               AND coalesce(message_key, x'') = unhex(wanted.value)
+             LIMIT $5)
+         ORDER BY d.id",
     )
-    .bind(consumer.0).bind_list(keys.iter().map(hex::encode).collect::<Vec<_>>()).bind(last.level).bind(last.id)
-    .fetch_all(connection).timed::<DB>("looking for earlier retries").await
+    .bind(consumer.0)
+    .bind_list(keys.iter().map(hex::encode).collect::<Vec<_>>())
+    .bind(last.level)
+    .bind(last.id)
+    .bind(i64::try_from(limit).unwrap_or(i64::MAX))
+    .fetch_all(connection)
+    .timed::<DB>("looking for earlier retries")
+    .await
+}
+
+/// Reads the failed messages that precede one message, oldest first. They share its source and message key, and without
+/// a key also its unit.
+#[derive(Clone, Debug)]
+pub struct RetryCursor {
+    pub(crate) consumer: ConsumerId,
+    pub(crate) source: String,
+    pub(crate) key: Option<Vec<u8>>,
+    pub(crate) unit: Option<i32>,
+    /// The id up to which all have been read.
+    pub(crate) after: i64,
+    pub(crate) later: Rank,
+}
+
+impl RetryCursor {
+    #[must_use]
+    pub fn has_more(&self) -> bool {
+        self.after < self.later.id
+    }
+
+    /// Returns the ids of at least `count` more scheduled retries, or of all that are left.
+    pub async fn scheduled<DB: Store>(
+        &mut self,
+        connections: &Connections<DB>,
+        count: usize,
+    ) -> Result<Vec<i64>, Failure> {
+        let mut ids = Vec::new();
+        while ids.len() < count && self.has_more() {
+            let mut transaction =
+                Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
+            let page = self.next_page::<DB>(transaction.connection()).await?;
+            transaction.commit().await?;
+            ids.extend(page.iter().filter(|failed| failed.is_scheduled).map(|failed| failed.rank.id));
+        }
+        Ok(ids)
+    }
+
+    pub(crate) async fn next_page<DB: Store>(
+        &mut self,
+        connection: &mut DB::Connection,
+    ) -> Result<Vec<FailedMessage>, Failure> {
+        let units: Vec<i32> = match self.key {
+            Some(_) => vec![ANY_UNIT],
+            None => self.unit.into_iter().chain([UNKNOWN_UNIT]).collect(),
+        };
+        let page: Vec<FailedMessage> = sql("
+            SELECT * FROM handstamp.oldest_failed($1, $2, $3, $4, $5, $6, $7, $8) ORDER BY id LIMIT $8")
+        .sqlite(
+            "WITH RECURSIVE failed AS NOT MATERIALIZED (
+                 SELECT * FROM handstamp.dead_letters INDEXED BY handstamp.dead_letters_failed
+                 WHERE consumer = $1 AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+                   AND (overtaken = 0 OR replay_at IS NOT NULL) AND coalesce(message_key, x'') = $2
+             ), levels (level) AS (
+                 SELECT 0 UNION ALL
+                 SELECT (SELECT min(overtaken) FROM failed WHERE overtaken > level) FROM levels WHERE level < $5
+             )
+             SELECT d.id, coalesce(topic, source), coalesce(partition, unit), message_key, overtaken, replay_at IS NOT NULL
+             FROM levels CROSS JOIN json_each($4) AS units CROSS JOIN handstamp.dead_letters d
+             WHERE level <= $5 AND d.id IN (
+                 SELECT id FROM failed
+                 WHERE overtaken = level AND coalesce(topic, source) = $3 AND id > $6 AND id < $7
+                   AND CASE WHEN message_key IS NULL THEN coalesce(partition, unit, -2) ELSE -3 END = units.value
+                 ORDER BY id LIMIT $8)
+             ORDER BY d.id LIMIT $8",
+        )
+        .bind(self.consumer.0)
+        .bind(self.key.as_deref().unwrap_or_default())
+        .bind(&*self.source)
+        .bind_list(&units[..])
+        .bind(self.later.level)
+        .bind(self.after)
+        .bind(self.later.id)
+        .bind(i64::from(PAGE))
+        .fetch_all(connection)
+        .timed::<DB>("looking for earlier retries")
+        .await?;
+        self.after = page.get(usize::from(PAGE) - 1).map_or(self.later.id, |last| last.rank.id);
+        Ok(page)
+    }
+}
+
+/// The scheduled retries that precede a message.
+#[derive(Clone, Debug, Default)]
+pub struct EarlierRetries {
+    /// The ids of the oldest, in ascending order.
+    pub ids: Vec<i64>,
+    /// Reads the others.
+    pub rest: Option<Box<RetryCursor>>,
+}
+
+impl EarlierRetries {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ids.is_empty()
+    }
 }
 
 /// Returns those of `ids` that are still scheduled, oldest first.
@@ -97,6 +212,7 @@ pub(crate) async fn overtake_in<DB: Store>(
 }
 
 /// Postpones the automatic retries of a dead letter's unit until after `rest`, in every process. They keep their turns.
+/// Of a large backlog it moves only the first, and marks the unit so that the others are not leased.
 pub async fn rest_unit<DB: Store>(
     pool: &sqlx::Pool<DB>,
     consumer: ConsumerId,
@@ -115,11 +231,13 @@ pub async fn rest_unit<DB: Store>(
             WHERE consumer = $1 AND (replay_at < {now + $4} AND taken = 0 OR taken = 1) AND id <> $5
               AND replay_at IS NOT NULL AND closed_at IS NULL AND (attempts > 0 OR replays > 0) AND retrying_since IS NOT NULL
               AND coalesce(topic, source) = $2 AND coalesce(partition, unit) IS NOT DISTINCT FROM $3
-            FOR UPDATE SKIP LOCKED
+            ORDER BY taken DESC, replay_at, id LIMIT $6 FOR UPDATE SKIP LOCKED
         )
-        UPDATE handstamp.dead_letters d SET replay_at = {now + $4 + turn / 1e6}, taken = 0
+        UPDATE handstamp.dead_letters d SET replay_at = {now + $4 + turn / 1e6}, taken = 0,
+            unit_rests_until = CASE WHEN turn = $6 THEN {now + $4} ELSE unit_rests_until END
         FROM (SELECT id, row_number() OVER (ORDER BY taken DESC, replay_at, id) AS turn FROM due) AS due WHERE d.id = due.id")
     .persistent(false).bind(consumer.0).bind(letter.topic.as_ref().or(letter.source.as_ref())).bind(letter.unit).bind(rest.as_secs_f64()).bind(spared)
+    .bind(MAX_POSTPONED)
     .execute(transaction.connection()).timed::<DB>("postponing retries").await?;
     transaction.commit().await
 }

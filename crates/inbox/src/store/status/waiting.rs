@@ -81,7 +81,9 @@ async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waitin
                        OVER by_key
             FROM ordered WINDOW by_key AS (PARTITION BY order_key ORDER BY id)
         ), held AS (
-            SELECT *, is_head AND (replay_at <= {now} OR replay_at > {now} AND taken > 0) AS is_due
+            SELECT *, is_head AND (replay_at <= {now} OR replay_at > {now} AND taken > 0)
+                      AND NOT (reason = 'failed' AND taken = 0 AND EXISTS (
+                          SELECT 1 FROM handstamp.dead_letters WHERE consumer = $1 AND unit_rests_until > {now})) AS is_due
             FROM placed WHERE replay_at IS NOT NULL OR reason = 'blocked'
         )
         SELECT count(*) AS waiting, (SELECT max(id) FROM handstamp.dead_letters) AS newest,
