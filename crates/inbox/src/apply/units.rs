@@ -178,9 +178,9 @@ impl<'a> BatchUnits<'a> {
         for failed in &sample {
             by_key.entry(failed.key.as_deref().unwrap_or_default()).or_default().push(failed);
         }
-        let (mut in_job, mut searches) = (HashSet::new(), HashMap::new());
+        let (mut passed, mut searches) = (HashSet::new(), HashMap::new());
         for &OrderedMessage { index, source, unit, key, rank, .. } in &self.messages {
-            in_job.insert(rank.id);
+            passed.insert(rank.id);
             let Some(sample) = by_key.get(key.unwrap_or_default()).filter(|_| runs(index)) else { continue };
             let later = Rank { id: last, ..rank.recalling(self.recalls_overtaken) };
             let (unread, cursor) = searches.entry((source, key, unit, rank.level)).or_insert_with(|| {
@@ -203,7 +203,7 @@ impl<'a> BatchUnits<'a> {
             let (mut scheduled, mut ended) = (Vec::new(), Vec::new());
             loop {
                 let earlier = unread.partition_point(|failed| failed.rank.id < rank.id);
-                for failed in unread.drain(..earlier).filter(|failed| !in_job.contains(&failed.rank.id)) {
+                for failed in unread.drain(..earlier).filter(|failed| !passed.contains(&failed.rank.id)) {
                     if failed.is_scheduled { &mut scheduled } else { &mut ended }.push(failed.rank.id);
                 }
                 if !scheduled.is_empty() {
@@ -220,6 +220,7 @@ impl<'a> BatchUnits<'a> {
             }
             if !ended.is_empty() {
                 retries::overtake_in::<DB>(connection, &ended, rank).await?;
+                passed.extend(ended);
             }
         }
         Ok(None)
