@@ -425,20 +425,23 @@ async fn a_unit_rests_without_a_write_to_each_of_its_retries() {
     let fixture = Fixture::new().await;
     let (database, pool, id) = (&fixture.database, &fixture.pool, fixture.assigned.id);
     park_many(database, &fixture.assigned, 5_000).await;
-    execute(database, "UPDATE {dead_letters} SET retrying_since = now()").await;
+    execute(database, "UPDATE {dead_letters} SET retrying_since = now(), taken = (id = 2)::int4").await;
     let letter = retries::load(&Connections::of(pool), &[1]).await.unwrap().remove(0);
     retries::rest_unit(pool, id, &letter, 0, Duration::from_hours(1)).await.unwrap();
-    assert_eq!(number(database, "SELECT count(*) FROM {dead_letters} WHERE replay_at > now()").await, 1_000);
+    assert_eq!(number(database, "SELECT sum(id)::int8 FROM {dead_letters} WHERE replay_at > now()").await, 2);
     assert_eq!(waiting::sample(pool, id).await.unwrap().backlog.due, None);
 
     for (change, leased) in [
         ("taken = 0", 0),
         ("partition = 1 WHERE id = 5000", 1),
         // An operator's replay.
-        ("retrying_since = NULL WHERE id = 4999", 2),
+        ("asked_at = now(), replay_error = NULL WHERE id = 4999", 2),
         ("unit_rests_until = unit_rests_until - interval '1 hour'", 10),
+        ("unit_rests_until = unit_rests_until + interval '1 hour'", 2),
     ] {
         execute(database, &format!("UPDATE {{dead_letters}} SET {change}")).await;
         assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, leased, "{change}");
     }
+    replays::retry_now(pool, id).await.unwrap();
+    assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, 10);
 }

@@ -95,7 +95,8 @@ async fn due_retries<DB: Store>(
     sql("
         SELECT id FROM handstamp.dead_letters d
         WHERE consumer = $1 AND replay_at <= {now} AND closed_at IS NULL AND (attempts > 0 OR replays > 0)
-          AND (retrying_since IS NULL OR (coalesce(topic, source), coalesce(partition, unit, -2)) NOT IN (
+          AND (retrying_since IS NULL OR (asked_at IS NOT NULL AND replay_error IS NULL)
+               OR (coalesce(topic, source), coalesce(partition, unit, -2)) NOT IN (
               SELECT coalesce(topic, source), coalesce(partition, unit, -2) FROM handstamp.dead_letters
               WHERE consumer = $1 AND unit_rests_until > {now}))
           AND NOT id {in $3} AND (order_key IS NULL OR id = (

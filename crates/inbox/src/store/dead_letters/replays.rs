@@ -349,6 +349,14 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
 /// `Environment`.
 pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     sql("
+        UPDATE handstamp.dead_letters SET unit_rests_until = NULL
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE consumer = $1 AND unit_rests_until > {now} {FOR UPDATE SKIP LOCKED})")
+    .bind(consumer.0)
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("rescheduling retries")
+    .await?;
+    sql("
         UPDATE handstamp.dead_letters SET replay_at = {now}
         WHERE id IN (SELECT id FROM handstamp.dead_letters
                      WHERE consumer = $1 AND closed_at IS NULL AND replay_at > {now} AND taken = 0

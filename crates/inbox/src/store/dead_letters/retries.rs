@@ -12,7 +12,7 @@ use handstamp_flow::held::Rank;
 
 /// How many failed messages a cursor reads at once. A live batch may read a page only to try its first message.
 const PAGE: u16 = 256;
-/// How many retries one rest reschedules. Writing them takes less time than the slow failure that caused it.
+/// A rest reschedules fewer retries than this. Writing them takes less time than the slow failure that caused it.
 const MAX_POSTPONED: i64 = 1_000;
 /// The units under which the index `dead_letters_failed` lists a message without a stored one, and one with a key.
 const UNKNOWN_UNIT: i32 = -2;
@@ -212,7 +212,7 @@ pub(crate) async fn overtake_in<DB: Store>(
 }
 
 /// Postpones the automatic retries of a dead letter's unit until after `rest`, in every process. They keep their turns.
-/// Of a large backlog it moves only the first, and marks the unit so that the others are not leased.
+/// In a large backlog it marks the unit instead, and moves only the leased retries, to the end.
 pub async fn rest_unit<DB: Store>(
     pool: &sqlx::Pool<DB>,
     consumer: ConsumerId,
@@ -233,9 +233,12 @@ pub async fn rest_unit<DB: Store>(
               AND coalesce(topic, source) = $2 AND coalesce(partition, unit) IS NOT DISTINCT FROM $3
             ORDER BY taken DESC, replay_at, id LIMIT $6 FOR UPDATE SKIP LOCKED
         )
-        UPDATE handstamp.dead_letters d SET replay_at = {now + $4 + turn / 1e6}, taken = 0,
+        UPDATE handstamp.dead_letters d SET taken = 0,
+            replay_at = CASE WHEN moves THEN {now + $4 + turn / 1e6} ELSE replay_at END,
             unit_rests_until = CASE WHEN turn = $6 THEN {now + $4} ELSE unit_rests_until END
-        FROM (SELECT id, row_number() OVER (ORDER BY taken DESC, replay_at, id) AS turn FROM due) AS due WHERE d.id = due.id")
+        FROM (SELECT id, row_number() OVER (ORDER BY taken DESC, replay_at, id) AS turn,
+                     taken > 0 OR count(*) OVER () < $6 AS moves FROM due) AS due
+        WHERE d.id = due.id AND (moves OR turn = $6)")
     .persistent(false).bind(consumer.0).bind(letter.topic.as_ref().or(letter.source.as_ref())).bind(letter.unit).bind(rest.as_secs_f64()).bind(spared)
     .bind(MAX_POSTPONED)
     .execute(transaction.connection()).timed::<DB>("postponing retries").await?;
