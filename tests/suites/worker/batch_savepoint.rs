@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use handstamp::{BoxError, Json, WorkerError, idempotent, reject};
-use handstamp_tests::{Record, Running, eventually};
+use handstamp_tests::{Record, Running, eventually, reached};
 use sqlx::{Connection as _, PgConnection, PgTransaction};
 use tokio::sync::Semaphore;
 
@@ -16,6 +16,8 @@ const KEYS: i64 = 64;
 const MESSAGES: i64 = 50 * KEYS;
 /// The first message to reach this place in a batch is the culprit.
 const CULPRIT_PLACE: i32 = 50;
+/// Time limits a batch, so on a slow machine this place suffices after a quarter of the messages.
+const EARLY_PLACE: i32 = 5;
 /// Enough to fail in a shared job, in the sub-lane's own batch, and alone.
 const FAULTY_CALLS: u32 = 3;
 
@@ -62,6 +64,10 @@ async fn post_on_connection(Json(entry): Json<Entry>, connection: &mut PgConnect
 }
 
 async fn write(Entry { number, fault }: Entry, connection: &mut PgConnection) -> Result<(), BoxError> {
+    // Calls without a statement let a batch grow large on any machine.
+    if fault == Fault::None && number % 9 != 0 {
+        return Ok(());
+    }
     let place = insert(connection, number).await?;
     let follows_rollback =
         matches!(fault, Fault::CancelledCommitAfterRollback | Fault::CancelledCommitOnConnection);
@@ -123,7 +129,7 @@ async fn insert(connection: &mut PgConnection, number: i64) -> sqlx::Result<i32>
 /// Returns the number of this call, if its message is the culprit.
 fn count_culprit_call(fault: Fault, number: i64, place: i32) -> Option<u32> {
     let mut culprits = CULPRITS.lock().expect("no holder panics");
-    if place == CULPRIT_PLACE {
+    if place == CULPRIT_PLACE || (place == EARLY_PLACE && number >= MESSAGES / 4) {
         culprits.entry(fault).or_insert((number, 0));
     }
     let (_, calls) = culprits.get_mut(&fault).filter(|found| found.0 == number)?;
@@ -155,7 +161,11 @@ async fn start(fault: Fault) -> (WorkerFixture, Running, i64) {
             worker.consume::<post>(fixture.topic.name())
         });
     let (culprit, _) = eventually(SOON, async || {
-        CULPRITS.lock().expect("no holder panics").get(&fault).copied().context("no batch is large enough")
+        let culprit = CULPRITS.lock().expect("no holder panics").get(&fault).copied();
+        if culprit.is_none() {
+            reached(fixture.retained().await, MESSAGES)?;
+        }
+        culprit.context("no batch is large enough")
     })
     .await;
     (fixture, worker, culprit)
@@ -189,10 +199,13 @@ async fn finish(fixture: &WorkerFixture, mut worker: Running, parked: &[i64]) {
 
 #[tokio::test]
 async fn a_batch_above_48_has_one_subtransaction() {
-    let (fixture, worker, _) = start(Fault::None).await;
-    finish(&fixture, worker, &[]).await;
-    let largest = "SELECT count(*) FROM entries GROUP BY batch
-                   HAVING count(DISTINCT xmin::text) = 1 ORDER BY 1 DESC LIMIT 1";
+    let (fixture, mut worker, _) = start(Fault::None).await;
+    worker.until_committed(0, MESSAGES).await;
+    let mut numbers = entries(&fixture).await;
+    numbers.sort_unstable();
+    assert_eq!(numbers, (0..MESSAGES).step_by(9).collect::<Vec<_>>());
+    let largest = "SELECT (SELECT count(*) FROM handstamp.inbox WHERE xmin = batch::xid8::xid) FROM entries GROUP BY batch
+                   HAVING count(*) > 1 AND count(DISTINCT xmin::text) = 1 ORDER BY 1 DESC LIMIT 1";
     let largest: i64 = sqlx::query_scalar(largest).fetch_one(&mut fixture.connect().await).await.unwrap();
     assert!(largest > 48, "{largest}");
 }
