@@ -4,12 +4,13 @@ use std::future::pending;
 use std::str::FromStr;
 use std::time::Duration;
 
-use anyhow::ensure;
 use handstamp::{EventId, Kafka, Notice, Worker, WorkerBuilder, idempotent};
-use handstamp_tests::{Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
+use handstamp_tests::{Running, TestDatabase, TestTopic, kafka_brokers, unique};
+use rdkafka::mocking::MockCluster;
+use rdkafka::types::RDKafkaRespErr;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{PgConnection, Postgres};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::credit::{credit, write_effect};
 use crate::fixture::{SOON, WorkerFixture, event};
@@ -99,32 +100,24 @@ async fn a_database_without_the_inbox_says_how_to_migrate() {
 async fn a_missing_topic_is_named() {
     let fixture = WorkerFixture::new(1).await;
     let missing = unique("missing");
+    let started = Instant::now();
     let refusal = refusal(fixture.worker().consume::<credit>(&*missing)).await;
+    assert!(started.elapsed() >= Duration::from_secs(3), "the worker did not wait for the topic");
     assert!(refusal.contains(&format!("topic `{missing}` does not exist")), "{refusal}");
     assert!(refusal.contains("create it first"), "{refusal}");
 }
 
-/// The topic is made while the worker asks for it. A broker that has just started knows none, either.
+/// A broker that has just started knows no topic. A real one may take longer to create it than the worker waits.
 #[tokio::test]
 async fn startup_waits_briefly_for_a_missing_topic() {
-    let fixture = WorkerFixture::new(1).await;
-    let topic = TestTopic::named(&kafka_brokers(), &unique("topic"));
-    let mut worker = Running::start(fixture.worker().consume::<credit>(topic.name()));
-    // The database is asked first, Kafka at once after that; to make a topic takes longer.
-    eventually(SOON, async || {
-        let asked: bool = sqlx::query_scalar(
-            "SELECT EXISTS (SELECT FROM pg_stat_activity
-                            WHERE datname = current_database() AND state = 'idle'
-                              AND query LIKE '%handstamp.migrations%')",
-        )
-        .fetch_one(&mut fixture.connect().await)
-        .await?;
-        ensure!(asked, "the worker has not looked at the database yet");
-        Ok(())
-    })
-    .await;
-    topic.make(1).await;
-    topic.produce(event("evt-1")).await;
+    let (fixture, cluster) = (WorkerFixture::new(1).await, MockCluster::new(1).unwrap());
+    cluster.create_topic("events", 1, 1).unwrap();
+    TestTopic::named(&cluster.bootstrap_servers(), "events").produce(event("evt-1")).await;
+    cluster.topic_error("events", RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART).unwrap();
+    let kafka = Kafka::new(cluster.bootstrap_servers());
+    let mut worker = Running::start(fixture.worker().kafka(kafka).consume::<credit>("events"));
+    sleep(Duration::from_secs(1)).await;
+    cluster.topic_error("events", RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR).unwrap();
     worker.until_done(1).await;
     worker.stop().await.expect("a clean stop");
     assert_eq!(fixture.effects().await, ["evt-1"]);
