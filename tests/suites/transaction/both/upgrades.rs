@@ -66,9 +66,19 @@ async fn tables_of(version: usize) -> Database<Store> {
     database
 }
 
+/// The first schema takes data through every migration. The others are the released ones and the previous one.
+#[tokio::test(flavor = "multi_thread")]
+async fn released_schemas_upgrade_under_load_without_loss() {
+    upgrade_under_load([1, 14, 22, 28, migrations().len() - 1]).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_earlier_schema_upgrades_under_load_without_loss() {
-    for version in 1..migrations().len() {
+    upgrade_under_load(1..migrations().len()).await;
+}
+
+async fn upgrade_under_load(versions: impl IntoIterator<Item = usize>) {
+    for version in versions {
         let database = tables_of(version).await;
         for pair in 0..3 {
             work(&database.pool, version, pair).await.unwrap();
