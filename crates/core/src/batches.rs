@@ -1,7 +1,8 @@
 //! Sends outbox events in batches of one topic each, within a broker's limits.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Display;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,6 +20,8 @@ use crate::source::SourceError;
 const MAX_PARALLEL: usize = 16;
 /// Covers what a sink adds to an event: ids, and the names and types of attributes.
 const OVERHEAD_BYTES: usize = 512;
+/// Starts the error of a throttled event. Programs match on `Sent`, so it cannot gain a variant for that.
+const THROTTLED: &str = "the broker is busy: ";
 
 /// The part of a sink that differs between brokers.
 #[async_trait]
@@ -148,6 +151,44 @@ pub fn failed(error: &SourceError) -> Sent {
         }
         error => Sent::Unknown(error.to_string()),
     }
+}
+
+/// The topics for which the broker has asked a sink to slow down, each with the end of its pause and the error.
+///
+/// The relay repeats a failed round at once, and waits only if that delivers nothing. A sink therefore fails a paused
+/// topic's events without sending them. It must not sleep, which would delay its other topics.
+#[derive(Default)]
+pub struct Throttle(Mutex<HashMap<String, (Instant, String)>>);
+
+impl Throttle {
+    /// The pause if the broker names none. Quotas are per second, and the relay waits as long between attempts.
+    pub const PAUSE: Duration = Duration::from_secs(1);
+
+    /// Pauses a topic, and returns the result of the event that the broker turned away.
+    pub fn pause(&self, topic: &str, duration: Duration, error: impl Display) -> Sent {
+        let (now, error) = (Instant::now(), format!("{THROTTLED}{error}"));
+        let mut pauses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pauses.retain(|_, (until, _)| now < *until);
+        pauses.insert(topic.to_owned(), (now + duration, error.clone()));
+        Sent::Unknown(error)
+    }
+
+    /// Checks that a topic may be sent to.
+    ///
+    /// # Errors
+    /// Repeats the broker's error until the pause ends.
+    pub fn check(&self, topic: &str) -> Result<(), SourceError> {
+        match self.0.lock().unwrap_or_else(PoisonError::into_inner).get(topic) {
+            Some((until, error)) if Instant::now() < *until => Err(SourceError::unavailable(error.clone())),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns whether a send failed in a way that a new connection might fix. A broker that throttles has answered.
+#[must_use]
+pub fn needs_reconnect(sent: &Sent) -> bool {
+    matches!(sent, Sent::Unknown(error) if !error.starts_with(THROTTLED))
 }
 
 /// Returns the headers and the event's id, for a broker whose attributes are a map of text.

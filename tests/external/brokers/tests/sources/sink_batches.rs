@@ -6,7 +6,7 @@ use anyhow::Result;
 use handstamp::sink::{NewEvent, Sent};
 use handstamp::source::{SourceError, async_trait};
 use handstamp::{BoxError, Record, Sink};
-use handstamp_core::batches::{self, BatchSender, invalid_batch};
+use handstamp_core::batches::{self, BatchSender, Throttle, invalid_batch, needs_reconnect};
 use tokio::sync::Mutex;
 
 use crate::sinks::send;
@@ -71,4 +71,17 @@ async fn a_timeout_keeps_the_results_of_other_topics() -> Result<()> {
     let records = ["silent", "t", "silent"].map(|topic| Record::to(topic).key("a"));
     assert_eq!(send(&mut Broker::default(), records).await?, "unknown sent pending");
     Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_throttle_pauses_only_its_topic() {
+    let throttle = Throttle::default();
+    assert!(!needs_reconnect(&throttle.pause("t", Duration::from_secs(2), "quota")));
+    assert!(throttle.check("other").is_ok());
+    tokio::time::advance(Duration::from_secs(1)).await;
+    let held = batches::failed(&throttle.check("t").unwrap_err());
+    assert!(matches!(&held, Sent::Unknown(error) if error.contains("quota")) && !needs_reconnect(&held));
+    tokio::time::advance(Duration::from_secs(1)).await;
+    assert!(throttle.check("t").is_ok());
+    assert!(needs_reconnect(&Sent::Unknown("timed out".into())));
 }
