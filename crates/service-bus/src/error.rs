@@ -1,5 +1,7 @@
 //! Classifies the broker's AMQP errors.
 
+use std::fmt;
+
 use fe2o3_amqp::link::{LinkStateError, ReceiverAttachError, RecvError, SenderAttachError};
 use fe2o3_amqp::types::definitions::{AmqpError, Error, ErrorCondition};
 use handstamp_core::source::SourceError;
@@ -10,6 +12,22 @@ pub(crate) const ENTITY_DISABLED: &str = "com.microsoft:entity-disabled";
 pub(crate) const CHECK_CREDENTIALS: &str =
     "check the credentials, and grant the Listen right or the role Azure Service Bus Data Receiver";
 pub(crate) const CHECK_ENTITY: &str = "check the name of the queue or subscription, or create it";
+
+/// The cause of a [`SourceError`] with which Service Bus asks for a pause.
+#[derive(Debug)]
+pub(crate) struct Busy(pub String);
+
+impl fmt::Display for Busy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Busy {}
+
+pub(crate) fn is_throttled(error: &SourceError) -> bool {
+    matches!(error, SourceError::Unavailable(cause) if cause.is::<Busy>())
+}
 
 pub(crate) fn is(error: &Error, condition: &str) -> bool {
     matches!(&error.condition, ErrorCondition::Custom(symbol) if symbol.as_str() == condition)
@@ -54,6 +72,7 @@ pub(crate) fn from_broker(error: &Error) -> SourceError {
             "read a queue or subscription that does not forward its messages"
         }
         _ if is(error, ENTITY_DISABLED) => "enable the queue or subscription",
+        _ if is_busy(error) => return SourceError::unavailable(Busy(text)),
         _ => return SourceError::unavailable(text),
     };
     SourceError::Misconfigured(format!("{text}; {remedy}"))

@@ -203,6 +203,7 @@ impl Response {
         let text = format!("Service Bus answered {}: {}", self.status, self.description);
         Err(match remedy {
             Some(remedy) => SourceError::Misconfigured(format!("{text}; {remedy}")),
+            None if self.status == 503 => SourceError::unavailable(error::Busy(text)),
             None => SourceError::unavailable(text),
         })
     }

@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use fe2o3_amqp::Sender;
-use fe2o3_amqp::link::{SendError, SenderAttachError};
+use fe2o3_amqp::link::{LinkStateError, SendError, SenderAttachError};
 use fe2o3_amqp::session::SessionHandle;
 use fe2o3_amqp::types::definitions::{AmqpError, Error, ErrorCondition, LinkError};
 use fe2o3_amqp::types::messaging::{Data, Message, Outcome, Rejected};
-use handstamp_core::batches::{failed, refused};
+use handstamp_core::batches::refused;
 use handstamp_core::sink::Sent;
 use handstamp_core::source::SourceError;
 
 use crate::client::{Client, unique_name};
-use crate::error::{CHECK_CREDENTIALS, CHECK_ENTITY, ENTITY_DISABLED, is};
+use crate::error::{Busy, CHECK_CREDENTIALS, CHECK_ENTITY, ENTITY_DISABLED, is, is_busy};
 use crate::source::ServiceBus;
 
 /// Service Bus detaches a link that has been idle for ten minutes.
@@ -24,6 +24,7 @@ const CHECK_TARGET: &str = "check the name of the queue or topic, or create it";
 pub(crate) struct EntitySender {
     link: Sender,
     replace_at: Instant,
+    has_failed: bool,
     _session: SessionHandle<()>,
     _client: Client,
 }
@@ -47,7 +48,8 @@ impl EntitySender {
         let lifetime = expires_at.map_or(MAX_AGE, |time| {
             (time.duration_since(SystemTime::now()).unwrap_or_default() / 2).min(MAX_AGE)
         });
-        Ok(Self { link, replace_at: Instant::now() + lifetime, _session: session, _client: client })
+        let replace_at = Instant::now() + lifetime;
+        Ok(Self { link, replace_at, has_failed: false, _session: session, _client: client })
     }
 
     /// Returns whether the broker has no reason yet to detach the link, such as an expired token.
@@ -55,8 +57,13 @@ impl EntitySender {
         Instant::now() < self.replace_at
     }
 
+    /// Returns whether a send failed in a way that a new connection might fix.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
     /// Pipelines one transfer per message, because a batch for a partitioned entity cannot mix sessions.
-    pub async fn send(&mut self, messages: Vec<Message<Data>>) -> Vec<Sent> {
+    pub async fn send(&mut self, messages: Vec<Message<Data>>) -> Vec<Result<Sent, SourceError>> {
         let (mut transfers, mut results) = (Vec::new(), Vec::new());
         let count = messages.len();
         for message in messages {
@@ -72,39 +79,63 @@ impl EntitySender {
                 Ok(outcome) => outcome.await,
                 Err(error) => Err(error),
             };
-            results.push(match outcome {
-                Ok(Outcome::Accepted(_)) => Sent::Acknowledged,
-                Ok(Outcome::Rejected(Rejected { error: Some(error) })) => rejection(&error),
-                Ok(other) => Sent::Unknown(format!("Service Bus did not accept the message: {other:?}")),
-                Err(SendError::MessageSizeExceeded(error)) => {
-                    refused(format!("{error}; publish a reference to the payload instead"))
-                }
-                Err(error) => Sent::Unknown(format!("sending to Service Bus failed: {error}")),
-            });
+            results.push(self.result(outcome));
         }
-        results.resize_with(count, || Sent::Unknown("the link to Service Bus failed".into()));
+        results.resize_with(count, || Err(SourceError::unavailable("the link to Service Bus failed")));
         results
+    }
+
+    fn result(&mut self, outcome: Result<Outcome, SendError>) -> Result<Sent, SourceError> {
+        let error = match outcome {
+            Ok(Outcome::Accepted(_)) => return Ok(Sent::Acknowledged),
+            Err(SendError::MessageSizeExceeded(error)) => {
+                return Ok(refused(format!("{error}; publish a reference to the payload instead")));
+            }
+            Ok(Outcome::Rejected(Rejected { error: Some(error) })) => {
+                if is_invalid(&error) {
+                    return Ok(refused(describe(&error)));
+                }
+                // A new connection would only add to the load.
+                if is_busy(&error) || is_full(&error) {
+                    return Err(classify(&error));
+                }
+                classify(&error)
+            }
+            Ok(other) => {
+                SourceError::unavailable(format!("Service Bus did not accept the message: {other:?}"))
+            }
+            Err(SendError::LinkStateError(
+                LinkStateError::RemoteClosedWithError(error) | LinkStateError::RemoteDetachedWithError(error),
+            )) if is_busy(&error) => classify(&error),
+            Err(error) => SourceError::unavailable(format!("sending to Service Bus failed: {error}")),
+        };
+        self.has_failed = true;
+        Err(error)
     }
 }
 
-fn rejection(error: &Error) -> Sent {
-    let is_invalid = matches!(
+fn is_full(error: &Error) -> bool {
+    matches!(error.condition, ErrorCondition::AmqpError(AmqpError::ResourceLimitExceeded))
+}
+
+fn is_invalid(error: &Error) -> bool {
+    matches!(
         error.condition,
         ErrorCondition::LinkError(LinkError::MessageSizeExceeded)
             | ErrorCondition::AmqpError(
                 AmqpError::NotAllowed | AmqpError::InvalidField | AmqpError::DecodeError
             )
     ) || is(error, "com.microsoft:argument-error")
-        || is(error, "com.microsoft:argument-out-of-range");
-    if is_invalid { refused(describe(error)) } else { failed(&classify(error)) }
+        || is(error, "com.microsoft:argument-out-of-range")
 }
 
 fn classify(error: &Error) -> SourceError {
     let remedy = match &error.condition {
         ErrorCondition::AmqpError(AmqpError::NotFound | AmqpError::NotAllowed) => CHECK_TARGET,
         ErrorCondition::AmqpError(AmqpError::UnauthorizedAccess) => CHECK_SENDER,
-        ErrorCondition::AmqpError(AmqpError::ResourceLimitExceeded) => "raise the quota, or consume messages",
+        _ if is_full(error) => "raise the quota, or consume messages",
         _ if is(error, ENTITY_DISABLED) => "enable the queue or topic",
+        _ if is_busy(error) => return SourceError::unavailable(Busy(describe(error))),
         _ => return SourceError::unavailable(describe(error)),
     };
     SourceError::Misconfigured(format!("{}; {remedy}", describe(error)))

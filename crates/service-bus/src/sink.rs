@@ -8,13 +8,16 @@ use std::time::{Duration, SystemTime};
 use fe2o3_amqp::types::messaging::{ApplicationProperties, Data, Message, Properties};
 use fe2o3_amqp::types::primitives::SimpleValue;
 use futures_util::FutureExt;
-use handstamp_core::batches::{self, BatchSender, deduplication_id, text_headers, unit_name};
+use handstamp_core::batches::{
+    self, BatchSender, Throttle, deduplication_id, failed, text_headers, unit_name,
+};
 use handstamp_core::error::BoxError;
-use handstamp_core::sink::{NewEvent, RefusalScope, Sent, Sink};
+use handstamp_core::sink::{NewEvent, Sent, Sink};
 use handstamp_core::source::{SourceError, async_trait};
 use tokio::sync::Mutex;
 
 use crate::credential::TokenProvider;
+use crate::error::is_throttled;
 use crate::sender::EntitySender;
 use crate::source::{Login, ServiceBus};
 
@@ -22,6 +25,8 @@ const MAX_SESSION_ID_BYTES: usize = 128;
 const MAX_PROPERTY_BYTES: usize = 32 << 10;
 /// The limit of 64 KiB includes the system properties.
 const MAX_HEADER_BYTES: usize = 63 << 10;
+/// What Service Bus asks for when it throttles.
+const BUSY_PAUSE: Duration = Duration::from_secs(2);
 
 /// Publishes outbox events to queues and topics on Azure Service Bus.
 ///
@@ -37,6 +42,7 @@ struct Entities {
     login: Login,
     ca: Option<String>,
     senders: Mutex<HashMap<String, SenderSlot>>,
+    throttle: Throttle,
 }
 
 impl ServiceBusSink {
@@ -58,7 +64,9 @@ impl ServiceBusSink {
     }
 
     fn with_login(login: Login) -> Self {
-        Self { entities: Entities { login, ca: None, senders: Mutex::default() } }
+        Self {
+            entities: Entities { login, ca: None, senders: Mutex::default(), throttle: Throttle::default() },
+        }
     }
 
     /// Trusts these PEM certificates as well as the system's roots.
@@ -86,6 +94,10 @@ impl Entities {
             Some(pem) => entity.ca_certificate(pem),
             None => entity,
         }
+    }
+
+    fn failed(&self, topic: &str, error: &SourceError) -> Sent {
+        if is_throttled(error) { self.throttle.pause(topic, BUSY_PAUSE, error) } else { failed(error) }
     }
 }
 
@@ -121,17 +133,21 @@ impl BatchSender for Entities {
     async fn send_batch(&self, topic: &str, entries: Vec<Message<Data>>) -> Result<Vec<Sent>, SourceError> {
         let slot = Arc::clone(self.senders.lock().await.entry(topic.to_owned()).or_default());
         let mut slot = slot.lock().await;
+        // The batch that held the lock may just have been throttled.
+        self.throttle.check(topic)?;
         let mut sender = match slot.take() {
             Some(sender) => sender,
-            None => Box::pin(EntitySender::connect(self.entity(topic))).await?,
+            None => Box::pin(EntitySender::connect(self.entity(topic))).await.inspect_err(|error| {
+                if is_throttled(error) {
+                    self.throttle.pause(topic, BUSY_PAUSE, error);
+                }
+            })?,
         };
         let results = Box::pin(sender.send(entries)).await;
-        if results.iter().all(|sent| {
-            matches!(sent, Sent::Acknowledged | Sent::Refused { refused: RefusalScope::Record, .. })
-        }) {
+        if !sender.has_failed() {
             *slot = Some(sender);
         }
-        Ok(results)
+        Ok(results.into_iter().map(|sent| sent.unwrap_or_else(|error| self.failed(topic, &error))).collect())
     }
 }
 

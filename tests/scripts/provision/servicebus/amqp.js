@@ -67,8 +67,15 @@ function receive(links, context) {
   const state = links.states.get(receiver);
   // A transfer can cross the detach of its link.
   if (!state && nodeOf(receiver) !== '$cbs') return;
+  const isSend = state && !state.isManagement;
+  if (isSend && links.namespace.queues.get(state.path)?.throttlesSend()) {
+    // rhea would merge this with a neighbouring disposition that accepts.
+    receiver.session.output(wire.settlement(delivery.id, wire.outcome('rejected', { error: SERVER_BUSY }), { isSend }));
+    delivery.settled = true;
+    return;
+  }
   delivery.update(true, wire.outcome('accepted'));
-  if (state && !state.isManagement) {
+  if (isSend) {
     const messages = wire.decodeTransfer(message);
     for (const queue of links.namespace.destinations(state.path)) messages.forEach((one) => queue.enqueue(one));
   } else if (!Buffer.isBuffer(message)) {

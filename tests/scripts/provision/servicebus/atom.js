@@ -92,6 +92,7 @@ function parseSettings(xml) {
     requiresSession: elements.RequiresSession === 'true',
     partitions: elements.EnablePartitioning === 'true' ? 16 : 1,
     isThrottled: elements.UserMetadata === 'throttled',
+    isMetered: elements.UserMetadata === 'metered',
     isStrict: elements.UserMetadata === 'strict',
   };
 }
@@ -116,6 +117,8 @@ function queueElements(queue) {
   const [active, dead] = [queue.entries.size, queue.deadLetters?.entries.size ?? 0];
   const counts = element('d2p1:ActiveMessageCount', active) + element('d2p1:DeadLetterMessageCount', dead);
   const settings = Object.entries(queue.settings.elements).map(([name, value]) => element(name, value));
+  // Azure reports these only as metrics.
+  if (queue.settings.isMetered) settings.push(element('Senders', queue.senders), element('RejectedSends', queue.rejectedSends));
   return settings.join('') + element('MessageCount', active + dead) + element('CountDetails', counts, ` xmlns:d2p1="${COUNTS}"`);
 }
 

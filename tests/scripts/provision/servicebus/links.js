@@ -153,11 +153,12 @@ class Links {
       return { condition: 'amqp:not-found', description: `The messaging entity '${path}' could not be found.` };
     }
     const isManagement = path !== nodeOf(link);
+    const queue = this.namespace.queues.get(path);
     if (isManagement || link.is_receiver()) {
+      if (queue && !isManagement) queue.senders++;
       this.states.set(link, { path, isManagement, sent: 0 });
       return undefined;
     }
-    const queue = this.namespace.queues.get(path);
     if (!queue) return { condition: 'amqp:not-allowed', description: 'A topic cannot be received from.' };
     const filter = link.source?.filter ?? {};
     if (SESSION_FILTER in filter !== queue.settings.requiresSession) {

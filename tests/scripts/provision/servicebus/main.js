@@ -2,7 +2,8 @@
 //
 // It serves AMQP on PORT and the management API on PORT + 1000, each with TLS on the port above. It follows Microsoft's
 // documentation, and sdk_check.py checks it against Microsoft's client. It keeps everything in memory, and has no
-// expiry of messages, filters, quotas or idle limits. It throttles an entity whose `UserMetadata` is `throttled`.
+// expiry of messages, filters, quotas or idle limits. It throttles the consumers of an entity whose `UserMetadata` is
+// `throttled`, and the senders of a queue where that is `metered`.
 'use strict';
 
 const fs = require('fs');

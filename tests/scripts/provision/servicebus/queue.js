@@ -20,11 +20,16 @@ const { withProperty } = require('./wire');
  * @property {boolean} requiresSession
  * @property {number} partitions
  * @property {boolean} isThrottled
+ * @property {boolean} isMetered Whether its senders run out of credits.
  * @property {boolean} isStrict Whether it renews one lock per request and answers an empty peek with 404, as Azure might.
  */
 
 /** The top 16 bits of a sequence number are its partition. */
 const PARTITION_STEP = 2 ** 48;
+/** How many sends a metered queue accepts in a row. Azure's credits are per second, which would tie tests to the clock. */
+const SEND_CREDITS = 150;
+/** https://learn.microsoft.com/azure/service-bus-messaging/service-bus-throttling */
+const THROTTLE_MS = 2000;
 
 class Queue {
   /**
@@ -49,6 +54,11 @@ class Queue {
   locked = new Map();
   lastSequenceNumber = 0;
   operations = 0;
+  /** How many sending links were attached. */
+  senders = 0;
+  rejectedSends = 0;
+  #sendCredits = SEND_CREDITS;
+  #throttledUntil = 0;
 
   /**
    * @param {Settings} settings
@@ -94,6 +104,16 @@ class Queue {
   /** Returns whether to refuse an operation. A throttled entity refuses every other one. */
   throttles() {
     return this.settings.isThrottled && ++this.operations % 2 === 1;
+  }
+
+  /** Returns whether to reject a send. A metered queue without credits rejects all for a while, and then gets new ones. */
+  throttlesSend() {
+    if (!this.settings.isMetered) return false;
+    if (this.#sendCredits === 0) [this.#sendCredits, this.#throttledUntil] = [SEND_CREDITS, Date.now() + THROTTLE_MS];
+    const isThrottled = Date.now() < this.#throttledUntil;
+    if (isThrottled) this.rejectedSends++;
+    else this.#sendCredits--;
+    return isThrottled;
   }
 
   newExpiry() {

@@ -95,12 +95,12 @@ function outcome(name, fields) {
 }
 
 /**
- * Returns the frame that settles a delivery to a consumer.
+ * Returns the frame that settles a delivery to a consumer, or a producer's send.
  * @param {number} id
  * @param {unknown} state
  */
-function settlement(id, state) {
-  return frames.disposition({ role: false, first: id, last: id, settled: true, state });
+function settlement(id, state, { isSend = false } = {}) {
+  return frames.disposition({ role: isSend, first: id, last: id, settled: true, state });
 }
 
 /**
