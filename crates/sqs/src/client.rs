@@ -77,6 +77,11 @@ pub(crate) async fn call<T, E: ProvideErrorMetadata + Error + 'static>(
     }
 }
 
+/// Returns whether an error code asks for a lower rate. AWS calls that the sender's fault, like an invalid message.
+pub(crate) fn is_throttling(code: &str) -> bool {
+    ["Throttl", "TooManyRequests", "RequestLimitExceeded", "SlowDown"].iter().any(|part| code.contains(part))
+}
+
 pub(crate) fn classify<E: ProvideErrorMetadata + Error + 'static>(
     queue: &str,
     error: &SdkError<E>,

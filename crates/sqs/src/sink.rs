@@ -7,7 +7,9 @@ use std::time::Duration;
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::error::ProvideErrorMetadata;
 use aws_sdk_sqs::types::{MessageAttributeValue, SendMessageBatchRequestEntry as Entry};
-use handstamp_core::batches::{self, BatchSender, deduplication_id, invalid_batch, refused, unit_name};
+use handstamp_core::batches::{
+    self, BatchSender, Throttle, deduplication_id, invalid_batch, refused, unit_name,
+};
 use handstamp_core::error::BoxError;
 use handstamp_core::record::{EVENT_ID, NewEvent};
 use handstamp_core::round::KEY_HEADER;
@@ -15,7 +17,7 @@ use handstamp_core::sink::{Sent, Sink};
 use handstamp_core::source::{SourceError, async_trait};
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::client::{MAX_BATCH, classify, from_environment, is_fifo, queue_url};
+use crate::client::{MAX_BATCH, classify, from_environment, is_fifo, is_throttling, queue_url};
 
 const MAX_ATTRIBUTES: usize = 10;
 const MAX_ID_BYTES: usize = 128;
@@ -32,6 +34,7 @@ pub struct SqsSink {
 struct Queues {
     client: OnceCell<Client>,
     urls: Mutex<HashMap<String, String>>,
+    throttle: Throttle,
 }
 
 impl SqsSink {
@@ -79,18 +82,20 @@ impl BatchSender for Queues {
     }
 
     async fn send_batch(&self, queue: &str, entries: Vec<Entry>) -> Result<Vec<Sent>, SourceError> {
+        self.throttle.check(queue)?;
         let (client, url) = self.connect(queue).await?;
         let ids: Vec<_> = entries.iter().map(|entry| entry.id.clone()).collect();
         let output = match client.send_message_batch().queue_url(url).set_entries(Some(entries)).send().await
         {
             Ok(output) => output,
             Err(error) => {
-                let is_invalid = error
-                    .raw_response()
-                    .is_some_and(|response| matches!(response.status().as_u16(), 400 | 413))
-                    && error.code().is_none_or(|code| !code.contains("Throttl"));
+                let status = error.raw_response().map(|response| response.status().as_u16());
+                let is_throttled = status == Some(429) || error.code().is_some_and(is_throttling);
                 return match classify(queue, &error) {
-                    SourceError::Unavailable(error) if is_invalid => {
+                    error if is_throttled => {
+                        Ok(ids.iter().map(|_| self.throttle.pause(queue, Throttle::PAUSE, &error)).collect())
+                    }
+                    SourceError::Unavailable(error) if matches!(status, Some(400 | 413)) => {
                         Ok(ids.iter().map(|_| invalid_batch(ids.len(), &error)).collect())
                     }
                     error => Err(error),
@@ -104,7 +109,13 @@ impl BatchSender for Queues {
                     failed.code,
                     failed.message().unwrap_or_default()
                 );
-                if failed.sender_fault { refused(error) } else { Sent::Unknown(error) }
+                if is_throttling(&failed.code) {
+                    self.throttle.pause(queue, Throttle::PAUSE, error)
+                } else if failed.sender_fault {
+                    refused(error)
+                } else {
+                    Sent::Unknown(error)
+                }
             }
             None if output.successful.iter().any(|sent| sent.id == *id) => Sent::Acknowledged,
             None => Sent::Unknown("SQS returned no result for the message".into()),

@@ -7,13 +7,13 @@ use aws_sdk_sns::Client;
 use aws_sdk_sns::error::ProvideErrorMetadata;
 use aws_sdk_sns::operation::publish_batch::PublishBatchOutput;
 use aws_sdk_sns::types::{MessageAttributeValue, PublishBatchRequestEntry as Entry};
-use handstamp_core::batches::{self, BatchSender, failed, invalid_batch, refused};
+use handstamp_core::batches::{self, BatchSender, Throttle, failed, invalid_batch, refused};
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::sink::{NewEvent, Sent, Sink};
 use handstamp_core::source::{SourceError, async_trait};
 use tokio::sync::OnceCell;
 
-use crate::client::{MAX_BATCH, is_fifo, load_config};
+use crate::client::{MAX_BATCH, is_fifo, is_throttling, load_config};
 
 /// Publishes outbox events to standard and FIFO topics on Amazon SNS.
 ///
@@ -26,6 +26,7 @@ pub struct SnsSink {
 #[derive(Default)]
 struct Topics {
     client: OnceCell<Client>,
+    throttle: Throttle,
 }
 
 impl SnsSink {
@@ -85,23 +86,28 @@ impl BatchSender for Topics {
                 "invalid SNS topic; write arn:aws:sns:REGION:ACCOUNT:NAME".into(),
             ));
         }
+        self.throttle.check(topic)?;
         let client = self.client.get_or_try_init(|| Box::pin(from_environment())).await?;
         let ids: Vec<_> = entries.iter().map(|entry| entry.id.clone()).collect();
         let request =
             client.publish_batch().topic_arn(topic).set_publish_batch_request_entries(Some(entries));
         let error = match Box::pin(request.send()).await {
-            Ok(output) => return Ok(ids.iter().map(|id| outcome(&output, id)).collect()),
+            Ok(output) => {
+                return Ok(ids.iter().map(|id| outcome(&output, id, topic, &self.throttle)).collect());
+            }
             Err(error) => error,
         };
-        let is_invalid =
-            error.raw_response().is_some_and(|response| matches!(response.status().as_u16(), 400 | 413))
-                && !error.code().is_some_and(is_transient);
+        let status = error.raw_response().map(|response| response.status().as_u16());
+        let is_throttled = status == Some(429) || error.code().is_some_and(is_throttling);
         let error = match error.code() {
             Some(code) => classify(code, error.message().unwrap_or_default()),
             None => SourceError::unavailable(format!("SNS request failed: {}", report(&error))),
         };
         match error {
-            SourceError::Unavailable(error) if is_invalid => {
+            error if is_throttled => {
+                Ok(ids.iter().map(|_| self.throttle.pause(topic, Throttle::PAUSE, &error)).collect())
+            }
+            SourceError::Unavailable(error) if matches!(status, Some(400 | 413)) => {
                 Ok(ids.iter().map(|_| invalid_batch(ids.len(), &error)).collect())
             }
             error => Err(error),
@@ -114,21 +120,16 @@ async fn from_environment() -> Result<Client, SourceError> {
 }
 
 /// Returns one entry's result. A request succeeds even if all its entries fail.
-fn outcome(output: &PublishBatchOutput, id: &str) -> Sent {
+fn outcome(output: &PublishBatchOutput, id: &str, topic: &str, throttle: &Throttle) -> Sent {
     match output.failed().iter().find(|failure| failure.id == id) {
         Some(failure) => match classify(&failure.code, failure.message().unwrap_or_default()) {
-            SourceError::Unavailable(error) if failure.sender_fault && !is_transient(&failure.code) => {
-                refused(error)
-            }
+            error if is_throttling(&failure.code) => throttle.pause(topic, Throttle::PAUSE, error),
+            SourceError::Unavailable(error) if failure.sender_fault => refused(error),
             error => failed(&error),
         },
         None if output.successful().iter().any(|sent| sent.id() == Some(id)) => Sent::Acknowledged,
         None => Sent::Unknown("SNS returned no result for the message".into()),
     }
-}
-
-fn is_transient(code: &str) -> bool {
-    code.contains("Throttl")
 }
 
 fn classify(code: &str, message: &str) -> SourceError {
@@ -138,7 +139,7 @@ fn classify(code: &str, message: &str) -> SourceError {
         "check the AWS credentials and the clock".to_owned()
     } else if is(&["AuthorizationError", "AccessDenied"]) {
         format!("grant the missing permission: {message}")
-    } else if code.starts_with("KMS") && !is_transient(code) {
+    } else if code.starts_with("KMS") && !is_throttling(code) {
         format!("check the topic's encryption key: {message}")
     } else if code == "NotFound" || (code == "InvalidParameter" && message.contains("TopicArn")) {
         "check the topic's ARN and the client's region, or create the topic".to_owned()
