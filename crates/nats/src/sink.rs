@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_nats::{HeaderMap, HeaderName, Request, RequestErrorKind};
 use futures_util::future::join_all;
+use handstamp_core::batches::{Throttle, failed, needs_reconnect};
 use handstamp_core::error::BoxError;
 use handstamp_core::record::{EVENT_ID, NewEvent};
 use handstamp_core::round::{KEY_HEADER, next_round};
@@ -30,12 +31,13 @@ const MAX_SUBJECT_BYTES: usize = 2048;
 pub struct NatsSink {
     endpoint: NatsEndpoint,
     connection: Option<Connection>,
+    throttle: Throttle,
 }
 
 impl NatsSink {
     /// Creates a sink that connects when it first sends. `endpoint` is a URL or a [`NatsEndpoint`].
     pub fn new(endpoint: impl Into<NatsEndpoint>) -> Self {
-        Self { endpoint: endpoint.into(), connection: None }
+        Self { endpoint: endpoint.into(), connection: None, throttle: Throttle::default() }
     }
 }
 
@@ -56,7 +58,9 @@ impl Sink for NatsSink {
             round.truncate(MAX_IN_FLIGHT);
             let requests: Vec<_> = round
                 .iter()
-                .map(|&index| timeout_at(started + limit, publish(&connection, events[index])))
+                .map(|&index| {
+                    timeout_at(started + limit, publish(&connection, &self.throttle, events[index]))
+                })
                 .collect();
             for (&index, sent) in round.iter().zip(join_all(requests).await) {
                 let sent = sent.unwrap_or_else(|_| Sent::Unknown("JetStream did not respond in time".into()));
@@ -71,14 +75,17 @@ impl Sink for NatsSink {
             }
         }
         // The client keeps the state of an unanswered request for as long as its connection.
-        if !results.iter().any(|sent| matches!(sent, Sent::Unknown(_))) {
+        if !results.iter().any(needs_reconnect) {
             self.connection = Some(connection);
         }
         Ok(results)
     }
 }
 
-async fn publish(connection: &Connection, event: &NewEvent) -> Sent {
+async fn publish(connection: &Connection, throttle: &Throttle, event: &NewEvent) -> Sent {
+    if let Err(error) = throttle.check(&event.topic) {
+        return failed(&error);
+    }
     let request = match encode(event) {
         Ok(request) => request,
         Err(error) => return Sent::Refused { error, refused: RefusalScope::Record },
@@ -112,6 +119,8 @@ async fn publish(connection: &Connection, event: &NewEvent) -> Sent {
                     refused(RefusalScope::Topic, text)
                 }
                 (_, 400) => refused(RefusalScope::Record, text),
+                // The stream's buffer of incoming messages is full.
+                (_, 429) => throttle.pause(&event.topic, Throttle::PAUSE, text),
                 _ => Sent::Unknown(text),
             }
         }

@@ -10,7 +10,9 @@ use google_cloud_gax::retry_policy::{Aip194Strict, RetryPolicyExt};
 use google_cloud_pubsub::client::BasePublisher;
 use google_cloud_pubsub::error::PublishError;
 use google_cloud_pubsub::model::Message;
-use handstamp_core::batches::{self, BatchSender, invalid_batch, text_headers, unit_name};
+use handstamp_core::batches::{
+    self, BatchSender, Throttle, invalid_batch, needs_reconnect, text_headers, unit_name,
+};
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::sink::{NewEvent, RefusalScope, Sent, Sink};
 use handstamp_core::source::{SourceError, async_trait};
@@ -37,6 +39,7 @@ pub struct PubSubSink {
 struct Topics {
     endpoint: Endpoint,
     client: OnceCell<BasePublisher>,
+    throttle: Throttle,
 }
 
 impl PubSubSink {
@@ -72,7 +75,7 @@ impl Sink for PubSubSink {
     async fn send(&mut self, events: &[&NewEvent], limit: Duration) -> Result<Vec<Sent>, BoxError> {
         let results = batches::send(&self.topics, events, limit).await;
         // The client does not notice a dead connection.
-        if results.iter().any(|sent| matches!(sent, Sent::Unknown(_))) {
+        if results.iter().any(needs_reconnect) {
             self.topics.client = OnceCell::new();
         }
         Ok(results)
@@ -132,6 +135,7 @@ impl BatchSender for Topics {
                 "invalid Pub/Sub topic; write projects/PROJECT/topics/NAME".into(),
             ));
         }
+        self.throttle.check(topic)?;
         let client = self.client.get_or_try_init(|| Box::pin(self.connect())).await?;
         let (publisher, count) = (client.publisher(topic).build(), entries.len());
         let confirms: Vec<_> = entries.into_iter().map(|message| publisher.publish(message)).collect();
@@ -139,17 +143,18 @@ impl BatchSender for Topics {
         drop(publisher);
         let results = join_all(confirms).await.into_iter().map(|result| match result {
             Ok(_) => Sent::Acknowledged,
-            Err(error) => classify(&error, count),
+            Err(error) => classify(&error, count, topic, &self.throttle),
         });
         Ok(results.collect())
     }
 }
 
-fn classify(error: &PublishError, entries: usize) -> Sent {
+fn classify(error: &PublishError, entries: usize, topic: &str, throttle: &Throttle) -> Sent {
     let text = format!("Pub/Sub request failed: {}", report(error));
     let PublishError::Rpc(error) = error else { return Sent::Unknown(text) };
     let remedy = match error.status().map(|status| status.code) {
         Some(Code::InvalidArgument) => return invalid_batch(entries, text),
+        Some(Code::ResourceExhausted) => return throttle.pause(topic, Throttle::PAUSE, text),
         Some(Code::NotFound) => "check the topic's name, or create it",
         Some(Code::PermissionDenied) => "grant `roles/pubsub.publisher`",
         Some(Code::Unauthenticated) => "check the credentials",

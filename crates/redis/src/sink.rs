@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use handstamp_core::batches::{self, BatchSender, failed};
+use handstamp_core::batches::{self, BatchSender, Throttle, failed, needs_reconnect};
 use handstamp_core::error::BoxError;
 use handstamp_core::record::EVENT_ID;
 use handstamp_core::round::KEY_HEADER;
@@ -19,6 +19,8 @@ use crate::source::RedisStream;
 
 /// The default of `proto-max-bulk-len`. Redis closes the connection on a larger value.
 const MAX_EVENT_BYTES: usize = 512 << 20;
+/// The errors of a server that runs a long script, loads its data or has reached `maxmemory`.
+const BUSY_CODES: [&str; 3] = ["BUSY", "LOADING", "OOM"];
 
 /// Publishes outbox events to Redis streams. A record's topic is the stream's key.
 pub struct RedisSink {
@@ -31,6 +33,7 @@ struct Streams {
     fields: Fields,
     creates_missing: bool,
     connection: OnceCell<MultiplexedConnection>,
+    throttle: Throttle,
 }
 
 impl RedisSink {
@@ -42,6 +45,7 @@ impl RedisSink {
             fields: Fields { payload: "payload".to_owned(), key: KEY_HEADER.to_owned() },
             creates_missing: false,
             connection: OnceCell::new(),
+            throttle: Throttle::default(),
         };
         Self { streams }
     }
@@ -87,10 +91,9 @@ impl Sink for RedisSink {
     async fn send(&mut self, events: &[&NewEvent], limit: Duration) -> Result<Vec<Sent>, BoxError> {
         let results = batches::send(&self.streams, events, limit).await;
         // After a failover, the old primary keeps the connection open and refuses every write.
-        if results
-            .iter()
-            .any(|sent| matches!(sent, Sent::Unknown(_) | Sent::Refused { refused: RefusalScope::Topic, .. }))
-        {
+        if results.iter().any(|sent| {
+            needs_reconnect(sent) || matches!(sent, Sent::Refused { refused: RefusalScope::Topic, .. })
+        }) {
             self.streams.connection = OnceCell::new();
         }
         Ok(results)
@@ -135,6 +138,7 @@ impl BatchSender for Streams {
     }
 
     async fn send_batch(&self, topic: &str, entries: Vec<Cmd>) -> Result<Vec<Sent>, SourceError> {
+        self.throttle.check(topic)?;
         let mut connection = self.connection.get_or_try_init(|| Box::pin(self.connect())).await?.clone();
         let mut pipeline = redis::pipe();
         for command in entries {
@@ -147,6 +151,9 @@ impl BatchSender for Streams {
             Ok(None) => failed(&SourceError::Misconfigured(format!(
                 "Redis has no stream `{topic}`; check the name, or use `RedisSink::create_if_missing`"
             ))),
+            Err(error) if error.code().is_some_and(|code| BUSY_CODES.contains(&code)) => {
+                self.throttle.pause(topic, Throttle::PAUSE, classify(error))
+            }
             Err(error) => failed(&classify(error)),
         });
         Ok(results.collect())
