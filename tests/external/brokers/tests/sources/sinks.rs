@@ -1,3 +1,5 @@
+mod throttling;
+
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
