@@ -18,6 +18,12 @@ HEADER = """\
 use core::marker::PhantomData;
 """
 
+# Internal items that the list includes because a public item has the same name.
+NAMESAKES = (
+    r"handstamp_(flow|inbox::apply)::Job\b"
+    r"|handstamp_inbox::store::[\w:]*(sweep::Scope|timers::postpone)\b"
+)
+
 # Listed items that a user's program cannot name, or that are hidden from the docs.
 EXEMPT = {
     r"pub mod handstamp::docs": "exists only under cfg(doc)",
@@ -31,6 +37,8 @@ EXEMPT = {
     r"^pub (type|(async )?fn) sqlx::(Postgres|Sqlite)::": "member of a hidden trait",
     r"::drop\(&mut self\)$": "a destructor cannot be called",
     r"::Receipt = handstamp_": "the type has no public name",
+    r"::JobHandler for H$": "hidden trait; src/attribute.rs checks typed jobs",
+    NAMESAKES: "internal item",
 }
 
 # The features that an item needed in each release, by the names that it mentions.
@@ -71,6 +79,13 @@ FEATURES["66e19139"] = FEATURES["e0707f4"] | {
     "sea-orm": r"handstamp::SeaOrmConnection",
 }
 
+FEATURES["2620d379"] = FEATURES["66e19139"] | {
+    "http": FEATURES["66e19139"]["http"] + r"|handstamp::[Ee]ndpoint|::sign_webhook",
+    "redis": r"handstamp::Redis",
+    "sns": r"handstamp::(Sns|aws_sdk_sns)",
+    "sea-orm": r"handstamp::SeaOrmConnection|sea_orm::",
+}
+
 # Public items whose re-export the list omits. src/queues.rs checks their members.
 UNLISTED = {
     "handstamp::sink": ["NewEvent", "Sent"],
@@ -87,11 +102,19 @@ UNLISTED = {
 
 # The list uses defining paths, which are often private, and bounds on hidden traits.
 # Those bounds become public ones that imply them: a handler without arguments.
+REQUEST_OUTPUT = "Output = Result<handstamp::Reply, handstamp::BoxError>"
 REWRITES = [
+    (r"(pub trait handstamp::RequestHandler): .*", rf"\1: {HANDLER}"),
+    (r"(pub trait handstamp::TimerAction): .*", r"\1"),
+    (
+        r"H: handstamp::RequestHandler",
+        f"H: {HANDLER}<Arguments = (), {REQUEST_OUTPUT}>",
+    ),
+    (r"Outputhandstamp_inbox::request::ReplyResult", REQUEST_OUTPUT),
     (r"Argumentshandstamp\w*::message::argument::Arguments", "Arguments = ()"),
     (r"[\w:]+::DatabaseOf<H>", f"<<H as {HANDLER}>::Access as {ACCESS}>::Database"),
     (r"[\w:]+::NeedsOf<H>", "H::Needs"),
-    (r", (\(\)|S): [\w:]+Provides<.*?::Needs>", ""),
+    (r"(,| where) (\(\)|S): [\w:]+Provides<.*?::Needs>", ""),
     (r"impl [\w:]+Provides<.*?::Needs>", "impl Sized"),
     (
         r"DB: [\w:]+Serves<.*?::Database>",
@@ -105,11 +128,16 @@ REWRITES = [
     (r"bytes::bytes::", "bytes::"),
     (r"prost::message::", "prost::"),
     (r"serde_core::", "serde::"),
+    (r"<Payloadserde::", "<Payload: serde::"),
+    (r"core::str::traits::", "core::str::"),
     (r"sqlx_postgres::types::array::", "sqlx::postgres::"),
     (r"sqlx_\w+::\w+::", "sqlx::"),
     (r"http::response::", "axum::http::"),
     (r"http::request::", "axum::http::request::"),
+    (r"http::header::map::", "axum::http::"),
     (r"aws_sdk_sqs::client::", "aws_sdk_sqs::"),
+    (r"aws_sdk_sns::client::", "handstamp::aws_sdk_sns::"),
+    (r"aws_config::loader::", "handstamp::aws_config::"),
     (r"(?<=[< ])handstamp_sqs::\w+::SqsReceipt(?=[]>])", "Self::Receipt"),
     (r"axum_core::", "axum::"),
     (r"sea_orm::(?:[a-z_]+::)+", "sea_orm::"),
@@ -262,6 +290,8 @@ def member(line: str, owner: Owner, lines: list[str]) -> str:
         rest = f"(v: PhantomData<Self::{match[1]}>) -> PhantomData<{match[2]}> {{ v }}"
     elif match := re.fullmatch(r"pub type .*?::(\w+): (.*)", line):
         rest = f"(v: Self::{match[1]}) -> impl {match[2]} {{ v }}"
+    elif match := re.fullmatch(r"pub type .*?::(\w+)", line):
+        rest = f"(_: PhantomData<Self::{match[1]}>) {{}}"
     elif match := re.fullmatch(r"pub const .*?::(\w+): (.*)", line):
         rest = f"() -> {match[2]} {{ Self::{match[1]} }}"
     elif match := re.fullmatch(r"pub ([\w:]+)::(\w+): (.*)", line):
@@ -321,7 +351,8 @@ def use_public_paths(listing: str) -> str:
 
     def replace(match: re.Match[str]) -> str:
         name = match[1]
-        return f"{modules[name]}::{name}" if name in modules else match[0]
+        is_public = name in modules and not re.match(NAMESAKES, match[0])
+        return f"{modules[name]}::{name}" if is_public else match[0]
 
     listing = re.sub(r"\bhandstamp_\w+::(?:[a-z_]+::)*([A-Z]\w*)", replace, listing)
     # The span that is named `apply` is not the exported function.

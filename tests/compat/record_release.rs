@@ -3,6 +3,7 @@
 mod harness;
 
 use std::fs;
+use std::time::Duration;
 
 use handstamp_tests::{Record, TestTopic};
 use tokio::process::Command;
@@ -11,8 +12,9 @@ use harness::broker::Broker;
 use harness::build::Build::Released;
 use harness::build::{Server, run};
 use harness::database::{Database, Dialect};
-use harness::events::{Event, garbled, key_samples, keyless, undecodable};
+use harness::events::{Event, garbled, key_samples, keyless, plan, undecodable};
 use harness::release::Release;
+use harness::requests::{Request, request_samples};
 use harness::surface::{self, Surface};
 use harness::wait_until_consumed;
 
@@ -29,6 +31,13 @@ async fn record_release() {
         }
         if release >= Release::R66e19139 {
             hold_messages(release, &database).await;
+        }
+        if release >= Release::R2620d379 {
+            read_in_groups(release, &database).await;
+            answer_requests(release, &database).await;
+            postpone_job(release, &database).await;
+        }
+        if release >= Release::R66e19139 {
             run(Released(release).cli_on(&database, "consumers pause audits")).await;
             run(Released(release).service(&database, &["announce"])).await;
         }
@@ -148,10 +157,64 @@ async fn hold_messages(release: Release, database: &Database) {
     topic.delete().await;
 }
 
+/// Leaves the bookmarks of two groups and of one that they replaced. Publishing claims the outbox's route.
+async fn read_in_groups(release: Release, database: &Database) {
+    let (topic, broker) = (TestTopic::create(1).await, Broker::new());
+    broker.publish("readings", &Event::publishing(topic.name()).queued("a"));
+    for group in ["retired", "east", "west"] {
+        let worker = Released(release).job_worker(database, &broker, group).await;
+        broker.wait_until_acknowledged().await;
+        let caught_up = format!("bookmark LIKE '% in {group}\t%' AND bookmark NOT LIKE '%\t\t%'");
+        database.wait_for_count(&format!("handstamp.queues WHERE {caught_up}"), 1).await;
+        database.wait_for_count("handstamp.outbox", 0).await;
+        worker.stop().await;
+        if group == "retired" {
+            // A group is replaced only after five minutes without a report.
+            database.shift_groups(-600).await;
+        }
+    }
+    assert_eq!(database.count("handstamp.relay_leases WHERE is_claimed").await, 1);
+    topic.delete().await;
+}
+
+/// Also checks that the release itself gives the answers that the tests expect of later versions.
+async fn answer_requests(release: Release, database: &Database) {
+    let (build, broker) = (Released(release), Broker::new());
+    let worker = build.job_worker(database, &broker, "west").await;
+    let erased = Request::with_key("erased");
+    erased.assert_applied(&worker, build).await;
+    // On PostgreSQL, a result's time can be rounded up to the next second.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    run(build.cli_on(database, "erase-results bookings --older-than 0s --yes")).await;
+    assert_eq!(erased.send(&worker).await.status, 410);
+    erased.assert_key_is_taken(&worker).await;
+    for request in request_samples("stored") {
+        request.assert_applied(&worker, build).await;
+        request.assert_key_is_taken(&worker).await;
+        request.assert_replayed(&worker, build).await;
+    }
+    worker.stop().await;
+}
+
+async fn postpone_job(release: Release, database: &Database) {
+    let broker = Broker::new();
+    run(Released(release).service(database, &["remind", "early"])).await;
+    let worker =
+        Server::start(during_outage(release, database, &["job-worker", broker.path(), "west"])).await;
+    database.wait_for_count("handstamp.timers WHERE attempts = 1", 1).await;
+    worker.stop().await;
+}
+
 async fn operate_on_dead_letters(release: Release, database: &Database) {
     for (command, event) in [("dlq replay --no-wait", "requested"), ("dlq drop --yes", "dropped")] {
         run(Released(release).cli_on(database, &format!("{command} {}", database.dead_letter(event).await)))
             .await;
+    }
+    if release >= Release::R2620d379 {
+        let erase = format!("dlq erase {} --yes", database.dead_letter("dropped").await);
+        for command in [&erase, "dlq expire orders --after 30d --yes"] {
+            run(Released(release).cli_on(database, command)).await;
+        }
     }
     // Keep the local user and host name out of the committed dump.
     database.execute("UPDATE handstamp.audit SET operator = 'operator@host'").await;
@@ -170,6 +233,10 @@ async fn apply_events(release: Release, database: &Database, dialect: Dialect) {
     assert_eq!(Released(release).apply(database, "orders", &undecodable()).await, "parked");
     if release >= Release::E0707f4 {
         assert_eq!(Released(release).apply(database, "orders", &keyless()).await, "parked");
+    }
+    if release >= Release::R2620d379 {
+        assert_eq!(Released(release).apply(database, "plans", &plan("first")).await, "applied");
+        run(Released(release).service(database, &["remind", "later"])).await;
     }
 }
 

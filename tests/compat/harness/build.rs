@@ -79,6 +79,10 @@ impl Build {
     pub async fn held_worker(self, database: &Database, topic: &TestTopic, broker: &Broker) -> Server {
         Server::start(self.service(database, &["held-worker", topic.name(), broker.path()])).await
     }
+
+    pub async fn job_worker(self, database: &Database, broker: &Broker, group: &str) -> Server {
+        Server::start(self.service(database, &["job-worker", broker.path(), group])).await
+    }
 }
 
 /// Runs a command that must succeed and returns its trimmed standard output.
@@ -102,6 +106,15 @@ pub struct Response {
     pub status: u16,
     pub head: String,
     pub body: String,
+    /// The body, before invalid UTF-8 was replaced.
+    pub bytes: Vec<u8>,
+}
+
+impl Response {
+    /// Returns the values of a header, whose name must be in lower case.
+    pub fn header(&self, name: &str) -> Vec<&str> {
+        self.head.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).collect()
+    }
 }
 
 impl Server {
@@ -120,17 +133,24 @@ impl Server {
         self.request(&format!("GET {path}"), &[], "").await
     }
 
-    pub async fn request(&self, target: &str, headers: &[&str], body: &str) -> Response {
+    pub async fn request(&self, target: &str, headers: &[&str], body: impl AsRef<[u8]>) -> Response {
+        let body = body.as_ref();
         let start =
             format!("{target} HTTP/1.0\r\nHost: 127.0.0.1:{}\r\nContent-Length: {}", self.port, body.len());
-        let request = [&[&*start], headers, &["", body]].concat().join("\r\n");
+        let request = [&[&*start], headers, &["", ""]].concat().join("\r\n");
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await.expect("connect to the server");
-        stream.write_all(request.as_bytes()).await.expect("send the request");
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.expect("read the response");
-        let (head, body) = response.split_once("\r\n\r\n").expect("an HTTP response");
+        stream.write_all(&[request.as_bytes(), body].concat()).await.expect("send the request");
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.expect("read the response");
+        let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("an HTTP response");
+        let (head, bytes) = (String::from_utf8_lossy(&response[..end]), response[end + 4..].to_vec());
         let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status code");
-        Response { status, head: head.to_owned(), body: body.to_owned() }
+        Response {
+            status,
+            head: head.into_owned(),
+            body: String::from_utf8_lossy(&bytes).into_owned(),
+            bytes,
+        }
     }
 
     /// Shuts down gracefully. Fails if the process exits, or has already exited, with an error.

@@ -61,6 +61,11 @@ impl Event {
         Self::with_fields("orders", "invoiced", r#","invoice":"invoice 42""#)
     }
 
+    /// A reading that publishes to this topic.
+    pub fn publishing(topic: &str) -> Self {
+        Self::with_fields("readings", "publishing", &format!(r#","invoice":"{topic}""#))
+    }
+
     /// A transfer that crashes the process during the recorder's simulated outage. Only a redelivery is counted.
     pub fn crashing() -> Value {
         Self::with_fields("transfers", "crashing", r#","fragile":true,"invoice":"""#).redelivered("a")
@@ -97,6 +102,11 @@ pub fn undecodable() -> Value {
 /// A message that is parked with neither a position nor an event key.
 pub fn keyless() -> Value {
     json!({ "headers": { "to": "orders" }, "key": b"a", "payload": "{}" })
+}
+
+/// A message whose handler submits a job and sets timers, which inherit its tenant.
+pub fn plan(id: &str) -> Value {
+    json!({ "headers": { "event_id": id, "tenant": "north" }, "payload": "{}" })
 }
 
 /// A queue's message that is parked.

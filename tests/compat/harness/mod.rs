@@ -3,10 +3,12 @@
 
 pub mod broker;
 pub mod build;
+mod cluster;
 pub mod database;
 pub mod events;
 #[macro_use]
 pub mod release;
+pub mod requests;
 pub mod surface;
 
 use std::time::Duration;

@@ -11,6 +11,8 @@ pub enum Release {
     E0707f4,
     /// Schema 28. Adds scheduled retries, rescued messages, pauses, readers and the application's outbox.
     R66e19139,
+    /// Schema 34. Adds timers, typed jobs, requests, a bookmark per group, erasure and the outbox's route.
+    R2620d379,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
@@ -26,6 +28,10 @@ macro_rules! release_tests {
     };
     (since R66e19139: $($call:tt)*) => {
         release_tests!(r66e19139 = R66e19139: $($call)*);
+        release_tests!(since R2620d379: $($call)*);
+    };
+    (since R2620d379: $($call:tt)*) => {
+        release_tests!(r2620d379 = R2620d379: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -36,7 +42,7 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 3] = [Self::Ac3c584, Self::E0707f4, Self::R66e19139];
+    pub const ALL: [Self; 4] = [Self::Ac3c584, Self::E0707f4, Self::R66e19139, Self::R2620d379];
 
     pub fn commit(self) -> String {
         self.module().trim_start_matches('r').to_owned()

@@ -14,6 +14,7 @@ use super::build::{Build, Server, run};
 use super::database::{Database, Dialect};
 use super::events::Event;
 use super::release::Release;
+use super::requests::Request;
 use super::{TIMEOUT, wait_until_consumed};
 
 pub type Surface = BTreeSet<String>;
@@ -21,6 +22,10 @@ pub type Surface = BTreeSet<String>;
 /// GitHub's signature of the body `{}` with the service's secret.
 const SIGNATURE: &str =
     "X-Hub-Signature-256: sha256=2f59040b63b7200598444239da2c9a4f3abc5c434259b23126d72514dab8cd09";
+
+const JOBS: &str =
+    "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE name = 'reminders'";
+const ROUTES: &str = "handstamp.relay_leases WHERE route IS NOT NULL";
 
 /// Lists commands, flags, their accepted values and their environment variables, from the help output.
 pub async fn commands(build: Build) -> Surface {
@@ -108,6 +113,18 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
         invoke("consumers pause", "balances").await;
         invoke("consumers resume", "balances").await;
     }
+    if release >= Release::R2620d379 {
+        let job = &database.column("max(d.id)", JOBS).await[0];
+        invoke("jobs list", "reminders --limit 10").await;
+        invoke("jobs show", job).await;
+        invoke("jobs cancel", &format!("{job} --yes")).await;
+        invoke("timers list", "--limit 10").await;
+        invoke("timers cancel", "--consumer reminders --yes").await;
+        invoke("dlq erase", &format!("{binary} --yes")).await;
+        invoke("dlq expire", "orders --after 60d --yes").await;
+        invoke("erase-results", "bookings --older-than 1s --yes").await;
+        invoke("outbox reroute", &database.column("route", ROUTES).await[0]).await;
+    }
     invoke("relay", &format!("--once {brokers}")).await;
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
 
@@ -148,7 +165,7 @@ fn key_paths(path: &str, value: &Value, surface: &mut Surface) {
     }
 }
 
-/// Lists the status of each console, health and webhook route, and the JSON keys of the health report.
+/// Lists the status of each console, health, webhook and request route, and the JSON keys of the health report.
 pub async fn routes(release: Release, build: Build) -> Surface {
     let mut surface = console_routes(release, build).await;
     let workers = busy_workers(release, build).await;
@@ -173,6 +190,29 @@ pub async fn routes(release: Release, build: Build) -> Surface {
         {
             let response = worker.request("POST /webhook", headers, "{}").await;
             surface.insert(format!("{name} POST /webhook {case} {}", response.status));
+        }
+    }
+    surface.extend(workers.endpoint_responses);
+    surface
+}
+
+/// Lists the status, the header names and the JSON keys of an endpoint's own responses.
+async fn endpoint_responses(worker: &Server) -> Surface {
+    let (request, mut surface) = (Request::with_key("new"), Surface::new());
+    request.send(worker).await;
+    for (case, request) in [
+        ("mismatch", request.with_other_body()),
+        ("keyless", request.without_header("Idempotency-Key")),
+        ("anonymous", request.without_header("X-Caller")),
+        ("repeated", request),
+    ] {
+        let response = request.send(worker).await;
+        surface.insert(format!("endpoint {case} {}", response.status));
+        let names = response.head.lines().filter_map(|line| Some(line.split_once(": ")?.0));
+        surface.extend(names.map(|name| format!("endpoint {case} header {name}")));
+        if response.header("content-type") == ["application/problem+json"] {
+            let problem = serde_json::from_str(&response.body).expect("a problem is JSON");
+            key_paths(&format!("endpoint {case}: "), &problem, &mut surface);
         }
     }
     surface
@@ -203,12 +243,28 @@ async fn console_routes(release: Release, build: Build) -> Surface {
         let response = console.request(&route.replace("ID", &id), &[FORM, &cookie], &form).await;
         surface.insert(format!("console {route} {}", response.status));
     }
+    if release >= Release::R2620d379 {
+        let job = &database.column("max(d.id)", JOBS).await[0];
+        let timer = format!("id={}", database.column("min(id)", "handstamp.timers").await[0]);
+        for (route, id, form) in [
+            ("POST /letters/ID/erase", &id, ""),
+            ("GET /jobs", job, ""),
+            ("GET /jobs/ID", job, ""),
+            ("POST /jobs/ID/cancel", job, ""),
+            ("GET /timers", job, ""),
+            ("POST /timers/cancel", job, &timer),
+        ] {
+            let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;
+            surface.insert(format!("console {route} {}", response.status));
+        }
+    }
     surface
 }
 
 /// Running workers by name, and the resources that must outlive them.
 struct Workers {
     servers: Vec<(&'static str, Server)>,
+    endpoint_responses: Surface,
     _resources: (Database, Vec<TestTopic>, Broker),
 }
 
@@ -229,11 +285,19 @@ async fn busy_workers(release: Release, build: Build) -> Workers {
         servers.push(("held-worker", build.held_worker(&database, &topic, &broker).await));
         topics.push(topic);
     }
+    let mut responses = Surface::new();
+    if release >= Release::R2620d379 {
+        broker.publish("readings", &Event::new("readings", "new").queued("a"));
+        let worker = build.job_worker(&database, &broker, "east").await;
+        database.wait_for_count("applied WHERE idempotency_key = 'reminders:new'", 1).await;
+        responses = endpoint_responses(&worker).await;
+        servers.push(("job-worker", worker));
+    }
     for topic in &topics {
         wait_until_consumed(topic, 1).await;
     }
     broker.wait_until_acknowledged().await;
-    Workers { servers, _resources: (database, topics, broker) }
+    Workers { servers, endpoint_responses: responses, _resources: (database, topics, broker) }
 }
 
 /// Scrapes workers until they export `required`. Lists metric names, types, labels and fixed label values.

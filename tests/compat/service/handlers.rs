@@ -79,6 +79,10 @@ macro_rules! shared_handlers {
         crate::queues::queue_handlers!($db);
         #[cfg(feature = "since-66e19139")]
         crate::held::held_handlers!($db);
+        #[cfg(feature = "since-2620d379")]
+        crate::jobs::job_handlers!($db);
+        #[cfg(feature = "since-2620d379")]
+        crate::requests::request_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
             order = key, attempts = 1, retention = "30 days")]
@@ -111,13 +115,18 @@ macro_rules! shared_handlers {
 
         pub async fn run(pool: &Pool<$db>, arguments: &[&str]) -> Result<(), BoxError> {
             let signature = handstamp::Signature::github("test-secret");
-            let webhook = || axum::routing::post(handstamp::webhook::<by_github>(pool, signature));
+            let webhook = || {
+                let webhook = handstamp::webhook::<by_github>(pool, signature);
+                axum::Router::new().route("/webhook", axum::routing::post(webhook))
+            };
             match *arguments {
                 ["migrate"] => handstamp::migrate(pool).await?,
                 ["apply", consumer, message] => {
                     let message = parse_message(message)?;
                     let disposition = match consumer {
                         "orders" => Box::pin(apply::<orders>(pool, &message)).await?,
+                        #[cfg(feature = "since-2620d379")]
+                        "plans" => Box::pin(apply::<plans>(pool, &message)).await?,
                         _ => apply_other(pool, consumer, &message).await?,
                     };
                     println!("{}", disposition.as_str());
@@ -139,6 +148,13 @@ macro_rules! shared_handlers {
                 }
                 #[cfg(feature = "since-66e19139")]
                 ["announce"] => announce(pool).await?,
+                #[cfg(feature = "since-2620d379")]
+                ["job-worker", broker, group] => {
+                    let routes = || webhook().merge(request_routes(pool));
+                    Box::pin(crate::serve(pool, job_worker(pool, broker, group)?, routes)).await?;
+                }
+                #[cfg(feature = "since-2620d379")]
+                ["remind", command] => remind(pool, command).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }
             Ok(())

@@ -9,6 +9,8 @@
 //! compat-service queue-worker FOLDER      consumes and publishes through a folder, without Kafka
 //! compat-service held-worker TOPIC FOLDER runs the consumers with scheduled retries, rescues and a pause
 //! compat-service announce                 publishes and enqueues in the application's own transaction
+//! compat-service job-worker FOLDER GROUP  runs jobs and timers, reads as GROUP, and answers requests
+//! compat-service remind COMMAND           `early` submits a job, `later` sets a timer, `cancel` cancels the named ones
 //! ```
 //!
 //! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
@@ -16,20 +18,27 @@
 
 #[cfg(feature = "since-e0707f4")]
 mod broker;
+#[cfg(feature = "since-2620d379")]
+mod durable;
 mod event;
 mod handlers;
 #[cfg(feature = "since-66e19139")]
 mod held;
+#[cfg(feature = "since-2620d379")]
+mod jobs;
 mod postgres;
 #[cfg(feature = "since-e0707f4")]
 mod queues;
+#[cfg(feature = "since-2620d379")]
+mod requests;
 mod sqlite;
 #[cfg(feature = "since-66e19139")]
 mod stream;
 
 use std::env;
 
-use axum::routing::{MethodRouter, get};
+use axum::Router;
+use axum::routing::get;
 use handstamp::{BoxError, Store, WorkerBuilder};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use sqlx::Pool;
@@ -52,16 +61,16 @@ async fn main() -> Result<(), BoxError> {
     }
 }
 
-/// Migrates, then runs a worker until SIGTERM. Serves health, metrics and a webhook on a free loopback port.
+/// Migrates, then runs a worker until SIGTERM. Serves health, metrics and `more_routes` on a free loopback port.
 async fn serve<DB: Store>(
     pool: &Pool<DB>,
     worker: WorkerBuilder<DB, ()>,
-    webhook: impl FnOnce() -> MethodRouter,
+    more_routes: impl FnOnce() -> Router,
 ) -> Result<(), BoxError> {
     let metrics = PrometheusBuilder::new().install_recorder()?;
     handstamp::migrate(pool).await?;
     let routes = worker.health().routes();
-    let routes = routes.route("/metrics", get(async move || metrics.render())).route("/webhook", webhook());
+    let routes = routes.route("/metrics", get(async move || metrics.render())).merge(more_routes());
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("http://{}", listener.local_addr()?);
     tokio::spawn(async { axum::serve(listener, routes).await });

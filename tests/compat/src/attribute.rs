@@ -2,8 +2,8 @@
 #![allow(clippy::unused_async, clippy::unnecessary_wraps, reason = "the attribute requires these signatures")]
 
 use handstamp::{
-    BoxError, CloudEvent, EventId, Headers, Inbox, Json, Key, KeyError, Message, MessageKey, Next, Payload,
-    Position, State, Text, idempotent,
+    BoxError, Caller, CloudEvent, EventId, Headers, Inbox, Job, Json, Key, KeyError, Message, MessageKey,
+    Next, PathParams, Payload, Position, Reply, State, Text, idempotent,
 };
 
 use crate::traits::Custom;
@@ -34,6 +34,10 @@ fn is_wanted(_: &Message) -> bool {
 }
 
 async fn hook(_: &Message, mut next: Next<'_, Db>) -> Result<(), BoxError> {
+    Ok(next.run().await?)
+}
+
+async fn hook_with_state(_: &Message, mut next: Next<'_, Db>, _: State<String>) -> Result<(), BoxError> {
     Ok(next.run().await?)
 }
 
@@ -124,6 +128,55 @@ handlers! { (_: MessageKey<u8>, _: Json<u8>, _: &mut sqlx::Transaction<'_, Db>):
     [key = message_key, retry_for = "3 days", attempts = 1, order = key]
     [key = message_key, volatile = ["/sent_at", "/trace/id"]]
     [key = message_key, around = hook]
+}
+
+// Since 2620d379.
+handlers! { (_: &mut Inbox<Db>):
+    [key = message_key, around = hook_with_state(State<String>)]
+    [key = message_key, forward = ["tenant", "region"]]
+    [key = header("event_id"), workers = 4]
+}
+
+#[idempotent(consumer = "request", key = idempotency_key)]
+async fn request(_: Caller, _: PathParams, _: Json<u8>, _: &mut Inbox<Db>) -> sqlx::Result<Reply> {
+    Ok(Reply::new(200))
+}
+
+#[idempotent(consumer = "request-with-options", key = idempotency_key, retention = "7 days", timeout = "5 seconds",
+    isolation = serializable, volatile = ["/sent_at"], forward = ["tenant"], around = hook)]
+async fn request_with_state(_: State<String>, _: &mut Inbox<Db>) -> Result<Reply, BoxError> {
+    Err(handstamp::postpone(std::time::Duration::ZERO).into())
+}
+
+fn respond_is_send(pool: sqlx::Pool<Db>, incoming: handstamp::Request) -> impl Send {
+    async move {
+        let first = handstamp::respond::<request>(&pool, incoming.clone()).await;
+        [first, handstamp::respond_with_state::<request_with_state>(&pool, &String::new(), incoming).await]
+    }
+}
+
+fn pruning_worker_is_send(pool: sqlx::Pool<Db>) -> impl Send {
+    handstamp::Worker::builder(pool)
+        .state(String::new())
+        .prune::<request>()
+        .prune::<request_with_state>()
+        .run()
+}
+
+#[cfg(feature = "http")]
+fn endpoints(pool: &sqlx::Pool<Db>) -> axum::Router {
+    let with_state = handstamp::endpoint_with_state::<request_with_state>(pool, &String::new(), |_| None);
+    let without_state = handstamp::endpoint::<request>(pool, |_| None);
+    axum::Router::new().route("/", axum::routing::post(with_state).put(without_state))
+}
+
+#[idempotent(consumer = "without-payload", key = header("event_id"))]
+async fn without_payload(_: &mut Inbox<Db>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+fn typed_jobs() -> [Job; 3] {
+    [Job::new::<single>(&1_u8), Job::new::<bulk>(&1_u8), Job::new::<without_payload>(&())]
 }
 
 #[cfg(feature = "sea-orm")]

@@ -93,13 +93,22 @@ fn backlog() -> (Option<u64>, bool, Option<String>) {
     (messages, is_approximate, bookmark)
 }
 
+// Since 2620d379.
+fn group_terms(terms: Terms) -> ([bool; 2], Vec<String>) {
+    ([terms.closes_for_free, terms.bookmark_per_group], terms.replaced_groups)
+}
+
+fn is_reread(delivery: &Delivery<u8>) -> bool {
+    delivery.reread
+}
+
 #[cfg(all(feature = "testing", feature = "sqlite"))]
 mod conformance {
     use handstamp::Message;
     use handstamp::source::async_trait;
-    use handstamp::testing::conformance::TestQueue;
     #[expect(unused_imports, reason = "expanding the macro would declare tests")]
     use handstamp::testing::conformance::tests;
+    use handstamp::testing::conformance::{CanDeleteGroup, CanExpire, CanFilter, CanPurge, TestQueue};
 
     use crate::traits::Custom;
 
@@ -118,5 +127,26 @@ mod conformance {
         async fn misconfigured(&self, _: &str) -> Vec<Self> {
             Vec::new()
         }
+    }
+
+    // Since 2620d379.
+    #[async_trait]
+    impl CanPurge for Custom {
+        async fn purge(&self) {}
+    }
+
+    #[async_trait]
+    impl CanExpire for Custom {
+        async fn publish_expired(&self, _: &[Message]) {}
+    }
+
+    #[async_trait]
+    impl CanFilter for Custom {
+        async fn publish_excluded(&self, _: &str, _: Message) {}
+    }
+
+    #[async_trait]
+    impl CanDeleteGroup for Custom {
+        async fn delete_group(&self) {}
     }
 }

@@ -31,4 +31,5 @@ macro_rules! on_both_databases {
 mod fixtures;
 mod held;
 mod interfaces;
+mod jobs;
 mod queues;
