@@ -1,3 +1,4 @@
+mod fidelity;
 mod throttling;
 
 use std::time::Duration;
