@@ -94,6 +94,12 @@ fn in_payload(pointer: &str, expected: JsonScalar, message: &Message, is_recogni
     {
         return Some(missing.to_string());
     }
+    // A null on the way says that there is no such value, as in the `after` of a deleted row.
+    let mut parents =
+        pointer.rmatch_indices('/').map(|(end, _)| &pointer[..end]).filter(|parent| !parent.is_empty());
+    let is_recognised = is_recognised
+        || str::from_utf8(payload)
+            .is_ok_and(|json| parents.any(|parent| descend(json, parent) == Some("null")));
     let (path, content) = nested::find(payload, &|document| match document {
         Nested::Json(json) if !is_recognised && nested::is_reference(json) => Some("a reference to S3"),
         Nested::Json(json) => expected.is(descend(json, pointer)?).then_some(EXPECTED),
@@ -177,6 +183,8 @@ mod tests {
             (nservicebus(b"\x0a\x04paid\x10\x05"), "binary data in `/Body`"),
             (nservicebus(b"\x0a\x10order-1234567890"), "binary data in `/Body`"),
             (nservicebus((130..=255).collect::<Vec<u8>>()), "binary data in `/Body`"),
+            (nservicebus([7; 16]), "binary data in `/Body`"),
+            (format!(r#"{{"id":7,"blob":"{}"}}"#, BASE64_STANDARD.encode([7; 64])), "binary data in `/blob`"),
             (format!("{}1{}", r#"{"a":"#.repeat(100), "}".repeat(100)), "deeply nested"),
             (r#"[{"type":"paid"}]"#.to_owned(), "an array"),
             ("7".to_owned(), "a number"),

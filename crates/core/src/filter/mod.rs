@@ -3,6 +3,8 @@
 mod ambiguity;
 mod cloudevents;
 mod nested;
+#[cfg(test)]
+mod shapes;
 
 use std::fmt;
 

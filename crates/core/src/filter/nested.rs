@@ -18,8 +18,10 @@ const UNREADABLE: [(&[u8], &str); 4] = [
     (b"\x04\x22\x4d\x18", "LZ4"),
 ];
 
-/// The sizes of UUIDs, digests and signatures, which ordinary events carry in Base64.
-const ID_BYTES: [usize; 8] = [16, 20, 32, 48, 64, 256, 384, 512];
+/// A member that marks an envelope, and the member with its body. Their metadata often outweighs a small event.
+const ENVELOPES: [(&str, &str); 3] =
+    [("TopicArn", "Message"), ("Headers", "Body"), ("specversion", "data_base64")];
+
 /// Up to this size, Base64 without padding may be a word or an alphanumeric id.
 const MAX_WORD_BYTES: usize = 64;
 /// Random bytes rarely have this many printable ones in a row, but a serialized event's strings do.
@@ -30,7 +32,7 @@ const MIN_TEXT_RUN: usize = 16;
 pub(super) enum Nested<'a> {
     /// An object or an array.
     Json(&'a str),
-    /// A document that cannot be searched, with the name of its kind.
+    /// A document that cannot be searched and is most of the message, with the name of its kind.
     Unreadable(&'static str),
 }
 
@@ -40,26 +42,42 @@ type Check<'a> = &'a dyn Fn(Nested<'_>) -> Option<&'static str>;
 ///
 /// Strings are opened if they hold a document, as text or in Base64.
 pub(super) fn find(bytes: &[u8], check: Check<'_>) -> Option<(String, &'static str)> {
-    in_document(bytes, check, MAX_DEPTH)
+    in_document(bytes, check, MAX_DEPTH, Some(bytes.len()))
 }
 
-fn in_document(bytes: &[u8], check: Check<'_>, depth: u8) -> Option<(String, &'static str)> {
+/// `whole` is the size of the message, or `None` inside a member that is a minor part of it.
+fn in_document(
+    bytes: &[u8],
+    check: Check<'_>,
+    depth: u8,
+    whole: Option<usize>,
+) -> Option<(String, &'static str)> {
+    let whole = whole.filter(|whole| bytes.len() > whole / 2);
     let bytes = frame::json(bytes).trim_ascii_start();
     let here = |nested| check(nested).map(|result| (String::new(), result));
+    // A smaller one is a checksum, a signature or an attachment.
+    let unreadable = |kind| whole.and_then(|_| here(Nested::Unreadable(kind)));
     if let Some((_, kind)) = UNREADABLE.into_iter().find(|(prefix, _)| bytes.starts_with(prefix)) {
-        return here(Nested::Unreadable(kind));
+        return unreadable(kind);
     }
     let json = str::from_utf8(bytes).ok().filter(|json| json.starts_with(['{', '[', '"']))?;
-    let Some(depth) = depth.checked_sub(1) else { return here(Nested::Unreadable("deeply nested JSON")) };
+    let Some(depth) = depth.checked_sub(1) else { return unreadable("deeply nested JSON") };
+    let unwrapped = |body: &[u8]| in_document(body, check, depth, whole.map(|_| body.len()));
     if json.starts_with('"') {
         let text: String = serde_json::from_str(json).ok()?;
-        return in_document(text.as_bytes(), check, depth)
-            .or_else(|| in_document(&decode_base64(&text)?, check, depth))
-            .or_else(|| here(Nested::Unreadable(opaque_body(&text)?)));
+        return unwrapped(text.as_bytes())
+            .or_else(|| unwrapped(&decode_base64(&text)?))
+            .or_else(|| unreadable(opaque_body(&text)?));
     }
     here(Nested::Json(json)).or_else(|| {
-        children(json).find_map(|(name, child)| {
-            let (path, result) = in_document(child.as_bytes(), check, depth)?;
+        let members: Vec<_> = children(json).collect();
+        let has = |marker: &str| members.iter().any(|(name, _)| name.eq_ignore_ascii_case(marker));
+        members.iter().find_map(|(name, child)| {
+            let is_body =
+                ENVELOPES.iter().any(|(marker, body)| name.eq_ignore_ascii_case(body) && has(marker));
+            let child = child.as_bytes();
+            let (path, result) =
+                if is_body { unwrapped(child) } else { in_document(child, check, depth, whole) }?;
             Some((format!("/{name}{path}"), result))
         })
     })
@@ -101,7 +119,7 @@ fn opaque_body(text: &str) -> Option<&'static str> {
     let has_both_cases = text.contains(char::is_uppercase) && text.contains(char::is_lowercase);
     let is_encoded = text.ends_with('=') || (has_both_cases && bytes.len() > MAX_WORD_BYTES);
     let has_text = bytes.split(|byte| !matches!(byte, b' '..=b'~')).any(|run| run.len() >= MIN_TEXT_RUN);
-    (has_text || (is_encoded && !ID_BYTES.contains(&bytes.len()))).then_some("binary data")
+    (has_text || is_encoded).then_some("binary data")
 }
 
 /// Accepts both alphabets, with or without padding and line breaks.
