@@ -76,6 +76,7 @@ pub trait Source: Send + Sync + 'static {
 /// What the worker needs from a source.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts about the handler")]
 pub struct Demand {
     /// The consumer's name, which is a suitable default for a broker's consumer group.
     pub consumer: String,
@@ -85,6 +86,8 @@ pub struct Demand {
     pub starts_at_latest: bool,
     /// Whether the handler has `retention`. A source that can never answer [`Source::done_until`] should warn.
     pub prunes: bool,
+    /// Whether the consumer has ever pruned a key, whatever its options are now. A reread could then repeat effects.
+    pub has_pruned: bool,
     /// The most unacknowledged messages that the worker holds. A client that prefetches needs no more.
     pub max_messages: usize,
     /// The most bytes that a client should prefetch or return at once.
@@ -107,6 +110,7 @@ impl Demand {
             ordered: true,
             starts_at_latest: false,
             prunes: false,
+            has_pruned: false,
             max_messages: 2_000,
             max_bytes: 16 << 20,
             prefetch: 2_000,
@@ -181,6 +185,9 @@ pub struct Delivery<R> {
     /// Whether the message may have been acknowledged before, because the source went back in a log. If it has an id
     /// and a dead letter, open or dropped, the worker only acknowledges it. This costs a query per receive.
     pub reread: bool,
+    /// Whether a bookmark shows that the message was processed, although the inbox may lack its key. The worker only
+    /// acknowledges it.
+    pub processed: bool,
     /// How many deliveries count towards the broker's limit, including this one. The worker moves a message to the
     /// database once half of the limit is spent. Without a count, it moves every redelivered message.
     pub deliveries: Option<u32>,
@@ -202,6 +209,7 @@ impl<R> Delivery<R> {
             order: None,
             redelivered: false,
             reread: false,
+            processed: false,
             deliveries: None,
             delivery_limit: None,
             identity: None,
@@ -217,6 +225,7 @@ impl<R> Delivery<R> {
             order,
             redelivered,
             reread,
+            processed,
             deliveries,
             delivery_limit,
             identity,
@@ -228,6 +237,7 @@ impl<R> Delivery<R> {
             order,
             redelivered,
             reread,
+            processed,
             deliveries,
             delivery_limit,
             identity,

@@ -26,6 +26,7 @@ use handstamp_flow::queue::{Arrival, HoldLimits, QueueJob, QueueSnapshot, Settle
 use handstamp_flow::{Cause, Disposition, OrderKey};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, QueueOrigin, Task};
 use handstamp_inbox::failure::Failure;
+use handstamp_inbox::retention;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::{Connections, Store, pending, queues, readers};
@@ -103,8 +104,10 @@ impl<DB: Store> BrokerFeed<DB> {
             hasher: RandomState::new(),
             metrics: QueueMetrics::new(consumer, &name),
         };
-        let demand = this.resumed_demand().await.map_err(WorkerError::startup)?;
-        while let Err(error) = this.try_open(&demand).await {
+        // Other workers move the bookmark while this one waits for the broker.
+        while let Err(error) =
+            this.try_open(&this.resumed_demand().await.map_err(WorkerError::startup)?).await
+        {
             let text = format!("consumer `{consumer}` cannot read {name}: {}", Escaped(&error));
             let kind = if let SourceError::Misconfigured(_) = error {
                 WorkerError::Configuration
@@ -163,6 +166,8 @@ impl<DB: Store> BrokerFeed<DB> {
     async fn resumed_demand(&self) -> Result<Demand, Failure> {
         let (Binding { context, id, name, config, .. }, mut demand) = (&self.binding, self.demand.clone());
         demand.prefetch = first_prefetch(config);
+        let sweeps = retention::record(&context.pool, *id).await?;
+        demand.has_pruned = sweeps.is_some_and(|sweeps| sweeps.forgotten_before.is_some());
         if let Some(queue) = readers::find(&context.pool, *id, name).await? {
             (demand.starts_at_latest, demand.group, demand.bookmark) = (false, queue.group, queue.bookmark);
             // A quorum queue reorders if a worker takes only some of the returned messages, and returns those again.
@@ -398,7 +403,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             self.may_receive.get_or_try_init(prepare).await?;
             self.wait_for_rescued().await;
             let deliveries = with_request_timeout(self.source.receive(room, wait)).await?;
-            Ok::<_, SourceError>(self.skip_parked(deliveries).await)
+            Ok::<_, SourceError>(self.skip_parked(self.skip_processed(deliveries).await).await)
         };
         let received = tokio::select! {
             biased;

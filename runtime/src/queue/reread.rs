@@ -1,4 +1,4 @@
-//! Keeps a source's rereads from applying a message that has a dead letter.
+//! Keeps a source's rereads from applying a message that was processed before, or that has a dead letter.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,6 +18,28 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<DB: Store> BrokerFeed<DB> {
+    /// Acknowledges the messages that a bookmark shows as processed, and returns the other deliveries.
+    pub(super) async fn skip_processed(
+        &self,
+        deliveries: Vec<Delivery<AnyReceipt>>,
+    ) -> Vec<Delivery<AnyReceipt>> {
+        if !deliveries.iter().any(|delivery| delivery.processed) {
+            return deliveries;
+        }
+        let Binding { consumer, name, reporter, .. } = &self.binding;
+        if reporter.should_log("skip processed messages").is_some() {
+            tracing::info!(
+                consumer = consumer.name(),
+                source = &**name,
+                "skipping messages that the bookmark shows as processed"
+            );
+        }
+        let (processed, others): (Vec<_>, Vec<_>) =
+            deliveries.into_iter().partition(|delivery| delivery.processed);
+        self.skip(&processed).await;
+        others
+    }
+
     /// Acknowledges the reread messages that have a dead letter, and returns the other deliveries.
     pub(super) async fn skip_parked(
         &self,
@@ -56,11 +78,15 @@ impl<DB: Store> BrokerFeed<DB> {
                 messages = parked.len(),
                 "skipped reread messages that have a dead letter"
             );
-            self.has_received.store(true, Ordering::Relaxed);
-            let receipts: Vec<_> = parked.iter().map(|delivery| &delivery.receipt).collect();
-            // If this fails, they are redelivered and skipped again.
-            let _unconfirmed = timeout(ACK_TIMEOUT, self.source.settle(&receipts, Settle::Ack)).await;
+            self.skip(&parked).await;
         }
         others
+    }
+
+    async fn skip(&self, deliveries: &[Delivery<AnyReceipt>]) {
+        self.has_received.store(true, Ordering::Relaxed);
+        let receipts: Vec<_> = deliveries.iter().map(|delivery| &delivery.receipt).collect();
+        // If this fails, they are redelivered and skipped again.
+        let _unconfirmed = timeout(ACK_TIMEOUT, self.source.settle(&receipts, Settle::Ack)).await;
     }
 }
