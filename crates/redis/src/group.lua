@@ -1,7 +1,8 @@
 #!lua flags=allow-oom
 -- The atomic operations on a consumer group. They also run when Redis is full, because only consuming frees it.
 
-local stream, lease, state = KEYS[1], KEYS[2], KEYS[3]
+-- `former_state` belongs to the group that wrote the bookmark, which is usually this one.
+local stream, lease, state, former_state = unpack(KEYS)
 local operation, group, consumer, epoch, hold = unpack(ARGV, 1, 5)
 local FIRST_ARGUMENT = 6
 local START = '0-0'
@@ -12,6 +13,8 @@ local ABANDONED_AFTER_MS = 3600 * 1000
 -- Bounds how long one read blocks the server.
 local MAX_CLAIMS = 1000
 local MAX_CHUNK = 32
+-- More than any worker holds.
+local MAX_PENDING = 100000
 
 local function to_map(list)
   local map = {}
@@ -20,6 +23,14 @@ local function to_map(list)
 end
 
 local function entry_at(id) return redis.call('XRANGE', stream, id, id)[1] end
+
+-- Compares ids as text, because Lua's numbers lack the precision.
+local function precedes(id, other)
+  local function pad(text)
+    return (text:gsub('%d+', function(digits) return ('0'):rep(20 - #digits) .. digits end))
+  end
+  return pad(id) < pad(other)
+end
 
 local function group_info()
   if redis.call('EXISTS', stream) == 0 then return nil end
@@ -52,7 +63,7 @@ end
 -- Lets other consumers claim the entries of `name` at once.
 local function release(name)
   if redis.call('GET', lease) == name then redis.call('DEL', lease) end
-  local pending = redis.call('XPENDING', stream, group, '-', '+', 100000, name)
+  local pending = redis.call('XPENDING', stream, group, '-', '+', MAX_PENDING, name)
   for _, entry in ipairs(pending) do
     -- XCLAIM would silently drop a trimmed entry.
     if entry_at(entry[1]) then
@@ -69,51 +80,85 @@ local function fingerprint(id)
   return entry and redis.sha1hex(table.concat(entry[2], '\0'))
 end
 
--- Returns whether a consumer has been heard from within its hold.
-local function is_alive(name)
+-- Returns a consumer of the group, if it exists.
+local function consumer_info(name)
   for _, list in ipairs(redis.call('XINFO', 'CONSUMERS', stream, group)) do
     local other = to_map(list)
-    if other.name == name then return other.idle < tonumber(hold) end
+    if other.name == name then return other end
   end
 end
 
--- Puts a missing or recreated group at `start`, and begins a new epoch.
-local function restart(info, start, has_bookmark)
-  local position, passed = unpack(redis.call('HMGET', state, 'position', 'passed'))
-  redis.call('DEL', state, lease)
-  if not info then
-    redis.call('XGROUP', 'CREATE', stream, group, start, 'MKSTREAM')
-  elseif start ~= info['last-delivered-id'] then
-    redis.call('XGROUP', 'SETID', stream, group, start)
+-- Returns whether a consumer has been heard from within its hold.
+local function is_alive(name)
+  local other = consumer_info(name)
+  return other and other.idle < tonumber(hold)
+end
+
+-- Returns the id after which a bookmark resumes, or START if no entry of this stream is known to be processed.
+local function locate(resume, anchor, anchor_fingerprint)
+  if #redis.call('XRANGE', stream, '-', anchor, 'COUNT', 1) == 0 then return START end
+  local found = fingerprint(anchor)
+  if found then return found == anchor_fingerprint and resume or START end
+  -- XDEL and trimming with ACKED can remove the entry and leave earlier ones.
+  local log = to_map(redis.call('XINFO', 'STREAM', stream))
+  local may_be_deleted = anchor_fingerprint == '' or log['entries-added'] > log.length
+  return may_be_deleted and not precedes(log['last-generated-id'], anchor) and resume or START
+end
+
+local function acknowledge_up_to(id)
+  for _, entry in ipairs(redis.call('XPENDING', stream, group, '-', id, MAX_PENDING)) do
+    redis.call('XACK', stream, group, entry[1])
   end
-  if not has_bookmark then return end
+end
+
+-- Puts the group at a bookmark's `start`. The former group had passed `passed` entries.
+local function move(start, passed)
+  redis.call('XGROUP', 'SETID', stream, group, start)
   local log = to_map(redis.call('XINFO', 'STREAM', stream))
   redis.call('HSET', state, 'reread', log['last-generated-id'])
-  -- If more entries are gone than the former group had passed, the first read reports the difference.
-  if position and start == START and log['entries-added'] - log.length > tonumber(passed) then
-    redis.call('HSET', state, 'epoch', consumer, 'position', START, 'passed', passed)
+  if passed and start == START and log['entries-added'] - log.length > tonumber(passed) then
+    -- The first read reports the difference.
+    redis.call('HSET', state, 'position', START, 'passed', passed)
+  else
+    redis.call('HSET', state, 'position', '')
+    count_lost(start, 0)
   end
 end
 
 local operations = {}
 
 -- Returns the epoch, which changes when the group is recreated, or nil if the stream is missing.
+--
+-- The bookmark says where reading continues. Only a group that workers have read before keeps its own position, and not
+-- even that one if another group has overtaken it since.
 function operations.open()
   local start, creates_stream, predecessor, resume, anchor, anchor_fingerprint = unpack(ARGV, FIRST_ARGUMENT)
   if creates_stream == '0' and redis.call('EXISTS', stream) == 0 then return nil end
   local info = group_info()
-  local known, marked, position = unpack(redis.call('HMGET', state, 'epoch', 'marked', 'position'))
-  local bookmark = anchor and fingerprint(anchor) == anchor_fingerprint and resume
-  if not info then
+  local known, marked = unpack(redis.call('HMGET', state, 'epoch', 'marked'))
+  local passed = redis.call('HGET', former_state, 'passed')
+  -- Version 0.1.2 adds no marker.
+  if not info or (marked or not known) and not consumer_info(MARKER) then
+    redis.call('DEL', state, lease)
     -- If the group has existed before, every entry may be new.
-    restart(info, bookmark or known and START or start, anchor)
-  elseif info.consumers == 0 and (marked or not known) then
-    local current = info['last-delivered-id']
-    restart(info, bookmark or anchor and marked and current ~= position and START or current, anchor)
+    if not info then redis.call('XGROUP', 'CREATE', stream, group, known and START or start, 'MKSTREAM') end
+    if anchor then
+      -- Those after the bookmark are read again.
+      acknowledge_up_to('+')
+      move(locate(resume, anchor, anchor_fingerprint), passed)
+    end
+  elseif anchor and former_state ~= state then
+    local bookmark = locate(resume, anchor, anchor_fingerprint)
+    acknowledge_up_to(bookmark)
+    local earlier = redis.call('XRANGE', stream, '-', info['last-delivered-id'], 'COUNT', 1)
+    -- START moves a group back unless the stream has nothing before it.
+    if precedes(info['last-delivered-id'], resume) and (bookmark ~= START or #earlier == 0) then move(bookmark, passed) end
   end
   redis.call('XGROUP', 'CREATECONSUMER', stream, group, MARKER)
   redis.call('HSET', state, 'marked', 1)
-  if redis.call('HSETNX', state, 'epoch', consumer) == 1 then count_lost(group_info()['last-delivered-id'], 0) end
+  if redis.call('HSETNX', state, 'epoch', consumer) == 1 and not anchor then
+    count_lost(group_info()['last-delivered-id'], 0)
+  end
   if predecessor ~= '' then release(predecessor) end
   for _, list in ipairs(redis.call('XINFO', 'CONSUMERS', stream, group)) do
     local other = to_map(list)

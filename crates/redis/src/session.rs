@@ -30,8 +30,8 @@ pub(crate) struct Session {
     /// A blocking read would delay the acknowledgements on `commands`.
     blocking: MultiplexedConnection,
     names: Names,
-    /// The stream, the lease and the group's state.
-    keys: [String; 3],
+    /// The stream, the lease, the group's state, and that of the group that wrote the bookmark.
+    keys: [String; 4],
     script_hash: String,
     epoch: String,
     /// The last id that a former group may have acknowledged.
@@ -68,11 +68,13 @@ impl Session {
         let Names { stream, group, .. } = &names;
         // The hash tag keeps all keys in the stream's slot, which clustering proxies require.
         let tag = if stream.contains('{') { stream.clone() } else { format!("{{{stream}}}") };
+        let former = demand.group.as_ref().unwrap_or(group);
         Ok(Self {
             keys: [
                 stream.clone(),
                 format!("handstamp:{tag}:{group}:lease"),
                 format!("handstamp:{tag}:{group}:state"),
+                format!("handstamp:{tag}:{former}:state"),
             ],
             script_hash: cmd("SCRIPT").arg("LOAD").arg(SCRIPT).query_async(&mut commands).await?,
             commands,
@@ -208,8 +210,8 @@ impl Session {
         Ok(Some(position))
     }
 
-    /// The bookmark has the id after which to resume, and the id and fingerprint of an entry that must still exist. If
-    /// that entry was trimmed, so were all before it.
+    /// The bookmark has the id after which to resume, and the id and fingerprint of an entry that tells this stream
+    /// from a recreated one.
     pub async fn backlog(&self) -> Result<Backlog, SourceError> {
         let BacklogReply { unread, anchor, is_pending, fingerprint } =
             self.run("backlog", None::<&str>).await.map_err(classify)?;

@@ -45,16 +45,21 @@ async fn a_deliberate_rewind_is_kept() -> Result<()> {
 }
 
 #[tokio::test]
-async fn entries_trimmed_while_the_group_was_deleted_are_reported() -> Result<()> {
-    let queue = RedisQueue::create().await?;
-    let (source, resumed) = process(&queue).await?;
-    source.close().await;
-    queue.run::<()>(("XGROUP", "DESTROY", queue.name(), GROUP)).await?;
-    queue.run::<()>(("XTRIM", queue.name(), "MAXLEN", 1)).await?;
-    source.open(&resumed).await?;
-    assert!(matches!(source.receive(9, WAIT).await, Err(SourceError::Lost { messages: 2, .. })));
-    assert_eq!(numbers(&take(&source, 1).await?), [4]);
-    queue.delete().await
+async fn entries_trimmed_while_the_group_was_deleted_or_renamed_are_reported() -> Result<()> {
+    for group in [GROUP, "renamed"] {
+        let queue = RedisQueue::create().await?;
+        let (source, mut resumed) = process(&queue).await?;
+        source.close().await;
+        queue.run::<()>(("XGROUP", "DESTROY", queue.name(), GROUP)).await?;
+        queue.run::<()>(("XTRIM", queue.name(), "MAXLEN", 1)).await?;
+        resumed.group = Some(GROUP.into());
+        let source = queue.source()?.group(group);
+        source.open(&resumed).await?;
+        assert!(matches!(source.receive(9, WAIT).await, Err(SourceError::Lost { messages: 2, .. })));
+        assert_eq!(numbers(&take(&source, 1).await?), [4]);
+        queue.delete().await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
