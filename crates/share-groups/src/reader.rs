@@ -79,6 +79,7 @@ impl Reader {
             reach: settings.reach,
         };
         let audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
+        start::resume(&client, &mut snapshot, &audit, demand).await.map_err(classify)?;
         match start::initialize(&client, &mut snapshot, &audit, demand).await {
             Ok(()) => {}
             Err(error)

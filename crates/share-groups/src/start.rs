@@ -4,12 +4,66 @@ use std::sync::Mutex;
 
 use handstamp_core::source::Demand;
 use krafka::KrafkaError;
-use tracing::debug;
+use krafka::error::ErrorCode;
+use tracing::{debug, error};
 
 use crate::audit::Audit;
 use crate::client::Client;
+use crate::error::code;
 use crate::lock;
 use crate::offsets::{self, Snapshot};
+
+/// The highest epoch of a group that has never had a member.
+const UNUSED_EPOCH: i32 = 1;
+
+/// Puts a group at the bookmark unless it wrote that bookmark, in which case only an operator can have moved it.
+pub(crate) async fn resume(
+    client: &Client,
+    snapshot: &mut Snapshot,
+    audit: &Audit,
+    demand: &Demand,
+) -> Result<(), KrafkaError> {
+    let is_renamed = demand.group.as_ref().is_some_and(|group| *group != client.group);
+    if !is_renamed && snapshot.epoch > UNUSED_EPOCH && !audit.is_ahead_of(snapshot.epoch) {
+        return Ok(());
+    }
+    let (mut starts, mut deleted) = (Vec::new(), Vec::new());
+    for (&partition, offsets) in &snapshot.partitions {
+        // A bookmark beyond the end of a truncated log is of no use.
+        let Some(verified) = audit.verified(partition).filter(|start| *start <= offsets.log_end) else {
+            continue;
+        };
+        if verified < offsets.log_start {
+            deleted.push((partition, verified..offsets.log_start));
+        }
+        let start = verified.max(offsets.log_start);
+        if offsets.start.is_some_and(|current| current != start) {
+            starts.push((partition, start));
+        }
+    }
+    if !deleted.is_empty() {
+        let topic = &*client.topic;
+        error!(
+            topic,
+            ?deleted,
+            "retention deleted records that may be unprocessed; raise the topic's retention"
+        );
+    }
+    if starts.is_empty() {
+        return Ok(());
+    }
+    match offsets::set_starts(client, starts.clone()).await {
+        // Its members are workers, and the first of them has moved it.
+        Err(error) if code(&error) == Some(ErrorCode::NonEmptyGroup) => return Ok(()),
+        result => result?,
+    }
+    for (partition, start) in starts {
+        if let Some(offsets) = snapshot.partitions.get_mut(&partition) {
+            (offsets.start, offsets.lag) = (Some(start), None);
+        }
+    }
+    Ok(())
+}
 
 /// Gives partitions without a start offset the one from `start_at = latest` or from the bookmark.
 ///

@@ -94,6 +94,11 @@ impl Audit {
         self.partitions.get(&partition).map(|audit| audit.verified.offset)
     }
 
+    /// Returns whether the bookmark has a later epoch than the group, which must then be another one.
+    pub fn is_ahead_of(&self, epoch: i32) -> bool {
+        self.partitions.values().any(|audit| audit.verified.epoch > epoch)
+    }
+
     /// Returns whether the record may have been acknowledged before the group was recreated or rewound.
     pub fn may_repeat(&self, partition: i32, offset: i64) -> bool {
         self.partitions
