@@ -1,5 +1,6 @@
 //! The open transaction that a handler receives.
 
+mod id_seed;
 mod output;
 
 use std::ops::{Deref, DerefMut};
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use self::id_seed::IdSeed;
 use crate::failure::{Class, Condition, Failure, FailureKind, LockConflict, describe};
 use crate::follow_up::RecordedStep;
 use crate::store::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
@@ -61,8 +63,7 @@ pub struct Inbox<DB: Store> {
     unwritten: Vec<(RecordedStep, Option<uuid::Uuid>)>,
     /// The current message's headers that `forward` names.
     forwarded: Vec<(&'static str, Vec<u8>)>,
-    /// Whether the key is a client's. Once it has expired it starts a new request, whose jobs must not look like duplicates.
-    pub(crate) has_reusable_key: bool,
+    id_seed: IdSeed,
     /// The reply that the last call stored.
     pub(crate) reply: Option<crate::request::Reply>,
     /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
@@ -111,7 +112,7 @@ impl<DB: Store> Inbox<DB> {
             published: 0,
             unwritten: Vec::new(),
             forwarded: Vec::new(),
-            has_reusable_key: false,
+            id_seed: IdSeed::None,
             reply: None,
             was_denied: false,
             left_state: None,

@@ -402,7 +402,6 @@ impl<DB: Store> Executor<'_, DB> {
         if self.handler.spec.options.is_request
             && let Some(key) = &self.batch[0].stored
         {
-            inbox.has_reusable_key = true;
             crate::request::lock::<DB>(inbox, self.context.consumer, key).await?;
         }
         let units = &self.context.units;
@@ -552,7 +551,7 @@ impl<DB: Store> Executor<'_, DB> {
                 let key = self.batch.get(index).and_then(|decoded| decoded.key.clone());
                 let Some(key) = key else { return self.failed(out_of_order()) };
                 inbox.select_message(key);
-                inbox.forward(self.handler.spec.options.forward, self.batch[index].message);
+                inbox.inherit(&self.handler.spec, self.batch[index].message);
                 let finished = match inbox.finish_call(*lease).await {
                     Ok(()) => inbox.write_pending(output).await,
                     Err(failure) => Err(failure),
@@ -598,7 +597,7 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     async fn call_handler(&mut self, arguments: Input, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
-        inbox.forward(self.handler.spec.options.forward, self.batch[self.at].message);
+        inbox.inherit(&self.handler.spec, self.batch[self.at].message);
         let work = Work {
             handler: self.handler,
             step: HandlerStep::Call(arguments),

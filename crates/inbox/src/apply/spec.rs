@@ -39,7 +39,7 @@ pub struct HandlerSpec {
     pub has_hook: bool,
     /// Whether consecutive calls of a batch run in one savepoint.
     pub(super) shares_savepoint: bool,
-    pub(super) publishes: bool,
+    pub(crate) publishes: bool,
     /// Extracts the handler's arguments from one message.
     pub(super) extract: fn(&Message, &Key) -> Result<Extracted, BoxError>,
 }

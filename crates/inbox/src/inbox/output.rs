@@ -2,7 +2,8 @@
 
 use uuid::Uuid;
 
-use super::Inbox;
+use super::{IdSeed, Inbox};
+use crate::apply::HandlerSpec;
 use crate::failure::{Condition, Failure};
 use crate::follow_up::{self, FollowUp, Job, RecordedStep, Timer, TimerName};
 use crate::request::Reply;
@@ -25,6 +26,8 @@ impl<DB: Store> Inbox<DB> {
     ///
     /// The id is derived from the consumer, the message's key and the number of events already published for the
     /// message, so it is the same on every delivery. The handler of a batch or a request gets a new version 7 UUID instead.
+    /// With `mode = upsert`, where keys may repeat, the id is derived from the broker's copy of the message, and is new if
+    /// that has neither a position nor an id.
     ///
     /// A derived id is a version 8 UUID and contains no timestamp. If a downstream consumer uses daily tables or
     /// detects late events by the time in the key, set a version 7 id with `Record::event_id`.
@@ -106,10 +109,11 @@ impl<DB: Store> Inbox<DB> {
         self.return_to_handler(written).await
     }
 
-    /// Selects the headers that the next call's events, jobs and timers inherit.
-    pub(crate) fn forward(&mut self, names: &[&'static str], message: &Message) {
+    /// Takes from a message what the output of its call inherits.
+    pub(crate) fn inherit(&mut self, spec: &HandlerSpec, message: &Message) {
+        self.id_seed = IdSeed::of(spec, message);
         self.forwarded.clear();
-        for &name in names {
+        for &name in spec.options.forward {
             self.forwarded
                 .extend(message.headers().get_all(name).flatten().map(|value| (name, value.to_vec())));
         }
@@ -182,8 +186,13 @@ impl<DB: Store> Inbox<DB> {
 
     /// Derives the id of the handler's next event or job. A batch handler has no key to derive it from.
     fn next_id(&self) -> Option<Uuid> {
-        let key = self.key.as_ref().filter(|_| !self.has_reusable_key)?;
-        Some(outbox::event_id(self.consumer, key, self.published))
+        let key = self.key.as_ref()?;
+        let seed = match self.id_seed {
+            IdSeed::Key => key.stored(),
+            IdSeed::Delivery(hash) => hash.to_vec(),
+            IdSeed::None => return None,
+        };
+        Some(outbox::event_id(self.consumer, &seed, self.published))
     }
 }
 

@@ -32,6 +32,7 @@ mod stats;
 mod testing;
 pub mod timers;
 mod upgrades;
+mod upsert_jobs;
 mod version_forms;
 mod versions;
 mod volatile;

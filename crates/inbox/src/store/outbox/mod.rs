@@ -22,7 +22,6 @@ use super::floors;
 use super::sql::{FromRow, Row, Syntax, Timed as _};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use crate::failure::Failure;
-use handstamp_core::key::Key;
 use handstamp_core::message::Headers;
 pub use handstamp_core::sink::{KAFKA, NewEvent};
 use handstamp_flow::Millis;
@@ -240,13 +239,13 @@ async fn read<DB: Store>(
 }
 
 /// Derives the id of the `number`th event published for a message. It is the same on every delivery.
-pub(crate) fn event_id(consumer: &str, key: &Key, number: u32) -> Uuid {
+pub(crate) fn event_id(consumer: &str, seed: &[u8], number: u32) -> Uuid {
     let mut digest = Sha256::new();
     // NUL is a safe separator because consumer names cannot contain it.
     digest.update(consumer);
     digest.update([0]);
     digest.update(number.to_be_bytes());
-    digest.update(key.stored());
+    digest.update(seed);
     let digest: [u8; 32] = digest.finalize().into();
     let first = digest.first_chunk().copied().unwrap_or_default();
     uuid::Builder::from_custom_bytes(first).into_uuid()
@@ -259,16 +258,17 @@ fn unread(error: sqlx::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use handstamp_core::key::Key;
 
     #[test]
     fn event_ids_are_derived_from_the_message() {
-        let key = Key::text("evt-1").unwrap();
+        let key = Key::text("evt-1").unwrap().stored();
         let first = event_id("wallet", &key, 0);
         assert_eq!(first, event_id("wallet", &key, 0));
         let others = [
             event_id("wallet", &key, 1),
             event_id("other", &key, 0),
-            event_id("wallet", &Key::text("evt-2").unwrap(), 0),
+            event_id("wallet", &Key::text("evt-2").unwrap().stored(), 0),
         ];
         assert!(!others.contains(&first), "{first} {others:?}");
         assert_eq!(first.get_version_num(), 8);
