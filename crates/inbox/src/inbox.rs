@@ -372,7 +372,9 @@ impl<DB: Store> Inbox<DB> {
     /// an `Environment` failure.
     pub(crate) async fn rollback(mut self, failure: Failure) -> Failure {
         let ended = failure.kind() == FailureKind::TransactionEnded;
-        if ended || failure.breaks_connection() || self.transaction.depth().await > 1 {
+        // The application's connection is not ours to close, so the call is repeated on it.
+        let is_repaired = self.transaction.is_joined() && failure.is_stale_statement();
+        if ended || (failure.breaks_connection() && !is_repaired) || self.transaction.depth().await > 1 {
             return failure;
         }
         match self.transaction.rollback().await {

@@ -27,6 +27,7 @@ use crate::store::footprint::Footprint;
 use crate::store::retries::EarlierRetries;
 
 use crate::store::role::Role;
+use crate::store::sql::Timed as _;
 use crate::store::versions::{self, Reached};
 use crate::store::{Begin, Connections, Guard, GuardedPartition, Inbox, Store};
 use handstamp_core::key::{EventTime, Key};
@@ -40,6 +41,15 @@ use handstamp_flow::{
 /// A call that ends this soon would have counted under any usual lock timeout, watched or not.
 const QUICK_CALL: Duration = Duration::from_millis(500);
 
+/// What earlier failures have changed about a transaction.
+#[derive(Clone, Copy)]
+struct Precautions {
+    /// See [`UNOBSERVED`].
+    is_unobserved: bool,
+    /// Whether its connection prepares its statements again, because the schema has changed.
+    clears_statements: bool,
+}
+
 /// Runs a job's messages. Returns `None` if the consumer is not registered.
 pub(super) async fn execute<DB: Store>(
     handler: &HandlerInstance<DB>,
@@ -50,18 +60,11 @@ pub(super) async fn execute<DB: Store>(
     phase: &mut CallPhase<DB>,
 ) -> Result<Option<JobDone>, JobFailure> {
     let mut conflicts = 0;
-    let mut is_unobserved = UNOBSERVED.contains(handler.spec.type_id);
+    let mut precautions =
+        Precautions { is_unobserved: UNOBSERVED.contains(handler.spec.type_id), clears_statements: false };
     loop {
-        match Box::pin(execute_once(
-            handler,
-            connections,
-            messages,
-            job,
-            cancel.as_mut(),
-            phase,
-            is_unobserved,
-        ))
-        .await
+        match Box::pin(execute_once(handler, connections, messages, job, cancel.as_mut(), phase, precautions))
+            .await
         {
             Err(failed) if failed.sharing.needs_precaution => {}
             // The live jobs that waited behind this one are backing off, so its unit is probably free now.
@@ -74,8 +77,16 @@ pub(super) async fn execute<DB: Store>(
                     "failed to watch a slow call for lock waits, so only the handler's `timeout` limits them; check \
                      that the pooler has a spare connection, the pool has one login, and the handler does not block"
                 );
-                is_unobserved = true;
+                precautions.is_unobserved = true;
                 UNOBSERVED.insert(handler.spec.type_id);
+            }
+            // A worker retries on a new connection, but the sender of a direct call may never resend.
+            Err(failed)
+                if failed.failure.is_stale_statement()
+                    && matches!(job.origin, Origin::Direct)
+                    && !precautions.clears_statements =>
+            {
+                precautions.clears_statements = true;
             }
             // The application's transaction keeps its snapshot, so only the application can retry.
             Err(failed) if failed.failure.is_serialization_failure() && connections.is_joined() => {
@@ -89,7 +100,7 @@ pub(super) async fn execute<DB: Store>(
             }
             Err(failed) if failed.sharing.mispredicted => handler.forecast().missed(),
             Ok(Some(done)) => {
-                if is_unobserved && done.times.handlers < QUICK_CALL {
+                if precautions.is_unobserved && done.times.handlers < QUICK_CALL {
                     UNOBSERVED.remove(handler.spec.type_id);
                 }
                 handler.forecast().committed(done.dispositions.len(), !done.duplicates.is_empty());
@@ -107,7 +118,7 @@ async fn execute_once<DB: Store>(
     job: &Job,
     cancel: Cancel<'_>,
     phase: &mut CallPhase<DB>,
-    is_unobserved: bool,
+    Precautions { is_unobserved, clears_statements }: Precautions,
 ) -> Result<Option<JobDone>, JobFailure> {
     let HandlerInstance { spec, key_definition, .. } = handler;
     let by_day = spec.options.by_day;
@@ -189,6 +200,7 @@ async fn execute_once<DB: Store>(
         times: Times::default(),
         reply: None,
         footprint: None,
+        clears_statements,
         savepoints: Savepoints::of(handler, messages.len()),
         restores_role: CHANGES_ROLE.contains(spec.type_id),
         monitor: BatchMonitor::new(job, messages.len(), handler, is_unobserved),
@@ -248,6 +260,7 @@ struct Executor<'a, DB: Store> {
     footprint: Option<Footprint>,
     /// Whether the inbox's statements switch back to the worker's role.
     restores_role: bool,
+    clears_statements: bool,
     savepoints: Savepoints,
     monitor: BatchMonitor<'a>,
 }
@@ -379,7 +392,7 @@ impl<DB: Store> Executor<'_, DB> {
             signals_fallback,
             claims: true,
         };
-        let (connection, options) = match task {
+        let (mut connection, options) = match task {
             flow::Task::Apply => tokio::select! {
                 biased;
                 () = &mut self.cancel => return Err(cancelled()),
@@ -387,6 +400,9 @@ impl<DB: Store> Executor<'_, DB> {
             },
             flow::Task::Park => (connections.link().await?, connections.housekeeping()),
         };
+        if self.clears_statements {
+            DB::clear_statements(&mut connection).timed::<DB>("discarding prepared statements").await?;
+        }
         let started = Instant::now();
         let inbox = Inbox::begin(connection, connections, consumer, job.attempt, options).await;
         self.times.begin = started.elapsed();

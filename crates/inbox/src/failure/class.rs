@@ -178,6 +178,13 @@ impl Failure {
         self.kind == FailureKind::Environment && self.sqlstate().as_deref() == Some("40001")
     }
 
+    /// Returns whether a schema change has invalidated a statement that the connection had prepared.
+    pub(crate) fn is_stale_statement(&self) -> bool {
+        self.kind == FailureKind::Environment
+            && self.breaks_connection
+            && self.sqlstate().as_deref() == Some("0A000")
+    }
+
     /// Returns whether this is a serialization failure, a deadlock or a lock wait.
     pub(crate) fn is_conflict(&self) -> bool {
         self.kind == FailureKind::Environment

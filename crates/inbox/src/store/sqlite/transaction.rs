@@ -67,6 +67,10 @@ impl ClaimStore for Sqlite {
         connection.execute(savepoints).await.map(drop)
     }
 
+    async fn clear_statements(connection: &mut SqliteConnection) -> sqlx::Result<()> {
+        sqlx::Connection::clear_cached_statements(connection).await
+    }
+
     async fn run_script(connection: &mut SqliteConnection, script: &'static str) -> sqlx::Result<()> {
         connection.execute(script).await.map(drop)
     }

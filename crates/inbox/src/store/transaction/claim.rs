@@ -319,6 +319,9 @@ pub trait ClaimStore: Database {
         keys: &[&[u8]],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
+    /// Discards the connection's prepared statements.
+    fn clear_statements(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
+
     /// Prepares a connection whose transactions have ended for its return to the pool.
     fn release(_connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send {
         async { Ok(()) }

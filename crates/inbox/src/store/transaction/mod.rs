@@ -88,6 +88,11 @@ impl<DB: Store> Transaction<DB> {
         &mut self.connection
     }
 
+    /// Returns whether it is a savepoint in the application's transaction.
+    pub(crate) fn is_joined(&self) -> bool {
+        self.home.is_joined()
+    }
+
     pub fn pool(&self) -> &Pool<DB> {
         self.home.pool()
     }

@@ -116,6 +116,10 @@ impl ClaimStore for Postgres {
         connection.execute(AssertSqlSafe(level.unwrap_or_default() + "SAVEPOINT handstamp")).await.map(drop)
     }
 
+    async fn clear_statements(connection: &mut PgConnection) -> sqlx::Result<()> {
+        sqlx::Connection::clear_cached_statements(connection).await
+    }
+
     async fn run_script(connection: &mut PgConnection, script: &'static str) -> sqlx::Result<()> {
         connection.execute(script).await.map(drop)
     }
