@@ -30,8 +30,9 @@ use handstamp_ops::request::Responder;
 /// # Ok(()) }
 /// ```
 ///
-/// A failure becomes a reply too, and is logged. The request finishes even if this future is dropped. With axum, use
-/// `endpoint`. [`docs::requests`](crate::docs::requests) lists the statuses and limits.
+/// A failure becomes a reply too, and is logged. Dropping this future cancels a request that has not started, and
+/// lets any other finish. With axum, use `endpoint`.
+/// [`docs::requests`](crate::docs::requests) lists the statuses and limits.
 pub async fn respond<H: RequestHandler>(pool: &Pool<DatabaseOf<H>>, request: Request) -> Reply
 where
     (): Provides<NeedsOf<H>>,

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use self::id_seed::IdSeed;
 use crate::failure::{Class, Condition, Failure, FailureKind, LockConflict, describe};
 use crate::follow_up::RecordedStep;
+use crate::request::Identity;
 use crate::store::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
 use crate::store::consumers::ConsumerId;
 #[cfg(feature = "postgres")]
@@ -64,6 +65,8 @@ pub struct Inbox<DB: Store> {
     /// The current message's headers that `forward` names.
     forwarded: Vec<(&'static str, Vec<u8>)>,
     id_seed: IdSeed,
+    /// The identity of the current request, which is stored with its reply.
+    request: Identity,
     /// The reply that the last call stored.
     pub(crate) reply: Option<crate::request::Reply>,
     /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
@@ -113,6 +116,7 @@ impl<DB: Store> Inbox<DB> {
             unwritten: Vec::new(),
             forwarded: Vec::new(),
             id_seed: IdSeed::None,
+            request: Identity::default(),
             reply: None,
             was_denied: false,
             left_state: None,

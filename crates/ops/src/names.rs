@@ -393,7 +393,7 @@ pub(super) const REQUESTS: Metric = define_counter(
     "handstamp_requests_total",
     &["consumer", "result"],
     "Requests to `endpoint` or `respond`, by result: `applied`, `repeated`, `in_progress`, `mismatch`, `erased`, \
-     `invalid`, `rejected`, `unavailable` or `failed`.",
+     `invalid`, `rejected`, `abandoned`, `unavailable` or `failed`.",
 );
 pub(super) const WEBHOOKS: Metric = define_counter(
     "handstamp_webhooks_total",

@@ -1,10 +1,12 @@
 //! Answers requests and reports them. Only the server's failures count against health.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
 use metrics::Label;
 use sqlx::Pool;
+use tokio::sync::oneshot;
 use tracing::{Instrument as _, warn};
 
 use crate::report::DirectReporter;
@@ -42,16 +44,24 @@ impl<DB: Store> Responder<DB> {
             Err(failure) => return finish(consumer, RequestOutcome::of_failure(failure)),
         };
         let span = spans::apply(consumer, &consumer.into(), &[&message], 1);
-        // A disconnect drops this future. The task finishes, so that the client's retry finds a reply.
-        let task = tokio::spawn(async move { finish(consumer, self.run(&message).await) }.instrument(span));
+        // A disconnect drops this future. A task that holds its key finishes, so that the client's retry finds a reply.
+        let (_waiting, client) = oneshot::channel();
+        let task =
+            tokio::spawn(async move { finish(consumer, self.run(&message, client).await) }.instrument(span));
         task.await
             .unwrap_or_else(|panic| finish(consumer, Err(Failure::new(FailureKind::CommitUnknown, panic))))
     }
 
-    async fn run(&self, message: &Message) -> Result<RequestOutcome, Failure> {
+    async fn run(
+        &self,
+        message: &Message,
+        client: oneshot::Receiver<Infallible>,
+    ) -> Result<RequestOutcome, Failure> {
         let started = Instant::now();
         let report = |result| drop(self.reporter.call_ended(&self.pool, message, started, result));
-        let outcome = request::run(&self.consumer, &self.pool, message, |done| report(Ok(done))).await;
+        let abandoned = async { drop(client.await) };
+        let outcome =
+            request::run(&self.consumer, &self.pool, message, abandoned, |done| report(Ok(done))).await;
         outcome.inspect_err(|failure| report(Err(JobFailure::elsewhere(failure.clone()))))
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tracing::info;
+use tokio::time::{Instant, timeout_at};
+use tracing::{info, warn};
 
 use super::config::WorkerConfig;
 use super::server::Server;
@@ -14,6 +15,7 @@ use super::start::start;
 use super::tasks::{Running, Tasks};
 use crate::context::stopped;
 use crate::error::WorkerError;
+use handstamp_inbox::request;
 use handstamp_inbox::store::Store;
 
 /// The worker's entry point, compiled once per database.
@@ -39,7 +41,7 @@ async fn supervise<DB: Store>(
     mut signal: Running,
     mut server: Option<Server>,
 ) -> Result<(), WorkerError> {
-    let health = config.health.clone();
+    let (health, pool, grace) = (config.health.clone(), config.pool.clone(), config.intervals.drain);
     let (spawner, mut new_drivers) = mpsc::unbounded_channel();
     let mut tasks = Tasks::new(spawner);
     let mut drivers = JoinSet::new();
@@ -47,7 +49,7 @@ async fn supervise<DB: Store>(
     let gate = server.as_mut().and_then(|server| server.gate.take());
     let stopping = stopped(tasks.stop_drivers.subscribe());
     match server {
-        Some(server) => drivers.spawn(serve(server, stopping, config.intervals.drain)),
+        Some(server) => drivers.spawn(serve(server, stopping, grace)),
         // A worker that only relays has no other driver.
         None => drivers.spawn(stopping.map(Ok)),
     };
@@ -71,11 +73,15 @@ async fn supervise<DB: Store>(
             }
         }
     };
+    let deadline = Instant::now() + grace;
     loop {
         health.update(|health| health.stopping(result.as_ref().err().map(ToString::to_string)));
         tasks.stop_drivers.send();
         let Some(ended) = drivers.join_next().await else { break };
         result = result.and(WorkerError::joined(ended));
+    }
+    if has_server && timeout_at(deadline, request::until_finished(&pool)).await.is_err() {
+        warn!("requests are still running after {grace:?}; they roll back when the process exits");
     }
     tasks.stop_maintenance().await;
     result

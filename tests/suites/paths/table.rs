@@ -234,7 +234,7 @@ async fn recover_from_total_failure(mut cell: Cell, row: Row) {
     cell.assert_recovered(None).await;
 }
 
-/// An operator pauses the consumer, which stops everything but direct calls.
+/// An operator pauses the consumer, which stops everything but webhooks and `apply`.
 async fn pause(row: Row) {
     let mut cell = Cell::new(row).await;
     pauses::set(cell.fixture.pool(), CONSUMER, Some(pauses::BY_OPERATOR)).await.expect("a pause");
@@ -242,9 +242,11 @@ async fn pause(row: Row) {
     let calls = cell.fixture.script.calls();
     cell.send_first().await;
     cell.send(&KEYS).await;
-    if row.path.is_direct() {
+    if matches!(row.path, Path::Webhook | Path::Apply) {
         cell.fixture.until_applied(&cell.fixture.events).await;
     } else {
+        let refused = if row.path == Path::Request { cell.fixture.events.len() } else { 0 };
+        assert_eq!(cell.failed_requests().await, refused);
         cell.fixture.until_timers_fired().await;
         sleep(WATCH).await;
         assert_eq!(cell.fixture.script.calls(), calls, "the handler ran during the pause");
@@ -252,6 +254,7 @@ async fn pause(row: Row) {
     cell.worker.until_ready(false).await;
 
     pauses::set(cell.fixture.pool(), CONSUMER, None).await.expect("a resumption");
+    cell.resend().await;
     cell.send(&KEYS).await;
     cell.assert_recovered(None).await;
     cell.until_metric(HANDLER_FAILURES, 0..=0).await;

@@ -8,6 +8,7 @@ use super::format::{count, prose, url};
 use super::snapshot::ConsumerSnapshot;
 use crate::checks;
 use crate::consumer_state::ConsumerState;
+use crate::consumers::pause::DIRECT_CALLS;
 use crate::printable::one_line;
 use crate::queues::TEXT_WIDTH;
 use crate::utc::utc;
@@ -105,7 +106,8 @@ fn halts(snapshot: &ConsumerSnapshot) -> Option<Alert> {
 
 fn pause(snapshot: &ConsumerSnapshot) -> Option<Alert> {
     let (name, reason) = (&snapshot.consumer.name, snapshot.paused.as_ref()?);
-    let advice = format!("Reason: {reason}. Resume it with `handstamp consumers resume {name}`.");
+    let advice =
+        format!("Reason: {reason}. {DIRECT_CALLS} Resume it with `handstamp consumers resume {name}`.");
     Some(Alert::error(format!("{name} is paused"), prose(&advice)))
 }
 

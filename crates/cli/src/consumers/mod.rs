@@ -1,7 +1,7 @@
 mod accept_key;
 mod list;
 mod move_keys;
-mod pause;
+pub(crate) mod pause;
 mod release;
 mod rename;
 

@@ -7,7 +7,10 @@ use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, pauses};
 
-/// Stop a consumer's handler on every worker, until it is resumed. Messages wait in the broker
+/// Some senders of webhooks never resend, so refusing them would lose events.
+pub(crate) const DIRECT_CALLS: &str = "New requests get 503, but webhooks and `apply` calls continue.";
+
+/// Stop a consumer's handler on every worker and endpoint, until it is resumed. Messages wait in the broker
 #[derive(Debug, Args)]
 pub(crate) struct Pause {
     /// Consumer name
@@ -33,11 +36,13 @@ impl database::Command for Pause {
         let Self { name, reason, format } = self;
         let changed = pauses::set(pool, &name, Some(&reason)).await?;
         let sentence = if changed {
-            format!("paused consumer `{name}`; within seconds, its workers start no more handlers")
+            format!(
+                "paused consumer `{name}`; within seconds, its workers start no more handlers. {DIRECT_CALLS}"
+            )
         } else {
-            format!("consumer `{name}` is already paused")
+            format!("consumer `{name}` is already paused. {DIRECT_CALLS}")
         };
-        format.print(sentence, &json!({ "consumer": name, "paused": true, "changed": changed }))
+        format.print(sentence, &json!({ "consumer": name, "paused": true, "changed": changed, "continues": ["webhook", "apply"] }))
     }
 }
 

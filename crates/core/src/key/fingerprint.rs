@@ -38,7 +38,7 @@ fn canonical_form(message: &Message) -> Option<Vec<u8>> {
     json_form(json)
 }
 
-fn json_form(json: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn json_form(json: &[u8]) -> Option<Vec<u8>> {
     match canonical::write(str::from_utf8(json).ok()?, &[]) {
         Ok(canonical) => Some(canonical.into_bytes()),
         // The order of duplicate members decides which one a parser takes, so the text counts as written.

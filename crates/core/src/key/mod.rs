@@ -19,6 +19,7 @@ mod message_key;
 mod number;
 mod pointer;
 mod position;
+pub mod request;
 mod shape;
 mod source;
 mod stored;

@@ -13,7 +13,7 @@ pub fn fingerprint_without(volatile: &[&str], key: &KeySource, message: &Message
     Fingerprint { stable: stable_hash(&[volatile, implied].concat(), message), ..fingerprint(key, message) }
 }
 
-fn stable_hash(volatile: &[&str], message: &Message) -> Option<i64> {
+pub(super) fn stable_hash(volatile: &[&str], message: &Message) -> Option<i64> {
     if volatile.is_empty() {
         return None;
     }

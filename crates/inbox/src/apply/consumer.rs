@@ -34,7 +34,7 @@ type Run<DB> =
 
 struct EntryPoints<DB: Store> {
     run: Run<DB>,
-    apply: for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a Message) -> Running<'a>,
+    apply: for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a Message, Cancel<'a>) -> Running<'a>,
 }
 
 impl<DB: Store> EntryPoints<DB> {
@@ -42,7 +42,9 @@ impl<DB: Store> EntryPoints<DB> {
         run: |consumer, connections, messages, job, cancel| {
             Box::pin(consumer.run_job(connections, messages, job, cancel))
         },
-        apply: |consumer, connections, message| Box::pin(consumer.register_and_apply(connections, message)),
+        apply: |consumer, connections, message, cancel| {
+            Box::pin(consumer.register_and_apply(connections, message, cancel))
+        },
     };
 }
 
@@ -190,7 +192,17 @@ impl<DB: Store> Consumer<DB> {
 
     /// Applies a message without a worker. Registers the consumer on first use.
     pub fn apply<'a>(&'a self, connections: &'a Connections<DB>, message: &'a Message) -> Running<'a> {
-        (precompiled!(EntryPoints<DB>).apply)(self, connections, message)
+        self.apply_until(connections, message, Box::pin(std::future::pending()))
+    }
+
+    /// As [`Self::apply`]. `cancel` must stay ready once it has completed.
+    pub(crate) fn apply_until<'a>(
+        &'a self,
+        connections: &'a Connections<DB>,
+        message: &'a Message,
+        cancel: Cancel<'a>,
+    ) -> Running<'a> {
+        (precompiled!(EntryPoints<DB>).apply)(self, connections, message, cancel)
     }
 
     /// Applies a message inside the application's transaction, and returns that unless it fails.
@@ -259,16 +271,18 @@ impl<DB: Store> Consumer<DB> {
         &self,
         connections: &Connections<DB>,
         message: &Message,
+        mut cancel: Cancel<'_>,
     ) -> Result<JobDone, JobFailure> {
         let message = format::decode(self.spec().format, message).await.map_err(JobFailure::elsewhere)?;
         let messages: [&Message; 1] = [&message];
         let job = Job::direct();
-        let run = || self.execute(connections, &messages, &job, Box::pin(std::future::pending()));
-        if let Some(done) = run().await? {
+        if let Some(done) = self.execute(connections, &messages, &job, Box::pin(cancel.as_mut())).await? {
             return Ok(done);
         }
         self.register(connections).await.map_err(JobFailure::elsewhere)?;
-        run().await?.ok_or_else(|| JobFailure::elsewhere(self.unregistered()))
+        self.execute(connections, &messages, &job, cancel)
+            .await?
+            .ok_or_else(|| JobFailure::elsewhere(self.unregistered()))
     }
 
     async fn register(&self, connections: &Connections<DB>) -> Result<(), Failure> {
@@ -279,6 +293,8 @@ impl<DB: Store> Consumer<DB> {
             let window = options.retention.map(Window::new).transpose()?.map(Window::seconds);
             consumers::register_joined(connections, &registration, window).await?;
         } else {
+            // A request may hold the pool's last connection too.
+            connections.release();
             let id = consumers::register(pool, &registration).await?;
             retention::declare_option(pool, id, options.retention).await?;
         }

@@ -2,9 +2,12 @@ mod order;
 mod savepoint;
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use self::savepoint::Savepoints;
@@ -184,11 +187,15 @@ async fn execute_once<DB: Store>(
     // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
     let direct = matches!(job.origin, Origin::Direct);
     let machine = if direct { machine.returning_early() } else { machine };
+    let mut never = pin!(std::future::pending());
+    let (cancel, abandoned): (Cancel<'_>, Option<Cancel<'_>>) =
+        if spec.options.is_request { (never.as_mut(), Some(cancel)) } else { (cancel, None) };
     let executor = Executor {
         context: &context,
         handler,
         batch,
         cancel,
+        abandoned,
         phase,
         failure: None,
         earlier_retries: EarlierRetries::default(),
@@ -240,6 +247,8 @@ struct Executor<'a, DB: Store> {
     handler: &'a HandlerInstance<DB>,
     batch: Vec<DecodedMessage<'a>>,
     cancel: Cancel<'a>,
+    /// Takes the place of `cancel` for a request, and counts only until that holds its key.
+    abandoned: Option<Cancel<'a>>,
     phase: &'a mut CallPhase<DB>,
     /// The error of the last failed step.
     failure: Option<Failure>,
@@ -395,7 +404,7 @@ impl<DB: Store> Executor<'_, DB> {
         let (mut connection, options) = match task {
             flow::Task::Apply => tokio::select! {
                 biased;
-                () = &mut self.cancel => return Err(cancelled()),
+                () = self.abandoned.as_mut().unwrap_or(&mut self.cancel) => return Err(cancelled()),
                 connection = connections.link() => (connection?, for_handler),
             },
             flow::Task::Park => (connections.link().await?, connections.housekeeping()),
@@ -415,10 +424,14 @@ impl<DB: Store> Executor<'_, DB> {
         machine: &mut TransactionMachine,
         inbox: &mut Inbox<DB>,
     ) -> Result<Option<ConsumerId>, Failure> {
-        if self.handler.spec.options.is_request
+        if let Some(abandoned) = &mut self.abandoned
             && let Some(key) = &self.batch[0].stored
         {
             crate::request::lock::<DB>(inbox, self.context.consumer, key).await?;
+            // A task that has used up its budget would not see it.
+            if unconstrained(abandoned).now_or_never().is_some() {
+                return Err(cancelled());
+            }
         }
         let units = &self.context.units;
         // A live job with the same key would hold the unit and wait for the claim.

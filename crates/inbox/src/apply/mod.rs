@@ -41,6 +41,7 @@ pub use handstamp_flow::Disposition;
 use crate::failure::{Failure, FailureKind};
 use crate::handler::Handler;
 use crate::store::results;
+use crate::store::transaction::acquire;
 use handstamp_core::key::fingerprint_without;
 use handstamp_core::message::Message;
 use handstamp_flow::AbortReason;
@@ -63,7 +64,10 @@ where
     let message = &format::decode(format, message).await?;
     let key = call::caught(|| H::KEY.read(message)).map_err(|error| Failure::new(FailureKind::Key, error))?;
     let fingerprint = fingerprint_without(H::OPTIONS.volatile, &H::KEY, message);
-    let Some(result) = results::read(pool, H::CONSUMER, &key.stored(), fingerprint).await? else {
+    let stored =
+        results::read::<DatabaseOf<H>>(&mut *acquire(pool).await?, H::CONSUMER, &key.stored(), fingerprint)
+            .await?;
+    let Some(result) = stored.json.filter(|_| stored.is_same) else {
         return Ok(None);
     };
     let result = serde_json::from_str(&result).map_err(|error| {

@@ -6,7 +6,7 @@ use super::{IdSeed, Inbox};
 use crate::apply::HandlerSpec;
 use crate::failure::{Condition, Failure};
 use crate::follow_up::{self, FollowUp, Job, RecordedStep, Timer, TimerName};
-use crate::request::Reply;
+use crate::request::{Identity, Reply};
 use crate::store::effects::PendingOutput;
 use crate::store::role::Role;
 use crate::store::sql::{SqlxSession, within};
@@ -112,6 +112,9 @@ impl<DB: Store> Inbox<DB> {
     /// Takes from a message what the output of its call inherits.
     pub(crate) fn inherit(&mut self, spec: &HandlerSpec, message: &Message) {
         self.id_seed = IdSeed::of(spec, message);
+        if spec.options.is_request {
+            self.request = Identity::of(message, spec.options.volatile);
+        }
         self.forwarded.clear();
         for &name in spec.options.forward {
             self.forwarded
@@ -148,7 +151,8 @@ impl<DB: Store> Inbox<DB> {
     /// Passes on the last call's reply, and what it recorded if the handler takes `Effects`.
     pub(crate) async fn write_output(&mut self, reply: Option<Reply>) -> Result<(), Failure> {
         let mut output = DB::take_output(&mut self.effects);
-        output.result = reply.clone().map(Reply::encode).transpose()?.or(output.result);
+        output.result =
+            reply.clone().map(|reply| reply.encode(self.request.clone())).transpose()?.or(output.result);
         self.reply = reply;
         self.write_pending(&output).await
     }

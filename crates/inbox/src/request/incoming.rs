@@ -3,14 +3,13 @@
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
+use super::identity::{HEAD, HEAD_AS_ROUTED};
 use crate::failure::{Failure, FailureKind};
+use handstamp_core::key::request::{head_hash, is_in_path};
 use handstamp_core::message::Message;
-use handstamp_flow::Fingerprint;
 
 pub(super) const CALLER: &str = ":caller";
 pub(super) const PARAM_PREFIX: &str = ":param:";
-/// A hash of all that a retry must repeat, except for the body.
-const IDENTITY: &str = ":identity";
 const KEY: &str = "idempotency-key";
 /// The client's other headers are dropped, so that none can pose as one that the [`Scope`] vouches for.
 const KEPT_HEADERS: [&str; 3] = ["content-type", "traceparent", "tracestate"];
@@ -110,12 +109,18 @@ impl Request {
         own.extend(self.params);
         // A framework may list parameters in any order.
         own.sort_by(|one, other| one.0.cmp(&other.0));
+        // The router chooses its parameters, so one counts only if the path lacks its value.
+        let chosen = own.iter().filter(|(name, value)| {
+            !(name.starts_with(PARAM_PREFIX) && is_in_path(&self.path_and_query, value))
+        });
+        let head = head_hash(&self.method, &self.path_and_query, chosen.map(|(_, value)| &value[..]));
         let message = Message::builder().header(":method", self.method).header(":path", self.path_and_query);
         let message = own.iter().fold(message, |message, (name, value)| message.header(name, value));
-        let identity = Sha256::digest(message.clone().build().headers().as_encoded());
+        let as_routed = Sha256::digest(message.clone().build().headers().as_encoded());
         let message = self.headers.iter().fold(message, |message, (name, value)| message.header(name, value));
         Ok(message
-            .header(IDENTITY, identity)
+            .header(HEAD_AS_ROUTED, as_routed)
+            .header(HEAD, head.to_be_bytes())
             .header(CALLER, caller)
             .header(KEY, key)
             .payload(self.body)
@@ -142,13 +147,6 @@ fn parse_key(value: &[u8]) -> Option<Vec<u8>> {
     };
     ((1..=MAX_KEY_BYTES).contains(&key.len()) && key.iter().all(|byte| (b' '..=b'~').contains(byte)))
         .then_some(key)
-}
-
-/// Extends the body's fingerprint to the method, the path, the query and the scope's headers.
-pub(crate) fn fingerprint(body: Fingerprint, message: &Message) -> Fingerprint {
-    let identity = message.headers().get_all(IDENTITY).find_map(|hash| hash?.first_chunk().copied());
-    let mix = |hash| hash ^ identity.map_or(0, i64::from_be_bytes);
-    Fingerprint { raw: mix(body.raw), canonical: mix(body.canonical), stable: body.stable.map(mix) }
 }
 
 #[cfg(test)]

@@ -4,25 +4,38 @@
 
 mod exclusion;
 mod extract;
+mod identity;
 mod incoming;
 mod outcome;
 mod reply;
 
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, maybe_done};
 use sqlx::Pool;
+use tokio::time::timeout;
 
 pub(crate) use exclusion::lock;
+pub use exclusion::until_finished;
 pub use extract::{Caller, PathParams};
-pub(crate) use incoming::fingerprint;
+pub(crate) use identity::{Identity, fingerprint};
 pub use incoming::{Request, Scope};
 pub use outcome::RequestOutcome;
 pub use reply::Reply;
 
-use self::exclusion::RunningRequest;
-use crate::apply::{Consumer, Disposition, JobDone, JobFailure};
-use crate::failure::Failure;
+use self::exclusion::{InProgress, RUNNING, RequestId, WAITING};
+use crate::apply::{Consumer, Disposition, JobDone};
+use crate::failure::{Failure, FailureKind};
 use crate::handler::Handler;
-use crate::store::{Connections, Store, results};
+use crate::store::results::{self, StoredResult};
+use crate::store::{Connections, Store};
 use handstamp_core::message::{Arguments, Message};
+
+/// How long a request waits for a connection. A proxy may hide that the client has left, and few wait less than this.
+const POOL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same while a copy already waits. It need only outlast a burst of retries that read their stored reply.
+const COPY_POOL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handler with `key = idempotency_key` that returns a [`Reply`].
 #[diagnostic::on_unimplemented(
@@ -43,38 +56,118 @@ pub trait ReplyResult {}
 impl<E> ReplyResult for Result<Reply, E> {}
 
 /// Answers a request. `committed` receives the result of its transaction, if that commits.
+///
+/// `abandoned` completes when the client stops waiting. Unless the request holds its key by then, it never runs, because
+/// another process could meanwhile refuse the client's retry.
 pub async fn run<DB: Store>(
     consumer: &Consumer<DB>,
     pool: &Pool<DB>,
     message: &Message,
+    abandoned: impl Future<Output = ()> + Send,
     committed: impl FnOnce(JobDone),
 ) -> Result<RequestOutcome, Failure> {
     let key = match consumer.spec().key.read(message) {
         Ok(key) => key,
         Err(error) => return Ok(RequestOutcome::Invalid(error.to_string())),
     };
-    let (stored_key, fingerprint) = (key.stored(), consumer.spec().fingerprint(message));
-    let stored_reply = || async {
-        let encoded = results::read(pool, consumer.name(), &stored_key, fingerprint).await;
-        encoded.map_err(|failure| failure.with_key(Some(&key)))?.as_deref().map(Reply::decode).transpose()
-    };
-    // This needs no lock, so the copies of a finished request never conflict.
-    if let Some(reply) = stored_reply().await? {
-        return Ok(RequestOutcome::Repeated(reply));
-    }
-    let Some(running) = RunningRequest::start(pool, consumer.name(), &stored_key) else {
+    let id = RequestId::new(pool, consumer.name(), key.stored());
+    if RUNNING.contains(&id) {
         return Ok(RequestOutcome::InProgress);
+    }
+    let mut abandoned = pin!(maybe_done(abandoned));
+    let connections = tokio::select! {
+        biased;
+        () = &mut abandoned => return Ok(RequestOutcome::Abandoned),
+        connected = connect(pool, &id) => connected,
     };
-    let mut done = match consumer.apply(&Connections::of(pool), message).await {
-        Ok(done) => done,
-        Err(JobFailure { failure, .. }) => return RequestOutcome::of_failure(failure),
+    let outcome = match connections {
+        Ok(connections) => {
+            let request = ConnectedRequest { consumer, connections: &connections, message, id: &id };
+            let outcome = request.answer(Box::pin(abandoned.as_mut()), committed).await;
+            connections.release();
+            outcome
+        }
+        Err(failure) => Err(failure),
     };
-    drop(running);
-    let outcome = match done.reply.take() {
-        Some(reply) => RequestOutcome::Applied(reply),
-        None if done.dispositions == [Disposition::Collision] => return Ok(RequestOutcome::Mismatch),
-        None => stored_reply().await?.map_or(RequestOutcome::Erased, RequestOutcome::Repeated),
-    };
-    committed(done);
-    Ok(outcome)
+    match outcome {
+        Err(failure) if failure.kind() == FailureKind::Cancelled && abandoned.output_mut().is_some() => {
+            Ok(RequestOutcome::Abandoned)
+        }
+        Err(failure) => RequestOutcome::of_failure(failure.with_key(Some(&key))),
+        outcome => outcome,
+    }
+}
+
+/// Waits for the one connection that a request uses.
+async fn connect<DB: Store>(pool: &Pool<DB>, id: &RequestId) -> Result<Connections<DB>, Failure> {
+    let first = WAITING.enter(id);
+    let limit = if first.is_some() { POOL_TIMEOUT } else { COPY_POOL_TIMEOUT };
+    timeout(limit, Connections::prepare(pool)).await.unwrap_or_else(|_| {
+        Err(match first {
+            Some(_) => {
+                Failure::environment("acquiring a connection from the pool", sqlx::Error::PoolTimedOut)
+            }
+            None => Failure::new(FailureKind::Cancelled, InProgress),
+        })
+    })
+}
+
+struct ConnectedRequest<'a, DB: Store> {
+    consumer: &'a Consumer<DB>,
+    connections: &'a Connections<DB>,
+    message: &'a Message,
+    id: &'a RequestId,
+}
+
+impl<DB: Store> ConnectedRequest<'_, DB> {
+    async fn answer(
+        &self,
+        abandoned: BoxFuture<'_, ()>,
+        committed: impl FnOnce(JobDone),
+    ) -> Result<RequestOutcome, Failure> {
+        // This needs no lock, so the copies of a finished request never conflict.
+        let stored = self.look_up().await?;
+        if let Some(outcome) = self.repeat(&stored)? {
+            return Ok(outcome);
+        }
+        if stored.is_paused {
+            return Ok(RequestOutcome::Paused);
+        }
+        let Some(running) = RUNNING.enter(self.id) else { return Ok(RequestOutcome::InProgress) };
+        let applied = self.consumer.apply_until(self.connections, self.message, abandoned).await;
+        drop(running);
+        let mut done = applied.map_err(|failed| failed.failure)?;
+        let is_collision = done.dispositions == [Disposition::Collision];
+        let outcome = match done.reply.take() {
+            Some(reply) => RequestOutcome::Applied(reply),
+            None => match self.repeat(&self.look_up().await?)? {
+                Some(outcome) => outcome,
+                None if is_collision => RequestOutcome::Mismatch,
+                None => RequestOutcome::Erased,
+            },
+        };
+        if !is_collision {
+            committed(done);
+        }
+        Ok(outcome)
+    }
+
+    async fn look_up(&self) -> Result<StoredResult, Failure> {
+        let (mut connection, spec) = (self.connections.acquire().await?, self.consumer.spec());
+        let stored =
+            results::read::<DB>(&mut connection, spec.consumer, &self.id.key, spec.fingerprint(self.message))
+                .await?;
+        self.connections.give_back(connection);
+        Ok(stored)
+    }
+
+    /// Returns the answer if the key has a reply.
+    fn repeat(&self, stored: &StoredResult) -> Result<Option<RequestOutcome>, Failure> {
+        let Some((reply, earlier)) = stored.json.as_deref().map(Reply::decode).transpose()? else {
+            return Ok(None);
+        };
+        let is_same = stored.is_same
+            || earlier.matches(&Identity::of(self.message, self.consumer.spec().options.volatile));
+        Ok(Some(if is_same { RequestOutcome::Repeated(reply) } else { RequestOutcome::Mismatch }))
+    }
 }

@@ -3,6 +3,10 @@ use super::exclusion::InProgress;
 use super::reply::Refusal;
 use crate::failure::{Failure, FailureKind};
 
+const RETRY: &str = "retry the request with the same key";
+/// A pause lasts minutes rather than seconds.
+const PAUSE_RETRY_SECONDS: u128 = 30;
+
 /// How a request ended, unless the server failed.
 #[derive(Debug)]
 pub enum RequestOutcome {
@@ -16,6 +20,10 @@ pub enum RequestOutcome {
     Invalid(String),
     /// The handler refused it, and nothing was stored.
     Rejected(Reply),
+    /// Its client left before it held its key.
+    Abandoned,
+    /// An operator has paused its consumer.
+    Paused,
 }
 
 impl RequestOutcome {
@@ -38,7 +46,6 @@ impl RequestOutcome {
 
     /// Returns its name in metrics, and its reply.
     pub fn into_reply(outcome: Result<Self, Failure>) -> (&'static str, Reply) {
-        const RETRY: &str = "retry the request with the same key";
         match outcome {
             Ok(Self::Applied(reply)) => ("applied", reply),
             Ok(Self::Repeated(reply)) => ("repeated", reply.header("idempotent-replayed", "true")),
@@ -51,12 +58,19 @@ impl RequestOutcome {
             ),
             Ok(Self::Mismatch) => (
                 "mismatch",
-                Reply::problem(422, "The key belongs to another request", "use a new Idempotency-Key"),
+                Reply::problem(
+                    422,
+                    "The key belongs to another request",
+                    "an earlier request with this key was applied, and this one differs from it; resend that request \
+                     for its response, and use a new Idempotency-Key only for a new operation",
+                ),
             ),
             Ok(Self::Erased) => (
                 "erased",
                 Reply::problem(410, "The response is no longer stored", "the request was already applied"),
             ),
+            Ok(Self::Abandoned) => ("abandoned", unavailable(1)),
+            Ok(Self::Paused) => ("unavailable", unavailable(PAUSE_RETRY_SECONDS)),
             Err(failure) => {
                 let is_temporary = matches!(
                     failure.kind(),
@@ -67,14 +81,14 @@ impl RequestOutcome {
                     .map(|delay| delay.as_millis().div_ceil(1_000))
                     .or(is_temporary.then_some(1))
                 {
-                    Some(seconds) => (
-                        "unavailable",
-                        Reply::problem(503, "The service is unavailable", RETRY)
-                            .header("retry-after", seconds.to_string()),
-                    ),
+                    Some(seconds) => ("unavailable", unavailable(seconds)),
                     None => ("failed", Reply::problem(500, "The request failed", RETRY)),
                 }
             }
         }
     }
+}
+
+fn unavailable(retry_seconds: u128) -> Reply {
+    Reply::problem(503, "The service is unavailable", RETRY).header("retry-after", retry_seconds.to_string())
 }

@@ -1,5 +1,6 @@
 use serde::{Deserialize, Serialize};
 
+use super::Identity;
 use crate::failure::{Failure, FailureKind, Rejection, reject};
 
 /// The most bytes in a reply's headers and body. Every retry reads them, and they stay for the key's retention.
@@ -84,24 +85,25 @@ impl Reply {
         Err(Failure::new(FailureKind::Handler, format!("the handler's reply has {problem}")))
     }
 
-    pub(crate) fn encode(self) -> Result<String, Failure> {
+    pub(crate) fn encode(self, request: Identity) -> Result<String, Failure> {
         self.check()?;
         let body = String::from_utf8(self.body)
             .map_or_else(|binary| StoredBody::Hex(hex::encode(binary.as_bytes())), StoredBody::Text);
-        serde_json::to_string(&StoredReply { status: self.status, headers: self.headers, body })
+        serde_json::to_string(&StoredReply { status: self.status, headers: self.headers, body, request })
             .map_err(Failure::from_handler)
     }
 
-    pub(super) fn decode(encoded: &str) -> Result<Self, Failure> {
+    pub(super) fn decode(encoded: &str) -> Result<(Self, Identity), Failure> {
         let damaged = || {
             Failure::new(FailureKind::Configuration, "the result that is stored for this key is not a reply")
         };
-        let StoredReply { status, headers, body } = serde_json::from_str(encoded).map_err(|_| damaged())?;
+        let StoredReply { status, headers, body, request } =
+            serde_json::from_str(encoded).map_err(|_| damaged())?;
         let body = match body {
             StoredBody::Text(text) => text.into_bytes(),
             StoredBody::Hex(digits) => hex::decode(digits).map_err(|_| damaged())?,
         };
-        Ok(Self { status, headers, body })
+        Ok((Self { status, headers, body }, request))
     }
 }
 
@@ -123,6 +125,9 @@ struct StoredReply {
     status: u16,
     headers: Vec<(String, String)>,
     body: StoredBody,
+    /// Version 0.1.3 neither writes nor reads it.
+    #[serde(default, skip_serializing_if = "Identity::is_unknown")]
+    request: Identity,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -142,8 +147,8 @@ mod tests {
             let reply = Reply::new(201).body("a/b", body);
             let encoded =
                 format!(r#"{{"status":201,"headers":[["content-type","a/b"]],"body":{{{stored}}}}}"#);
-            assert_eq!(Reply::decode(&encoded).unwrap(), reply);
-            assert_eq!(reply.encode().unwrap(), encoded);
+            assert_eq!(Reply::decode(&encoded).unwrap().0, reply);
+            assert_eq!(reply.encode(Identity::default()).unwrap(), encoded);
         }
     }
 }

@@ -22,6 +22,8 @@ mod progress;
 mod registry;
 mod replays;
 mod repositories;
+mod request_clients;
+mod request_retries;
 pub mod requests;
 mod results;
 mod retention;

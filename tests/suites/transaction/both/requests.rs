@@ -21,7 +21,7 @@ use super::{Connection, Store, effects, execute, keys, new_database, until_count
 use crate::database::{Database, POOL, WAIT_TIMEOUT};
 
 #[idempotent(consumer = "orders", key = idempotency_key, retention = "7 days")]
-async fn order(
+pub async fn order(
     Caller(caller): Caller,
     Json(plan): Json<String>,
     inbox: &mut Inbox<Store>,
@@ -188,7 +188,7 @@ async fn a_sea_orm_handler_publishes_and_replies() {
 }
 
 #[idempotent(consumer = "slow", key = idempotency_key)]
-async fn slow(State(gate): State<Gate>, conn: &mut Connection) -> Result<Reply, BoxError> {
+pub async fn slow(State(gate): State<Gate>, conn: &mut Connection) -> Result<Reply, BoxError> {
     record("slow", conn).await?;
     gate.entered.add_permits(1);
     gate.go.acquire().await?.forget();
@@ -207,8 +207,13 @@ async fn a_request_outlives_its_client_and_its_copies_do_not_fill_the_pool() {
     assert!(copies.iter().all(|reply| reply.status == 409), "{copies:?}");
     assert!(effects(&database).await.is_empty());
     gate.open();
-    until_count(&database, "effect", 1).await;
-    assert_eq!(copy().await, repeated(Reply::new(201)));
+    eventually(WAIT_TIMEOUT, async || {
+        let reply = copy().await;
+        anyhow::ensure!(reply == repeated(Reply::new(201)), "{reply:?}");
+        Ok(())
+    })
+    .await;
+    assert_eq!(effects(&database).await, ["slow"]);
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
 //! Handler results, stored for callers that resubmit a message. A result is returned only while the key that was
-//! claimed with it is retained, and never for a different payload.
+//! claimed with it is retained.
 
 use sqlx::Pool;
 
@@ -53,46 +53,60 @@ pub(crate) async fn try_lock<DB: Store>(
     sql("SELECT pg_try_advisory_xact_lock(hashtextextended('handstamp.results ' || $1 || sha256($2)::text, 0))").bind(consumer).bind(key).fetch_one(connection).timed::<DB>("locking a request").await
 }
 
-/// Returns the stored JSON result for a key.
-///
-/// # Errors
-/// `Environment`.
-pub async fn read<DB: Store>(
-    pool: &Pool<DB>,
+/// What the database has for a consumer's key.
+#[derive(Debug, Default)]
+pub(crate) struct StoredResult {
+    pub(crate) json: Option<String>,
+    /// Whether the key was applied with the given fingerprint.
+    pub(crate) is_same: bool,
+    pub(crate) is_paused: bool,
+}
+
+/// Reads a key's result, and in the same round trip whether its consumer is paused.
+pub(crate) async fn read<DB: Store>(
+    connection: &mut DB::Connection,
     consumer: &str,
     key: &[u8],
     fingerprint: Fingerprint,
-) -> Result<Option<String>, Failure> {
+) -> Result<StoredResult, Failure> {
     // Citus cannot join a distributed inbox with the other tables, so the key is looked up first.
-    sql("
+    const POSTGRES: &str = "
         WITH consumer AS MATERIALIZED (
-            SELECT id FROM handstamp.consumers WHERE name = $1
+            SELECT id, paused FROM handstamp.consumers WHERE name = $1
         ), claimed AS MATERIALIZED (
             SELECT at, fingerprint, canonical FROM handstamp.inbox
             WHERE consumer = (SELECT id FROM consumer) AND key = $2
+        ), keys AS (
+            SELECT * FROM claimed
+            UNION ALL
+            SELECT at, fingerprint, canonical FROM handstamp.inbox_by_day
+            WHERE consumer = (SELECT id FROM consumer) AND key = $2
         )
-        SELECT result FROM handstamp.results
-        WHERE consumer = (SELECT id FROM consumer) AND event_key = $2
-          AND at IN (SELECT at FROM (SELECT * FROM claimed
-                                     UNION ALL
-                                     SELECT at, fingerprint, canonical FROM handstamp.inbox_by_day
-                                     WHERE consumer = (SELECT id FROM consumer) AND key = $2) AS keys
-                     WHERE coalesce(fingerprint IN ($3, $5) OR coalesce(canonical, fingerprint) = $4, true))")
-    .sqlite(
-        "SELECT r.result FROM handstamp.results r JOIN handstamp.consumers c ON c.id = r.consumer
-         WHERE c.name = $1 AND r.event_key = $2
-           AND EXISTS (SELECT 1 FROM handstamp.inbox i
-                       WHERE i.consumer = r.consumer AND i.key = r.event_key AND i.at = r.at
-                         AND coalesce(i.fingerprint IN ($3, $5) OR coalesce(i.canonical, i.fingerprint) = $4, 1))",
-    )
-    .bind(consumer)
-    .bind(key)
-    .bind(fingerprint.raw)
-    .bind(fingerprint.canonical)
-    .bind(fingerprint.primary())
-    .fetch_optional(&mut *acquire(pool).await?)
-    .timed::<DB>("reading a stored result")
-    .await
+        SELECT (SELECT result FROM handstamp.results
+                WHERE consumer = (SELECT id FROM consumer) AND event_key = $2 AND at IN (SELECT at FROM keys)),
+               EXISTS (SELECT FROM keys
+                       WHERE coalesce(fingerprint IN ($3, $5) OR coalesce(canonical, fingerprint) = $4, true)),
+               paused IS NOT NULL
+        FROM consumer";
+    const SQLITE: &str = "
+        SELECT r.result,
+               coalesce(i.fingerprint IN ($3, $5) OR coalesce(i.canonical, i.fingerprint) = $4, i.at IS NOT NULL),
+               c.paused IS NOT NULL
+        FROM handstamp.consumers c
+        LEFT JOIN handstamp.inbox i ON i.consumer = c.id AND i.key = $2
+        LEFT JOIN handstamp.results r ON r.consumer = c.id AND r.event_key = $2 AND r.at = i.at
+        WHERE c.name = $1";
+    let row = sql(POSTGRES)
+        .sqlite(SQLITE)
+        .bind(consumer)
+        .bind(key)
+        .bind(fingerprint.raw)
+        .bind(fingerprint.canonical)
+        .bind(fingerprint.primary())
+        .fetch_optional(connection)
+        .timed::<DB>("reading a stored result")
+        .await?;
+    Ok(row.map(|(json, is_same, is_paused)| StoredResult { json, is_same, is_paused }).unwrap_or_default())
 }
 
 /// Deletes the results of pruned keys. Only logs a failure: a result is unreadable without its key, and the next sweep
