@@ -8,7 +8,7 @@ use tracing::info;
 
 use super::config::WorkerConfig;
 use crate::startup;
-use handstamp_inbox::apply::{Consumer, banner};
+use handstamp_inbox::apply::{CallPath, Caveat, Consumer, banner, caveats};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, ConsumerId};
@@ -44,6 +44,13 @@ impl<DB: Store> WorkerConsumer<DB> {
 
     pub(super) fn reads_broker(&self) -> bool {
         self.group.is_some() || !self.queues.is_empty()
+    }
+
+    pub(super) fn caveats(&self) -> Vec<Caveat> {
+        caveats::<DB>(
+            self.handler.spec(),
+            if self.reads_broker() { CallPath::Broker } else { CallPath::Jobs },
+        )
     }
 
     /// Returns its id once it is registered.

@@ -43,6 +43,11 @@ pub(super) async fn start<DB: Store>(
 ) -> Result<(), WorkerError> {
     let (max_running, jobs) = config.check()?;
     let consumers = WorkerConsumer::all(&config);
+    for consumer in consumers.iter() {
+        for caveat in consumer.caveats() {
+            warn!(consumer = consumer.handler.name(), "{caveat}");
+        }
+    }
     startup::check_database(&config.pool).await?;
     let batched = |has_hook: bool| -> Vec<_> {
         consumers
@@ -237,6 +242,8 @@ impl<DB: Store> Startup<'_, DB> {
         let mut heartbeat =
             Heartbeat::new(shared, scopes.subscribe(), health, reporters.clone(), intervals.inspect);
         heartbeat.probes_database = !consumers.iter().any(WorkerConsumer::reads_broker);
+        heartbeat.caveats =
+            consumers.iter().map(|consumer| (consumer.handler.name(), consumer.caveats())).collect();
         tasks.maintain(heartbeat);
         let stores = |name: &str| {
             consumers.iter().any(|consumer| {

@@ -31,7 +31,21 @@ pub(crate) fn evaluate(
         .into_iter()
         .flatten()
         .chain(super::outcomes::evaluate(stats, heartbeats))
+        .chain(options(name, heartbeats))
         .collect()
+}
+
+fn options(name: &str, heartbeats: &[Heartbeat]) -> impl Iterator<Item = Finding> {
+    let live = heartbeats.iter().filter(|heartbeat| heartbeat.is_live());
+    let caveats: BTreeSet<_> = live.flat_map(|heartbeat| &heartbeat.status.caveats).collect();
+    caveats.into_iter().map(move |caveat| {
+        Finding::warning(
+            "options",
+            format!("consumer `{name}` sets `{}`", caveat.option),
+            &caveat.impact,
+            &caveat.remedy,
+        )
+    })
 }
 
 fn workers(consumer: &Consumer, heartbeats: &[Heartbeat], progress_age: Option<i64>) -> Option<Finding> {

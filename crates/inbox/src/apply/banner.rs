@@ -4,7 +4,7 @@ use crate::handler::{OnCollision, OnTombstone, Options, StartAt};
 use crate::store::Tables;
 use crate::store::consumers::Registration;
 use handstamp_core::duration;
-use handstamp_flow::Order;
+use handstamp_flow::{OnFailure, Order};
 
 /// Returns the summary lines for one consumer.
 pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, copies: bool) -> Vec<String> {
@@ -17,6 +17,9 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
         OnTombstone::Skip => "skipped",
         OnTombstone::Park => "parked",
     };
+    // Jobs have no order, and their failures are always parked.
+    let options =
+        &if topics.is_empty() { options.order(Order::None).on_failure(OnFailure::Park) } else { *options };
     let order = options.order.describe();
     let order = match options.workers {
         Some(workers) => {

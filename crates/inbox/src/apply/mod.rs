@@ -5,6 +5,7 @@
 pub mod banner;
 mod call;
 mod cause;
+mod caveats;
 mod consumer;
 mod context;
 mod execute;
@@ -26,6 +27,7 @@ mod units;
 use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
+pub use caveats::{CallPath, Caveat, caveats};
 pub use consumer::Consumer;
 pub use held::{HeldOrigin, HeldRow, Tenure};
 pub use hook::{Hook, Next, hook_state};

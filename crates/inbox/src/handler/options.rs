@@ -29,6 +29,7 @@ pub struct Options {
     pub park_limit: Option<u32>,
     pub(crate) has_explicit_attempts: bool,
     pub(crate) has_explicit_park_limit: bool,
+    pub(crate) has_explicit_order: bool,
     /// `None` for the default, and zero if retries are disabled.
     pub(crate) retry_for: Option<Duration>,
     #[doc(hidden)]
@@ -156,6 +157,7 @@ impl Options {
             park_limit: Some(PARK_LIMIT),
             has_explicit_attempts: false,
             has_explicit_park_limit: false,
+            has_explicit_order: false,
             retry_for: None,
             order: Order::Partition,
             batch: None,
@@ -228,6 +230,7 @@ impl Options {
     #[must_use]
     pub const fn order(mut self, order: Order) -> Self {
         self.order = order;
+        self.has_explicit_order = true;
         self
     }
 

@@ -14,6 +14,7 @@ use crate::health::{Health, HealthReport, PartitionHealth, Problem, Warning};
 use crate::maintenance::heartbeat_written;
 use crate::report::{PRUNE_INTERVAL, Reporters};
 use handstamp_core::error::BoxError;
+use handstamp_inbox::apply::Caveat;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::heartbeats::{self, AssignedPartition, WorkerStatus};
 use handstamp_inbox::store::{SharedConnection, Store, audit};
@@ -35,6 +36,8 @@ pub struct Heartbeat<DB: Store> {
     prune_at: Instant,
     /// Whether heartbeats are the worker's only writes, and so decide whether it reports a database outage.
     pub probes_database: bool,
+    /// The caveats of each consumer's options, by its name.
+    pub caveats: BTreeMap<&'static str, Vec<Caveat>>,
 }
 
 impl<DB: Store> Heartbeat<DB> {
@@ -55,6 +58,7 @@ impl<DB: Store> Heartbeat<DB> {
             period,
             prune_at: Instant::now(),
             probes_database: false,
+            caveats: BTreeMap::new(),
         }
     }
 
@@ -66,7 +70,11 @@ impl<DB: Store> Heartbeat<DB> {
                 (
                     scope.id,
                     self.reporters.totals(scope.name),
-                    WorkerStatus { host: self.host.clone(), ..status(scope) },
+                    WorkerStatus {
+                        host: self.host.clone(),
+                        caveats: self.caveats.get(scope.name).cloned().unwrap_or_default(),
+                        ..status(scope)
+                    },
                 )
             })
             .collect();

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::Pool;
 use uuid::Uuid;
 
+use crate::apply::Caveat;
 use crate::failure::Failure;
 use crate::store::SharedConnection;
 use crate::store::consumers::{self, ConsumerId};
@@ -41,6 +42,9 @@ pub struct WorkerStatus {
     pub problems: Vec<String>,
     /// Conditions that need attention if they last.
     pub warnings: Vec<String>,
+    /// What its handler's options ignore or turn off.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub caveats: Vec<Caveat>,
     /// Whether the report is about webhooks or `apply`, and not from a worker. It exists only while they fail.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub direct: bool,

@@ -1,0 +1,139 @@
+//! Finds the options that have no effect where a handler runs, or that turn off more than they say.
+//!
+//! The attribute cannot refuse them, because it does not know how the handler is called.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::HandlerSpec;
+use crate::handler::{OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
+use crate::store::Store;
+use handstamp_core::message::Span;
+use handstamp_flow::{OnFailure, Order};
+
+/// How messages reach a handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallPath {
+    Broker,
+    /// A worker has the handler, but no broker for it.
+    Jobs,
+    /// Webhooks, requests and `apply`.
+    Direct,
+}
+
+/// What an option does that its user may not expect. Heartbeats store it as JSON.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub struct Caveat {
+    pub option: String,
+    pub impact: String,
+    pub remedy: String,
+}
+
+impl Caveat {
+    fn new(option: &str, impact: &str, remedy: &str) -> Self {
+        Self { option: option.to_owned(), impact: format!("`{option}` {impact}"), remedy: remedy.to_owned() }
+    }
+}
+
+impl fmt::Display for Caveat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}. {}", self.impact, self.remedy)
+    }
+}
+
+pub fn caveats<DB: Store>(spec: &HandlerSpec, path: CallPath) -> Vec<Caveat> {
+    let options = &spec.options;
+    match path {
+        _ if options.is_request => Vec::new(),
+        CallPath::Broker => in_worker::<DB>(spec).collect(),
+        CallPath::Jobs => on_jobs(options).chain(in_worker::<DB>(spec)).collect(),
+        CallPath::Direct => on_direct_calls(options).collect(),
+    }
+}
+
+/// Whether the handler sets an option, its name, and why it has no effect.
+type Rule = (bool, &'static str, &'static str);
+
+fn ignored(
+    place: &'static str,
+    remedy: &'static str,
+    rules: impl IntoIterator<Item = Rule>,
+) -> impl Iterator<Item = Caveat> {
+    let set = rules.into_iter().filter(|(is_set, ..)| *is_set);
+    set.map(move |(_, option, reason)| {
+        Caveat::new(option, &format!("has no effect on {place}: {reason}"), remedy)
+    })
+}
+
+fn without_broker(options: &Options) -> [Rule; 4] {
+    [
+        (options.has_explicit_order && options.order != Order::None, "order", "they run in any order"),
+        (options.start_at != StartAt::Earliest, "start_at", "they come from no broker"),
+        (options.on_out_of_range != OnOutOfRange::Stop, "on_out_of_range", "they have no offsets"),
+        (options.on_failure == OnFailure::Stop, "on_failure = stop", "a failure stops no worker"),
+    ]
+}
+
+fn on_jobs(options: &Options) -> impl Iterator<Item = Caveat> {
+    let own = [
+        (
+            options.on_failure == OnFailure::Block,
+            "on_failure = block",
+            "a job is parked after its last attempt",
+        ),
+        (options.on_tombstone != OnTombstone::Skip, "on_tombstone", "every job has a payload"),
+    ];
+    ignored("jobs", "Remove it", without_broker(options).into_iter().chain(own))
+}
+
+fn on_direct_calls(options: &Options) -> impl Iterator<Item = Caveat> {
+    const SENDER_RETRIES: &str = "the sender gets each failure, and decides about retries";
+    const AT_ONCE: &str = "each runs at once, in its own transaction";
+    let own = [
+        (options.has_explicit_attempts, "attempts", SENDER_RETRIES),
+        (options.retry_for.is_some_and(|window| !window.is_zero()), "retry_for", SENDER_RETRIES),
+        (options.on_stuck != OnStuck::Wait, "on_stuck", SENDER_RETRIES),
+        (options.has_explicit_park_limit && options.park_limit.is_some(), "park_limit", "nothing stops them"),
+        (options.batch.is_some_and(|batch| batch > 1), "batch", AT_ONCE),
+        (options.workers.is_some(), "mode = stored", AT_ONCE),
+        (options.job_workers.is_some(), "workers", AT_ONCE),
+    ];
+    let remedy = "Remove it, unless a worker runs this handler too";
+    ignored("webhooks and `apply` calls", remedy, without_broker(options).into_iter().chain(own))
+}
+
+fn in_worker<DB: Store>(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
+    let options = &spec.options;
+    let is_unbatched = spec.span == Span::Many && (spec.has_hook || !options.forward.is_empty());
+    let rules = [
+        (
+            is_unbatched && options.batch.is_some_and(|batch| batch > 1),
+            "batch",
+            "`around` and `forward` take one message at a time",
+        ),
+        (
+            options.job_workers.is_some_and(|workers| usize::from(workers) > DB::WRITERS),
+            "workers",
+            "the database has one writer",
+        ),
+    ];
+    ignored("this handler", "Remove it", rules).chain(outage_protection(options))
+}
+
+/// `block` and `stop` state what an outage does, but these two read like mere numbers.
+fn outage_protection(options: &Options) -> impl Iterator<Item = Caveat> {
+    const BREAKER: &str = "turns off the circuit breaker, so an outage uses up the attempts of every message";
+    let attempts = match options.retry_for {
+        None => Caveat::new(
+            "attempts",
+            "turns off the circuit breaker and the scheduled retries, so an outage leaves its messages parked until you replay them",
+            "Remove `attempts` to get both back, or add `retry_for = \"24 hours\"` for the retries",
+        ),
+        Some(_) => Caveat::new("attempts", BREAKER, "Remove `attempts` to get it back"),
+    };
+    let park_limit = Caveat::new("park_limit", BREAKER, "Remove `park_limit` to get it back");
+    let parks = options.on_failure == OnFailure::Park;
+    let all = [(options.has_explicit_attempts, attempts), (options.has_explicit_park_limit, park_limit)];
+    all.into_iter().filter_map(move |(is_set, caveat)| (is_set && parks).then_some(caveat))
+}
