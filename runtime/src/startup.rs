@@ -12,6 +12,7 @@ use crate::error::WorkerError;
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::failure::{Failure, describe};
 use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
+use handstamp_inbox::store::transaction::acquire;
 use handstamp_inbox::store::{Store, days, id_sequences, pending, readers, server};
 use handstamp_inbox::{migrate, retention};
 use handstamp_ops::tasks::ConsumerScope;
@@ -139,7 +140,7 @@ async fn check_pending<DB: Store>(
     id: ConsumerId,
 ) -> Result<(), Failure> {
     if consumer.options().lease.is_none() {
-        pending::require_no_calls(pool, consumer.name(), id).await?;
+        pending::require_no_calls::<DB>(&mut *acquire(pool).await?, consumer.name(), id).await?;
     }
     if !consumer.has_sequence() {
         pending::require_no_early(pool, consumer.name(), id).await?;

@@ -93,6 +93,7 @@ mod tests {
             name: "a".into(),
             key_definition: String::new(),
             handler: "a".into(),
+            former_handler: String::new(),
             group: Some("a".into()),
             topics: vec![],
         };

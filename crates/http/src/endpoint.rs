@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use sqlx::Pool;
 
 use crate::receiver::{BODY_LIMIT, is_too_large};
+use crate::target::in_background;
 use handstamp_core::message::Provides;
 use handstamp_inbox::apply::{DatabaseOf, NeedsOf};
 use handstamp_inbox::request::{Reply, Request, RequestHandler, Scope};
@@ -73,6 +74,7 @@ pub fn endpoint_with_state<H: RequestHandler>(
     scope: impl Fn(&Parts) -> Option<Scope> + Send + Sync + 'static,
 ) -> Endpoint {
     let responder = Responder::new::<H>(pool, state);
+    in_background(Arc::clone(&responder).announce());
     Endpoint {
         consumer: H::CONSUMER,
         scope: Arc::new(scope),

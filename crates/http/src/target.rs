@@ -37,13 +37,19 @@ pub(crate) struct BoundTarget<DB: Store> {
 }
 
 impl<DB: Store> BoundTarget<DB> {
-    pub(crate) fn new(consumer: Consumer<DB>, pool: &Pool<DB>, has_arguments: HasArguments) -> Self {
-        Self {
-            reporter: DirectReporter::of(pool, consumer.name(), "webhook"),
-            consumer,
-            pool: pool.clone(),
-            has_arguments,
-        }
+    pub(crate) fn new(consumer: Consumer<DB>, pool: &Pool<DB>, has_arguments: HasArguments) -> Arc<Self> {
+        let reporter = DirectReporter::of(pool, consumer.name(), "webhook");
+        let this = Arc::new(Self { consumer, pool: pool.clone(), has_arguments, reporter });
+        let target = Arc::clone(&this);
+        in_background(async move { target.consumer.announce(&target.pool).await });
+        this
+    }
+}
+
+/// Spawns a task, unless the router is built outside a runtime.
+pub(crate) fn in_background(task: impl Future<Output = ()> + Send + 'static) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(task);
     }
 }
 

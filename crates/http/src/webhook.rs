@@ -69,10 +69,8 @@ pub fn webhook_with_state<H: Handler<Arguments: Arguments>>(
     signature: Signature,
 ) -> Webhook<H> {
     let has_arguments: HasArguments = |message, key| H::Arguments::read(message, key).is_ok();
-    let receiver = WebhookReceiver::new(
-        Arc::new(BoundTarget::new(Consumer::of::<H>(state), pool, has_arguments)),
-        signature,
-    );
+    let receiver =
+        WebhookReceiver::new(BoundTarget::new(Consumer::of::<H>(state), pool, has_arguments), signature);
     Webhook { receiver: Arc::new(receiver), handler: PhantomData }
 }
 

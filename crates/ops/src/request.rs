@@ -37,6 +37,11 @@ impl<DB: Store> Responder<DB> {
         })
     }
 
+    /// See [`Consumer::announce`].
+    pub async fn announce(self: Arc<Self>) {
+        self.consumer.announce(&self.pool).await;
+    }
+
     pub async fn respond(self: Arc<Self>, request: Request) -> Reply {
         let consumer = self.consumer.name();
         let message = match request.into_message() {

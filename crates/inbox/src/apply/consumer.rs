@@ -8,7 +8,7 @@ use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::spec::Bound;
-use super::{HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, execute, format, leased};
+use super::{HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, execute, format, leased, startup};
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::handler::{BULK, Handler, Options};
 use crate::precompiled;
@@ -35,6 +35,7 @@ type Run<DB> =
 struct EntryPoints<DB: Store> {
     run: Run<DB>,
     apply: for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a Message, Cancel<'a>) -> Running<'a>,
+    start: for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>) -> BoxFuture<'a, Result<(), Failure>>,
 }
 
 impl<DB: Store> EntryPoints<DB> {
@@ -42,6 +43,7 @@ impl<DB: Store> EntryPoints<DB> {
         run: |consumer, connections, messages, job, cancel| {
             Box::pin(consumer.run_job(connections, messages, job, cancel))
         },
+        start: |consumer, connections| Box::pin(startup::check(consumer, connections)),
         apply: |consumer, connections, message, cancel| {
             Box::pin(consumer.register_and_apply(connections, message, cancel))
         },
@@ -190,6 +192,13 @@ impl<DB: Store> Consumer<DB> {
         (precompiled!(EntryPoints<DB>).run)(self, connections, messages, job, cancel)
     }
 
+    /// Records a deploy before its first direct call, which may come only after the next deploy. That call reports a failure.
+    pub async fn announce(&self, pool: &Pool<DB>) {
+        if let Err(error) = (precompiled!(EntryPoints<DB>).start)(self, &Connections::of(pool)).await {
+            tracing::debug!(consumer = self.name(), %error, "failed to check the consumer before its first call");
+        }
+    }
+
     /// Applies a message without a worker. Registers the consumer on first use.
     pub fn apply<'a>(&'a self, connections: &'a Connections<DB>, message: &'a Message) -> Running<'a> {
         self.apply_until(connections, message, Box::pin(std::future::pending()))
@@ -274,6 +283,7 @@ impl<DB: Store> Consumer<DB> {
         mut cancel: Cancel<'_>,
     ) -> Result<JobDone, JobFailure> {
         let message = format::decode(self.spec().format, message).await.map_err(JobFailure::elsewhere)?;
+        startup::check(self, connections).await.map_err(JobFailure::elsewhere)?;
         let messages: [&Message; 1] = [&message];
         let job = Job::direct();
         if let Some(done) = self.execute(connections, &messages, &job, Box::pin(cancel.as_mut())).await? {

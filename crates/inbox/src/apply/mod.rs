@@ -22,6 +22,7 @@ mod read;
 mod rescued;
 mod sharing;
 mod spec;
+mod startup;
 mod units;
 
 use serde::de::DeserializeOwned;

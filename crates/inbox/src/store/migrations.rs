@@ -52,6 +52,7 @@ macro_rules! include_migrations {
             "0032_timers"
             "0033_limits"
             "0034_backlogs"
+            "0035_handlers"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -13,6 +13,8 @@ pub struct Consumer {
     pub key_definition: String,
     /// The path of its handler.
     pub handler: String,
+    /// The path that `handler` replaced, or empty. Processes of both versions register during a deploy.
+    pub former_handler: String,
     /// Its Kafka group.
     pub group: Option<String>,
     /// The topics it reads; empty for other sources.

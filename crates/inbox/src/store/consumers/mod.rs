@@ -7,13 +7,15 @@ mod registration;
 use sqlx::Pool;
 
 pub use self::consumer::{Consumer, ConsumerId};
+pub(crate) use self::registration::RegistrationStatus;
+use self::registration::next_id;
 pub use self::registration::{Registration, in_shell};
-use self::registration::{RegistrationStatus, next_id};
 use super::dialect::Dialect;
-use super::sql::{FromRow, Row, Timed as _, sql};
+use super::sql::{FromRow, Row, Timed as _, sql, within};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use super::{Connections, Store, layout, leases, retention};
 use crate::failure::{Failure, FailureKind};
+use crate::inbox::setup_failed;
 
 /// An operator's change to a consumer.
 #[derive(Clone, Copy, Debug)]
@@ -95,24 +97,12 @@ async fn write<DB: Store>(
     let step = "registering the consumer";
     DB::lock_consumers(connection).timed::<DB>(step).await?;
     let consumers = all::<DB>(connection).timed::<DB>(step).await?;
-    let (id, statement) = match registration.evaluate(&consumers)? {
-        RegistrationStatus::Known(id) => return Ok(id),
-        RegistrationStatus::Changed(id) => {
-            // A registration without a group or topics keeps the stored ones.
-            let update = sql(r#"
-                UPDATE handstamp.consumers
-                SET handler = $2, "group" = COALESCE($3, "group"),
-                    topics = CASE WHEN $4::text[] = {empty} THEN topics ELSE $4 END, updated_at = {now}
-                WHERE id = $1"#)
-            .bind(id.0)
-            .bind(registration.handler)
-            .bind(registration.group)
-            .bind_list(registration.topics);
-            (id, update)
-        }
+    match registration.evaluate(&consumers)? {
+        RegistrationStatus::Known(id) => Ok(id),
+        RegistrationStatus::Changed(id) => update::<DB>(connection, id, registration).await.map(|()| id),
         RegistrationStatus::New => {
             let id = next_id(&consumers)?;
-            let insert = sql(r#"
+            sql(r#"
                 INSERT INTO handstamp.consumers (id, name, key_definition, handler, "group", topics)
                 VALUES ($1, $2, $3, $4, $5, $6)"#)
             .bind(id.0)
@@ -120,11 +110,49 @@ async fn write<DB: Store>(
             .bind(registration.key_definition)
             .bind(registration.handler)
             .bind(registration.group)
-            .bind_list(registration.topics);
-            (id, insert)
+            .bind_list(registration.topics)
+            .execute(connection)
+            .timed::<DB>(step)
+            .await
+            .map(|_| id)
         }
-    };
-    statement.execute(connection).timed::<DB>(step).await.map(|_| id)
+    }
+}
+
+/// A registration without a group or topics keeps the stored ones.
+async fn update<DB: Store>(
+    connection: &mut DB::Connection,
+    id: ConsumerId,
+    registration: &Registration<'_>,
+) -> Result<(), Failure> {
+    sql(r#"
+        UPDATE handstamp.consumers
+        SET former_handler = CASE WHEN handler = $2 THEN former_handler ELSE handler END,
+            handler = $2, "group" = COALESCE($3, "group"),
+            topics = CASE WHEN $4::text[] = {empty} THEN topics ELSE $4 END, updated_at = {now}
+        WHERE id = $1"#)
+    .bind(id.0)
+    .bind(registration.handler)
+    .bind(registration.group)
+    .bind_list(registration.topics)
+    .execute(connection)
+    .timed::<DB>("registering the consumer")
+    .await
+    .map(drop)
+}
+
+/// Updates a registered consumer, and returns its former status. It reads first, and writes only a change.
+pub(crate) async fn refresh<DB: Store>(
+    connection: &mut DB::Connection,
+    registration: &Registration<'_>,
+) -> Result<RegistrationStatus, Failure> {
+    let consumers = within(DB::STATEMENT_TIMEOUT, all::<DB>(connection)).await;
+    let status =
+        registration.evaluate(&consumers.map_err(|error| setup_failed("reading the consumers", error))?)?;
+    if let RegistrationStatus::Changed(id) = status {
+        update::<DB>(connection, id, registration).await?;
+    }
+    Ok(status)
 }
 
 /// Returns all consumers, ordered by name.
@@ -137,7 +165,8 @@ pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Consumer>, Failure> 
 
 pub(super) async fn all<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Consumer>> {
     sql(r#"
-        SELECT id, name, key_definition, handler, "group", topics FROM handstamp.consumers ORDER BY name"#)
+        SELECT id, name, key_definition, handler, former_handler, "group", topics
+        FROM handstamp.consumers ORDER BY name"#)
     .fetch_all(connection)
     .await
 }
@@ -149,6 +178,7 @@ impl FromRow for Consumer {
             name: row.get("name")?,
             key_definition: row.get("key_definition")?,
             handler: row.get("handler")?,
+            former_handler: row.get("former_handler")?,
             group: row.get("group")?,
             topics: row.list("topics")?,
         })

@@ -56,8 +56,10 @@ impl Registration<'_> {
 
     /// Returns whether `known` has the same handler and overlapping topics. A new name would then bypass its inbox.
     fn is_renamed(&self, known: &Consumer) -> bool {
+        let is_released = known.handler.is_empty();
+        let is_mine = known.handler == self.handler || (known.former_handler == self.handler && !is_released);
         // A consumer that moved to a queue has no topics now, but is still registered with its old ones.
-        known.handler == self.handler && (self.topics.is_empty() || self.shares_topic_with(known))
+        is_mine && (self.topics.is_empty() || self.shares_topic_with(known))
     }
 
     /// Returns whether a different handler owns the name. A deploy may move the handler or change its topics or group,
@@ -163,6 +165,7 @@ mod tests {
             name: "wallet-credits".into(),
             key_definition: "header(\"event_id\")".into(),
             handler: "wallet::credit".into(),
+            former_handler: String::new(),
             group: Some("wallet-credits".into()),
             topics: vec!["deposits".into()],
         }
@@ -207,6 +210,16 @@ mod tests {
     fn a_rename_is_refused_after_a_move_to_a_queue() {
         let renamed = Registration { name: "credits", group: None, topics: &[], ..SAME };
         assert!(refusal(&renamed).contains("`handstamp consumers rename wallet-credits credits`"));
+    }
+
+    #[test]
+    fn a_rename_is_refused_if_an_old_process_registered_last() {
+        let known = Consumer { former_handler: "wallet::deposits::credit".into(), ..registered() };
+        let renamed =
+            Registration { name: "credits", handler: "wallet::deposits::credit", topics: &[], ..SAME };
+        assert!(renamed.evaluate(std::slice::from_ref(&known)).is_err());
+        let released = Consumer { handler: String::new(), ..known };
+        assert_eq!(renamed.evaluate(&[released]).unwrap(), RegistrationStatus::New);
     }
 
     #[test]

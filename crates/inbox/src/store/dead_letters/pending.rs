@@ -9,8 +9,12 @@ use crate::store::transaction::acquire;
 use crate::store::{Store, leases};
 
 /// Refuses a handler without `effect` while calls are open, because it would repeat them.
-pub async fn require_no_calls<DB: Store>(pool: &Pool<DB>, name: &str, id: ConsumerId) -> Result<(), Failure> {
-    if !leases::has_open_calls::<DB>(&mut *acquire(pool).await?, id).await? {
+pub async fn require_no_calls<DB: Store>(
+    connection: &mut DB::Connection,
+    name: &str,
+    id: ConsumerId,
+) -> Result<(), Failure> {
+    if !leases::has_open_calls::<DB>(connection, id).await? {
         return Ok(());
     }
     let text = format!(

@@ -1,0 +1,91 @@
+//! A worker's startup checks, for webhooks, requests and `apply`. They run once per process, handler and database.
+
+use std::any::TypeId;
+use std::collections::BTreeSet;
+use std::sync::{PoisonError, RwLock};
+
+use tracing::{info, warn};
+
+use super::caveats::{CallPath, caveats};
+use super::{Consumer, HandlerSpec};
+use crate::failure::Failure;
+use crate::retention::Window;
+use crate::store::consumers::{self, ConsumerId, RegistrationStatus};
+use crate::store::transaction::Transaction;
+use crate::store::{Begin, Connections, Store, pending, retention, server};
+
+/// The handlers that have passed, each with its database's address. It is global because `apply` keeps no state.
+static STARTED: RwLock<BTreeSet<(TypeId, String)>> = RwLock::new(BTreeSet::new());
+
+/// Checks a deploy against the registered consumer, and records it. The first call registers an unknown consumer.
+pub(super) async fn check<DB: Store>(
+    consumer: &Consumer<DB>,
+    connections: &Connections<DB>,
+) -> Result<(), Failure> {
+    let spec = consumer.spec();
+    let id = (spec.type_id, server::address(connections.pool()));
+    if STARTED.read().unwrap_or_else(PoisonError::into_inner).contains(&id) {
+        return Ok(());
+    }
+    if connections.is_joined() {
+        // PostgreSQL accepts an isolation level only before the first query.
+        let options = Begin { isolation: spec.options.isolation, ..connections.housekeeping() };
+        let mut transaction = Transaction::begin_on(connections.link().await?, connections, options).await?;
+        let has_written = refresh(consumer, transaction.connection()).await?;
+        transaction.commit().await?;
+        // The application may still roll that back.
+        if has_written {
+            return Ok(());
+        }
+    } else {
+        let mut connection = connections.acquire().await?;
+        refresh(consumer, &mut connection).await?;
+        connections.give_back(connection);
+    }
+    if STARTED.write().unwrap_or_else(PoisonError::into_inner).insert(id) {
+        for caveat in caveats::<DB>(spec, CallPath::Direct) {
+            warn!(consumer = spec.consumer, "{caveat}");
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether it has written anything.
+async fn refresh<DB: Store>(
+    consumer: &Consumer<DB>,
+    connection: &mut DB::Connection,
+) -> Result<bool, Failure> {
+    let status = consumers::refresh::<DB>(connection, &consumer.registration(None, &[])).await?;
+    let (RegistrationStatus::Known(id) | RegistrationStatus::Changed(id)) = status else { return Ok(false) };
+    if consumer.spec().options.lease.is_none() {
+        pending::require_no_calls::<DB>(connection, consumer.name(), id).await?;
+    }
+    Ok(extend_retention::<DB>(connection, id, consumer.spec()).await?
+        || status != RegistrationStatus::Known(id))
+}
+
+/// Stores a longer retention, and returns whether it was longer. Only a worker shortens it, because only a worker checks it
+/// against the brokers.
+async fn extend_retention<DB: Store>(
+    connection: &mut DB::Connection,
+    id: ConsumerId,
+    spec: &HandlerSpec,
+) -> Result<bool, Failure> {
+    let (consumer, wanted) =
+        (spec.consumer, spec.options.retention.map(Window::new).transpose()?.map(Window::seconds));
+    let stored = retention::sweep_record::<DB>(connection, id).await?.and_then(|record| record.window);
+    if wanted == stored {
+        return Ok(false);
+    }
+    let is_longer = wanted.unwrap_or(i64::MAX) > stored.unwrap_or(i64::MAX);
+    if is_longer {
+        retention::declare_window::<DB>(connection, id, wanted).await?;
+        info!(consumer, "extended the stored `retention` to that of {}", spec.path);
+    } else {
+        warn!(
+            consumer,
+            "the shorter `retention` of {} takes effect once a worker starts with that handler", spec.path
+        );
+    }
+    Ok(is_longer)
+}
