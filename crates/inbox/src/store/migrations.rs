@@ -53,6 +53,7 @@ macro_rules! include_migrations {
             "0033_limits"
             "0034_backlogs"
             "0035_handlers"
+            "0036_timed_events"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

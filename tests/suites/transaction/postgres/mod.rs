@@ -38,6 +38,7 @@ mod sharing;
 mod snapshots;
 mod sweeps;
 mod timeouts;
+mod timer_order;
 mod torture_batches;
 mod unanswered_statements;
 

@@ -55,24 +55,52 @@ pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Fai
     Ok(timers.iter().map(|timer| timer.order.0).collect())
 }
 
+/// A timer whose consumer was deleted by hand stays, and is reported as overdue.
+const LOCK_DUE: &str = "
+    SELECT id, coalesce(length(payload), 0)::int8 + length(headers), message_key IS NOT NULL FROM handstamp.timers
+    WHERE due_ms BETWEEN $1 AND {unix_ms} AND (consumer = 0 OR consumer IN (SELECT id FROM handstamp.consumers))
+    ORDER BY due_ms, id LIMIT $2 {FOR UPDATE SKIP LOCKED}";
+
+/// Selects those of the timers `$1` that follow another with their topic and key. That one is being fired or cancelled by
+/// another transaction, or it committed after the search had passed it.
+const OUT_OF_TURN: &str = "
+    WITH batch AS MATERIALIZED (
+        SELECT id, due_ms, destination, topic, message_key FROM handstamp.timers WHERE id {in $1}
+    ), others AS MATERIALIZED (
+        SELECT (SELECT t.id FROM handstamp.timers t
+                WHERE substr(t.message_key, 1, 256) = substr(k.message_key, 1, 256) AND t.due_ms <= k.last_ms
+                  AND t.message_key = k.message_key AND t.topic = k.topic AND t.destination = k.destination
+                  AND NOT t.id {in $1}
+                ORDER BY t.due_ms, t.id LIMIT 1) AS id
+        FROM (SELECT destination, topic, message_key, max(due_ms) AS last_ms FROM batch
+              WHERE message_key IS NOT NULL GROUP BY destination, topic, message_key) AS k
+    )
+    SELECT b.id FROM others o CROSS JOIN handstamp.timers t CROSS JOIN batch b
+    WHERE t.id = o.id AND (b.destination, b.topic, b.message_key) = (t.destination, t.topic, t.message_key)
+      AND (t.due_ms, t.id) < (b.due_ms, b.id)";
+
+const DELETE: &str = "
+    DELETE FROM handstamp.timers WHERE id {in $1}
+    RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers,
+              (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient";
+
 async fn take<DB: Store>(connection: &mut DB::Connection, from: i64) -> sqlx::Result<Vec<TimerRow>> {
     DB::prepare_search(connection).await?;
-    // A timer whose consumer was deleted by hand stays, and is reported as overdue.
-    let due: Vec<(String, i64)> = sql("
-        SELECT id, coalesce(length(payload), 0)::int8 + length(headers) FROM handstamp.timers
-        WHERE due_ms BETWEEN $1 AND {unix_ms} AND (consumer = 0 OR consumer IN (SELECT id FROM handstamp.consumers))
-        ORDER BY due_ms, id LIMIT $2 {FOR UPDATE SKIP LOCKED}").bind(from).bind(MAX_TIMERS).fetch_all(connection).await?;
-    let (mut ids, mut bytes) = (Vec::new(), 0);
-    for (id, size) in due {
+    let due: Vec<(String, i64, bool)> =
+        sql(LOCK_DUE).bind(from).bind(MAX_TIMERS).fetch_all(connection).await?;
+    let (mut ids, mut bytes, mut has_keys) = (Vec::new(), 0, false);
+    for (id, size, has_key) in due {
         if bytes < MAX_BYTES {
             ids.push(id);
+            has_keys |= has_key;
         }
         bytes += size;
     }
-    let mut timers: Vec<TimerRow> = sql("
-        DELETE FROM handstamp.timers WHERE id {in $1}
-        RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers,
-                  (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient").bind_list(ids).fetch_all(connection).await?;
+    if has_keys {
+        let waiting: Vec<String> = sql(OUT_OF_TURN).bind_list(&ids).fetch_all(connection).await?;
+        ids.retain(|id| !waiting.contains(id));
+    }
+    let mut timers: Vec<TimerRow> = sql(DELETE).bind_list(ids).fetch_all(connection).await?;
     timers.sort_by(|one, other| one.order.cmp(&other.order));
     Ok(timers)
 }
