@@ -1,13 +1,13 @@
 //! Publishing from application code.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Serialize;
 
 use handstamp_core::record::Record;
 use handstamp_inbox::follow_up::{self, AsTransaction, FollowUp, Job, Timer, TimerName};
-use handstamp_inbox::store::outgoing::APPLICATION;
+use handstamp_inbox::store::outbox::Publisher;
+use handstamp_inbox::store::outgoing::{APPLICATION, EventOrigin};
 
 /// Publishes events, enqueues jobs and sets timers inside the application's own transactions.
 ///
@@ -28,8 +28,7 @@ use handstamp_inbox::store::outgoing::APPLICATION;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Outbox {
-    /// Tells the worker's relay that its service publishes to Kafka.
-    has_published: Option<Arc<AtomicBool>>,
+    publisher: Option<Arc<Publisher>>,
 }
 
 impl Outbox {
@@ -37,15 +36,11 @@ impl Outbox {
     /// publishing worker in another process sends them.
     #[must_use]
     pub const fn without_relay() -> Self {
-        Self { has_published: None }
+        Self { publisher: None }
     }
 
-    pub(crate) fn of_worker() -> Self {
-        Self { has_published: Some(Arc::default()) }
-    }
-
-    pub(crate) fn has_published(&self) -> bool {
-        self.has_published.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed))
+    pub(crate) fn of_worker(publisher: &Arc<Publisher>) -> Self {
+        Self { publisher: Some(Arc::clone(publisher)) }
     }
 
     /// Publishes an event if and only if `transaction` commits. Returns the event's id, by default a version 7 UUID.
@@ -115,9 +110,9 @@ impl Outbox {
     }
 
     async fn add(&self, transaction: &mut impl AsTransaction, follow_up: FollowUp) -> sqlx::Result<String> {
-        if let Some(flag) = self.has_published.as_ref().filter(|_| follow_up.is_for_kafka()) {
-            flag.store(true, Ordering::Relaxed);
-        }
-        follow_up.write(&mut *transaction.session(), APPLICATION, None).await
+        let cluster =
+            self.publisher.as_deref().filter(|_| follow_up.is_for_kafka()).and_then(Publisher::publish);
+        let origin = EventOrigin { consumer: APPLICATION, cluster: cluster.as_deref() };
+        follow_up.write(&mut *transaction.session(), origin, None).await
     }
 }

@@ -34,7 +34,7 @@ pub(super) struct Relay {
 impl database::Command for Relay {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let kafka = self.brokers.required()?;
-        let relay = OutboxRelay::new(pool, outbox::KAFKA, handstamp_kafka::Sender::new(&kafka));
+        let relay = OutboxRelay::to_kafka(pool, kafka.brokers(), handstamp_kafka::Sender::new(&kafka));
         if self.once {
             while !timers::fire(pool, 0).await?.is_empty() {}
             relay.drain().await.map_err(CliError::failed)?;

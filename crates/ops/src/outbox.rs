@@ -2,6 +2,7 @@
 
 mod route;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sqlx::Pool;
@@ -16,14 +17,14 @@ use crate::tasks::MaintenanceTask;
 use crate::tasks::poller::{KnownWork, WorkKind};
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::escape::Escaped;
-use handstamp_core::sink::{NewEvent, RefusalScope, Sent, Sink};
+use handstamp_core::sink::{KAFKA, NewEvent, RefusalScope, Sent, Sink};
 use handstamp_flow::Millis;
 use handstamp_flow::poll::IdFloors;
 use handstamp_flow::relay::{RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outbox::route::agree;
-use handstamp_inbox::store::outbox::{LockedEvents, NotLocked, RefusedEvent, WaitingEvent};
+use handstamp_inbox::store::outbox::{LockedEvents, NotLocked, Publisher, RefusedEvent, WaitingEvent};
 
 /// The timeout for broker acknowledgements. Twice this must fit in a relay's lease.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,16 +103,23 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         }
     }
 
+    /// Creates a relay to the Kafka cluster at these bootstrap servers.
+    pub fn to_kafka(pool: &Pool<DB>, address: &str, sender: S) -> Self {
+        let mut relay = Self::new(pool, KAFKA, sender);
+        address.clone_into(&mut relay.route.address);
+        relay
+    }
+
     /// Leaves an empty outbox to a poller.
     #[must_use]
     pub fn woken_by(self, known: &KnownWork) -> Self {
         Self { known: known.clone(), ..self }
     }
 
-    /// Makes this a worker's relay, which claims the outbox's route once that worker `has_published`.
+    /// Makes this a worker's relay, which claims the outbox's route once that worker has published.
     #[must_use]
-    pub fn of_worker(mut self, health: &Health, has_published: impl Fn() -> bool + Send + 'static) -> Self {
-        self.route.has_published = Some(Box::new(has_published));
+    pub fn of_worker(mut self, health: &Health, publisher: &Arc<Publisher>) -> Self {
+        self.route.publisher = Arc::clone(publisher);
         self.route.health = health.clone();
         self
     }
@@ -138,8 +146,8 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     /// Runs the round that the scheduler chooses, and returns the delay before the next.
     async fn next_round(&mut self) -> Result<Duration, Failure> {
         if let Some(own) = self.route.unconfirmed() {
-            let other = agree(&self.pool, &self.destination, own).await?;
-            if !self.route.compare(other) {
+            let agreement = agree(&self.pool, &self.destination, own).await?;
+            if !self.route.compare(agreement) {
                 return Ok(CONFLICT_DELAY);
             }
         }
@@ -155,16 +163,15 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             };
         let resolved = self.route.resolve(&mut self.sender).await;
         if let Some(own) = self.route.own() {
-            let other = held.agree_route(own).await?;
-            if !self.route.compare(other) {
+            let agreement = held.agree_route(own).await?;
+            if !self.route.compare(agreement) {
                 return held.done(&[], &[]).await.map(|()| CONFLICT_DELAY);
             }
         }
         let waiting = std::mem::take(&mut held.events);
-        let events: Vec<_> = waiting.iter().map(|waiting| &waiting.event).collect();
         let results = match resolved {
-            Ok(()) => self.send(&events).await,
-            Err(error) => events.iter().map(|_| Sent::Unknown(error.clone())).collect(),
+            Ok(()) => self.send_own(&waiting).await,
+            Err(error) => waiting.iter().map(|_| Sent::Unknown(error.clone())).collect(),
         };
         let (mut sent, mut refused, mut outcomes, mut failed) = (Vec::new(), Vec::new(), Vec::new(), None);
         for (waiting, result) in waiting.iter().zip(results) {
@@ -218,7 +225,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 event,
                 destination = self.destination,
                 repeats,
-                "the broker refused an event, which blocks its key: {}",
+                "an event was refused, which blocks its key: {}",
                 Escaped(error)
             );
         }
@@ -230,6 +237,15 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             error: error.replace('\0', "\\0"),
             retry_in_seconds,
         }
+    }
+
+    /// Sends the events that belong to this relay's cluster, and returns a result for every event.
+    async fn send_own(&mut self, waiting: &[WaitingEvent]) -> Vec<Sent> {
+        let withheld = self.route.withhold(waiting);
+        let own = waiting.iter().zip(&withheld).filter(|(_, result)| result.is_none());
+        let own: Vec<_> = own.map(|(waiting, _)| &waiting.event).collect();
+        let mut sent = if own.is_empty() { Vec::new() } else { self.send(&own).await }.into_iter();
+        withheld.into_iter().filter_map(|result| result.or_else(|| sent.next())).collect()
     }
 
     /// Returns one result per event, even if the sink fails or hangs.

@@ -66,7 +66,8 @@ impl Worker {
                 sinks: Vec::new(),
                 enqueued: Vec::new(),
                 pruned: Vec::new(),
-                outbox: None,
+                has_outbox: false,
+                publisher: Arc::default(),
                 has_server: false,
                 max_connections: None,
                 intervals: Intervals::default(),
@@ -163,7 +164,8 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// Returns an [`Outbox`] for application code, and makes this worker send its events: to Kafka if it has
     /// `.kafka(…)`, and to its sinks. Such a worker needs no handler.
     pub fn outbox(&mut self) -> Outbox {
-        self.config.outbox.get_or_insert_with(Outbox::of_worker).clone()
+        self.config.has_outbox = true;
+        Outbox::of_worker(&self.config.publisher)
     }
 
     /// Makes the worker plan with this many of the pool's connections, and leave the rest to the application.

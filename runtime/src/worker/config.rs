@@ -9,11 +9,11 @@ use super::sink::AnySink;
 use crate::error::WorkerError;
 use crate::job::JobResources;
 use crate::notice::Observer;
-use crate::outbox::Outbox;
 use crate::queue::AnySource;
 use handstamp_core::sink::{KAFKA, check_destination};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::Store;
+use handstamp_inbox::store::outbox::Publisher;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
 
@@ -34,7 +34,8 @@ pub(super) struct WorkerConfig<DB: Store> {
     /// The consumers added with `prune`.
     pub(super) pruned: Vec<&'static str>,
     /// Whether application code publishes through this worker.
-    pub(super) outbox: Option<Outbox>,
+    pub(super) has_outbox: bool,
+    pub(super) publisher: Arc<Publisher>,
     /// Whether a server runs with the worker, and probably shares its pool.
     pub(super) has_server: bool,
     pub(super) max_connections: Option<u32>,
@@ -58,11 +59,16 @@ impl<DB: Store> WorkerConfig<DB> {
         distinct.map(|consumer| (Arc::clone(consumer), workers(consumer))).collect()
     }
 
+    /// Returns whether the application or a handler can write events.
+    pub(super) fn publishes(&self) -> bool {
+        self.has_outbox || self.consumers.iter().any(|consumer| consumer.publishes())
+    }
+
     /// Validates the configuration without I/O. Returns how many jobs may run concurrently per group or queue, and the
     /// connections that they share.
     pub(super) fn check(&self) -> Result<(usize, JobResources<DB>), WorkerError> {
         let refuse = |text: String| Err(WorkerError::Configuration(text));
-        if self.consumers.is_empty() && self.outbox.is_none() {
+        if self.consumers.is_empty() && !self.has_outbox {
             return refuse(
                 "the worker has no handler: call `consume`, `consume_from` or `consume_enqueued`".to_owned(),
             );

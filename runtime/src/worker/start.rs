@@ -18,11 +18,9 @@ use super::tasks::Tasks;
 use crate::context::WorkerContext;
 use crate::error::WorkerError;
 use crate::notice::{Notice, Observers};
-use crate::outbox::Outbox;
 use crate::queue::{self, HeldFeed, QueueMonitor};
 use crate::startup;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::outbox::route;
 use handstamp_inbox::store::{SharedConnection, Store};
 use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::report::Reporters;
@@ -43,6 +41,11 @@ pub(super) async fn start<DB: Store>(
 ) -> Result<(), WorkerError> {
     let (max_running, jobs) = config.check()?;
     let consumers = WorkerConsumer::all(&config);
+    if config.publishes() {
+        config
+            .publisher
+            .register(&config.pool, consumers.iter().map(|consumer| consumer.handler.name()).collect());
+    }
     for consumer in consumers.iter() {
         for caveat in consumer.caveats() {
             warn!(consumer = consumer.handler.name(), "{caveat}");
@@ -122,27 +125,18 @@ pub(super) async fn start<DB: Store>(
 
 /// Returns whether the worker has an outbox.
 fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks: &mut Tasks) -> bool {
-    let publishes = config.outbox.is_some() || config.consumers.iter().any(|consumer| consumer.publishes());
-    if !publishes && config.sinks.is_empty() {
+    if !config.publishes() && config.sinks.is_empty() {
         return false;
     }
     tasks.maintain(OutboxMonitor::new(&config.pool, known, &config.health, config.intervals.inspect));
     #[cfg(feature = "kafka")]
-    if let Some(kafka) = config.log.kafka.as_ref().filter(|_| publishes) {
+    if let Some(kafka) = config.log.kafka.as_ref().filter(|_| config.publishes()) {
         let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(kafka));
-        config.sinks.push((handstamp_core::sink::KAFKA.to_owned(), sink));
+        let relay = OutboxRelay::to_kafka(&config.pool, kafka.brokers(), sink);
+        tasks.maintain(relay.woken_by(known).of_worker(&config.health, &config.publisher));
     }
-    let outbox = config.outbox.clone();
-    let names: Vec<_> = config.consumers.iter().map(|consumer| consumer.name()).collect();
-    let has_published = move || {
-        outbox.as_ref().is_some_and(Outbox::has_published) || names.iter().copied().any(route::has_published)
-    };
     for (destination, sink) in config.sinks.drain(..) {
-        tasks.maintain(
-            OutboxRelay::new(&config.pool, &destination, sink)
-                .woken_by(known)
-                .of_worker(&config.health, has_published.clone()),
-        );
+        tasks.maintain(OutboxRelay::new(&config.pool, &destination, sink).woken_by(known));
     }
     true
 }

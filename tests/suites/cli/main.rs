@@ -3,6 +3,7 @@
 mod adopting;
 mod both_databases;
 mod browser;
+mod clusters;
 mod completions;
 mod console;
 mod console_server;

@@ -11,7 +11,7 @@ pub(crate) use timer::DueTime;
 pub use timer::{Timer, TimerAction, TimerName};
 pub use transaction::{AsConnection, AsTransaction};
 
-use crate::store::consumers::ConsumerId;
+use crate::store::outgoing::EventOrigin;
 use crate::store::sql::Session;
 use crate::store::{outgoing, timers};
 use handstamp_core::record::{KAFKA, PublishError, Record};
@@ -59,7 +59,7 @@ impl FollowUp {
     pub async fn write(
         self,
         session: &mut dyn Session,
-        publisher: ConsumerId,
+        origin: EventOrigin<'_>,
         derived_id: Option<Uuid>,
     ) -> sqlx::Result<String> {
         let Self { recipient, record, due, name } = self;
@@ -74,11 +74,11 @@ impl FollowUp {
         match (due, &recipient) {
             (Some(due), _) => {
                 name.as_deref().map(timer::check_name).transpose()?;
-                timers::set(session, publisher, &recipient, &event, due.checked()?, name.as_deref()).await
+                timers::set(session, origin, &recipient, &event, due.checked()?, name.as_deref()).await
             }
             (None, Recipient::Consumer(consumer)) => outgoing::enqueue(session, consumer, &event, 0).await,
             (None, Recipient::Topic { destination, .. }) => {
-                outgoing::publish(session, publisher, destination, &event).await
+                outgoing::publish(session, origin, destination, &event).await
             }
         }
         .map(|()| event.event_id)

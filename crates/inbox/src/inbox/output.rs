@@ -8,6 +8,8 @@ use crate::failure::{Condition, Failure};
 use crate::follow_up::{self, FollowUp, Job, RecordedStep, Timer, TimerName};
 use crate::request::{Identity, Reply};
 use crate::store::effects::PendingOutput;
+use crate::store::outbox::Publisher;
+use crate::store::outgoing::EventOrigin;
 use crate::store::role::Role;
 use crate::store::sql::{SqlxSession, within};
 use crate::store::{Store, outbox, results};
@@ -101,11 +103,13 @@ impl<DB: Store> Inbox<DB> {
     async fn write_follow_up(&mut self, follow_up: FollowUp, id: Option<Uuid>) -> sqlx::Result<String> {
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
-        if follow_up.is_for_kafka() {
-            outbox::route::record_publisher(self.consumer);
-        }
+        let cluster = follow_up
+            .is_for_kafka()
+            .then(|| Publisher::of(self.transaction.pool(), self.consumer)?.publish())
+            .flatten();
+        let origin = EventOrigin { consumer, cluster: cluster.as_deref() };
         let written =
-            follow_up.write(&mut SqlxSession::<DB>(self.transaction.connection()), consumer, id).await;
+            follow_up.write(&mut SqlxSession::<DB>(self.transaction.connection()), origin, id).await;
         self.return_to_handler(written).await
     }
 

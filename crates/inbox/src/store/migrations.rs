@@ -54,6 +54,7 @@ macro_rules! include_migrations {
             "0034_backlogs"
             "0035_handlers"
             "0036_timed_events"
+            "0037_clusters"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -1,12 +1,17 @@
 //! Compares a relay's route with the stored one, and reports a conflict.
 
+use std::sync::Arc;
+
 use tracing::{error, info};
 
 use crate::health::{Health, Problem};
 use handstamp_core::error::report;
 use handstamp_core::escape::Escaped;
-use handstamp_core::sink::Sink;
-use handstamp_inbox::store::outbox::route::OwnRoute;
+use handstamp_core::sink::{RefusalScope, Sent, Sink};
+use handstamp_flow::relay::{Admission, ClusterNames, cluster_of};
+use handstamp_inbox::store::consumers::in_shell;
+use handstamp_inbox::store::outbox::route::{Agreement, OwnRoute};
+use handstamp_inbox::store::outbox::{Publisher, WaitingEvent};
 
 #[derive(Default)]
 pub(super) struct RouteCheck {
@@ -14,10 +19,12 @@ pub(super) struct RouteCheck {
     /// Whether the sink has answered. It may have no route.
     pub(super) is_resolved: bool,
     own: Option<String>,
-    /// Returns whether the relay's worker has written events.
-    pub(super) has_published: Option<Box<dyn Fn() -> bool + Send>>,
-    /// Whether the last comparison found the routes equal.
-    is_agreed: bool,
+    /// The sink's bootstrap servers.
+    pub(super) address: String,
+    /// Writes the events of the relay's worker.
+    pub(super) publisher: Arc<Publisher>,
+    /// Set if the last comparison found the routes equal.
+    agreed: Option<ClusterNames>,
     pub(super) conflict: Option<Problem>,
 }
 
@@ -27,26 +34,34 @@ impl RouteCheck {
         if !self.is_resolved {
             self.own = sink.outbox_route().await.map_err(|error| report(&*error))?;
             self.is_resolved = true;
+            if let Some(id) = self.own.as_deref().map(cluster_of).filter(|id| !id.is_empty()) {
+                self.publisher.set_cluster(id);
+            }
         }
         Ok(())
     }
 
     /// Returns the relay's route, if it needs a comparison before any events are locked.
     pub(super) fn unconfirmed(&self) -> Option<OwnRoute<'_>> {
-        self.own().filter(|_| !self.is_agreed)
+        self.own().filter(|_| self.agreed.is_none())
     }
 
     pub(super) fn own(&self) -> Option<OwnRoute<'_>> {
         Some(OwnRoute {
             route: self.own.as_deref()?,
-            has_published: self.has_published.as_ref().is_some_and(|check| check()),
+            address: &self.address,
+            has_published: self.publisher.has_published(),
         })
     }
 
     /// Returns whether the relay may send.
-    pub(super) fn compare(&mut self, other: Option<String>) -> bool {
+    pub(super) fn compare(&mut self, agreement: Agreement) -> bool {
+        let other;
+        (self.agreed, other) = match agreement {
+            Agreement::Send(names) => (Some(names), None),
+            Agreement::Conflict(other) => (None, Some(other)),
+        };
         let conflict = self.own.clone().zip(other).map(|(own, other)| Problem::OutboxRoute { other, own });
-        self.is_agreed = conflict.is_none();
         if conflict != self.conflict {
             if let Some(conflict) = &conflict {
                 error!("{}", Escaped(conflict.to_string()));
@@ -56,6 +71,31 @@ impl RouteCheck {
             self.health.update(|health| health.route_conflict.clone_from(&conflict));
             self.conflict = conflict;
         }
-        self.is_agreed
+        self.agreed.is_some()
+    }
+
+    /// Returns the result of each event that must not be sent.
+    pub(super) fn withhold(&self, events: &[WaitingEvent]) -> Vec<Option<Sent>> {
+        let Some((names, route)) = self.agreed.as_ref().zip(self.own.as_deref()) else {
+            return events.iter().map(|_| None).collect();
+        };
+        let admissions = names.admit(events.iter().map(|WaitingEvent { cluster, event, .. }| {
+            (cluster.as_deref(), event.key.as_ref().map(|key| (&event.topic, key)))
+        }));
+        let results = admissions.into_iter().zip(events).map(|(admission, waiting)| match admission {
+            Admission::Send => None,
+            Admission::Blocked => Some(Sent::Pending),
+            Admission::Foreign => Some(Sent::Refused {
+                refused: RefusalScope::Record,
+                error: format!(
+                    "it was written for the Kafka cluster {}, and relays send to {}; if it belongs there, run \
+                     `handstamp outbox reroute {}`, or else give its service its own HANDSTAMP_SCHEMA",
+                    waiting.cluster.as_deref().unwrap_or_default(),
+                    cluster_of(route),
+                    in_shell(route),
+                ),
+            }),
+        });
+        results.collect()
     }
 }

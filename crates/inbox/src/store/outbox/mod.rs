@@ -6,6 +6,7 @@
 
 pub mod admin;
 mod depth;
+mod publisher;
 mod relay_leases;
 pub mod route;
 
@@ -14,6 +15,7 @@ use sqlx::Pool;
 use uuid::Uuid;
 
 pub use self::depth::{Depth, depth, depths};
+pub use self::publisher::Publisher;
 use super::Store;
 
 use super::dialect::Dialect;
@@ -37,6 +39,8 @@ pub struct WaitingEvent {
     pub id: i64,
     /// Its shard.
     pub shard: i16,
+    /// The Kafka cluster that it was written for, if that is known.
+    pub cluster: Option<String>,
     /// The event to send.
     pub event: NewEvent,
 }
@@ -51,7 +55,7 @@ impl FromRow for WaitingEvent {
             payload: row.get("payload")?,
             headers,
         };
-        Ok(Self { id: row.get("id")?, shard: row.at(0)?, event })
+        Ok(Self { id: row.get("id")?, shard: row.at(0)?, cluster: row.get("cluster")?, event })
     }
 }
 
@@ -162,7 +166,7 @@ impl<DB: Store> LockedEvents<DB> {
     ///
     /// # Errors
     /// `Environment` or `CommitUnknown`.
-    pub async fn agree_route(&mut self, own: route::OwnRoute<'_>) -> Result<Option<String>, Failure> {
+    pub async fn agree_route(&mut self, own: route::OwnRoute<'_>) -> Result<route::Agreement, Failure> {
         match &mut self.lock {
             BatchLock::Shards(transaction) => {
                 route::agree_on::<DB>(transaction.connection(), &self.destination, own).await

@@ -1,93 +1,116 @@
 //! A destination's route: the settings that all of its relays must share, because each sends every service's events.
 
-use std::collections::BTreeSet;
-use std::sync::{PoisonError, RwLock};
-
 use serde_json::json;
 use sqlx::Pool;
 
 use crate::failure::Failure;
-use crate::store::sql::{Timed as _, sql};
+use crate::store::sql::{FromRow, Row, Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
-use crate::store::{Store, audit};
-use handstamp_flow::relay::{RouteDecision, StoredRoute};
+use crate::store::{Dialect, Store, audit};
+use handstamp_flow::relay::{ClusterNames, RouteDecision, StoredRoute, cluster_of};
 
 const STEP: &str = "checking the outbox's route";
 
 /// How long a disagreement outlasts the relay that last recorded it.
 const CONTEST_SECONDS: i32 = 30;
 
-/// The consumers whose handlers have published in this process. It is global because `apply` has no worker.
-static PUBLISHERS: RwLock<BTreeSet<&str>> = RwLock::new(BTreeSet::new());
-
-pub fn has_published(consumer: &str) -> bool {
-    PUBLISHERS.read().unwrap_or_else(PoisonError::into_inner).contains(consumer)
-}
-
-pub(crate) fn record_publisher(consumer: &'static str) {
-    if !has_published(consumer) {
-        PUBLISHERS.write().unwrap_or_else(PoisonError::into_inner).insert(consumer);
-    }
-}
-
 /// A relay's side of the comparison.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnRoute<'a> {
     pub route: &'a str,
+    /// Its bootstrap servers.
+    pub address: &'a str,
     /// Whether its worker has written events.
     pub has_published: bool,
 }
 
-/// Returns the other route that keeps a relay from sending, if there is one.
+/// The result of the comparison.
+#[derive(Clone, Debug)]
+pub enum Agreement {
+    /// The relay may send the events of this cluster.
+    Send(ClusterNames),
+    /// This other route keeps it from sending.
+    Conflict(String),
+}
+
+/// Compares a relay's route with the stored one.
 pub async fn agree<DB: Store>(
     pool: &Pool<DB>,
     destination: &str,
     own: OwnRoute<'_>,
-) -> Result<Option<String>, Failure> {
+) -> Result<Agreement, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let other = agree_on::<DB>(transaction.connection(), destination, own).await?;
-    transaction.commit().await.map(|()| other)
+    let agreement = agree_on::<DB>(transaction.connection(), destination, own).await?;
+    transaction.commit().await.map(|()| agreement)
 }
 
 pub(super) async fn agree_on<DB: Store>(
     connection: &mut DB::Connection,
     destination: &str,
     own: OwnRoute<'_>,
-) -> Result<Option<String>, Failure> {
-    match read::<DB>(connection, destination, own.route).await?.decide(own.route, own.has_published) {
-        RouteDecision::Send => Ok(None),
-        RouteDecision::Wait(other) => Ok(Some(other)),
+) -> Result<Agreement, Failure> {
+    let (stored, mut addresses) = read::<DB>(connection, destination, own.route).await?;
+    if !ClusterNames::new(own.route, &addresses).contains(own.address) {
+        let append = sql(
+            "UPDATE handstamp.relay_leases SET addresses = addresses || $2 WHERE destination = $1 RETURNING addresses",
+        );
+        let line = ClusterNames::line(own.route, own.address);
+        addresses = append.bind(destination).bind(line).fetch_one(connection).timed::<DB>(STEP).await?;
+    }
+    let other = match stored.decide(own.route, own.has_published) {
+        RouteDecision::Send => None,
+        RouteDecision::Wait(other) => Some(other),
         RouteDecision::Claim => {
-            let route: String = sql("
-                UPDATE handstamp.relay_leases SET route = CASE WHEN is_claimed THEN route ELSE $2 END, is_claimed = true
-                WHERE destination = $1 RETURNING route").bind(destination).bind(own.route).fetch_one(connection).timed::<DB>(STEP).await?;
-            Ok((route != own.route).then_some(route))
+            let claim = sql(CLAIM).bind(destination).bind(own.route);
+            let route: String = claim.fetch_one(connection).timed::<DB>(STEP).await?;
+            (route != own.route).then_some(route)
         }
         RouteDecision::Contest(other) => {
-            sql("UPDATE handstamp.relay_leases SET other_route = $2, other_until = {now + $3} WHERE destination = $1")
-.bind(destination).bind(own.route).bind(CONTEST_SECONDS).execute(connection).timed::<DB>(STEP).await?;
-            Ok(Some(other))
+            sql(CONTEST)
+                .bind(destination)
+                .bind(own.route)
+                .bind(CONTEST_SECONDS)
+                .execute(connection)
+                .timed::<DB>(STEP)
+                .await?;
+            Some(other)
         }
+    };
+    Ok(other.map_or_else(|| Agreement::Send(ClusterNames::new(own.route, &addresses)), Agreement::Conflict))
+}
+
+const CLAIM: &str = "
+    UPDATE handstamp.relay_leases SET route = CASE WHEN is_claimed THEN route ELSE $2 END, is_claimed = true
+    WHERE destination = $1 RETURNING route";
+
+const CONTEST: &str =
+    "UPDATE handstamp.relay_leases SET other_route = $2, other_until = {now + $3} WHERE destination = $1";
+
+struct RouteRow(StoredRoute, String);
+
+impl FromRow for RouteRow {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self(StoredRoute { route: row.at(0)?, is_claimed: row.at(1)?, other: row.at(2)? }, row.at(3)?))
     }
 }
 
-/// Reads the route, after storing `default` if there is none.
+/// Reads the route and the recorded addresses, after storing `default` if there is none.
 async fn read<DB: Store>(
     connection: &mut DB::Connection,
     destination: &str,
     default: &str,
-) -> Result<StoredRoute, Failure> {
+) -> Result<(StoredRoute, String), Failure> {
     let stored = sql("
-        SELECT route, is_claimed, CASE WHEN other_until > {now} THEN other_route END
+        SELECT route, is_claimed, CASE WHEN other_until > {now} THEN other_route END, addresses
         FROM handstamp.relay_leases WHERE destination = $1 AND route IS NOT NULL");
-    let (route, is_claimed, other) =
+    let RouteRow(route, addresses) =
         match stored.bind(destination).fetch_optional(connection).timed::<DB>(STEP).await? {
             Some(row) => row,
             None => {
                 sql("
                 INSERT INTO handstamp.relay_leases AS l (destination, route) VALUES ($1, $2)
                 ON CONFLICT (destination) DO UPDATE SET route = coalesce(l.route, $2)
-                RETURNING route, is_claimed, other_route")
+                RETURNING route, is_claimed, other_route, addresses")
                 .bind(destination)
                 .bind(default)
                 .fetch_one(connection)
@@ -95,14 +118,15 @@ async fn read<DB: Store>(
                 .await?
             }
         };
-    Ok(StoredRoute { route, is_claimed, other })
+    Ok((route, addresses))
 }
 
-/// Replaces the route, and returns the previous one.
+/// Replaces the route, also for the events and timers that wait. Returns the previous one.
 pub async fn change<DB: Store>(pool: &Pool<DB>, destination: &str, route: &str) -> Result<String, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let previous = read::<DB>(connection, destination, route).await?.route;
+    adopt::<DB>(connection, cluster_of(route)).timed_by(HOUSEKEEPING, "changing the outbox").await?;
+    let previous = read::<DB>(connection, destination, route).await?.0.route;
     sql("UPDATE handstamp.relay_leases SET route = $2, is_claimed = true WHERE destination = $1")
         .bind(destination)
         .bind(route)
@@ -112,4 +136,22 @@ pub async fn change<DB: Store>(pool: &Pool<DB>, destination: &str, route: &str) 
     audit::record::<DB>(connection, "outbox reroute", None, &json!({ "from": previous, "to": route }))
         .await?;
     transaction.commit().await.map(|()| previous)
+}
+
+/// Gives the waiting events to a cluster, and makes the refused ones due. Timers come first, because they become events.
+async fn adopt<DB: Store>(connection: &mut DB::Connection, cluster: &str) -> sqlx::Result<()> {
+    const ONE_PER_SHARD: &str = "SELECT min(id) FROM handstamp.outbox WHERE cluster <> $1 GROUP BY shard";
+    const EVENTS: &str = "
+        UPDATE handstamp.outbox SET cluster = $1, retry_at = CASE WHEN retry_at IS NOT NULL THEN {now} END
+        WHERE cluster <> $1";
+    sql("UPDATE handstamp.timers SET cluster = $1 WHERE cluster <> $1")
+        .bind(cluster)
+        .execute(connection)
+        .await?;
+    if DB::WRITERS > 1 {
+        // A relay deletes its events in another order, which could deadlock.
+        let ids: Vec<i64> = sql(ONE_PER_SHARD).bind(cluster).fetch_all(connection).await?;
+        DB::lock_shards(connection, &ids).await?;
+    }
+    sql(EVENTS).bind(cluster).execute(connection).await.map(drop)
 }

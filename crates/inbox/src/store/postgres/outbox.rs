@@ -49,10 +49,11 @@ const HOLD_SHARDS: &str =
 /// Reads up to 250 events and 1 MiB per shard, or a single larger event. The order leaves the planner only the index of
 /// refused events.
 const NEXT_FOR_KAFKA: &str = concat!(
-    "SELECT held.shard, o.id, o.event_id, o.topic, o.message_key, o.payload, o.headers
+    "SELECT held.shard, o.id, o.event_id, o.topic, o.message_key, o.payload, o.headers, o.cluster
      FROM unnest($5::int2[]) AS held (shard),
           LATERAL (SELECT first.*, row_number() OVER shard AS place, sum(coalesce(octet_length(payload), 0)) OVER shard AS bytes
-                   FROM (SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers FROM handstamp.outbox e
+                   FROM (SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers, e.cluster
+                         FROM handstamp.outbox e
                          WHERE e.shard = held.shard AND e.id >= coalesce($4[held.shard + 1], 0) AND",
     is_selected!(
         "(SELECT true FROM handstamp.outbox refused
@@ -68,7 +69,7 @@ const NEXT_FOR_KAFKA: &str = concat!(
 
 /// Reads up to 2,000 events and 8 MiB, or a single larger event. The cast has the same purpose.
 const NEXT_FOR_SINK: &str = concat!(
-    "SELECT 0::int2, id, event_id, topic, message_key, payload, headers
+    "SELECT 0::int2, id, event_id, topic, message_key, payload, headers, NULL::text AS cluster
      FROM (SELECT first.*, row_number() OVER batch AS place, sum(coalesce(octet_length(payload), 0)) OVER batch AS bytes
            FROM (SELECT e.*", of_sink!(),
     is_selected!(

@@ -18,14 +18,14 @@ const MAX_BYTES: usize = 8 << 20;
 macro_rules! select_round {
     ($destination:expr, $columns:literal) => {
         match $destination {
-            KAFKA => select_round!(@ "handstamp_outbox WHERE", $columns),
-            _ => select_round!(@ "handstamp_sink_outbox WHERE destination = ?1 AND", $columns),
+            KAFKA => select_round!(@ "* FROM handstamp_outbox WHERE", $columns),
+            _ => select_round!(@ "*, NULL AS cluster FROM handstamp_sink_outbox WHERE destination = ?1 AND", $columns),
         }
     };
     (@ $rows:literal, $columns:literal) => {
         concat!(
             "WITH events AS NOT MATERIALIZED (
-                 SELECT * FROM ", $rows, " (topic IN (SELECT value FROM json_each(?2))) = ?3
+                 SELECT ", $rows, " (topic IN (SELECT value FROM json_each(?2))) = ?3
              ), blockers AS MATERIALIZED (
                  SELECT topic, message_key, min(id) AS id FROM events WHERE retry_at IS NOT NULL GROUP BY topic, message_key
              )
@@ -63,8 +63,10 @@ pub(super) async fn waiting_events(
     round: &Round,
 ) -> sqlx::Result<Vec<WaitingEvent>> {
     // Relays lease a whole destination, so there is one shard.
-    let text =
-        select_round!(destination, "0, e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers");
+    let text = select_round!(
+        destination,
+        "0, e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers, e.cluster"
+    );
     let mut rows = bind_round(text, destination, round, round.size.min(MAX_EVENTS)).fetch(connection);
     let (mut events, mut bytes) = (Vec::new(), 0);
     while bytes < MAX_BYTES

@@ -4,6 +4,7 @@ use sqlx::Pool;
 
 use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
+use crate::store::outgoing::EventOrigin;
 use crate::store::sql::{FromRow, Row, SqlxSession, Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::{Dialect, Store, outgoing};
@@ -43,12 +44,15 @@ pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Fai
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let timers = take::<DB>(transaction.connection(), from).timed::<DB>(STEP).await?;
     let session = &mut SqlxSession::<DB>(transaction.connection());
-    for TimerRow { consumer, destination, publisher, attempts, event, .. } in &timers {
+    for TimerRow { consumer, destination, publisher, cluster, attempts, event, .. } in &timers {
         match consumer {
             Some(consumer) => {
                 outgoing::enqueue(session, consumer, event, *attempts).timed::<DB>(STEP).await?;
             }
-            None => outgoing::publish(session, *publisher, destination, event).timed::<DB>(STEP).await?,
+            None => {
+                let origin = EventOrigin { consumer: *publisher, cluster: cluster.as_deref() };
+                outgoing::publish(session, origin, destination, event).timed::<DB>(STEP).await?;
+            }
         }
     }
     transaction.commit().await?;
@@ -81,7 +85,7 @@ const OUT_OF_TURN: &str = "
 
 const DELETE: &str = "
     DELETE FROM handstamp.timers WHERE id {in $1}
-    RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers,
+    RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers, cluster,
               (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient";
 
 async fn take<DB: Store>(connection: &mut DB::Connection, from: i64) -> sqlx::Result<Vec<TimerRow>> {
@@ -112,6 +116,7 @@ struct TimerRow {
     consumer: Option<String>,
     destination: String,
     publisher: ConsumerId,
+    cluster: Option<String>,
     attempts: i32,
     event: NewEvent,
 }
@@ -123,6 +128,7 @@ impl FromRow for TimerRow {
             consumer: row.get("recipient")?,
             destination: row.get("destination")?,
             publisher: ConsumerId(row.get("publisher")?),
+            cluster: row.get("cluster")?,
             attempts: row.get("attempts")?,
             event: NewEvent {
                 event_id: row.get("event_id")?,

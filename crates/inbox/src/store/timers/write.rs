@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use crate::failure::Failure;
 use crate::follow_up::{DueTime, Recipient, TimerName};
-use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::DeadLetter;
+use crate::store::outgoing::EventOrigin;
 use crate::store::sql::{Session, Syntax, Timed as _, Value, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::{Store, id_sequences, outgoing};
@@ -18,7 +18,7 @@ use handstamp_core::record::{EVENT_ID, NewEvent};
 /// Sets a timer, which replaces one with the same recipient and name.
 pub(crate) async fn set(
     session: &mut dyn Session,
-    publisher: ConsumerId,
+    origin: EventOrigin<'_>,
     recipient: &Recipient,
     event: &NewEvent,
     due: DueTime,
@@ -26,13 +26,14 @@ pub(crate) async fn set(
 ) -> sqlx::Result<()> {
     const INSERT: &str = "
         INSERT INTO handstamp.timers
-            (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers)
-        SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12
+            (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster)
+        SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13
         FROM (SELECT id FROM handstamp.consumers WHERE name = $2 UNION ALL SELECT 0 WHERE $2 IS NULL) AS recipient
         WHERE true
         ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE
         SET id = excluded.id, due_ms = excluded.due_ms, publisher = excluded.publisher, event_id = excluded.event_id,
-            message_key = excluded.message_key, payload = excluded.payload, headers = excluded.headers
+            message_key = excluded.message_key, payload = excluded.payload, headers = excluded.headers,
+            cluster = excluded.cluster
         RETURNING ''";
     let [consumer, destination, topic] = columns(recipient);
     let id = Uuid::now_v7().to_string();
@@ -44,11 +45,12 @@ pub(crate) async fn set(
         id.as_str().into(),
         Value::Integer(due.delay_ms),
         Value::Integer(due.unix_ms),
-        Value::Integer(publisher.0.into()),
+        Value::Integer(origin.consumer.0.into()),
         event.event_id.as_str().into(),
         Value::Bytes(event.key.as_deref()),
         Value::Bytes(event.payload.as_deref()),
         event.headers.as_encoded().into(),
+        Value::Text(origin.cluster),
     ];
     // The consumer may be registered between the two statements.
     for _ in 0..2 {
