@@ -132,16 +132,16 @@ pub async fn take<DB: Store>(
     let connection = transaction.connection();
     if let Some(letter) = request.letter {
         // An operator's drop either precedes this lock, or sees the call.
-        let is_open = sql("SELECT closed_at IS NULL FROM handstamp.dead_letters WHERE id = $1 {FOR SHARE}");
-        if is_open
-            .persistent(false)
-            .bind(letter)
-            .fetch_optional(connection)
-            .timed::<DB>("acquiring a lease")
-            .await?
-            != Some(true)
-        {
-            return transaction.commit().await.map(|()| None);
+        let row =
+            sql("SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = $1 {FOR SHARE}");
+        let row: Option<(bool, Option<Vec<u8>>)> =
+            row.persistent(false).bind(letter).fetch_optional(connection).timed::<DB>(step).await?;
+        let Some((true, event_key)) = row else { return transaction.commit().await.map(|()| None) };
+        // A drop finds the call by this key, but a job is stored under its id, whatever its handler's `key` reads.
+        if event_key.as_deref() != Some(request.key) {
+            let update =
+                sql("UPDATE handstamp.dead_letters SET event_key = $2 WHERE id = $1").persistent(false);
+            update.bind(letter).bind(request.key).execute(connection).timed::<DB>(step).await?;
         }
     }
     // Lock the name and key definition, because the idempotency key depends on both.
