@@ -88,6 +88,7 @@ pub(crate) async fn register<DB: Store>(
         readers::check_owner(pool, registration, queues).await?;
         let (options, id) = (consumer.options(), consumers::register(pool, registration).await?);
         check_pending(pool, consumer, id).await?;
+        consumer.learn_retention(retention::record(pool, id).await?.as_ref());
         retention::declare_option(pool, id, options.retention).await?;
         if options.by_day && options.retention.is_some() {
             days::prepare(pool, id).await?;

@@ -6,6 +6,7 @@ use sqlx::{Pool, Transaction};
 use super::call::caught;
 use super::context::CallPhase;
 use super::instance::HandlerInstance;
+use super::learned::HAD_RETENTION;
 use super::read::DecodedMessage;
 use super::spec::Bound;
 use super::{HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, execute, format, leased, startup};
@@ -15,6 +16,7 @@ use crate::precompiled;
 use crate::retention::{self, Window};
 use crate::store::consumers::{self, Registration};
 use crate::store::footprint::FootprintRecorder;
+use crate::store::retention::SweepRecord;
 use crate::store::sequences::Early;
 use crate::store::{Access, Connections, Store};
 use handstamp_core::escape::Escaped;
@@ -128,6 +130,17 @@ impl<DB: Store> Consumer<DB> {
     pub fn registration<'a>(&'a self, group: Option<&'a str>, topics: &'a [&'a str]) -> Registration<'a> {
         let (key_definition, handler) = (&self.0.key_definition, self.spec().path);
         Registration { name: self.name(), key_definition, handler, group, topics }
+    }
+
+    /// Takes note of its consumer's sweep record. Removing `retention` does not bring back the keys that were pruned.
+    pub fn learn_retention(&self, record: Option<&SweepRecord>) {
+        let spec = self.spec();
+        // A process of the previous version may still be pruning.
+        let had_retention =
+            record.is_some_and(|record| record.window.is_some() || record.forgotten_before.is_some());
+        if had_retention && spec.options.retention.is_none() && !HAD_RETENTION.contains(spec.type_id) {
+            HAD_RETENTION.insert(spec.type_id);
+        }
     }
 
     /// Paces the storing of messages together with `other`, which is the same handler on another source.

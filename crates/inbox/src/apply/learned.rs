@@ -12,6 +12,9 @@ pub(super) static CHANGES_ROLE: HandlerSet = HandlerSet::new();
 /// without the server's lock timeout, or each slow call would run twice.
 pub(super) static UNOBSERVED: HandlerSet = HandlerSet::new();
 
+/// Handlers without `retention` whose consumer has had one, so that some of its keys may be pruned.
+pub(super) static HAD_RETENTION: HandlerSet = HandlerSet::new();
+
 pub(super) struct HandlerSet(RwLock<Vec<TypeId>>);
 
 impl HandlerSet {

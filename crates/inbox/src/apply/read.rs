@@ -4,6 +4,7 @@ use sha2::{Digest, Sha256};
 
 use super::call::caught;
 use super::cause::ParkCause;
+use super::learned::HAD_RETENTION;
 use super::spec::Extracted;
 use super::{HandlerSpec, Job, Origin, Task, Tenure, UnusableValue};
 use crate::handler::{OnCollision, OnLate, OnTombstone};
@@ -196,11 +197,17 @@ impl<'a> DecodedMessage<'a> {
 
 /// Reads the event's time if the handler checks for late events. A replay is exempt, because an operator has decided.
 fn checked_time(spec: &HandlerSpec, message: &Message, key: &Key, job: &Job) -> EventTime {
-    if spec.options.retention.is_none() || spec.options.on_late == OnLate::Apply || job.letter().is_some() {
+    let prunes = spec.options.retention.is_some();
+    if !(prunes || HAD_RETENTION.contains(spec.type_id))
+        || spec.options.on_late == OnLate::Apply
+        || job.letter().is_some()
+    {
         return EventTime::Absent;
     }
-    caught(|| Ok::<_, String>(event_time(spec.event_time.as_ref(), &spec.key, key, message)))
-        .unwrap_or_else(EventTime::unreadable)
+    let time = caught(|| Ok::<_, String>(event_time(spec.event_time.as_ref(), &spec.key, key, message)))
+        .unwrap_or_else(EventTime::unreadable);
+    // Without `retention`, the handler cannot set the options that deal with an unusable time.
+    if prunes || matches!(time, EventTime::At(_)) { time } else { EventTime::Absent }
 }
 
 /// 2020-01-01 in Unix milliseconds, which predates version 7 UUIDs.

@@ -60,7 +60,10 @@ async fn refresh<DB: Store>(
     if consumer.spec().options.lease.is_none() {
         pending::require_no_calls::<DB>(connection, consumer.name(), id).await?;
     }
-    Ok(extend_retention::<DB>(connection, id, consumer.spec()).await?
+    let record = retention::sweep_record::<DB>(connection, id).await?;
+    consumer.learn_retention(record.as_ref());
+    let stored = record.and_then(|record| record.window);
+    Ok(extend_retention::<DB>(connection, id, consumer.spec(), stored).await?
         || status != RegistrationStatus::Known(id))
 }
 
@@ -70,10 +73,10 @@ async fn extend_retention<DB: Store>(
     connection: &mut DB::Connection,
     id: ConsumerId,
     spec: &HandlerSpec,
+    stored: Option<i64>,
 ) -> Result<bool, Failure> {
     let (consumer, wanted) =
         (spec.consumer, spec.options.retention.map(Window::new).transpose()?.map(Window::seconds));
-    let stored = retention::sweep_record::<DB>(connection, id).await?.and_then(|record| record.window);
     if wanted == stored {
         return Ok(false);
     }
