@@ -53,7 +53,9 @@ impl database::Command for SetVersionArgs {
         let from = before.map_or_else(|| "no version".to_owned(), |version| format!("version {version}"));
         let change = format!("entity {name} of `{consumer}` from {from} to version {to}");
         let sentence = if yes {
-            format!("done: set {change}")
+            let condition =
+                if before.is_none() { "; it has no effect unless the handler has `sequence`" } else { "" };
+            format!("done: set {change}{condition}")
         } else {
             format!("would set {change}; add --yes to confirm")
         };

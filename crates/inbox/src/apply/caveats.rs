@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::HandlerSpec;
-use crate::handler::{OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
+use crate::handler::{OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
 use crate::store::Store;
 use handstamp_core::message::Span;
 use handstamp_flow::{OnFailure, Order};
@@ -47,7 +47,7 @@ pub fn caveats<DB: Store>(spec: &HandlerSpec, path: CallPath) -> Vec<Caveat> {
     match path {
         _ if options.is_request => Vec::new(),
         CallPath::Broker => in_worker::<DB>(spec).collect(),
-        CallPath::Jobs => on_jobs(options).chain(in_worker::<DB>(spec)).collect(),
+        CallPath::Jobs => on_jobs(spec).chain(in_worker::<DB>(spec)).collect(),
         CallPath::Direct => on_direct_calls(options).collect(),
     }
 }
@@ -75,7 +75,9 @@ fn without_broker(options: &Options) -> [Rule; 4] {
     ]
 }
 
-fn on_jobs(options: &Options) -> impl Iterator<Item = Caveat> {
+fn on_jobs(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
+    const NEVER_LATE: &str = "a job is never late";
+    let options = &spec.options;
     let own = [
         (
             options.on_failure == OnFailure::Block,
@@ -83,6 +85,8 @@ fn on_jobs(options: &Options) -> impl Iterator<Item = Caveat> {
             "a job is parked after its last attempt",
         ),
         (options.on_tombstone != OnTombstone::Skip, "on_tombstone", "every job has a payload"),
+        (options.on_late == OnLate::Skip, "on_late", NEVER_LATE),
+        (spec.event_time.is_some(), "event_time", NEVER_LATE),
     ];
     ignored("jobs", "Remove it", without_broker(options).into_iter().chain(own))
 }
