@@ -17,6 +17,7 @@ use harness::build::Server;
 use harness::database::{Database, Dialect};
 use harness::events::Event;
 use harness::release::Release;
+use harness::requests::request_samples;
 use harness::{TIMEOUT, wait_until_consumed};
 
 const PARTITIONS: i32 = 4;
@@ -24,6 +25,10 @@ const PARTITIONS: i32 = 4;
 const LOAD: [(&str, usize); 3] = [("orders", 10), ("reports", 1), ("charges", 1)];
 /// The queue handler, which also publishes to the sink. It gets one new event per tick.
 const QUEUE: &str = "payments";
+/// The queue handler that sets a timer for each event, and the handler of the timer's job. Either version may fire it.
+const TIMED: [&str; 2] = ["readings", "reminders"];
+/// The handlers of requests.
+const ENDPOINTS: [&str; 2] = ["bookings", "tickets"];
 /// How long an event of `held-worker` fails, if it does. It is parked meanwhile, and either version may retry it.
 const FAULT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(100);
@@ -38,6 +43,10 @@ struct Deployment {
     broker: Option<Broker>,
     /// The topic of `held-worker`. `None` if the release has no scheduled retries.
     held_topic: Option<TestTopic>,
+    /// Whether the release has timers and requests.
+    has_job_worker: bool,
+    /// How many distinct requests were sent.
+    requests: Cell<usize>,
 }
 
 mod every_event_is_applied_exactly_once {
@@ -54,8 +63,10 @@ async fn every_event_is_applied_exactly_once(release: Release) {
         } else {
             None
         },
+        has_job_worker: release >= Release::R2620d379,
+        requests: Cell::new(0),
     };
-    let Deployment { database, topic, broker, held_topic } = &deployment;
+    let Deployment { database, topic, broker, held_topic, has_job_worker, requests } = &deployment;
     let finished = Cell::new(false);
     let (events, workers) = tokio::join!(deployment.produce_until(&finished), async {
         let workers = deployment.upgrade(Released(release)).await;
@@ -71,6 +82,9 @@ async fn every_event_is_applied_exactly_once(release: Release) {
         let payments = events.iter().filter(|event| event.consumer == QUEUE).count();
         assert_eq!(ids.len(), payments, "the sink must get one event id per payment");
     }
+    if *has_job_worker {
+        database.wait_for_count("handstamp.timers", 0).await;
+    }
     if let Some(topic) = held_topic {
         wait_until_consumed(topic, PARTITIONS).await;
         database.wait_for_count("handstamp.dead_letters WHERE closed_at IS NULL", 0).await;
@@ -81,7 +95,12 @@ async fn every_event_is_applied_exactly_once(release: Release) {
     }
     stop(workers).await;
 
-    let (old, new) = (database.applied(Released(release), "").await, database.applied(Current, "").await);
+    let (mut old, mut new) =
+        (database.applied(Released(release), "").await, database.applied(Current, "").await);
+    let is_request = |key: &mut String| ENDPOINTS.iter().any(|consumer| key.starts_with(consumer));
+    let answered = old.extract_if(.., is_request).count() + new.extract_if(.., is_request).count();
+    println!("{} requests: {answered} applied", requests.get());
+    assert_eq!(answered, requests.get(), "each request must apply once");
     let expected: BTreeSet<_> =
         events.iter().map(|event| format!("{}:{}", event.consumer, event.id)).collect();
     let applied: BTreeSet<_> = old.iter().chain(&new).cloned().collect();
@@ -121,16 +140,22 @@ impl Deployment {
     async fn upgrade(&self, released: Build) -> Vec<Server> {
         let old = self.start(released).await;
         self.wait_for_progress(released).await;
+        self.send_requests("unmigrated", released, &old).await;
 
         let before = self.database.count("handstamp.migrations").await;
         Current.migrate(&self.database).await;
         let after = self.database.count("handstamp.migrations").await;
         println!("migrated from schema version {before} to {after}");
         self.wait_for_progress(released).await;
+        self.send_requests("migrated", released, &old).await;
 
         let mut workers = self.start(Current).await;
         self.wait_for_progress(Current).await;
         self.wait_for_progress(released).await;
+        self.send_requests("upgraded", Current, &workers).await;
+        self.retry_requests("unmigrated", released, &workers).await;
+        self.retry_requests("migrated", released, &workers).await;
+        self.retry_requests("upgraded", Current, &old).await;
 
         stop(old).await;
         self.wait_for_progress(Current).await;
@@ -141,6 +166,7 @@ impl Deployment {
         workers
     }
 
+    /// Starts each kind of worker that the release had. The job worker comes last.
     async fn start(&self, build: Build) -> Vec<Server> {
         let mut workers = vec![build.worker(&self.database, &self.topic).await];
         if let Some(broker) = &self.broker {
@@ -148,13 +174,36 @@ impl Deployment {
             if let Some(topic) = &self.held_topic {
                 workers.push(build.held_worker(&self.database, topic, broker).await);
             }
+            if self.has_job_worker {
+                workers.push(build.job_worker(&self.database, broker, "east").await);
+            }
         }
         workers
     }
 
+    async fn send_requests(&self, series: &str, build: Build, workers: &[Server]) {
+        let Some(worker) = workers.last().filter(|_| self.has_job_worker) else { return };
+        for request in request_samples(series) {
+            request.assert_applied(worker, build).await;
+            self.requests.set(self.requests.get() + 1);
+        }
+    }
+
+    /// Retries the requests that `author` answered, as a load balancer would, on the other version's workers.
+    async fn retry_requests(&self, series: &str, author: Build, workers: &[Server]) {
+        let Some(worker) = workers.last().filter(|_| self.has_job_worker) else { return };
+        for request in request_samples(series) {
+            request.assert_replayed(worker, author).await;
+            let status = request.with_other_body().send(worker).await.status;
+            assert_eq!(status, 422, "another body with the key of {request:?}");
+        }
+    }
+
     /// Waits until `build` has applied more events with each handler.
     async fn wait_for_progress(&self, build: Build) {
-        for (consumer, per_tick) in LOAD.into_iter().chain(self.broker.as_ref().map(|_| (QUEUE, 1))) {
+        let timed = TIMED.into_iter().filter(|_| self.has_job_worker);
+        let queued = self.broker.as_ref().map(|_| QUEUE).into_iter().chain(timed);
+        for (consumer, per_tick) in LOAD.into_iter().chain(queued.map(|consumer| (consumer, 1))) {
             let target = self.database.applied(build, consumer).await.len() + 5 * per_tick;
             eventually(TIMEOUT, async || {
                 let applied = self.database.applied(build, consumer).await.len();
@@ -179,7 +228,7 @@ impl Deployment {
         let mut tick = 0;
         while !finished.get() {
             ticks.tick().await;
-            if events.len() >= self.database.count("applied").await + MAX_BACKLOG {
+            if events.len() + self.requests.get() >= self.database.count("applied").await + MAX_BACKLOG {
                 continue;
             }
             with_duplicates = !with_duplicates;
@@ -203,6 +252,11 @@ impl Deployment {
                 let event = Event::new(QUEUE, &events.len().to_string());
                 broker.publish(QUEUE, &event.queued("a"));
                 events.push(event);
+                if self.has_job_worker {
+                    let [reading, reminder] = TIMED.map(|consumer| Event::new(consumer, &tick.to_string()));
+                    broker.publish(reading.consumer, &reading.queued("a"));
+                    events.extend([reading, reminder]);
+                }
             }
             events.extend(self.produce_held(tick).await);
             tick += 1;
