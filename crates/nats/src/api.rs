@@ -129,6 +129,14 @@ impl ConsumerInfo {
         self.delivered.stream_seq.saturating_sub(self.delivered.consumer_seq) + 1
     }
 
+    /// Returns whether every message for the consumer is acknowledged.
+    pub fn is_drained(&self) -> bool {
+        // The counts come from the leader's memory and the sequences from its store. They disagree during a reset.
+        self.num_pending == 0
+            && self.num_ack_pending == 0
+            && self.ack_floor.consumer_seq == self.delivered.consumer_seq
+    }
+
     /// Returns the stream sequence up to which the consumer needs no message.
     pub fn floor(&self) -> u64 {
         // A replicated consumer's own floor is 0 until its first acknowledgement, wherever it started.
@@ -186,6 +194,8 @@ impl ConsumerConfig {
 pub(crate) struct Sequences {
     pub consumer_seq: u64,
     pub stream_seq: u64,
+    /// When they last advanced. The server forgets it when it restarts.
+    pub last_active: Option<String>,
 }
 
 #[derive(Deserialize)]

@@ -8,6 +8,7 @@ use crate::api::{ConsumerInfo, StreamInfo};
 use crate::consumer::ConsumerSpec;
 use crate::filter::Filter;
 
+#[derive(Clone)]
 pub(crate) struct Bookmark {
     /// Every message of the scope's filter up to this sequence is processed.
     pub floor: u64,
@@ -34,13 +35,27 @@ pub(crate) struct Scope {
     pub deliveries: u64,
     /// The stream sequence that they have reached.
     pub delivered_to: u64,
+    /// The sequence from which this inbox processed the messages itself. Version 0.1.3 omits it, and the next field,
+    /// whenever it rewrites the bookmark.
+    pub first_read: Option<u64>,
+    /// What it had processed of the subjects that it no longer reads.
+    #[serde(default)]
+    pub dropped: Vec<Span>,
+}
+
+/// Some subjects, whose messages are processed up to a sequence.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Span {
+    pub filter: Filter,
+    pub floor: u64,
+    /// The server's time when that was so.
+    pub time: String,
 }
 
 impl Bookmark {
     /// Returns the latest bookmark for any of a consumer's subjects, or else the latest of all. Its own is out of date if
     /// another durable consumer has read those subjects since.
-    pub fn select(lines: &str, spec: &ConsumerSpec) -> Option<Self> {
-        let all: Vec<_> = lines.lines().filter_map(Self::parse).collect();
+    pub fn select<'a>(all: &'a [Self], spec: &ConsumerSpec) -> Option<&'a Self> {
         let own = all
             .iter()
             .filter_map(|bookmark| bookmark.scope.as_ref())
@@ -52,12 +67,28 @@ impl Bookmark {
             Some(scope) => !scope.filter.intersection(&filter).0.is_empty(),
             None => bookmark.group.as_ref() == Some(&spec.name),
         });
-        all.into_iter().nth(index.unwrap_or(0))
+        all.get(index.unwrap_or(0))
     }
 
-    /// Returns the scope of each bookmark.
-    pub fn scopes(lines: &str) -> Vec<Scope> {
-        lines.lines().filter_map(|line| Self::parse(line)?.scope).collect()
+    /// Returns the bookmarks of all durable consumers, latest first.
+    pub fn all(demand: &Demand) -> Vec<Self> {
+        demand.bookmark.as_deref().unwrap_or_default().lines().filter_map(Self::parse).collect()
+    }
+
+    /// Returns the name of the durable consumer that it describes.
+    pub fn durable<'a>(&'a self, demand: &'a Demand) -> Option<&'a String> {
+        self.scope.as_ref().map(|scope| &scope.durable).or(self.group.as_ref()).or(demand.group.as_ref())
+    }
+
+    /// Returns [`Scope::first_read`]. If that is unknown, another service may have processed every message.
+    pub fn first_read(&self) -> u64 {
+        self.scope.as_ref().and_then(|scope| scope.first_read).unwrap_or(self.floor + 1)
+    }
+
+    /// Returns what is processed, given the filter of its durable consumer.
+    pub fn spans(&self, filter: &Filter) -> Vec<Span> {
+        let own = Span { filter: filter.clone(), floor: self.floor, time: self.time.clone() };
+        self.scope.iter().flat_map(|scope| scope.dropped.clone()).chain([own]).collect()
     }
 
     fn parse(line: &str) -> Option<Self> {
@@ -87,9 +118,11 @@ pub(crate) fn predecessors(demand: &Demand, own: &Scope) -> Vec<String> {
     names.filter(|name| *name != own.durable).collect()
 }
 
-/// Returns whether a durable consumer has stopped holding back the retention cutoff.
-pub(crate) fn is_replaced(demand: &Demand, name: &str) -> bool {
-    demand.bookmark.as_deref().unwrap_or_default().lines().any(|line| line.split('\t').skip(1).eq([name]))
+/// Returns whether a worker may have read a durable consumer with this name, even if it stored no bookmark.
+pub(crate) fn was_read(demand: &Demand, name: &str) -> bool {
+    let lines = demand.bookmark.as_deref().unwrap_or_default();
+    // Version 0.1.2 replaces all lines with its own bookmark.
+    lines.lines().any(|line| group(line).is_none_or(|group| group == name))
 }
 
 /// Returns the consumer's bookmark, unless its floor is unknown.

@@ -1,6 +1,7 @@
 //! A durable consumer on the server.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::api::{ApiError, ConsumerInfo, RawConsumerInfo, StreamInfo};
 use crate::bookmark::{Bookmark, Scope, bookmark, predecessors};
+use crate::catch_up::CatchUp;
 use crate::connection::Connection;
 use crate::position::Position;
 use crate::settings;
@@ -42,6 +44,9 @@ pub(crate) struct Consumer {
     pub is_widened: bool,
     /// The first sequence that no worker had received when it was opened.
     pub first_unread: u64,
+    /// The earlier sequences that the stream had removed, perhaps before their acknowledgement.
+    pub unconfirmed: Range<u64>,
+    pub catch_up: CatchUp,
     /// The other durable consumers that have read some of its subjects.
     pub predecessors: Vec<String>,
     /// The current [`Scope::reread_to`].
@@ -59,11 +64,17 @@ impl Consumer {
         let stream = stream_info(&connection, &spec).await?;
         let existing = consumer_info::<ConsumerInfo>(&connection, &spec).await?;
         let is_recreated = existing.is_none() && demand.bookmark.is_some();
-        let bookmark = demand.bookmark.as_deref().and_then(|lines| Bookmark::select(lines, &spec));
-        let scopes = Bookmark::scopes(demand.bookmark.as_deref().unwrap_or_default());
-        let own_scope = scopes.iter().find(|scope| scope.durable == spec.name);
-        let position =
-            Position { connection: &connection, spec: &spec, stream: &stream, demand, bookmark, own_scope };
+        let bookmarks = &Bookmark::all(demand);
+        let mut scopes = bookmarks.iter().filter_map(|bookmark| bookmark.scope.as_ref());
+        let position = Position {
+            connection: &connection,
+            spec: &spec,
+            stream: &stream,
+            demand,
+            bookmarks,
+            bookmark: Bookmark::select(bookmarks, &spec),
+            own_scope: scopes.find(|scope| scope.durable == spec.name),
+        };
         let opened = match existing {
             Some(info) => info,
             None => create(&position).await?,
@@ -74,11 +85,12 @@ impl Consumer {
         if demand.ordered && opened.config.is_pinned() {
             require_reset(&connection)?;
         }
-        position.check(&opened).await?;
+        let catch_up = position.check(&opened).await?;
         let raw = consumer_info::<RawConsumerInfo>(&connection, &spec).await?;
         let raw = raw.ok_or_else(|| SourceError::unavailable("the JetStream consumer was just deleted"))?;
         let scope = position.scope(&opened, raw.config);
         let (is_widened, first_unread) = (position.is_widened(&opened), position.first_unread(&opened));
+        let unconfirmed = position.unconfirmed(&opened);
         let predecessors = predecessors(demand, &scope);
         let reread_to = AtomicU64::new(scope.reread_to);
         let (is_deleted, is_edited) = Default::default();
@@ -92,15 +104,18 @@ impl Consumer {
             is_recreated,
             is_widened,
             first_unread,
+            unconfirmed,
+            catch_up,
             predecessors,
             reread_to,
             scope,
         })
     }
 
-    /// Returns `None` after an edit, because the scope then describes other settings.
+    /// Returns `None` after an edit, because the scope then describes other settings. Also returns it while the consumer
+    /// is behind the stored bookmarks, because every other worker must still find them, including one of version 0.1.3.
     pub fn bookmark(&self, info: &ConsumerInfo) -> Option<String> {
-        self.check_unedited().ok()?;
+        self.check_unedited().ok().filter(|()| self.catch_up.observe(info))?;
         let scope = Scope { reread_to: self.reread_to.load(Ordering::Relaxed), ..self.scope.clone() };
         bookmark(&self.stream, info, scope)
     }

@@ -30,9 +30,7 @@ impl StreamMessage {
     /// Returns `None` unless the reply subject is `$JS.ACK.[domain.account.]stream.consumer.` and five numbers.
     pub fn parse(mut message: RawMessage, is_pinned: bool) -> Option<Self> {
         let ack_subject = message.ack_subject.take()?;
-        let tokens: Vec<_> = ack_subject.strip_prefix("$JS.ACK.")?.split('.').collect();
-        let numbers = tokens.get(if tokens.len() == 7 { 2.. } else { 4.. })?;
-        let [deliveries, stream_sequence, consumer_sequence, stored_at, ..] = numbers else { return None };
+        let [deliveries, stream_sequence, consumer_sequence, stored_at] = numbers(&ack_subject)?;
         Some(Self {
             deliveries: deliveries.parse().ok()?,
             stream_sequence: stream_sequence.parse().ok()?,
@@ -42,6 +40,10 @@ impl StreamMessage {
             ack_subject: ack_subject.into(),
             message,
         })
+    }
+
+    pub fn subject(&self) -> &[u8] {
+        &self.message.subject
     }
 
     /// Returns a delivery whose receipt is the acknowledgement subject.
@@ -71,6 +73,16 @@ impl StreamMessage {
         delivery.malformed = malformed;
         delivery
     }
+}
+
+/// Returns the stream sequence that an acknowledgement subject names.
+pub(crate) fn stream_sequence(ack_subject: &str) -> Option<u64> {
+    numbers(ack_subject)?[1].parse().ok()
+}
+
+fn numbers(ack_subject: &str) -> Option<[&str; 4]> {
+    let tokens: Vec<_> = ack_subject.strip_prefix("$JS.ACK.")?.split('.').collect();
+    tokens.get(if tokens.len() == 7 { 2.. } else { 4.. })?.first_chunk().copied()
 }
 
 /// Removes the pin from the end of the head, even if the rest is malformed.

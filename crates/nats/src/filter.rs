@@ -17,6 +17,25 @@ impl Filter {
         other.0.iter().all(|theirs| self.0.iter().any(|own| intersect(own, theirs).as_ref() == Some(theirs)))
     }
 
+    /// Returns each pattern as a filter of its own.
+    pub fn patterns(&self) -> impl Iterator<Item = Self> {
+        self.0.iter().map(|pattern| Self(vec![pattern.clone()]))
+    }
+
+    pub fn matches(&self, subject: &[u8]) -> bool {
+        self.0.iter().any(|pattern| {
+            let mut tokens = subject.split(|&byte| byte == b'.');
+            for expected in pattern.split('.') {
+                match tokens.next() {
+                    Some(_) if expected == ">" => return true,
+                    Some(token) if expected == "*" || expected.as_bytes() == token => {}
+                    _ => return false,
+                }
+            }
+            tokens.next().is_none()
+        })
+    }
+
     pub fn intersection(&self, other: &Self) -> Self {
         Self(
             self.0

@@ -5,6 +5,7 @@
 
 mod api;
 mod bookmark;
+mod catch_up;
 mod connection;
 mod consumer;
 mod delivery;
@@ -14,6 +15,7 @@ mod frame;
 mod login;
 mod position;
 mod reader;
+mod returned;
 mod session;
 mod settings;
 mod sink;

@@ -1,10 +1,17 @@
-//! Compares the bookmark with the server, to decide where a durable consumer may start.
+//! Compares the bookmarks with the server, to decide where a durable consumer may start.
+//!
+//! The bookmarks say what is processed, whichever durable consumer delivers it. One that is behind them repeats nothing,
+//! because the worker skips each processed message whose key the inbox may lack, and a new one that is ahead is refused.
+
+use std::ops::Range;
+use std::ptr;
 
 use handstamp_core::source::{Demand, SourceError};
 use serde_json::{Map, Value, json};
 
 use crate::api::{ApiError, ConsumerInfo, MessageResponse, StoredMessage, StreamInfo};
-use crate::bookmark::{Bookmark, Scope, is_replaced};
+use crate::bookmark::{Bookmark, Scope, Span, was_read};
+use crate::catch_up::CatchUp;
 use crate::connection::Connection;
 use crate::consumer::ConsumerSpec;
 use crate::filter::Filter;
@@ -15,7 +22,10 @@ pub(crate) struct Position<'a> {
     pub spec: &'a ConsumerSpec,
     pub stream: &'a StreamInfo,
     pub demand: &'a Demand,
-    pub bookmark: Option<Bookmark>,
+    /// The bookmarks of all durable consumers, latest first.
+    pub bookmarks: &'a [Bookmark],
+    /// The latest of them for the consumer's subjects.
+    pub bookmark: Option<&'a Bookmark>,
     /// The consumer's last settings, even if the bookmark is another's.
     pub own_scope: Option<&'a Scope>,
 }
@@ -40,76 +50,90 @@ impl Position<'_> {
                 bookmark.floor, bookmark.time
             )));
         }
-        if bookmark.stream_created != self.stream.created {
+        if !self.is_current(bookmark) {
             return Ok(None);
         }
-        let next = self.next_sequence(bookmark).await?;
-        if self.vouched(&filter).covers(&filter) {
-            return Ok(Some(next));
+        let (spans, mut first) = (self.processed(self.bookmarks, &filter).await?, u64::MAX);
+        let mut is_in_doubt = false;
+        for pattern in filter.patterns() {
+            let next = self.next_sequence(&spans, &pattern);
+            first = first.min(next);
+            let is_new = !spans.iter().any(|span| span.filter.covers(&pattern));
+            is_in_doubt |= is_new && self.has_message(&pattern, next, self.first_read()).await?;
         }
-        let first = next.min(self.skipped_to() + 1);
-        if self.may_lack_keys() && self.has_message(&filter, first, next).await? {
+        if is_in_doubt {
             return Err(self.refusal(&format!(
-                "does not exist, and the stored position, sequence {next}, may be for other subjects; create it with \
-                 the `opt_start_seq` of its first unprocessed message"
+                "does not exist, and nothing shows whether the messages of its new subjects before sequence {known} were \
+                 processed; create it with `deliver_policy: by_start_sequence` and `opt_start_seq: {first}` to apply \
+                 them, or with {known} to skip them",
+                known = self.first_read()
             )));
         }
         Ok((first > 1).then_some(first))
     }
 
-    /// Refuses a recreated consumer that would skip messages, or repeat some whose keys the inbox may lack.
-    pub async fn check(&self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
-        let Some(bookmark) = self.log_bookmark() else { return Ok(()) };
-        if self.is_restored(bookmark) {
-            return Ok(());
+    /// Returns what the consumer must pass without applying it. Refuses one that starts after unprocessed messages.
+    pub async fn check(&self, consumer: &ConsumerInfo) -> Result<CatchUp, SourceError> {
+        let filter = Filter::of(consumer.config.filters());
+        let own = self.own_index(consumer);
+        // Since its own bookmark, only an operator's reset can have moved it back, and that overrules earlier ones.
+        let later = &self.bookmarks[..own.unwrap_or(self.bookmarks.len())];
+        let mut spans = self.processed(later, &filter).await?;
+        if own.is_none() {
+            self.check_start(consumer, &spans).await?;
+            spans.push(Span { filter, floor: self.skipped_to(), time: String::new() });
         }
-        if !self.is_successor(consumer) {
-            return self.check_revived(consumer, bookmark).await;
-        }
-        let filter = self.vouched(&Filter::of(consumer.config.filters()));
-        let next = self.next_sequence(bookmark).await?;
-        let safe_from = if self.may_lack_keys() { next } else { next.min(self.skipped_to() + 1) };
-        let harm = if self.has_message(&filter, next, consumer.start()).await? {
-            "skip unprocessed messages"
-        } else if self.has_message(&filter, consumer.floor() + 1, safe_from).await? {
-            "repeat messages whose keys the inbox may lack"
-        } else {
-            return Ok(());
-        };
-        Err(self.refusal(&format!(
-            "would {harm}; recreate it with `deliver_policy: by_start_sequence` and `opt_start_seq: {next}`, or accept \
-             its position with `handstamp progress drop`"
-        )))
+        // A sweep can also begin while the worker rereads.
+        let may_prune = self.demand.has_pruned || self.demand.prunes;
+        let keys_from = if may_prune { u64::MAX } else { self.first_read().max(self.skipped_to() + 1) };
+        Ok(CatchUp::new(spans, keys_from, consumer))
     }
 
-    /// Refuses a replaced consumer that is behind its successor, which alone has set the retention cutoff since.
-    async fn check_revived(&self, consumer: &ConsumerInfo, bookmark: &Bookmark) -> Result<(), SourceError> {
-        if !(self.may_lack_keys() && is_replaced(self.demand, &self.spec.name)) {
-            return Ok(());
+    async fn check_start(&self, consumer: &ConsumerInfo, spans: &[Span]) -> Result<(), SourceError> {
+        // Whatever another service has acknowledged never reached this inbox.
+        let passed = if was_read(self.demand, &self.spec.name) { 0 } else { consumer.floor() };
+        let (start, mut first) = (consumer.start().max(passed + 1), None);
+        for pattern in spans.iter().flat_map(|span| span.filter.patterns()) {
+            let next = self.next_sequence(spans, &pattern);
+            if first.is_none_or(|first| next < first) && self.has_message(&pattern, next, start).await? {
+                first = Some(next);
+            }
         }
-        let (filter, next) = (Filter::of(consumer.config.filters()), self.next_sequence(bookmark).await?);
-        if self.has_message(&filter, consumer.floor() + 1, next).await? {
-            return Err(self.refusal(
-                "was replaced by another, and could repeat messages whose keys the inbox may lack; delete it, or \
-                 accept its position with `handstamp progress drop`",
-            ));
-        }
-        Ok(())
+        first.map_or(Ok(()), |first| {
+            Err(self.refusal(&format!(
+                "would skip unprocessed messages; recreate it with `deliver_policy: by_start_sequence` and \
+                 `opt_start_seq: {first}`"
+            )))
+        })
     }
 
     /// Returns the scope of the consumer's future bookmarks.
     pub fn scope(&self, consumer: &ConsumerInfo, config: Map<String, Value>) -> Scope {
-        let last = self.stream.state.last_seq;
+        let (last, filter) = (self.stream.state.last_seq, Filter::of(consumer.config.filters()));
+        let is_successor = self.bookmark.is_some() && self.own_index(consumer).is_none();
         let went_back = self.same_stream().is_some_and(|bookmark| consumer.floor() < bookmark.floor);
         let inherited = self.same_stream().and(self.stored_scope()).map_or(0, |scope| scope.reread_to);
+        let (mut dropped, mut is_known) = (Vec::new(), self.own_index(consumer).is_some());
+        for bookmark in self.bookmarks.iter().filter(|bookmark| self.is_current(bookmark)) {
+            let Some(scope) = &bookmark.scope else { continue };
+            is_known |= scope.filter.covers(&filter);
+            if scope.durable == self.spec.name {
+                dropped.extend(bookmark.spans(&scope.filter));
+            }
+        }
+        dropped.retain(|span| !filter.covers(&span.filter));
+        // A former service may have acknowledged anything that the consumer has delivered.
+        let taken_over_at = if is_known { 0 } else { consumer.floor().max(consumer.delivered.stream_seq) };
         Scope {
             durable: self.spec.name.clone(),
-            filter: Filter::of(consumer.config.filters()),
+            filter,
             config,
             skipped_to: if self.demand.starts_at_latest { consumer.start() - 1 } else { self.skipped_to() },
-            reread_to: if went_back || self.is_successor(consumer) { last } else { inherited },
+            reread_to: if went_back || is_successor { last } else { inherited },
             deliveries: 0,
             delivered_to: 0,
+            first_read: Some(self.first_read().max(taken_over_at + 1)),
+            dropped,
         }
     }
 
@@ -119,12 +143,20 @@ impl Position<'_> {
         let next =
             if deliveries == 0 { self.stream.state.first_seq } else { consumer.delivered.stream_seq + 1 };
         let Some(bookmark) = self.same_stream() else { return next };
-        if self.is_successor(consumer) {
-            return if deliveries == 0 { bookmark.floor + 1 } else { next };
+        if self.own_index(consumer).is_none() && deliveries == 0 {
+            return bookmark.floor + 1;
         }
-        self.remembered()
-            .filter(|scope| scope.deliveries == deliveries)
-            .map_or(next, |scope| scope.delivered_to + 1)
+        let unchanged = self.remembered().filter(|scope| scope.deliveries == deliveries);
+        unchanged.map_or(next, |scope| scope.delivered_to + 1).max(bookmark.floor + 1)
+    }
+
+    /// Returns the sequences that workers received after the last bookmark, and that the stream has removed since. The
+    /// server moves its floor past them whether or not they were acknowledged.
+    pub fn unconfirmed(&self, consumer: &ConsumerInfo) -> Range<u64> {
+        let first = self.stream.state.first_seq;
+        // A consumer that has acknowledged a later message had a worker, which has reported what it lost.
+        let bookmark = self.same_stream().filter(|_| consumer.floor() < first);
+        bookmark.map_or(0..0, |bookmark| bookmark.floor + 1..self.first_unread(consumer).min(first))
     }
 
     /// Returns whether the consumer has gained subjects whose earlier messages it has passed.
@@ -148,73 +180,96 @@ impl Position<'_> {
         }
     }
 
-    /// Returns the part of `filter` for which the bookmark vouches.
-    fn vouched(&self, filter: &Filter) -> Filter {
-        match self.stored_scope() {
-            Some(scope) => scope.filter.intersection(filter),
-            None if self.is_renamed() && !self.spec.subjects.is_empty() => Filter(Vec::new()),
-            None => filter.clone(),
+    /// Returns which messages of `filter` these bookmarks show as processed.
+    async fn processed(&self, bookmarks: &[Bookmark], filter: &Filter) -> Result<Vec<Span>, SourceError> {
+        let mut spans = Vec::new();
+        if self.log_bookmark().is_none() {
+            return Ok(spans);
         }
+        for bookmark in bookmarks.iter().filter(|bookmark| !self.is_restored(bookmark)) {
+            let read = match &bookmark.scope {
+                Some(scope) => &scope.filter,
+                None if self.assumes_filter(bookmark) => filter,
+                None => continue,
+            };
+            for mut span in bookmark.spans(read) {
+                span.filter = span.filter.intersection(filter);
+                if !span.filter.0.is_empty() {
+                    span.floor =
+                        if self.is_current(bookmark) { self.surviving_floor(&span).await? } else { 0 };
+                    spans.push(span);
+                }
+            }
+        }
+        Ok(spans)
+    }
+
+    /// Returns whether a bookmark of version 0.1.2, which names no subjects, is taken to be for this consumer's.
+    fn assumes_filter(&self, bookmark: &Bookmark) -> bool {
+        let is_own = bookmark.durable(self.demand).is_none_or(|name| *name == self.spec.name);
+        self.bookmark.is_some_and(|selected| ptr::eq(selected, bookmark))
+            && (is_own || self.spec.subjects.is_empty())
+    }
+
+    /// Returns the first sequence at which `pattern` may have an unprocessed message.
+    fn next_sequence(&self, spans: &[Span], pattern: &Filter) -> u64 {
+        let floors = spans.iter().filter(|span| span.filter.covers(pattern)).map(|span| span.floor);
+        floors.fold(self.skipped_to(), u64::max) + 1
+    }
+
+    /// Returns the sequence from which only this inbox has processed messages, so that its bookmarks tell the whole story.
+    fn first_read(&self) -> u64 {
+        let current = self.bookmarks.iter().filter(|bookmark| self.is_current(bookmark));
+        current.map(Bookmark::first_read).fold(1, u64::max)
+    }
+
+    /// Returns which bookmark describes this very consumer, rather than a former one with its name.
+    fn own_index(&self, consumer: &ConsumerInfo) -> Option<usize> {
+        self.bookmarks.iter().position(|bookmark| {
+            bookmark.durable(self.demand).is_none_or(|name| *name == self.spec.name)
+                && self.is_current(bookmark)
+                && (bookmark.time.is_empty() || !precedes(&bookmark.time, &consumer.created))
+        })
+    }
+
+    fn is_current(&self, bookmark: &Bookmark) -> bool {
+        bookmark.stream_created == self.stream.created
     }
 
     fn stored_scope(&self) -> Option<&Scope> {
-        self.bookmark.as_ref()?.scope.as_ref()
+        self.bookmark?.scope.as_ref()
     }
 
     /// A work queue has deleted what was acknowledged, so it needs no position.
     fn log_bookmark(&self) -> Option<&Bookmark> {
-        self.bookmark.as_ref().filter(|_| self.stream.config.retention != "workqueue")
+        self.bookmark.filter(|_| self.stream.config.retention != "workqueue")
     }
 
     fn same_stream(&self) -> Option<&Bookmark> {
-        self.bookmark.as_ref().filter(|bookmark| bookmark.stream_created == self.stream.created)
+        self.bookmark.filter(|bookmark| self.is_current(bookmark))
     }
 
     fn skipped_to(&self) -> u64 {
         self.same_stream().and(self.stored_scope()).map_or(0, |scope| scope.skipped_to)
     }
 
-    fn is_renamed(&self) -> bool {
-        let unscoped = self.bookmark.as_ref().filter(|bookmark| bookmark.scope.is_none());
-        let writer = unscoped.and_then(|bookmark| bookmark.group.as_ref()).or(self.demand.group.as_ref());
-        self.remembered().is_none() && writer.is_some_and(|group| *group != self.spec.name)
-    }
-
-    /// Returns whether the consumer replaces the one that wrote the bookmark.
-    fn is_successor(&self, consumer: &ConsumerInfo) -> bool {
-        self.bookmark.as_ref().is_some_and(|bookmark| {
-            let is_later = !bookmark.time.is_empty() && precedes(&bookmark.time, &consumer.created);
-            is_later || (self.is_renamed() && consumer.delivered.consumer_seq == 0)
-        })
-    }
-
     /// A recreated stream has only messages that are later than the bookmark.
     fn is_restored(&self, bookmark: &Bookmark) -> bool {
         let state = &self.stream.state;
-        bookmark.stream_created != self.stream.created
+        !self.is_current(bookmark)
             && bookmark.floor > 0
             && state.messages > 0
             && precedes(&state.first_ts, &bookmark.time)
     }
 
-    /// The worker refuses a `retention` below `max_age`, so only a stream without one outlasts its keys.
-    fn may_lack_keys(&self) -> bool {
-        self.demand.prunes && self.stream.config.max_age <= 0
-    }
-
-    /// Returns the first sequence for which the bookmark does not vouch.
-    async fn next_sequence(&self, bookmark: &Bookmark) -> Result<u64, SourceError> {
-        if bookmark.stream_created != self.stream.created {
-            return Ok(1);
-        }
-        // A stream that was restored from an older backup gives processed sequences to new messages.
+    /// Returns a span's floor. A stream that was restored from an older backup gives processed sequences to new messages.
+    async fn surviving_floor(&self, span: &Span) -> Result<u64, SourceError> {
         let later =
-            self.message(json!({ "start_time": bookmark.time, "next_by_subj": ">", "no_hdr": true })).await?;
+            self.message(json!({ "start_time": span.time, "next_by_subj": ">", "no_hdr": true })).await?;
         // A server that does not know `start_time` returns its first message.
-        let later = later.filter(|message| !precedes(&message.time, &bookmark.time));
-        Ok(later
-            .map_or(u64::MAX, |message| message.seq)
-            .min(bookmark.floor.min(self.stream.state.last_seq) + 1))
+        let later = later.filter(|message| !precedes(&message.time, &span.time));
+        let kept = later.map_or(self.stream.state.last_seq, |message| message.seq.saturating_sub(1));
+        Ok(span.floor.min(kept))
     }
 
     /// Returns whether the stream has a matching message in `from..to`.

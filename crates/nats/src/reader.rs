@@ -68,11 +68,14 @@ struct Pull {
 }
 
 impl Reader {
-    pub async fn new(consumer: &Consumer, demand: &Demand) -> Result<Self, SourceError> {
+    /// `lost` counts the messages that the previous session returned in vain.
+    pub async fn new(consumer: &Consumer, demand: &Demand, lost: u64) -> Result<Self, SourceError> {
         let mut socket = PullSocket::open(&consumer.connection).await?;
         let inbox = subscribe(consumer, &mut socket).await?;
         let Consumer { stream, opened, .. } = consumer;
         let detects_loss = settings::delivers_every_sequence(&stream.config, &opened.config);
+        let unread =
+            if detects_loss { stream.state.first_seq.saturating_sub(consumer.first_unread) } else { 0 };
         Ok(Self {
             inbox,
             socket,
@@ -86,7 +89,7 @@ impl Reader {
             newest: None,
             delivered_before_reset: 0,
             detects_loss,
-            lost: if detects_loss { stream.state.first_seq.saturating_sub(consumer.first_unread) } else { 0 },
+            lost: lost + unread,
             ready: VecDeque::new(),
         })
     }
@@ -133,8 +136,7 @@ impl Reader {
             }
         }
         if self.lost > 0 {
-            let cause =
-                "they were removed before their delivery; raise the stream's limits, or set `discard: new`";
+            let cause = "they expired or were removed; raise the stream's limits, or set `discard: new`";
             return Err(SourceError::Lost { messages: mem::take(&mut self.lost), cause: cause.into() });
         }
         let count = room.min(self.ready.len());
@@ -206,7 +208,9 @@ impl Reader {
             self.lost +=
                 self.newest.replace(sequence).map_or(0, |newest| sequence.saturating_sub(newest + 1));
         }
+        let processed = consumer.catch_up.skips(message.subject(), sequence, consumer.info()).await?;
         let mut delivery = message.into_delivery(&consumer.spec.stream);
+        delivery.processed = processed;
         delivery.redelivered = !is_new;
         delivery.reread = sequence <= consumer.reread_to.load(Ordering::Relaxed);
         delivery.order = self.unit.map(Into::into);

@@ -11,6 +11,7 @@ use tokio::sync::Mutex;
 use crate::connection::lock;
 use crate::consumer::Consumer;
 use crate::reader::{Pin, Reader};
+use crate::returned::Returned;
 
 pub(crate) struct Session {
     consumer: Consumer,
@@ -23,9 +24,9 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub async fn new(consumer: Consumer, demand: &Demand) -> Result<Self, SourceError> {
+    pub async fn new(consumer: Consumer, demand: &Demand, lost: u64) -> Result<Self, SourceError> {
         Ok(Self {
-            reader: Mutex::new(Reader::new(&consumer, demand).await?),
+            reader: Mutex::new(Reader::new(&consumer, demand, lost).await?),
             consumer,
             pin: Pin::default(),
             released: std::sync::Mutex::default(),
@@ -117,15 +118,11 @@ impl Session {
         let info = self.consumer.info().await?;
         let passed = checkpoint.take_if(|(_, sequence)| info.floor() >= *sequence);
         *checkpoint = checkpoint.or(complete_at.map(|time| (time, stream.state.last_seq)));
-        // The counts come from the leader's memory and the sequences from its store. They disagree during a reset.
-        let is_drained = info.num_pending == 0
-            && info.num_ack_pending == 0
-            && info.ack_floor.consumer_seq == info.delivered.consumer_seq;
-        Ok(complete_at.filter(|_| is_drained).or(passed.map(|(time, _)| time)))
+        Ok(complete_at.filter(|_| info.is_drained()).or(passed.map(|(time, _)| time)))
     }
 
-    /// Returns the unfinished messages, then the pin.
-    pub async fn close(&self) -> Result<(), SourceError> {
+    /// Returns the unfinished messages, then the pin. Notes the messages in `returned`.
+    pub async fn close(&self, returned: &std::sync::Mutex<Option<Returned>>) -> Result<(), SourceError> {
         self.consumer.check_current()?;
         let unseen = self.reader.lock().await.stop().await;
         let mut subjects = mem::take(&mut *lock(&self.released));
@@ -133,6 +130,10 @@ impl Session {
         let pin = lock(&self.pin).take();
         // A worker that has lost the pin would return its successor's messages.
         if pin.is_some() || !self.consumer.opened.config.is_pinned() {
+            if !subjects.is_empty() {
+                let noted = Returned::new(&self.consumer, &subjects).await.ok();
+                *lock(returned) = noted;
+            }
             self.send(&subjects.iter().collect::<Vec<_>>(), "-NAK").await?;
         }
         match pin {

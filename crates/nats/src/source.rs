@@ -13,6 +13,7 @@ use handstamp_core::source::{
 use crate::connection::{Connection, lock};
 use crate::consumer::{Consumer, ConsumerSpec};
 use crate::endpoint::NatsEndpoint;
+use crate::returned::Returned;
 use crate::session::Session;
 use crate::settings;
 
@@ -26,6 +27,7 @@ pub struct NatsStream {
     subjects: BTreeSet<String>,
     hold: Duration,
     session: Mutex<Option<Arc<Session>>>,
+    returned: Mutex<Option<Returned>>,
 }
 
 /// A delivery's acknowledgement subject with its session. A recreated stream reuses sequence numbers.
@@ -45,6 +47,7 @@ impl NatsStream {
             subjects: BTreeSet::new(),
             hold: Duration::from_secs(15),
             session: Mutex::default(),
+            returned: Mutex::default(),
         }
     }
 
@@ -123,11 +126,22 @@ impl Source for NatsStream {
             let text = "the durable consumer has gained subjects, and skips their earlier messages; resend those that matter";
             terms.warnings.push(text.into());
         }
+        let lost = lock(&self.returned).as_ref().map_or(0, |returned| returned.lost(&consumer));
+        let is_gapless = settings::delivers_every_sequence(&consumer.stream.config, &consumer.opened.config);
+        if lost == 0 && is_gapless && !consumer.unconfirmed.is_empty() {
+            terms.warnings.push(format!(
+                "the stream has removed sequences {} to {}, which a worker received but may not have processed; check \
+                 their effects, and raise the stream's limits",
+                consumer.unconfirmed.start,
+                consumer.unconfirmed.end - 1
+            ));
+        }
         terms.group = Some(consumer.spec.name.clone());
         terms.bookmark_per_group = true;
         terms.replaced_groups.clone_from(&consumer.predecessors);
         terms.server.clone_from(&consumer.connection.server);
-        let session = Session::new(consumer, demand).await?;
+        let session = Session::new(consumer, demand, lost).await?;
+        *lock(&self.returned) = None;
         *lock(&self.session) = Some(Arc::new(session));
         Ok(terms)
     }
@@ -172,7 +186,7 @@ impl Source for NatsStream {
         let session = lock(&self.session).take();
         if let Some(session) = session {
             // If this fails, the end of the hold releases the messages and the pin.
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close(&self.returned)).await;
         }
     }
 }
