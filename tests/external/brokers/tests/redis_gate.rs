@@ -1,4 +1,12 @@
-//! The conformance suite on Redis, without the other brokers' clients that `sources` needs.
+//! The conformance suite and the changes of a group on Redis, without the other brokers' clients that `sources` needs.
+
+#[path = "sources/calls.rs"]
+#[expect(dead_code, reason = "the other sources use the rest")]
+mod calls;
+#[path = "sources/reader_changes/redis.rs"]
+mod reader_changes;
+#[path = "sources/reader_changes/table.rs"]
+mod table;
 
 use handstamp::source::async_trait;
 use handstamp::testing::conformance::TestQueue;

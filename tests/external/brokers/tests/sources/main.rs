@@ -14,6 +14,7 @@ mod outbox;
 mod permissions;
 mod pubsub;
 mod rabbitmq;
+mod reader_changes;
 mod redis;
 mod redis_operators;
 mod service_bus;

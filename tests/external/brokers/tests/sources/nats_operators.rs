@@ -1,13 +1,14 @@
 //! An operator changes a stream or its durable consumer.
 
 use anyhow::Result;
-use handstamp::Source;
 use handstamp::source::{Demand, Settle, SourceError};
+use handstamp::{Message, Source, Worker};
 use handstamp_brokers::Queue;
 use handstamp_brokers::nats::{DURABLE, HOLD, NatsQueue, call};
 use serde_json::{Value, json};
 
-use crate::calls::{demand, eventually, numbered, numbers, opened, refuses, settle, take};
+use crate::calls::{WAIT, demand, eventually, from_latest, numbered, numbers, opened, refuses, settle, take};
+use crate::reader_changes::table::{database, record};
 
 /// Creates or edits the durable consumer.
 async fn configure(queue: &NatsQueue, mut config: Value) -> Result<()> {
@@ -45,8 +46,9 @@ async fn a_bookmark_vouches_only_for_its_filter() -> Result<()> {
     source.open(&resumed).await?;
     assert_eq!(numbers(&take(&source, 1).await?), [0]);
     refuses(queue.source()?.durable("all"), &resumed, "name its subjects").await?;
-    resumed.prunes = true;
-    refuses(queue.source()?.durable("all").subject(queue.subject("*")), &resumed, "other subjects").await?;
+    // Version 0.1.3 does not say where the handler first read.
+    resumed.bookmark = resumed.bookmark.map(|bookmark| bookmark.replace("first_read", "unknown"));
+    refuses(queue.source()?.durable("all").subject(queue.subject("*")), &resumed, "new subjects").await?;
     queue.delete().await
 }
 
@@ -72,14 +74,14 @@ async fn a_widened_filter_is_reported() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_recreated_consumer_resumes_rereads_or_halts() -> Result<()> {
+async fn a_recreated_consumer_resumes_rereads_skips_or_halts() -> Result<()> {
     let queue = NatsQueue::unordered().await?;
     let mut resumed = process(&queue).await?;
     queue.publish(&numbered(2..3)).await?;
     for (config, prunes, expected) in [
-        (json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 }), true, Ok(2)),
-        (json!({}), false, Ok(1)),
-        (json!({}), true, Err("would repeat")),
+        (json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 }), true, Ok((2, false))),
+        (json!({}), false, Ok((1, false))),
+        (json!({}), true, Ok((1, true))),
         (json!({ "deliver_policy": "new" }), false, Err("would skip")),
     ] {
         queue.call_consumer("DELETE", None).await?;
@@ -87,10 +89,11 @@ async fn a_recreated_consumer_resumes_rereads_or_halts() -> Result<()> {
         resumed.prunes = prunes;
         let source = queue.source()?;
         match expected {
-            Ok(first) => {
+            Ok((first, is_skipped)) => {
                 source.open(&resumed).await?;
                 let taken = take(&source, 1).await?;
                 assert_eq!((numbers(&taken), taken[0].reread), (vec![first], true));
+                assert_eq!(taken[0].processed, is_skipped);
                 source.close().await;
             }
             Err(reason) => refuses(source, &resumed, reason).await?,
@@ -116,6 +119,84 @@ async fn a_purge_or_an_expiry_between_workers_is_reported() -> Result<()> {
         queue.delete().await?;
     }
     Ok(())
+}
+
+/// Lets the stream's messages expire, and waits until the durable consumer has forgotten them.
+async fn expire(queue: &NatsQueue) -> Result<()> {
+    let name = queue.name();
+    let expiring = json!({ "name": name, "subjects": [queue.subject(">")], "max_age": 100_000_000 });
+    call(&queue.client, &format!("STREAM.UPDATE.{name}"), Some(expiring)).await?;
+    eventually(async || Ok(queue.backlog().await? == 0)).await
+}
+
+#[tokio::test]
+async fn returned_messages_that_expire_are_reported_unless_another_worker_took_them() -> Result<()> {
+    for (expires_while_held, is_taken, lost) in [(true, false, 3), (false, false, 3), (false, true, 0)] {
+        let queue = NatsQueue::ordered().await?;
+        let (mut resumed, source) = (process(&queue).await?, queue.source()?);
+        resumed.ordered = true;
+        queue.publish(&numbered(2..5)).await?;
+        source.open(&resumed).await?;
+        let held = take(&source, 3).await?;
+        if expires_while_held {
+            expire(&queue).await?;
+        }
+        settle(&source, &held, Settle::Release).await;
+        source.close().await;
+        if is_taken {
+            let other = opened(&queue).await?;
+            settle(&other, &take(&other, 3).await?, Settle::Ack).await;
+            other.close().await;
+        }
+        expire(&queue).await?;
+        source.open(&resumed).await?;
+        match source.receive(9, WAIT).await {
+            Err(SourceError::Lost { messages, .. }) => assert_eq!(messages, lost),
+            other => assert_eq!((other?.len(), lost), (0, 0)),
+        }
+        queue.delete().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_that_expire_during_a_database_outage_are_reported() -> Result<()> {
+    const COUNT: u64 = 301;
+    let (queue, (_folder, pool)) = (NatsQueue::ordered().await?, database(None).await?);
+    let worker = Worker::builder(pool.clone()).consume_from::<record>(queue.source()?);
+    let health = worker.health();
+    let running = tokio::spawn(worker.run());
+    eventually(async || Ok(health.is_ready())).await?;
+    let outage =
+        "CREATE TRIGGER claims BEFORE INSERT ON handstamp_inbox BEGIN SELECT RAISE(ABORT, 'outage'); END;
+                  ALTER TABLE handstamp_queues RENAME TO hidden";
+    sqlx::raw_sql(outage).execute(&pool).await?;
+    let event = |number: u64| Message::builder().header("event_id", number.to_string()).payload("1").build();
+    queue.publish(&(0..COUNT).map(event).collect::<Vec<_>>()).await?;
+    let held = || health.report().queues[0].held;
+    eventually(async || Ok(held() > 0)).await?;
+    // The worker returns them, so that one with a database can take over.
+    eventually(async || Ok(held() == 0)).await?;
+    expire(&queue).await?;
+    sqlx::raw_sql("DROP TRIGGER claims; ALTER TABLE hidden RENAME TO handstamp_queues")
+        .execute(&pool)
+        .await?;
+    eventually(async || Ok(health.report().queues[0].lost > 0)).await?;
+    assert_eq!(health.report().queues[0].lost, COUNT);
+    running.abort();
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn messages_that_expire_after_a_crash_are_a_warning() -> Result<()> {
+    let queue = NatsQueue::unordered().await?;
+    let resumed = process(&queue).await?;
+    queue.publish(&numbered(2..5)).await?;
+    take(&opened(&queue).await?, 3).await?;
+    expire(&queue).await?;
+    let warnings = queue.source()?.open(&resumed).await?.warnings;
+    assert!(warnings.concat().contains("sequences 2 to 4"), "{warnings:?}");
+    queue.delete().await
 }
 
 #[tokio::test]
@@ -174,19 +255,64 @@ async fn a_durable_replaces_only_those_that_read_its_subjects() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_replaced_durable_halts_if_its_keys_may_be_pruned() -> Result<()> {
+async fn a_durable_stores_no_bookmark_until_it_has_passed_the_stored_ones() -> Result<()> {
     let (queue, mut resumed) = filtered().await?;
     queue.publish_to("eu", &numbered(2..3)).await?;
     let successor = queue.source()?.durable("new").subject(queue.subject("eu"));
     successor.open(&resumed).await?;
     settle(&successor, &take(&successor, 1).await?, Settle::Ack).await;
     let both = successor.backlog().await?.bookmark.zip(resumed.bookmark.take());
-    for (times, prunes, halts) in [("", true, true), ("", false, false), ("1\t1\t", true, false)] {
-        resumed.bookmark =
-            both.as_ref().map(|(new, old)| format!("{new}\t1\t1\tnew\n{old}\t{times}{DURABLE}"));
-        resumed.prunes = prunes;
-        let error = queue.source()?.open(&resumed).await.err();
-        assert_eq!(error.map(|error| error.to_string().contains("was replaced")), halts.then_some(true));
+    resumed.bookmark = both.map(|(new, old)| format!("{new}\t1\t1\tnew\n{old}\t{DURABLE}"));
+    resumed.has_pruned = true;
+    let source = queue.source()?;
+    source.open(&resumed).await?;
+    let taken = take(&source, 1).await?;
+    assert!(taken[0].processed && source.backlog().await?.bookmark.is_none());
+    settle(&source, &taken, Settle::Ack).await;
+    eventually(async || Ok(source.backlog().await?.bookmark.is_some())).await?;
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_reset_overrules_the_bookmark() -> Result<()> {
+    let queue = NatsQueue::unordered().await?;
+    let (mut resumed, source) = (process(&queue).await?, queue.source()?);
+    resumed.has_pruned = true;
+    queue.call_consumer("DELETE", None).await?;
+    configure(&queue, json!({})).await?;
+    source.open(&resumed).await?;
+    // The first reset meets a worker that has skipped the message, and the second one a new worker.
+    for (is_reopened, is_skipped) in [(false, true), (true, false), (false, false)] {
+        let taken = take(&source, 1).await?;
+        assert_eq!(taken[0].processed, is_skipped);
+        settle(&source, &taken, Settle::Ack).await;
+        eventually(async || Ok(queue.backlog().await? == 0)).await?;
+        resumed.bookmark = source.backlog().await?.bookmark;
+        if is_reopened {
+            source.close().await;
+        }
+        queue.call_consumer("RESET", Some(json!({ "seq": 1 }))).await?;
+        if is_reopened {
+            source.open(&resumed).await?;
+        }
     }
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_recreated_consumer_skips_what_start_at_latest_skipped() -> Result<()> {
+    let queue = NatsQueue::with_settings(json!({}), None).await?;
+    queue.publish(&numbered(0..1)).await?;
+    let (source, mut resumed) = (queue.source()?, from_latest());
+    resumed.ordered = false;
+    source.open(&resumed).await?;
+    (resumed.starts_at_latest, resumed.bookmark) = (false, source.backlog().await?.bookmark);
+    source.close().await;
+    queue.call_consumer("DELETE", None).await?;
+    configure(&queue, json!({})).await?;
+    queue.publish(&numbered(1..2)).await?;
+    source.open(&resumed).await?;
+    let skipped: Vec<_> = take(&source, 2).await?.iter().map(|delivery| delivery.processed).collect();
+    assert_eq!(skipped, [true, false]);
     queue.delete().await
 }

@@ -1,0 +1,336 @@
+//! Each change of a broker's reader, which is a group or a durable consumer, after each history of the inbox.
+//!
+//! A cell passes if every event has exactly one effect. A row that may halt the worker must name a remedy, which the cell
+//! then follows.
+
+use std::ops::Range;
+
+use anyhow::{Context, Result, bail, ensure};
+use handstamp::{Json, Message, Source, Worker, WorkerError, idempotent};
+use handstamp_brokers::Queue;
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
+use sqlx::{SqliteConnection, SqlitePool};
+use tempfile::TempDir;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use self::Step::{Consume, Create, Delete, DeleteNewest, Name, Subjects, Trim, Work};
+use crate::calls::eventually;
+
+/// What the code says about the reader.
+#[derive(Clone, Copy)]
+pub struct Reader {
+    pub name: &'static str,
+    /// Only JetStream has subjects. The other brokers deliver every event.
+    pub subjects: &'static [&'static str],
+}
+
+/// An operator's tools for one broker. Each stream has one partition, and its first event is number 0.
+pub trait Broker: Queue + Sized {
+    /// The histories to test.
+    const HISTORIES: &[History] = &[History::Own, History::TakenOver, History::Pruned, History::Unknown];
+    /// Whether a reader can be deleted while a worker reads it.
+    const DELETES_ACTIVE_READERS: bool = true;
+
+    /// Creates a stream without a reader.
+    async fn stream() -> Result<Self>;
+    fn read(&self, reader: Reader) -> Result<Self::Source>;
+    async fn send(&self, _subject: &str, message: Message) -> Result<()> {
+        self.publish(&[message]).await
+    }
+    /// Creates the reader, which is to skip `skipped` events. Replaces one that a running worker has just created.
+    async fn create_reader(&self, reader: Reader, skipped: u32) -> Result<()>;
+    async fn delete_reader(&self, reader: Reader) -> Result<()>;
+    /// Reads and acknowledges every event, as another service would.
+    async fn consume(&self, reader: Reader) -> Result<()>;
+    /// Removes the events before this one.
+    async fn trim(&self, number: u32) -> Result<()>;
+    async fn delete_event(&self, _number: u32) -> Result<()> {
+        bail!("the broker cannot delete one event")
+    }
+}
+
+/// What has happened before the change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum History {
+    /// The handler has processed every event, and has its key.
+    Own,
+    /// A former service processed the first events through the same reader.
+    TakenOver,
+    /// The handler has pruned every key, and no longer has `retention`.
+    Pruned,
+    /// As `TakenOver`, but version 0.1.3 wrote the bookmark.
+    Unknown,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    First,
+    End,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The code names this reader.
+    Name(&'static str),
+    /// The code names these subjects.
+    Subjects(&'static [&'static str]),
+    Create(Start),
+    Delete,
+    /// Another service reads the reader to its end.
+    Consume,
+    /// The stream loses its processed events.
+    Trim,
+    /// The stream loses only the newest processed event.
+    DeleteNewest,
+    /// A worker processes the waiting events, and more arrive.
+    Work,
+}
+
+const FIRST: Reader = Reader { name: "first", subjects: &["eu", "us"] };
+const RENAME: Step = Name("second");
+const MORE: Step = Subjects(&["eu", "us", "ch"]);
+const FEWER: Step = Subjects(&["eu"]);
+const AT_START: Step = Create(Start::First);
+const AT_END: Step = Create(Start::End);
+
+/// Returns the steps of a row.
+pub fn steps(row: &str) -> &'static [Step] {
+    match row {
+        "deleted" => &[Delete],
+        "recreated_at_the_start" => &[Delete, AT_START],
+        "recreated_at_the_end" => &[Delete, AT_END],
+        "recreated_twice" => &[Delete, AT_START, Work, Delete, AT_START],
+        "renamed" => &[RENAME],
+        "renamed_to_one_at_the_start" => &[RENAME, AT_START],
+        "renamed_to_one_at_the_end" => &[RENAME, AT_END],
+        "renamed_to_one_of_another_service" => &[RENAME, AT_START, Consume],
+        "renamed_and_rolled_back" => &[RENAME, Work, Name(FIRST.name)],
+        "trimmed_and_deleted" => &[Trim, Delete],
+        "trimmed_and_recreated_at_the_end" => &[Trim, Delete, AT_END],
+        "trimmed_and_renamed_to_one_at_the_end" => &[Trim, RENAME, AT_END],
+        "deleted_with_the_bookmarks_event" => &[DeleteNewest, Delete],
+        "renamed_with_more_subjects" => &[RENAME, MORE],
+        "renamed_with_fewer_subjects" => &[RENAME, FEWER],
+        "recreated_with_more_subjects" => &[Delete, MORE, AT_START],
+        "narrowed_and_widened" => &[Delete, FEWER, Work, RENAME, Subjects(FIRST.subjects)],
+        _ => panic!("the table has no row `{row}`"),
+    }
+}
+
+/// Declares one test per row, for each history. A row with `=> HISTORIES` may halt the worker after those.
+macro_rules! rows {
+    ($broker:ty: $($row:ident $(=> $halts:expr)?),* $(,)?) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        async fn $row() -> anyhow::Result<()> {
+            let halts: &[&[super::table::History]] = &[$($halts)?];
+            super::table::run::<$broker>(super::table::steps(stringify!($row)), &halts.concat()).await
+        }
+    )*};
+}
+pub(crate) use rows;
+
+/// Makes the change after each history: between two workers and, if it is one deploy, while the former worker runs.
+pub async fn run<B: Broker>(steps: &[Step], halts: &[History]) -> Result<()> {
+    let can_roll = !steps.contains(&Work) && (B::DELETES_ACTIVE_READERS || !steps.contains(&Delete));
+    // The cells copy one database, to save its migrations.
+    let (folder, pool) = database(None).await?;
+    pool.close().await;
+    let cells = B::HISTORIES.iter().flat_map(|&history| [(history, false), (history, true)]);
+    for (history, is_rolling) in cells.filter(|&(_, is_rolling)| can_roll || !is_rolling) {
+        let cell = Box::pin(Cell::<B>::run(&folder, history, is_rolling, steps, halts.contains(&history)));
+        cell.await.with_context(|| format!("history: {history:?}, rolling: {is_rolling}"))?;
+    }
+    Ok(())
+}
+
+/// Creates a database with a table for the effects of [`record`], or copies a closed one.
+pub async fn database(original: Option<&TempDir>) -> Result<(TempDir, SqlitePool)> {
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("db");
+    let options = SqliteConnectOptions::new().filename(&file).create_if_missing(true);
+    if let Some(original) = original {
+        std::fs::copy(original.path().join("db"), file)?;
+        return Ok((folder, SqlitePool::connect_with(options.journal_mode(SqliteJournalMode::Wal)).await?));
+    }
+    let pool = SqlitePool::connect_with(options).await?;
+    handstamp::migrate(&pool).await?;
+    sqlx::raw_sql("CREATE TABLE effects (number INTEGER)").execute(&pool).await?;
+    Ok((folder, pool))
+}
+
+#[idempotent(consumer = "changes", key = header("event_id"))]
+pub async fn record(Json(number): Json<u32>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO effects VALUES (?)").bind(number).execute(conn).await.map(drop)
+}
+
+struct Running {
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), WorkerError>>,
+}
+
+impl Running {
+    fn start(pool: &SqlitePool, source: impl Source) -> Self {
+        let (stop, stopped) = oneshot::channel();
+        let pool = SqlitePool::connect_lazy_with((*pool.connect_options()).clone());
+        let worker = Worker::builder(pool).consume_from::<record>(source);
+        let worker = worker.with_graceful_shutdown(async { stopped.await.unwrap_or_default() });
+        Self { stop, task: tokio::spawn(worker.run()) }
+    }
+
+    /// Stops the worker once the condition holds, or returns the error with which it has ended.
+    async fn until(self, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
+        eventually(async || Ok(self.task.is_finished() || condition().await?)).await?;
+        drop(self.stop);
+        Ok(self.task.await??)
+    }
+}
+
+struct Cell<B> {
+    broker: B,
+    pool: SqlitePool,
+    history: History,
+    reader: Reader,
+    /// The subject of each event.
+    sent: Vec<&'static str>,
+    /// How many events the last worker had before it.
+    processed: u32,
+}
+
+impl<B: Broker> Cell<B> {
+    async fn run(
+        empty: &TempDir,
+        history: History,
+        is_rolling: bool,
+        steps: &[Step],
+        may_halt: bool,
+    ) -> Result<()> {
+        let (_folder, pool) = database(Some(empty)).await?;
+        let mut cell =
+            Self { broker: B::stream().await?, pool, history, reader: FIRST, sent: Vec::new(), processed: 0 };
+        cell.begin().await?;
+        let former = if is_rolling { Some(cell.start().await?) } else { None };
+        for &step in steps {
+            cell.change(step).await?;
+        }
+        // The last event shows that the worker has passed the others.
+        cell.send().await?;
+        if let Err(error) = cell.catch_up().await {
+            ensure!(may_halt && matches!(error.downcast_ref(), Some(WorkerError::Configuration(_))), error);
+            cell.follow_remedy(&error.to_string()).await?;
+            cell.catch_up().await.context("after the remedy")?;
+        }
+        if let Some(former) = former {
+            former.until(async || Ok(true)).await?;
+            cell.send().await?;
+            cell.catch_up().await.context("after the former worker has stopped")?;
+        }
+        let effects = cell.effects().await?;
+        ensure!(effects.is_sorted_by(|one, next| one < next), "events were repeated: {effects:?}");
+        cell.broker.delete().await
+    }
+
+    async fn begin(&mut self) -> Result<()> {
+        self.broker.create_reader(FIRST, 0).await?;
+        self.send().await?;
+        if matches!(self.history, History::TakenOver | History::Unknown) {
+            self.broker.consume(FIRST).await?;
+            for number in self.wanted() {
+                sqlx::query("INSERT INTO effects VALUES (?)").bind(number).execute(&self.pool).await?;
+            }
+        }
+        self.send().await?;
+        self.work().await
+    }
+
+    async fn change(&mut self, step: Step) -> Result<()> {
+        match step {
+            Name(name) => self.reader.name = name,
+            Subjects(subjects) => self.reader.subjects = subjects,
+            Create(Start::First) => self.broker.create_reader(self.reader, 0).await?,
+            Create(Start::End) => self.broker.create_reader(self.reader, self.numbers().end).await?,
+            Delete => self.broker.delete_reader(self.reader).await?,
+            Consume => self.broker.consume(self.reader).await?,
+            Trim => self.broker.trim(self.processed).await?,
+            DeleteNewest => self.broker.delete_event(self.processed - 1).await?,
+            Work => self.work().await?,
+        }
+        Ok(())
+    }
+
+    /// Processes every event, lets the history take its course, and sends more.
+    async fn work(&mut self) -> Result<()> {
+        self.catch_up().await?;
+        // A worker stores a bookmark when it starts, and then only every ten seconds.
+        self.start().await?.until(async || Ok(true)).await?;
+        self.processed = self.numbers().end;
+        let statements = match self.history {
+            History::Own | History::TakenOver => "",
+            History::Pruned => {
+                "DELETE FROM handstamp_inbox;
+                 REPLACE INTO handstamp_sweeps (consumer, forgotten_before) SELECT id, 1 FROM handstamp_consumers"
+            }
+            History::Unknown => "UPDATE handstamp_queues SET bookmark = replace(bookmark, 'first_read', 'unknown')",
+        };
+        sqlx::raw_sql(statements).execute(&self.pool).await?;
+        self.send().await
+    }
+
+    /// Starts a worker, and waits until it has recorded the queue.
+    async fn start(&self) -> Result<Running> {
+        sqlx::raw_sql("UPDATE handstamp_queues SET warnings = 'stale'").execute(&self.pool).await?;
+        let running = Running::start(&self.pool, self.broker.read(self.reader)?);
+        let recorded = "SELECT 1 FROM handstamp_queues WHERE warnings <> 'stale'";
+        eventually(async || {
+            Ok(running.task.is_finished()
+                || sqlx::query(recorded).fetch_optional(&self.pool).await?.is_some())
+        })
+        .await?;
+        Ok(running)
+    }
+
+    /// Runs a worker until each event of its subjects has an effect.
+    async fn catch_up(&self) -> Result<()> {
+        let missing = async || {
+            let effects = self.effects().await?;
+            anyhow::Ok(self.wanted().filter(|number| !effects.contains(number)).collect::<Vec<_>>())
+        };
+        let result = self.start().await?.until(async || Ok(missing().await?.is_empty())).await;
+        match result {
+            Err(error) if !error.is::<WorkerError>() => {
+                Err(error.context(format!("events were skipped: {:?}", missing().await?)))
+            }
+            result => result,
+        }
+    }
+
+    async fn follow_remedy(&self, error: &str) -> Result<()> {
+        let (_, rest) =
+            error.split_once("`opt_start_seq: ").with_context(|| format!("no remedy: {error}"))?;
+        let sequence: u32 = rest.split('`').next().unwrap_or_default().parse()?;
+        self.broker.create_reader(self.reader, sequence - 1).await
+    }
+
+    /// Sends one event per subject. Every reader has the last one's.
+    async fn send(&mut self) -> Result<()> {
+        for subject in ["ch", "us", "eu"] {
+            let number = self.numbers().end.to_string();
+            let message = Message::builder().header("event_id", &number).payload(&number).build();
+            self.broker.send(subject, message).await?;
+            self.sent.push(subject);
+        }
+        Ok(())
+    }
+
+    fn numbers(&self) -> Range<u32> {
+        0..self.sent.len().try_into().expect("few events")
+    }
+
+    fn wanted(&self) -> impl Iterator<Item = u32> {
+        self.numbers().filter(|&number| self.reader.subjects.contains(&self.sent[number as usize]))
+    }
+
+    async fn effects(&self) -> Result<Vec<u32>> {
+        Ok(sqlx::query_scalar("SELECT number FROM effects ORDER BY 1").fetch_all(&self.pool).await?)
+    }
+}
