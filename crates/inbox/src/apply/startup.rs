@@ -27,22 +27,21 @@ pub(super) async fn check<DB: Store>(
     if STARTED.read().unwrap_or_else(PoisonError::into_inner).contains(&id) {
         return Ok(());
     }
-    if connections.is_joined() {
+    let has_written = if connections.is_joined() {
         // PostgreSQL accepts an isolation level only before the first query.
         let options = Begin { isolation: spec.options.isolation, ..connections.housekeeping() };
         let mut transaction = Transaction::begin_on(connections.link().await?, connections, options).await?;
         let has_written = refresh(consumer, transaction.connection()).await?;
         transaction.commit().await?;
-        // The application may still roll that back.
-        if has_written {
-            return Ok(());
-        }
+        has_written
     } else {
         let mut connection = connections.acquire().await?;
-        refresh(consumer, &mut connection).await?;
+        let has_written = refresh(consumer, &mut connection).await?;
         connections.give_back(connection);
-    }
-    if STARTED.write().unwrap_or_else(PoisonError::into_inner).insert(id) {
+        has_written
+    };
+    // The next call confirms a write, which may have skipped a locked row or been rolled back by the application.
+    if !has_written && STARTED.write().unwrap_or_else(PoisonError::into_inner).insert(id) {
         for caveat in caveats::<DB>(spec, CallPath::Direct) {
             warn!(consumer = spec.consumer, "{caveat}");
         }

@@ -13,10 +13,17 @@ pub struct Consumer {
     pub key_definition: String,
     /// The path of its handler.
     pub handler: String,
-    /// The path that `handler` replaced, or empty. Processes of both versions register during a deploy.
+    /// The other path that it has run under most recently, or empty. A deploy runs two versions at once.
     pub former_handler: String,
     /// Its Kafka group.
     pub group: Option<String>,
     /// The topics it reads; empty for other sources.
     pub topics: Vec<String>,
+}
+
+impl Consumer {
+    /// Returns whether this is one of the handlers that it has run under since it was last released.
+    pub(super) fn has_had(&self, handler: &str) -> bool {
+        !self.handler.is_empty() && (self.handler == handler || self.former_handler == handler)
+    }
 }

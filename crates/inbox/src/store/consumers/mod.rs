@@ -13,7 +13,7 @@ pub use self::registration::{Registration, in_shell};
 use super::dialect::Dialect;
 use super::sql::{FromRow, Row, Timed as _, sql, within};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
-use super::{Connections, Store, layout, leases, retention};
+use super::{Connections, Store, layout, leases, queues, retention};
 use crate::failure::{Failure, FailureKind};
 use crate::inbox::setup_failed;
 
@@ -99,7 +99,23 @@ async fn write<DB: Store>(
     let consumers = all::<DB>(connection).timed::<DB>(step).await?;
     match registration.evaluate(&consumers)? {
         RegistrationStatus::Known(id) => Ok(id),
-        RegistrationStatus::Changed(id) => update::<DB>(connection, id, registration).await.map(|()| id),
+        RegistrationStatus::Changed(id) => {
+            // A registration without a group or topics keeps the stored ones.
+            sql(r#"
+                UPDATE handstamp.consumers
+                SET former_handler = CASE WHEN handler = $2 THEN former_handler ELSE handler END,
+                    handler = $2, "group" = COALESCE($3, "group"),
+                    topics = CASE WHEN $4::text[] = {empty} THEN topics ELSE $4 END, updated_at = {now}
+                WHERE id = $1"#)
+            .bind(id.0)
+            .bind(registration.handler)
+            .bind(registration.group)
+            .bind_list(registration.topics)
+            .execute(connection)
+            .timed::<DB>(step)
+            .await
+            .map(|_| id)
+        }
         RegistrationStatus::New => {
             let id = next_id(&consumers)?;
             sql(r#"
@@ -119,40 +135,35 @@ async fn write<DB: Store>(
     }
 }
 
-/// A registration without a group or topics keeps the stored ones.
-async fn update<DB: Store>(
-    connection: &mut DB::Connection,
-    id: ConsumerId,
-    registration: &Registration<'_>,
-) -> Result<(), Failure> {
-    sql(r#"
-        UPDATE handstamp.consumers
-        SET former_handler = CASE WHEN handler = $2 THEN former_handler ELSE handler END,
-            handler = $2, "group" = COALESCE($3, "group"),
-            topics = CASE WHEN $4::text[] = {empty} THEN topics ELSE $4 END, updated_at = {now}
-        WHERE id = $1"#)
-    .bind(id.0)
-    .bind(registration.handler)
-    .bind(registration.group)
-    .bind_list(registration.topics)
-    .execute(connection)
-    .timed::<DB>("registering the consumer")
-    .await
-    .map(drop)
-}
-
-/// Updates a registered consumer, and returns its former status. It reads first, and writes only a change.
+/// Records the handler of a process without a worker, and returns the consumer's status before that.
+///
+/// It leaves a consumer that reads a broker to that worker's handler, or it would hide a second service with the same name.
+/// It also waits for no lock, because it may run in the application's transaction.
 pub(crate) async fn refresh<DB: Store>(
     connection: &mut DB::Connection,
     registration: &Registration<'_>,
 ) -> Result<RegistrationStatus, Failure> {
+    const RECORD: &str = "
+        UPDATE handstamp.consumers
+        SET former_handler = CASE WHEN $3 THEN $2 ELSE handler END, handler = CASE WHEN $3 THEN handler ELSE $2 END,
+            updated_at = {now}
+        WHERE id IN (SELECT id FROM handstamp.consumers WHERE id = $1 {FOR NO KEY UPDATE SKIP LOCKED})";
     let consumers = within(DB::STATEMENT_TIMEOUT, all::<DB>(connection)).await;
-    let status =
-        registration.evaluate(&consumers.map_err(|error| setup_failed("reading the consumers", error))?)?;
-    if let RegistrationStatus::Changed(id) = status {
-        update::<DB>(connection, id, registration).await?;
+    let consumers = consumers.map_err(|error| setup_failed("reading the consumers", error))?;
+    let status = registration.evaluate(&consumers)?;
+    let Some(known) = consumers.iter().find(|known| status == RegistrationStatus::Changed(known.id)) else {
+        return Ok(status);
+    };
+    if known.has_had(registration.handler) {
+        return Ok(RegistrationStatus::Known(known.id));
     }
-    Ok(status)
+    let reads_broker =
+        !known.topics.is_empty() || !queues::read::<DB>(connection, known.id).await?.is_empty();
+    let record = sql(RECORD)
+        .bind(known.id.0)
+        .bind(registration.handler)
+        .bind(reads_broker && !known.handler.is_empty());
+    record.execute(connection).timed::<DB>("registering the consumer").await.map(|_| status)
 }
 
 /// Returns all consumers, ordered by name.

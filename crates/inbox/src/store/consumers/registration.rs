@@ -56,10 +56,8 @@ impl Registration<'_> {
 
     /// Returns whether `known` has the same handler and overlapping topics. A new name would then bypass its inbox.
     fn is_renamed(&self, known: &Consumer) -> bool {
-        let is_released = known.handler.is_empty();
-        let is_mine = known.handler == self.handler || (known.former_handler == self.handler && !is_released);
         // A consumer that moved to a queue has no topics now, but is still registered with its old ones.
-        is_mine && (self.topics.is_empty() || self.shares_topic_with(known))
+        known.has_had(self.handler) && (self.topics.is_empty() || self.shares_topic_with(known))
     }
 
     /// Returns whether a different handler owns the name. A deploy may move the handler or change its topics or group,
@@ -121,7 +119,15 @@ impl Registration<'_> {
 
     fn refuse_new_name(&self, old: &Consumer) -> Failure {
         let Self { name, handler, .. } = self;
-        let old = &old.name;
+        let (current, old) = (&old.handler, &old.name);
+        if current != handler {
+            let text = format!(
+                "handler {handler} has run as consumer `{old}`, like {current}, but now uses `{name}`. If it is the same \
+                 handler, keep the old name or run `handstamp consumers rename {old} {name}`, or redelivered messages \
+                 would be applied twice. If it is a new one, run `handstamp consumers release {old}`, which keeps the keys"
+            );
+            return Failure::new(FailureKind::Configuration, text);
+        }
         let text = format!(
             "handler {handler} is registered as consumer `{old}` but now uses `{name}`, so redelivered \
              messages would be applied twice. Keep the old name, or rename the consumer with \
