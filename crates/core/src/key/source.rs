@@ -191,6 +191,17 @@ impl KeySource {
         }
     }
 
+    /// Returns whether a part of the key differs between events by definition, whatever a handler makes of it.
+    #[doc(hidden)]
+    pub fn is_event_id(&self) -> bool {
+        match self {
+            Self::Composite(parts) => parts.iter().any(Self::is_event_id),
+            Self::Uuid(inner) | Self::Unquoted(inner) => inner.is_event_id(),
+            Self::Header(name) | Self::HttpHeader(name) => *name == crate::record::EVENT_ID,
+            _ => matches!(self, Self::Position | Self::CloudEvents | Self::Debezium),
+        }
+    }
+
     /// Appends the names used in `header(…)` to `into`.
     #[doc(hidden)]
     pub fn headers(&self, into: &mut Vec<&'static str>) {

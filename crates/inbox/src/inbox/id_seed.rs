@@ -10,7 +10,7 @@ use handstamp_core::message::Message;
 
 #[derive(Debug)]
 pub(super) enum IdSeed {
-    /// The message's key, which the inbox lets through once.
+    /// The message's key, which no other event has.
     Key,
     /// A hash of the broker's copy of the message.
     Delivery([u8; 32]),
@@ -24,15 +24,15 @@ impl IdSeed {
         if spec.options.is_request || !spec.publishes {
             return Self::None;
         }
-        if !spec.options.upsert || spec.key.has_position() {
+        if !spec.options.upsert || spec.key.is_event_id() {
             return Self::Key;
         }
-        let place = match (message.position(), message.id()) {
-            // The timestamp tells a recreated topic's records apart.
-            (Some(position), _) => format!("{position} {}", message.timestamp().unwrap_or_default()),
-            (None, Some(id)) => id.to_owned(),
-            (None, None) => return Self::None,
-        };
+        if message.position().is_none() && message.id().is_none() {
+            return Self::None;
+        }
+        // A recreated topic repeats positions, and a producer may repeat ids.
+        let position = message.position().map(ToString::to_string).unwrap_or_default();
+        let place = format!("{position} {}", message.timestamp().unwrap_or_default());
         Self::Delivery(
             Sha256::new().chain_update(digest(message, None)).chain_update(place).finalize().into(),
         )

@@ -28,7 +28,7 @@ impl<DB: Store> Inbox<DB> {
     ///
     /// The id is derived from the consumer, the message's key and the number of events already published for the
     /// message, so it is the same on every delivery. The handler of a batch or a request gets a new version 7 UUID instead.
-    /// With `mode = upsert`, where keys may repeat, the id is derived from the broker's copy of the message, and is new if
+    /// With `mode = upsert` and a key that may repeat, the id is derived from the broker's copy of the message, and is new if
     /// that has neither a position nor an id.
     ///
     /// A derived id is a version 8 UUID and contains no timestamp. If a downstream consumer uses daily tables or

@@ -11,6 +11,21 @@ async fn set_price(Json(price): Json<i32>, inbox: &mut Inbox<Store>) -> sqlx::Re
     inbox.submit(job(&price.to_string())).await.map(drop)
 }
 
+#[idempotent(consumer = "events", key = header("event_id"), mode = upsert("the row is replaced whole"))]
+async fn by_event(inbox: &mut Inbox<Store>) -> sqlx::Result<()> {
+    inbox.submit(job("resent")).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_resent_event_with_its_own_id_gets_no_second_job() {
+    let database = prepared().await;
+    for _ in 0..2 {
+        apply::<by_event>(&database.pool, &Message::builder().header("event_id", "a").build()).await.unwrap();
+        run_pending(&Worker::builder(database.pool.clone()).consume_enqueued::<note>()).await.unwrap();
+    }
+    assert_eq!(effects(&database).await, ["resent"]);
+}
+
 /// Applies the prices in turn, each with a number that `mark` may put on its message. Returns the jobs that ran.
 async fn jobs_of(changes: &[(i64, i32)], mark: fn(MessageBuilder, i64) -> MessageBuilder) -> Vec<String> {
     let database = prepared().await;
