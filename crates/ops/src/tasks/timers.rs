@@ -75,7 +75,8 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
         };
         self.fired.increment(fired.len() as u64);
         let reached = fired.last().copied().unwrap_or(now);
-        self.cursor.reached(reached);
+        // If none fired, the oldest is waiting for another transaction.
+        self.cursor.reached(oldest.filter(|_| fired.is_empty()).unwrap_or(reached));
         let is_behind = reached < now && Duration::from_millis(now.abs_diff(reached)) > PAUSE;
         Ok(if is_behind && DB::WRITERS > 1 { Duration::ZERO } else { PAUSE })
     }

@@ -63,6 +63,15 @@ async fn a_timer_that_is_being_cancelled_holds_back_only_its_key() {
     assert_eq!(fired(&database).await, [vec![0, 1, 2], vec![3]]);
 }
 
+#[tokio::test]
+async fn a_key_that_is_held_back_does_not_fill_every_batch() {
+    let database = overdue((0..=500).map(|place| if place < 500 { "a" } else { "b" }.to_owned())).await;
+    let mut cancelling = database.pool.begin().await.unwrap();
+    assert!(OUTBOX.cancel_timer(&mut cancelling, TimerName::event("reminders", "0")).await.unwrap());
+    fire(&database.pool, 0).await.unwrap();
+    assert_eq!(fired(&database).await, [[500]]);
+}
+
 /// Under a long snapshot, a search starts after a timer that committed late.
 #[tokio::test]
 async fn a_search_that_starts_after_a_timer_does_not_overtake_it() {

@@ -14,6 +14,8 @@ use handstamp_core::record::NewEvent;
 /// The limits of one transaction. A handler that cancels one of its timers waits for it.
 const MAX_TIMERS: i64 = 200;
 const MAX_BYTES: i64 = 4 << 20;
+/// Ends a search that keeps meeting the batches of other processes.
+const MAX_HELD_BACK: usize = 2_000;
 const STEP: &str = "firing timers";
 
 /// The database's time, and the due time of the first timer that has reached it, in Unix milliseconds.
@@ -41,8 +43,17 @@ pub async fn oldest_due<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<DueTime
 
 /// Fires a batch of the timers that became due at `from` or later, oldest first. Returns their due times.
 pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let timers = take::<DB>(transaction.connection(), from).timed::<DB>(STEP).await?;
+    let mut held_back = Vec::new();
+    let (mut transaction, timers) = loop {
+        let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+        let known = held_back.len();
+        let timers = take::<DB>(transaction.connection(), from, &mut held_back).timed::<DB>(STEP).await?;
+        if !timers.is_empty() || held_back.len() == known || held_back.len() > MAX_HELD_BACK {
+            break (transaction, timers);
+        }
+        // The whole batch must wait. Leave it to whoever has its predecessors, and search for other keys.
+        transaction.commit().await?;
+    };
     let session = &mut SqlxSession::<DB>(transaction.connection());
     for TimerRow { consumer, destination, publisher, cluster, attempts, event, .. } in &timers {
         match consumer {
@@ -59,10 +70,11 @@ pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Fai
     Ok(timers.iter().map(|timer| timer.order.0).collect())
 }
 
-/// A timer whose consumer was deleted by hand stays, and is reported as overdue.
+/// Leaves out the keys of the timers `$3`. A timer whose consumer was deleted by hand stays, and is reported as overdue.
 const LOCK_DUE: &str = "
     SELECT id, coalesce(length(payload), 0)::int8 + length(headers), message_key IS NOT NULL FROM handstamp.timers
     WHERE due_ms BETWEEN $1 AND {unix_ms} AND (consumer = 0 OR consumer IN (SELECT id FROM handstamp.consumers))
+      AND (message_key IS NULL OR message_key NOT IN (SELECT message_key FROM handstamp.timers WHERE id {in $3}))
     ORDER BY due_ms, id LIMIT $2 {FOR UPDATE SKIP LOCKED}";
 
 /// Selects those of the timers `$1` that follow another with their topic and key. That one is being fired or cancelled by
@@ -88,10 +100,15 @@ const DELETE: &str = "
     RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers, cluster,
               (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient";
 
-async fn take<DB: Store>(connection: &mut DB::Connection, from: i64) -> sqlx::Result<Vec<TimerRow>> {
+/// Deletes a batch of due timers, and adds those that must wait for their turn to `held_back`.
+async fn take<DB: Store>(
+    connection: &mut DB::Connection,
+    from: i64,
+    held_back: &mut Vec<String>,
+) -> sqlx::Result<Vec<TimerRow>> {
     DB::prepare_search(connection).await?;
     let due: Vec<(String, i64, bool)> =
-        sql(LOCK_DUE).bind(from).bind(MAX_TIMERS).fetch_all(connection).await?;
+        sql(LOCK_DUE).bind(from).bind(MAX_TIMERS).bind_list(&*held_back).fetch_all(connection).await?;
     let (mut ids, mut bytes, mut has_keys) = (Vec::new(), 0, false);
     for (id, size, has_key) in due {
         if bytes < MAX_BYTES {
@@ -103,6 +120,7 @@ async fn take<DB: Store>(connection: &mut DB::Connection, from: i64) -> sqlx::Re
     if has_keys {
         let waiting: Vec<String> = sql(OUT_OF_TURN).bind_list(&ids).fetch_all(connection).await?;
         ids.retain(|id| !waiting.contains(id));
+        held_back.extend(waiting);
     }
     let mut timers: Vec<TimerRow> = sql(DELETE).bind_list(ids).fetch_all(connection).await?;
     timers.sort_by(|one, other| one.order.cmp(&other.order));
