@@ -18,6 +18,9 @@ pub(crate) struct Reroute {
     /// The new route, as the refused relay prints it
     #[arg(value_name = "PARTITIONER@CLUSTER", value_parser = parse)]
     route: String,
+    /// Take only the waiting events and timers that name this cluster or these bootstrap servers
+    #[arg(long, value_name = "CLUSTER")]
+    from: Option<String>,
     #[command(flatten)]
     format: OutputFormat,
 }
@@ -32,6 +35,7 @@ fn parse(route: &str) -> Result<String, &'static str> {
 impl database::Command for Reroute {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let previous = route::change(pool, KAFKA, &self.route).await?;
+        route::adopt(pool, &self.route, self.from.as_deref()).await?;
         let text =
             format!("the outbox's route is now {}; it was {}", Escaped(&self.route), Escaped(&previous));
         self.format.print(text, &json!({ "route": self.route, "previous": previous }))

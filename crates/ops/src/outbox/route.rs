@@ -85,16 +85,14 @@ impl RouteCheck {
         let results = admissions.into_iter().zip(events).map(|(admission, waiting)| match admission {
             Admission::Send => None,
             Admission::Blocked => Some(Sent::Pending),
-            Admission::Foreign => Some(Sent::Refused {
-                refused: RefusalScope::Record,
-                error: format!(
-                    "it was written for the Kafka cluster {}, and relays send to {}; if it belongs there, run \
-                     `handstamp outbox reroute {}`, or else give its service its own HANDSTAMP_SCHEMA",
-                    waiting.cluster.as_deref().unwrap_or_default(),
-                    cluster_of(route),
-                    in_shell(route),
-                ),
-            }),
+            Admission::Foreign => {
+                let (theirs, ours) = (in_shell(waiting.cluster.as_deref().unwrap_or_default()), in_shell(route));
+                let error = format!(
+                    "it was written for the Kafka cluster {theirs}, and relays use {ours}; if it belongs there, run \
+                     `handstamp outbox reroute {ours} --from {theirs}`, or else give its service its own HANDSTAMP_SCHEMA"
+                );
+                Some(Sent::Refused { refused: RefusalScope::Record, error })
+            }
         });
         results.collect()
     }

@@ -14,6 +14,9 @@ const STEP: &str = "checking the outbox's route";
 /// How long a disagreement outlasts the relay that last recorded it.
 const CONTEST_SECONDS: i32 = 30;
 
+/// How many events or timers one transaction gives to another cluster.
+const ADOPT_BATCH: u64 = 50_000;
+
 /// A relay's side of the comparison.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnRoute<'a> {
@@ -121,11 +124,10 @@ async fn read<DB: Store>(
     Ok((route, addresses))
 }
 
-/// Replaces the route, also for the events and timers that wait. Returns the previous one.
+/// Replaces the route, and returns the previous one.
 pub async fn change<DB: Store>(pool: &Pool<DB>, destination: &str, route: &str) -> Result<String, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    adopt::<DB>(connection, cluster_of(route)).timed_by(HOUSEKEEPING, "changing the outbox").await?;
     let previous = read::<DB>(connection, destination, route).await?.0.route;
     sql("UPDATE handstamp.relay_leases SET route = $2, is_claimed = true WHERE destination = $1")
         .bind(destination)
@@ -138,20 +140,39 @@ pub async fn change<DB: Store>(pool: &Pool<DB>, destination: &str, route: &str) 
     transaction.commit().await.map(|()| previous)
 }
 
-/// Gives the waiting events to a cluster, and makes the refused ones due. Timers come first, because they become events.
-async fn adopt<DB: Store>(connection: &mut DB::Connection, cluster: &str) -> sqlx::Result<()> {
-    const ONE_PER_SHARD: &str = "SELECT min(id) FROM handstamp.outbox WHERE cluster <> $1 GROUP BY shard";
+/// Gives the waiting events of the cluster `from`, or of all others, to a route's cluster, and makes the refused ones due.
+/// It commits in batches, because there may be millions. Timers come first, because they become events.
+pub async fn adopt<DB: Store>(pool: &Pool<DB>, route: &str, from: Option<&str>) -> Result<(), Failure> {
+    const TIMERS: &str = "
+        UPDATE handstamp.timers SET cluster = $1 WHERE id IN (
+            SELECT id FROM handstamp.timers WHERE cluster <> $1 AND cluster = coalesce($2, cluster) LIMIT $3)";
     const EVENTS: &str = "
-        UPDATE handstamp.outbox SET cluster = $1, retry_at = CASE WHEN retry_at IS NOT NULL THEN {now} END
-        WHERE cluster <> $1";
-    sql("UPDATE handstamp.timers SET cluster = $1 WHERE cluster <> $1")
-        .bind(cluster)
-        .execute(connection)
-        .await?;
-    if DB::WRITERS > 1 {
-        // A relay deletes its events in another order, which could deadlock.
-        let ids: Vec<i64> = sql(ONE_PER_SHARD).bind(cluster).fetch_all(connection).await?;
-        DB::lock_shards(connection, &ids).await?;
+        UPDATE handstamp.outbox SET cluster = $1, retry_at = CASE WHEN retry_at IS NOT NULL THEN {now} END WHERE id IN (
+            SELECT id FROM handstamp.outbox WHERE cluster <> $1 AND cluster = coalesce($2, cluster) LIMIT $3)";
+    const ONE_PER_SHARD: &str = "SELECT min(id) FROM handstamp.outbox GROUP BY shard";
+    for update in [TIMERS, EVENTS] {
+        loop {
+            let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+            let connection = transaction.connection();
+            let batch = async {
+                if update == EVENTS && DB::WRITERS > 1 {
+                    // A relay deletes its events in another order, which could deadlock.
+                    let ids: Vec<i64> = sql(ONE_PER_SHARD).fetch_all(connection).await?;
+                    DB::lock_shards(connection, &ids).await?;
+                }
+                sql(update)
+                    .bind(cluster_of(route))
+                    .bind(from)
+                    .bind(ADOPT_BATCH.cast_signed())
+                    .execute(connection)
+                    .await
+            };
+            let updated = batch.timed_by(HOUSEKEEPING, "changing the outbox").await?;
+            transaction.commit().await?;
+            if updated < ADOPT_BATCH {
+                break;
+            }
+        }
     }
-    sql(EVENTS).bind(cluster).execute(connection).await.map(drop)
+    Ok(())
 }
