@@ -57,6 +57,11 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
         });
         format!("parked in {}{copies}{limit}{}", tables.dead_letters, retries.unwrap_or_default())
     });
+    let on_failure = if options.on_failure == OnFailure::Park {
+        on_failure
+    } else {
+        format!("{on_failure} (but a job is parked)")
+    };
     let sources =
         if topics.is_empty() { "enqueued messages and replays".to_owned() } else { topics.join(", ") };
     let group = consumer
