@@ -28,15 +28,15 @@ on_both! {
 
     /// Writes an event from the application, from a timer and from a handler.
     async fn publish_three(fixture: &Fixture<Db>, outbox: &Outbox, topic: &TestTopic) {
-        let connection = &mut *fixture.pool.acquire().await.unwrap();
-        outbox.publish(connection, Record::to(topic.name()).key("application")).await.unwrap();
-        outbox.schedule(connection, Timer::after(Duration::ZERO, Record::to(topic.name()).key("timer"))).await.unwrap();
+        let connection = &mut *fixture.pool.acquire().await.expect("the database answers");
+        outbox.publish(connection, Record::to(topic.name()).key("application")).await.expect("the database answers");
+        outbox.schedule(connection, Timer::after(Duration::ZERO, Record::to(topic.name()).key("timer"))).await.expect("the database answers");
         let message = Message::builder().header("event_id", "1").payload(topic.name()).build();
-        apply::<bill>(&fixture.pool, &message).await.unwrap();
+        apply::<bill>(&fixture.pool, &message).await.expect("the database answers");
     }
 
     async fn publish_own(fixture: &Fixture<Db>, outbox: &Outbox, topic: &TestTopic, count: usize) {
-        outbox.publish(&mut *fixture.pool.acquire().await.unwrap(), Record::to(topic.name()).key("own")).await.unwrap();
+        outbox.publish(&mut *fixture.pool.acquire().await.expect("the database answers"), Record::to(topic.name()).key("own")).await.expect("the database answers");
         until("its own event is sent", async || topic.read_all().await.len() >= count).await;
     }
 

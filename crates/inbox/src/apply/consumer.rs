@@ -33,10 +33,11 @@ type Cancel<'a> = BoxFuture<'a, ()>;
 type Running<'a> = BoxFuture<'a, Result<JobDone, JobFailure>>;
 type Run<DB> =
     for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a [&'a Message], &'a Job, Cancel<'a>) -> Running<'a>;
+type Apply<DB> = for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a Message, Cancel<'a>) -> Running<'a>;
 
 struct EntryPoints<DB: Store> {
     run: Run<DB>,
-    apply: for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a Message, Cancel<'a>) -> Running<'a>,
+    apply: Apply<DB>,
     start: for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>) -> BoxFuture<'a, Result<(), Failure>>,
 }
 

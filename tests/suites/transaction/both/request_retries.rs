@@ -37,7 +37,7 @@ fn scoped(header: &str, value: &str) -> Request {
 }
 
 /// Sends each pair under one key, and returns the replies to the second ones.
-async fn second_replies<const N: usize>(pairs: [(Request, Request); N]) -> Vec<(String, Reply)> {
+async fn second_replies(pairs: Vec<(Request, Request)>) -> Vec<(String, Reply)> {
     let (database, mut replies) = (new_database().await, Vec::new());
     for (key, (first, second)) in pairs.into_iter().enumerate() {
         let send = |request: Request| {
@@ -46,13 +46,13 @@ async fn second_replies<const N: usize>(pairs: [(Request, Request); N]) -> Vec<(
         assert_eq!(send(first).await.status, 201);
         replies.push((format!("{second:?}"), send(second).await));
     }
-    assert_eq!(effects(&database).await.len(), N);
+    assert_eq!(effects(&database).await.len(), replies.len());
     replies
 }
 
 #[tokio::test]
 async fn another_spelling_or_route_gets_the_stored_reply() {
-    let pairs = [
+    let pairs = vec![
         (to("/plans/7").param("id", "7"), to("/plans/7").param("plan", "7")),
         (to("/plans/a%20b").param("id", "a b"), to("/plans/a%20b")),
         (to("/plans/%7Ea?x=1&y=a+b"), to("/plans/~a?y=a%20b&x=1")),
@@ -74,7 +74,7 @@ async fn another_spelling_or_route_gets_the_stored_reply() {
 
 #[tokio::test]
 async fn other_content_is_told_that_the_key_was_applied() {
-    let pairs = [
+    let pairs = vec![
         (to("/plans/{id}").param("id", "7"), to("/plans/{id}").param("id", "8")),
         (to("/a%2Fb"), to("/a/b")),
         (to("/?a=1&a=2"), to("/?a=2&a=1")),

@@ -56,15 +56,11 @@ pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Fai
     };
     let session = &mut SqlxSession::<DB>(transaction.connection());
     for TimerRow { consumer, destination, publisher, cluster, attempts, event, .. } in &timers {
+        let origin = EventOrigin { consumer: *publisher, cluster: cluster.as_deref() };
         match consumer {
-            Some(consumer) => {
-                outgoing::enqueue(session, consumer, event, *attempts).timed::<DB>(STEP).await?;
-            }
-            None => {
-                let origin = EventOrigin { consumer: *publisher, cluster: cluster.as_deref() };
-                outgoing::publish(session, origin, destination, event).timed::<DB>(STEP).await?;
-            }
-        }
+            Some(consumer) => outgoing::enqueue(session, consumer, event, *attempts).timed::<DB>(STEP).await,
+            None => outgoing::publish(session, origin, destination, event).timed::<DB>(STEP).await,
+        }?;
     }
     transaction.commit().await?;
     Ok(timers.iter().map(|timer| timer.order.0).collect())
