@@ -76,7 +76,6 @@ pub trait Source: Send + Sync + 'static {
 /// What the worker needs from a source.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent facts about the handler")]
 pub struct Demand {
     /// The consumer's name, which is a suitable default for a broker's consumer group.
     pub consumer: String,
@@ -86,8 +85,9 @@ pub struct Demand {
     pub starts_at_latest: bool,
     /// Whether the handler has `retention`. A source that can never answer [`Source::done_until`] should warn.
     pub prunes: bool,
-    /// Whether the consumer has ever pruned a key, whatever its options are now. A reread could then repeat effects.
-    pub has_pruned: bool,
+    /// The keys of messages that were sent before this time may be pruned, now or soon, whatever the handler's options
+    /// are today. Rereading those could repeat effects.
+    pub pruned_before: Option<SystemTime>,
     /// The most unacknowledged messages that the worker holds. A client that prefetches needs no more.
     pub max_messages: usize,
     /// The most bytes that a client should prefetch or return at once.
@@ -110,7 +110,7 @@ impl Demand {
             ordered: true,
             starts_at_latest: false,
             prunes: false,
-            has_pruned: false,
+            pruned_before: None,
             max_messages: 2_000,
             max_bytes: 16 << 20,
             prefetch: 2_000,

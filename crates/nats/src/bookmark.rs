@@ -35,18 +35,23 @@ pub(crate) struct Scope {
     pub deliveries: u64,
     /// The stream sequence that they have reached.
     pub delivered_to: u64,
-    /// The sequence from which this inbox processed the messages itself. Version 0.1.3 omits it, and the next field,
+    /// The sequence from which this inbox processed the messages itself. Version 0.1.3 omits it, and the next fields,
     /// whenever it rewrites the bookmark.
     pub first_read: Option<u64>,
     /// What it had processed of the subjects that it no longer reads.
     #[serde(default)]
     pub dropped: Vec<Span>,
+    /// Each filter that an edit has widened, with the sequence up to which the server delivered only its subjects.
+    #[serde(default)]
+    pub narrower: Vec<(Filter, u64)>,
 }
 
 /// Some subjects, whose messages are processed up to a sequence.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Span {
     pub filter: Filter,
+    /// The messages up to this sequence were passed over, and may be unprocessed.
+    pub after: u64,
     pub floor: u64,
     /// The server's time when that was so.
     pub time: String,
@@ -87,8 +92,13 @@ impl Bookmark {
 
     /// Returns what is processed, given the filter of its durable consumer.
     pub fn spans(&self, filter: &Filter) -> Vec<Span> {
-        let own = Span { filter: filter.clone(), floor: self.floor, time: self.time.clone() };
-        self.scope.iter().flat_map(|scope| scope.dropped.clone()).chain([own]).collect()
+        let mut spans: Vec<_> = self.scope.iter().flat_map(|scope| scope.dropped.clone()).collect();
+        let (narrower, mut after) = (self.scope.iter().flat_map(|scope| scope.narrower.clone()), 0);
+        for (filter, until) in narrower.chain([(filter.clone(), 0)]) {
+            spans.push(Span { filter, after, floor: self.floor, time: self.time.clone() });
+            after = until;
+        }
+        spans
     }
 
     fn parse(line: &str) -> Option<Self> {

@@ -1,24 +1,33 @@
 //! Takes a durable consumer that is behind the bookmarks past the processed messages.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::SystemTime;
 
 use handstamp_core::source::SourceError;
 
 use crate::api::ConsumerInfo;
 use crate::bookmark::Span;
+use crate::delivery::StreamMessage;
 
 pub(crate) struct CatchUp {
     processed: Vec<Span>,
-    /// The sequence from which the inbox has the key of every processed message. Those are reread like any duplicate,
-    /// which also recovers what a restored database has lost.
-    keys_from: AtomicU64,
+    keys: Keys,
+    /// Whether an operator has reset the consumer, which overrules the bookmarks.
+    is_reset: AtomicBool,
     /// The highest floor that the consumer has reported.
     reached: AtomicU64,
 }
 
+/// The processed messages whose keys the inbox has. They are reread like any duplicate, which also recovers what a restored
+/// database has lost.
+pub(crate) struct Keys {
+    pub first_sequence: u64,
+    pub since: Option<SystemTime>,
+}
+
 impl CatchUp {
-    pub fn new(processed: Vec<Span>, keys_from: u64, consumer: &ConsumerInfo) -> Self {
-        Self { processed, keys_from: keys_from.into(), reached: consumer.floor().into() }
+    pub fn new(processed: Vec<Span>, keys: Keys, consumer: &ConsumerInfo) -> Self {
+        Self { processed, keys, is_reset: false.into(), reached: consumer.floor().into() }
     }
 
     /// Records the consumer's state, and returns whether it has passed the bookmarks.
@@ -31,19 +40,20 @@ impl CatchUp {
     /// Returns whether a message must not be applied. `info` fetches the consumer's state.
     pub async fn skips(
         &self,
-        subject: &[u8],
-        sequence: u64,
+        message: &StreamMessage,
         info: impl Future<Output = Result<ConsumerInfo, SourceError>>,
     ) -> Result<bool, SourceError> {
-        let is_processed = |span: &Span| sequence <= span.floor && span.filter.matches(subject);
-        if sequence >= self.keys_from.load(Relaxed) || !self.processed.iter().any(is_processed) {
+        let (sequence, Keys { first_sequence, since }) = (message.stream_sequence, &self.keys);
+        let has_key = sequence >= *first_sequence && since.is_none_or(|since| message.stored_at() >= since);
+        let is_processed = |span: &Span| {
+            span.after < sequence && sequence <= span.floor && span.filter.matches(message.subject())
+        };
+        if has_key || self.is_reset.load(Relaxed) || !self.processed.iter().any(is_processed) {
             return Ok(false);
         }
         // Either this copy has waited in the socket, or an operator has reset the consumer to have it applied.
         let is_reset = sequence <= self.reached.load(Relaxed) && info.await?.floor() < sequence;
-        if is_reset {
-            self.keys_from.store(0, Relaxed);
-        }
+        self.is_reset.fetch_or(is_reset, Relaxed);
         Ok(!is_reset)
     }
 }

@@ -42,6 +42,8 @@ pub(crate) struct Consumer {
     pub is_recreated: bool,
     /// Whether it has gained subjects since the bookmark, and passed their earlier messages.
     pub is_widened: bool,
+    /// See [`Position::is_rewound`].
+    pub is_rewound: bool,
     /// The first sequence that no worker had received when it was opened.
     pub first_unread: u64,
     /// The earlier sequences that the stream had removed, perhaps before their acknowledgement.
@@ -74,7 +76,9 @@ impl Consumer {
             bookmarks,
             bookmark: Bookmark::select(bookmarks, &spec),
             own_scope: scopes.find(|scope| scope.durable == spec.name),
+            skipped_to: 0,
         };
+        let position = position.load().await?;
         let opened = match existing {
             Some(info) => info,
             None => create(&position).await?,
@@ -90,7 +94,7 @@ impl Consumer {
         let raw = raw.ok_or_else(|| SourceError::unavailable("the JetStream consumer was just deleted"))?;
         let scope = position.scope(&opened, raw.config);
         let (is_widened, first_unread) = (position.is_widened(&opened), position.first_unread(&opened));
-        let unconfirmed = position.unconfirmed(&opened);
+        let (unconfirmed, is_rewound) = (position.unconfirmed(&opened), position.is_rewound(&opened));
         let predecessors = predecessors(demand, &scope);
         let reread_to = AtomicU64::new(scope.reread_to);
         let (is_deleted, is_edited) = Default::default();
@@ -103,6 +107,7 @@ impl Consumer {
             is_edited,
             is_recreated,
             is_widened,
+            is_rewound,
             first_unread,
             unconfirmed,
             catch_up,

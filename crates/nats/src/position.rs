@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use crate::api::{ApiError, ConsumerInfo, MessageResponse, StoredMessage, StreamInfo};
 use crate::bookmark::{Bookmark, Scope, Span, was_read};
-use crate::catch_up::CatchUp;
+use crate::catch_up::{CatchUp, Keys};
 use crate::connection::Connection;
 use crate::consumer::ConsumerSpec;
 use crate::filter::Filter;
@@ -28,9 +28,21 @@ pub(crate) struct Position<'a> {
     pub bookmark: Option<&'a Bookmark>,
     /// The consumer's last settings, even if the bookmark is another's.
     pub own_scope: Option<&'a Scope>,
+    /// The last sequence that `start_at = latest` skipped, from [`Self::load`].
+    pub skipped_to: u64,
 }
 
 impl Position<'_> {
+    /// Finds `skipped_to`. A restored stream gives the skipped sequences to new messages too.
+    pub async fn load(mut self) -> Result<Self, SourceError> {
+        if let Some((bookmark, scope)) =
+            self.same_stream().zip(self.stored_scope()).filter(|(_, scope)| scope.skipped_to > 0)
+        {
+            self.skipped_to = self.surviving_floor(scope.skipped_to, &bookmark.time).await?;
+        }
+        Ok(self)
+    }
+
     /// Returns what the bookmark knows about a durable consumer with this name.
     fn remembered(&self) -> Option<&Scope> {
         self.stored_scope().filter(|scope| scope.durable == self.spec.name)
@@ -81,12 +93,38 @@ impl Position<'_> {
         let mut spans = self.processed(later, &filter).await?;
         if own.is_none() {
             self.check_start(consumer, &spans).await?;
-            spans.push(Span { filter, floor: self.skipped_to(), time: String::new() });
+            self.check_assumed(consumer, &spans, &filter).await?;
+            spans.push(Span { filter, after: 0, floor: self.skipped_to, time: String::new() });
         }
-        // A sweep can also begin while the worker rereads.
-        let may_prune = self.demand.has_pruned || self.demand.prunes;
-        let keys_from = if may_prune { u64::MAX } else { self.first_read().max(self.skipped_to() + 1) };
-        Ok(CatchUp::new(spans, keys_from, consumer))
+        let keys = Keys {
+            first_sequence: self.first_read().max(self.skipped_to + 1),
+            since: self.demand.pruned_before,
+        };
+        Ok(CatchUp::new(spans, keys, consumer))
+    }
+
+    /// Refuses a new consumer that is behind a bookmark without subjects, which cannot say what to skip.
+    async fn check_assumed(
+        &self,
+        consumer: &ConsumerInfo,
+        spans: &[Span],
+        filter: &Filter,
+    ) -> Result<(), SourceError> {
+        let (first, next) = (consumer.floor() + 1, self.next_sequence(spans, filter));
+        if self.stored_scope().is_none() && self.has_message(filter, first, next).await? {
+            return Err(self.refusal(&format!(
+                "would repeat messages whose keys the inbox may lack; recreate it with `deliver_policy: \
+                 by_start_sequence` and `opt_start_seq: {next}`, or accept its position with `handstamp progress drop`"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the consumer has gone back behind its own bookmark, to messages whose keys the inbox may lack.
+    pub fn is_rewound(&self, consumer: &ConsumerInfo) -> bool {
+        let may_lack_keys = self.demand.pruned_before.is_some() || consumer.floor() + 1 < self.first_read();
+        may_lack_keys
+            && self.own_index(consumer).is_some_and(|own| consumer.floor() < self.bookmarks[own].floor)
     }
 
     async fn check_start(&self, consumer: &ConsumerInfo, spans: &[Span]) -> Result<(), SourceError> {
@@ -113,28 +151,48 @@ impl Position<'_> {
         let is_successor = self.bookmark.is_some() && self.own_index(consumer).is_none();
         let went_back = self.same_stream().is_some_and(|bookmark| consumer.floor() < bookmark.floor);
         let inherited = self.same_stream().and(self.stored_scope()).map_or(0, |scope| scope.reread_to);
+        let narrower = self.narrower(consumer, &filter);
         let (mut dropped, mut is_known) = (Vec::new(), self.own_index(consumer).is_some());
         for bookmark in self.bookmarks.iter().filter(|bookmark| self.is_current(bookmark)) {
             let Some(scope) = &bookmark.scope else { continue };
             is_known |= scope.filter.covers(&filter);
             if scope.durable == self.spec.name {
-                dropped.extend(bookmark.spans(&scope.filter));
+                dropped.extend(
+                    bookmark.spans(&scope.filter).into_iter().filter(|span| !filter.covers(&span.filter)),
+                );
+                // Its own spans leave these out once the filter is wide again.
+                let is_needed = |span: &&Span| !narrower.is_empty() && filter.covers(&span.filter);
+                dropped.extend(scope.dropped.iter().filter(is_needed).cloned());
             }
         }
-        dropped.retain(|span| !filter.covers(&span.filter));
         // A former service may have acknowledged anything that the consumer has delivered.
         let taken_over_at = if is_known { 0 } else { consumer.floor().max(consumer.delivered.stream_seq) };
         Scope {
             durable: self.spec.name.clone(),
             filter,
             config,
-            skipped_to: if self.demand.starts_at_latest { consumer.start() - 1 } else { self.skipped_to() },
+            skipped_to: if self.demand.starts_at_latest { consumer.start() - 1 } else { self.skipped_to },
             reread_to: if went_back || is_successor { last } else { inherited },
             deliveries: 0,
             delivered_to: 0,
             first_read: Some(self.first_read().max(taken_over_at + 1)),
             dropped,
+            narrower,
         }
+    }
+
+    /// Returns [`Scope::narrower`]. Only a new consumer at the stream's start delivers what an edit has passed over.
+    fn narrower(&self, consumer: &ConsumerInfo, filter: &Filter) -> Vec<(Filter, u64)> {
+        let is_own = self.own_index(consumer).is_some();
+        let Some(scope) =
+            self.same_stream().and(self.stored_scope()).filter(|_| is_own || consumer.start() > 1)
+        else {
+            return Vec::new();
+        };
+        let edit = (is_own && self.is_widened(consumer))
+            .then(|| (scope.filter.clone(), consumer.delivered.stream_seq));
+        let all = scope.narrower.iter().cloned().chain(edit);
+        all.map(|(narrower, until)| (narrower.intersection(filter), until)).collect()
     }
 
     /// Returns the first sequence that no worker has received. The server moves a consumer past what the stream lacks.
@@ -195,8 +253,11 @@ impl Position<'_> {
             for mut span in bookmark.spans(read) {
                 span.filter = span.filter.intersection(filter);
                 if !span.filter.0.is_empty() {
-                    span.floor =
-                        if self.is_current(bookmark) { self.surviving_floor(&span).await? } else { 0 };
+                    span.floor = if self.is_current(bookmark) {
+                        self.surviving_floor(span.floor, &span.time).await?
+                    } else {
+                        0
+                    };
                     spans.push(span);
                 }
             }
@@ -214,7 +275,7 @@ impl Position<'_> {
     /// Returns the first sequence at which `pattern` may have an unprocessed message.
     fn next_sequence(&self, spans: &[Span], pattern: &Filter) -> u64 {
         let floors = spans.iter().filter(|span| span.filter.covers(pattern)).map(|span| span.floor);
-        floors.fold(self.skipped_to(), u64::max) + 1
+        floors.fold(self.skipped_to, u64::max) + 1
     }
 
     /// Returns the sequence from which only this inbox has processed messages, so that its bookmarks tell the whole story.
@@ -249,10 +310,6 @@ impl Position<'_> {
         self.bookmark.filter(|bookmark| self.is_current(bookmark))
     }
 
-    fn skipped_to(&self) -> u64 {
-        self.same_stream().and(self.stored_scope()).map_or(0, |scope| scope.skipped_to)
-    }
-
     /// A recreated stream has only messages that are later than the bookmark.
     fn is_restored(&self, bookmark: &Bookmark) -> bool {
         let state = &self.stream.state;
@@ -262,14 +319,13 @@ impl Position<'_> {
             && precedes(&state.first_ts, &bookmark.time)
     }
 
-    /// Returns a span's floor. A stream that was restored from an older backup gives processed sequences to new messages.
-    async fn surviving_floor(&self, span: &Span) -> Result<u64, SourceError> {
-        let later =
-            self.message(json!({ "start_time": span.time, "next_by_subj": ">", "no_hdr": true })).await?;
+    /// Returns what is left of a floor from this time. A stream that was restored from an older backup gives processed sequences to new messages.
+    async fn surviving_floor(&self, floor: u64, time: &str) -> Result<u64, SourceError> {
+        let later = self.message(json!({ "start_time": time, "next_by_subj": ">", "no_hdr": true })).await?;
         // A server that does not know `start_time` returns its first message.
-        let later = later.filter(|message| !precedes(&message.time, &span.time));
+        let later = later.filter(|message| !precedes(&message.time, time));
         let kept = later.map_or(self.stream.state.last_seq, |message| message.seq.saturating_sub(1));
-        Ok(span.floor.min(kept))
+        Ok(floor.min(kept))
     }
 
     /// Returns whether the stream has a matching message in `from..to`.

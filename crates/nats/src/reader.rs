@@ -208,7 +208,7 @@ impl Reader {
             self.lost +=
                 self.newest.replace(sequence).map_or(0, |newest| sequence.saturating_sub(newest + 1));
         }
-        let processed = consumer.catch_up.skips(message.subject(), sequence, consumer.info()).await?;
+        let processed = consumer.catch_up.skips(&message, consumer.info()).await?;
         let mut delivery = message.into_delivery(&consumer.spec.stream);
         delivery.processed = processed;
         delivery.redelivered = !is_new;

@@ -126,6 +126,11 @@ impl Source for NatsStream {
             let text = "the durable consumer has gained subjects, and skips their earlier messages; resend those that matter";
             terms.warnings.push(text.into());
         }
+        if consumer.is_rewound {
+            let text = "the durable consumer was reset or restored to before its bookmark, and messages whose keys the inbox \
+                        lacks apply again; to resume at the bookmark, delete it before they do";
+            terms.warnings.push(text.into());
+        }
         let lost = lock(&self.returned).as_ref().map_or(0, |returned| returned.lost(&consumer));
         let is_gapless = settings::delivers_every_sequence(&consumer.stream.config, &consumer.opened.config);
         if lost == 0 && is_gapless && !consumer.unconfirmed.is_empty() {

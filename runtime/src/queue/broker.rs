@@ -167,7 +167,8 @@ impl<DB: Store> BrokerFeed<DB> {
         let (Binding { context, id, name, config, .. }, mut demand) = (&self.binding, self.demand.clone());
         demand.prefetch = first_prefetch(config);
         let sweeps = retention::record(&context.pool, *id).await?;
-        demand.has_pruned = sweeps.is_some_and(|sweeps| sweeps.forgotten_before.is_some());
+        demand.pruned_before =
+            terms::pruned_before(sweeps.as_ref(), self.binding.consumer.options().retention);
         if let Some(queue) = readers::find(&context.pool, *id, name).await? {
             (demand.starts_at_latest, demand.group, demand.bookmark) = (false, queue.group, queue.bookmark);
             // A quorum queue reorders if a worker takes only some of the returned messages, and returns those again.

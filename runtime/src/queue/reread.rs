@@ -28,10 +28,11 @@ impl<DB: Store> BrokerFeed<DB> {
         }
         let Binding { consumer, name, reporter, .. } = &self.binding;
         if reporter.should_log("skip processed messages").is_some() {
-            tracing::info!(
+            tracing::warn!(
                 consumer = consumer.name(),
                 source = &**name,
-                "skipping messages that the bookmark shows as processed"
+                "skipping messages that the bookmark shows as processed, and whose keys the inbox may lack; to apply \
+                 such messages, discard the bookmark with `handstamp progress drop`"
             );
         }
         let (processed, others): (Vec<_>, Vec<_>) =

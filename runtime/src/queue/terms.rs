@@ -1,13 +1,29 @@
 //! Compares a handler's options with what a queue offers.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use handstamp_core::duration;
 use handstamp_core::source::{Demand, Terms};
 use handstamp_flow::{OnFailure, Order};
 use handstamp_inbox::apply::HandlerSpec;
 use handstamp_inbox::handler::{OnOutOfRange, Options, StartAt};
+use handstamp_inbox::store::retention::SweepRecord;
 
 /// A lower delivery limit leaves too few deliveries for a restart during a rescue.
 const MIN_DELIVERIES: u32 = 5;
+
+/// How far a broker's clock may be ahead of the database's.
+const CLOCK_MARGIN: Duration = Duration::from_hours(1);
+
+/// Returns the latest time up to which a sweep has pruned keys, or may prune them during a reread.
+pub(super) fn pruned_before(sweeps: Option<&SweepRecord>, retention: Option<Duration>) -> Option<SystemTime> {
+    let seconds = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
+    let pruned =
+        sweeps.and_then(|sweeps| sweeps.forgotten_before).map(|time| UNIX_EPOCH + seconds(time.unix()));
+    let window = sweeps.and_then(|sweeps| sweeps.window).map(seconds).into_iter().chain(retention).min();
+    let expired = window.and_then(|window| SystemTime::now().checked_sub(window));
+    pruned.max(expired).map(|time| time + CLOCK_MARGIN)
+}
 
 pub(super) fn demand(spec: &HandlerSpec, options: &Options, max_running: usize) -> Demand {
     let mut demand = Demand::new(spec.consumer);

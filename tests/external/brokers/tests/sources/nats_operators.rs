@@ -1,5 +1,7 @@
 //! An operator changes a stream or its durable consumer.
 
+use std::time::{Duration, SystemTime};
+
 use anyhow::Result;
 use handstamp::source::{Demand, Settle, SourceError};
 use handstamp::{Message, Source, Worker};
@@ -74,19 +76,78 @@ async fn a_widened_filter_is_reported() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_bookmark_does_not_vouch_for_what_an_edit_passed_over() -> Result<()> {
+    let (queue, mut resumed) = filtered().await?;
+    let all = json!({ "filter_subject": queue.subject("*") });
+    configure(&queue, all.clone()).await?;
+    queue.publish_to("us", &numbered(2..3)).await?;
+    // The second worker inherits what the first has noticed.
+    for is_first in [true, false] {
+        let source = queue.source()?;
+        source.open(&resumed).await?;
+        if is_first {
+            settle(&source, &take(&source, 1).await?, Settle::Ack).await;
+        }
+        resumed.bookmark = source.backlog().await?.bookmark;
+        source.close().await;
+    }
+    queue.call_consumer("DELETE", None).await?;
+    configure(&queue, all).await?;
+    resumed.pruned_before = Some(SystemTime::now());
+    let source = queue.source()?;
+    source.open(&resumed).await?;
+    let skipped: Vec<_> = take(&source, 3).await?.iter().map(|delivery| delivery.processed).collect();
+    assert_eq!(skipped, [false, true, true]);
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_bookmark_without_subjects_skips_nothing() -> Result<()> {
+    let (queue, mut resumed) = filtered().await?;
+    // Version 0.1.2 stores three words.
+    resumed.bookmark = resumed.bookmark.map(|bookmark| Vec::from_iter(bookmark.split(' ').take(3)).join(" "));
+    queue.call_consumer("DELETE", None).await?;
+    configure(&queue, json!({})).await?;
+    refuses(queue.source()?, &resumed, "would repeat").await?;
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_restored_stream_reuses_the_sequences_that_start_at_latest_skipped() -> Result<()> {
+    let queue = NatsQueue::unordered().await?;
+    let mut resumed = process(&queue).await?;
+    // The bookmark of a stream that had reached 1,000 before it was restored to its first message.
+    let ahead = |bookmark: String| {
+        bookmark.replacen('1', "1000", 1).replace(r#""skipped_to":0"#, r#""skipped_to":1000"#)
+    };
+    resumed.bookmark = resumed.bookmark.map(ahead);
+    queue.call_consumer("DELETE", None).await?;
+    queue.publish(&numbered(2..3)).await?;
+    let source = queue.source()?;
+    source.open(&resumed).await?;
+    let taken = take(&source, 1).await?;
+    assert_eq!((numbers(&taken), taken[0].processed), (vec![2], false));
+    queue.delete().await
+}
+
+#[tokio::test]
 async fn a_recreated_consumer_resumes_rereads_skips_or_halts() -> Result<()> {
     let queue = NatsQueue::unordered().await?;
     let mut resumed = process(&queue).await?;
     queue.publish(&numbered(2..3)).await?;
-    for (config, prunes, expected) in [
-        (json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 }), true, Ok((2, false))),
-        (json!({}), false, Ok((1, false))),
-        (json!({}), true, Ok((1, true))),
-        (json!({ "deliver_policy": "new" }), false, Err("would skip")),
+    let (pruned, last_week) =
+        (Some(SystemTime::now()), Some(SystemTime::now() - Duration::from_hours(7 * 24)));
+    for (config, pruned_before, expected) in [
+        (json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 }), pruned, Ok((2, false))),
+        (json!({}), None, Ok((1, false))),
+        // This is how an operator recovers what a database has lost.
+        (json!({}), last_week, Ok((1, false))),
+        (json!({}), pruned, Ok((1, true))),
+        (json!({ "deliver_policy": "new" }), None, Err("would skip")),
     ] {
         queue.call_consumer("DELETE", None).await?;
         configure(&queue, config).await?;
-        resumed.prunes = prunes;
+        resumed.pruned_before = pruned_before;
         let source = queue.source()?;
         match expected {
             Ok((first, is_skipped)) => {
@@ -263,7 +324,7 @@ async fn a_durable_stores_no_bookmark_until_it_has_passed_the_stored_ones() -> R
     settle(&successor, &take(&successor, 1).await?, Settle::Ack).await;
     let both = successor.backlog().await?.bookmark.zip(resumed.bookmark.take());
     resumed.bookmark = both.map(|(new, old)| format!("{new}\t1\t1\tnew\n{old}\t{DURABLE}"));
-    resumed.has_pruned = true;
+    resumed.pruned_before = Some(SystemTime::now());
     let source = queue.source()?;
     source.open(&resumed).await?;
     let taken = take(&source, 1).await?;
@@ -277,7 +338,7 @@ async fn a_durable_stores_no_bookmark_until_it_has_passed_the_stored_ones() -> R
 async fn a_reset_overrules_the_bookmark() -> Result<()> {
     let queue = NatsQueue::unordered().await?;
     let (mut resumed, source) = (process(&queue).await?, queue.source()?);
-    resumed.has_pruned = true;
+    resumed.pruned_before = Some(SystemTime::now());
     queue.call_consumer("DELETE", None).await?;
     configure(&queue, json!({})).await?;
     source.open(&resumed).await?;

@@ -268,7 +268,8 @@ impl<B: Broker> Cell<B> {
             History::Own | History::TakenOver => "",
             History::Pruned => {
                 "DELETE FROM handstamp_inbox;
-                 REPLACE INTO handstamp_sweeps (consumer, forgotten_before) SELECT id, 1 FROM handstamp_consumers"
+                 REPLACE INTO handstamp_sweeps (consumer, forgotten_before) SELECT id, unixepoch() - unixepoch('2020-01-01')
+                 FROM handstamp_consumers"
             }
             History::Unknown => "UPDATE handstamp_queues SET bookmark = replace(bookmark, 'first_read', 'unknown')",
         };
