@@ -88,6 +88,14 @@ local function consumer_info(name)
   end
 end
 
+-- Returns whether workers have read this very group. A clean-up of idle consumers can remove the marker.
+local function has_own_consumer()
+  for _, list in ipairs(redis.call('XINFO', 'CONSUMERS', stream, group)) do
+    local name = to_map(list).name
+    if name == MARKER or name:find('^handstamp%-') then return true end
+  end
+end
+
 -- Returns whether a consumer has been heard from within its hold.
 local function is_alive(name)
   local other = consumer_info(name)
@@ -95,13 +103,15 @@ local function is_alive(name)
 end
 
 -- Returns the id after which a bookmark resumes, or START if no entry of this stream is known to be processed.
-local function locate(resume, anchor, anchor_fingerprint)
+local function locate(resume, anchor, anchor_fingerprint, passed)
   if #redis.call('XRANGE', stream, '-', anchor, 'COUNT', 1) == 0 then return START end
   local found = fingerprint(anchor)
   if found then return found == anchor_fingerprint and resume or START end
   -- XDEL and trimming with ACKED can remove the entry and leave earlier ones.
   local log = to_map(redis.call('XINFO', 'STREAM', stream))
   local may_be_deleted = anchor_fingerprint == '' or log['entries-added'] > log.length
+  -- A recreated stream counts its entries from zero.
+  if passed and log['entries-added'] < tonumber(passed) then return START end
   return may_be_deleted and not precedes(log['last-generated-id'], anchor) and resume or START
 end
 
@@ -138,17 +148,17 @@ function operations.open()
   local known, marked = unpack(redis.call('HMGET', state, 'epoch', 'marked'))
   local passed = redis.call('HGET', former_state, 'passed')
   -- Version 0.1.2 adds no marker.
-  if not info or (marked or not known) and not consumer_info(MARKER) then
+  if not info or (marked or not known) and not has_own_consumer() then
     redis.call('DEL', state, lease)
     -- If the group has existed before, every entry may be new.
     if not info then redis.call('XGROUP', 'CREATE', stream, group, known and START or start, 'MKSTREAM') end
     if anchor then
       -- Those after the bookmark are read again.
       acknowledge_up_to('+')
-      move(locate(resume, anchor, anchor_fingerprint), passed)
+      move(locate(resume, anchor, anchor_fingerprint, passed), passed)
     end
   elseif anchor and former_state ~= state then
-    local bookmark = locate(resume, anchor, anchor_fingerprint)
+    local bookmark = locate(resume, anchor, anchor_fingerprint, passed)
     acknowledge_up_to(bookmark)
     local earlier = redis.call('XRANGE', stream, '-', info['last-delivered-id'], 'COUNT', 1)
     -- START moves a group back unless the stream has nothing before it.
