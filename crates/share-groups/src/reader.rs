@@ -64,7 +64,10 @@ impl Reader {
     pub async fn open(client: Arc<Client>, demand: &Demand) -> Result<Self, SourceError> {
         let coordinator = Arc::new(Coordinator::new(Arc::clone(&client)));
         let mut snapshot = offsets::snapshot(&client, &coordinator).await.map_err(classify)?;
-        if !snapshot.offline.is_empty() && (demand.bookmark.is_none() || !snapshot.has_group) {
+        // A partition without a leader cannot get its start offset.
+        let needs_starts =
+            demand.bookmark.is_none() || !snapshot.has_group || start::is_renamed(&client, demand);
+        if needs_starts && !snapshot.offline.is_empty() {
             let offline = &snapshot.offline;
             return Err(SourceError::unavailable(format!(
                 "partitions {offline:?} have no leader; start their brokers"

@@ -16,6 +16,10 @@ use crate::offsets::{self, Snapshot};
 /// The highest epoch of a group that has never had a member.
 const UNUSED_EPOCH: i32 = 1;
 
+pub(crate) fn is_renamed(client: &Client, demand: &Demand) -> bool {
+    demand.group.as_ref().is_some_and(|group| *group != client.group)
+}
+
 /// Puts a group at the bookmark unless it wrote that bookmark, in which case only an operator can have moved it.
 pub(crate) async fn resume(
     client: &Client,
@@ -23,8 +27,7 @@ pub(crate) async fn resume(
     audit: &Audit,
     demand: &Demand,
 ) -> Result<(), KrafkaError> {
-    let is_renamed = demand.group.as_ref().is_some_and(|group| *group != client.group);
-    if !is_renamed && snapshot.epoch > UNUSED_EPOCH && !audit.is_ahead_of(snapshot.epoch) {
+    if !is_renamed(client, demand) && snapshot.epoch > UNUSED_EPOCH && !audit.is_ahead_of(snapshot.epoch) {
         return Ok(());
     }
     let (mut starts, mut deleted) = (Vec::new(), Vec::new());
