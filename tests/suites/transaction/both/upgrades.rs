@@ -69,7 +69,7 @@ async fn tables_of(version: usize) -> Database<Store> {
 /// The first schema takes data through every migration. The others are the released ones and the previous one.
 #[tokio::test(flavor = "multi_thread")]
 async fn released_schemas_upgrade_under_load_without_loss() {
-    upgrade_under_load([1, 14, 22, 28, migrations().len() - 1]).await;
+    upgrade_under_load([1, 14, 22, 28, 34, migrations().len() - 1]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
