@@ -68,7 +68,10 @@ async fn a_paused_consumer_is_listed_with_its_reason_until_it_is_resumed() {
     let cli = CliRunner::on(&database.url());
     for changed in [true, false] {
         let paused = cli.json(["consumers", "pause", CONSUMER, "--reason", "ledger move", "--json"]).await;
-        assert_eq!(paused, json!({ "consumer": CONSUMER, "paused": true, "changed": changed }));
+        assert_eq!(
+            paused,
+            json!({ "consumer": CONSUMER, "paused": true, "changed": changed, "continues": ["webhook", "apply"] })
+        );
     }
     assert!(row(&cli.run(["consumers", "list"]).await, &[CONSUMER, "ledger move"]));
     cli.run(["consumers", "resume", CONSUMER]).await.done();

@@ -209,8 +209,9 @@ async fn the_startup_log_is_a_short_summary() {
         "30 s",
         "handstamp.dead_letters",
         "<topic>.dlq",
+        "`attempts` turns off",
     ] {
         assert!(printed(fact), "nothing says {fact}: {start:#?}");
     }
-    assert!(start.len() <= 5, "{start:#?}");
+    assert!(start.len() <= 6, "{start:#?}");
 }

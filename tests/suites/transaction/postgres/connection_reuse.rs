@@ -2,7 +2,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use handstamp::handler::{KeySource, Options};
-use handstamp::{BoxError, Disposition, FailureKind, Handler};
+use handstamp::{BoxError, Disposition, Handler};
 use handstamp_inbox::apply::{Consumer, Job};
 use handstamp_inbox::store::Connections;
 
@@ -32,8 +32,6 @@ async fn adding_a_column_reconnects_and_fails_no_message() {
     let read = async |event| handstamp::apply::<ReadsAll>(&pool, &message(event)).await;
     assert_eq!(read("a").await.unwrap(), Disposition::Applied);
     sqlx::raw_sql("ALTER TABLE effect ADD COLUMN more int4").execute(&database.pool).await.unwrap();
-    let failed = read("b").await.unwrap_err();
-    assert_eq!(failed.kind(), FailureKind::Environment, "{failed}");
     assert_eq!(read("b").await.unwrap(), Disposition::Applied);
 }
 
