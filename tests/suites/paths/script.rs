@@ -95,7 +95,7 @@ impl Script {
         }
     }
 
-    fn behaviour(&self, event: &Event) -> Behaviour {
+    pub fn behaviour(&self, event: &Event) -> Behaviour {
         let state = self.state();
         state.exceptions.get(&event.number).copied().unwrap_or(state.default)
     }

@@ -20,4 +20,39 @@ async fn filters(_: &mut sqlx::PgConnection) -> sqlx::Result<Reply> {
     Ok(Reply::new(201))
 }
 
+#[idempotent(
+    consumer = "reads",
+    key = idempotency_key,
+    format = connect,
+    start_at = latest,
+    on_tombstone = park,
+    on_out_of_range = earliest,
+    retention = "7 days",
+    event_time = json("/at"),
+    on_late = skip,
+    on_collision = skip,
+    inbox = by_day,
+    newer(json("/version"), per = json("/id"), equal = skip),
+)]
+async fn reads(_: &mut sqlx::PgConnection) -> sqlx::Result<Reply> {
+    Ok(Reply::new(201))
+}
+
+#[idempotent(
+    consumer = "schedules",
+    key = idempotency_key,
+    order = key,
+    sequence(json("/version"), per = json("/id"), first = 1),
+    batch = 2,
+    workers = 2,
+    retry_for = "1 hour",
+    park_limit = 5,
+    on_stuck = park,
+    on_unknown = park,
+    check = ask,
+)]
+async fn schedules(_: &mut sqlx::PgConnection) -> sqlx::Result<Reply> {
+    Ok(Reply::new(201))
+}
+
 fn main() {}
