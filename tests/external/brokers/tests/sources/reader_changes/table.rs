@@ -167,6 +167,7 @@ pub async fn record(Json(number): Json<u32>, conn: &mut SqliteConnection) -> sql
 struct Running {
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), WorkerError>>,
+    health: handstamp::Health,
 }
 
 impl Running {
@@ -175,7 +176,7 @@ impl Running {
         let pool = SqlitePool::connect_lazy_with((*pool.connect_options()).clone());
         let worker = Worker::builder(pool).consume_from::<record>(source);
         let worker = worker.with_graceful_shutdown(async { stopped.await.unwrap_or_default() });
-        Self { stop, task: tokio::spawn(worker.run()) }
+        Self { stop, health: worker.health(), task: tokio::spawn(worker.run()) }
     }
 
     /// Stops the worker once the condition holds, or returns the error with which it has ended.
@@ -277,14 +278,15 @@ impl<B: Broker> Cell<B> {
         self.send().await
     }
 
-    /// Starts a worker, and waits until it has recorded the queue.
+    /// Starts a worker, and waits until it has started and recorded the queue.
     async fn start(&self) -> Result<Running> {
         sqlx::raw_sql("UPDATE handstamp_queues SET warnings = 'stale'").execute(&self.pool).await?;
         let running = Running::start(&self.pool, self.broker.read(self.reader)?);
         let recorded = "SELECT 1 FROM handstamp_queues WHERE warnings <> 'stale'";
         eventually(async || {
             Ok(running.task.is_finished()
-                || sqlx::query(recorded).fetch_optional(&self.pool).await?.is_some())
+                || (running.health.is_serving()
+                    && sqlx::query(recorded).fetch_optional(&self.pool).await?.is_some()))
         })
         .await?;
         Ok(running)
