@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use handstamp_core::record::Record;
 use handstamp_inbox::follow_up::{self, AsTransaction, FollowUp, Job, Timer, TimerName};
-use handstamp_inbox::store::outbox::Publisher;
+use handstamp_inbox::store::outbox::EventWriter;
 use handstamp_inbox::store::outgoing::{APPLICATION, EventOrigin};
 
 /// Publishes events, enqueues jobs and sets timers inside the application's own transactions.
@@ -28,7 +28,7 @@ use handstamp_inbox::store::outgoing::{APPLICATION, EventOrigin};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Outbox {
-    publisher: Option<Arc<Publisher>>,
+    writer: Option<Arc<EventWriter>>,
 }
 
 impl Outbox {
@@ -36,11 +36,11 @@ impl Outbox {
     /// publishing worker in another process sends them.
     #[must_use]
     pub const fn without_relay() -> Self {
-        Self { publisher: None }
+        Self { writer: None }
     }
 
-    pub(crate) fn of_worker(publisher: &Arc<Publisher>) -> Self {
-        Self { publisher: Some(Arc::clone(publisher)) }
+    pub(crate) fn of_worker(writer: &Arc<EventWriter>) -> Self {
+        Self { writer: Some(Arc::clone(writer)) }
     }
 
     /// Publishes an event if and only if `transaction` commits. Returns the event's id, by default a version 7 UUID.
@@ -111,7 +111,7 @@ impl Outbox {
 
     async fn add(&self, transaction: &mut impl AsTransaction, follow_up: FollowUp) -> sqlx::Result<String> {
         let cluster =
-            self.publisher.as_deref().filter(|_| follow_up.is_for_kafka()).and_then(Publisher::publish);
+            self.writer.as_deref().filter(|_| follow_up.is_for_kafka()).and_then(EventWriter::publish);
         let origin = EventOrigin { consumer: APPLICATION, cluster: cluster.as_deref() };
         follow_up.write(&mut *transaction.session(), origin, None).await
     }

@@ -24,7 +24,7 @@ use handstamp_flow::relay::{RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outbox::route::agree;
-use handstamp_inbox::store::outbox::{LockedEvents, NotLocked, Publisher, RefusedEvent, WaitingEvent};
+use handstamp_inbox::store::outbox::{EventWriter, LockedEvents, NotLocked, RefusedEvent, WaitingEvent};
 
 /// The timeout for broker acknowledgements. Twice this must fit in a relay's lease.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -118,8 +118,8 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
 
     /// Makes this a worker's relay, which claims the outbox's route once that worker has published.
     #[must_use]
-    pub fn of_worker(mut self, health: &Health, publisher: &Arc<Publisher>) -> Self {
-        self.route.publisher = Arc::clone(publisher);
+    pub fn of_worker(mut self, health: &Health, writer: &Arc<EventWriter>) -> Self {
+        self.route.writer = Arc::clone(writer);
         self.route.health = health.clone();
         self
     }

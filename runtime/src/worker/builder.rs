@@ -67,7 +67,7 @@ impl Worker {
                 enqueued: Vec::new(),
                 pruned: Vec::new(),
                 has_outbox: false,
-                publisher: Arc::default(),
+                writer: Arc::default(),
                 has_server: false,
                 max_connections: None,
                 intervals: Intervals::default(),
@@ -165,7 +165,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// `.kafka(…)`, and to its sinks. Such a worker needs no handler.
     pub fn outbox(&mut self) -> Outbox {
         self.config.has_outbox = true;
-        Outbox::of_worker(&self.config.publisher)
+        Outbox::of_worker(&self.config.writer)
     }
 
     /// Makes the worker plan with this many of the pool's connections, and leave the rest to the application.

@@ -13,7 +13,7 @@ use crate::queue::AnySource;
 use handstamp_core::sink::{KAFKA, check_destination};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox::Publisher;
+use handstamp_inbox::store::outbox::EventWriter;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
 
@@ -35,7 +35,7 @@ pub(super) struct WorkerConfig<DB: Store> {
     pub(super) pruned: Vec<&'static str>,
     /// Whether application code publishes through this worker.
     pub(super) has_outbox: bool,
-    pub(super) publisher: Arc<Publisher>,
+    pub(super) writer: Arc<EventWriter>,
     /// Whether a server runs with the worker, and probably shares its pool.
     pub(super) has_server: bool,
     pub(super) max_connections: Option<u32>,

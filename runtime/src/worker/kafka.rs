@@ -14,7 +14,7 @@ use handstamp_kafka::Kafka;
 impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// Sets the Kafka configuration.
     pub fn kafka(mut self, kafka: Kafka) -> Self {
-        self.config.publisher.set_cluster(kafka.brokers());
+        self.config.writer.set_cluster(kafka.brokers());
         self.config.log.kafka = Some(kafka);
         self
     }

@@ -43,7 +43,7 @@ pub(super) async fn start<DB: Store>(
     let consumers = WorkerConsumer::all(&config);
     if config.publishes() {
         config
-            .publisher
+            .writer
             .register(&config.pool, consumers.iter().map(|consumer| consumer.handler.name()).collect());
     }
     for consumer in consumers.iter() {
@@ -133,7 +133,7 @@ fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks
     if let Some(kafka) = config.log.kafka.as_ref().filter(|_| config.publishes()) {
         let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(kafka));
         let relay = OutboxRelay::to_kafka(&config.pool, kafka.brokers(), sink);
-        tasks.maintain(relay.woken_by(known).of_worker(&config.health, &config.publisher));
+        tasks.maintain(relay.woken_by(known).of_worker(&config.health, &config.writer));
     }
     for (destination, sink) in config.sinks.drain(..) {
         tasks.maintain(OutboxRelay::new(&config.pool, &destination, sink).woken_by(known));

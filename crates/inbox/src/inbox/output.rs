@@ -8,7 +8,7 @@ use crate::failure::{Condition, Failure};
 use crate::follow_up::{self, FollowUp, Job, RecordedStep, Timer, TimerName};
 use crate::request::{Identity, Reply};
 use crate::store::effects::PendingOutput;
-use crate::store::outbox::Publisher;
+use crate::store::outbox::EventWriter;
 use crate::store::outgoing::EventOrigin;
 use crate::store::role::Role;
 use crate::store::sql::{SqlxSession, within};
@@ -105,7 +105,7 @@ impl<DB: Store> Inbox<DB> {
         self.switch_role(Role::Worker).await?;
         let cluster = follow_up
             .is_for_kafka()
-            .then(|| Publisher::of(self.transaction.pool(), self.consumer)?.publish())
+            .then(|| EventWriter::of(self.transaction.pool(), self.consumer)?.publish())
             .flatten();
         let origin = EventOrigin { consumer, cluster: cluster.as_deref() };
         let written =

@@ -11,7 +11,7 @@ use handstamp_core::sink::{RefusalScope, Sent, Sink};
 use handstamp_flow::relay::{Admission, ClusterNames, cluster_of};
 use handstamp_inbox::store::consumers::in_shell;
 use handstamp_inbox::store::outbox::route::{Agreement, OwnRoute};
-use handstamp_inbox::store::outbox::{Publisher, WaitingEvent};
+use handstamp_inbox::store::outbox::{EventWriter, WaitingEvent};
 
 #[derive(Default)]
 pub(super) struct RouteCheck {
@@ -22,7 +22,7 @@ pub(super) struct RouteCheck {
     /// The sink's bootstrap servers.
     pub(super) address: String,
     /// Writes the events of the relay's worker.
-    pub(super) publisher: Arc<Publisher>,
+    pub(super) writer: Arc<EventWriter>,
     /// Set if the last comparison found the routes equal.
     agreed: Option<ClusterNames>,
     pub(super) conflict: Option<Problem>,
@@ -35,7 +35,7 @@ impl RouteCheck {
             self.own = sink.outbox_route().await.map_err(|error| report(&*error))?;
             self.is_resolved = true;
             if let Some(id) = self.own.as_deref().map(cluster_of).filter(|id| !id.is_empty()) {
-                self.publisher.set_cluster(id);
+                self.writer.set_cluster(id);
             }
         }
         Ok(())
@@ -50,7 +50,7 @@ impl RouteCheck {
         Some(OwnRoute {
             route: self.own.as_deref()?,
             address: &self.address,
-            has_published: self.publisher.has_published(),
+            has_published: self.writer.has_published(),
         })
     }
 

@@ -6,16 +6,16 @@
 
 pub mod admin;
 mod depth;
-mod publisher;
 mod relay_leases;
 pub mod route;
+mod writer;
 
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
 use uuid::Uuid;
 
 pub use self::depth::{Depth, depth, depths};
-pub use self::publisher::Publisher;
+pub use self::writer::EventWriter;
 use super::Store;
 
 use super::dialect::Dialect;

@@ -51,7 +51,7 @@ pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Fai
         if !timers.is_empty() || held_back.len() == known || held_back.len() > MAX_HELD_BACK {
             break (transaction, timers);
         }
-        // The whole batch must wait. Leave it to whoever has its predecessors, and search for other keys.
+        // The whole batch must wait. Leave it to the process that has its predecessors, and search for other keys.
         transaction.commit().await?;
     };
     let session = &mut SqlxSession::<DB>(transaction.connection());
