@@ -34,11 +34,12 @@ type Running<'a> = BoxFuture<'a, Result<JobDone, JobFailure>>;
 type Run<DB> =
     for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a [&'a Message], &'a Job, Cancel<'a>) -> Running<'a>;
 type Apply<DB> = for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a Message, Cancel<'a>) -> Running<'a>;
+type Start<DB> = for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>) -> BoxFuture<'a, Result<(), Failure>>;
 
 struct EntryPoints<DB: Store> {
     run: Run<DB>,
     apply: Apply<DB>,
-    start: for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>) -> BoxFuture<'a, Result<(), Failure>>,
+    start: Start<DB>,
 }
 
 impl<DB: Store> EntryPoints<DB> {
