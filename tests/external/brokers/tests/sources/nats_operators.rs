@@ -105,7 +105,8 @@ async fn a_bookmark_does_not_vouch_for_what_an_edit_passed_over() -> Result<()> 
 async fn a_bookmark_without_subjects_skips_nothing() -> Result<()> {
     let (queue, mut resumed) = filtered().await?;
     // Version 0.1.2 stores three words.
-    resumed.bookmark = resumed.bookmark.map(|bookmark| Vec::from_iter(bookmark.split(' ').take(3)).join(" "));
+    resumed.bookmark =
+        resumed.bookmark.map(|bookmark| bookmark.split(' ').take(3).collect::<Vec<_>>().join(" "));
     queue.call_consumer("DELETE", None).await?;
     configure(&queue, json!({})).await?;
     refuses(queue.source()?, &resumed, "would repeat").await?;
