@@ -131,8 +131,15 @@ impl Session {
         // A worker that has lost the pin would return its successor's messages.
         if pin.is_some() || !self.consumer.opened.config.is_pinned() {
             if !subjects.is_empty() {
-                let noted = Returned::new(&self.consumer, &subjects).await.ok();
-                *lock(returned) = noted;
+                match Returned::new(&self.consumer, &subjects).await {
+                    Ok(noted) => *lock(returned) = Some(noted),
+                    Err(error) => tracing::warn!(
+                        stream = self.consumer.spec.stream,
+                        messages = subjects.len(),
+                        %error,
+                        "failed to check whether the stream still has the unfinished messages"
+                    ),
+                }
             }
             self.send(&subjects.iter().collect::<Vec<_>>(), "-NAK").await?;
         }
