@@ -62,6 +62,15 @@ fn only_the_store_contains_sql() {
     assert_confined(SQL, "runtime/src", &["runtime/src/testing/conformance"]);
 }
 
+#[test]
+fn one_module_writes_held_messages() {
+    for table in ["handstamp.dead_letters", "handstamp_dead_letters"] {
+        let writes = ["INSERT INTO", "UPDATE", "DELETE FROM"].map(|verb| format!("{verb} {table}"));
+        let writes = writes.each_ref().map(String::as_str);
+        assert_confined(&writes, "crates/inbox/src", &["crates/inbox/src/store/dead_letters/transitions"]);
+    }
+}
+
 /// Through `store::schema`, which puts the schema's name in.
 #[test]
 fn c23_no_statement_hard_codes_the_schema() {

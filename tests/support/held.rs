@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use handstamp::Store;
 use handstamp_flow::Millis;
-use handstamp_flow::queue::HeldSearch;
+use handstamp_flow::held::HeldSearch;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::DeadLetter;
 use handstamp_inbox::store::held::{self, LeaseRequest};
@@ -22,18 +22,24 @@ pub async fn lease_next<DB: Store>(
         consumer,
         count: 1,
         retries: 1,
+        is_failing: false,
         almost_due: &[],
         successors: (0, 0),
         follows_versions: false,
         duration,
-        finished: &[],
         now: Millis(0),
     };
     for request in [LeaseRequest { count: 0, ..request }, LeaseRequest { retries: 0, ..request }] {
-        if let Some(mut chain) =
-            held::lease(pool, &mut HeldSearch::default(), request).await.expect("a lease").pop()
-        {
-            return chain.pop();
+        // Each request gives one key its turn.
+        let mut search = HeldSearch::new(Millis(1));
+        loop {
+            if let Some(mut chain) = held::lease(pool, &mut search, request).await.expect("a lease").pop() {
+                return chain.pop();
+            }
+            let has_more = if request.count == 0 { search.has_retries() } else { search.has_backlog() };
+            if !has_more {
+                break;
+            }
         }
     }
     None

@@ -141,6 +141,12 @@ impl Running {
         self.ended().await
     }
 
+    /// Drops the worker without a shutdown, so that it gives nothing back.
+    pub async fn kill(self) {
+        self.run.abort();
+        let _cancelled = self.run.await;
+    }
+
     /// Waits until `run` returns, by itself or because it was asked to.
     ///
     /// # Errors

@@ -77,6 +77,8 @@ pub struct JobReport {
     pub uses_snapshot: bool,
     /// Whether the culprit must wait for held messages of its ordering unit. That is no failure.
     pub is_behind_stored: bool,
+    /// Whether the first of those has failed.
+    pub is_behind_failed: bool,
     /// Whether the handler asked to be called again after `retry_after`, without failing.
     pub is_postponed: bool,
     /// How many of its last records it left for the next job, because it ran out of time.

@@ -4,11 +4,12 @@ use sqlx::Pool;
 use tracing::debug;
 
 use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::transitions;
 use handstamp_inbox::store::{Store, replays};
 
 /// Makes a consumer's scheduled retries due now.
 pub async fn retry_parked<DB: Store>(pool: Pool<DB>, consumer: ConsumerId) {
-    if let Err(error) = replays::retry_now(&pool, consumer).await {
+    if let Err(error) = transitions::retry_now(&pool, consumer).await {
         debug!(%error, "failed to bring retries forward; they run as scheduled");
     }
 }

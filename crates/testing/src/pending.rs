@@ -1,5 +1,6 @@
 //! Runs follow-up work in the caller's task, one message at a time.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::handler::OnFailure;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
 use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
+use handstamp_inbox::store::transitions;
 use handstamp_inbox::store::{Connections, Store, consumers, replays, timers};
 use handstamp_inbox::{migrate, retention};
 
@@ -40,6 +42,7 @@ pub async fn run_until_idle<DB: Store>(
     migrate::migrate(pool).await?;
     for Subscriber { consumer, .. } in subscribers {
         let id = consumers::register(pool, &consumer.registration(None, &[])).await?;
+        consumers::declare_job_order(pool, id, consumer.spec().options.order).await?;
         retention::declare_option(pool, id, consumer.options().retention).await?;
     }
     let mut run = PendingRun { pool, subscribers, rounds: 0, messages: 0 };
@@ -65,14 +68,23 @@ struct PendingRun<'a, DB: Store> {
 impl<DB: Store> PendingRun<'_, DB> {
     async fn run_jobs(&mut self) -> Result<(), Failure> {
         let stored = Selection { reason: Some(Reason::Stored.as_str().to_owned()), ..Selection::default() };
-        let letters = dead_letters::select(self.pool, &stored, u32::MAX).await?;
-        for letter in letters.iter().rev().filter(|letter| letter.is_job()) {
+        let mut letters = dead_letters::select(self.pool, &stored, u32::MAX).await?;
+        letters.extend(dead_letters::select(self.pool, &Selection::default(), u32::MAX).await?);
+        letters.sort_unstable_by_key(|letter| letter.id);
+        let mut blocked = BTreeSet::new();
+        for letter in &letters {
+            let key = letter.order_key.as_ref().map(|key| (&letter.consumer, key));
+            // A key's job that was postponed stays in its place.
+            let may_run = letter.is_job() && key.is_none_or(|key| letter.is_due && !blocked.contains(&key));
             let owner =
                 self.subscribers.iter().find(|subscriber| subscriber.consumer.name() == letter.consumer);
-            if let Some(Subscriber { consumer, .. }) = owner {
+            if let Some(Subscriber { consumer, .. }) = owner.filter(|_| may_run) {
                 self.count(consumer.name())?;
-                run_job(self.pool, consumer, letter).await?;
+                if run_job(self.pool, consumer, letter).await? {
+                    continue;
+                }
             }
+            blocked.extend(key);
         }
         Ok(())
     }
@@ -110,20 +122,23 @@ impl<DB: Store> PendingRun<'_, DB> {
     }
 }
 
+/// Returns whether the job has finished.
 async fn run_job<DB: Store>(
     pool: &Pool<DB>,
     consumer: &Consumer<DB>,
     letter: &DeadLetter,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let attempt = letter.attempts.unsigned_abs() + 1;
     let job = Job { attempt, origin: Origin::replay(letter.id), ..Job::direct() };
     let result = consumer.run(&Connections::of(pool), &[&letter.message()], &job, Box::pin(pending())).await;
-    let Err(JobFailure { failure, .. }) = result else { return Ok(()) };
+    let Err(JobFailure { failure, .. }) = result else { return Ok(true) };
     if let Some(delay) = failure.postponed_for() {
-        timers::postpone(pool, letter, delay).await
+        timers::postpone(pool, letter, delay).await.map(|()| false)
     } else if failure.kind() == FailureKind::Rejected && consumer.options().on_failure == OnFailure::Park {
         let reason = failure.reason().unwrap_or(Reason::Rejected);
-        replays::mark_dead(pool, letter.id, reason, &report(&failure), attempt, None, false).await
+        transitions::mark_dead(pool, letter.id, reason, &report(&failure), attempt, None, true)
+            .await
+            .map(|()| false)
     } else {
         Err(failure)
     }

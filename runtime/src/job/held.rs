@@ -18,6 +18,7 @@ use handstamp_inbox::apply::{
 };
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::store::dead_letters::DeadLetter;
+use handstamp_inbox::store::transitions;
 use handstamp_inbox::store::{Store, replays, retries};
 use handstamp_ops::report::{HeldFailure, JobInfo};
 use handstamp_ops::{circuit, spans};
@@ -150,30 +151,24 @@ impl<DB: Store> JobRunner<DB> {
         }
     }
 
-    /// Leaves a unit to its live messages after a retry has held it for long, and failed. The row `spared` keeps its
-    /// lease. Returns the shortest delay of that retry itself.
+    /// Leaves a unit to its live messages after a retry has held it for long, and failed.
     pub(crate) async fn rest_unit(
         &self,
         held: &HeldJob<'_>,
         failed: &JobFailure,
-        spared: i64,
         cancel: &watch::Receiver<bool>,
-    ) -> Option<Duration> {
+    ) {
         let is_exclusive = held.job.held().is_some_and(|held| held.rows[0].route == Some(Route::Held));
         let was_called = failed.in_handler || failed.failure.reason().is_some();
         let rest =
             unit_rest(held.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);
         if let Some(rest) = rest
-            && let Err(error) = until_abandoned(
-                cancel,
-                retries::rest_unit(&self.context.pool, self.id, held.letters[0], spared, rest),
-            )
-            .await
+            && let Err(error) =
+                until_abandoned(cancel, transitions::rest_unit(&self.context.pool, held.letters[0].id, rest))
+                    .await
         {
             debug!(%error, "failed to postpone a unit's retries; they run as scheduled");
         }
-        // Its delay is rounded down to seconds, and must end after those of the others.
-        rest.map(|rest| rest + Duration::from_secs(1)).max(failed.failure.retry_after())
     }
 
     /// Records a failure, and leaves the row open for a scheduled retry or an operator. Returns whether it will be retried.
@@ -189,12 +184,12 @@ impl<DB: Store> JobRunner<DB> {
             .and_then(|age| options.retry_schedule()?.delay(age.into()));
         let retry_in = delay.map(|delay| Duration::from(delay).max(retry_after.unwrap_or_default()));
         if letter.has_reason(Reason::Stored) {
-            let is_by_key =
-                letter.message_key.is_some() && options.order.is_by_key(options.workers.is_some());
+            let is_by_key = letter.is_job()
+                || (letter.message_key.is_some() && options.order.is_by_key(options.workers.is_some()));
             let blocks = is_by_key && reason != Reason::Filter;
-            replays::mark_dead(pool, letter.id, reason, error, attempts, retry_in, blocks).await?;
+            transitions::mark_dead(pool, letter.id, reason, error, attempts, retry_in, blocks).await?;
         } else {
-            replays::failed(pool, letter.id, reason, error, retry_in).await?;
+            transitions::replay_failed(pool, letter.id, reason, error, retry_in).await?;
         }
         let key = self.consumer.logged_key(message);
         let failure = HeldFailure {

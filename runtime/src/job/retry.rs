@@ -79,7 +79,8 @@ impl<DB: Store> JobRunner<DB> {
             }
             Err(failed) => failed,
         };
-        let retry_after = self.rest_unit(job, &failed, request.job.rank(0).id, request.cancel).await;
+        self.rest_unit(job, &failed, request.cancel).await;
+        let retry_after = failed.failure.retry_after();
         match (failed.failure.kind(), failed.failure.reason()) {
             (FailureKind::TransactionEnded, _) => {
                 statement(request, self.park_in_doubt(messages, &failed.failure)).await?;

@@ -315,6 +315,7 @@ impl<DB: Store> BrokerFeed<DB> {
         let Delivery { message, receipt, order, redelivered, deliveries, identity, malformed, .. } = delivery;
         let unit = self.binding.consumer.spec().options.order.unit(order.as_deref(), message.key());
         let arrival = Arrival {
+            key: None,
             unit: unit.map(|unit| OrderKey(self.hasher.hash_one(unit))),
             bytes: message.expanded_size(),
             redelivered,

@@ -257,6 +257,12 @@ impl<F: Feed> QueueDriver<F> {
                 self.writes.spawn(async move { feed.defer(&item, failures, &error, delay.into()).await });
                 self.forget(ticket);
             }
+            QueueAction::GiveBack(tickets) => {
+                let items = self.items(&tickets);
+                self.writes.spawn(async move { drop(feed.settle(&items, Settle::Release).await) });
+                tickets.into_iter().for_each(|ticket| self.forget(ticket));
+            }
+            QueueAction::Circuit { is_open } => feed.set_circuit(is_open),
             QueueAction::Forget(ticket) => self.forget(ticket),
             QueueAction::Close(tickets) => {
                 let items = self.items(&tickets);

@@ -174,6 +174,9 @@ pub(crate) trait Feed: Send + Sync + 'static {
     /// Schedules a retry. Called only if the configuration has `defer_after`.
     async fn defer(&self, _item: &Item<Self::Receipt>, _failures: u32, _error: &str, _delay: Duration) {}
 
+    /// Reports the circuit breaker's state. Called only if the configuration has `defer_after`.
+    fn set_circuit(&self, _is_open: bool) {}
+
     /// Names a message for the operator.
     fn describe(&self, item: &Item<Self::Receipt>) -> String;
 

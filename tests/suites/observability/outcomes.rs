@@ -21,7 +21,8 @@ use crate::fixture::{Gate, MetricsFixture, SECRET, Scrape, logged};
 use crate::once::run_once;
 
 const SOON: Duration = Duration::from_mins(1);
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Outlasts a slow failure and the rest that follows it.
+const PATIENCE: Duration = Duration::from_secs(3);
 const BREAK: &str = "ALTER TABLE effects ADD CONSTRAINT broken CHECK (event LIKE 'good%') NOT VALID";
 const REPAIR: &str = "ALTER TABLE effects DROP CONSTRAINT broken";
 
@@ -46,13 +47,14 @@ handler!(by_key, "outcomes-by-key", order = key);
 handler!(called, "outcomes-called");
 handler!(stalled, "outcomes-stalled");
 handler!(stored, "outcomes-stored", mode = stored, workers = 1);
+handler!(one_subject, "outcomes-subject", mode = stored);
 
 fn event(id: &str) -> Message {
     Message::builder().header("event_id", id).key(id).payload("{}").build()
 }
 
 async fn start(worker: WorkerBuilder<Postgres, ()>) -> (Health, Running) {
-    let poll = PATIENCE / 5;
+    let poll = Duration::from_millis(200);
     let intervals =
         Intervals { inspect: poll, replay_poll: poll, retrying: PATIENCE, ..Intervals::default() };
     let health = worker.health();
@@ -245,6 +247,24 @@ async fn a_consumer_whose_messages_are_all_blocked_is_not_ready() {
     })
     .await;
     queue.publish(&event("good"));
+    until_problems(&health, <[_]>::is_empty).await;
+    running.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stored_consumer_whose_only_key_is_blocked_is_not_ready() {
+    let fixture = MetricsFixture::new().await;
+    let queue = MemoryQueue::new("subject");
+    for id in std::iter::once("reject".to_owned()).chain((0..200).map(|number| number.to_string())) {
+        queue.publish(&Message::builder().header("event_id", id).key("subject").payload("{}").build());
+    }
+    let worker = Worker::builder(fixture.pool.clone()).consume_from::<one_subject>(queue.source());
+    let (health, running) = start(worker).await;
+    until_problems(&health, |problems| {
+        matches!(problems, [Problem::Backlog { reason, .. }] if reason.contains("behind failed ones"))
+    })
+    .await;
+    fixture.execute("DELETE FROM handstamp.dead_letters WHERE reason = 'rejected'").await;
     until_problems(&health, <[_]>::is_empty).await;
     running.stop().await.unwrap();
 }

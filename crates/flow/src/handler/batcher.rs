@@ -94,9 +94,10 @@ impl<M: Copy + Ord> Batcher<M> {
         }
         match outcome {
             Outcome::Environment => self.aborted(batch.len()),
-            _ if is_failure && !self.is_rerun(batch) => self.sizer.handler_failed(),
+            // A postponement discards the batch's claims, as a failure does.
+            _ if report.is_postponed || (is_failure && !self.is_rerun(batch)) => self.sizer.handler_failed(),
             Outcome::Cancelled if report.culprit.is_some() => {}
-            _ if is_failure || report.is_behind_stored || report.is_postponed => {}
+            _ if is_failure || report.is_behind_stored => {}
             _ => return,
         }
         match report.culprit.filter(|index| *index < batch.len() && !report.conflict) {

@@ -1,6 +1,7 @@
 //! Distinguishes an outage of a handler's dependency from individual bad messages.
 
-use crate::Millis;
+use super::recent_keys::RecentKeys;
+use crate::{Millis, OrderKey};
 
 /// The breaker opens at this score.
 /// One bad message scores at most two, so it never opens the breaker.
@@ -13,13 +14,13 @@ const MAX_PROBE_DELAY: Millis = Millis(5_000);
 /// How long an open breaker holds every message before it lets one be parked. Doubles each time.
 const FIRST_HOLD: Millis = Millis(30_000);
 const MAX_HOLD: Millis = Millis(120_000);
-/// How long an open breaker still counts as holding messages back after one was parked as `blocked`.
+/// How long a message that was left in the database, or a success, describes an open breaker.
 const BLOCKING: Millis = Millis(30_000);
 
 /// The circuit breaker of one handler. `M` identifies a message.
 ///
 /// A message adds one to the score when it first fails and one when it runs out of attempts; a message that is applied
-/// subtracts one. While the breaker is open, failed messages are held instead of parked, and retried one at a time.
+/// subtracts one. The messages of one key add one in all, so it takes five keys to open the breaker. While the breaker is open, failed messages are held instead of parked, and retried one at a time.
 ///
 /// The held messages may all be bad, with good ones queued behind them. So from time to time one is released to be
 /// parked, which lets its successor run. Its [`RetrySchedule`](crate::RetrySchedule) then takes over.
@@ -27,41 +28,69 @@ const BLOCKING: Millis = Millis(30_000);
 pub struct CircuitBreaker<M> {
     score: usize,
     last_failure: Millis,
+    failed_keys: RecentKeys,
     open: Option<Open<M>>,
 }
 
 #[derive(Debug)]
 struct Open<M> {
-    probe_at: Millis,
-    probe_delay: Millis,
+    probes: Probes,
     release_at: Millis,
     hold: Millis,
     released: Option<M>,
     blocking_until: Millis,
+    succeeding_until: Millis,
+}
+
+/// The times of an open breaker's retries, which get further apart.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Probes {
+    pub(crate) next: Millis,
+    delay: Millis,
+}
+
+impl Probes {
+    pub(crate) fn new(now: Millis) -> Self {
+        Self { next: now + FIRST_PROBE_DELAY, delay: FIRST_PROBE_DELAY }
+    }
+
+    pub(crate) fn started(&mut self, now: Millis) {
+        self.delay = MAX_PROBE_DELAY.min(self.delay + self.delay);
+        self.next = now + self.delay;
+    }
 }
 
 impl<M> Default for CircuitBreaker<M> {
     fn default() -> Self {
-        Self { score: 0, last_failure: Millis(0), open: None }
+        Self { score: 0, last_failure: Millis(0), failed_keys: RecentKeys::default(), open: None }
     }
 }
 
 impl<M: Copy + PartialEq> CircuitBreaker<M> {
     /// Records that a message failed on try `attempt` of `attempts`. Returns whether to hold it until a probe is due.
-    pub fn failed(&mut self, now: Millis, message: M, attempt: u32, attempts: u32) -> bool {
+    pub fn failed(
+        &mut self,
+        now: Millis,
+        message: M,
+        key: Option<OrderKey>,
+        attempt: u32,
+        attempts: u32,
+    ) -> bool {
         if attempt == 1 && now >= self.last_failure + QUIET {
             *self = Self::default();
         }
         self.last_failure = now;
-        self.score = MAX_SCORE.min(self.score + usize::from(attempt == 1 || attempt == attempts));
+        let counts =
+            (attempt == 1 || attempt == attempts) && key.is_none_or(|key| self.failed_keys.insert(key));
+        self.score = MAX_SCORE.min(self.score + usize::from(counts));
         if self.score >= OPEN_AT {
             let open = self.open.get_or_insert(Open {
-                probe_at: now + FIRST_PROBE_DELAY,
-                probe_delay: FIRST_PROBE_DELAY,
+                probes: Probes::new(now),
                 release_at: now + FIRST_HOLD,
                 hold: FIRST_HOLD,
                 released: None,
                 blocking_until: now,
+                succeeding_until: now,
             });
             if now >= open.release_at {
                 open.hold = MAX_HOLD.min(open.hold + open.hold);
@@ -75,7 +104,12 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
     }
 
     /// Records that messages were applied, on a retry or at once. Returns whether that closes the breaker.
-    pub fn succeeded(&mut self, messages: usize, on_retry: bool) -> bool {
+    pub fn succeeded(&mut self, now: Millis, messages: usize, on_retry: bool) -> bool {
+        // Each success takes back a key's point, so the key may earn it again.
+        self.failed_keys = RecentKeys::default();
+        if let Some(open) = &mut self.open {
+            open.succeeding_until = now + BLOCKING;
+        }
         self.score = if on_retry { 0 } else { self.score.saturating_sub(messages) };
         self.score < OPEN_AT && self.open.take().is_some()
     }
@@ -87,16 +121,19 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
         }
     }
 
-    /// Returns whether it is open and messages keep being blocked. With `order = key`, it may then hold none.
+    /// Returns whether it is open, no call has succeeded lately, and messages wait: in the database, or at the worker if
+    /// `is_retrying`.
     #[must_use]
-    pub fn is_blocking(&self, now: Millis) -> bool {
-        self.open.as_ref().is_some_and(|open| now < open.blocking_until)
+    pub fn is_holding(&self, now: Millis, is_retrying: bool) -> bool {
+        self.open
+            .as_ref()
+            .is_some_and(|open| open.succeeding_until <= now && (is_retrying || now < open.blocking_until))
     }
 
     /// Returns when the next held message may be retried, or `None` if the breaker is closed.
     #[must_use]
     pub fn probe_at(&self) -> Option<Millis> {
-        self.open.as_ref().map(|open| open.probe_at)
+        self.open.as_ref().map(|open| open.probes.next)
     }
 
     /// Returns whether it is open.
@@ -108,10 +145,9 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
     /// Returns whether a held message may be retried now, and if so schedules the next probe.
     pub fn admit(&mut self, now: Millis) -> bool {
         let Some(open) = &mut self.open else { return true };
-        let is_due = now >= open.probe_at;
+        let is_due = now >= open.probes.next;
         if is_due {
-            open.probe_delay = MAX_PROBE_DELAY.min(open.probe_delay + open.probe_delay);
-            open.probe_at = now + open.probe_delay;
+            open.probes.started(now);
         }
         is_due
     }

@@ -116,14 +116,15 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         }
         let may_be_outage =
             options.circuit_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
-        let decision =
-            if may_be_outage && self.breaker.failed(now, job.first, job.attempt, options.retry.attempts) {
-                self.throttle(*retry).charge(now, 1);
-                retry.hold(report)
-            } else {
-                let report = JobReport { in_handler: report.in_handler && job.messages == 1, ..report };
-                retry.failed(options.retry, outcome, report, self.seed, job.id)
-            };
+        let decision = if may_be_outage
+            && self.breaker.failed(now, job.first, job.key, job.attempt, options.retry.attempts)
+        {
+            self.throttle(*retry).charge(now, 1);
+            retry.hold(report)
+        } else {
+            let report = JobReport { in_handler: report.in_handler && job.messages == 1, ..report };
+            retry.failed(options.retry, outcome, report, self.seed, job.id)
+        };
         match (decision, options.defer_after.filter(|_| is_failure && !retry.park)) {
             (RetryDecision::Stop, _) => Verdict::Stop,
             (RetryDecision::Park, _) => Verdict::Park,
@@ -152,7 +153,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         if report.applied > 0 {
             self.throttles = Default::default();
         }
-        let ends_outage = report.applied > 0 && self.breaker.succeeded(report.applied, attempt > 1);
+        let ends_outage = report.applied > 0 && self.breaker.succeeded(now, report.applied, attempt > 1);
         // The few messages that an open breaker releases must not end the worker in a long outage.
         let limit = options.park_limit.filter(|_| attempt <= 1 || !self.breaker.is_open());
         let tried = messages.saturating_sub(report.blocked);
@@ -214,9 +215,9 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         self.breaker.is_open()
     }
 
-    /// Returns whether the breaker is open, and has recently left messages waiting in the database.
-    pub(crate) fn is_circuit_blocking(&self, now: Millis) -> bool {
-        self.breaker.is_blocking(now)
+    /// See [`CircuitBreaker::is_holding`].
+    pub(crate) fn is_circuit_holding(&self, now: Millis, is_retrying: bool) -> bool {
+        self.breaker.is_holding(now, is_retrying)
     }
 
     pub(crate) fn mode(&self) -> BatchMode {

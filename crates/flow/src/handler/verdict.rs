@@ -1,7 +1,7 @@
 //! What a scheduler tells the handler's policy about a job, and the answer.
 
 use super::sizer::JobTimes;
-use crate::{JobId, JobReport, Millis, Outcome, RetryPolicy};
+use crate::{JobId, JobReport, Millis, OrderKey, Outcome, RetryPolicy};
 
 /// A handler's options for failures.
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +19,8 @@ pub(crate) struct FailureOptions {
 pub(crate) struct FinishedJob<M> {
     pub(crate) id: JobId,
     pub(crate) first: M,
+    /// See [`Arrival::key`](crate::queue::Arrival::key).
+    pub(crate) key: Option<OrderKey>,
     /// How many messages it ran, without those that it postponed.
     pub(crate) messages: usize,
     pub(crate) attempt: u32,

@@ -4,10 +4,17 @@ use crate::Millis;
 
 /// A sample need not count further. A count this high is assumed to grow while rows arrive and it does not fall.
 pub const MAX_COUNTED: u64 = 10_000;
-/// The growth that matters while nothing is applied.
-const MIN_OBSTRUCTED: u64 = 5;
+/// How many messages must have queued up behind others since one was applied.
+pub const MIN_OBSTRUCTED: u64 = 5;
+const COUNTED_PER_INTERVAL: u64 = 2_000;
 /// The growth that matters while keys drain. Their backlog varies by about a batch.
 const MIN_DRAINING: u64 = 100;
+
+/// Returns how long to wait after counting this many rows, so that a longer backlog costs no more per second.
+#[must_use]
+pub fn count_interval(interval: Millis, rows: u64) -> Millis {
+    Millis(interval.0 * rows.max(COUNTED_PER_INTERVAL) / COUNTED_PER_INTERVAL)
+}
 
 /// Returns whether an early message has waited so long that its gap is unlikely to close without an operator.
 #[must_use]
@@ -37,8 +44,10 @@ pub struct BacklogSample {
     pub waiting: u64,
     /// The id of the table's newest row.
     pub newest: Option<i64>,
-    /// Those behind a failed message with their order key.
+    /// Those behind a failed or postponed message with their order key.
     pub obstructed: u64,
+    /// The time in which the last [`MIN_OBSTRUCTED`] of those arrived, if there are as many.
+    pub obstructed_within: Option<Millis>,
     /// The blocked ones whose key is free again.
     pub draining: u64,
     pub due: Option<DueWork>,
@@ -50,7 +59,7 @@ pub struct BacklogSample {
 pub enum BacklogFault {
     /// Messages are due, and none finishes.
     Stalled,
-    /// Messages accumulate behind failed ones, and nothing is applied.
+    /// Messages wait behind failed or postponed ones, and nothing is applied.
     Obstructed,
     /// Blocked keys receive messages faster than they drain.
     Outpaced,
@@ -64,7 +73,9 @@ pub struct BacklogHealth {
     call_timeout: Millis,
     previous: BacklogSample,
     progress_at: Millis,
-    obstructed: Growth,
+    /// When the last application was read, and at most how old it then was. The database keeps that for only an hour.
+    applied: Option<(Millis, Millis)>,
+    obstructed_since: Option<Millis>,
     draining: Growth,
 }
 
@@ -76,19 +87,20 @@ impl BacklogHealth {
             call_timeout,
             previous: BacklogSample::default(),
             progress_at: Millis(0),
-            obstructed: Growth::default(),
+            applied: None,
+            obstructed_since: None,
             draining: Growth::default(),
         }
     }
 
-    /// Evaluates a sample. `ran_at` is when this process last finished a call for a held message, and `applied_at` when
-    /// any process last applied any message.
+    /// Evaluates a sample. `ran_at` is when this process last finished a call for a held message. `idle` is the longest
+    /// and the shortest time that may have passed since any process applied any message.
     pub fn sampled(
         &mut self,
         now: Millis,
         sample: BacklogSample,
         ran_at: Option<Millis>,
-        applied_at: Option<Millis>,
+        idle: Option<[Millis; 2]>,
     ) -> Option<BacklogFault> {
         let previous = std::mem::replace(&mut self.previous, sample);
         if sample.due != previous.due || sample.waiting < previous.waiting {
@@ -97,16 +109,26 @@ impl BacklogHealth {
         self.progress_at = self.progress_at.max(ran_at.unwrap_or_default());
         let allowed = if sample.is_leased { self.patience + self.call_timeout } else { self.patience };
         let may_grow = sample.newest > previous.newest && sample.waiting >= previous.waiting;
-        let is_obstructed =
-            self.obstructed.lasts(now, sample.obstructed, may_grow, MIN_OBSTRUCTED, self.patience);
-        let is_outpaced = self.draining.lasts(now, sample.draining, may_grow, MIN_DRAINING, self.patience);
+        self.applied = idle.map(|[longest, _]| (now, longest)).or(self.applied);
+        let is_waiting = sample.obstructed_within.is_some_and(|within| {
+            self.applied.is_none_or(|(read_at, longest)| within + read_at <= longest + now)
+        });
+        self.obstructed_since = is_waiting.then(|| self.obstructed_since.unwrap_or(now));
+        let is_obstructed = self.obstructed_since.is_some_and(|since| since + self.patience <= now);
+        let is_outpaced = self.draining.lasts(now, sample.draining, may_grow, self.patience);
         if sample.due.is_some() && self.progress_at + allowed <= now {
             Some(BacklogFault::Stalled)
-        } else if is_obstructed && applied_at.is_none_or(|at| at + self.patience <= now) {
+        } else if is_obstructed && idle.is_none_or(|[_, shortest]| shortest >= self.patience) {
             Some(BacklogFault::Obstructed)
         } else {
             is_outpaced.then_some(BacklogFault::Outpaced)
         }
+    }
+
+    /// Returns whether the last sample showed due work without progress, which the next may confirm.
+    #[must_use]
+    pub fn is_in_doubt(&self, sampled_at: Millis) -> bool {
+        self.previous.due.is_some() && self.progress_at < sampled_at
     }
 }
 
@@ -120,7 +142,7 @@ struct Growth {
 }
 
 impl Growth {
-    fn lasts(&mut self, now: Millis, count: u64, may_grow: bool, minimum: u64, patience: Millis) -> bool {
+    fn lasts(&mut self, now: Millis, count: u64, may_grow: bool, patience: Millis) -> bool {
         let is_capped = count >= MAX_COUNTED;
         if count > self.peak || (is_capped && may_grow) {
             if self.peaks.is_none() {
@@ -133,7 +155,7 @@ impl Growth {
             *self = Self { base: count, peak: count, peaks: None };
         }
         self.peaks.is_some_and(|(first, last)| first + patience <= last)
-            && (is_capped || count >= self.base + minimum)
+            && (is_capped || count >= self.base + MIN_DRAINING)
     }
 }
 
@@ -149,7 +171,7 @@ mod tests {
             let mut sample = BacklogSample::default();
             change(now, &mut sample);
             let active_at = is_busy.then_some(Millis(now));
-            (now, health.sampled(Millis(now), sample, active_at, active_at))
+            (now, health.sampled(Millis(now), sample, active_at, is_busy.then_some([Millis(0); 2])))
         });
         let mut results: Vec<_> = results.skip_while(|(_, fault)| fault.is_none()).collect();
         results.dedup_by_key(|(_, fault)| *fault);
@@ -178,13 +200,23 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_key_matters_only_if_it_grows_and_nothing_is_applied() {
-        assert_eq!(
-            changes(false, |now, it| it.obstructed = now.min(100)),
-            [(50, Some(Obstructed)), (145, None)]
-        );
-        assert_eq!(changes(true, |now, it| it.obstructed = now), []);
-        assert_eq!(changes(false, |_, it| it.obstructed = 500), []);
+    fn a_blocked_key_matters_only_while_nothing_is_applied() {
+        let burst = |now, it: &mut BacklogSample| it.obstructed_within = (now < 100).then_some(Millis(now));
+        assert_eq!(changes(false, burst), [(45, Some(Obstructed)), (100, None)]);
+        assert_eq!(changes(true, |_, it| it.obstructed_within = Some(Millis(0))), []);
+    }
+
+    #[test]
+    fn a_quiet_consumer_stays_ready_if_it_applied_a_message_after_the_blocked_ones() {
+        let mut health = BacklogHealth::new(Millis(45), Millis(30));
+        for now in 0..300 {
+            let sample =
+                BacklogSample { obstructed_within: Some(Millis(now + 20)), ..BacklogSample::default() };
+            assert_eq!(
+                health.sampled(Millis(now), sample, None, (now < 100).then_some([Millis(now); 2])),
+                None
+            );
+        }
     }
 
     #[test]

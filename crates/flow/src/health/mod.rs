@@ -8,7 +8,8 @@ mod calls;
 
 pub use acks::AckHealth;
 pub use backlog::{
-    BacklogFault, BacklogHealth, BacklogSample, DueWork, MAX_COUNTED, is_long_gap, is_overdue,
+    BacklogFault, BacklogHealth, BacklogSample, DueWork, MAX_COUNTED, MIN_OBSTRUCTED, count_interval,
+    is_long_gap, is_overdue,
 };
 pub use calls::CallHealth;
 

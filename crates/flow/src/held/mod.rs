@@ -3,12 +3,16 @@
 mod catch_up;
 mod pace;
 mod recall;
+mod search;
 mod state;
+mod turns;
 mod unit;
 
 pub use catch_up::{CatchUp, CatchUpStep, Rank, RetryResult};
 pub(crate) use pace::local_rest;
 pub use pace::{LeasePace, unit_rest};
 pub use recall::RecallBudget;
+pub use search::{HeldSearch, Page, Scan};
 pub use state::{HeldColumns, HeldState};
+pub use turns::{DuePosition, Turn, TurnKey, TurnResult};
 pub use unit::{Route, UnitAccess, UnitLocks};

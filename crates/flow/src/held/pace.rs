@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::Millis;
+use crate::handler::circuit::Probes;
 
 /// Failing retries rest for this many times their duration, which leaves other messages three quarters of the time.
 const REST: u64 = 3;
@@ -27,7 +28,6 @@ pub(crate) fn local_rest(took: Millis) -> Millis {
 /// The pace of one consumer's leases. A retry is any held message that has been tried before.
 #[derive(Debug)]
 pub struct LeasePace {
-    poll: Millis,
     slots: usize,
     max_messages: usize,
     /// How many retries may be leased at once. It grows with each success, and a failure resets it.
@@ -35,8 +35,8 @@ pub struct LeasePace {
     leased_retries: usize,
     leased_untried: usize,
     is_failing: bool,
-    /// When to look for due retries.
-    next_search: Millis,
+    /// Set while the circuit breaker is open. Retries are then leased one at a time.
+    probes: Option<Probes>,
     /// When the messages that this process deferred are due.
     deferred: BTreeSet<(Millis, i64)>,
     /// How many messages one slot runs in [`READ_AHEAD`].
@@ -47,42 +47,51 @@ pub struct LeasePace {
 
 impl LeasePace {
     #[must_use]
-    pub fn new(poll: Millis, slots: usize, max_messages: usize) -> Self {
+    pub fn new(slots: usize, max_messages: usize) -> Self {
         Self {
-            poll,
             slots,
             max_messages,
             window: slots,
             leased_retries: 0,
             leased_untried: 0,
             is_failing: false,
-            next_search: Millis(0),
+            probes: None,
             deferred: BTreeSet::new(),
             read_ahead: 0,
             suspects: 0,
         }
     }
 
-    /// Returns when retries are next leased, or `None` until one of the leased ones ends.
+    /// Returns from when retries may be leased, or `None` until one of the leased ones ends.
     #[must_use]
     pub fn retries_at(&self) -> Option<Millis> {
-        let due = self.deferred.first().map_or(self.next_search, |(at, _)| self.next_search.min(*at));
-        (self.leased_retries < self.window).then_some(due)
+        (self.leased_retries < self.window).then(|| self.probes.map_or(Millis(0), |probes| probes.next))
     }
 
     /// Returns how many retries to lease now, up to `room`.
     #[must_use]
     pub fn retries(&self, now: Millis, room: usize) -> usize {
-        if self.retries_at().is_none_or(|at| now < at) {
-            return 0;
+        match self.retries_at() {
+            Some(at) if at <= now && self.probes.is_some() => room.min(1),
+            Some(at) if at <= now => room.min(self.window - self.leased_retries),
+            _ => 0,
         }
-        (self.window - self.leased_retries).min(room)
     }
 
-    /// Records a search for retries that began at `now`.
-    pub fn searched(&mut self, now: Millis, found_any: bool) {
-        self.deferred = self.deferred.split_off(&(now, i64::MAX));
-        self.next_search = if found_any { now } else { now + self.poll };
+    pub fn set_circuit(&mut self, now: Millis, is_open: bool) {
+        self.probes = is_open.then(|| Probes::new(now));
+    }
+
+    #[must_use]
+    pub fn is_circuit_open(&self) -> bool {
+        self.probes.is_some()
+    }
+
+    /// Records that a search has leased a retry.
+    pub fn retry_found(&mut self, now: Millis) {
+        if let Some(probes) = &mut self.probes {
+            probes.started(now);
+        }
     }
 
     /// Records that a retry is due after `delay`.
@@ -97,15 +106,16 @@ impl LeasePace {
         self.deferred.range((now, i64::MAX)..(now + Millis(1_000), i64::MAX)).map(|(_, id)| *id).collect()
     }
 
-    /// Returns whether this process knows of a retry that is due, or soon will be.
+    /// Returns when the next of the deferred messages is due.
     #[must_use]
-    pub fn expects_retry(&self) -> bool {
-        self.next_search == Millis(0) || !self.deferred.is_empty()
+    pub fn next_deferred(&self) -> Option<Millis> {
+        self.deferred.first().map(|(at, _)| *at)
     }
 
-    /// Searches at once, because retries may have become due.
-    pub fn expect_more(&mut self) {
-        self.next_search = Millis(0);
+    /// Forgets the deferred messages that are due, and returns whether there were any.
+    pub fn take_deferred(&mut self, now: Millis) -> bool {
+        let later = self.deferred.split_off(&(now, i64::MAX));
+        !std::mem::replace(&mut self.deferred, later).is_empty()
     }
 
     /// Returns how many successors to read behind each leased message, and how many in all.
@@ -136,7 +146,8 @@ impl LeasePace {
     }
 
     /// Records a committed job of this many messages, some of which were `retries`.
-    pub fn succeeded(&mut self, messages: usize, retries: usize, took: Millis) {
+    pub fn succeeded(&mut self, now: Millis, messages: usize, retries: usize, took: Millis) {
+        self.probes = self.probes.map(|_| Probes::new(now));
         self.suspects = self.suspects.saturating_sub(messages);
         let fitting = messages as u64 * READ_AHEAD.0 / took.0.max(1);
         self.read_ahead = usize::try_from(fitting).unwrap_or(usize::MAX).min(self.max_messages);
@@ -165,8 +176,8 @@ mod tests {
 
     #[test]
     fn failing_retries_are_not_prefetched() {
-        let mut pace = LeasePace::new(Millis(250), 8, 1_000);
-        pace.succeeded(60, 60, Millis(10));
+        let mut pace = LeasePace::new(8, 1_000);
+        pace.succeeded(Millis(0), 60, 60, Millis(10));
         assert_eq!(pace.retries(Millis(0), 64), 64);
         pace.retry_failed();
         assert_eq!(pace.retries(Millis(0), 64), 8);
@@ -176,21 +187,38 @@ mod tests {
 
     #[test]
     fn rescued_suspects_are_not_read_ahead() {
-        let mut pace = LeasePace::new(Millis(250), 1, 1_000);
+        let mut pace = LeasePace::new(1, 1_000);
         pace.suspect(2);
-        pace.succeeded(1, 0, Millis(10));
+        pace.succeeded(Millis(0), 1, 0, Millis(10));
         assert_eq!(pace.successors(), (0, 0));
-        pace.succeeded(1, 0, Millis(10));
+        pace.succeeded(Millis(0), 1, 0, Millis(10));
         assert_eq!(pace.successors(), (25, 25));
     }
 
     #[test]
     fn a_short_delay_does_not_wait_for_the_poll() {
-        let mut pace = LeasePace::new(Millis(2_000), 1, 1_000);
+        let mut pace = LeasePace::new(1, 1_000);
         pace.deferred(Millis(0), 1, Millis(100));
-        pace.searched(Millis(50), false);
-        assert_eq!(pace.retries_at(), Some(Millis(101)));
-        pace.searched(Millis(101), false);
-        assert_eq!(pace.retries_at(), Some(Millis(2_101)));
+        assert!(!pace.take_deferred(Millis(50)));
+        assert_eq!(pace.next_deferred(), Some(Millis(101)));
+        assert!(pace.take_deferred(Millis(101)));
+        assert_eq!(pace.next_deferred(), None);
+    }
+
+    #[test]
+    fn an_outage_gets_fewer_retries_as_it_lasts_however_many_are_due() {
+        let mut pace = LeasePace::new(8, 1_000);
+        pace.set_circuit(Millis(0), true);
+        let mut calls = [0; 3];
+        for now in 0..30_000 {
+            let retries = pace.retries(Millis(now), 200);
+            if retries > 0 {
+                pace.retry_found(Millis(now));
+            }
+            calls[usize::try_from(now / 10_000).unwrap()] += retries;
+        }
+        assert_eq!(calls, [6, 2, 2]);
+        pace.set_circuit(Millis(30_000), false);
+        assert_eq!(pace.retries(Millis(30_000), 200), 8);
     }
 }

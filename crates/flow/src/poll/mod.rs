@@ -1,12 +1,12 @@
 //! Times polls, and keeps them cheap while an open snapshot, such as that of `pg_dump`, keeps every deleted row in the
 //! indexes.
 
+mod cursor;
 mod early;
 mod floors;
 mod pace;
-mod timers;
 
+pub use self::cursor::DueCursor;
 pub use self::early::EarlyPolls;
 pub use self::floors::{IdFloors, IdStatus};
 pub use self::pace::{RecentRows, ScanPace};
-pub use timers::TimerCursor;

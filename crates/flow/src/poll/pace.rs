@@ -19,8 +19,6 @@ const RECENT_IDS: i64 = 1_000;
 pub struct RecentRows {
     /// The time between full scans.
     pub rest: Millis,
-    /// When the last one ended.
-    pub scanned_at: Millis,
     /// The ids after which the held messages, Kafka's events and other sinks' events are recent.
     pub after: [i64; 3],
 }
@@ -44,11 +42,8 @@ impl ScanPace {
     pub fn scanned(&mut self, now: Millis, took: Millis, rows: u64) {
         let took = took.min(std::mem::replace(&mut self.last_took, took));
         let rest = Millis(took.0.min(rows / ROWS_PER_MILLI) * REST).min(MAX_REST);
-        self.recent = if rest < MIN_REST {
-            RecentRows::default()
-        } else {
-            RecentRows { rest, scanned_at: now, ..self.recent }
-        };
+        self.recent =
+            if rest < MIN_REST { RecentRows::default() } else { RecentRows { rest, ..self.recent } };
         self.next = now + self.recent.rest;
     }
 

@@ -29,6 +29,8 @@ pub(super) struct Entry {
     /// Whether it is to be stored in the database. If so, its predecessors are too.
     pub(super) is_rescued: bool,
     pub(super) is_running: bool,
+    /// Since when it has waited for a job. `None` once this scheduler has begun to count its failures.
+    pub(super) unstarted_since: Option<Millis>,
     predecessor: Option<Ticket>,
     successor: Option<Ticket>,
 }
@@ -97,6 +99,7 @@ impl Backlog {
                 retry_at: now,
                 is_rescued: false,
                 is_running: false,
+                unstarted_since: Some(now),
                 predecessor,
                 successor: None,
             },
@@ -177,6 +180,11 @@ impl Backlog {
         Some(entry)
     }
 
+    /// Returns a message and its successors.
+    pub(super) fn unit_from(&self, first: Ticket) -> impl Iterator<Item = Ticket> {
+        std::iter::successors(Some(first), |ticket| self.entries[ticket].successor)
+    }
+
     /// Makes a message ready at `at`, unless it is behind another.
     pub(super) fn schedule(&mut self, ticket: Ticket, at: Millis) {
         if self.entries.get(&ticket).is_some_and(|entry| entry.predecessor.is_none()) {
@@ -231,7 +239,7 @@ impl Backlog {
                 messages: 0,
                 bytes: 0,
             };
-            for ticket in std::iter::successors(Some(first), |ticket| self.entries[ticket].successor) {
+            for ticket in self.unit_from(first) {
                 unit.last = ticket;
                 unit.messages += 1;
                 unit.bytes += self.entries[&ticket].arrival.bytes;

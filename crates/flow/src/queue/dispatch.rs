@@ -17,6 +17,7 @@ impl QueueScheduler {
         self.backlog.wake(self.now);
         self.resting.retain(|_, until| *until > self.now);
         self.check_rescue();
+        self.give_back();
         let slots = if self.policy.mode() == BatchMode::Turns { 1 } else { self.config.max_running };
         while self.probe.is_none()
             && let Some(first) = self.next_ready(slots)
@@ -116,7 +117,7 @@ impl QueueScheduler {
         self.retry_slots.finished(self.now, id, took.all, Outcome::Cancelled, JobReport::default());
         for (&ticket, &crashes) in job.tickets.iter().zip(crashes) {
             let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
-            (entry.is_running, entry.crashes) = (false, Some(crashes));
+            (entry.is_running, entry.crashes, entry.unstarted_since) = (false, Some(crashes), None);
             if let Some(crashes) = convicting_crashes(crashes)
                 && self.config.retry.on_failure == OnFailure::Park
             {

@@ -25,6 +25,8 @@ impl QueueScheduler {
         let first = job.tickets[0];
         let messages = job.tickets.len().saturating_sub(report.postponed);
         let mut retry = self.backlog.entries.get(&first).map(|entry| entry.retry).unwrap_or_default();
+        let key = self.backlog.entries.get(&first).and_then(|entry| entry.arrival.key);
+        let counted = JobReport { parked: self.counted_dead_letters(&job, report), ..report };
         match outcome {
             Outcome::TransactionEnded => return self.stop(first, QueueStop::TransactionEnded),
             Outcome::Misconfigured => return self.stop(first, QueueStop::Misconfigured),
@@ -37,8 +39,15 @@ impl QueueScheduler {
             _ if messages == 1 && !self.backlog.entries.contains_key(&first) => return,
             _ => {}
         }
-        let finished = FinishedJob { id, first, messages, attempt: job.attempt, outcome, report };
-        match self.policy.finished(self.now, self.config.failure_options(), finished, &mut retry) {
+        let finished =
+            FinishedJob { id, first, messages, attempt: job.attempt, outcome, report: counted, key };
+        let was_open = self.policy.is_circuit_open();
+        let verdict = self.policy.finished(self.now, self.config.failure_options(), finished, &mut retry);
+        if self.config.defer_after.is_some() && was_open != self.policy.is_circuit_open() {
+            self.window = self.config.max_running;
+            self.actions.push(QueueAction::Circuit { is_open: !was_open });
+        }
+        match verdict {
             Verdict::Done { ends_outage, park_limit } => {
                 self.adapt(&job, CommittedJob { messages, attempt: job.attempt, took, report });
                 self.actions.extend(ends_outage.then_some(QueueAction::RetryParked));
@@ -63,6 +72,18 @@ impl QueueScheduler {
                 }
             }
         }
+    }
+
+    /// Returns how many of a job's dead letters count towards the park limit. One key must not pause the others.
+    fn counted_dead_letters(&mut self, job: &QueueJob, report: JobReport) -> usize {
+        if report.parked <= report.scheduled || !self.config.pauses_at_limit {
+            return report.parked;
+        }
+        let key = |ticket: &Ticket| self.backlog.entries.get(ticket)?.arrival.key;
+        let last_parked = job.tickets.get(report.culprit.unwrap_or(0)).and_then(key);
+        let is_new = last_parked.is_some_and(|key| self.parked_keys.insert(key));
+        let known = job.tickets.iter().filter_map(key).filter(|key| self.parked_keys.contains(*key)).count();
+        report.parked.saturating_sub(known) + usize::from(is_new)
     }
 
     /// Queues a committed job's messages for acknowledgement, except those that it postponed.
@@ -107,8 +128,12 @@ impl QueueScheduler {
         if report.culprit.is_none() && !report.conflict {
             self.batcher.bisect(&job.tickets);
         }
-        for &ticket in &job.tickets {
-            if self.backlog.entries.contains_key(&ticket) {
+        for (index, &ticket) in job.tickets.iter().enumerate() {
+            if let Some(entry) = self.backlog.entries.get_mut(&ticket) {
+                // Another worker would not know the culprit, so it stays until it has run alone.
+                if report.culprit.is_none_or(|culprit| index <= culprit) {
+                    entry.unstarted_since = entry.unstarted_since.map(|_| self.now);
+                }
                 self.backlog.schedule(ticket, self.now);
             } else {
                 self.batcher.remove(&[ticket]);
@@ -121,14 +146,14 @@ impl QueueScheduler {
         self.batcher.failed(&job.tickets, outcome, report);
         entry.retry = retry;
         entry.runs_alone = true;
+        entry.unstarted_since = None;
         if job.crashes.is_some() {
             entry.crashes = entry.crashes.map(|_| job.crashes_after(outcome, report));
         }
-        // Stored predecessors report their own failures.
-        if report.is_postponed {
-            entry.retrying_since = None;
-        } else if !report.is_behind_stored {
+        if report.is_behind_failed || !(report.is_postponed || report.is_behind_stored) {
             entry.retrying_since.get_or_insert(self.now);
+        } else if report.is_postponed || retry.failures == 0 {
+            entry.retrying_since = None;
         }
         if retry.is_retry() {
             self.backlog.set_waiting(job.tickets[0], self.now);

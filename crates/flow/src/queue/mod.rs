@@ -9,12 +9,12 @@ mod connection;
 mod crowding;
 mod dispatch;
 mod finish;
+mod give_back;
 mod handover;
 mod prefetch;
 mod protocol;
 mod rescue;
 mod scheduler;
-mod search;
 mod stall;
 
 pub use prefetch::first_prefetch;
@@ -24,5 +24,4 @@ pub use protocol::{
 };
 pub use rescue::start_delay;
 pub use scheduler::{QueueScheduler, QueueSnapshot};
-pub use search::{HeldSearch, Page, Scan};
 pub use stall::{BacklogProbe, QueueStall, QueueStallDetector};

@@ -83,6 +83,8 @@ pub struct Arrival {
     pub unit: Option<OrderKey>,
     /// One job at a time runs the messages of a group. Unlike in a unit, one that waits lets later ones pass.
     pub group: Option<OrderKey>,
+    /// The messages with one key count as one towards the circuit breaker and a park limit that pauses.
+    pub key: Option<OrderKey>,
     /// Whether it counts as a retry even without `failures`, because it is a dead letter that will probably fail again.
     pub is_failing: bool,
     pub bytes: usize,
@@ -156,6 +158,8 @@ pub enum QueueAction {
     Extend(Vec<Ticket>, Millis),
     /// Return a message to the source, to be retried after `delay`.
     Defer { ticket: Ticket, failures: u32, delay: Millis },
+    /// Return these messages to the source untried.
+    GiveBack(Vec<Ticket>),
     /// Drop an expired delivery.
     Forget(Ticket),
     /// Release these messages, drop all deliveries, disconnect, and answer with `Closed`.
@@ -164,6 +168,8 @@ pub enum QueueAction {
     Probe,
     /// Make the handler's scheduled retries due now, because an outage has ended.
     RetryParked,
+    /// The circuit breaker has opened or closed. Sent only to a source that schedules retries itself.
+    Circuit { is_open: bool },
     /// Report that the handler reached its park limit. It stays paused until `Paused` resumes it.
     ParkLimitReached,
     /// Report that the batch mode changed.

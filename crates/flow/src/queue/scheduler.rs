@@ -4,6 +4,7 @@ use super::backlog::Backlog;
 use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
 use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
+use crate::handler::recent_keys::RecentKeys;
 use crate::handler::retry_slots::RetrySlots;
 use crate::handler::throttle::Throttle;
 use crate::{JobId, Millis, OrderKey};
@@ -86,6 +87,8 @@ pub struct QueueScheduler {
     pub(super) run_alone: usize,
     pub(super) policy: HandlerPolicy<Ticket>,
     pub(super) retry_slots: RetrySlots,
+    /// The keys that have counted towards the park limit.
+    pub(super) parked_keys: RecentKeys,
     /// Until when each group's retries leave its unit to live messages, after one has failed.
     pub(super) resting: HashMap<OrderKey, Millis>,
     /// The messages before this one have been rescued for their age.
@@ -136,6 +139,7 @@ impl QueueScheduler {
             run_alone: 0,
             policy: HandlerPolicy::new(config.seed, config.unix_time),
             resting: HashMap::new(),
+            parked_keys: RecentKeys::default(),
             retry_slots: RetrySlots::new(config.max_running),
             aged_before: Ticket(0),
             rescue_throttle: Throttle::default(),
@@ -185,6 +189,7 @@ impl QueueScheduler {
             self.probe.and_then(Request::due),
             self.next_rescue().map(|(_, at)| at),
             self.paced_until(),
+            self.next_give_back(),
             self.rescue_throttle.until(self.now),
             self.retry_slots.next_wakeup(self.now).filter(|_| !self.backlog.retries.is_empty()),
             self.cancel_at,
@@ -217,8 +222,10 @@ impl QueueScheduler {
             messages: self.held_messages(),
             bytes: self.held_bytes(),
             running: self.jobs.len(),
-            is_circuit_open: self.policy.is_circuit_open()
-                && (!self.backlog.entries.is_empty() || self.policy.is_circuit_blocking(self.now)),
+            is_circuit_open: self.policy.is_circuit_holding(
+                self.now,
+                entries.clone().any(|(_, entry)| entry.retrying_since.is_some()),
+            ),
             retrying: entries
                 .clone()
                 .filter_map(|(ticket, entry)| Some((entry.retrying_since?, *ticket)))

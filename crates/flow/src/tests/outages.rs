@@ -100,11 +100,11 @@ fn a_bad_message_at_the_head_of_every_partition_is_not_a_dead_end() {
 fn an_open_breaker_is_reported_while_new_messages_are_only_blocked() {
     let mut breaker = CircuitBreaker::default();
     breaker.blocked(Millis(0));
-    assert!(!breaker.is_blocking(Millis(0)));
+    assert!(!breaker.is_holding(Millis(0), false));
     for message in 0..5 {
-        breaker.failed(Millis(0), message, 1, 5);
+        breaker.failed(Millis(0), message, None, 1, 5);
     }
     breaker.blocked(Millis(90_000));
-    assert!(breaker.is_blocking(Millis(100_000)));
-    assert!(breaker.succeeded(1, false) && !breaker.is_blocking(Millis(100_000)));
+    assert!(breaker.is_holding(Millis(100_000), false));
+    assert!(breaker.succeeded(Millis(100_000), 1, false) && !breaker.is_holding(Millis(100_000), false));
 }

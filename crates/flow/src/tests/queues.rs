@@ -265,7 +265,11 @@ fn a_source_that_stores_attempts_takes_back_what_the_breaker_would_hold() {
         let job = started(scheduler.step(now, received(message..message + 1, Arrival::default())))[0].id;
         let actions = scheduler
             .step(now, QueueEvent::Finished { job, outcome: Outcome::Failed, report: JobReport::default() });
-        assert!(matches!(actions[0], QueueAction::Defer { failures: 1, delay: Millis(1..=5_000), .. }));
+        assert!(
+            actions
+                .iter()
+                .any(|it| matches!(it, QueueAction::Defer { failures: 1, delay: Millis(1..=5_000), .. }))
+        );
         let snapshot = scheduler.snapshot();
         assert_eq!((snapshot.messages, snapshot.is_circuit_open), (0, message >= 4));
     }
@@ -339,4 +343,126 @@ fn failing_retries_leave_their_unit_free_most_of_the_time() {
     }
     assert_eq!((jobs.len(), scheduler.next_wakeup()), (0, Some(Millis(40))));
     assert_eq!(started(scheduler.step(Millis(40), QueueEvent::Tick)).len(), 1);
+}
+
+/// Runs one message with this key, and returns the actions that follow from its result.
+fn run_one(
+    scheduler: &mut QueueScheduler,
+    number: u64,
+    key: u64,
+    end: (Outcome, JobReport),
+) -> Vec<QueueAction> {
+    let (now, arrival) = (Millis(number * 100), Arrival { key: Some(OrderKey(key)), ..Arrival::default() });
+    let job = started(scheduler.step(now, received(number..number + 1, arrival)))[0].id;
+    scheduler.step(now, QueueEvent::Finished { job, outcome: end.0, report: end.1 })
+}
+
+#[test]
+fn one_key_neither_opens_the_breaker_nor_reaches_the_park_limit() {
+    let parked = (Outcome::Done, JobReport { parked: 1, ..JobReport::default() });
+    for (end, action) in [
+        ((Outcome::Failed, JobReport::default()), QueueAction::Circuit { is_open: true }),
+        (parked, QueueAction::ParkLimitReached),
+    ] {
+        for keys in [1, 4, 300] {
+            let config = QueueConfig {
+                defer_after: Some(Millis(0)),
+                park_limit: Some(100),
+                pauses_at_limit: true,
+                ..config(Order::None)
+            };
+            let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
+            let trips =
+                (0..300).any(|number| run_one(&mut scheduler, number, number % keys, end).contains(&action));
+            assert_eq!(trips, keys == 300, "{keys} keys: {action:?}");
+        }
+    }
+}
+
+#[test]
+fn an_open_breaker_is_reported_only_while_no_call_succeeds() {
+    let mut scheduler = deferring();
+    for number in 0..10 {
+        run_one(&mut scheduler, number, number, (Outcome::Failed, JobReport::default()));
+    }
+    assert!(scheduler.snapshot().is_circuit_open);
+    run_one(&mut scheduler, 10, 10, (Outcome::Done, JobReport { applied: 1, ..JobReport::default() }));
+    assert!(!scheduler.snapshot().is_circuit_open);
+    // The failed ones were cancelled, and a slow call is running.
+    scheduler.step(Millis(100_000), received(11..12, Arrival::default()));
+    assert!(!scheduler.snapshot().is_circuit_open);
+}
+
+#[test]
+fn a_busy_worker_gives_back_what_it_has_not_started() {
+    let config = QueueConfig { defer_after: Some(Millis(0)), max_running: 1, ..config(Order::None) };
+    let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
+    for message in 100..110 {
+        let job =
+            started(scheduler.step(Millis(0), received(message..message + 1, Arrival::default())))[0].id;
+        scheduler.step(
+            Millis(0),
+            QueueEvent::Finished { job, outcome: Outcome::Done, report: JobReport::default() },
+        );
+    }
+    let unordered = |tickets: std::ops::Range<u64>| {
+        QueueEvent::Received(tickets.map(|ticket| (Ticket(ticket), Arrival::default())).collect())
+    };
+    scheduler.step(Millis(0), unordered(0..1));
+    scheduler.step(Millis(0), unordered(1..100));
+    assert_eq!(scheduler.next_wakeup(), Some(Millis(1_000)));
+    assert_eq!(
+        scheduler.step(Millis(1_000), QueueEvent::Tick),
+        [QueueAction::GiveBack((1..100).map(Ticket).collect())]
+    );
+}
+
+#[test]
+fn a_slow_key_does_not_keep_its_turn() {
+    let mut scheduler = deferring();
+    let chain = Arrival { unit: Some(OrderKey(1)), ..Arrival::default() };
+    let job = started(scheduler.step(Millis(0), received(0..3, chain)))[0].id;
+    // Closing the running message leases its successor, so that stays until then.
+    assert!(
+        !scheduler
+            .step(Millis(1_500), QueueEvent::Tick)
+            .iter()
+            .any(|it| matches!(it, QueueAction::GiveBack(_)))
+    );
+    let done = QueueEvent::Finished { job, outcome: Outcome::Done, report: JobReport::default() };
+    assert!(scheduler.step(Millis(2_000), done).contains(&QueueAction::GiveBack(vec![Ticket(1), Ticket(2)])));
+}
+
+#[test]
+fn postponements_shrink_batches() {
+    let mut scheduler = deferring();
+    let done = |job| QueueEvent::Finished { job, outcome: Outcome::Done, report: JobReport::default() };
+    let mut job = started(scheduler.step(Millis(0), received(0..1_000, Arrival::default()))).remove(0);
+    for _ in 0..3 {
+        job = started(scheduler.step(Millis(0), done(job.id))).remove(0);
+    }
+    assert!(job.tickets.len() > 50, "{job:?}");
+    let mut claimed = 0;
+    for _ in 0..300 {
+        claimed += job.tickets.len();
+        let report = JobReport { is_postponed: true, culprit: Some(0), ..JobReport::default() };
+        let outcome = if job.tickets.len() == 1 { Outcome::Skipped } else { Outcome::Cancelled };
+        job = started(scheduler.step(Millis(0), QueueEvent::Finished { job: job.id, outcome, report }))
+            .remove(0);
+    }
+    assert!(claimed < 600, "{claimed} keys were claimed");
+}
+
+#[test]
+fn waiting_behind_a_stored_message_is_reported_if_that_has_failed() {
+    let mut scheduler = scheduler(HoldLimits::default());
+    let mut event = received(0..1, Arrival::default());
+    for (now, is_behind_failed, since) in
+        [(0, false, None), (1_000, true, Some(1_000)), (2_000, true, Some(1_000)), (3_000, false, None)]
+    {
+        let job = started(scheduler.step(Millis(now), std::mem::replace(&mut event, QueueEvent::Tick)))[0].id;
+        let report = JobReport { is_behind_stored: true, is_behind_failed, ..JobReport::default() };
+        scheduler.step(Millis(now), QueueEvent::Finished { job, outcome: Outcome::Cancelled, report });
+        assert_eq!(scheduler.snapshot().retrying.map(|(since, _)| since.0), since);
+    }
 }

@@ -66,9 +66,8 @@ fn ignored(
     })
 }
 
-fn without_broker(options: &Options) -> [Rule; 4] {
+fn without_broker(options: &Options) -> [Rule; 3] {
     [
-        (options.has_explicit_order && options.order != Order::None, "order", "they run in any order"),
         (options.start_at != StartAt::Earliest, "start_at", "they come from no broker"),
         (options.on_out_of_range != OnOutOfRange::Stop, "on_out_of_range", "they have no offsets"),
         (options.on_failure == OnFailure::Stop, "on_failure = stop", "a failure stops no worker"),
@@ -79,6 +78,11 @@ fn on_jobs(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
     const NEVER_LATE: &str = "a job is never late";
     let options = &spec.options;
     let own = [
+        (
+            options.has_explicit_order && options.order == Order::Partition,
+            "order",
+            "they have no partitions, and only `Job::key` orders them",
+        ),
         (
             options.on_failure == OnFailure::Block,
             "on_failure = block",
@@ -95,6 +99,7 @@ fn on_direct_calls(options: &Options) -> impl Iterator<Item = Caveat> {
     const SENDER_RETRIES: &str = "the sender gets each failure, and decides about retries";
     const AT_ONCE: &str = "each runs at once, in its own transaction";
     let own = [
+        (options.has_explicit_order && options.order != Order::None, "order", "they run in any order"),
         (options.has_explicit_attempts, "attempts", SENDER_RETRIES),
         (options.retry_for.is_some_and(|window| !window.is_zero()), "retry_for", SENDER_RETRIES),
         (options.on_stuck != OnStuck::Wait, "on_stuck", SENDER_RETRIES),

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use super::{Disposition, HandlerSpec};
 use crate::failure::{Failure, FailureKind};
-use crate::store::dead_letters::{DIRECT_SOURCE, DeadLetter, NO_UNIT, close};
+use crate::store::consumers::ConsumerId;
+use crate::store::dead_letters::{DIRECT_SOURCE, DeadLetter, NO_UNIT};
 use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE, UNIT_KEYS_END};
+use crate::store::transitions;
 use crate::store::{Store, held};
 use handstamp_flow::Order;
 use handstamp_flow::held::{Rank, Route};
@@ -90,16 +92,23 @@ impl HeldOrigin {
         self.rows.iter().map(|row| row.rank.id).collect()
     }
 
-    /// Fails with `Superseded` if an operator or another worker has changed one of the rows since it was read.
-    pub(super) async fn check<DB: Store>(&self, connection: &mut DB::Connection) -> Result<(), Failure> {
+    /// Fails with `Superseded` if an operator or another worker has changed one of the rows since it was read, or
+    /// has made their unit rest.
+    pub(super) async fn check<DB: Store>(
+        &self,
+        connection: &mut DB::Connection,
+        consumer: ConsumerId,
+    ) -> Result<(), Failure> {
         let tries: Vec<_> = self.rows.iter().map(|row| row.replays + row.rank.level).collect();
         let is_leased = self.tenure != Tenure::Preceding;
-        if self.tenure == Tenure::Unchecked
-            || held::are_runnable::<DB>(connection, &self.ids(), &tries, is_leased).await?
-        {
+        if self.tenure == Tenure::Unchecked {
             return Ok(());
         }
-        Err(superseded())
+        let first = &self.rows[0];
+        let may_rest = is_leased && first.has_failed && first.route == Some(Route::Held);
+        let may_run = held::are_runnable::<DB>(connection, &self.ids(), &tries, is_leased).await?
+            && !(may_rest && held::rests::<DB>(connection, consumer, first.rank.id).await?);
+        may_run.then_some(()).ok_or_else(superseded)
     }
 
     /// Closes the rows that have a disposition. Fails with `Superseded` if one is already closed.
@@ -122,7 +131,8 @@ impl HeldOrigin {
         }
         let lease = if let Tenure::Leased(lease) = self.tenure { lease } else { Duration::ZERO };
         let were_open =
-            close::applied::<DB>(connection, &ids, &outcomes, &Vec::from_iter(kept), lease).await?;
+            transitions::close_applied::<DB>(connection, &ids, &outcomes, &Vec::from_iter(kept), lease)
+                .await?;
         were_open.then_some(()).ok_or_else(superseded)
     }
 }

@@ -1,7 +1,5 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use sha2::{Digest, Sha256};
-
 use super::call::caught;
 use super::cause::ParkCause;
 use super::learned::HAD_RETENTION;
@@ -10,6 +8,7 @@ use super::{HandlerSpec, Job, Origin, Task, Tenure, UnusableValue};
 use crate::handler::{OnCollision, OnLate, OnTombstone};
 use crate::retention::Window;
 use crate::store::dead_letters::{NO_UNIT, Reason};
+use crate::store::order_keys::digest;
 use handstamp_core::key::{EventTime, Key, event_time, uuid_timestamp};
 use handstamp_core::message::Message;
 use handstamp_core::version::EntityVersion;
@@ -248,10 +247,4 @@ fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderDi
     };
     // NUL is a safe separator because topic names cannot contain it.
     digest(source, 0, key)
-}
-
-pub(super) fn digest(source: &str, separator: u8, key: &[u8]) -> Option<OrderDigest> {
-    let digest: [u8; 32] =
-        Sha256::new().chain_update(source).chain_update([separator]).chain_update(key).finalize().into();
-    digest.first_chunk().copied()
 }

@@ -6,10 +6,10 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 
 use super::Origin;
-use super::read::{DecodedMessage, OrderDigest, digest};
+use super::read::{DecodedMessage, OrderDigest};
 use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
-use crate::store::order_keys::KeyHead;
+use crate::store::order_keys::{KeyHead, digest};
 use crate::store::replays::UNIT_KEYS_END;
 use crate::store::sql::Timed as _;
 use crate::store::{Store, order_keys};

@@ -10,6 +10,7 @@ use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::NO_UNIT;
 use crate::store::retries::{EarlierRetries, RetryCursor};
 use crate::store::sql::Timed as _;
+use crate::store::transitions;
 use crate::store::{Store, retries};
 use handstamp_core::message::Message;
 use handstamp_flow::Order;
@@ -219,7 +220,7 @@ impl<'a> BatchUnits<'a> {
                 unread.extend(cursor.next_page::<DB>(connection).await?);
             }
             if !ended.is_empty() {
-                retries::overtake_in::<DB>(connection, &ended, rank).await?;
+                transitions::overtake::<DB>(connection, &ended, rank).await?;
                 passed.extend(ended);
             }
         }

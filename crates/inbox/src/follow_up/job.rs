@@ -53,6 +53,15 @@ impl Job {
         Self(FollowUp { recipient: Recipient::Consumer(consumer.to_owned()), record, due: None, name: None })
     }
 
+    /// Sets its key, such as an account or a tenant. Keys take turns, so one key's backlog or failures delay no other.
+    ///
+    /// A key's jobs run one at a time, in the order of their submission, and wait behind one that is failing, postponed or
+    /// parked. If the handler has `order = none`, the key only shares turns.
+    pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
+        self.0.record = self.0.record.map(|record| record.key(key));
+        self
+    }
+
     /// Adds a header. The name `event_id` is reserved.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
         self.0.record = self.0.record.map(|record| record.header(name, value));

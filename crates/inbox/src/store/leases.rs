@@ -139,9 +139,9 @@ pub async fn take<DB: Store>(
         let Some((true, event_key)) = row else { return transaction.commit().await.map(|()| None) };
         // A drop finds the call by this key, but a job is stored under its id, whatever its handler's `key` reads.
         if event_key.as_deref() != Some(request.key) {
-            let update =
-                sql("UPDATE handstamp.dead_letters SET event_key = $2 WHERE id = $1").persistent(false);
-            update.bind(letter).bind(request.key).execute(connection).timed::<DB>(step).await?;
+            crate::store::transitions::set_event_key::<DB>(connection, letter, request.key)
+                .timed::<DB>(step)
+                .await?;
         }
     }
     // Lock the name and key definition, because the idempotency key depends on both.

@@ -55,6 +55,7 @@ macro_rules! include_migrations {
             "0035_handlers"
             "0036_timed_events"
             "0037_clusters"
+            "0038_turns"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -7,6 +7,7 @@ mod access;
 pub mod audit;
 mod bookmarks;
 pub mod consumers;
+#[macro_use]
 pub mod dead_letters;
 mod dialect;
 pub mod effects;
@@ -37,7 +38,7 @@ mod sqlite;
 // Callers name a subject's module without its folder.
 pub use consumers::pauses;
 pub(crate) use dead_letters::order_keys;
-pub use dead_letters::{bulk_replay, held, pending, replays, retries, sequences, versions};
+pub use dead_letters::{bulk_replay, held, pending, replays, retries, sequences, transitions, versions};
 pub use outbox::admin as outbox_admin;
 pub(crate) use progress::tracking;
 pub use progress::truncation;

@@ -1,10 +1,10 @@
 //! Inserts events and jobs. Each function starts with a write, because SQLite may refuse one after a read.
 
 use super::consumers::{self, ConsumerId};
-use super::dead_letters::{DIRECT_SOURCE, NO_UNIT, digest};
+use super::dead_letters::{DIRECT_SOURCE, NO_UNIT, digest, turn};
 use super::poll::WorkKind;
 use super::sql::{Session, Syntax, Value};
-use super::{hints, id_sequences};
+use super::{hints, id_sequences, order_keys, transitions};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, KAFKA, NewEvent};
@@ -69,15 +69,6 @@ pub(crate) async fn enqueue(
     job: &NewEvent,
     attempts: i32,
 ) -> sqlx::Result<()> {
-    const INSERT: &str = "
-        INSERT INTO handstamp.dead_letters
-            (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at)
-        SELECT id, $2, $3, $4, $5, $6, $7, $8, 'stored', '', {now} FROM handstamp.consumers WHERE name = $1
-        ON CONFLICT DO NOTHING RETURNING ''";
-    const REMOVE_CLOSED: &str = r#"
-        DELETE FROM handstamp.dead_letters
-        WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
-          AND "offset" IS NULL AND closed_at IS NOT NULL RETURNING ''"#;
     const FIND_OPEN: &str = r#"
         SELECT '' FROM handstamp.dead_letters
         WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
@@ -90,6 +81,7 @@ pub(crate) async fn enqueue(
         .build();
     let headers = [message.headers().as_encoded(), job.headers.as_encoded()].concat();
     let digest = digest(&message, Some(&key));
+    let order_key = job.key.as_deref().and_then(|key| order_keys::digest(DIRECT_SOURCE, 0, key));
     let values = [
         consumer.into(),
         DIRECT_SOURCE.into(),
@@ -99,14 +91,17 @@ pub(crate) async fn enqueue(
         headers[..].into(),
         Value::Integer(attempts.into()),
         Value::Integer(NO_UNIT.into()),
+        Value::Bytes(job.key.as_deref()),
+        Value::Bytes(order_key.as_ref().map(<[u8; 16]>::as_slice)),
+        Value::Integer(job.key.as_deref().map_or(-1, turn).into()),
     ];
     for _ in 0..id_sequences::INSERT_ATTEMPTS {
-        if session.has_rows(INSERT, &values).await? {
+        if transitions::insert_job(session, &values).await? {
             hints::send(WorkKind::Due, consumer);
             return Ok(());
         }
         require_consumer(session, consumer).await?;
-        if session.has_rows(REMOVE_CLOSED, &values[..3]).await? {
+        if transitions::remove_closed_job(session, &values[..3]).await? {
             continue;
         }
         if session.has_rows(FIND_OPEN, &values[..3]).await? {

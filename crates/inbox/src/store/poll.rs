@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::sql::{Timed as _, sql};
 use super::{SharedConnection, Store};
 use crate::failure::Failure;
-use handstamp_flow::poll::TimerCursor;
+use handstamp_flow::poll::DueCursor;
 
 /// What a poll can find for a consumer or a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,21 +45,26 @@ pub async fn run<DB: Store>(
 ) -> Result<Polled, Failure> {
     let mut guard = shared.keep().await?;
     // SQLite has no round trips to save, so its monitors always run.
-    let facts = sql("SELECT * FROM handstamp.poll($1, $2, $3) UNION ALL SELECT * FROM handstamp.poll_timers($4)").sqlite(
+    let facts = sql("SELECT * FROM handstamp.poll($1, $2, $3) UNION ALL SELECT * FROM handstamp.poll_timers($4)").sqlite(concat!(
             "WITH c AS (SELECT * FROM handstamp.consumers WHERE name {in $1}),
-             open AS NOT MATERIALIZED (SELECT * FROM handstamp.dead_letters WHERE closed_at IS NULL),
              sinks (name) AS (
                  SELECT min(destination) FROM handstamp.sink_outbox
                  UNION ALL SELECT (SELECT min(destination) FROM handstamp.sink_outbox WHERE destination > name)
                  FROM sinks WHERE name IS NOT NULL)
              SELECT 'paused', name, 0 FROM c WHERE paused IS NOT NULL
              UNION ALL SELECT 'due', name, 0 FROM c
-             WHERE EXISTS (SELECT 1 FROM open WHERE consumer = c.id AND replay_at <= {now})
+             WHERE EXISTS (SELECT 1 FROM handstamp.dead_letters d {indexed dead_letters_due}
+                           WHERE d.consumer = c.id AND ", is_due!(), " AND ", is_retry!(), ")
+                OR EXISTS (SELECT 1 FROM handstamp.dead_letters d {indexed dead_letters_keyed}
+                           WHERE d.consumer = c.id AND ", is_due!(), " AND ", is_untried_with_key!(), ")
+                OR EXISTS (SELECT 1 FROM handstamp.dead_letters d {indexed dead_letters_turns}
+                           WHERE d.consumer = c.id AND ", is_due!(), " AND d.order_key IS NULL AND ", is_retry!(), " = false
+                             AND ", turn!("d"), " = -1)
              UNION ALL SELECT value, name, 0 FROM c, json_each(json_array('waiting', 'parked', 'unretried'))
              UNION ALL SELECT 'timers', '', 0 WHERE EXISTS (SELECT 1 FROM handstamp.timers WHERE due_ms <= {unix_ms})
              UNION ALL SELECT 'events', 'kafka', 0 WHERE $2 AND EXISTS (SELECT 1 FROM handstamp.outbox)
-             UNION ALL SELECT 'events', name, 0 FROM sinks WHERE $2 AND name IS NOT NULL")
-.bind_list(consumers).bind(has_outbox).bind_list(recent.map(Vec::from).unwrap_or_default()).bind(recent.map(|_| TimerCursor::RECENT_MS))
+             UNION ALL SELECT 'events', name, 0 FROM sinks WHERE $2 AND name IS NOT NULL"))
+.bind_list(consumers).bind(has_outbox).bind_list(recent.map(Vec::from).unwrap_or_default()).bind(recent.map(|_| DueCursor::RECENT_MS))
 .fetch_all::<(String, String, i64), _>(guard.connection()).timed::<DB>("polling for work").await;
     let mut polled = Polled::default();
     for (kind, subject, number) in guard.finish(facts)? {

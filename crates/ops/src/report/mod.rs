@@ -17,7 +17,7 @@ pub(crate) use direct::DirectCalls;
 pub use direct::DirectReporter;
 pub use held::HeldFailure;
 pub use job::{JobInfo, JobReporter, JobSource};
-pub(crate) use outcomes::{ProblemGauge, last_applied, now};
+pub(crate) use outcomes::{ProblemGauge, now};
 
 use self::log::LogState;
 use self::metrics::HeldMetrics;

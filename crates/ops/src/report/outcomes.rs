@@ -30,7 +30,7 @@ pub(crate) fn now() -> Millis {
 }
 
 /// Returns between which times any process last applied a message of this consumer.
-pub(crate) async fn last_applied<DB: Store>(
+async fn last_applied<DB: Store>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
 ) -> Result<Option<[Millis; 2]>, Failure> {

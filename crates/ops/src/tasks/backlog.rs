@@ -11,6 +11,8 @@ use super::{ConsumerScope, MaintenanceTask};
 use crate::Intervals;
 use crate::maintenance::{CallMetrics, StoredMetrics, unretried_gauge};
 use handstamp_core::error::BoxError;
+use handstamp_flow::health::count_interval;
+use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::{Store, inbox_stats, leases, replays};
 
@@ -23,9 +25,9 @@ pub struct BacklogMonitor<DB: Store> {
     consumers: Vec<ConsumerId>,
     stored: Vec<(ConsumerId, &'static str, StoredMetrics)>,
     calls: CallMetrics,
-    /// Each consumer's `retry_for`, and its count of dead letters without a retry.
-    retries: Vec<(ConsumerId, &'static str, Duration, Gauge)>,
-    last_search: Instant,
+    /// Each consumer's count of dead letters without a retry.
+    retries: Vec<(ConsumerId, &'static str, Gauge)>,
+    next_search: Instant,
 }
 
 impl<DB: Store> BacklogMonitor<DB> {
@@ -38,10 +40,7 @@ impl<DB: Store> BacklogMonitor<DB> {
         intervals: Intervals,
     ) -> Self {
         let stored = scopes.iter().filter(|scope| has_stored(scope.name));
-        let retries = scopes.iter().map(|scope| {
-            let window = scope.options.retry_schedule().map(|schedule| schedule.window.into());
-            (scope.id, scope.name, window.unwrap_or_default(), unretried_gauge(scope.name))
-        });
+        let retries = scopes.iter().map(|scope| (scope.id, scope.name, unretried_gauge(scope.name)));
         Self {
             retries: retries.collect(),
             pool: pool.clone(),
@@ -50,7 +49,7 @@ impl<DB: Store> BacklogMonitor<DB> {
             consumers: scopes.iter().map(|scope| scope.id).collect(),
             stored: stored.map(|scope| (scope.id, scope.name, StoredMetrics::new(scope.name))).collect(),
             calls: CallMetrics::new(scopes.iter().map(|scope| scope.name)),
-            last_search: Instant::now(),
+            next_search: Instant::now() + intervals.resent_poll,
         }
     }
 }
@@ -59,41 +58,43 @@ impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
     const ACTIVITY: &'static str = "checking dead letters and stored messages";
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        let is_waiting = |name| self.known.has(WorkKind::Waiting, Some(name));
+        let mut rows = 0;
         for (id, name, metrics) in &self.stored {
-            if is_waiting(name) {
+            if self.known.has(WorkKind::Waiting, Some(name)) {
                 let waiting = inbox_stats::stored(&self.pool, *id).await?;
                 metrics.set_backlog(waiting.messages, waiting.oldest);
+                rows += waiting.messages.unsigned_abs();
             } else {
                 metrics.set_backlog(0, None);
             }
         }
-        if self.last_search.elapsed() >= self.intervals.resent_poll {
-            self.last_search = Instant::now();
-            let letters = if self.known.has(WorkKind::Parked, None) {
-                replays::request_applied(&self.pool, &self.consumers).await?
-            } else {
-                0
-            };
+        if self.next_search <= Instant::now() {
+            let search = self.search().await;
+            let rest = count_interval(self.intervals.resent_poll.into(), *search.as_ref().unwrap_or(&0));
+            self.next_search = Instant::now() + Duration::from(rest);
+            search?;
+        }
+        Ok(Duration::from(count_interval(self.intervals.inspect.into(), rows)).max(self.known.rest()))
+    }
+}
+
+impl<DB: Store> BacklogMonitor<DB> {
+    /// Returns how many dead letters it has read.
+    async fn search(&mut self) -> Result<u64, Failure> {
+        let mut rows = 0;
+        if self.known.has(WorkKind::Parked, None) {
+            rows = replays::count_parked(&self.pool, &self.consumers).await?.unsigned_abs();
+            let letters = replays::request_applied(&self.pool, &self.consumers).await?;
             if letters > 0 {
                 info!(letters, "closing dead letters whose events were republished and applied");
             }
-            self.calls.set_abandoned(&leases::abandoned(&self.pool).await?);
-            for (id, ..) in self.stored.iter().filter(|(_, name, _)| is_waiting(name)) {
-                replays::release_units(&self.pool, *id).await?;
-            }
-            for (id, name, window, unretried) in &self.retries {
-                if is_waiting(name) {
-                    replays::stop_stranded(&self.pool, *id).await?;
-                }
-                let count = if self.known.has(WorkKind::Unretried, Some(name)) {
-                    replays::resume_retries(&self.pool, *id, *window).await?
-                } else {
-                    0
-                };
-                unretried.set(u32::try_from(count).unwrap_or(u32::MAX));
-            }
         }
-        Ok(self.intervals.inspect.max(self.known.rest()))
+        self.calls.set_abandoned(&leases::abandoned(&self.pool).await?);
+        for (id, name, unretried) in &self.retries {
+            let has_any = self.known.has(WorkKind::Unretried, Some(name));
+            let count = if has_any { replays::count_unretried(&self.pool, *id).await? } else { 0 };
+            unretried.set(u32::try_from(count).unwrap_or(u32::MAX));
+        }
+        Ok(rows)
     }
 }

@@ -1,7 +1,7 @@
 //! Checks for each consumer that its calls succeed and that its messages in the database finish.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use metrics::{Gauge, Label};
 use sqlx::Pool;
@@ -11,14 +11,14 @@ use super::pauses::{Paused, Pauses};
 use super::poller::{KnownWork, WorkKind};
 use super::{ConsumerScope, MaintenanceTask};
 use crate::health::{Health, Problem, Warning};
-use crate::report::{DirectCalls, ProblemGauge, Reporters, last_applied, now};
+use crate::report::{DirectCalls, ProblemGauge, Reporters, now};
 use crate::{Intervals, names};
 use handstamp_core::error::BoxError;
 use handstamp_flow::Millis;
-use handstamp_flow::health::{BacklogFault, BacklogHealth, BacklogSample, is_long_gap};
+use handstamp_flow::health::{BacklogFault, BacklogHealth, BacklogSample, count_interval, is_long_gap};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Store, waiting};
+use handstamp_inbox::store::{Store, heartbeats, waiting};
 
 /// Publishes the problems of a worker's consumers, and of the webhooks and `apply` calls in its process and database.
 pub struct OutcomeMonitor<DB: Store> {
@@ -30,7 +30,6 @@ pub struct OutcomeMonitor<DB: Store> {
     paused: watch::Receiver<Paused>,
     intervals: Intervals,
     consumers: Vec<ConsumerWatch>,
-    sampled_at: Instant,
 }
 
 struct ConsumerWatch {
@@ -39,6 +38,9 @@ struct ConsumerWatch {
     backlog: BacklogHealth,
     problem: Option<Problem>,
     has_long_gap: bool,
+    sampled_at: Millis,
+    /// How many rows the last sample had.
+    rows: u64,
     unfinished: ProblemGauge,
     awaiting_broker: ProblemGauge,
     waiting: Gauge,
@@ -63,7 +65,6 @@ impl<DB: Store> OutcomeMonitor<DB> {
             reporters: reporters.clone(),
             direct: DirectCalls::to(pool),
             paused: pauses.subscribe(),
-            sampled_at: Instant::now(),
             intervals,
             consumers: scopes.iter().map(|scope| ConsumerWatch::new(scope, intervals.retrying)).collect(),
         }
@@ -71,10 +72,6 @@ impl<DB: Store> OutcomeMonitor<DB> {
 
     async fn sample(&mut self) -> Result<(), Failure> {
         let reporters = self.reporters.active();
-        let has_rested = self.sampled_at.elapsed() >= self.known.rest();
-        if has_rested {
-            self.sampled_at = Instant::now();
-        }
         for consumer in &mut self.consumers {
             let mut ran_at = None;
             for reporter in reporters.iter().filter(|reporter| reporter.consumer() == consumer.name) {
@@ -82,6 +79,9 @@ impl<DB: Store> OutcomeMonitor<DB> {
                 ran_at = ran_at.max(reporter.held_ran_at());
             }
             let is_paused = self.paused.borrow().contains_key(consumer.name);
+            let has_rested = consumer.sampled_at
+                + consumer.rest(self.intervals.inspect).max(self.known.recent().rest)
+                <= now();
             let sample = match (self.known.has(WorkKind::Waiting, Some(consumer.name)), has_rested) {
                 (false, _) => waiting::WaitingMessages::default(),
                 (true, true) => waiting::sample(&self.pool, consumer.id).await?,
@@ -130,12 +130,22 @@ impl ConsumerWatch {
             backlog: BacklogHealth::new(patience.into(), options.timeout.into()),
             problem: None,
             has_long_gap: false,
+            sampled_at: Millis(0),
+            rows: 0,
             unfinished: ProblemGauge::new(name, "database", "backlog"),
             awaiting_broker: ProblemGauge::new(name, "", "awaiting_broker"),
             waiting: names::WAITING_MESSAGES.gauge(&labels),
             age: names::WAITING_AGE.gauge(&labels),
             gap_age: names::GAP_AGE.gauge(&labels),
         }
+    }
+
+    /// Returns how long the next sample can wait. The monitor's own interval counts towards it.
+    fn rest(&self, interval: Duration) -> Millis {
+        if self.problem.is_some() || self.backlog.is_in_doubt(self.sampled_at) {
+            return Millis(0);
+        }
+        Millis(count_interval(interval.into(), self.rows).0 - Millis::from(interval).0)
     }
 
     async fn evaluate<DB: Store>(
@@ -153,14 +163,20 @@ impl ConsumerWatch {
 
         // Nothing is due during a pause.
         let backlog = if is_paused { BacklogSample::default() } else { sample.backlog };
-        let applied = if backlog.obstructed > 0 { last_applied(pool, self.id).await? } else { None };
-        let fault = self.backlog.sampled(now(), backlog, ran_at, applied.map(|[_, latest]| latest));
+        let idle = if backlog.obstructed_within.is_some() {
+            heartbeats::last_applied(pool, self.id).await?
+        } else {
+            None
+        };
+        (self.sampled_at, self.rows) = (now(), sample.backlog.waiting);
+        let fault =
+            self.backlog.sampled(self.sampled_at, backlog, ran_at, idle.map(|idle| idle.map(Millis::from)));
         self.problem = fault.map(|fault| Problem::Backlog {
             consumer: self.name,
             reason: match fault {
                 BacklogFault::Stalled => "messages are due, but none finishes; look for a call that hangs",
                 BacklogFault::Obstructed => {
-                    "new messages only queue up behind failed ones; see `handstamp dlq list`"
+                    "new messages only queue up behind failed ones, or postponed ones; see `handstamp dlq list`"
                 }
                 BacklogFault::Outpaced => {
                     "blocked keys receive messages faster than the handler applies them"

@@ -12,7 +12,7 @@ use crate::health::{Health, Warning};
 use crate::limiter::Limiter;
 use crate::names;
 use handstamp_core::error::BoxError;
-use handstamp_flow::poll::TimerCursor;
+use handstamp_flow::poll::DueCursor;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::timers::admin::OVERDUE_MS;
 use handstamp_inbox::store::timers::{self, DueTimers};
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct TimerTask<DB: Store> {
     pool: Pool<DB>,
     known: KnownWork,
-    cursor: TimerCursor,
+    cursor: DueCursor,
     clock_origin: Instant,
     /// Whether the last full scan found no due timer.
     is_idle: bool,
@@ -38,7 +38,7 @@ impl<DB: Store> TimerTask<DB> {
         Self {
             pool: pool.clone(),
             known: known.clone(),
-            cursor: TimerCursor::default(),
+            cursor: DueCursor::default(),
             clock_origin: Instant::now(),
             is_idle: false,
             fired: names::TIMERS_FIRED.counter(&[]),
@@ -63,9 +63,11 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
     const ACTIVITY: &'static str = "firing timers";
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        let from = self.cursor.start(self.clock_origin.elapsed().into(), self.known.recent().rest);
+        let started = self.clock_origin.elapsed().into();
+        let from = self.cursor.start(started);
         let DueTimers { now, oldest } = timers::oldest_due(&self.pool, from).await?;
         if from == 0 {
+            self.cursor.rest(started, self.known.recent().rest);
             self.is_idle = oldest.is_none();
             self.report_delay(now.abs_diff(oldest.unwrap_or(now)));
         }
@@ -74,10 +76,10 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
             None => Vec::new(),
         };
         self.fired.increment(fired.len() as u64);
-        let reached = fired.last().copied().unwrap_or(now);
-        // If none fired, the oldest is waiting for another transaction.
-        self.cursor.reached(oldest.filter(|_| fired.is_empty()).unwrap_or(reached));
-        let is_behind = reached < now && Duration::from_millis(now.abs_diff(reached)) > PAUSE;
+        // A batch may have newer timers than some that it left.
+        let reached = oldest.unwrap_or(now);
+        self.cursor.reached(reached);
+        let is_behind = !fired.is_empty() && Duration::from_millis(now.abs_diff(reached)) > 2 * PAUSE;
         Ok(if is_behind && DB::WRITERS > 1 { Duration::ZERO } else { PAUSE })
     }
 

@@ -20,12 +20,13 @@ use super::feed::{Binding, Feed, Item, Items, JobEnd};
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use crate::job::CrashStore;
 use handstamp_core::source::{Settle, async_trait};
-use handstamp_flow::held::LeasePace;
-use handstamp_flow::queue::{HeldSearch, HoldLimits, QueueJob, Settlement};
+use handstamp_flow::held::{HeldSearch, LeasePace};
+use handstamp_flow::queue::{HoldLimits, QueueJob, Settlement};
 use handstamp_flow::{Millis, OnFailure, Order};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::store::transitions;
 use handstamp_inbox::store::{Store, held, replays};
 use handstamp_ops::report::JobSource;
 
@@ -44,8 +45,8 @@ pub(crate) struct HeldFeed<DB: Store> {
     search: tokio::sync::Mutex<HeldSearch>,
     shared: Arc<SharedPace>,
     clock_origin: Instant,
-    /// The order key of each chain that has ended since the last search.
-    finished: Mutex<Vec<Option<Vec<u8>>>>,
+    /// The order key of each chain that has ended since the last search, and whether it was a retry.
+    finished: Mutex<Vec<(Option<Vec<u8>>, bool)>>,
     hasher: RandomState,
 }
 
@@ -75,7 +76,7 @@ impl<DB: Store> HeldFeed<DB> {
             config.prefetch = Millis(0);
         }
         let poll = if shares_slots { context.intervals.replay_poll } else { context.intervals.stored_poll };
-        let pace = LeasePace::new(poll.into(), config.max_running, config.max_messages);
+        let pace = LeasePace::new(config.max_running, config.max_messages);
         Arc::new(Self {
             binding,
             shares_slots,
@@ -103,8 +104,13 @@ impl<DB: Store> HeldFeed<DB> {
     /// Makes messages due after `delay`, with the crash counts that they were leased with.
     async fn release(&self, leases: &[&Lease], delay: Duration) -> Result<(), Failure> {
         for alike in leases.chunk_by(|one, other| one.held.letter.crashes == other.held.letter.crashes) {
-            held::reschedule(&self.binding.context.pool, &ids(alike), alike[0].held.letter.crashes, delay)
-                .await?;
+            transitions::reschedule(
+                &self.binding.context.pool,
+                &ids(alike),
+                alike[0].held.letter.crashes,
+                delay,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -142,14 +148,17 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         match how {
             Settle::Ack => {
                 let last = items.iter().map(|item| &item.receipt).filter(|lease| lease.is_last());
-                lock(&self.finished).extend(last.map(|lease| lease.held.letter.order_key.clone()));
+                lock(&self.finished).extend(
+                    last.map(|lease| (lease.held.letter.order_key.clone(), lease.held.letter.was_tried())),
+                );
                 self.shared.changed.notify_one();
             }
             Settle::Extend(_) => {
                 let until = Instant::now() + self.lease;
                 let ids = ids(&valid(items));
                 let Ok(Ok(())) =
-                    timeout(self.lease / 3, held::renew(&self.binding.context.pool, &ids, self.lease)).await
+                    timeout(self.lease / 3, transitions::renew(&self.binding.context.pool, &ids, self.lease))
+                        .await
                 else {
                     return vec![Settlement::Failed; items.len()];
                 };
@@ -166,7 +175,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     }
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
-        held::reschedule(&self.binding.context.pool, &ids(&valid(items)), crashes, self.lease).await
+        transitions::reschedule(&self.binding.context.pool, &ids(&valid(items)), crashes, self.lease).await
     }
 
     async fn restore_crashes(&self, items: &Items<Self>, crashes: u32, is_done: bool) -> Result<(), Failure> {
@@ -192,12 +201,17 @@ impl<DB: Store> Feed for HeldFeed<DB> {
 
     async fn defer(&self, item: &Item<Lease>, failures: u32, error: &str, delay: Duration) {
         let letter = item.receipt.held.letter.id;
-        match replays::retry_later(&self.binding.context.pool, letter, failures, error, delay).await {
+        match transitions::retry_later(&self.binding.context.pool, letter, failures, error, delay).await {
             Ok(()) => self.pace().deferred(self.now(), letter, delay.into()),
             Err(error) => {
                 debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires");
             }
         }
+    }
+
+    fn set_circuit(&self, is_open: bool) {
+        self.pace().set_circuit(self.now(), is_open);
+        self.shared.changed.notify_one();
     }
 
     fn describe(&self, item: &Item<Lease>) -> String {

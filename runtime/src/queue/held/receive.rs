@@ -12,8 +12,8 @@ use super::lease::Lease;
 use crate::context::{lock, stopped};
 use crate::job::HeldMessage;
 use crate::queue::feed::{Binding, Item};
-use handstamp_flow::held::Route;
-use handstamp_flow::queue::{Arrival, HeldSearch};
+use handstamp_flow::held::{HeldSearch, Route};
+use handstamp_flow::queue::Arrival;
 use handstamp_flow::{Millis, Order, OrderKey};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
@@ -23,6 +23,8 @@ use handstamp_ops::tasks::poller::WorkKind;
 
 /// The most messages leased in one statement. The statements around it then cost little beside it.
 const MAX_LEASED: usize = 256;
+/// The same for retries, which may fail again.
+const MAX_RETRIES: usize = 64;
 /// The delay before polling again after a database error.
 const RETRY_DELAY: Millis = Millis(1_000);
 
@@ -34,10 +36,13 @@ impl<DB: Store> HeldFeed<DB> {
         let mut not_before = Millis(0);
         let mut found_nothing = false;
         loop {
-            let retries_at = self.pace().retries_at();
-            let due = if lock(&self.finished).is_empty() { search.due() } else { Millis(0) };
-            let is_idle = found_nothing && due > Millis(0) && !self.pace().expects_retry();
-            let due = retries_at.map_or(due, |at| at.min(due)).max(not_before);
+            self.report_finished(&mut search);
+            let (retries_at, deferred) = {
+                let pace = self.pace();
+                (pace.retries_at(), pace.next_deferred())
+            };
+            let is_idle = found_nothing && search.is_idle() && deferred.is_none();
+            let due = search.due(retries_at).min(deferred.unwrap_or(Millis(u64::MAX))).max(not_before);
             let may_have_work = async {
                 sleep_until(self.clock_origin + Duration::from(due)).await;
                 if is_idle {
@@ -47,42 +52,46 @@ impl<DB: Store> HeldFeed<DB> {
             tokio::select! {
                 biased;
                 () = stopped(cancel.clone()) => return Vec::new(),
-                () = runner.held.added.notified() => {
-                    search.expect_new();
-                    self.pace().expect_more();
-                }
+                () = runner.held.added.notified() => search.expect_more(),
                 () = context.known.until_hinted(WorkKind::Due, consumer.name()) => search.expect_new(),
                 () = may_have_work => {}
                 () = self.shared.changed.notified() => continue,
             }
             let until = Instant::now() + self.lease;
             let leased = self.lease(&mut search, room.min(MAX_LEASED)).await;
-            runner.held.has_backlog.store(search.candidates() >= held::MAX_UNMEASURED, Ordering::Relaxed);
+            runner.held.has_backlog.store(search.has_backlog(), Ordering::Relaxed);
             found_nothing = leased.is_ok();
             match leased {
                 Ok(chains) if chains.is_empty() => {}
                 Ok(chains) => return chains.into_iter().flat_map(|chain| self.items(chain, until)).collect(),
                 Err(failure) => {
                     reporter.statement_failed(&failure);
+                    search.restart();
                     not_before = self.now() + RETRY_DELAY;
                 }
             }
         }
     }
 
+    fn report_finished(&self, search: &mut HeldSearch) {
+        for (order_key, was_retry) in std::mem::take(&mut *lock(&self.finished)) {
+            search.finished(order_key, was_retry);
+            // The next version may have become due.
+            if self.binding.consumer.has_sequence() {
+                search.expect_more();
+            }
+        }
+    }
+
     async fn lease(&self, search: &mut HeldSearch, count: usize) -> Result<Vec<Vec<DeadLetter>>, Failure> {
         let Binding { context, consumer, id, .. } = &self.binding;
-        let finished = std::mem::take(&mut *lock(&self.finished));
-        if finished.contains(&None) {
-            search.finished_unordered();
-        }
-        if consumer.has_sequence() && !finished.is_empty() {
-            search.expect_more();
-            self.pace().expect_more();
-        }
         let now = self.now();
-        search.limit_to(now, context.known.recent());
-        let retries = self.pace().retries(now, count.min(held::MAX_UNMEASURED));
+        search.set_rest(context.known.recent().rest);
+        if self.pace().take_deferred(now) {
+            search.expect_more();
+        }
+        let retries = self.pace().retries(now, count.min(MAX_RETRIES));
+        let is_failing = self.pace().is_circuit_open();
         let almost_due = self.pace().almost_due(now);
         self.pace().suspect(self.binding.runner.held.suspects.swap(0, Ordering::Relaxed));
         let successors = self.pace().successors();
@@ -90,16 +99,16 @@ impl<DB: Store> HeldFeed<DB> {
             consumer: *id,
             count,
             retries,
+            is_failing,
             almost_due: &almost_due,
             successors,
             follows_versions: consumer.buffers_gaps(),
             duration: self.lease,
-            finished: &finished.into_iter().flatten().collect::<Vec<_>>(),
             now,
         };
         let chains = held::lease(&context.pool, search, request).await?;
-        if retries > 0 {
-            self.pace().searched(now, chains.iter().any(|chain| chain[0].was_tried()));
+        if chains.iter().any(|chain| chain[0].was_tried()) {
+            self.pace().retry_found(now);
         }
         Ok(chains)
     }
@@ -115,6 +124,10 @@ impl<DB: Store> HeldFeed<DB> {
             let arrival = Arrival {
                 unit,
                 group,
+                key: message
+                    .key()
+                    .filter(|_| !self.shares_slots)
+                    .map(|key| OrderKey(self.hasher.hash_one(key))),
                 is_failing: is_failing && letter.has_failed(),
                 bytes: message.expanded_size(),
                 redelivered: letter.crashes > 0,

@@ -14,7 +14,8 @@ use crate::queue::feed::{Binding, Items, JobEnd};
 use handstamp_flow::{Coordination, JobReport, Outcome};
 use handstamp_inbox::apply::{JobFailure, Tenure};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
-use handstamp_inbox::store::{Store, timers};
+use handstamp_inbox::store::transitions;
+use handstamp_inbox::store::{Store, held, timers};
 
 /// How long a batch of stored messages may run. One of them may take hours, and then reruns alone so that other workers
 /// can take the rest. A batch without such a message commits in half of this.
@@ -29,7 +30,7 @@ impl<DB: Store> HeldFeed<DB> {
         crashes: Option<&dyn CrashStore>,
         cancel: &watch::Receiver<bool>,
     ) -> JobEnd {
-        let Binding { consumer, runner, config, .. } = &self.binding;
+        let Binding { consumer, runner, .. } = &self.binding;
         let (mut indexes, mut leases) = (Vec::new(), Vec::new());
         for (index, lease) in items.iter().map(|item| &item.receipt).enumerate() {
             if lease.is_valid() {
@@ -48,31 +49,28 @@ impl<DB: Store> HeldFeed<DB> {
             _ => Slot::Held,
         };
         let job = HeldJob::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
-        let result = if !self.shares_slots
-            && config.max_running > 1
-            && messages.len() > 1
-            && !consumer.takes_batches()
-        {
-            let limit = StopSignal::default();
-            let limited = limit.subscribe();
-            let mut running = pin!(runner.run(job.request(crashes, &limited), slot));
-            tokio::select! {
-                result = &mut running => result,
-                _ = timeout(MAX_STORED_BATCH, stopped(cancel.clone())) => {
-                    limit.send();
-                    running.await
+        let result =
+            if !self.shares_slots && DB::WRITERS > 1 && messages.len() > 1 && !consumer.takes_batches() {
+                let limit = StopSignal::default();
+                let limited = limit.subscribe();
+                let mut running = pin!(runner.run(job.request(crashes, &limited), slot));
+                tokio::select! {
+                    result = &mut running => result,
+                    _ = timeout(MAX_STORED_BATCH, stopped(cancel.clone())) => {
+                        limit.send();
+                        running.await
+                    }
                 }
-            }
-        } else {
-            runner.run(job.request(crashes, cancel), slot).await
-        };
+            } else {
+                runner.run(job.request(crashes, cancel), slot).await
+            };
         runner.held_job_ended(&job, &result);
 
         let mut end = JobEnd::of(&result, messages.len());
         end.report.culprit = end.report.culprit.map(|culprit| indexes[culprit]);
         match result {
             Ok(done) => {
-                self.pace().succeeded(done.dispositions.len(), retries, job.elapsed().into());
+                self.pace().succeeded(self.now(), done.dispositions.len(), retries, job.elapsed().into());
                 end.report.postponed =
                     indexes.get(done.dispositions.len()).map_or(0, |first| items.len() - first);
             }
@@ -83,8 +81,8 @@ impl<DB: Store> HeldFeed<DB> {
                 if items.len() > 1 {
                     return end;
                 }
-                let delay = runner.rest_unit(&job, &failed, messages[0].letter.id, cancel).await;
-                *lock(&leases[0].retry_after) = delay;
+                runner.rest_unit(&job, &failed, cancel).await;
+                *lock(&leases[0].retry_after) = failed.failure.retry_after();
                 if matches!(end.outcome, Outcome::Failed | Outcome::Rejected) {
                     self.failed(leases[0], &mut end);
                 }
@@ -117,10 +115,12 @@ impl<DB: Store> HeldFeed<DB> {
                 if let Some(delay) = failed.failure.postponed_for().filter(|_| letter.is_job()) {
                     until_abandoned(cancel, timers::postpone(&self.binding.context.pool, letter, delay)).await
                 } else {
-                    // The row's delay and SQLite's clock are both rounded down to seconds.
-                    let delay =
-                        failed.failure.retry_after().unwrap_or_default() + Duration::from_millis(1_999);
-                    until_abandoned(cancel, self.release(leases, delay)).await
+                    let delay = failed.failure.retry_after().unwrap_or_default();
+                    until_abandoned(
+                        cancel,
+                        transitions::postpone(&self.binding.context.pool, letter.id, delay),
+                    )
+                    .await
                 }
             }
             // The handler of a duplicate may run for hours. Waiting for it would occupy a worker, and look like an outage.
@@ -145,7 +145,7 @@ impl<DB: Store> HeldFeed<DB> {
         for lease in leases {
             lease.end_chain();
         }
-        self.pace().expect_more();
+        self.binding.runner.held.added.notify_one();
         Some(outcome)
     }
 

@@ -68,6 +68,7 @@ impl Broker {
                 slot.hidden_until = slot.deadline.min(end(limits.hold));
                 let arrival = Arrival {
                     group: None,
+                    key: None,
                     is_failing: false,
                     unit: message.unit,
                     bytes: message.bytes,

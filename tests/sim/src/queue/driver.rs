@@ -234,6 +234,12 @@ impl Driver {
                 env.broker.defer(now, self.receipt(ticket)?, failures, delay);
                 self.forget(ticket);
             }
+            QueueAction::GiveBack(tickets) => {
+                for ticket in tickets {
+                    env.broker.extend(now, self.receipt(ticket)?, Millis(0));
+                    self.forget(ticket);
+                }
+            }
             QueueAction::Forget(ticket) => self.forget(ticket),
             QueueAction::Close(tickets) => {
                 ensure(self.receive.is_none(), Invariant::DriverContract, || {
@@ -264,7 +270,7 @@ impl Driver {
                 self.prefetch = Some(messages);
             }
             QueueAction::ParkLimitReached => unreachable!("this handler stops at its park limit"),
-            QueueAction::BatchMode(_) | QueueAction::RetryParked => {}
+            QueueAction::BatchMode(_) | QueueAction::Circuit { .. } | QueueAction::RetryParked => {}
         }
         Ok(())
     }

@@ -25,6 +25,7 @@ pub(super) struct Worker {
     position: MessageId,
     held: QueueScheduler,
     pace: LeasePace,
+    next_search: Millis,
     /// The room of the pending receive, or 0.
     room: usize,
     /// Each leased dead letter, and whether it has failed before.
@@ -65,7 +66,8 @@ impl Worker {
             live: LogScheduler::new(Config { max_running: slots, seed, ..Config::default() }),
             position: env.database.handlers.unapplied.first().copied().unwrap_or_default(),
             held: QueueScheduler::new(held, HoldLimits::default()),
-            pace: LeasePace::new(POLL, slots, MAX_LEASED),
+            pace: LeasePace::new(slots, MAX_LEASED),
+            next_search: Millis(0),
             room: 0,
             leased: BTreeMap::new(),
             next_ticket: 0,
@@ -101,7 +103,7 @@ impl Worker {
 
     pub(super) fn next_wakeup(&self, scenario: &Scenario) -> Option<u64> {
         let record = scenario.message(self.position).map(|message| Millis(message.sent));
-        let lease = self.pace.retries_at().filter(|_| self.room > 0);
+        let lease = self.pace.retries_at().filter(|_| self.room > 0).map(|at| at.max(self.next_search));
         [record, lease, self.live.next_wakeup(), self.held.next_wakeup()]
             .into_iter()
             .flatten()
@@ -146,7 +148,7 @@ impl Worker {
         let retries =
             self.leased.values().filter(|(id, is_retry)| *is_retry && request.messages.contains(id)).count();
         if report.applied > 0 {
-            self.pace.succeeded(report.applied, retries, report.handlers);
+            self.pace.succeeded(Millis(env.now), report.applied, retries, report.handlers);
         } else if outcome == Outcome::Rejected && retries > 0 {
             self.pace.retry_failed();
         }
@@ -156,12 +158,12 @@ impl Worker {
 
     fn lease(&mut self, env: &mut Environment) {
         let Environment { scenario, database, now, .. } = env;
-        let allowed = self.pace.retries(Millis(*now), self.room);
+        let allowed = if self.next_search.0 <= *now { self.pace.retries(Millis(*now), self.room) } else { 0 };
         let (mut due, untried): (Vec<_>, Vec<_>) =
             database.due(scenario, *now).into_iter().partition(|id| database.letters[id].failed_at.is_some());
         due.truncate(allowed);
         if allowed > 0 {
-            self.pace.searched(Millis(*now), !due.is_empty());
+            self.next_search = Millis(*now) + if due.is_empty() { POLL } else { Millis(0) };
         }
         let mut arrivals = Vec::new();
         for first in untried.into_iter().chain(due).take(self.room) {
@@ -182,6 +184,13 @@ impl Worker {
         if !arrivals.is_empty() {
             self.room = 0;
             self.step_held(env, QueueEvent::Received(arrivals));
+        }
+    }
+
+    fn release(&mut self, env: &mut Environment, tickets: &[Ticket]) {
+        for (id, is_retry) in tickets.iter().filter_map(|ticket| self.leased.remove(ticket)) {
+            self.pace.released(is_retry);
+            env.database.letters.entry(id).and_modify(|letter| letter.leased_by = None);
         }
     }
 
@@ -243,11 +252,9 @@ impl Worker {
                         messages,
                     });
                 }
+                QueueAction::GiveBack(tickets) => self.release(env, &tickets),
                 QueueAction::Ack(tickets) => {
-                    for (id, is_retry) in tickets.iter().filter_map(|ticket| self.leased.remove(ticket)) {
-                        self.pace.released(is_retry);
-                        env.database.letters.entry(id).and_modify(|letter| letter.leased_by = None);
-                    }
+                    self.release(env, &tickets);
                     self.step_held(
                         env,
                         QueueEvent::Acked(

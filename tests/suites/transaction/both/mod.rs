@@ -7,6 +7,7 @@ mod bulk;
 mod calls;
 mod collisions;
 mod delivery;
+mod dispatch;
 mod duplicates;
 pub mod earlier_retries;
 pub mod handlers;
@@ -41,8 +42,8 @@ mod volatile;
 mod webhooks;
 
 use super::{
-    Connection, MIGRATIONS, Store, effects, empty_database, execute, in_dialect, insert_keys, keys,
-    new_database, payloads, processed_times, versions,
+    CONCURRENT_WRITERS, Connection, MIGRATIONS, Store, effects, empty_database, execute, in_dialect,
+    insert_keys, keys, new_database, payloads, processed_times, versions,
 };
 
 /// Ends the scheduled retries, which a worker would run before any later message with their key.

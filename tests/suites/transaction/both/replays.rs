@@ -11,6 +11,7 @@ use handstamp_flow::held::HeldState::{
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
 use handstamp_inbox::store::replays::ReplayLimits;
+use handstamp_inbox::store::transitions;
 use handstamp_inbox::store::{Connections, consumers, held, replays};
 
 use super::handlers::{ByKey, CommitsAndFails, Credits};
@@ -128,7 +129,9 @@ async fn c26_a_failed_replay_stays_open_and_writes_nothing() {
     let letter = letters(&database).await.remove(0);
     let failure = replay(&database, &by_key, &letter).await.unwrap_err();
     assert_eq!(failure.kind(), FailureKind::Handler);
-    replays::failed(&database.pool, letter.id, Reason::Failed, &failure.to_string(), None).await.unwrap();
+    transitions::replay_failed(&database.pool, letter.id, Reason::Failed, &failure.to_string(), None)
+        .await
+        .unwrap();
     let letter = letters(&database).await.remove(0);
     assert_eq!((letter.closed_at, letter.replays), (None, 1));
     assert_eq!(letter.replay_error.as_deref(), Some("there is no account"));
@@ -190,14 +193,14 @@ async fn replays_run_in_order_and_a_failure_cancels_later_ones() {
     let taken = take().await.expect("the first");
     assert_eq!(taken.id, first);
     assert!(take().await.is_none(), "the others wait for the first, which somebody has");
-    held::reschedule(&database.pool, &[first], 0, Duration::ZERO).await.unwrap();
+    transitions::reschedule(&database.pool, &[first], 0, Duration::ZERO).await.unwrap();
     assert_eq!(take().await.map(|letter| letter.id), Some(first));
 
     open_account(&database).await;
     replay(&database, &by_key, &taken).await.unwrap();
     let second = take().await.expect("the second");
     assert_eq!(second.offset, Some(1));
-    replays::failed(&database.pool, second.id, Reason::Failed, "no", None).await.unwrap();
+    transitions::replay_failed(&database.pool, second.id, Reason::Failed, "no", None).await.unwrap();
     assert!(take().await.is_none());
     let tally = replays::progress(&database.pool, &plan.letters).await.unwrap();
     assert_eq!((tally.replayed, tally.failed, tally.waiting), (1, 2, 0));
@@ -245,24 +248,10 @@ async fn a_blocked_key_passes_through_the_documented_states() {
     assert_eq!(states(&database).await, [Replaying, Queued, Queued]);
     handstamp_tests::lease_next(pool, assigned.id, LEASE).await.unwrap();
     assert_eq!(states(&database).await, [Leased, Queued, Queued]);
-    replays::failed(pool, 1, Reason::Failed, "no", None).await.unwrap();
+    transitions::replay_failed(pool, 1, Reason::Failed, "no", None).await.unwrap();
     assert_eq!(states(&database).await, [Dead, Blocked, Blocked]);
     replays::drop_letters(pool, &first).await.unwrap();
     assert_eq!(states(&database).await, [Closed, Queued, Blocked]);
-}
-
-#[tokio::test]
-async fn a_message_that_an_older_drop_left_blocked_needs_an_operator() {
-    let (database, _, assigned) = parked(0..3).await;
-    replays::stop_stranded(&database.pool, assigned.id).await.unwrap();
-    assert_eq!(states(&database).await, [Retrying, Blocked, Blocked]);
-    execute(
-        &database,
-        "UPDATE {dead_letters} SET closed_at = parked_at, outcome = 'dropped', replay_at = NULL WHERE id = 1",
-    )
-    .await;
-    replays::stop_stranded(&database.pool, assigned.id).await.unwrap();
-    assert_eq!(states(&database).await, [Closed, Stopped, Blocked]);
 }
 
 #[tokio::test]
@@ -274,12 +263,12 @@ async fn abandoned_leases_are_counted_until_an_outcome_is_recorded() {
     for times in 1..=3 {
         let taken = take().await.expect("nobody has it");
         assert_eq!(taken.crashes + 1, times);
-        held::reschedule(&database.pool, &[taken.id], times, Duration::ZERO).await.unwrap();
+        transitions::reschedule(&database.pool, &[taken.id], times, Duration::ZERO).await.unwrap();
     }
     let id = letters(&database).await[0].id;
-    held::reschedule(&database.pool, &[id], 0, Duration::ZERO).await.unwrap();
+    transitions::reschedule(&database.pool, &[id], 0, Duration::ZERO).await.unwrap();
     assert_eq!(take().await.map(|taken| taken.crashes), Some(0));
-    replays::failed(&database.pool, id, Reason::Failed, "no", None).await.unwrap();
+    transitions::replay_failed(&database.pool, id, Reason::Failed, "no", None).await.unwrap();
     replays::request(&database.pool, &selection).await.unwrap();
     assert_eq!(take().await.map(|taken| taken.crashes), Some(0));
 }
@@ -322,7 +311,7 @@ async fn close_resent(
     let resent = replays::request_applied(&database.pool, &[id]).await.unwrap();
     while let Some(letter) = handstamp_tests::lease_next(&database.pool, id, LEASE).await {
         if let Err(failure) = replay(database, consumer, &letter).await {
-            replays::failed(&database.pool, letter.id, Reason::Failed, &failure.to_string(), None)
+            transitions::replay_failed(&database.pool, letter.id, Reason::Failed, &failure.to_string(), None)
                 .await
                 .unwrap();
         }

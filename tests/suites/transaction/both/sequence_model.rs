@@ -8,6 +8,7 @@ use std::time::Duration;
 use handstamp::{Disposition, EventId, Message, Position, idempotent};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
+use handstamp_inbox::store::transitions;
 use handstamp_inbox::store::{Connections, replays};
 use proptest::prelude::RngExt as _;
 
@@ -81,7 +82,9 @@ impl Model {
             let result =
                 run_alone(&self.handler, &Connections::of(pool), &letter.message(), &job, pending()).await;
             if result.is_err() && dead_letters::show(pool, letter.id).await.unwrap().reason != "early" {
-                replays::failed(pool, letter.id, Reason::Rejected, "unusable", None).await.unwrap();
+                transitions::replay_failed(pool, letter.id, Reason::Rejected, "unusable", None)
+                    .await
+                    .unwrap();
             }
         }
     }

@@ -136,3 +136,33 @@ async fn the_last_migration_is_the_current_version() {
     let database = new_database().await;
     assert_eq!(super::versions(&database).await.len(), migrations().len());
 }
+
+#[tokio::test]
+async fn the_rows_that_older_versions_left_in_the_way_are_repaired() {
+    let database = tables_of(34).await;
+    let bytes =
+        |hex: &str| if super::CONCURRENT_WRITERS { format!("'\\x{hex}'") } else { format!("x'{hex}'") };
+    let rows = [
+        ("0000000000000a", "rejected"),
+        ("0b", "blocked"),
+        ("0b", "blocked"),
+        ("0c", "rejected"),
+        ("0c", "blocked"),
+    ];
+    for (number, (key, reason)) in rows.into_iter().enumerate() {
+        let (key, digest) = (bytes(key), bytes(&format!("{number:02}")));
+        let insert = format!(
+            "INSERT INTO {{dead_letters}} (consumer, reason, error, attempts, source, payload_digest, headers, order_key)
+             VALUES (1, '{reason}', '', 0, 'queue', {digest}, {}, {key});
+             INSERT INTO {{blocked}} (consumer, order_key) VALUES (1, {key}) ON CONFLICT DO NOTHING",
+            bytes("")
+        );
+        super::execute(&database, &insert).await;
+    }
+    migrate(&database.pool).await.unwrap();
+    let letters = dead_letters::list(&database.pool, None, false, 5).await.unwrap();
+    let found: Vec<_> =
+        letters.iter().rev().map(|letter| (letter.order_key.is_some(), letter.needs_operator())).collect();
+    assert_eq!(found, [(false, true), (true, true), (true, false), (true, true), (true, false)]);
+    assert_eq!(super::number(&database, "SELECT count(*) FROM {blocked}").await, 2);
+}

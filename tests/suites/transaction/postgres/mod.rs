@@ -17,7 +17,6 @@ mod embedding;
 mod event_order;
 mod faults;
 mod follow_up;
-mod held_scan;
 mod hidden_errors;
 mod key_order;
 mod leases;
@@ -53,6 +52,7 @@ async fn empty_database() -> Database<Store> {
     Database::<Store>::empty().await
 }
 
+const CONCURRENT_WRITERS: bool = true;
 const MIGRATIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../migrations/postgres");
 
 /// What the statements of earlier versions leave open.

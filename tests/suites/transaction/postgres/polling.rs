@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use handstamp::{Outbox, Record, Timer, TimerName};
 use handstamp_flow::Millis;
-use handstamp_flow::poll::{IdFloors, RecentRows};
-use handstamp_flow::queue::HeldSearch;
+use handstamp_flow::held::HeldSearch;
+use handstamp_flow::poll::IdFloors;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::failure::Reason;
-use handstamp_inbox::store::dead_letters::{self, NewDeadLetter};
+use handstamp_inbox::store::dead_letters::{self, NewDeadLetter, Selection};
 use handstamp_inbox::store::held::{self, LeaseRequest};
 use handstamp_inbox::store::outbox::{self, LockedEvents, Round};
+use handstamp_inbox::store::transitions;
 use handstamp_inbox::store::{
-    Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, retries, timers, waiting,
+    Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, timers, waiting,
 };
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgConnection, PgPool};
@@ -110,15 +111,18 @@ impl Fixture {
     }
 
     async fn lease_up_to(&self, count: usize, search: &mut HeldSearch, finished: &[Vec<u8>]) -> usize {
+        for key in finished {
+            search.finished(Some(key.clone()), true);
+        }
         let request = LeaseRequest {
             consumer: self.assigned.id,
             count,
             retries: 10,
+            is_failing: false,
             almost_due: &[],
             successors: (10, 10),
             follows_versions: false,
             duration: Duration::ZERO,
-            finished,
             now: Millis(0),
         };
         held::lease(&self.pool, search, request).await.unwrap().concat().len()
@@ -158,6 +162,19 @@ impl Fixture {
     }
 }
 
+/// The order key that `fill` uses.
+fn sha256_of_nothing() -> Vec<u8> {
+    let hex = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+}
+
+/// Returns a search whose poller has found many deleted rows.
+fn resting_search() -> HeldSearch {
+    let mut search = HeldSearch::new(Millis(250));
+    search.set_rest(Millis(5_000));
+    search
+}
+
 #[tokio::test]
 async fn plans_for_empty_tables_suit_a_burst() {
     let fixture = Fixture::new().await;
@@ -170,24 +187,34 @@ async fn plans_for_empty_tables_suit_a_burst() {
                 Ok(rows)
             );
         };
+        let mut search = HeldSearch::new(Millis(250));
         let reads = [
             ("poll", 100, fixture.reads(fixture.poll(None)).await),
             ("claim", 100, fixture.reads(fixture.claim(offset..offset + 5)).await),
-            ("lease", 1_000, fixture.reads(fixture.lease(&mut HeldSearch::default(), &[vec![0]])).await),
+            // A new search reads each due row once, in two pages.
+            (
+                "scan",
+                ROWS + 1_000,
+                fixture
+                    .reads(async {
+                        for _ in 0..2 {
+                            fixture.lease(&mut search, &[]).await;
+                        }
+                    })
+                    .await,
+            ),
+            ("lease", 100, fixture.reads(fixture.lease(&mut search, &[sha256_of_nothing()])).await),
             ("sequences", 100, fixture.reads(async { id_sequences::repair(pool).await.unwrap() }).await),
             (
                 "applied",
                 100,
                 fixture.reads(async { replays::request_applied(pool, &[id]).await.unwrap() }).await,
             ),
-            ("units", 100, fixture.reads(async { replays::release_units(pool, id).await.unwrap() }).await),
-            ("stranded", 100, fixture.reads(async { replays::stop_stranded(pool, id).await.unwrap() }).await),
+            ("parked", 100, fixture.reads(async { replays::count_parked(pool, &[id]).await.unwrap() }).await),
             (
                 "retries",
                 100,
-                fixture
-                    .reads(async { replays::resume_retries(pool, id, Duration::ZERO).await.unwrap() })
-                    .await,
+                fixture.reads(async { replays::count_unretried(pool, id).await.unwrap() }).await,
             ),
             ("stored", 2 * ROWS, fixture.reads(async { inbox_stats::stored(pool, id).await.unwrap() }).await),
             ("sample", 3 * ROWS, fixture.reads(async { waiting::sample(pool, id).await.unwrap() }).await),
@@ -204,21 +231,23 @@ async fn polls_skip_the_rows_that_a_snapshot_keeps() {
     let fixture = Fixture::new().await;
     let _snapshot = fixture.snapshot().await;
     fixture.fill(ROWS).await;
-    fixture.execute("DELETE FROM handstamp.dead_letters".to_owned()).await;
+    let churn =
+        "UPDATE handstamp.dead_letters SET order_key = NULL, turn = nullif(id % 3, 0), attempts = id % 2
+                 WHERE id % 5 = 0;
+                 DELETE FROM handstamp.dead_letters; SELECT pg_sleep(2)";
+    fixture.execute(churn.to_owned()).await;
     let mut floors = DESTINATIONS.map(|_| IdFloors::default());
     for (destination, floors) in DESTINATIONS.into_iter().zip(&mut floors) {
         fixture.relay(destination, floors).await;
     }
-    let recent =
-        RecentRows { rest: Millis(5_000), scanned_at: Millis(1), after: fixture.poll(None).await.last_ids };
-    let mut search = HeldSearch::default();
-    search.limit_to(Millis(0), recent);
+    let recent = fixture.poll(None).await.last_ids;
+    let mut search = resting_search();
     assert_eq!(fixture.lease(&mut search, &[vec![0]]).await, 0);
 
     fixture.fill(3).await;
     let polls = async {
-        assert_eq!(fixture.poll(Some(recent.after)).await.work.len(), 4);
-        search.limit_to(Millis(0), recent);
+        assert_eq!(fixture.poll(Some(recent)).await.work.len(), 4);
+        search.expect_more();
         assert_eq!(fixture.lease(&mut search, &[]).await, 3);
         for (destination, floors) in DESTINATIONS.into_iter().zip(&mut floors) {
             assert_eq!(fixture.relay(destination, floors).await.len(), 3);
@@ -239,15 +268,16 @@ async fn raising_a_floor_reads_neither_a_backlog_nor_all_other_rows() {
             ))
             .await;
         fixture.execute("VACUUM handstamp.dead_letters".to_owned()).await;
-        let mut search = HeldSearch::default();
-        search.limit_to(Millis(0), RecentRows { rest: Millis(5_000), ..RecentRows::default() });
+        let mut search = resting_search();
+        for _ in 0..2 {
+            fixture.lease(&mut search, &[]).await;
+        }
         for _ in 0..12 {
-            let lease = async { assert!(fixture.lease(&mut search, &[vec![0]]).await > 0) };
+            let lease = async { assert!(fixture.lease(&mut search, &[sha256_of_nothing()]).await > 0) };
             let read = fixture.reads(lease).await;
             assert!(read < 4_000, "{read}");
-            search.follow([others + 1]);
         }
-        assert_eq!(search.floors(true).unwrap().get(), [others + 1]);
+        assert_eq!(search.floors().unwrap().get(), [others + 1]);
     }
 }
 
@@ -356,7 +386,7 @@ async fn timers_pass_neither_waiting_ones_nor_those_that_a_snapshot_keeps() {
 
 #[tokio::test]
 async fn large_jobs_are_leased_in_smaller_numbers() {
-    for (bytes, expected) in [(100, (200, 0)), (100_000, (64, 136))] {
+    for (bytes, expected) in [(100, (200, false)), (100_000, (84, true))] {
         let fixture = Fixture::new().await;
         fixture.fill(200).await;
         fixture
@@ -365,7 +395,7 @@ async fn large_jobs_are_leased_in_smaller_numbers() {
             ))
             .await;
         let mut search = HeldSearch::default();
-        assert_eq!((fixture.lease_up_to(256, &mut search, &[]).await, search.candidates()), expected);
+        assert_eq!((fixture.lease_up_to(256, &mut search, &[]).await, search.has_backlog()), expected);
     }
 }
 
@@ -407,11 +437,9 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
     park(None).await;
     fixture.fill(300).await;
     fixture.execute("DELETE FROM handstamp.dead_letters WHERE id > 1".to_owned()).await;
-    let mut search = HeldSearch::default();
-    search.limit_to(Millis(0), RecentRows { rest: Millis(5_000), ..RecentRows::default() });
-    let key: Vec<Vec<u8>> = sqlx::query_scalar("SELECT sha256('')").fetch_all(&fixture.pool).await.unwrap();
+    let (mut search, key) = (resting_search(), [sha256_of_nothing()]);
     assert_eq!(fixture.lease(&mut search, &key).await, 0);
-    assert_eq!(search.floors(true).unwrap().get(), [302]);
+    assert_eq!(search.floors().unwrap().get(), [302]);
 
     park(Some(&key[0])).await;
     fixture.fill(1).await;
@@ -425,23 +453,59 @@ async fn a_unit_rests_without_a_write_to_each_of_its_retries() {
     let fixture = Fixture::new().await;
     let (database, pool, id) = (&fixture.database, &fixture.pool, fixture.assigned.id);
     park_many(database, &fixture.assigned, 5_000).await;
-    execute(database, "UPDATE {dead_letters} SET retrying_since = now(), taken = (id = 2)::int4").await;
-    let letter = retries::load(&Connections::of(pool), &[1]).await.unwrap().remove(0);
-    retries::rest_unit(pool, id, &letter, 0, Duration::from_hours(1)).await.unwrap();
-    assert_eq!(number(database, "SELECT sum(id)::int8 FROM {dead_letters} WHERE replay_at > now()").await, 2);
-    assert_eq!(waiting::sample(pool, id).await.unwrap().backlog.due, None);
+    execute(database, "UPDATE {dead_letters} SET retrying_since = now()").await;
+    transitions::rest_unit(pool, 1, Duration::from_hours(1)).await.unwrap();
+    assert_eq!(number(database, "SELECT count(*) FROM {dead_letters} WHERE replay_at > now()").await, 0);
 
     for (change, leased) in [
         ("taken = 0", 0),
         ("partition = 1 WHERE id = 5000", 1),
-        // An operator's replay.
-        ("asked_at = now(), replay_error = NULL WHERE id = 4999", 2),
-        ("unit_rests_until = unit_rests_until - interval '1 hour'", 10),
-        ("unit_rests_until = unit_rests_until + interval '1 hour'", 2),
+        ("unit_rests_until = unit_rests_until - interval '1 hour'", 6),
+        ("unit_rests_until = unit_rests_until + interval '1 hour'", 1),
     ] {
         execute(database, &format!("UPDATE {{dead_letters}} SET {change}")).await;
+        // Health hides no other unit's retries.
+        assert_eq!(waiting::sample(pool, id).await.unwrap().backlog.due.is_some(), leased > 0, "{change}");
         assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, leased, "{change}");
     }
-    replays::retry_now(pool, id).await.unwrap();
-    assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, 10);
+    replays::request(pool, &Selection { letters: vec![4_999], ..Selection::default() }).await.unwrap();
+    assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, 6, "an operator's replay ends the rest");
+    transitions::rest_unit(pool, 1, Duration::from_hours(1)).await.unwrap();
+    transitions::retry_now(pool, id).await.unwrap();
+    assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, 6);
+}
+
+#[tokio::test]
+async fn a_lease_reads_neither_postponed_rows_nor_a_backlog_of_retries() {
+    for rows in [1_200, 12_000] {
+        let fixture = Fixture::new().await;
+        park_many(&fixture.database, &fixture.assigned, rows).await;
+        fixture.fill(rows).await;
+        let postpone = "UPDATE handstamp.dead_letters SET replay_at = now() + interval '1 hour',
+                            order_key = CASE WHEN id % 2 = 0 THEN int8send(id) END WHERE reason = 'stored'";
+        fixture.execute(postpone.to_owned()).await;
+        fixture.execute("VACUUM handstamp.dead_letters".to_owned()).await;
+        let mut search = HeldSearch::new(Millis(250));
+        fixture.lease(&mut search, &[]).await;
+        search.expect_more();
+        let work = async {
+            assert_eq!(fixture.lease(&mut search, &[]).await, 10);
+            transitions::rest_unit(&fixture.pool, 1, Duration::from_hours(1)).await.unwrap();
+            assert_eq!(fixture.lease(&mut search, &[]).await, 0);
+            fixture.poll(None).await;
+        };
+        let read = fixture.reads(work).await;
+        assert!(read < 200, "{read} of {rows}");
+    }
+}
+
+#[tokio::test]
+async fn a_scan_skips_the_deleted_rows_of_a_key_once() {
+    let fixture = Fixture::new().await;
+    fixture.fill(1_200).await;
+    let _snapshot = fixture.snapshot().await;
+    fixture.execute("DELETE FROM handstamp.dead_letters WHERE id <= 600".to_owned()).await;
+    let read = fixture.reads(fixture.lease(&mut HeldSearch::default(), &[])).await;
+    // The scan reads each row, and then it, the turn and the lease look up the first.
+    assert!(read < 1_200 + 3 * 600 + 100, "{read}");
 }

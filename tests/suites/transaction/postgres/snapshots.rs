@@ -44,7 +44,7 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
 
     let meanwhile = async {
         gate.wait_until_entered().await;
-        handstamp_inbox::store::held::renew(pool, &[leased.id], WAIT_TIMEOUT).await.unwrap();
+        handstamp_inbox::store::transitions::renew(pool, &[leased.id], WAIT_TIMEOUT).await.unwrap();
         let open = async {
             let waits = "SELECT EXISTS (SELECT FROM pg_stat_activity
                          WHERE datname = current_database() AND wait_event_type = 'Lock')";

@@ -22,6 +22,7 @@ async fn empty_database() -> Database<Store> {
     Database::<Store>::empty().await
 }
 
+const CONCURRENT_WRITERS: bool = false;
 const MIGRATIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../migrations/sqlite");
 
 /// What the statements of earlier versions leave open.

@@ -58,7 +58,7 @@ impl<R: Clone> LogScheduler<R> {
     pub(crate) fn circuit_open_lanes(&self) -> Vec<LaneId> {
         let is_held = |(id, lane): &(LaneId, &Lane)| {
             self.handlers.get(&id.handler_id()).is_some_and(|TopicHandler { policy, .. }| {
-                (policy.is_circuit_open() && lane.is_retrying()) || policy.is_circuit_blocking(self.now)
+                policy.is_circuit_holding(self.now, lane.is_retrying())
             })
         };
         self.partitions.values().flat_map(Partition::lanes).filter(is_held).map(|(id, _)| id).collect()

@@ -64,7 +64,15 @@ impl<R: Clone> LogScheduler<R> {
             _ => {}
         }
         let first = (part.sub_lane, part.offsets.first().copied().unwrap_or(offset));
-        match self.verdict(FinishedJob { id, first, messages, attempt: job.attempt, outcome, report }) {
+        match self.verdict(FinishedJob {
+            id,
+            first,
+            messages,
+            attempt: job.attempt,
+            outcome,
+            report,
+            key: None,
+        }) {
             Some(Verdict::Done { ends_outage, park_limit }) => {
                 self.succeeded(
                     &job,

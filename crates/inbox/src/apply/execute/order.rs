@@ -9,7 +9,7 @@ use crate::apply::{Task, Tenure, rescued, units};
 use crate::failure::Failure;
 use crate::store::claim::{Claim, UnitWait};
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::close;
+use crate::store::transitions;
 use crate::store::{Inbox, Store};
 use handstamp_flow::TransactionMachine;
 
@@ -40,10 +40,10 @@ impl<DB: Store> Executor<'_, DB> {
         if let Some(held) = job.held() {
             // A call that was made is recorded, even if its replay was cancelled meanwhile.
             if !matches!(self.phase, CallPhase::Made { .. }) {
-                held.check::<DB>(connection).await?;
+                held.check::<DB>(connection, consumer).await?;
             }
             if claim.uses_snapshot {
-                close::lock::<DB>(connection, &held.ids()).await?;
+                transitions::lock_for_closing::<DB>(connection, &held.ids()).await?;
             }
         } else if self.context.stored_block
             && let Some(first) = rescued::first_waiting::<DB>(

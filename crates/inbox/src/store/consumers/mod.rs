@@ -16,6 +16,7 @@ use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use super::{Connections, Store, layout, leases, queues, retention};
 use crate::failure::{Failure, FailureKind};
 use crate::inbox::setup_failed;
+use handstamp_flow::Order;
 
 /// An operator's change to a consumer.
 #[derive(Clone, Copy, Debug)]
@@ -288,4 +289,24 @@ pub(super) fn unknown(name: &str, names: &[String]) -> Failure {
 /// `Configuration`, listing the registered names, if it does not exist; `Environment`.
 pub async fn get<DB: Store>(pool: &Pool<DB>, name: &str) -> Result<Consumer, Failure> {
     find::<DB>(&mut *acquire(pool).await?, name).await
+}
+
+/// Records whether the jobs that are submitted from now on are ordered by their keys.
+///
+/// # Errors
+/// `Environment`.
+pub async fn declare_job_order<DB: Store>(
+    pool: &Pool<DB>,
+    id: ConsumerId,
+    order: Order,
+) -> Result<(), Failure> {
+    let (step, is_ordered) = ("registering the consumer", order != Order::None);
+    let connection = &mut *acquire(pool).await?;
+    let known = sql("SELECT orders_jobs FROM handstamp.consumers WHERE id = $1").bind(id.0);
+    // An UPDATE would wait for SQLite's writer even if it matched nothing.
+    if known.fetch_one::<bool, _>(connection).timed::<DB>(step).await? != is_ordered {
+        let update = sql("UPDATE handstamp.consumers SET orders_jobs = $2 WHERE id = $1").bind(id.0);
+        update.bind(is_ordered).execute(connection).timed::<DB>(step).await?;
+    }
+    Ok(())
 }

@@ -6,6 +6,7 @@ use sqlx::Pool;
 use crate::failure::Failure;
 use crate::store::replays::{self, ReplayPlan};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
+use crate::store::transitions;
 use crate::store::{Store, audit};
 
 /// Requests a replay of the open dead letters among `ids`.
@@ -21,7 +22,7 @@ pub async fn request<DB: Store>(pool: &Pool<DB>, ids: &[i64]) -> Result<ReplayPl
     let open = replays::candidates::<DB>(connection, ids).await?;
     let plan = ReplayPlan::of(&ids.iter().copied().collect(), &open, false);
     if !plan.letters.is_empty() {
-        replays::schedule_now::<DB>(connection, &plan.letters).await?;
+        transitions::schedule_now::<DB>(connection, &plan.letters).await?;
         audit::record::<DB>(connection, "dlq replay", None, &json!({ "letters": plan.letters })).await?;
     }
     transaction.commit().await?;

@@ -13,6 +13,7 @@ use super::replays::seconds;
 use crate::failure::Failure;
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::transitions;
 use crate::store::{Store, audit};
 
 /// The most dead letters per transaction. Each may free megabytes.
@@ -87,7 +88,7 @@ pub async fn erase<DB: Store>(
     for batch in ids.chunks(usize::from(BATCH)) {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
-        let letters = clear::<DB>(connection, batch).await?;
+        let letters = transitions::erase::<DB>(connection, batch).await?;
         if !letters.is_empty() {
             audit::record::<DB>(connection, "dlq erase", consumer, &json!({ "letters": letters })).await?;
         }
@@ -95,27 +96,4 @@ pub async fn erase<DB: Store>(
         erased.extend(letters);
     }
     Ok(erased)
-}
-
-/// Clears the closed rows among `ids` in an open transaction, and returns those that it changed.
-pub(super) async fn clear<DB: Store>(
-    connection: &mut DB::Connection,
-    ids: &[i64],
-) -> Result<Vec<i64>, Failure> {
-    // `payload_digest` stays. A worker that parks the message again finds this row by it in two statements, and would
-    // store nothing if it changed in between. `IS TRUE` keeps the planner on the primary key.
-    let mut cleared: Vec<i64> = sql("
-        UPDATE handstamp.dead_letters
-        SET erased_at = {now}, payload = NULL, headers = $2, message_key = NULL, message_id = NULL,
-            error = 'erased', replay_error = NULL, relay_error = NULL
-        WHERE id {in $1} AND (closed_at IS NOT NULL AND erased_at IS NULL) IS TRUE
-        RETURNING id")
-    .persistent(false)
-    .bind_list(ids)
-    .bind(b"".as_slice())
-    .fetch_all(connection)
-    .timed::<DB>("erasing dead letters")
-    .await?;
-    cleared.sort_unstable();
-    Ok(cleared)
 }

@@ -7,13 +7,13 @@ use serde_json::json;
 use sqlx::Pool;
 use tokio::time::sleep;
 
-use super::erasure::{BATCH, clear};
 use super::replays::seconds;
 use crate::failure::Failure;
 use crate::retention::SweepThrottle;
 use crate::store::consumers::{self, ConsumerId};
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::transitions;
 use crate::store::{Store, audit};
 
 /// Returns the period of each consumer that has one.
@@ -94,7 +94,7 @@ pub async fn sweep<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, paced: bool
         .fetch_all(connection)
         .timed::<DB>("finding expired dead letters")
         .await?;
-        let cleared = clear::<DB>(connection, &expired).await?.len();
+        let cleared = transitions::erase::<DB>(connection, &expired).await?.len();
         transaction.commit().await?;
         erased += cleared as u64;
         if cleared < usize::from(BATCH) {

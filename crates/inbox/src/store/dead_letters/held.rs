@@ -1,25 +1,20 @@
-//! Leases on held messages: stored and enqueued messages, and dead letters that are due for replay.
-//!
-//! A lease postpones the row's `replay_at`, so another worker takes over if its holder crashes. The column `taken`
-//! counts such crashes, and is at least 1 while the row is leased.
+//! Chooses and leases held messages: stored ones, jobs, and dead letters that are due for a retry or a replay.
 
 use std::time::Duration;
 
 use sqlx::Pool;
 
+use super::search::{self, Found};
 use super::successors::MAX_BYTES;
 use crate::failure::Failure;
-use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::DeadLetter;
-use crate::store::replays::{STOPPED, seconds};
+use crate::store::replays::STOPPED;
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
+use crate::store::{Store, floors, transitions};
 use handstamp_flow::Millis;
-use handstamp_flow::queue::HeldSearch;
-
-/// The most messages that are leased whatever their size.
-pub const MAX_UNMEASURED: usize = 64;
+use handstamp_flow::held::{HeldSearch, Turn, TurnKey, TurnResult};
 
 /// Which messages to lease.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +23,8 @@ pub struct LeaseRequest<'a> {
     pub count: usize,
     /// How many messages that were tried before to lease besides.
     pub retries: usize,
+    /// Whether the consumer's circuit breaker is open.
+    pub is_failing: bool,
     /// Retries that are due within a second. SQLite stores whole seconds, and would take them as due now.
     pub almost_due: &'a [i64],
     /// How many successors to read behind each message, and how many in all.
@@ -35,80 +32,80 @@ pub struct LeaseRequest<'a> {
     /// Whether an early message is followed by the next versions of its entity.
     pub follows_versions: bool,
     pub duration: Duration,
-    /// The order keys of the messages that were finished since the last request.
-    pub finished: &'a [Vec<u8>],
     /// The time on the search's clock.
     pub now: Millis,
 }
 
-/// Leases due messages that have no open predecessor with their order key. Each is followed by successors that can run
-/// after it. Those need no lease, because no worker can lease them until their predecessor closes.
+/// Leases messages that may run, from the keys whose turn it is. Each is followed by successors that can run after it.
+/// Those need no lease, because no worker can lease them until their predecessor closes.
+///
+/// After an error, restart the search.
 pub async fn lease<DB: Store>(
     pool: &Pool<DB>,
     search: &mut HeldSearch,
     request: LeaseRequest<'_>,
 ) -> Result<Vec<Vec<DeadLetter>>, Failure> {
-    let LeaseRequest { consumer, count, retries, duration, finished, now, .. } = request;
+    let LeaseRequest { consumer, count, retries, is_failing, duration, now, .. } = request;
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let leased = async {
         DB::prepare_search(connection).await?;
-        let floor = match search.floors(!finished.is_empty()) {
-            Some(floors) => crate::store::floors::of_held::<DB>(connection, consumer, floors, now).await?,
+        let floor = match search.floors() {
+            Some(floors) => floors::of_held::<DB>(connection, consumer, floors, now).await?,
             None => 0,
         };
-        if !finished.is_empty() {
-            search.follow(DB::heads(connection, consumer, finished, floor).await?);
+        for scan in search.scans(now, retries > 0) {
+            search.scanned(now, scan, search::scan::<DB>(connection, consumer, scan, floor).await?);
         }
-        for scan in search.scans(now) {
-            search.scanned(now, scan, &DB::scan_due(connection, consumer, scan, floor).await?);
+        let turns = search.turns(count, retries, is_failing);
+        let found = search::turns::<DB>(connection, consumer, &turns, floor).await?;
+        let (mut ids, mut bytes) = (Vec::new(), 0);
+        for (turn, found) in turns.into_iter().zip(found) {
+            let result = choose(&turn, &found, &mut ids, &mut bytes);
+            search.turn_ended(now, turn, result);
         }
-        let mut ids = if retries == 0 { Vec::new() } else { due_retries::<DB>(connection, request).await? };
-        let mut untried = search.take(count);
-        if untried.len() > MAX_UNMEASURED && payload_bytes::<DB>(connection, &untried).await? > MAX_BYTES {
-            search.follow(untried.split_off(MAX_UNMEASURED));
-        }
-        ids.extend(untried);
+        ids.retain(|id| !request.almost_due.contains(id));
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let heads = DB::lease_held(connection, consumer, &ids, seconds(duration), floor).await?;
-        super::successors::read::<DB>(connection, search, heads, request).await
+        let heads = transitions::lease::<DB>(connection, consumer, &ids, duration, floor).await?;
+        super::successors::read::<DB>(connection, search, heads, request, floor).await
     };
     let leased = leased.timed::<DB>("leasing held messages").await?;
     transaction.commit().await?;
     Ok(leased)
 }
 
-async fn payload_bytes<DB: Store>(connection: &mut DB::Connection, ids: &[i64]) -> sqlx::Result<i64> {
-    sql("SELECT coalesce(sum(length(payload)), 0) FROM handstamp.dead_letters WHERE id {in $1}")
-        .bind_list(ids)
-        .fetch_one(connection)
-        .await
+/// Adds a turn's candidates to `ids` until their payloads reach [`MAX_BYTES`].
+fn choose(turn: &Turn, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -> TurnResult {
+    let mut after = turn.after;
+    for candidate in &found.candidates {
+        if *bytes >= MAX_BYTES {
+            return TurnResult::More(after);
+        }
+        ids.push(candidate.position.id);
+        (after, *bytes) = (candidate.position, *bytes + candidate.bytes);
+    }
+    match turn.key {
+        _ if found.is_busy => TurnResult::Busy,
+        TurnKey::Unordered(_) if found.candidates.len() >= turn.limit => TurnResult::More(after),
+        _ => TurnResult::Empty,
+    }
 }
 
-/// Returns the messages that were tried before and have been due for longest, unless their unit rests.
-async fn due_retries<DB: Store>(
+/// Returns whether a row is a retry whose unit has begun to rest since it was leased.
+pub(crate) async fn rests<DB: Store>(
     connection: &mut DB::Connection,
-    request: LeaseRequest<'_>,
-) -> sqlx::Result<Vec<i64>> {
-    sql("
-        SELECT id FROM handstamp.dead_letters d
-        WHERE consumer = $1 AND replay_at <= {now} AND closed_at IS NULL AND (attempts > 0 OR replays > 0)
-          AND (retrying_since IS NULL OR (asked_at IS NOT NULL AND replay_error IS NULL)
-               OR (coalesce(topic, source), coalesce(partition, unit, -2)) NOT IN (
-              SELECT coalesce(topic, source), coalesce(partition, unit, -2) FROM handstamp.dead_letters
-              WHERE consumer = $1 AND unit_rests_until > {now}))
-          AND NOT id {in $3} AND (order_key IS NULL OR id = (
-              SELECT id FROM handstamp.dead_letters
-              WHERE consumer = $1 AND order_key BETWEEN d.order_key AND d.order_key AND closed_at IS NULL
-              ORDER BY order_key, id LIMIT 1))
-        ORDER BY replay_at, id LIMIT $2 {FOR UPDATE SKIP LOCKED}")
-    .bind(request.consumer.0)
-    .bind(i64::try_from(request.retries).unwrap_or(i64::MAX))
-    .bind_list(request.almost_due)
-    .fetch_all(connection)
-    .await
+    consumer: ConsumerId,
+    id: i64,
+) -> Result<bool, Failure> {
+    sql(concat!("SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d WHERE d.id = $2 AND ", rests!(), ")"))
+        .persistent(false)
+        .bind(consumer.0)
+        .bind(id)
+        .fetch_one(connection)
+        .timed::<DB>("checking held messages")
+        .await
 }
 
 /// Returns whether messages may still run: no operator has stopped or postponed them, and no other worker has tried them.
@@ -128,43 +125,4 @@ pub(crate) async fn are_runnable<DB: Store>(
     )
     .bind_list(ids).bind_list(tries).bind(is_leased).bind(STOPPED).fetch_one(connection).timed::<DB>("checking held messages").await?;
     Ok(usize::try_from(count) == Ok(ids.len()))
-}
-
-/// Extends the leases of those of `ids` that have one.
-pub async fn renew<DB: Store>(pool: &Pool<DB>, ids: &[i64], duration: Duration) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    // A renewal does not wait for the replay's own lock, which keeps other workers away as well.
-    sql("
-        UPDATE handstamp.dead_letters SET replay_at = {now + $2}
-        WHERE id {in $1} AND id IN (SELECT id FROM handstamp.dead_letters
-                                    WHERE id {in $1} AND replay_at IS NOT NULL AND taken > 0 {FOR UPDATE SKIP LOCKED})")
-    .persistent(false).bind_list(ids).bind(f64::from(seconds(duration))).execute(transaction.connection()).timed::<DB>("leasing held messages").await?;
-    transaction.commit().await
-}
-
-/// Sets the crash count of leased messages, and makes them due after `delay`.
-pub async fn reschedule<DB: Store>(
-    pool: &Pool<DB>,
-    ids: &[i64],
-    crashes: u32,
-    delay: Duration,
-) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    sql("
-        UPDATE handstamp.dead_letters SET replay_at = now() + make_interval(secs => $3), taken = $2
-        WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters
-                              WHERE id = ANY ($1) AND replay_at IS NOT NULL AND taken > 0
-                              ORDER BY id FOR UPDATE))")
-    .sqlite(
-        "UPDATE handstamp.dead_letters SET replay_at = unixepoch() + $3, taken = $2
-         WHERE id {in $1} AND replay_at IS NOT NULL AND taken > 0",
-    )
-    .persistent(false)
-    .bind_list(ids)
-    .bind(crashes.cast_signed())
-    .bind(f64::from(seconds(delay)))
-    .execute(transaction.connection())
-    .timed::<DB>("leasing held messages")
-    .await?;
-    transaction.commit().await
 }

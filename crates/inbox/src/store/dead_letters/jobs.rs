@@ -2,7 +2,7 @@
 
 use sqlx::Pool;
 
-use super::{DIRECT_SOURCE, DeadLetter, Reason, Selection, letters, replays};
+use super::{DIRECT_SOURCE, DeadLetter, Reason, Selection, replays};
 use crate::failure::{Failure, FailureKind};
 use crate::store::Store;
 use crate::store::sql::{Timed as _, sql};
@@ -20,7 +20,7 @@ pub async fn list<DB: Store>(
     while jobs.len() < limit as usize {
         let page: Vec<DeadLetter> = sql(concat!(
             letters!(),
-            "WHERE d.reason = 'stored' AND d.source = $1 AND d.order_key IS NULL AND d.closed_at IS NULL
+            "WHERE d.reason = 'stored' AND d.source = $1 AND d.closed_at IS NULL
                AND ($2::text IS NULL OR c.name = $2) AND d.id > $3
              ORDER BY d.id LIMIT $4"
         ))

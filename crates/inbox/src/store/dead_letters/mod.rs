@@ -1,8 +1,25 @@
 //! The `dead_letters` table: failed, waiting, stored and enqueued messages. A record is copied byte for byte in
 //! the transaction that advances the progress past it.
 
+#[macro_use]
+mod may_run;
+
+/// Selects the columns of a [`DeadLetter`] from the rows `d`.
+macro_rules! letters {
+    () => {
+        r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+                  d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+                  {unix d.parked_at} AS parked_at,
+                  {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
+                  {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
+                  {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
+                  coalesce(d.partition, d.unit) AS unit, d.overtaken, d.entity, d.version
+           FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
+           "#
+    };
+}
+
 pub mod bulk_replay;
-pub(crate) mod close;
 pub mod erasure;
 pub mod expiry;
 pub mod held;
@@ -14,8 +31,10 @@ mod replay_plan;
 pub mod replays;
 pub mod rereads;
 pub mod retries;
+mod search;
 pub mod sequences;
 mod successors;
+pub mod transitions;
 pub mod versions;
 
 use std::time::Duration;
@@ -25,6 +44,7 @@ use bytes::Bytes;
 use sqlx::Pool;
 use uuid::Uuid;
 
+pub(crate) use self::park::turn;
 pub use self::park::{NewDeadLetter, digest, park};
 use self::replays::STOPPED;
 use super::Store;
@@ -126,7 +146,6 @@ impl DeadLetter {
     pub fn is_job(&self) -> bool {
         self.has_reason(Reason::Stored)
             && self.source.as_deref() == Some(DIRECT_SOURCE)
-            && self.order_key.is_none()
             && self.headers.get_all(handstamp_core::record::EVENT_ID).count() == 1
     }
 
@@ -195,22 +214,6 @@ macro_rules! selected {
     };
 }
 pub(super) use selected;
-
-/// Selects the columns of a [`DeadLetter`] from the rows `d`.
-macro_rules! letters {
-    () => {
-        r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-                  d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
-                  {unix d.parked_at} AS parked_at,
-                  {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
-                  {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
-                  {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
-                  coalesce(d.partition, d.unit) AS unit, d.overtaken, d.entity, d.version
-           FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
-           "#
-    };
-}
-pub(super) use letters;
 
 impl FromRow for DeadLetter {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
@@ -397,23 +400,7 @@ impl<DB: Store> Uncopied<DB> {
     /// # Errors
     /// `Environment` or `CommitUnknown`: they will be copied again.
     pub async fn done(mut self, copied: &[i64], refusals: &[Refusal]) -> Result<(), Failure> {
-        let (connection, step) = (self.transaction.connection(), "marking dead letters as copied");
-        sql("
-            UPDATE handstamp.dead_letters SET relayed_at = {now}, relay_error = NULL WHERE id {in $1}")
-        .bind_list(copied)
-        .execute(connection)
-        .timed::<DB>(step)
-        .await?;
-        for refusal in refusals {
-            sql("
-                UPDATE handstamp.dead_letters SET relay_error = $2, relay_at = {now + $3} WHERE id = $1")
-            .bind(refusal.letter)
-            .bind(&refusal.error)
-            .bind(f64::from(refusal.retry_in_seconds))
-            .execute(connection)
-            .timed::<DB>(step)
-            .await?;
-        }
+        transitions::record_copies::<DB>(self.transaction.connection(), copied, refusals).await?;
         self.transaction.commit().await
     }
 }

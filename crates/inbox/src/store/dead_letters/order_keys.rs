@@ -1,10 +1,11 @@
 //! Blocked order keys. While a key has an open dead letter or stored message, later messages with that key wait.
 
+use sha2::{Digest as _, Sha256};
+
 use crate::failure::Failure;
-use crate::store::Store;
 use crate::store::consumers::ConsumerId;
-use crate::store::replays::STOPPED;
 use crate::store::sql::{Timed as _, sql};
+use crate::store::{Store, transitions};
 
 /// A blocked order key that this transaction has locked.
 pub(crate) struct LockedKey {
@@ -135,17 +136,12 @@ pub(crate) async fn release<DB: Store>(
 ) -> Result<(), Failure> {
     let Some(LockedKey { consumer, order_key }) = locked else { return Ok(()) };
     unblock_if_unused::<DB>(connection, consumer, &order_key).await?;
-    // Schedule the next blocked dead letter, even if it was parked after the replay was requested.
-    sql("
-        UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
-        WHERE id = (SELECT min(id) FROM handstamp.dead_letters
-                    WHERE consumer = $1 AND order_key = $2 AND closed_at IS NULL)
-          AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3")
-    .bind(consumer.0)
-    .bind(&order_key)
-    .bind(STOPPED)
-    .execute(connection)
-    .timed::<DB>("unblocking an order key")
-    .await
-    .map(drop)
+    transitions::queue_blocked::<DB>(connection, consumer, &order_key).await
+}
+
+/// Returns the order key of a message key or unit from this source.
+pub(crate) fn digest(source: &str, separator: u8, key: &[u8]) -> Option<[u8; 16]> {
+    let digest: [u8; 32] =
+        Sha256::new().chain_update(source).chain_update([separator]).chain_update(key).finalize().into();
+    digest.first_chunk().copied()
 }

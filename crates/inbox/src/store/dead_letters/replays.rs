@@ -6,9 +6,6 @@
 //!
 //! Statements that look up one row are not cached (`persistent(false)`). The table grows from empty faster than its
 //! statistics are updated, so a cached plan would scan it.
-//!
-//! Statements that schedule or stop several replays lock rows in id order. A worker closes one dead letter and then
-//! schedules the next, so another order could deadlock with it.
 
 use std::time::Duration;
 
@@ -16,13 +13,13 @@ use serde_json::{Value, json};
 use sqlx::Pool;
 
 pub use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
-use crate::failure::{Failure, FailureKind, storable};
+use crate::failure::{Failure, FailureKind};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{Reason, Selection, selected};
 
-use crate::store::sql::{Timed as _, sql};
+use crate::store::sql::{Statement, Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
-use crate::store::{Store, audit, leases, order_keys, versions};
+use crate::store::{Store, audit, leases, transitions, versions};
 
 /// The outcome of a replay that called the handler.
 pub const REPLAYED: &str = "replayed";
@@ -139,22 +136,6 @@ pub(crate) async fn candidates<DB: Store>(
     .await
 }
 
-/// Makes these dead letters due for replay now.
-pub(crate) async fn schedule_now<DB: Store>(
-    connection: &mut DB::Connection,
-    letters: &[i64],
-) -> Result<(), Failure> {
-    sql("
-        UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
-        WHERE id IN (SELECT id FROM handstamp.dead_letters
-                     WHERE id {in $1} AND closed_at IS NULL ORDER BY id {FOR UPDATE})")
-    .bind_list(letters)
-    .execute(connection)
-    .timed::<DB>("requesting replays")
-    .await
-    .map(drop)
-}
-
 /// Returns those of `letters` that are scheduled, and the dead letters that would be replayed after them in key order.
 async fn cancellable<DB: Store>(
     connection: &mut DB::Connection,
@@ -173,21 +154,6 @@ async fn cancellable<DB: Store>(
           ON d.consumer = head.consumer AND d.order_key = head.order_key AND d.id > head.id
         WHERE d.closed_at IS NULL AND d.reason NOT IN ('stored', 'early')
           AND (d.replay_at IS NOT NULL OR (d.reason = 'blocked' AND d.replay_error IS DISTINCT FROM $2))")
-    .bind_list(letters)
-    .bind(STOPPED)
-    .fetch_all(connection)
-    .timed::<DB>("cancelling replays")
-    .await
-}
-
-/// Unschedules open dead letters, marks them [`STOPPED`] and withdraws any decision to repeat a call. Returns their ids.
-async fn stop<DB: Store>(connection: &mut DB::Connection, letters: &[i64]) -> Result<Vec<i64>, Failure> {
-    sql("
-        UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0,
-            retrying_since = NULL
-        WHERE id IN (SELECT id FROM handstamp.dead_letters
-                     WHERE id {in $1} AND closed_at IS NULL AND reason <> 'early' ORDER BY id {FOR UPDATE})
-        RETURNING id")
     .bind_list(letters)
     .bind(STOPPED)
     .fetch_all(connection)
@@ -239,22 +205,18 @@ pub async fn request_limited<DB: Store>(
         transaction.commit().await?;
         return Ok(plan);
     }
-    let delays = (0..).map(|index| seconds(limits.delay(index)));
-    let schedule: Vec<_> = plan.letters.iter().copied().zip(delays).collect();
-    DB::schedule_replays(connection, &schedule).timed::<DB>("scheduling replays").await?;
+    let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
+    transitions::schedule::<DB>(connection, &plan.letters, &delays).await?;
+    transitions::end_rests::<DB>(connection, &plan.letters).await?;
     if !plan.over_limit.is_empty() {
         // Workers would otherwise continue past the limit with the blocked messages of the same keys.
         let mut following = cancellable::<DB>(connection, &plan.letters).await?;
         following.retain(|id| plan.letters.binary_search(id).is_err());
-        stop::<DB>(connection, &following).await?;
+        transitions::stop::<DB>(connection, &following).await?;
     }
     // Selecting a whole consumer does not confirm that any external call is safe to repeat.
     if selection.is_decided() {
-        sql("UPDATE handstamp.dead_letters SET asked_at = {clock} WHERE id {in $1}")
-            .bind_list(&plan.letters)
-            .execute(connection)
-            .timed::<DB>("scheduling replays")
-            .await?;
+        transitions::confirm_calls::<DB>(connection, &plan.letters).await?;
     }
     record::<DB>(connection, "dlq replay", selection, &plan.letters).await?;
     transaction.commit().await?;
@@ -273,7 +235,7 @@ pub async fn cancel<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result
     let connection = transaction.connection();
     let selected = open_ids::<DB>(connection, selection).await?;
     let scheduled = cancellable::<DB>(connection, &selected).await?;
-    let mut cancelled = stop::<DB>(connection, &scheduled).await?;
+    let mut cancelled = transitions::stop::<DB>(connection, &scheduled).await?;
     cancelled.sort_unstable();
     if !cancelled.is_empty() {
         record::<DB>(connection, "dlq cancel", selection, &cancelled).await?;
@@ -337,116 +299,52 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
     }
     let open = candidates::<DB>(connection, &applied).await?;
     let plan = ReplayPlan::of(&applied.iter().copied().collect(), &open, true);
-    schedule_now::<DB>(connection, &plan.letters).await?;
+    transitions::schedule_now::<DB>(connection, &plan.letters).await?;
     transaction.commit().await?;
     Ok(applied.len())
 }
 
-/// Makes a consumer's automatic retries due now. Leaves those alone that have not failed since they were scheduled, which
-/// are due soon or at the rate that an operator chose.
+/// Counts the dead letters that [`request_applied`] reads.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
-    sql("
-        UPDATE handstamp.dead_letters SET unit_rests_until = NULL
-        WHERE id IN (SELECT id FROM handstamp.dead_letters
-                     WHERE consumer = $1 AND unit_rests_until > {now} {FOR UPDATE SKIP LOCKED})")
-    .bind(consumer.0)
-    .execute(&mut *acquire(pool).await?)
-    .timed::<DB>("rescheduling retries")
-    .await?;
-    sql("
-        UPDATE handstamp.dead_letters SET replay_at = {now}
-        WHERE id IN (SELECT id FROM handstamp.dead_letters
-                     WHERE consumer = $1 AND closed_at IS NULL AND replay_at > {now} AND taken = 0
-                       AND retrying_since IS NOT NULL AND replay_error IS NOT NULL
-                     {FOR UPDATE SKIP LOCKED})")
-    .bind(consumer.0)
-    .execute(&mut *acquire(pool).await?)
-    .timed::<DB>("rescheduling retries")
-    .await
-    .map(drop)
+pub async fn count_parked<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId]) -> Result<i64, Failure> {
+    let statement = sql("
+        SELECT count(*) FROM handstamp.dead_letters
+        WHERE consumer {in $1} AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL");
+    count(pool, statement.bind_list(consumers.iter().map(|consumer| consumer.0).collect::<Vec<_>>())).await
 }
 
-/// Schedules the retries that an older worker dropped before the end of `window`. Returns how many `failed` dead letters
-/// have no retry.
+/// Counts the `failed` dead letters that have no retry.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn resume_retries<DB: Store>(
-    pool: &Pool<DB>,
-    consumer: ConsumerId,
-    window: Duration,
-) -> Result<i64, Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
-    DB::prepare_search(connection).timed::<DB>("resuming retries").await?;
-    let count =
-        DB::resume_retries(connection, consumer, seconds(window)).timed::<DB>("resuming retries").await?;
-    transaction.commit().await.map(|()| count)
+pub async fn count_unretried<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<i64, Failure> {
+    let statement = sql("
+        SELECT count(*) FROM (SELECT 1 FROM handstamp.dead_letters
+                              WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
+                              ORDER BY parked_at) AS unretried")
+    .sqlite(
+        "SELECT count(*) FROM handstamp.dead_letters
+         WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
+           AND reason <> 'stored' AND event_key IS NOT NULL",
+    );
+    count(pool, statement.bind(consumer.0)).await
 }
 
-/// Marks a blocked message that has nothing left to wait for as needing an operator. An older `dlq drop` leaves one
-/// behind, with the promise that it stays open.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
-pub async fn stop_stranded<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let step = "looking for stranded messages";
-    DB::prepare_search(transaction.connection()).timed::<DB>(step).await?;
-    sql("
-        UPDATE handstamp.dead_letters SET replay_error = $2
-        WHERE id IN (SELECT (SELECT CASE WHEN reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $2
-                                         THEN id END
-                             FROM handstamp.dead_letters d
-                             WHERE d.consumer = $1 AND d.order_key BETWEEN b.order_key AND b.order_key AND closed_at IS NULL
-                             ORDER BY d.order_key, id LIMIT 1)
-                     FROM handstamp.blocked b WHERE b.consumer = $1)
-          AND (replay_at IS NULL AND closed_at IS NULL) IS TRUE")
-    .persistent(false)
-    .bind(consumer.0)
-    .bind(STOPPED)
-    .execute(transaction.connection())
-    .timed::<DB>(step)
-    .await?;
-    transaction.commit().await
+async fn count<DB: Store>(pool: &Pool<DB>, statement: Statement<DB>) -> Result<i64, Failure> {
+    // A plain transaction does not wait for SQLite's writer.
+    let count = async {
+        let mut transaction = pool.begin().await?;
+        DB::prepare_search(&mut transaction).await?;
+        let count = statement.fetch_one(&mut *transaction).await?;
+        transaction.commit().await.map(|()| count)
+    };
+    count.timed_by(HOUSEKEEPING, "reading the dead letters").await
 }
 
 /// The order keys of a broker's ordering units sort below this, and those of message keys above it.
 pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
-
-/// Takes dead letters out of the order of their broker's unit. An older worker leaves them in it when it parks a stored
-/// message, which would block the whole unit.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
-pub async fn release_units<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
-    DB::prepare_search(connection).timed::<DB>("unblocking a queue").await?;
-    let parked: Vec<i64> = sql("
-        SELECT id FROM handstamp.dead_letters
-        WHERE consumer = $1 AND order_key < $2 AND closed_at IS NULL AND reason <> 'stored'
-        ORDER BY order_key")
-    .bind(consumer.0)
-    .bind(UNIT_KEYS_END.as_slice())
-    .fetch_all(connection)
-    .timed::<DB>("unblocking a queue")
-    .await?;
-    for id in parked {
-        let locked = order_keys::lock::<DB>(connection, id).await?;
-        sql("UPDATE handstamp.dead_letters SET order_key = NULL WHERE id = $1")
-            .persistent(false)
-            .bind(id)
-            .execute(connection)
-            .timed::<DB>("unblocking a queue")
-            .await?;
-        order_keys::release::<DB>(connection, locked).await?;
-    }
-    transaction.commit().await
-}
 
 /// Closes dead letters permanently without applying them. The messages that they blocked run next.
 ///
@@ -459,7 +357,7 @@ pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> 
     let selected = open_ids::<DB>(connection, selection).await?;
     let mut dropped = Vec::new();
     for id in selected {
-        if super::close::one::<DB>(connection, id, DROPPED).await? {
+        if transitions::close::<DB>(connection, id, DROPPED).await? {
             versions::skip_dropped::<DB>(connection, id).await?;
             dropped.push(id);
         }
@@ -511,126 +409,6 @@ pub async fn progress<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<Rep
     let found = waiting + replayed + elsewhere + stale + early + closed + failed + cancelled;
     progress.replayed += u64::try_from(letters.len()).unwrap_or(u64::MAX).saturating_sub(found);
     Ok(progress)
-}
-
-/// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
-/// changes only if it was `early` or `blocked`, or if its effects may now exist. It is retried after `retry_in`, unless
-/// an operator has cancelled that.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
-pub async fn failed<DB: Store>(
-    pool: &Pool<DB>,
-    id: i64,
-    reason: Reason,
-    error: &str,
-    retry_in: Option<Duration>,
-) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
-    sql("
-        UPDATE handstamp.dead_letters SET taken = 0, replays = replays + 1, replay_error = $2,
-            replay_at = CASE WHEN replay_at IS NOT NULL THEN {now + $4::int4} END,
-            retrying_since = CASE WHEN $3 = 'failed' AND replay_at IS NOT NULL
-                                  THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN {now} END) END,
-            error = CASE WHEN reason IN ('early', 'blocked') THEN $2 ELSE error END,
-            reason = CASE WHEN reason IN ('early', 'blocked')
-              OR $3 IN ('unknown', 'transaction_ended_by_handler')
-                          THEN $3 ELSE reason END
-        WHERE id = $1 AND closed_at IS NULL")
-    .persistent(false)
-    .bind(id)
-    .bind(storable(error))
-    .bind(reason.as_str())
-    .bind(retry_in.map(seconds))
-    .execute(connection)
-    .timed::<DB>("recording a failed replay")
-    .await?;
-    sql("
-        UPDATE handstamp.dead_letters AS behind
-        SET replay_at = CASE WHEN behind.retrying_since IS NOT NULL THEN behind.replay_at END,
-            replay_error = $2
-        FROM handstamp.dead_letters failed
-        WHERE failed.id = $1 AND behind.consumer = failed.consumer AND behind.order_key = failed.order_key
-          AND behind.id > $1 AND behind.closed_at IS NULL AND behind.replay_at IS NOT NULL
-          AND behind.reason <> 'stored'")
-    .persistent(false)
-    .bind(id)
-    .bind(format!("not tried: the replay of the earlier dead letter {id} failed"))
-    .execute(connection)
-    .timed::<DB>("recording a failed replay")
-    .await?;
-    transaction.commit().await
-}
-
-/// Turns a stored message into an ordinary dead letter. If it `blocks`, later messages with its order key wait
-/// behind it.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
-pub async fn mark_dead<DB: Store>(
-    pool: &Pool<DB>,
-    id: i64,
-    reason: Reason,
-    error: &str,
-    attempts: u32,
-    retry_in: Option<Duration>,
-    blocks: bool,
-) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
-    let locked = order_keys::lock::<DB>(connection, id).await?;
-    sql("
-        UPDATE handstamp.dead_letters
-        SET reason = $2, error = $3, attempts = $4, parked_at = {now}, taken = 0,
-            replay_at = {now + $5::int4}, retrying_since = CASE WHEN $5 IS NOT NULL THEN {now} END,
-            order_key = CASE WHEN $6 THEN order_key END
-        WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL")
-    .persistent(false)
-    .bind(id)
-    .bind(reason.as_str())
-    .bind(storable(error))
-    .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
-    .bind(retry_in.map(seconds))
-    .bind(blocks)
-    .execute(connection)
-    .timed::<DB>("parking a stored message")
-    .await?;
-    order_keys::release::<DB>(connection, locked).await?;
-    transaction.commit().await
-}
-
-/// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. It then becomes due when its lease expires, and the attempt is not counted.
-pub async fn retry_later<DB: Store>(
-    pool: &Pool<DB>,
-    id: i64,
-    attempts: u32,
-    error: &str,
-    delay: Duration,
-) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
-    sql("
-        UPDATE handstamp.dead_letters
-        SET replay_at = {now + $2}, taken = 0, attempts = $3, error = $4
-        WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL")
-    .sqlite(
-        "UPDATE handstamp.dead_letters
-         SET replay_at = CAST(unixepoch('subsec') + $2 AS INTEGER), taken = 0, attempts = $3, error = $4
-         WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL",
-    )
-    .persistent(false)
-    .bind(id)
-    .bind(delay.as_secs_f64())
-    .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
-    .bind(storable(error))
-    .execute(connection)
-    .timed::<DB>("rescheduling a stored message")
-    .await?;
-    transaction.commit().await
 }
 
 pub(crate) fn seconds(duration: Duration) -> i32 {

@@ -1,19 +1,15 @@
 //! The failed messages that later ones with their message key must not overtake untried.
 
-use std::time::Duration;
-
-use super::{DeadLetter, letters};
+use super::DeadLetter;
 use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
-use crate::store::{Connections, Dialect, Store};
+use crate::store::{Connections, Dialect, Store, transitions};
 use handstamp_flow::held::Rank;
 
 /// How many failed messages a cursor reads at once. A live batch may read a page only to try its first message.
 const PAGE: u16 = 256;
-/// A rest reschedules fewer retries than this. Writing them takes less time than the slow failure that caused it.
-const MAX_POSTPONED: i64 = 1_000;
 /// The units under which the index `dead_letters_failed` lists a message without a stored one, and one with a key.
 const UNKNOWN_UNIT: i32 = -2;
 const ANY_UNIT: i32 = -3;
@@ -189,58 +185,6 @@ pub async fn overtake<DB: Store>(
 ) -> Result<(), Failure> {
     let mut transaction =
         Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
-    overtake_in::<DB>(transaction.connection(), ids, later).await?;
-    transaction.commit().await
-}
-
-/// As [`overtake`], in an open transaction. A row that is locked is found again by the next message.
-pub(crate) async fn overtake_in<DB: Store>(
-    connection: &mut DB::Connection,
-    ids: &[i64],
-    later: Rank,
-) -> Result<(), Failure> {
-    sql("
-        UPDATE handstamp.dead_letters SET overtaken = {greatest overtaken, $2}
-        WHERE id IN (SELECT id FROM handstamp.dead_letters WHERE id {in $1} {FOR UPDATE SKIP LOCKED})")
-    .persistent(false)
-    .bind_list(ids)
-    .bind(later.overtaken_level())
-    .execute(connection)
-    .timed::<DB>("overtaking a failed message")
-    .await
-    .map(drop)
-}
-
-/// Postpones the automatic retries of a dead letter's unit until after `rest`, in every process. They keep their turns.
-/// In a large backlog it marks the unit instead, and moves only the leased retries, to the end.
-pub async fn rest_unit<DB: Store>(
-    pool: &sqlx::Pool<DB>,
-    consumer: ConsumerId,
-    letter: &DeadLetter,
-    spared: i64,
-    rest: Duration,
-) -> Result<(), Failure> {
-    // Whole seconds could not keep the turns, and one process paces itself.
-    if DB::WRITERS == 1 {
-        return Ok(());
-    }
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    sql("
-        WITH due AS (
-            SELECT id, replay_at, taken FROM handstamp.dead_letters
-            WHERE consumer = $1 AND (replay_at < {now + $4} AND taken = 0 OR taken = 1) AND id <> $5
-              AND replay_at IS NOT NULL AND closed_at IS NULL AND (attempts > 0 OR replays > 0) AND retrying_since IS NOT NULL
-              AND coalesce(topic, source) = $2 AND coalesce(partition, unit) IS NOT DISTINCT FROM $3
-            ORDER BY taken DESC, replay_at, id LIMIT $6 FOR UPDATE SKIP LOCKED
-        )
-        UPDATE handstamp.dead_letters d SET taken = 0,
-            replay_at = CASE WHEN moves THEN {now + $4 + turn / 1e6} ELSE replay_at END,
-            unit_rests_until = CASE WHEN turn = $6 THEN {now + $4} ELSE unit_rests_until END
-        FROM (SELECT id, row_number() OVER (ORDER BY taken DESC, replay_at, id) AS turn,
-                     taken > 0 OR count(*) OVER () < $6 AS moves FROM due) AS due
-        WHERE d.id = due.id AND (moves OR turn = $6)")
-    .persistent(false).bind(consumer.0).bind(letter.topic.as_ref().or(letter.source.as_ref())).bind(letter.unit).bind(rest.as_secs_f64()).bind(spared)
-    .bind(MAX_POSTPONED)
-    .execute(transaction.connection()).timed::<DB>("postponing retries").await?;
+    transitions::overtake::<DB>(transaction.connection(), ids, later).await?;
     transaction.commit().await
 }

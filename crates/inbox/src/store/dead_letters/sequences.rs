@@ -7,7 +7,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::versions::{self, Reached};
-use crate::store::{Store, audit, consumers, order_keys};
+use crate::store::{Store, audit, consumers, order_keys, transitions};
 use handstamp_core::version::EntityVersion;
 use handstamp_flow::{OnGap, Versions};
 
@@ -30,20 +30,7 @@ impl Early<'_> {
         let consumer = consumers::find::<DB>(connection, consumer).await?.id;
         let last = versions::hold::<DB>(connection, consumer, &entity, versions.start()).await?;
         let blocked = order_keys::lock::<DB>(connection, letter).await?;
-        sql("
-            UPDATE handstamp.dead_letters
-            SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL,
-                taken = 0,
-                retrying_since = NULL
-            WHERE id = $1 AND closed_at IS NULL")
-        .persistent(false)
-        .bind(letter)
-        .bind(&entity)
-        .bind(number)
-        .bind(&error)
-        .execute(connection)
-        .timed::<DB>("deferring an early dead letter")
-        .await?;
+        transitions::await_versions::<DB>(connection, letter, (&entity, number), &error).await?;
         order_keys::release::<DB>(connection, blocked).await?;
         // Its turn may have come since the replay.
         versions::raise::<DB>(

@@ -3,13 +3,25 @@
 use std::collections::HashMap;
 
 use super::held::LeaseRequest;
-use super::{DeadLetter, HeldState, Reason, letters};
+use super::{DeadLetter, HeldState, Reason};
 use crate::store::Store;
 use crate::store::sql::{Statement, sql};
-use handstamp_flow::queue::HeldSearch;
+use handstamp_flow::held::HeldSearch;
 
 /// The most payload that one statement reads ahead: a quarter of what a scheduler buffers.
 pub(super) const MAX_BYTES: i64 = 8 << 20;
+
+/// Whether the row `h` has the lowest id of its key. A job with a lower one may have committed since its lease, and
+/// must run before those that were submitted after it.
+macro_rules! is_lowest {
+    () => {
+        concat!(
+            "(h.source IS DISTINCT FROM 'apply' OR h.order_key IS NULL OR h.id = ",
+            lowest!("h.consumer", "h.order_key", "$4"),
+            ")"
+        )
+    };
+}
 
 /// Selects up to `$2` rows behind each of the rows `$1`, and up to `$3` bytes in all.
 macro_rules! behind {
@@ -24,7 +36,9 @@ macro_rules! behind {
                      WHERE consumer = h.consumer AND ",
             $follows,
             " LIMIT $2) AS next
-                 WHERE h.id = ANY ($1)) AS ahead WHERE total <= $3))"
+                 WHERE h.id = ANY ($1) AND ",
+            is_lowest!(),
+            ") AS ahead WHERE total <= $3))"
         ))
         .sqlite(concat!(
             letters!(),
@@ -36,7 +50,9 @@ macro_rules! behind {
                      SELECT id FROM handstamp.dead_letters WHERE consumer = h.consumer AND ",
             $follows,
             " LIMIT $2)
-                 WHERE h.id {in $1}) WHERE total <= $3)"
+                 WHERE h.id {in $1} AND ",
+            is_lowest!(),
+            ") WHERE total <= $3)"
         ))
     };
 }
@@ -61,6 +77,7 @@ pub(super) async fn read<DB: Store>(
     search: &mut HeldSearch,
     heads: Vec<DeadLetter>,
     request: LeaseRequest<'_>,
+    floor: i64,
 ) -> sqlx::Result<Vec<Vec<DeadLetter>>> {
     let mut chains = HashMap::new();
     // A message that has failed will probably fail again.
@@ -81,7 +98,7 @@ pub(super) async fn read<DB: Store>(
             continue;
         }
         let statement = statement::<DB>(by_key).bind_list(ids).bind(i64::try_from(each).unwrap_or(i64::MAX));
-        let mut found: Vec<DeadLetter> = statement.bind(MAX_BYTES).fetch_all(connection).await?;
+        let mut found: Vec<DeadLetter> = statement.bind(MAX_BYTES).bind(floor).fetch_all(connection).await?;
         found.sort_by_key(|next| (version(next).filter(|_| !by_key), next.id));
         for next in found {
             let Some((chain, index)) = Chain::of(&next).and_then(|chain| chains.remove_entry(&chain)) else {

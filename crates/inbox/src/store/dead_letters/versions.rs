@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::store::consumers::ConsumerId;
 use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
+use crate::store::transitions;
 
 use crate::failure::Failure;
-use crate::store::{Store, replays};
+use crate::store::Store;
 use handstamp_flow::{OnGap, Versions};
 
 /// The last version of each entity that a transaction applies.
@@ -98,7 +99,7 @@ pub async fn raise<DB: Store>(
             }
         };
         if gaps == OnGap::Buffer && !due.is_empty() {
-            replays::schedule_now::<DB>(connection, &due).await?;
+            transitions::schedule_now::<DB>(connection, &due).await?;
         }
     }
     let reached: Vec<_> = reached.iter().map(|(entity, version)| (entity.as_slice(), *version)).collect();

@@ -6,7 +6,6 @@ use uuid::Uuid;
 
 use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::DeadLetter;
 use crate::store::footprint::Footprint;
 use crate::store::heartbeats::MessageCounts;
 use crate::store::inbox_stats::KeyCount;
@@ -17,7 +16,6 @@ use crate::store::server::CHECK_THE_ADDRESS;
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
-use handstamp_flow::queue::{Page, Scan};
 
 /// The operations outside the claim that each database implements in its own way: scans that are tuned to its planner,
 /// writes of many rows, migrations and server checks.
@@ -49,44 +47,6 @@ pub trait MaintenanceStore: Database {
         connection: &mut Self::Connection,
         pages: u32,
     ) -> impl Future<Output = sqlx::Result<(bool, Vec<KeyCount>)>> + Send;
-
-    /// Returns the first open row of each order key.
-    fn heads(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        order_keys: &[Vec<u8>],
-        floor: i64,
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
-
-    /// Returns a page of due rows that were never tried, and whether each is the first of its order key.
-    fn scan_due(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        scan: Scan,
-        floor: i64,
-    ) -> impl Future<Output = sqlx::Result<Page>> + Send;
-
-    /// Leases those of `ids` that are still due and first of their key. Returns them as they were before.
-    fn lease_held(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        ids: &[i64],
-        seconds: i32,
-        floor: i64,
-    ) -> impl Future<Output = sqlx::Result<Vec<DeadLetter>>> + Send;
-
-    /// Schedules replays, given as pairs of an ID and a delay in seconds.
-    fn schedule_replays(
-        connection: &mut Self::Connection,
-        schedule: &[(i64, i32)],
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// See [`replays::resume_retries`](crate::store::replays::resume_retries).
-    fn resume_retries(
-        connection: &mut Self::Connection,
-        consumer: ConsumerId,
-        window_seconds: i32,
-    ) -> impl Future<Output = sqlx::Result<i64>> + Send;
 
     /// Returns whether a round selects any event. It may count blocked events.
     fn has_events(

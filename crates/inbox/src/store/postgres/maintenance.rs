@@ -5,12 +5,10 @@ use uuid::Uuid;
 
 use super::sweep::Place;
 use super::{
-    footprint, heartbeats, held, inbox_stats, migrations, outbox, progress, replays, server, server_info,
-    sweep, versions,
+    footprint, heartbeats, inbox_stats, migrations, outbox, progress, server, server_info, sweep, versions,
 };
 use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::DeadLetter;
 use crate::store::dialect::MaintenanceStore;
 use crate::store::footprint::Footprint;
 use crate::store::heartbeats::MessageCounts;
@@ -22,7 +20,6 @@ use crate::store::schema;
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
-use handstamp_flow::queue::{Page, Scan};
 
 impl MaintenanceStore for Postgres {
     type Place = Place;
@@ -45,46 +42,6 @@ impl MaintenanceStore for Postgres {
 
     async fn key_counts(connection: &mut PgConnection, pages: u32) -> sqlx::Result<(bool, Vec<KeyCount>)> {
         inbox_stats::key_counts(connection, pages).await
-    }
-
-    async fn heads(
-        connection: &mut PgConnection,
-        consumer: ConsumerId,
-        order_keys: &[Vec<u8>],
-        floor: i64,
-    ) -> sqlx::Result<Vec<i64>> {
-        held::heads(connection, consumer, order_keys, floor).await
-    }
-
-    async fn scan_due(
-        connection: &mut PgConnection,
-        consumer: ConsumerId,
-        scan: Scan,
-        floor: i64,
-    ) -> sqlx::Result<Page> {
-        held::scan_due(connection, consumer, scan, floor).await
-    }
-
-    async fn lease_held(
-        connection: &mut PgConnection,
-        consumer: ConsumerId,
-        ids: &[i64],
-        seconds: i32,
-        floor: i64,
-    ) -> sqlx::Result<Vec<DeadLetter>> {
-        held::lease_held(connection, consumer, ids, seconds, floor).await
-    }
-
-    async fn schedule_replays(connection: &mut PgConnection, schedule: &[(i64, i32)]) -> sqlx::Result<()> {
-        replays::schedule_replays(connection, schedule).await
-    }
-
-    async fn resume_retries(
-        connection: &mut PgConnection,
-        consumer: ConsumerId,
-        window_seconds: i32,
-    ) -> sqlx::Result<i64> {
-        replays::resume_retries(connection, consumer, window_seconds).await
     }
 
     async fn has_events(

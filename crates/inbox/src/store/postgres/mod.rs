@@ -3,7 +3,6 @@
 
 mod consumers;
 mod days;
-mod dead_letters;
 pub(super) mod effects;
 mod footprint;
 mod heartbeats;
@@ -15,8 +14,6 @@ mod migrations;
 mod outbox;
 
 mod progress;
-
-mod replays;
 
 mod dialect;
 mod maintenance;

@@ -3,7 +3,7 @@ use futures_util::stream::BoxStream;
 use sqlx::{PgConnection, Pool, Postgres};
 
 use super::effects::Effects;
-use super::{consumers, days, dead_letters, effects, footprint, held, keys, outbox, server};
+use super::{consumers, days, effects, footprint, held, keys, outbox, server};
 use crate::failure::Failure;
 use crate::store::claim::UnitWait;
 use crate::store::consumers::ConsumerId;
@@ -108,7 +108,7 @@ impl PostgresOnly for Postgres {
     }
 
     async fn store_all(connection: &mut PgConnection, letters: &[NewDeadLetter<'_>]) -> sqlx::Result<bool> {
-        dead_letters::store_all(connection, letters).await
+        crate::store::transitions::store_all(connection, letters).await
     }
 
     async fn prepare_search(connection: &mut PgConnection) -> sqlx::Result<()> {

@@ -475,20 +475,7 @@ pub(super) async fn write_reset<DB: Store>(
         .timed::<DB>("resetting the progress")
         .await?;
         // Other records have the offsets from `log_end` on now, so their dead letters are detached from the log.
-        sql(r#"
-            UPDATE handstamp.dead_letters AS d SET cluster = d.cluster || ' before reset ' || p.incarnation
-            FROM handstamp.progress p
-            WHERE p.consumer = $1 AND p.topic = $2 AND p.partition = $3 AND d.consumer = $1 AND d.topic = $2
-              AND d.partition = $3 AND d.cluster = $4 AND d.topic_id = $5 AND d."offset" >= $6"#)
-        .bind(consumer.id.0)
-        .bind(&*partition.topic)
-        .bind(partition.partition)
-        .bind(&*partition.cluster)
-        .bind(partition.topic_id)
-        .bind(log_end)
-        .execute(connection)
-        .timed::<DB>("resetting the progress")
-        .await?;
+        crate::store::transitions::detach::<DB>(connection, consumer.id, partition, log_end).await?;
         if consumer.key_definition == KeySource::Position.to_string() {
             release_positions::<DB>(connection, consumer.id, partition, log_end..processed.end().0)
                 .await
@@ -557,8 +544,7 @@ pub async fn adopt_topic_id<DB: Store>(
          WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
         "UPDATE handstamp.caught_up SET topic_id = $4
          WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
-        "UPDATE handstamp.dead_letters SET topic_id = $4
-         WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5",
+        crate::store::transitions::ADOPT_TOPIC_ID,
     ] {
         sql(update)
             .bind(consumer.0)

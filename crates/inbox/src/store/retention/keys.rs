@@ -5,7 +5,7 @@ use sqlx::Pool;
 
 use crate::failure::{Failure, FailureKind};
 use crate::store::consumers::{self, ConsumerId};
-use crate::store::dead_letters::{DeadLetter, letters};
+use crate::store::dead_letters::DeadLetter;
 use crate::store::dialect::Dialect;
 use crate::store::retention::{self, SweepRecord};
 use crate::store::sql::{Timed as _, sql};

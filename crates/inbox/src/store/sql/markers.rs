@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `{now}` | The transaction's time, as the timestamp columns store it. |
 //! | `{now + N}` | That time plus `N` seconds. |
+//! | `{statement_time}` | The statement's time, in the same form. |
+//! | `{micros T}`, `{from_micros N}` | A timestamp in Unix microseconds, and the reverse. |
 //! | `{unix T}` | A timestamp, or the difference of two, in seconds. |
 //! | `{unix_now}` | The time in whole Unix seconds. |
 //! | `{unix_ms}` | The statement's time in whole Unix milliseconds. |
@@ -12,6 +14,7 @@
 //! | `x {in $N}` | Whether `x` is in a list. |
 //! | `{empty}` | The empty list. |
 //! | `{greatest A, B}`, `{least A, B}` | The greater or lesser value, ignoring nulls. |
+//! | `{indexed NAME}` | The index that SQLite must use for the table before it. |
 //! | `{FOR …}` | A row lock. SQLite needs none, because it has one writer. |
 //!
 //! Markers nest. Casts such as `::int8` are dropped on SQLite, so they must not change a value.
@@ -49,6 +52,15 @@ fn expand(marker: &str, syntax: Syntax) -> Option<String> {
     let (postgres, sqlite) = match (name, argument.strip_prefix("+ ")) {
         ("now", None) if argument.is_empty() => ("now()".into(), "unixepoch()".into()),
         ("now", Some(n)) => (format!("now() + make_interval(secs => {n})"), format!("unixepoch() + {n}")),
+        ("statement_time", _) => ("statement_timestamp()".into(), "unixepoch()".into()),
+        ("micros", _) => {
+            (format!("(extract(epoch FROM {argument}) * 1000000)::int8"), format!("{argument} * 1000000"))
+        }
+        ("from_micros", _) => (
+            format!("timestamptz 'epoch' + {argument}::int8 * interval '1 microsecond'"),
+            format!("{argument} / 1000000"),
+        ),
+        ("indexed", _) => (String::new(), format!("INDEXED BY handstamp.{argument}")),
         ("unix", _) => (format!("extract(epoch FROM {argument})::int8"), argument.into()),
         ("unix_now", _) => ("floor(extract(epoch FROM now()))::int8".into(), "unixepoch()".into()),
         ("unix_ms", _) => {

@@ -3,12 +3,10 @@ use uuid::Uuid;
 
 use super::sweep::Rowid;
 use super::{
-    footprint, heartbeats, held, inbox_stats, migrations, outbox, progress, replays, server, server_info,
-    sweep, versions,
+    footprint, heartbeats, inbox_stats, migrations, outbox, progress, server, server_info, sweep, versions,
 };
 use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::DeadLetter;
 use crate::store::dialect::MaintenanceStore;
 use crate::store::footprint::Footprint;
 use crate::store::heartbeats::MessageCounts;
@@ -19,7 +17,6 @@ use crate::store::progress::{RestartUpdate, Save};
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
-use handstamp_flow::queue::{Page, Scan};
 
 impl MaintenanceStore for Sqlite {
     type Place = Rowid;
@@ -45,49 +42,6 @@ impl MaintenanceStore for Sqlite {
         _pages: u32,
     ) -> sqlx::Result<(bool, Vec<KeyCount>)> {
         inbox_stats::key_counts(connection).await
-    }
-
-    async fn heads(
-        connection: &mut SqliteConnection,
-        consumer: ConsumerId,
-        order_keys: &[Vec<u8>],
-        _floor: i64,
-    ) -> sqlx::Result<Vec<i64>> {
-        held::heads(connection, consumer, order_keys).await
-    }
-
-    async fn scan_due(
-        connection: &mut SqliteConnection,
-        consumer: ConsumerId,
-        scan: Scan,
-        _floor: i64,
-    ) -> sqlx::Result<Page> {
-        held::scan_due(connection, consumer, scan).await
-    }
-
-    async fn lease_held(
-        connection: &mut SqliteConnection,
-        _consumer: ConsumerId,
-        ids: &[i64],
-        seconds: i32,
-        _floor: i64,
-    ) -> sqlx::Result<Vec<DeadLetter>> {
-        held::lease_held(connection, ids, seconds).await
-    }
-
-    async fn schedule_replays(
-        connection: &mut SqliteConnection,
-        schedule: &[(i64, i32)],
-    ) -> sqlx::Result<()> {
-        replays::schedule_replays(connection, schedule).await
-    }
-
-    async fn resume_retries(
-        connection: &mut SqliteConnection,
-        consumer: ConsumerId,
-        window_seconds: i32,
-    ) -> sqlx::Result<i64> {
-        replays::resume_retries(connection, consumer, window_seconds).await
     }
 
     async fn has_events(

@@ -5,15 +5,12 @@
 
 mod footprint;
 mod heartbeats;
-mod held;
 mod inbox_stats;
 
 mod migrations;
 mod outbox;
 
 mod progress;
-
-mod replays;
 
 mod dialect;
 mod maintenance;

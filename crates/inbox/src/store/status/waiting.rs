@@ -8,7 +8,8 @@ use crate::store::consumers::ConsumerId;
 use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, acquire};
-use handstamp_flow::health::{BacklogSample, DueWork, MAX_COUNTED};
+use handstamp_flow::Millis;
+use handstamp_flow::health::{BacklogSample, DueWork, MAX_COUNTED, MIN_OBSTRUCTED};
 
 /// One consumer's waiting messages. Ages are in seconds, by the database's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,6 +32,9 @@ impl FromRow for WaitingMessages {
                 waiting: count("waiting")?,
                 newest: row.get("newest")?,
                 obstructed: count("obstructed")?,
+                obstructed_within: row
+                    .get::<Option<i64>>("obstructed_within")?
+                    .map(|age| Millis(age.max(0).unsigned_abs() * 1_000)),
                 draining: count("draining")?,
                 due: due.map(|(first, failures)| DueWork { first, failures }),
                 is_leased: count("leased")? > 0,
@@ -51,6 +55,12 @@ pub async fn sample<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<
     tokio::time::timeout(HOUSEKEEPING, read(pool, consumer)).await.map_err(timed_out)?
 }
 
+macro_rules! columns {
+    () => {
+        "id, order_key, reason, parked_at, replay_at, closed_at, taken, attempts, replays, turn, partition, unit"
+    };
+}
+
 async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<WaitingMessages, Failure> {
     let step = "sampling waiting messages";
     // A plain transaction works on a standby, and does not wait for SQLite's writer.
@@ -58,46 +68,49 @@ async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waitin
     let mut transaction = pool.begin().await.map_err(failed)?;
     let connection = &mut *transaction;
     DB::prepare_search(connection).timed::<DB>(step).await?;
-    let sample = sql("
-        WITH scheduled AS (
-            SELECT id, order_key, reason, parked_at, replay_at, taken, attempts, replays FROM handstamp.dead_letters
-            WHERE consumer = $1 AND replay_at IS NOT NULL AND closed_at IS NULL ORDER BY id LIMIT $2
-        ), ordered AS (
-            SELECT id, order_key, reason, parked_at, replay_at, taken, attempts, replays FROM handstamp.dead_letters
-            WHERE consumer = $1 AND order_key IS NOT NULL AND closed_at IS NULL ORDER BY order_key, id LIMIT $2
+    let sample = sql(concat!(
+        "WITH waiting AS (
+            SELECT * FROM (SELECT ", columns!(), " FROM handstamp.dead_letters
+                           WHERE consumer = $1 AND replay_at IS NOT NULL AND closed_at IS NULL ORDER BY id LIMIT $2) AS scheduled
+            UNION ALL
+            SELECT * FROM (SELECT ", columns!(), " FROM handstamp.dead_letters
+                           WHERE consumer = $1 AND order_key IS NOT NULL AND closed_at IS NULL
+                           ORDER BY order_key, id LIMIT $2) AS ordered
+            WHERE replay_at IS NULL AND reason = 'blocked'
         ), early AS (
             SELECT parked_at, replay_at FROM handstamp.dead_letters
             WHERE consumer = $1 AND reason = 'early' AND closed_at IS NULL LIMIT $2
+        ), looked_up AS MATERIALIZED (
+            SELECT *, CASE WHEN order_key IS NOT NULL AND id = min(id) OVER (PARTITION BY order_key)
+                           THEN ", first_of_key!("w.order_key", "0"), " END AS found
+            FROM waiting w
         ), placed AS (
-            SELECT *, true AS is_head, true AS is_flowing FROM scheduled WHERE order_key IS NULL
-            UNION ALL
-            SELECT *, id = (SELECT id FROM handstamp.dead_letters
-                            WHERE consumer = $1 AND order_key BETWEEN s.order_key AND s.order_key AND closed_at IS NULL
-                            ORDER BY order_key, id LIMIT 1), true
-            FROM scheduled s WHERE order_key > (SELECT order_key FROM ordered ORDER BY order_key DESC LIMIT 1)
-            UNION ALL
-            SELECT *, id = first_value(id) OVER by_key,
-                   first_value(replay_at IS NOT NULL AND (reason = 'blocked' OR reason = 'stored' AND attempts = 0))
-                       OVER by_key
-            FROM ordered WINDOW by_key AS (PARTITION BY order_key ORDER BY id)
-        ), held AS (
-            SELECT *, is_head AND (replay_at <= {now} OR replay_at > {now} AND taken > 0)
-                      AND NOT (reason = 'failed' AND taken = 0 AND EXISTS (
-                          SELECT 1 FROM handstamp.dead_letters WHERE consumer = $1 AND unit_rests_until > {now})) AS is_due
-            FROM placed WHERE replay_at IS NOT NULL OR reason = 'blocked'
+            SELECT *, max(found) OVER by_key AS first_id,
+                   max((SELECT CASE WHEN (", is_due!(), " OR ", is_taken!(), ")
+                                         AND (d.reason = 'blocked' OR d.reason = 'stored' AND d.attempts = 0) THEN 1 ELSE 0 END
+                        FROM handstamp.dead_letters d WHERE d.id = found)) OVER by_key = 1 AS is_flowing
+            FROM looked_up WINDOW by_key AS (PARTITION BY order_key)
+        ), held AS MATERIALIZED (
+            SELECT *, ", may_run!("first_id"), " AS may_run, ", is_taken!(), " AS is_taken,
+                   id <> first_id AND NOT is_flowing AS is_obstructed
+            FROM placed d
         )
         SELECT count(*) AS waiting, (SELECT max(id) FROM handstamp.dead_letters) AS newest,
-               count(*) FILTER (WHERE NOT is_head AND NOT is_flowing) AS obstructed,
+               count(*) FILTER (WHERE is_obstructed) AS obstructed,
+               (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed ORDER BY id DESC LIMIT 1 OFFSET $3)
+                   AS obstructed_within,
                count(*) FILTER (WHERE reason = 'blocked' AND is_flowing) AS draining,
-               count(*) FILTER (WHERE is_due AND replay_at > {now}) AS leased,
-               min(id) FILTER (WHERE is_due) AS first_due,
-               sum(attempts + replays) FILTER (WHERE is_due) AS failures,
+               count(*) FILTER (WHERE is_taken) AS leased,
+               min(id) FILTER (WHERE may_run OR is_taken) AS first_due,
+               sum(attempts + replays) FILTER (WHERE may_run OR is_taken) AS failures,
                {unix {now} - min(parked_at)} AS age,
-               {unix {now} - min(replay_at) FILTER (WHERE is_head AND replay_at <= {now})} AS due_for,
+               {unix {now} - min(replay_at) FILTER (WHERE may_run)} AS due_for,
                (SELECT {unix {now} - min(parked_at)} FROM early WHERE replay_at IS NULL) AS gap_age
-        FROM held")
+        FROM held"
+    ))
     .bind(consumer.0)
     .bind(2 * MAX_COUNTED.cast_signed())
+    .bind(MIN_OBSTRUCTED.cast_signed() - 1)
     .fetch_one(connection)
     .timed::<DB>(step)
     .await?;

@@ -6,12 +6,13 @@ use sqlx::Pool;
 
 use crate::failure::Failure;
 use crate::follow_up::DueTime;
-use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
+use crate::store::{Store, transitions};
 
-/// Makes timers due earlier: all of them, or a consumer's jobs and the events that it scheduled.
+/// Makes timers due earlier: all of them, or a consumer's jobs and the events that it scheduled. That includes
+/// the ordered jobs that were postponed.
 pub async fn backdate<DB: Store>(
     pool: &Pool<DB>,
     consumer: Option<ConsumerId>,
@@ -28,5 +29,6 @@ pub async fn backdate<DB: Store>(
     .execute(transaction.connection())
     .timed_by(HOUSEKEEPING, "backdating timers")
     .await?;
+    transitions::backdate::<DB>(transaction.connection(), consumer, duration).await?;
     transaction.commit().await
 }

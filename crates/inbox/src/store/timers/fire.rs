@@ -41,7 +41,8 @@ pub async fn oldest_due<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<DueTime
     read.timed_by(HOUSEKEEPING, "reading timers").await
 }
 
-/// Fires a batch of the timers that became due at `from` or later, oldest first. Returns their due times.
+/// Fires a batch of the timers that became due at `from` or later, oldest first, and some of every other recipient and key.
+/// Returns their due times.
 pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Failure> {
     let mut held_back = Vec::new();
     let (mut transaction, timers) = loop {
@@ -66,29 +67,80 @@ pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Fai
     Ok(timers.iter().map(|timer| timer.order.0).collect())
 }
 
-/// Leaves out the keys of the timers `$3`. A timer whose consumer was deleted by hand stays, and is reported as overdue.
-const LOCK_DUE: &str = "
-    SELECT id, coalesce(length(payload), 0)::int8 + length(headers), message_key IS NOT NULL FROM handstamp.timers
-    WHERE due_ms BETWEEN $1 AND {unix_ms} AND (consumer = 0 OR consumer IN (SELECT id FROM handstamp.consumers))
-      AND (message_key IS NULL OR message_key NOT IN (SELECT message_key FROM handstamp.timers WHERE id {in $3}))
-    ORDER BY due_ms, id LIMIT $2 {FOR UPDATE SKIP LOCKED}";
+/// Locks the first `$2` due timers `t` that meet a condition, without the keys of the timers `$3`. A timer whose consumer was
+/// deleted by hand stays, and is reported as overdue.
+macro_rules! lock_due {
+    ($columns:literal, $index:literal, $due:literal, $condition:literal) => {
+        concat!(
+            "SELECT ", $columns, " FROM handstamp.timers t {indexed ", $index, "}
+             WHERE ", $condition, " AND ", $due, " BETWEEN $1 AND {unix_ms}
+               AND (t.consumer = 0 OR t.consumer IN (SELECT id FROM handstamp.consumers))
+               AND (t.message_key IS NULL OR t.message_key NOT IN (SELECT message_key FROM handstamp.timers WHERE id {in $3}))
+             ORDER BY ", $due, ", t.id LIMIT $2 {FOR UPDATE SKIP LOCKED}"
+        )
+    };
+}
 
-/// Selects those of the timers `$1` that follow another with their topic and key. That one is being fired or cancelled by
+const LOCK_OLDEST: &str = lock_due!(
+    "t.id, coalesce(length(t.payload), 0)::int8 + length(t.headers), t.message_key IS NOT NULL",
+    "timers_due",
+    "t.due_ms",
+    "true"
+);
+
+/// Selects the first timer of each turn, if it is due. A turn is a consumer or a topic, and some of its keys.
+const DUE_TURNS: &str = "
+    WITH RECURSIVE firsts (id) AS (
+        SELECT (SELECT id FROM handstamp.timers ORDER BY consumer, destination, topic, turn, due_ms + 0, id LIMIT 1)
+        UNION ALL
+        SELECT (SELECT (SELECT next.id FROM handstamp.timers next {indexed timers_turn}
+                        WHERE (next.consumer, next.destination, next.topic, next.turn) >= (t.consumer, t.destination, t.topic, t.turn + 1)
+                        ORDER BY next.consumer, next.destination, next.topic, next.turn, next.due_ms + 0, next.id LIMIT 1)
+                FROM handstamp.timers t WHERE t.id = firsts.id)
+        FROM firsts WHERE id IS NOT NULL
+    )
+    SELECT id FROM firsts WHERE (SELECT due_ms FROM handstamp.timers t WHERE t.id = firsts.id) <= {unix_ms}";
+
+/// Locks timers from the turns of the timers `$4`.
+const LOCK_IN_TURNS: &str = concat!(
+    "SELECT next.* FROM handstamp.timers f, LATERAL (",
+    lock_due!(
+        "t.id, coalesce(length(t.payload), 0)::int8 + length(t.headers), t.message_key IS NOT NULL",
+        "timers_turn",
+        "t.due_ms + 0",
+        "(t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)"
+    ),
+    ") AS next WHERE f.id = ANY ($4)"
+);
+const LOCK_IN_TURNS_ON_SQLITE: &str = concat!(
+    "SELECT next.id, coalesce(length(next.payload), 0) + length(next.headers), next.message_key IS NOT NULL
+     FROM handstamp.timers f CROSS JOIN handstamp.timers next ON next.id IN (",
+    lock_due!(
+        "t.id",
+        "timers_turn",
+        "t.due_ms + 0",
+        "(t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)"
+    ),
+    ") WHERE f.id {in $4}"
+);
+
+/// Selects those of the timers `$1` that follow another with their recipient and key. That one is being fired or cancelled by
 /// another transaction, or it committed after the search had passed it.
 const OUT_OF_TURN: &str = "
     WITH batch AS MATERIALIZED (
-        SELECT id, due_ms, destination, topic, message_key FROM handstamp.timers WHERE id {in $1}
+        SELECT id, due_ms, consumer, destination, topic, message_key FROM handstamp.timers WHERE id {in $1}
     ), others AS MATERIALIZED (
         SELECT (SELECT t.id FROM handstamp.timers t
                 WHERE substr(t.message_key, 1, 256) = substr(k.message_key, 1, 256) AND t.due_ms <= k.last_ms
                   AND t.message_key = k.message_key AND t.topic = k.topic AND t.destination = k.destination
+                  AND t.consumer = k.consumer
                   AND NOT t.id {in $1}
                 ORDER BY t.due_ms, t.id LIMIT 1) AS id
-        FROM (SELECT destination, topic, message_key, max(due_ms) AS last_ms FROM batch
-              WHERE message_key IS NOT NULL GROUP BY destination, topic, message_key) AS k
+        FROM (SELECT consumer, destination, topic, message_key, max(due_ms) AS last_ms FROM batch
+              WHERE message_key IS NOT NULL GROUP BY consumer, destination, topic, message_key) AS k
     )
     SELECT b.id FROM others o CROSS JOIN handstamp.timers t CROSS JOIN batch b
-    WHERE t.id = o.id AND (b.destination, b.topic, b.message_key) = (t.destination, t.topic, t.message_key)
+    WHERE t.id = o.id AND (b.consumer, b.destination, b.topic, b.message_key) = (t.consumer, t.destination, t.topic, t.message_key)
       AND (t.due_ms, t.id) < (b.due_ms, b.id)";
 
 const DELETE: &str = "
@@ -103,8 +155,19 @@ async fn take<DB: Store>(
     held_back: &mut Vec<String>,
 ) -> sqlx::Result<Vec<TimerRow>> {
     DB::prepare_search(connection).await?;
-    let due: Vec<(String, i64, bool)> =
-        sql(LOCK_DUE).bind(from).bind(MAX_TIMERS).bind_list(&*held_back).fetch_all(connection).await?;
+    let mut due: Vec<(String, i64, bool)> =
+        sql(LOCK_OLDEST).bind(from).bind(MAX_TIMERS).bind_list(&*held_back).fetch_all(connection).await?;
+    // With more than a batch, the oldest may all belong to one recipient or key.
+    if i64::try_from(due.len()) == Ok(MAX_TIMERS) {
+        let turns: Vec<String> = sql(DUE_TURNS).fetch_all(connection).await?;
+        let share = (MAX_TIMERS / i64::try_from(turns.len().max(1)).unwrap_or(i64::MAX)).max(1);
+        let statement = sql(LOCK_IN_TURNS).sqlite(LOCK_IN_TURNS_ON_SQLITE).bind(from).bind(share);
+        let mut others: Vec<(String, i64, bool)> =
+            statement.bind_list(&*held_back).bind_list(turns).fetch_all(connection).await?;
+        others.retain(|other| !due.contains(other));
+        // Those come first, so that large old timers cannot use up the batch.
+        due.splice(..0, others);
+    }
     let (mut ids, mut bytes, mut has_keys) = (Vec::new(), 0, false);
     for (id, size, has_key) in due {
         if bytes < MAX_BYTES {

@@ -7,11 +7,11 @@ use uuid::Uuid;
 
 use crate::failure::Failure;
 use crate::follow_up::{DueTime, Recipient, TimerName};
-use crate::store::dead_letters::DeadLetter;
+use crate::store::dead_letters::{self, DeadLetter};
 use crate::store::outgoing::EventOrigin;
 use crate::store::sql::{Session, Syntax, Timed as _, Value, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
-use crate::store::{Store, id_sequences, outgoing};
+use crate::store::{Store, id_sequences, outgoing, transitions};
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
 
@@ -26,14 +26,14 @@ pub(crate) async fn set(
 ) -> sqlx::Result<()> {
     const INSERT: &str = "
         INSERT INTO handstamp.timers
-            (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster)
-        SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13
+            (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster, turn)
+        SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13, $14
         FROM (SELECT id FROM handstamp.consumers WHERE name = $2 UNION ALL SELECT 0 WHERE $2 IS NULL) AS recipient
         WHERE true
         ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE
         SET id = excluded.id, due_ms = excluded.due_ms, publisher = excluded.publisher, event_id = excluded.event_id,
             message_key = excluded.message_key, payload = excluded.payload, headers = excluded.headers,
-            cluster = excluded.cluster
+            cluster = excluded.cluster, turn = excluded.turn
         RETURNING ''";
     let [consumer, destination, topic] = columns(recipient);
     let id = Uuid::now_v7().to_string();
@@ -51,6 +51,7 @@ pub(crate) async fn set(
         Value::Bytes(event.payload.as_deref()),
         event.headers.as_encoded().into(),
         Value::Text(origin.cluster),
+        Value::Integer(turn(event.key.as_deref()).into()),
     ];
     // The consumer may be registered between the two statements.
     for _ in 0..2 {
@@ -77,6 +78,11 @@ pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx
     session.has_rows(delete, &[timer.name.as_str().into(), consumer, destination, topic]).await
 }
 
+/// Spreads a recipient's keys over a few turns, so that a search can visit them all.
+fn turn(key: Option<&[u8]>) -> i32 {
+    key.map_or(0, |key| 1 + dead_letters::turn(key) % 63)
+}
+
 fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
     match recipient {
         Recipient::Consumer(name) => [name.as_str(), "", ""].map(Value::from),
@@ -86,8 +92,12 @@ fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
     }
 }
 
-/// Turns a job into a timer, unless an operator or another worker has ended it. See [`DeadLetter::is_job`].
+/// Turns a job into a timer, unless an operator or another worker has ended it. An ordered job stays, so that its
+/// successors wait. See [`DeadLetter::is_job`].
 pub async fn postpone<DB: Store>(pool: &Pool<DB>, job: &DeadLetter, delay: Duration) -> Result<(), Failure> {
+    if job.order_key.is_some() {
+        return transitions::postpone(pool, job.id, delay).await;
+    }
     let event_id =
         String::from_utf8_lossy(job.headers.get_all(EVENT_ID).flatten().next().unwrap_or_default());
     let headers = job.headers.iter().filter(|(name, _)| *name != EVENT_ID.as_bytes());
@@ -100,16 +110,13 @@ pub async fn postpone<DB: Store>(pool: &Pool<DB>, job: &DeadLetter, delay: Durat
     let moved = async {
         let copied = sql("
             INSERT INTO handstamp.timers
-                (id, due_ms, event_id, headers, consumer, publisher, attempts, payload, destination, topic)
-            SELECT $2, {unix_ms} + $3, $4, $5, consumer, consumer, attempts, payload, '', '' FROM handstamp.dead_letters
+                (id, due_ms, event_id, headers, consumer, publisher, attempts, payload, destination, topic, message_key, turn)
+            SELECT $2, {unix_ms} + $3, $4, $5, consumer, consumer, attempts, payload, '', '', message_key, $6
+            FROM handstamp.dead_letters
             WHERE id = $1 AND (reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL) IS TRUE {FOR UPDATE}")
-        .persistent(false).bind(job.id).bind(Uuid::now_v7().to_string()).bind(DueTime::after(delay).delay_ms).bind(&*event_id).bind(headers.as_encoded()).execute(connection).await?;
+        .persistent(false).bind(job.id).bind(Uuid::now_v7().to_string()).bind(DueTime::after(delay).delay_ms).bind(&*event_id).bind(headers.as_encoded()).bind(turn(job.message_key.as_deref())).execute(connection).await?;
         if copied == 1 {
-            sql("DELETE FROM handstamp.dead_letters WHERE id = $1")
-                .persistent(false)
-                .bind(job.id)
-                .execute(connection)
-                .await?;
+            transitions::remove::<DB>(connection, job.id).await?;
         }
         Ok(())
     };

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use super::order_keys;
-use super::replays::{STOPPED, seconds};
 use crate::failure::Failure;
 use crate::store::Store;
+use crate::store::consumers::ConsumerId;
+use crate::store::order_keys;
+use crate::store::replays::{STOPPED, seconds};
 use crate::store::sql::{Syntax, Timed as _, sql};
 
 /// Closes applied messages, each with its outcome. Returns `false` if one was already closed.
 ///
 /// `kept` are their successors that this worker has read ahead. They are leased, so that no other worker takes them.
-pub(crate) async fn applied<DB: Store>(
+pub(crate) async fn close_applied<DB: Store>(
     connection: &mut DB::Connection,
     ids: &[i64],
     outcomes: &[&str],
@@ -53,13 +54,27 @@ pub(crate) async fn applied<DB: Store>(
 }
 
 /// Closes one message, and queues its successor or unblocks its order key. Returns `false` if it was already closed.
-pub(super) async fn one<DB: Store>(
+pub(crate) async fn close<DB: Store>(
     connection: &mut DB::Connection,
     id: i64,
     outcome: &str,
 ) -> Result<bool, Failure> {
     let locked = order_keys::lock::<DB>(connection, id).await?;
     let was_open = rows::<DB>(connection, &[id], outcome).await?;
+    // No worker follows this key, so the next row needs a new due time for a scan to find it soon.
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {statement_time}
+        WHERE id = (SELECT (SELECT b.id FROM handstamp.dead_letters b
+                            WHERE b.consumer = d.consumer AND (b.order_key, b.id) > (d.order_key, d.id)
+                              AND b.order_key <= d.order_key AND b.closed_at IS NULL
+                            ORDER BY b.order_key, b.id LIMIT 1)
+                    FROM handstamp.dead_letters d WHERE d.id = $1 AND d.order_key IS NOT NULL)
+          AND (replay_at <= {now} AND taken = 0) IS TRUE")
+    .persistent(false)
+    .bind(id)
+    .execute(connection)
+    .timed::<DB>("closing a dead letter")
+    .await?;
     order_keys::release::<DB>(connection, locked).await?;
     Ok(was_open)
 }
@@ -85,13 +100,46 @@ async fn rows<DB: Store>(
 
 /// Locks the rows that closing these messages will write. A transaction that reads from one snapshot needs this first,
 /// or any update during its handler, such as a lease renewal, would fail it.
-pub(crate) async fn lock<DB: Store>(connection: &mut DB::Connection, ids: &[i64]) -> Result<(), Failure> {
+pub(crate) async fn lock_for_closing<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<(), Failure> {
     order_keys::lock_all::<DB>(connection, ids).await?;
     sql("SELECT 1 FROM handstamp.dead_letters WHERE id {in $1} ORDER BY id {FOR UPDATE}")
         .persistent(false)
         .bind_list(ids)
         .execute(connection)
         .timed::<DB>("locking a dead letter")
+        .await
+        .map(drop)
+}
+
+/// Queues an order key's first row if it is blocked, even if it was parked after the replay was requested.
+pub(crate) async fn queue_blocked<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    order_key: &[u8],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
+        WHERE id = (SELECT min(id) FROM handstamp.dead_letters
+                    WHERE consumer = $1 AND order_key = $2 AND closed_at IS NULL)
+          AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3")
+    .bind(consumer.0)
+    .bind(order_key)
+    .bind(STOPPED)
+    .execute(connection)
+    .timed::<DB>("unblocking an order key")
+    .await
+    .map(drop)
+}
+
+/// Deletes a job that has become a timer.
+pub(crate) async fn remove<DB: Store>(connection: &mut DB::Connection, id: i64) -> sqlx::Result<()> {
+    sql("DELETE FROM handstamp.dead_letters WHERE id = $1")
+        .persistent(false)
+        .bind(id)
+        .execute(connection)
         .await
         .map(drop)
 }

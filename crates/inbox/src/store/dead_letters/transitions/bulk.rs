@@ -1,9 +1,11 @@
+//! Stores a batch of messages with one statement, on PostgreSQL.
+
 use sqlx::PgConnection;
 
 use crate::store::dead_letters::NewDeadLetter;
 use crate::store::schema::{query, query_scalar};
 
-pub(super) async fn store_all(
+pub(crate) async fn store_all(
     connection: &mut PgConnection,
     letters: &[NewDeadLetter<'_>],
 ) -> sqlx::Result<bool> {
@@ -15,9 +17,9 @@ pub(super) async fn store_all(
     let ids: Vec<i64> = query_scalar(
         r#"INSERT INTO handstamp.dead_letters
                (consumer, reason, error, attempts, replay_at, topic, source, cluster, topic_id, partition, "offset",
-                payload_digest, event_key, message_key, payload, headers, timestamp_ms, order_key, message_id, unit)
+                payload_digest, event_key, message_key, payload, headers, timestamp_ms, order_key, message_id, unit, turn)
            SELECT $1, 'stored', '', 0, now(), $2, $3, *
-           FROM unnest($4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)
+           FROM unnest($4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)
            ON CONFLICT DO NOTHING RETURNING id"#,
     )
     .bind(first.consumer.0)
@@ -36,7 +38,8 @@ pub(super) async fn store_all(
     .bind(column(letters, |letter| letter.order_key))
     .bind(column(letters, |letter| letter.message.id().map(str::as_bytes)))
     .bind(column(letters, |letter| letter.unit))
-.fetch_all(&mut *connection)
+    .bind(column(letters, NewDeadLetter::turn))
+    .fetch_all(&mut *connection)
     .await?;
     if ids.len() == letters.len() {
         return Ok(true);

@@ -1,0 +1,27 @@
+//! Remembers the keys that have failed lately, so that each counts once.
+
+use std::collections::VecDeque;
+
+use crate::OrderKey;
+
+/// The default park limit. If more keys than this fail in turn, the fault is not one tenant's.
+const CAPACITY: usize = 100;
+
+#[derive(Debug, Default)]
+pub(crate) struct RecentKeys(VecDeque<OrderKey>);
+
+impl RecentKeys {
+    /// Returns whether the key is new.
+    pub(crate) fn insert(&mut self, key: OrderKey) -> bool {
+        let is_new = !self.contains(key);
+        if is_new {
+            self.0.truncate(CAPACITY - 1);
+            self.0.push_front(key);
+        }
+        is_new
+    }
+
+    pub(crate) fn contains(&self, key: OrderKey) -> bool {
+        self.0.contains(&key)
+    }
+}

@@ -1,0 +1,181 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::*;
+
+const POLL: u64 = 250;
+/// Keeps the database's clock well above zero.
+const EPOCH: u64 = 1_000_000;
+
+#[derive(Clone, Debug)]
+struct Row {
+    key: TurnKey,
+    due: u64,
+    committed: u64,
+}
+
+fn ordered(key: i64, due: u64) -> Row {
+    Row { key: TurnKey::Ordered(key.to_be_bytes().into()), due, committed: 0 }
+}
+
+fn unordered(key: i32, due: u64) -> Row {
+    Row { key: TurnKey::Unordered(key), due, committed: 0 }
+}
+
+fn position(due: u64, id: i64) -> DuePosition {
+    DuePosition { micros: ((EPOCH + due) * 1_000).cast_signed(), id }
+}
+
+/// A table, and a worker that finishes one row per millisecond.
+#[derive(Default)]
+struct Table {
+    rows: BTreeMap<i64, Row>,
+    by_due: BTreeSet<DuePosition>,
+    by_key: BTreeMap<TurnKey, BTreeSet<i64>>,
+    is_failing: bool,
+    scanned: usize,
+    /// When each row was finished.
+    finished: BTreeMap<i64, u64>,
+}
+
+impl Table {
+    fn of(rows: i64, row: impl Fn(i64) -> Row) -> Self {
+        let mut table = Self::default();
+        for (id, row) in (1..=rows).map(|id| (id, row(id))) {
+            table.by_due.extend((row.key != TurnKey::NONE).then(|| position(row.due, id)));
+            table.by_key.entry(row.key.clone()).or_default().insert(id);
+            table.rows.insert(id, row);
+        }
+        table
+    }
+
+    fn next(&self, key: &TurnKey, is_reversed: bool, now: u64) -> Option<i64> {
+        let mut ids = self.by_key.get(key)?.iter().copied().filter(|id| self.rows[id].committed <= now);
+        let is_due = |id: &i64| self.rows[id].due <= now;
+        match key {
+            TurnKey::Ordered(_) => ids.next().filter(is_due),
+            TurnKey::Unordered(_) if is_reversed => ids.rfind(is_due),
+            TurnKey::Unordered(_) => ids.find(is_due),
+        }
+    }
+
+    fn page(&self, scan: Scan, now: u64) -> Page {
+        let due = self.by_due.range(scan.after..position(now, i64::MAX)).filter(|at| **at > scan.after);
+        let rows: Vec<_> = due.filter(|at| self.rows[&at.id].committed <= now).take(scan.limit).collect();
+        let keys: BTreeSet<_> = rows.iter().map(|at| &self.rows[&at.id].key).collect();
+        let keys = keys.into_iter().filter(|key| self.next(key, false, now).is_some());
+        Page {
+            keys: keys.map(|key| (DuePosition::default(), key.clone())).collect(),
+            rows: rows.len(),
+            last: rows.last().map_or_else(DuePosition::default, |last| **last),
+            now_micros: position(now, 0).micros,
+        }
+    }
+
+    fn run(mut self, until: u64) -> Self {
+        let (mut search, mut now) = (HeldSearch::new(Millis(POLL)), 0);
+        while now < until && !self.rows.is_empty() {
+            for scan in search.scans(Millis(now), false) {
+                let page = self.page(scan, now);
+                self.scanned += page.rows;
+                search.scanned(Millis(now), scan, page);
+            }
+            for turn in search.turns(1, 0, self.is_failing) {
+                let Some(id) = self.next(&turn.key, turn.is_reversed, now) else { continue };
+                let Row { key, due, .. } = self.rows.remove(&id).unwrap();
+                self.by_due.remove(&position(due, id));
+                self.by_key.get_mut(&key).unwrap().remove(&id);
+                self.finished.insert(id, now);
+                if let TurnKey::Ordered(key) = key {
+                    search.turn_ended(Millis(now), turn, TurnResult::Busy);
+                    search.finished(Some(key), false);
+                } else {
+                    search.turn_ended(Millis(now), turn, TurnResult::More(position(due, id)));
+                }
+            }
+            now = search.due(None).0.max(now + 1);
+        }
+        self
+    }
+}
+
+#[test]
+fn finds_rows_that_become_due_in_any_order() {
+    for keys in [1, 7, 3_000] {
+        let table = Table::of(3_000, |id| ordered(id % keys, id.unsigned_abs() * 7_919 % 5_000)).run(20_000);
+        assert_eq!(table.finished.len(), 3_000, "{keys} keys");
+    }
+}
+
+#[test]
+fn work_is_linear_in_the_backlog() {
+    for (rows, keys) in [(2_000, 1), (50_000, 1), (50_000, 10), (50_000, 50_000)] {
+        let table = Table::of(rows, |id| ordered(id % keys, 0)).run(2 * rows.unsigned_abs());
+        assert!(table.rows.is_empty(), "{rows} rows, {keys} keys");
+        assert!(table.scanned <= 12 * table.finished.len(), "{} of {rows}, {keys} keys", table.scanned);
+    }
+}
+
+#[test]
+fn a_key_does_not_wait_for_anothers_backlog() {
+    for busy in [ordered(1, 0), unordered(1, 0), Row { key: TurnKey::NONE, ..ordered(0, 0) }] {
+        for other in [ordered(2, 0), ordered(2, 3_000), unordered(2, 3_000)] {
+            let table =
+                Table::of(50_001, |id| if id <= 50_000 { busy.clone() } else { other.clone() }).run(5_000);
+            assert!(table.finished[&50_001] <= other.due + POLL, "{other:?} behind {busy:?}");
+        }
+    }
+}
+
+/// Rows behind a first one that is not due for an hour, and one more.
+fn blocked(rows: i64, last: &Row) -> Table {
+    Table::of(rows + 1, |id| match id {
+        1 => ordered(1, 3_600_000),
+        _ if id <= rows => ordered(1, 0),
+        _ => last.clone(),
+    })
+}
+
+#[test]
+fn an_idle_search_reads_no_more_beside_ten_times_the_blocked_rows() {
+    let [few, many] = [2_000, 20_000].map(|rows| blocked(rows, &ordered(1, 0)).run(60_000).scanned);
+    assert!(2 * many <= 3 * few, "{few}, {many}");
+}
+
+#[test]
+fn a_row_that_commits_late_is_found() {
+    for (committed, found_by) in [(6_500, 6_500 + POLL), (9_000, 20_000)] {
+        let table = blocked(50_000, &Row { committed, ..ordered(2, 5_000) }).run(30_000);
+        assert!(table.finished[&50_001] <= found_by, "{:?}", table.finished);
+    }
+}
+
+#[test]
+fn while_calls_fail_every_other_turn_takes_the_newest() {
+    for (is_failing, expected) in [(false, [1, 2, 3, 4]), (true, [1, 2, 99, 100])] {
+        let table = Table { is_failing, ..Table::of(100, |_| Row { key: TurnKey::NONE, ..ordered(0, 0) }) };
+        assert_eq!(table.run(4).finished.into_keys().collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn a_key_that_another_worker_has_is_tried_again() {
+    let (mut search, key) = (HeldSearch::new(Millis(POLL)), ordered(1, 0).key);
+    search.finished(Some(1_i64.to_be_bytes().into()), false);
+    let turn = search.turns(1, 0, false).remove(0);
+    search.turn_ended(Millis(0), turn, TurnResult::Busy);
+    for (now, is_tried) in [(500, false), (1_000, true)] {
+        for scan in search.scans(Millis(now), true) {
+            search.scanned(Millis(now), scan, Page::default());
+        }
+        assert_eq!(search.turns(9, 0, false).iter().any(|turn| turn.key == key), is_tried);
+        assert_eq!(search.is_idle(), is_tried);
+    }
+}
+
+#[test]
+fn only_its_own_rows_clear_a_key_that_a_worker_died_with() {
+    let mut search = HeldSearch::default();
+    assert!(!search.may_read_ahead(b"a", true));
+    assert!((0..5_000).all(|_| search.may_read_ahead(b"b", false)));
+    assert_eq!((1..5_000).find(|_| search.may_read_ahead(b"a", false)), Some(MAX_READ_AHEAD));
+}

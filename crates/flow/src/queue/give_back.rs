@@ -1,0 +1,38 @@
+//! Returns the messages that a busy worker has leased and not started, so that another worker can run them.
+
+use super::scheduler::SourceState;
+use super::{QueueAction, QueueScheduler, Ticket};
+use crate::Millis;
+
+/// How long a message may wait for its first call. Only a source that keeps order itself can take one back.
+const MAX_WAIT: Millis = Millis(1_000);
+
+impl QueueScheduler {
+    /// Returns each waiting message that is first of its unit, and when it must go back.
+    fn unstarted(&self) -> impl Iterator<Item = (Millis, Ticket)> {
+        let can_return =
+            self.config.defer_after.is_some() && self.source == SourceState::Open && self.probe.is_none();
+        let heads = self.backlog.ready.iter().chain(&self.backlog.retries).take_while(move |_| can_return);
+        heads.filter_map(|ticket| Some((self.backlog.entries[ticket].unstarted_since? + MAX_WAIT, *ticket)))
+    }
+
+    pub(super) fn next_give_back(&self) -> Option<Millis> {
+        self.unstarted().map(|(at, _)| at).min()
+    }
+
+    pub(super) fn give_back(&mut self) {
+        let heads: Vec<_> = self.unstarted().filter(|(at, _)| *at <= self.now).collect();
+        let tickets: Vec<_> = heads.into_iter().flat_map(|(_, head)| self.backlog.unit_from(head)).collect();
+        if tickets.is_empty() {
+            return;
+        }
+        for &ticket in &tickets {
+            let entry = self.backlog.remove(ticket);
+            debug_assert!(entry.is_some_and(|entry| !entry.is_running));
+        }
+        self.batcher.remove(&tickets);
+        // The handler is slower than the window assumed.
+        self.window = self.config.max_running;
+        self.actions.push(QueueAction::GiveBack(tickets));
+    }
+}

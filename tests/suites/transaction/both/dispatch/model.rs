@@ -1,0 +1,264 @@
+//! Random histories against a naive model: a job runs unless it is held up itself, or follows such a job of its key.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::ensure;
+use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
+use handstamp_inbox::store::{consumers, replays, waiting};
+use handstamp_tests::eventually;
+use proptest::prelude::RngExt as _;
+use proptest::test_runner::{RngAlgorithm, TestRng};
+use sqlx::Transaction;
+
+use super::super::timers::OUTBOX;
+use super::super::{CONCURRENT_WRITERS, Store, execute, number};
+use super::service::{Behaviour, Service, Work};
+use crate::database::WAIT_TIMEOUT;
+
+const STEPS: usize = 30;
+const POSTPONED: i64 = 20_000;
+const ROWS_READ: &str =
+    "SELECT sum(pg_stat_get_tuples_returned(oid))::int8 FROM pg_class WHERE relname LIKE 'dead\\_letters%'";
+
+struct Model {
+    service: Service,
+    random: TestRng,
+    /// The committed jobs that were not dropped.
+    jobs: BTreeMap<u32, Work>,
+    /// Jobs that follow this one in their key, although they may have run first: those below the number.
+    late: BTreeMap<u32, u32>,
+    uncommitted: Option<(Transaction<'static, Store>, Work)>,
+    snapshot: Option<Transaction<'static, Store>>,
+    kills: u32,
+}
+
+impl Model {
+    fn is_held_up(&self, work: &Work) -> bool {
+        !matches!(work.behaviour, Behaviour::Succeeds | Behaviour::FailsOnce | Behaviour::PostponesOnce)
+            && !self.service.script.lock().unwrap().released.contains(&work.number)
+    }
+
+    /// Returns the jobs that must apply, and those that wait behind another.
+    fn expected(&self) -> (Vec<Work>, Vec<Work>) {
+        let (mut blocked_keys, mut runnable, mut behind) = (BTreeSet::new(), Vec::new(), Vec::new());
+        for work in self.jobs.values() {
+            let key = work.key.filter(|_| work.is_ordered);
+            if key.is_some_and(|key| blocked_keys.contains(&key)) {
+                behind.push(*work);
+            } else if self.is_held_up(work) {
+                blocked_keys.extend(key);
+            } else {
+                runnable.push(*work);
+            }
+        }
+        (runnable, behind)
+    }
+
+    async fn submit(
+        &mut self,
+        count: u32,
+        is_ordered: bool,
+        key: Option<u32>,
+        behaviour: Behaviour,
+    ) -> Vec<Work> {
+        let works = self.service.submit(count, is_ordered, key, behaviour).await;
+        self.jobs.extend(works.iter().map(|work| (work.number, *work)));
+        works
+    }
+
+    /// Waits for the runnable jobs, and checks that no other has run, and that each key ran in order.
+    async fn settle(&self) {
+        let (runnable, _) = self.expected();
+        self.service.until_applied(&runnable).await;
+        let applied = self.service.applied().await;
+        assert_eq!(applied.len(), runnable.len(), "a job ran twice, or out of turn");
+        let mut last = BTreeMap::new();
+        for work in applied.iter().map(|number| self.jobs[number]).filter(|work| work.is_ordered) {
+            let Some(key) = work.key else { continue };
+            let last = last.entry(key).or_insert(0);
+            assert!(
+                *last < self.late.get(&work.number).copied().unwrap_or(work.number),
+                "{work:?} after {last}"
+            );
+            *last = work.number.max(*last);
+        }
+    }
+
+    /// Waits until health sees what the model does: nothing to run, and the same jobs behind others.
+    async fn check_health(&self) {
+        let pool = &self.service.database.pool;
+        let id = consumers::list(pool).await.unwrap().iter().find(|it| it.name == "ordered").unwrap().id;
+        let behind = self.expected().1.len() as u64;
+        eventually(WAIT_TIMEOUT, async || {
+            let sample = waiting::sample(pool, id).await?.backlog;
+            ensure!(sample.due.is_none() && sample.obstructed == behind, "{behind} wait: {sample:?}");
+            Ok(())
+        })
+        .await;
+    }
+
+    /// Replays or drops a rejected job, as an operator would.
+    async fn resolve(&mut self) {
+        let pool = &self.service.database.pool;
+        let rejected = Selection { reason: Some("rejected".to_owned()), ..Selection::default() };
+        let letters = dead_letters::select(pool, &rejected, 100).await.unwrap();
+        let work = |letter: &DeadLetter| letter.message().json::<Work>().unwrap();
+        let Some(letter) = letters.iter().rfind(|letter| self.is_held_up(&work(letter))) else { return };
+        let selection = Selection { letters: vec![letter.id], ..Selection::default() };
+        if self.random.random_bool(0.5) {
+            self.service.release(&[work(letter)]);
+            replays::request(pool, &selection).await.unwrap();
+        } else {
+            replays::drop_letters(pool, &selection).await.unwrap();
+            self.jobs.remove(&work(letter).number);
+        }
+    }
+
+    async fn begin_or_commit_late(&mut self, key: Option<u32>) {
+        if let Some((transaction, work)) = self.uncommitted.take() {
+            transaction.commit().await.unwrap();
+            self.jobs.insert(work.number, work);
+            self.late.insert(work.number, self.service.work(true, None, Behaviour::Succeeds).number);
+        } else {
+            let mut transaction = self.service.database.pool.begin().await.unwrap();
+            let work = self.service.work(true, key, Behaviour::Succeeds);
+            OUTBOX.submit(&mut transaction, work.job()).await.unwrap();
+            self.uncommitted = Some((transaction, work));
+        }
+    }
+
+    async fn step(&mut self) {
+        let (is_ordered, key) = (self.random.random_bool(0.7), self.random.random_range(0..5));
+        let key = (key > 0).then_some(key);
+        match self.random.random_range(0..16) {
+            0 | 1 => drop(self.submit(1, is_ordered, key, Behaviour::FailsOnce).await),
+            2 => drop(self.submit(1, is_ordered, key, Behaviour::PostponesOnce).await),
+            3 | 4 => drop(self.submit(1, is_ordered, key, Behaviour::Rejects).await),
+            5 => drop(self.submit(1, is_ordered, key.filter(|key| *key == 4), Behaviour::Postpones).await),
+            6 | 7 => self.resolve().await,
+            8 | 9 if CONCURRENT_WRITERS => self.begin_or_commit_late(key).await,
+            10 if self.snapshot.take().is_none() && CONCURRENT_WRITERS => {
+                let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+                self.snapshot = Some(self.service.database.pool.begin_with(begin).await.unwrap());
+            }
+            // A third crash would park a job.
+            11 if self.kills < 2 => {
+                self.kills += 1;
+                self.submit(50, is_ordered, key, Behaviour::Succeeds).await;
+                self.service.kill().await;
+                self.service.start().await;
+                self.service.start().await;
+            }
+            12 => self.settle().await,
+            _ => {
+                let count = self.random.random_range(1..60);
+                self.submit(count, is_ordered, key, Behaviour::Succeeds).await;
+            }
+        }
+    }
+
+    /// One worker is busy with a slow job, after quick ones. The other runs the rest.
+    async fn slow_job(&mut self) {
+        self.submit(200, false, None, Behaviour::Succeeds).await;
+        self.settle().await;
+        let slow = self.submit(1, false, None, Behaviour::Hangs).await;
+        self.service.until_called(&slow, 1).await;
+        for _ in 0..10 {
+            self.submit(10, false, None, Behaviour::Succeeds).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        self.settle().await;
+        self.service.release(&slow);
+    }
+
+    /// Healthy jobs follow one tenant's failing ones.
+    async fn failing_tenant(&mut self, key: Option<u32>) {
+        let failing = self.service.submit(3_000, false, key, Behaviour::Fails).await;
+        let before = self.service.calls(&failing);
+        self.submit(5, false, key.map(|key| key + 1), Behaviour::Succeeds).await;
+        self.settle().await;
+        let calls = self.service.calls(&failing) - before;
+        assert!(calls < 1_000, "the healthy jobs waited for {calls} failures");
+        execute(&self.service.database, &format!(
+            "DELETE FROM {{dead_letters}} WHERE id IN (SELECT id FROM {{dead_letters}} ORDER BY id DESC LIMIT {})",
+            failing.len()
+        ))
+        .await;
+    }
+
+    /// Idle workers read few of the messages that are postponed.
+    async fn idle_beside_postponed(&mut self) {
+        let database = &self.service.database;
+        execute(database, &format!(
+            "INSERT INTO {{dead_letters}} (consumer, reason, error, attempts, source, payload_digest, headers, replay_at)
+             SELECT 2, 'stored', '', 0, 'queue', int4send(n), '', now() + interval '1 day'
+             FROM generate_series(1, {POSTPONED}) AS n"
+        ))
+        .await;
+        let before = number(database, ROWS_READ).await;
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        // Each worker's metrics count them once.
+        let read = number(database, ROWS_READ).await - before;
+        assert!(read < 6 * POSTPONED, "idle workers read {read} rows");
+    }
+}
+
+async fn history(seed: u8, finale: impl AsyncFnOnce(&mut Model)) {
+    let seed = std::env::var("SEED").map_or(seed, |seed| seed.parse().unwrap());
+    let mut model = Model {
+        service: Service::new().await,
+        random: TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]),
+        jobs: BTreeMap::new(),
+        late: BTreeMap::new(),
+        uncommitted: None,
+        snapshot: None,
+        kills: 0,
+    };
+    model.service.start().await;
+    model.service.start().await;
+    for _ in 0..std::env::var("STEPS").map_or(STEPS, |steps| steps.parse().unwrap()) {
+        model.step().await;
+    }
+    if model.uncommitted.is_some() {
+        model.begin_or_commit_late(None).await;
+    }
+    model.settle().await;
+    model.check_health().await;
+    model.snapshot = None;
+    finale(&mut model).await;
+    model.settle().await;
+    model.service.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_worker_leaves_jobs_to_the_other() {
+    // A slow job holds SQLite's only writer.
+    history(1, async |model| {
+        if CONCURRENT_WRITERS {
+            model.slow_job().await
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_jobs_pass_failing_ones_without_keys() {
+    history(2, async |model| model.failing_tenant(None).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_keys_pass_a_failing_one() {
+    history(3, async |model| model.failing_tenant(Some(10)).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_workers_read_no_postponed_messages() {
+    // Only PostgreSQL counts the rows that it reads.
+    history(4, async |model| {
+        if CONCURRENT_WRITERS {
+            model.idle_beside_postponed().await
+        }
+    })
+    .await;
+}
