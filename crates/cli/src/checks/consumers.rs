@@ -1,10 +1,11 @@
-//! Reports current incidents: stopped, paused and failing consumers, and dead letters.
+//! Reports current incidents: stopped, paused and failing consumers, dead letters and abandoned calls.
 
 use std::collections::BTreeSet;
 
-use super::Finding;
+use super::{Finding, Severity};
 use crate::amounts::count;
 use crate::consumer_state::ConsumerState;
+use crate::consumers::pause::DIRECT_CALLS;
 use crate::stats::StatsReport;
 use handstamp_inbox::store::consumers::Consumer;
 use handstamp_inbox::store::heartbeats::Heartbeat;
@@ -16,7 +17,7 @@ const DEPLOYMENT_SECONDS: i64 = 300;
 /// `heartbeats` are the consumer's, newest first. `paused` is the reason for a pause.
 pub(crate) fn evaluate(
     consumer: &Consumer,
-    stats: &StatsReport,
+    report: &StatsReport,
     heartbeats: &[Heartbeat],
     paused: Option<&str>,
     now: i64,
@@ -24,13 +25,18 @@ pub(crate) fn evaluate(
     let name = &consumer.name;
     let pause = paused.map(|reason| {
         let remedy = format!("Fix the cause, then run `handstamp consumers resume {name}`");
-        Finding::danger(CHECK, format!("consumer `{name}` is paused"), reason, remedy)
+        let meaning = format!("{reason}. {}", DIRECT_CALLS.trim_end_matches('.'));
+        Finding::danger(CHECK, format!("consumer `{name}` is paused"), meaning, remedy)
     });
-    let progress_age = stats.progress.iter().map(|(row, _)| now - row.updated_at).min();
-    [pause.or_else(|| workers(consumer, heartbeats, progress_age)), dead_letters(stats)]
+    let progress_age = report.progress.iter().map(|(row, _)| now - row.updated_at).min();
+    let (state, reason) = ConsumerState::evaluate(consumer, heartbeats, 0, progress_age);
+    let workers = workers(name, heartbeats, state, &reason)
+        .filter(|finding| pause.is_none() || finding.severity != Severity::Ok);
+    [pause, workers, dead_letters(report), abandoned_calls(report)]
         .into_iter()
         .flatten()
-        .chain(super::outcomes::evaluate(stats, heartbeats))
+        .chain(worker_reports(name, heartbeats, state))
+        .chain(super::outcomes::evaluate(report, heartbeats))
         .chain(options(name, heartbeats))
         .collect()
 }
@@ -48,9 +54,31 @@ fn options(name: &str, heartbeats: &[Heartbeat]) -> impl Iterator<Item = Finding
     })
 }
 
-fn workers(consumer: &Consumer, heartbeats: &[Heartbeat], progress_age: Option<i64>) -> Option<Finding> {
-    let (name, (state, reason)) =
-        (&consumer.name, ConsumerState::evaluate(consumer, heartbeats, 0, progress_age));
+/// Returns each distinct warning of a running worker, and each error of a worker that others have outlived.
+fn worker_reports(
+    name: &str,
+    heartbeats: &[Heartbeat],
+    state: ConsumerState,
+) -> impl Iterator<Item = Finding> {
+    let mut reports = BTreeSet::new();
+    for heartbeat in heartbeats {
+        if heartbeat.is_live() {
+            reports.extend(heartbeat.status.warnings.iter().map(|text| ("reports a warning", text)));
+        } else if !matches!(state, ConsumerState::Stopped | ConsumerState::NoWorker) {
+            reports.extend(heartbeat.status.error.iter().map(|text| ("has a failed worker", text)));
+        }
+    }
+    reports.into_iter().map(move |(event, text)| {
+        Finding::warning(
+            "worker",
+            format!("consumer `{name}` {event}"),
+            text,
+            "Read the worker's log, and fix the cause",
+        )
+    })
+}
+
+fn workers(name: &str, heartbeats: &[Heartbeat], state: ConsumerState, reason: &str) -> Option<Finding> {
     match state {
         ConsumerState::Running => {
             Some(Finding::ok(CHECK, format!("consumer `{name}`"), format!("running on {reason}")))
@@ -71,11 +99,16 @@ fn workers(consumer: &Consumer, heartbeats: &[Heartbeat], progress_age: Option<i
             let error = last.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
             let is_deploying = last.exited && last.error.is_none() && *age < DEPLOYMENT_SECONDS;
             let finding = if is_deploying { Finding::warning } else { Finding::danger };
+            let start = if last.exited {
+                "Start a worker"
+            } else {
+                "Check that a worker runs and can reach this database"
+            };
             Some(finding(
                 CHECK,
                 format!("consumer `{name}` has no running worker"),
                 format!("its last worker, on {}, {reason}{error}", last.host),
-                format!("Start a worker, or retire the consumer with `handstamp consumers release {name}`"),
+                format!("{start}, or retire the consumer with `handstamp consumers release {name}`"),
             ))
         }
         ConsumerState::Unknown => Some(Finding::warning(
@@ -90,12 +123,25 @@ fn workers(consumer: &Consumer, heartbeats: &[Heartbeat], progress_age: Option<i
 
 fn dead_letters(StatsReport { consumer, counts, .. }: &StatsReport) -> Option<Finding> {
     let reasons: Vec<_> = counts.letters.iter().map(|(reason, total)| format!("{total} {reason}")).collect();
+    let blocked =
+        (counts.blocked > 0).then(|| format!(" and block {}", count(counts.blocked, "message key")));
     (!reasons.is_empty()).then(|| {
         Finding::warning(
             "dead_letters",
             format!("consumer `{consumer}` has {}", count(counts.letters.values().sum::<u64>(), "dead letter")),
-            format!("these are not applied ({}); {} will be retried automatically", reasons.join(", "), counts.retrying),
+            format!("these are not applied ({}){}; {} will be retried automatically", reasons.join(", "), blocked.unwrap_or_default(), counts.retrying),
             format!("Read the errors with `handstamp dlq list {consumer}`, fix the cause, then run `handstamp dlq replay {consumer}`"),
+        )
+    })
+}
+
+fn abandoned_calls(StatsReport { consumer, calls, .. }: &StatsReport) -> Option<Finding> {
+    (!calls.is_empty()).then(|| {
+        Finding::warning(
+            "abandoned_calls",
+            format!("consumer `{consumer}` has {}", count(calls.len(), "unanswered external call")),
+            "the outcome is unknown",
+            format!("List the keys with `handstamp stats {consumer}`, and check with the provider before you replay"),
         )
     })
 }
