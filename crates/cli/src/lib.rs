@@ -26,6 +26,7 @@ mod publish;
 mod queues;
 mod relay;
 mod stats;
+mod status;
 mod timers;
 mod utc;
 mod window;

@@ -62,7 +62,14 @@ async fn the_overview_follows_a_worker_that_runs_stops_halts_and_recovers() {
     console
         .wait_for(
             "/",
-            &["is stopped", "shut down", " s 4 2 1 0 0", "4 now, oldest", "[0] – 3 4", "[1] – 0 0"],
+            &[
+                "has no running worker",
+                "shut down",
+                " s 4 2 1 0 0",
+                "4 now, oldest",
+                "[0] – 3 4",
+                "[1] – 0 0",
+            ],
         )
         .await;
 
@@ -86,7 +93,7 @@ async fn the_overview_shows_the_error_that_stopped_a_worker() {
         .await
         .unwrap_err();
     let console = ConsoleServer::start(&database.url(), &[]).await;
-    console.wait_for("/", &["strict is stopped", "the ledger is closed"]).await;
+    console.wait_for("/", &["strict has no running worker", "the ledger is closed"]).await;
     console.stop().await;
 }
 
@@ -98,7 +105,15 @@ async fn pages_show_escaped_and_bounded_data_and_no_password() {
     url.set_password(Some(&password)).unwrap();
     let console = ConsoleServer::start(url.as_str(), &[]).await;
     let pages: [(&str, &[&str]); 11] = [
-        ("/", &["3 problems", "is degraded &lt;b&gt;paused", "1 refused event", "3 rejected, 1 unknown"]),
+        (
+            "/",
+            &[
+                "3 problems",
+                "is degraded Impact: &lt;b&gt;paused",
+                "1 refused, 1 blocked",
+                "3 rejected, 1 unknown",
+            ],
+        ),
         (
             "/letters",
             &["4 found", "no account # 2 dead letters", "frozen 1 dead letter", "&lt;b&gt;a &lt;b&gt;k"],

@@ -85,7 +85,7 @@ async fn the_console_shows_webhooks_and_the_applications_events() {
     Outbox::without_relay().publish(&mut *connection, handstamp::Record::to("orders")).await.unwrap();
     execute(database.pool(), "UPDATE handstamp.outbox SET written_at = now() - interval '1 hour'").await;
     let console = ConsoleServer::start(&database.url(), &[]).await;
-    console.wait_for("/", &["2 applied 1 duplicate", "(application) has 1 unpublished event"]).await;
+    console.wait_for("/", &["2 applied 1 duplicate", "outbox of (application) via kafka: 1 pending"]).await;
     assert!(
         CliRunner::on(&database.url())
             .run(["outbox", "list", "(application)"])

@@ -2,43 +2,52 @@
 
 use std::collections::BTreeSet;
 
-use super::{Finding, Severity};
+use super::{Evidence, Finding, Severity};
 use crate::amounts::count;
 use crate::consumer_state::ConsumerState;
 use crate::consumers::pause::DIRECT_CALLS;
 use crate::stats::StatsReport;
-use handstamp_inbox::store::consumers::Consumer;
+use crate::status::ConsumerStatus;
+use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::heartbeats::Heartbeat;
 
 const CHECK: &str = "consumer";
 /// For this long, an orderly shutdown counts as part of a deployment.
 const DEPLOYMENT_SECONDS: i64 = 300;
 
-/// `heartbeats` are the consumer's, newest first. `paused` is the reason for a pause.
-pub(crate) fn evaluate(
-    consumer: &Consumer,
-    report: &StatsReport,
-    heartbeats: &[Heartbeat],
-    paused: Option<&str>,
+/// Checks the consumers that read a topic or queue in `only`, or all consumers if that is empty.
+pub(super) fn evaluate(
+    consumers: Result<&[ConsumerStatus], &Failure>,
+    only: &[String],
     now: i64,
 ) -> Vec<Finding> {
+    let is_selected = |ConsumerStatus { consumer, stats, .. }: &&ConsumerStatus| {
+        let mut sources = consumer.topics.iter().chain(stats.queues.iter().map(|queue| &queue.source));
+        only.is_empty() || sources.any(|source| only.contains(source))
+    };
+    match consumers {
+        Ok(all) => all.iter().filter(is_selected).flat_map(|status| consumer(status, now)).collect(),
+        Err(failure) => vec![Finding::unchecked(CHECK, "consumers", failure)],
+    }
+}
+
+fn consumer(status: &ConsumerStatus, now: i64) -> impl Iterator<Item = Finding> {
+    let ConsumerStatus { consumer, stats, heartbeats, paused } = status;
     let name = &consumer.name;
-    let pause = paused.map(|reason| {
+    let pause = paused.as_ref().map(|reason| {
         let remedy = format!("Fix the cause, then run `handstamp consumers resume {name}`");
         let meaning = format!("{reason}. {}", DIRECT_CALLS.trim_end_matches('.'));
         Finding::danger(CHECK, format!("consumer `{name}` is paused"), meaning, remedy)
     });
-    let progress_age = report.progress.iter().map(|(row, _)| now - row.updated_at).min();
-    let (state, reason) = ConsumerState::evaluate(consumer, heartbeats, 0, progress_age);
+    let (state, reason) = status.state(0, now);
     let workers = workers(name, heartbeats, state, &reason)
         .filter(|finding| pause.is_none() || finding.severity != Severity::Ok);
-    [pause, workers, dead_letters(report), abandoned_calls(report)]
+    [pause, workers, dead_letters(stats), abandoned_calls(stats)]
         .into_iter()
         .flatten()
         .chain(worker_reports(name, heartbeats, state))
-        .chain(super::outcomes::evaluate(report, heartbeats))
+        .chain(super::outcomes::evaluate(stats, heartbeats))
         .chain(options(name, heartbeats))
-        .collect()
 }
 
 fn options(name: &str, heartbeats: &[Heartbeat]) -> impl Iterator<Item = Finding> {
@@ -131,7 +140,7 @@ fn dead_letters(StatsReport { consumer, counts, .. }: &StatsReport) -> Option<Fi
             format!("consumer `{consumer}` has {}", count(counts.letters.values().sum::<u64>(), "dead letter")),
             format!("these are not applied ({}){}; {} will be retried automatically", reasons.join(", "), blocked.unwrap_or_default(), counts.retrying),
             format!("Read the errors with `handstamp dlq list {consumer}`, fix the cause, then run `handstamp dlq replay {consumer}`"),
-        )
+        ).with_evidence(Evidence::DeadLetters { consumer: consumer.clone() })
     })
 }
 
@@ -142,6 +151,6 @@ fn abandoned_calls(StatsReport { consumer, calls, .. }: &StatsReport) -> Option<
             format!("consumer `{consumer}` has {}", count(calls.len(), "unanswered external call")),
             "the outcome is unknown",
             format!("List the keys with `handstamp stats {consumer}`, and check with the provider before you replay"),
-        )
+        ).with_evidence(Evidence::AbandonedCalls(calls.clone()))
     })
 }

@@ -1,5 +1,8 @@
 use std::fmt;
 
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::leases::AbandonedCall;
+
 /// How a finding affects the exactly-once guarantee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Severity {
@@ -24,6 +27,17 @@ pub(crate) struct Finding {
     pub(crate) meaning: String,
     /// The suggested fix, or `None` if no action is needed.
     pub(crate) remedy: Option<String>,
+    /// The records behind the finding.
+    pub(crate) evidence: Option<Evidence>,
+}
+
+/// Identifies the records behind a finding, so that the console can link to them or list them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    DeadLetters { consumer: String },
+    RefusedEvents { consumer: String },
+    Halt { consumer: String },
+    AbandonedCalls(Vec<AbandonedCall>),
 }
 
 impl Severity {
@@ -45,7 +59,14 @@ impl fmt::Display for Severity {
 impl Finding {
     /// Creates a finding for a check that passed.
     pub(crate) fn ok(check: &'static str, subject: impl Into<String>, meaning: impl Into<String>) -> Self {
-        Self { severity: Severity::Ok, check, subject: subject.into(), meaning: meaning.into(), remedy: None }
+        Self {
+            severity: Severity::Ok,
+            check,
+            subject: subject.into(),
+            meaning: meaning.into(),
+            remedy: None,
+            evidence: None,
+        }
     }
 
     /// Creates a finding that needs attention.
@@ -66,5 +87,15 @@ impl Finding {
         remedy: impl Into<String>,
     ) -> Self {
         Self { severity: Severity::Danger, ..Self::warning(check, subject, meaning, remedy) }
+    }
+
+    /// Creates a warning for a check whose facts could not be loaded.
+    pub(super) fn unchecked(check: &'static str, objects: &str, failure: &Failure) -> Self {
+        let remedy = "Check the role's privileges and run `handstamp doctor` again";
+        Self::warning(check, format!("the {objects} could not be checked"), failure.to_string(), remedy)
+    }
+
+    pub(super) fn with_evidence(self, evidence: Evidence) -> Self {
+        Self { evidence: Some(evidence), ..self }
     }
 }

@@ -1,22 +1,23 @@
-//! The checks of `handstamp doctor`. They turn facts about the database and Kafka into findings, and do no I/O.
+//! The checks of `handstamp doctor` and the console. They turn facts about the database and Kafka into findings, and do no I/O.
 
-pub(crate) mod consumers;
+mod consumers;
 mod finding;
-pub(crate) mod halted;
+mod halted;
 pub(crate) mod kafka;
-pub(crate) mod outbox;
+mod outbox;
 pub(crate) mod outcomes;
 mod postgres;
-pub(crate) mod queues;
+mod queues;
 mod replication;
 mod schema;
 pub(crate) mod sequences;
 mod settings;
 mod sqlite;
-pub(crate) mod timers;
+mod timers;
 
-pub(crate) use finding::{Finding, Severity};
+pub(crate) use finding::{Evidence, Finding, Severity};
 
+use crate::status::SystemStatus;
 use handstamp_inbox::store::server_info::ServerInfo;
 
 /// Checks a database's configuration and schema.
@@ -25,6 +26,21 @@ pub(crate) fn database(facts: &ServerInfo) -> Vec<Finding> {
         ServerInfo::Postgres(facts) => postgres::evaluate(facts),
         ServerInfo::Sqlite(facts) => sqlite::evaluate(facts),
     }
+}
+
+/// Checks the queues, the outbox, the timers, the partitions and the consumers. `now` is in Unix seconds.
+///
+/// A non-empty `only` selects topics and queues, and the consumers that read them.
+pub(crate) fn incidents(status: &SystemStatus, only: &[String], now: i64) -> Vec<Finding> {
+    let mut findings = queues::shared(status.reports(), only, now);
+    findings.extend(status.reports().flat_map(|report| queues::evaluate(report, only, now)));
+    findings
+        .extend(status.sources.as_ref().err().map(|failure| Finding::unchecked("queue", "queues", failure)));
+    findings.extend(outbox::evaluate(status.outbox.as_deref(), now));
+    findings.push(timers::evaluate(status.timers.as_ref()));
+    findings.extend(halted::evaluate(status.halted.as_deref(), only));
+    findings.extend(consumers::evaluate(status.consumers.as_deref(), only, now));
+    findings
 }
 
 /// Facts about a healthy database, which tests change one at a time.

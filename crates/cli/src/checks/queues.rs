@@ -12,7 +12,7 @@ use handstamp_inbox::store::consumers::in_shell;
 use handstamp_inbox::store::queues::{Queue, UNREAD_AFTER};
 
 /// `now` is in Unix seconds. A non-empty `only` selects queues and topics.
-pub(crate) fn evaluate(report: &StatsReport, only: &[String], now: i64) -> Vec<Finding> {
+pub(super) fn evaluate(report: &StatsReport, only: &[String], now: i64) -> Vec<Finding> {
     let is_selected = |name: &str| only.is_empty() || only.iter().any(|wanted| wanted == name);
     let (consumer, mut findings) = (&report.consumer, Vec::new());
     for queue in report.queues.iter().filter(|queue| is_selected(&queue.source)) {
@@ -45,11 +45,13 @@ pub(crate) fn evaluate(report: &StatsReport, only: &[String], now: i64) -> Vec<F
 }
 
 /// Finds queues that two consumers have both read recently. Workers refuse that only if both know the same address.
-pub(crate) fn shared(reports: &[StatsReport], only: &[String], now: i64) -> Vec<Finding> {
+pub(super) fn shared<'a>(
+    reports: impl Iterator<Item = &'a StatsReport>,
+    only: &[String],
+    now: i64,
+) -> Vec<Finding> {
     let mut readers = BTreeMap::<_, Vec<_>>::new();
-    for (report, queue) in
-        reports.iter().flat_map(|report| report.queues.iter().map(move |queue| (report, queue)))
-    {
+    for (report, queue) in reports.flat_map(|report| report.queues.iter().map(move |queue| (report, queue))) {
         if now - queue.seen_at.unix() < UNREAD_AFTER && (only.is_empty() || only.contains(&queue.source)) {
             readers.entry((&queue.source, &queue.group)).or_default().push(format!("`{}`", report.consumer));
         }

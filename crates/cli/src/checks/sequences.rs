@@ -14,11 +14,6 @@ pub(crate) fn evaluate(lagging: Result<Vec<String>, Failure>, repair: &str) -> O
             "new messages can overtake waiting ones, and workers of earlier releases lose them",
             format!("Run `{repair}`, or start a worker"),
         )),
-        Err(failure) => Some(Finding::warning(
-            CHECK,
-            "the sequences could not be checked",
-            failure.to_string(),
-            "Check the role's privileges and run `handstamp doctor` again",
-        )),
+        Err(failure) => Some(Finding::unchecked(CHECK, "sequences", &failure)),
     }
 }

@@ -8,8 +8,8 @@ use handstamp_inbox::store::timers::admin::OVERDUE_MS;
 
 const CHECK: &str = "timers";
 
-pub(crate) fn evaluate(due: Result<DueTimers, Failure>) -> Finding {
-    match due.map(|DueTimers { now, oldest }| now - oldest.unwrap_or(now)) {
+pub(super) fn evaluate(due: Result<&DueTimers, &Failure>) -> Finding {
+    match due.map(|&DueTimers { now, oldest }| now - oldest.unwrap_or(now)) {
         Ok(delay_ms) if delay_ms < OVERDUE_MS => Finding::ok(CHECK, "timers", "none is overdue"),
         Ok(delay_ms) => Finding::warning(
             CHECK,
@@ -17,11 +17,6 @@ pub(crate) fn evaluate(due: Result<DueTimers, Failure>) -> Finding {
             "scheduled jobs and events are late",
             "Find it with `handstamp timers list --overdue`. Check that a worker of this release is running, and read its log",
         ),
-        Err(failure) => Finding::warning(
-            CHECK,
-            "the timers could not be checked",
-            failure.to_string(),
-            "Check the role's privileges and run `handstamp doctor` again",
-        ),
+        Err(failure) => Finding::unchecked(CHECK, "timers", failure),
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use crate::checks::Finding;
+
 /// How many seconds of samples are kept.
 const RETENTION: i64 = 86_400;
 /// The age in seconds at which a sample is no longer shown as current.
@@ -17,7 +19,7 @@ pub(super) type PartitionLags = BTreeMap<(String, i32), Option<i64>>;
 pub(super) struct LagHistory {
     consumers: BTreeMap<String, ConsumerLag>,
     /// Why the last sample failed.
-    pub(super) error: Option<String>,
+    error: Option<String>,
     /// The lagging partitions of each consumer, until their age is read.
     pub(super) waiting: BTreeMap<String, Vec<WaitingPartition>>,
 }
@@ -47,8 +49,17 @@ impl ConsumerLag {
         if self.partitions.is_empty() { None } else { self.partitions.values().copied().sum() }
     }
 
+    /// Returns a warning if the consumer is falling behind.
+    pub(super) fn finding(&self, consumer: &str, now: i64) -> Option<Finding> {
+        self.is_growing(now).then(|| {
+            let remedy = "Check the handler's latency and retries, or add workers";
+            let subject = format!("consumer `{consumer}` is falling behind");
+            Finding::warning("lag", subject, "its lag has grown for five minutes", remedy)
+        })
+    }
+
     /// Returns whether the lag is large and has grown in each of the last five minutes.
-    pub(super) fn is_growing(&self, now: i64) -> bool {
+    fn is_growing(&self, now: i64) -> bool {
         let before = |minutes: i64| self.samples.iter().rfind(|(at, _)| *at <= now - minutes * 60)?.1;
         self.total() >= Some(MIN_GROWING_LAG)
             && (0..5)
@@ -57,6 +68,12 @@ impl ConsumerLag {
 }
 
 impl LagHistory {
+    /// Returns a warning if the last sample failed.
+    pub(super) fn finding(&self) -> Option<Finding> {
+        let remedy = "Check the connection with `handstamp doctor`";
+        self.error.as_ref().map(|error| Finding::warning("lag", "lag is unavailable", error, remedy))
+    }
+
     pub(super) fn of(&self, consumer: &str, now: i64) -> ConsumerLag {
         let mut lag = self.consumers.get(consumer).cloned().unwrap_or_default();
         if lag.samples.back().is_some_and(|(at, _)| now - at > MAX_AGE) {

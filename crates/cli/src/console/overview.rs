@@ -13,10 +13,9 @@ use super::format::{count, now, number, url};
 use super::layout::Page;
 use super::snapshot::{self, ConsumerSnapshot};
 use super::{alerts, consumer_card};
-use crate::checks;
 use crate::utc::utc;
 use handstamp_core::duration;
-use handstamp_inbox::store::{Store, timers};
+use handstamp_inbox::store::Store;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -32,12 +31,11 @@ pub(super) async fn show<DB: Store>(
 ) -> Page {
     let permission = context.permission(&headers);
     let (range, refresh, now) = (TimeRange::parse(&query.range), query.refresh, now());
-    let (snapshots, outbox) = match snapshot::load(&context, range, now).await {
+    let (snapshots, findings) = match snapshot::load(&context, range, now).await {
         Ok(loaded) => loaded,
         Err(failure) => return Page::from(failure).with_refresh(refresh),
     };
-    let overdue = checks::timers::evaluate(timers::oldest_due(&context.pool, 0).await);
-    let alerts = alerts::collect(&snapshots, &outbox, overdue, context.lag().error.as_deref(), now);
+    let alerts = alerts::render(findings);
     let headline = match alerts.len() {
         0 if snapshots.is_empty() => "No consumers yet".to_owned(),
         0 => "No problems found".to_owned(),

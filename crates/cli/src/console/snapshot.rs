@@ -5,14 +5,15 @@ use std::ops::Add;
 use super::chart::TimeRange;
 use super::context::ConsoleContext;
 use super::lag::ConsumerLag;
-use crate::checks::{self, Severity};
+use crate::checks::{self, Finding, Severity};
 use crate::consumer_state::ConsumerState;
-use crate::stats::{self, StatsReport};
+use crate::stats::StatsReport;
+use crate::status::{ConsumerStatus, SystemStatus};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::consumers::{self, Consumer};
+use handstamp_inbox::store::Store;
+use handstamp_inbox::store::consumers::Consumer;
 use handstamp_inbox::store::heartbeats::{self, HaltedPartition, Heartbeat, MessageCounts, WorkerStatus};
-use handstamp_inbox::store::outbox_admin::{self, Backlog};
-use handstamp_inbox::store::{Store, pauses};
+use handstamp_inbox::store::outbox_admin::Backlog;
 
 /// Everything that the overview shows about one consumer.
 pub(super) struct ConsumerSnapshot {
@@ -51,47 +52,42 @@ impl ConsumerSnapshot {
     }
 }
 
-/// Loads all consumers, the unhealthy ones first. Also returns the outbox backlogs of application code.
+/// Loads all consumers, the unhealthy ones first. Also returns `doctor`'s incidents and the findings about lag.
 pub(super) async fn load<DB: Store>(
     context: &ConsoleContext<DB>,
     range: TimeRange,
     now: i64,
-) -> Result<(Vec<ConsumerSnapshot>, Vec<Backlog>), Failure> {
-    let pool = &context.pool;
-    let (reports, _) = stats::collect(pool, None, None).await?;
-    let consumers = consumers::list(pool).await?;
-    let mut paused = pauses::list(pool).await?;
-    let mut heartbeats = heartbeats::latest(pool).await?;
-    let mut halted = heartbeats::halted_partitions(pool).await?;
-    let mut activity = heartbeats::activity(pool, range.step, range.intervals).await?;
-    let mut outbox = outbox_admin::backlogs(pool).await?;
+) -> Result<(Vec<ConsumerSnapshot>, Vec<Finding>), Failure> {
+    let mut activity = heartbeats::activity(&context.pool, range.step, range.intervals).await?;
+    let system = SystemStatus::load(&context.pool).await;
+    let mut findings = checks::incidents(&system, &[], now);
+    findings.extend(context.lag().finding());
+    let (consumers, mut halted, mut outbox) = (system.consumers?, system.halted?, system.outbox?);
 
     let mut snapshots = Vec::new();
-    for report in reports {
-        let Some(consumer) = consumers.iter().find(|consumer| consumer.name == report.consumer) else {
-            continue;
-        };
-        let heartbeats: Vec<_> =
-            heartbeats.extract_if(.., |heartbeat| heartbeat.consumer == consumer.id).collect();
-        let halted: Vec<_> = halted.extract_if(.., |halt| halt.consumer == consumer.name).collect();
-        let progress_age = report.progress.iter().map(|(row, _)| now - row.updated_at).min();
-        let (state, reason) = ConsumerState::evaluate(consumer, &heartbeats, halted.len(), progress_age);
-        let findings = checks::outcomes::evaluate(&report, &heartbeats);
-        let is_degraded = findings.iter().any(|finding| finding.severity == Severity::Danger);
+    for status in consumers {
+        let halted: Vec<_> = halted.extract_if(.., |halt| halt.consumer == status.consumer.name).collect();
+        let (state, reason) = status.state(halted.len(), now);
+        let ConsumerStatus { consumer, stats, heartbeats, paused } = status;
+        let outcomes = checks::outcomes::evaluate(&stats, &heartbeats);
+        let is_degraded = outcomes.iter().any(|finding| finding.severity == Severity::Danger);
         let state = if is_degraded { state.min(ConsumerState::Degraded) } else { state };
+        let state = if paused.is_some() { state.min(ConsumerState::Paused) } else { state };
+        let lag = context.lag().of(&consumer.name, now);
+        findings.extend(lag.finding(&consumer.name, now).filter(|_| state == ConsumerState::Running));
         snapshots.push(ConsumerSnapshot {
-            consumer: consumer.clone(),
-            state: if paused.contains_key(&consumer.id) { state.min(ConsumerState::Paused) } else { state },
+            activity: activity.remove(&consumer.id).unwrap_or_default(),
+            outbox: outbox.extract_if(.., |backlog| backlog.consumer == consumer.name).collect(),
+            consumer,
+            state,
             reason,
-            paused: paused.remove(&consumer.id),
-            stats: report,
+            paused,
+            stats,
             heartbeats,
             halted,
-            activity: activity.remove(&consumer.id).unwrap_or_default(),
-            lag: context.lag().of(&consumer.name, now),
-            outbox: outbox.extract_if(.., |backlog| backlog.consumer == consumer.name).collect(),
+            lag,
         });
     }
     snapshots.sort_by_key(|snapshot| snapshot.state);
-    Ok((snapshots, outbox))
+    Ok((snapshots, findings))
 }

@@ -1,6 +1,6 @@
 mod kafka;
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -8,14 +8,12 @@ use sqlx::Pool;
 
 use super::brokers::Brokers;
 use super::error::CliError;
-use super::{database, output, stats};
+use super::{database, output};
 use crate::checks::{self, Finding, Severity};
+use crate::status::SystemStatus;
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::heartbeats::{self, halted_partitions};
-use handstamp_inbox::store::id_sequences;
 use handstamp_inbox::store::server_info::server_info;
-use handstamp_inbox::store::{Store, consumers, outbox_admin, pauses, timers};
+use handstamp_inbox::store::{Store, id_sequences};
 
 /// Check the database, and Kafka with --brokers, for unsafe settings and current incidents
 ///
@@ -51,7 +49,17 @@ impl database::Command for Doctor {
         });
         let mut topics = self.topic.clone();
         if has_tables {
-            findings.extend(check_queues(pool, &mut topics).await);
+            let status = SystemStatus::load(pool).await;
+            let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
+            findings.extend(checks::incidents(&status, &self.topic, now));
+            findings.extend(checks::sequences::evaluate(
+                id_sequences::lagging(pool).await,
+                &id_sequences::repair_statement::<DB>(),
+            ));
+            // Queues are not looked up in Kafka.
+            topics.retain(|name| {
+                status.reports().flat_map(|report| &report.queues).all(|queue| queue.source != *name)
+            });
         }
         let only_queues = topics.is_empty() && !self.topic.is_empty();
         if let Some(kafka) = self.brokers.kafka()?.filter(|_| !only_queues) {
@@ -60,24 +68,6 @@ impl database::Command for Doctor {
                 Ok(facts) => checks::kafka::evaluate(&facts),
                 Err(error) => vec![checks::kafka::lookup_failed("Kafka", &error)],
             });
-        }
-        if has_tables {
-            findings.extend(checks::outbox::evaluate(outbox_admin::backlogs(pool).await, SystemTime::now()));
-            findings.push(checks::timers::evaluate(timers::oldest_due(pool, 0).await));
-            findings.extend(checks::sequences::evaluate(
-                id_sequences::lagging(pool).await,
-                &id_sequences::repair_statement::<DB>(),
-            ));
-            findings.extend(checks::halted::evaluate(halted_partitions(pool).await, &self.topic));
-            findings.extend(check_consumers(pool, &self.topic).await.unwrap_or_else(|failure| {
-                let remedy = "Check the role's privileges and run `handstamp doctor` again";
-                vec![Finding::warning(
-                    "consumer",
-                    "the consumers could not be checked",
-                    failure.to_string(),
-                    remedy,
-                )]
-            }));
         }
         // Sort by descending severity, keeping the order of the checks within each level.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -94,45 +84,6 @@ impl database::Command for Doctor {
             }
         }
     }
-}
-
-/// Checks the consumers that read one of these topics or queues, or all consumers if there are none.
-async fn check_consumers<DB: Store>(pool: &Pool<DB>, only: &[String]) -> Result<Vec<Finding>, Failure> {
-    let (reports, _) = stats::collect(pool, None, None).await?;
-    let (mut heartbeats, paused) = (heartbeats::latest(pool).await?, pauses::list(pool).await?);
-    let (now, mut findings) = (UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed(), Vec::new());
-    for consumer in consumers::list(pool).await? {
-        let Some(report) = reports.iter().find(|report| report.consumer == consumer.name) else { continue };
-        let mut sources = consumer.topics.iter().chain(report.queues.iter().map(|queue| &queue.source));
-        if only.is_empty() || sources.any(|source| only.contains(source)) {
-            let own: Vec<_> =
-                heartbeats.extract_if(.., |heartbeat| heartbeat.consumer == consumer.id).collect();
-            let paused = paused.get(&consumer.id).map(String::as_str);
-            findings.extend(checks::consumers::evaluate(&consumer, report, &own, paused, now));
-        }
-    }
-    Ok(findings)
-}
-
-/// Checks the selected queues, and removes their names from `only` so that they are not looked up in Kafka.
-async fn check_queues<DB: Store>(pool: &Pool<DB>, only: &mut Vec<String>) -> Vec<Finding> {
-    let reports = match stats::sources(pool, None, None).await {
-        Ok((reports, _)) => reports,
-        Err(failure) => {
-            let remedy = "Check the role's privileges and run `handstamp doctor` again";
-            return vec![Finding::warning(
-                "queue",
-                "the queues could not be checked",
-                failure.to_string(),
-                remedy,
-            )];
-        }
-    };
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
-    let mut findings = checks::queues::shared(&reports, only, now);
-    findings.extend(reports.iter().flat_map(|report| checks::queues::evaluate(report, only, now)));
-    only.retain(|name| reports.iter().flat_map(|report| &report.queues).all(|queue| queue.source != *name));
-    findings
 }
 
 fn report(findings: &[Finding], all: bool) -> String {
@@ -172,7 +123,7 @@ fn count(findings: &[Finding], severity: Severity) -> usize {
 }
 
 fn document(finding: &Finding) -> Value {
-    let Finding { severity, check, subject, meaning, remedy } = finding;
+    let Finding { severity, check, subject, meaning, remedy, .. } = finding;
     json!({
         "severity": severity.as_str(),
         "check": check,
