@@ -1,6 +1,7 @@
 //! The CLI, run as a subprocess against real services.
 
 mod adopting;
+mod alerts;
 mod both_databases;
 mod browser;
 mod clusters;
