@@ -4,8 +4,7 @@ use sqlx::Pool;
 use tracing::debug;
 
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{Store, replays};
+use handstamp_inbox::store::{Store, transitions};
 
 /// Makes a consumer's scheduled retries due now.
 pub async fn retry_parked<DB: Store>(pool: Pool<DB>, consumer: ConsumerId) {

@@ -14,8 +14,7 @@ use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::handler::OnFailure;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
 use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{Connections, Store, consumers, replays, timers};
+use handstamp_inbox::store::{Connections, Store, consumers, timers, transitions};
 use handstamp_inbox::{migrate, retention};
 
 /// Ends a chain in which each message causes the next, within seconds.

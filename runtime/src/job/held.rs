@@ -18,8 +18,7 @@ use handstamp_inbox::apply::{
 };
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::store::dead_letters::DeadLetter;
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{Store, replays, retries};
+use handstamp_inbox::store::{Store, transitions};
 use handstamp_ops::report::{HeldFailure, JobInfo};
 use handstamp_ops::{circuit, spans};
 

@@ -26,8 +26,7 @@ use handstamp_flow::{Millis, OnFailure, Order};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{Store, held, replays};
+use handstamp_inbox::store::{Store, transitions};
 use handstamp_ops::report::JobSource;
 
 /// How long other workers leave a message alone after its lease was last renewed.

@@ -14,8 +14,7 @@ use crate::queue::feed::{Binding, Items, JobEnd};
 use handstamp_flow::{Coordination, JobReport, Outcome};
 use handstamp_inbox::apply::{JobFailure, Tenure};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{Store, held, timers};
+use handstamp_inbox::store::{Store, timers, transitions};
 
 /// How long a batch of stored messages may run. One of them may take hours, and then reruns alone so that other workers
 /// can take the rest. A batch without such a message commits in half of this.

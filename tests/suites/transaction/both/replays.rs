@@ -12,7 +12,7 @@ use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
 use handstamp_inbox::store::replays::ReplayLimits;
 use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{Connections, consumers, held, replays};
+use handstamp_inbox::store::{Connections, consumers, replays};
 
 use super::handlers::{ByKey, CommitsAndFails, Credits};
 use super::{Store, effects, execute, keys, new_database};

@@ -7,6 +7,7 @@ use serde_json::json;
 use sqlx::Pool;
 use tokio::time::sleep;
 
+use super::erasure::BATCH;
 use super::replays::seconds;
 use crate::failure::Failure;
 use crate::retention::SweepThrottle;

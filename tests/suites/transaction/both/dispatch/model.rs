@@ -196,6 +196,8 @@ impl Model {
              FROM generate_series(1, {POSTPONED}) AS n"
         ))
         .await;
+        // The server reports what polls read during the insert a second later.
+        tokio::time::sleep(Duration::from_secs(3)).await;
         let before = number(database, ROWS_READ).await;
         tokio::time::sleep(Duration::from_secs(12)).await;
         // Each worker's metrics count them once.
