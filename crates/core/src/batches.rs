@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::error::BoxError;
 use crate::record::{EVENT_ID, NewEvent};
-use crate::round::next_round;
+use crate::round::{THROTTLED, is_unanswered, next_round};
 use crate::sink::{RefusalScope, Sent};
 use crate::source::SourceError;
 
@@ -20,8 +20,6 @@ use crate::source::SourceError;
 const MAX_PARALLEL: usize = 16;
 /// Covers what a sink adds to an event: ids, and the names and types of attributes.
 const OVERHEAD_BYTES: usize = 512;
-/// Starts the error of a throttled event. Programs match on `Sent`, so it cannot gain a variant for that.
-const THROTTLED: &str = "the broker is busy: ";
 
 /// The part of a sink that differs between brokers.
 #[async_trait]
@@ -188,7 +186,7 @@ impl Throttle {
 /// Returns whether a send failed in a way that a new connection might fix. A broker that throttles has answered.
 #[must_use]
 pub fn needs_reconnect(sent: &Sent) -> bool {
-    matches!(sent, Sent::Unknown(error) if !error.starts_with(THROTTLED))
+    is_unanswered(sent)
 }
 
 /// Returns the headers and the event's id, for a broker whose attributes are a map of text.
