@@ -17,14 +17,16 @@ use crate::tasks::MaintenanceTask;
 use crate::tasks::poller::{KnownWork, WorkKind};
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::escape::Escaped;
+use handstamp_core::round::is_unanswered;
 use handstamp_core::sink::{KAFKA, NewEvent, RefusalScope, Sent, Sink};
 use handstamp_flow::Millis;
-use handstamp_flow::poll::IdFloors;
-use handstamp_flow::relay::{RelayScheduler, Round, RoundResult, SendOutcome};
+use handstamp_flow::relay::{Attempt, RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outbox::route::agree;
-use handstamp_inbox::store::outbox::{EventWriter, LockedEvents, NotLocked, RefusedEvent, WaitingEvent};
+use handstamp_inbox::store::outbox::{
+    EventWriter, LockedEvents, NotLocked, RefusedEvent, RelayPosition, UNANSWERED, WaitingEvent,
+};
 
 /// The timeout for broker acknowledgements. Twice this must fit in a relay's lease.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +42,7 @@ pub struct OutboxRelay<DB: Store, S> {
     destination: String,
     sender: S,
     scheduler: RelayScheduler,
-    floors: IdFloors,
+    position: RelayPosition,
     route: RouteCheck,
     known: KnownWork,
     /// The origin of the scheduler's clock.
@@ -91,7 +93,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             destination: destination.to_owned(),
             sender,
             scheduler: RelayScheduler::default(),
-            floors: IdFloors::default(),
+            position: RelayPosition::default(),
             route: RouteCheck::default(),
             known: KnownWork::default(),
             started: Instant::now(),
@@ -154,11 +156,14 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         let now = self.now();
         let round = self.scheduler.start(now);
         let mut held =
-            match LockedEvents::next_above(&self.pool, &self.destination, &round, &mut self.floors, now)
+            match LockedEvents::next_above(&self.pool, &self.destination, &round, &mut self.position, now)
                 .await?
             {
                 Ok(held) => held,
-                Err(NotLocked::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
+                Err(NotLocked::Empty) => {
+                    self.position.turns.rest(now);
+                    return Ok(self.finish_round(&round, &RoundResult::Empty));
+                }
                 Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
             };
         let resolved = self.route.resolve(&mut self.sender).await;
@@ -168,34 +173,52 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 return held.done(&[], &[]).await.map(|()| CONFLICT_DELAY);
             }
         }
-        let waiting = std::mem::take(&mut held.events);
-        let results = match resolved {
+        let (waiting, shape, sending) = (std::mem::take(&mut held.events), held.shape, Instant::now());
+        let mut results = match resolved {
             Ok(()) => self.send_own(&waiting).await,
             Err(error) => waiting.iter().map(|_| Sent::Unknown(error.clone())).collect(),
         };
+        let send_time = sending.elapsed().into();
+        let retry_delay = self.hold_back(&waiting, &mut results).unwrap_or(RelayScheduler::REFUSAL_DELAY);
         let (mut sent, mut refused, mut outcomes, mut failed) = (Vec::new(), Vec::new(), Vec::new(), None);
         for (waiting, result) in waiting.iter().zip(results) {
             let topic = waiting.event.topic.as_str();
             outcomes.push((topic, outcome(&result)));
             match result {
                 Sent::Acknowledged => sent.push((waiting.shard, waiting.id)),
-                Sent::Refused { error, .. } => refused.push(self.refused(waiting, &error)),
+                Sent::Refused { error, .. } => refused.push(self.refused(waiting, &error, retry_delay)),
                 Sent::Pending => {}
                 Sent::Unknown(error) => {
                     self.metrics.sent(RelayResult::Failed, 1);
-                    failed.get_or_insert((topic, error));
+                    failed.get_or_insert((&waiting.event, error));
                 }
             }
         }
-        if let Some((topic, error)) = failed {
-            self.failed(topic, error);
+        if let Some((event, error)) = failed {
+            self.failed(event, error);
         }
         held.done(&sent, &refused).await?;
         self.metrics.sent(RelayResult::Copied, sent.len());
         if !sent.is_empty() {
             self.acknowledged_at = Instant::now();
         }
-        Ok(self.finish_round(&round, &RoundResult::Sent(outcomes)))
+        Ok(self.finish_round(&round, &RoundResult::Sent { outcomes, shape, send_time }))
+    }
+
+    /// Records a round's results, and refuses an event that never gets an answer. Returns the delay before its retry.
+    fn hold_back(&mut self, waiting: &[WaitingEvent], results: &mut [Sent]) -> Option<Millis> {
+        let attempts = waiting.iter().zip(&*results).map(|(waiting, result)| Attempt {
+            row: waiting.row(),
+            outcome: outcome(result),
+            is_unanswered: is_unanswered(result),
+        });
+        let now = self.now();
+        let delay = self.position.turns.finish(&attempts.collect::<Vec<_>>(), now)?;
+        if let [Sent::Unknown(error)] = results {
+            results[0] =
+                Sent::Refused { error: format!("{UNANSWERED}{error}"), refused: RefusalScope::Record };
+        }
+        Some(delay)
     }
 
     fn finish_round(&mut self, round: &Round, result: &RoundResult<'_>) -> Duration {
@@ -208,16 +231,24 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     }
 
     /// Logs a failed send. It does not fail the pass, because the retry delay would apply to all topics.
-    fn failed(&mut self, topic: &str, error: String) {
+    fn failed(&mut self, event: &NewEvent, error: String) {
         if let Some(repeats) = self.errors.should_log(Self::ACTIVITY, Instant::now()) {
-            let (destination, topic) = (&self.destination, Escaped(topic).to_string());
-            warn!(topic, repeats, "{} failed; retrying: {destination}: {}", Self::ACTIVITY, Escaped(&error));
+            let (destination, topic) = (&self.destination, Escaped(&event.topic).to_string());
+            let event = Escaped(&event.event_id).to_string();
+            warn!(
+                topic,
+                event,
+                repeats,
+                "{} failed; retrying: {destination}: {}",
+                Self::ACTIVITY,
+                Escaped(&error)
+            );
         }
         self.error = Some(error);
     }
 
     /// Logs a refusal, and returns what to store about it.
-    fn refused(&mut self, waiting: &WaitingEvent, error: &str) -> RefusedEvent {
+    fn refused(&mut self, waiting: &WaitingEvent, error: &str, retry_delay: Millis) -> RefusedEvent {
         self.metrics.sent(RelayResult::Refused, 1);
         if let Some(repeats) = self.refusals.should_log(&waiting.event.topic, Instant::now()) {
             let event = Escaped(&waiting.event.event_id).to_string();
@@ -229,7 +260,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 Escaped(error)
             );
         }
-        let retry_in_seconds = i32::try_from(RelayScheduler::REFUSAL_DELAY.0 / 1_000).unwrap_or(i32::MAX);
+        let retry_in_seconds = i32::try_from(retry_delay.0 / 1_000).unwrap_or(i32::MAX);
         // PostgreSQL cannot store NUL in text.
         RefusedEvent {
             shard: waiting.shard,

@@ -1,4 +1,4 @@
-//! A failing or slow outbox topic delays only itself.
+//! A failing or busy outbox topic or key delays only itself.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -28,6 +28,10 @@ enum Fault {
     Error,
     /// A call with more of its events than this fails as a whole.
     Slow(usize),
+    /// Any call with its event 1 fails as a whole.
+    Unanswered,
+    /// Each call takes 20 ms for each of its events.
+    Distant,
 }
 
 #[derive(Default)]
@@ -59,9 +63,16 @@ impl FaultySink {
 
 impl Sink for FaultySink {
     async fn send(&mut self, events: &[&NewEvent], _: Duration) -> Result<Vec<Sent>, BoxError> {
-        let (mut broker, bad) = (self.broker(), events.iter().filter(|event| event.topic == "bad").count());
+        let bad = events.iter().filter(|event| event.topic == "bad").count();
+        if matches!(self.broker().fault, Fault::Distant) {
+            tokio::time::sleep(Duration::from_millis(20) * u32::try_from(bad)?).await;
+        }
+        let mut broker = self.broker();
         let capacity = match broker.fault {
             Fault::Error => 0,
+            Fault::Unanswered if events.iter().any(|event| event.topic == "bad" && event.event_id == "1") => {
+                0
+            }
             Fault::Slow(capacity) => capacity,
             _ => usize::MAX,
         };
@@ -165,6 +176,63 @@ on_both! {
             let (sink, _stop) = start(&fixture.pool, destination, Fault::Slow(100));
             sink.expect("bad", 200).await;
             assert!(sink.broker().failed_calls <= 2);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_busy_key_delays_neither_another_topic_nor_another_key() {
+        for destination in ["billing", "kafka"] {
+            let fixture = registered().await;
+            // The last event has another key, in the same shard.
+            write(&fixture, destination, "bad", 4_001, "n / 4001 * 64").await;
+            write(&fixture, destination, "good", 1, "0").await;
+            let (sink, _stop) = start(&fixture.pool, destination, Fault::Distant);
+            sink.expect("good", 1).await;
+            until("the other key's event arrives", async || sink.broker().received["bad"].contains(&4_001)).await;
+            let received = sink.broker().received["bad"].clone();
+            assert!(received.iter().position(|&id| id == 4_001) < Some(50), "{received:?}");
+
+            // A second relay takes turns with the first.
+            sink.broker().fault = Fault::None;
+            let (_stop_second, stopping) = watch::channel(false);
+            tokio::spawn(handstamp_ops::tasks::run(OutboxRelay::new(&fixture.pool, destination, sink.clone()), stopping));
+            until("the backlog arrives", async || sink.broker().received["bad"].len() >= 4_001).await;
+            assert!(sink.broker().received["bad"].iter().copied().filter(|&id| id != 4_001).eq(1..=4_000));
+        }
+    }
+
+    #[tokio::test]
+    async fn an_event_without_an_answer_blocks_only_its_key_and_is_named() {
+        for destination in ["billing", "kafka"] {
+            let fixture = registered().await;
+            // The last event has the first one's key.
+            write(&fixture, destination, "bad", 52, "n % 51").await;
+            let (sink, _stop) = start(&fixture.pool, destination, Fault::Unanswered);
+            let list = async || fixture.cli.json(["outbox", "list", "--json"]).await;
+            until("only its key is left", async || list().await.as_array().is_some_and(|events| events.len() == 2)).await;
+            until("the event is held back", async || list().await[0]["state"] == "refused").await;
+            let events = list().await;
+            assert_eq!([&events[0]["event_id"], &events[1]["state"]], ["1", "blocked"]);
+            let error = events[0]["error"].as_str().unwrap();
+            assert!(error.contains("does not answer") && error.contains("timed out"), "{error}");
+
+            sink.broker().fault = Fault::None;
+            fixture.cli.run(["outbox", "retry", "--topic", "bad"]).await.done();
+            until("its key arrives", async || sink.broker().received["bad"].len() >= 52).await;
+            assert_eq!(sink.broker().received["bad"][50..], [1, 52]);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_outage_refuses_no_event() {
+        for destination in ["billing", "kafka"] {
+            let fixture = registered().await;
+            write(&fixture, destination, "bad", 300, &format!("n % {KEYS}")).await;
+            let (sink, _stop) = start(&fixture.pool, destination, Fault::Error);
+            until("every key has been tried", async || sink.broker().failed_calls > KEYS + 2).await;
+            assert_eq!(outbox::depths(&fixture.pool).await.unwrap()[destination].refused, 0);
+            sink.broker().fault = Fault::None;
+            sink.expect("bad", 300).await;
         }
     }
 

@@ -1,6 +1,7 @@
 //! The relay scheduler's output and input.
 
 use super::size::RoundSize;
+use crate::Millis;
 
 /// Selects the events for one call of a sink. The default selects as many as possible, of all topics.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,12 +14,24 @@ pub struct Round {
     pub retries: bool,
     /// The maximum number of events.
     pub size: u16,
+    /// The maximum number of events of one key.
+    pub turn: u16,
 }
 
 impl Default for Round {
     fn default() -> Self {
-        Self { topics: Vec::new(), is_isolated: false, retries: true, size: RoundSize::MAX.get() }
+        let size = RoundSize::MAX.get();
+        Self { topics: Vec::new(), is_isolated: false, retries: true, size, turn: size }
     }
+}
+
+/// Describes the events that a [`Round`] has selected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RoundShape {
+    /// The most events of one key.
+    pub depth: u16,
+    /// Whether a limit may have left events out.
+    pub has_more: bool,
 }
 
 /// The result of a [`Round`].
@@ -28,8 +41,13 @@ pub enum RoundResult<'a> {
     Empty,
     /// Another relay holds the events.
     Busy,
-    /// The topic and the outcome of each event.
-    Sent(Vec<(&'a str, SendOutcome)>),
+    Sent {
+        /// The topic and the outcome of each event.
+        outcomes: Vec<(&'a str, SendOutcome)>,
+        shape: RoundShape,
+        /// How long the sink took.
+        send_time: Millis,
+    },
 }
 
 /// What a sink reported for one event.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::round::{OutcomeCounts, Round, RoundResult, SendOutcome};
-use super::size::RoundSize;
+use super::round::{OutcomeCounts, Round, RoundResult, RoundShape, SendOutcome};
+use super::size::{RoundSize, TurnSize};
 use crate::Millis;
 
 /// The delay after a round that the broker did not answer.
@@ -17,6 +17,7 @@ const MAX_BACKOFF: Millis = Millis(30_000);
 pub struct RelayScheduler {
     isolated: BTreeMap<String, IsolatedTopic>,
     shared_size: RoundSize,
+    turn: TurnSize,
     shared_is_next: bool,
     shared_is_empty: bool,
     /// When a failing topic may have a round again. A sink sends one round at a time, so all such topics share this
@@ -54,6 +55,7 @@ impl Default for RelayScheduler {
         Self {
             isolated: BTreeMap::new(),
             shared_size: RoundSize::MAX,
+            turn: TurnSize::INITIAL,
             shared_is_next: true,
             shared_is_empty: false,
             probe_at: Millis(0),
@@ -78,10 +80,12 @@ impl RelayScheduler {
                 is_isolated: true,
                 retries: topic.retries,
                 size: topic.size.get(),
+                turn: self.turn.get(),
             },
             None => Round {
                 topics: self.isolated.keys().cloned().collect(),
                 size: self.shared_size.get(),
+                turn: self.turn.get(),
                 ..Round::default()
             },
         }
@@ -92,11 +96,13 @@ impl RelayScheduler {
         let took = Millis(now.0.saturating_sub(self.started.0));
         self.shared_is_next = round.is_isolated;
         if !round.is_isolated {
-            self.shared_is_empty = !matches!(result, RoundResult::Sent(_));
+            self.shared_is_empty = !matches!(result, RoundResult::Sent { .. });
         }
         let own_topic = round.topics.first().filter(|_| round.is_isolated);
         match (result, own_topic) {
-            (RoundResult::Sent(outcomes), _) => return self.sent(round, outcomes, took, now),
+            (RoundResult::Sent { outcomes, shape, send_time }, _) => {
+                return self.sent(round, outcomes, *shape, *send_time, now);
+            }
             (RoundResult::Busy, _) => return Self::POLL_INTERVAL,
             (RoundResult::Empty, Some(name)) if round.retries => drop(self.isolated.remove(name)),
             (RoundResult::Empty, Some(name)) => {
@@ -104,7 +110,7 @@ impl RelayScheduler {
             }
             (RoundResult::Empty, None) if !self.is_idle(now) => {}
             (RoundResult::Empty, None) if self.isolated.is_empty() => return Self::POLL_INTERVAL,
-            // Each poll reads past the backlogs of the isolated topics.
+            // A poll may read past the backlogs of the isolated topics.
             (RoundResult::Empty, None) => return backoff(took).clamp(Self::POLL_INTERVAL, RETRY_DELAY),
         }
         Millis(0)
@@ -138,7 +144,15 @@ impl RelayScheduler {
         due.min_by_key(|(_, topic)| topic.due)
     }
 
-    fn sent(&mut self, round: &Round, outcomes: &[(&str, SendOutcome)], took: Millis, now: Millis) -> Millis {
+    fn sent(
+        &mut self,
+        round: &Round,
+        outcomes: &[(&str, SendOutcome)],
+        shape: RoundShape,
+        send_time: Millis,
+        now: Millis,
+    ) -> Millis {
+        let took = Millis(now.0.saturating_sub(self.started.0));
         // A round without any answer would be repeated indefinitely.
         let is_stalled = outcomes.iter().all(|&(_, outcome)| outcome == SendOutcome::Pending);
         let (mut total, mut topics) = (OutcomeCounts::default(), BTreeMap::<_, OutcomeCounts>::new());
@@ -147,10 +161,11 @@ impl RelayScheduler {
             total.add(outcome);
             topics.entry(name).or_default().add(outcome);
         }
+        self.turn = self.turn.after(total, shape.depth, send_time);
         let unconfirmed_topics = topics.values().filter(|counts| counts.unknown > 0).count();
         for (name, counts) in topics {
             let topic = if round.is_isolated {
-                self.after_own_round(name, counts, took, now)
+                self.after_own_round(name, counts, shape.has_more, took, now)
             } else {
                 (counts.unknown + counts.refused > 0)
                     .then(|| IsolatedTopic::after_round(counts, self.shared_size.after(counts, took), now))
@@ -178,6 +193,7 @@ impl RelayScheduler {
         &mut self,
         name: &str,
         counts: OutcomeCounts,
+        has_more: bool,
         took: Millis,
         now: Millis,
     ) -> Option<IsolatedTopic> {
@@ -194,7 +210,7 @@ impl RelayScheduler {
             self.probe_at = now;
         }
         // A slow topic stays isolated while its backlog exceeds its size, or it would time out in a shared round again.
-        let keeps_up = before.size == RoundSize::MAX || counts.events < before.size.get().into();
+        let keeps_up = before.size == RoundSize::MAX || !has_more;
         let has_recovered = before.retries && keeps_up && counts.acknowledged == counts.events;
         (!has_recovered).then_some(topic)
     }

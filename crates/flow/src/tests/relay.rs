@@ -2,7 +2,7 @@
 
 use crate::Millis;
 use crate::relay::SendOutcome::{Acknowledged, Pending, RecordRefused, TopicRefused, Unknown};
-use crate::relay::{RelayScheduler, RoundResult, SendOutcome};
+use crate::relay::{RelayScheduler, RoundResult, RoundShape, SendOutcome};
 
 const TIMEOUT: u64 = 5_000;
 
@@ -69,7 +69,12 @@ impl Relay {
         }
         self.outbox.retain(|&(topic, _)| topic != u32::MAX);
         let sent: Vec<_> = names.iter().map(String::as_str).zip(outcomes).collect();
-        let result = if sent.is_empty() { RoundResult::Empty } else { RoundResult::Sent(sent) };
+        let shape = RoundShape { depth: 1, has_more: sent.len() == round.size.into() };
+        let result = if sent.is_empty() {
+            RoundResult::Empty
+        } else {
+            RoundResult::Sent { outcomes: sent, shape, send_time: Millis(took) }
+        };
         self.now += self.scheduler.finish(&round, &result, Millis(self.now)).0;
     }
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use handstamp::{Outbox, Record, Timer, TimerName};
 use handstamp_flow::Millis;
-use handstamp_flow::poll::{IdFloors, RecentRows};
+use handstamp_flow::poll::RecentRows;
 use handstamp_flow::queue::HeldSearch;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::store::dead_letters::{self, NewDeadLetter};
 use handstamp_inbox::store::held::{self, LeaseRequest};
-use handstamp_inbox::store::outbox::{self, LockedEvents, Round};
+use handstamp_inbox::store::outbox::{self, LockedEvents, RelayPosition, Round};
 use handstamp_inbox::store::{
     Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, retries, timers, waiting,
 };
@@ -91,10 +91,10 @@ impl Fixture {
     }
 
     /// Sends all events, and returns their ids.
-    async fn relay(&self, destination: &str, floors: &mut IdFloors) -> Vec<String> {
+    async fn relay(&self, destination: &str, position: &mut RelayPosition) -> Vec<String> {
         let mut ids = Vec::new();
         while let Ok(held) =
-            LockedEvents::next_above(&self.pool, destination, &Round::default(), floors, Millis(0))
+            LockedEvents::next_above(&self.pool, destination, &Round::default(), position, Millis(0))
                 .await
                 .unwrap()
         {
@@ -166,7 +166,7 @@ async fn plans_for_empty_tables_suit_a_burst() {
         fixture.fill(rows).await;
         let relay = async |destination| {
             assert_eq!(
-                i64::try_from(fixture.relay(destination, &mut IdFloors::default()).await.len()),
+                i64::try_from(fixture.relay(destination, &mut RelayPosition::default()).await.len()),
                 Ok(rows)
             );
         };
@@ -205,9 +205,9 @@ async fn polls_skip_the_rows_that_a_snapshot_keeps() {
     let _snapshot = fixture.snapshot().await;
     fixture.fill(ROWS).await;
     fixture.execute("DELETE FROM handstamp.dead_letters".to_owned()).await;
-    let mut floors = DESTINATIONS.map(|_| IdFloors::default());
-    for (destination, floors) in DESTINATIONS.into_iter().zip(&mut floors) {
-        fixture.relay(destination, floors).await;
+    let mut positions = DESTINATIONS.map(|_| RelayPosition::default());
+    for (destination, position) in DESTINATIONS.into_iter().zip(&mut positions) {
+        fixture.relay(destination, position).await;
     }
     let recent =
         RecentRows { rest: Millis(5_000), scanned_at: Millis(1), after: fixture.poll(None).await.last_ids };
@@ -220,12 +220,43 @@ async fn polls_skip_the_rows_that_a_snapshot_keeps() {
         assert_eq!(fixture.poll(Some(recent.after)).await.work.len(), 4);
         search.limit_to(Millis(0), recent);
         assert_eq!(fixture.lease(&mut search, &[]).await, 3);
-        for (destination, floors) in DESTINATIONS.into_iter().zip(&mut floors) {
-            assert_eq!(fixture.relay(destination, floors).await.len(), 3);
+        for (destination, position) in DESTINATIONS.into_iter().zip(&mut positions) {
+            assert_eq!(fixture.relay(destination, position).await.len(), 3);
         }
     };
     let read = fixture.reads(polls).await;
     assert!(read < 500, "{read}");
+}
+
+#[tokio::test]
+async fn a_relay_passes_a_keys_backlog_once() {
+    let fixture = Fixture::new().await;
+    let _snapshot = fixture.snapshot().await;
+    let write = |key: i32, rows: i64| {
+        fixture.execute(format!(
+            "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, headers)
+             SELECT 0, 0, n, 'events', int4send({key}), '' FROM generate_series(1, {rows}) AS n;
+             INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, headers)
+             SELECT 'billing', 0, n, 'events', int4send({key}), '' FROM generate_series(1, {rows}) AS n"
+        ))
+    };
+    let round = async |destination, position: &mut RelayPosition| {
+        let round = Round { turn: 25, ..Round::default() };
+        let held = LockedEvents::next_above(&fixture.pool, destination, &round, position, Millis(0));
+        let held = held.await.unwrap().unwrap();
+        let sent: Vec<_> = held.events.iter().map(|event| (event.shard, event.id)).collect();
+        assert_eq!(sent.len(), 25 + 1);
+        held.done(&sent, &[]).await.unwrap();
+    };
+    write(0, ROWS).await;
+    let mut positions = DESTINATIONS.map(|_| RelayPosition::default());
+    for key in 1..=5 {
+        write(key, 1).await;
+        for (destination, position) in DESTINATIONS.into_iter().zip(&mut positions) {
+            let read = fixture.reads(round(destination, position)).await;
+            assert!(read < if key == 1 { 2 * ROWS } else { 1_000 }, "{destination}, round {key}: {read}");
+        }
+    }
 }
 
 #[tokio::test]
@@ -286,14 +317,14 @@ async fn an_event_that_commits_late_is_sent_before_its_successor() {
         };
         let mut late = holding(&fixture.database, "").await;
         let first = publish(&mut late).await;
-        let mut floors = IdFloors::default();
+        let mut position = RelayPosition::default();
         for _ in 0..3 {
             fixture.fill(1_000).await;
-            fixture.relay(destination, &mut floors).await;
+            fixture.relay(destination, &mut position).await;
         }
         late.execute("COMMIT").await.unwrap();
         let second = publish(&mut late).await;
-        assert_eq!(fixture.relay(destination, &mut floors).await, [first, second]);
+        assert_eq!(fixture.relay(destination, &mut position).await, [first, second]);
     }
 }
 

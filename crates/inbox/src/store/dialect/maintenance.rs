@@ -11,7 +11,7 @@ use crate::store::footprint::Footprint;
 use crate::store::heartbeats::MessageCounts;
 use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
-use crate::store::outbox::{RefusedEvent, Round, WaitingEvent};
+use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::progress::{RestartUpdate, Save};
 use crate::store::server::CHECK_THE_ADDRESS;
 use crate::store::server_info::ServerInfo;
@@ -96,13 +96,13 @@ pub trait MaintenanceStore: Database {
         floors: &[i64],
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
-    /// Returns a round's events in write order, except those blocked by a refused event.
+    /// Runs one of a round's reads. Each shard's events end at about `bytes` of payload.
     fn waiting_events(
         connection: &mut Self::Connection,
         destination: &str,
-        shards: &[i16],
         round: &Round,
-        floors: &[i64],
+        read: &Read,
+        bytes: usize,
     ) -> impl Future<Output = sqlx::Result<Vec<WaitingEvent>>> + Send;
 
     /// Deletes events by shard and row id.

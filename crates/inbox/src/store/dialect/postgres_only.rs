@@ -161,13 +161,14 @@ pub trait PostgresOnly: Dialect + LockStore + RoleStore + SharingStore {
         async { Ok(()) }
     }
 
-    /// Locks some shards that have events for a round until the transaction ends. Skips locked shards. Returns `None`
-    /// if the destination has no shards.
+    /// Locks some shards that have events for a round until the transaction ends, starting at `first`. Skips locked
+    /// shards. Returns `None` if the destination has no shards.
     fn hold_shards(
         _connection: &mut Self::Connection,
         _destination: &str,
         _round: &Round,
         _floors: &[i64],
+        _first: i16,
     ) -> impl Future<Output = sqlx::Result<Option<Vec<i16>>>> + Send {
         async { Ok(None) }
     }

@@ -6,6 +6,7 @@
 
 pub mod admin;
 mod depth;
+mod position;
 mod relay_leases;
 pub mod route;
 mod writer;
@@ -15,11 +16,11 @@ use sqlx::Pool;
 use uuid::Uuid;
 
 pub use self::depth::{Depth, depth, depths};
+pub use self::position::RelayPosition;
 pub use self::writer::EventWriter;
 use super::Store;
 
 use super::dialect::Dialect;
-use super::floors;
 
 use super::sql::{FromRow, Row, Syntax, Timed as _};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
@@ -27,10 +28,13 @@ use crate::failure::Failure;
 use handstamp_core::message::Headers;
 pub use handstamp_core::sink::{KAFKA, NewEvent};
 use handstamp_flow::Millis;
-use handstamp_flow::poll::IdFloors;
-pub use handstamp_flow::relay::Round;
+use handstamp_flow::relay::{EventRow, RoundShape};
+pub use handstamp_flow::relay::{Read, Readiness, Round};
 
 const READING: &str = "reading the outbox";
+
+/// Starts the stored error of an event that is held back because it gets no answer. Relays recognise the event by it.
+pub const UNANSWERED: &str = "the broker does not answer for this event, although it accepts others: ";
 
 /// An event that is still to be sent.
 #[derive(Clone, Debug)]
@@ -41,8 +45,21 @@ pub struct WaitingEvent {
     pub shard: i16,
     /// The Kafka cluster that it was written for, if that is known.
     pub cluster: Option<String>,
+    /// Whether the round may send it. A held event may lack its payload.
+    pub readiness: Readiness,
     /// The event to send.
     pub event: NewEvent,
+}
+
+impl WaitingEvent {
+    /// Returns what the relay's scheduling needs to know about it.
+    #[must_use]
+    pub fn row(&self) -> EventRow<'_> {
+        let Self { id, shard, readiness, ref event, .. } = *self;
+        let key = event.key.as_deref().unwrap_or(event.event_id.as_bytes());
+        let bytes = event.payload.as_ref().map_or(0, Vec::len);
+        EventRow { shard, id, topic: &event.topic, key, bytes, readiness }
+    }
 }
 
 impl FromRow for WaitingEvent {
@@ -55,7 +72,16 @@ impl FromRow for WaitingEvent {
             payload: row.get("payload")?,
             headers,
         };
-        Ok(Self { id: row.get("id")?, shard: row.at(0)?, cluster: row.get("cluster")?, event })
+        let readiness = if row.get("is_passed")? {
+            Readiness::Passed
+        } else if row.get("is_held")? {
+            Readiness::Held
+        } else if row.get::<Option<String>>("error")?.is_some_and(|error| error.starts_with(UNANSWERED)) {
+            Readiness::Unanswered
+        } else {
+            Readiness::Ready
+        };
+        Ok(Self { id: row.get("id")?, shard: row.at(0)?, cluster: row.get("cluster")?, readiness, event })
     }
 }
 
@@ -76,8 +102,10 @@ pub struct RefusedEvent {
 pub struct LockedEvents<DB: Store> {
     lock: BatchLock<DB>,
     destination: String,
-    /// The events, in the order they were written.
+    /// The events. Those of one key are in the order they were written.
     pub events: Vec<WaitingEvent>,
+    /// What the scheduler learns from them.
+    pub shape: RoundShape,
 }
 
 /// Why a relay got no events.
@@ -104,7 +132,7 @@ impl<DB: Store> LockedEvents<DB> {
         destination: &str,
         round: &Round,
     ) -> Result<Result<Self, NotLocked>, Failure> {
-        Self::next_above(pool, destination, round, &mut IdFloors::default(), Millis(0)).await
+        Self::next_above(pool, destination, round, &mut RelayPosition::default(), Millis(0)).await
     }
 
     /// Like [`Self::next`], for a relay that remembers where its events start.
@@ -115,51 +143,59 @@ impl<DB: Store> LockedEvents<DB> {
         pool: &Pool<DB>,
         destination: &str,
         round: &Round,
-        floors: &mut IdFloors,
+        position: &mut RelayPosition,
         now: Millis,
     ) -> Result<Result<Self, NotLocked>, Failure> {
         // Check before taking the database's only write lock.
-        if DB::WRITERS == 1
-            && !DB::has_events(&mut *acquire(pool).await?, destination, round, &[])
-                .timed::<DB>(READING)
-                .await?
-        {
-            return Ok(Err(NotLocked::Empty));
+        if DB::WRITERS == 1 {
+            let connection = &mut *acquire(pool).await?;
+            let has_events = async {
+                let floors = position.locate::<DB>(connection, destination, round, now).await?;
+                DB::has_events(connection, destination, round, &floors.unwrap_or_default()).await
+            };
+            if !has_events.timed::<DB>(READING).await? {
+                return Ok(Err(NotLocked::Empty));
+            }
         }
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let (connection, holder) = (transaction.connection(), Uuid::now_v7());
-        let shards =
-            match lock::<DB>(connection, destination, round, holder, floors, now).timed::<DB>(READING).await?
-            {
-                Ok(shards) => shards,
-                // Dropping the transaction would close its connection.
-                Err(cause) => return transaction.rollback().await.map(|()| Err(cause)).map_err(unread),
-            };
-        let held = |lock, events| Self { lock, destination: destination.to_owned(), events };
+        let shards = match lock::<DB>(connection, destination, round, holder, position, now)
+            .timed::<DB>(READING)
+            .await?
+        {
+            Ok(shards) => shards,
+            // Dropping the transaction would close its connection.
+            Err(cause) => return transaction.rollback().await.map(|()| Err(cause)).map_err(unread),
+        };
+        let held = |lock, (events, shape)| Self { lock, destination: destination.to_owned(), events, shape };
         let lease = BatchLock::Lease { pool: pool.clone(), holder };
         // Read only after locking, because another relay may have just sent the events.
         if DB::WRITERS == 1 {
             // The read may pass a large backlog, and must not hold the database's only write lock meanwhile.
             transaction.commit().await?;
-            let held =
-                held(lease, read::<DB>(&mut *acquire(pool).await?, destination, &[], round, &[]).await?);
+            let selected =
+                position.select::<DB>(&mut *acquire(pool).await?, destination, None, round).await?;
+            let held = held(lease, selected);
             if held.events.is_empty() {
                 return held.done(&[], &[]).await.map(|()| Err(NotLocked::Empty));
             }
             return Ok(Ok(held));
         }
-        let events =
-            read::<DB>(connection, destination, shards.as_deref().unwrap_or_default(), round, floors.get())
-                .await?;
-        if events.is_empty() {
+        let selected = match &shards {
+            Some(shards) => {
+                position.select_from_any::<DB>(connection, destination, shards.clone(), round).await?
+            }
+            None => position.select::<DB>(connection, destination, None, round).await?,
+        };
+        if selected.0.is_empty() {
             transaction.rollback().await.map_err(unread)?;
             return Ok(Err(NotLocked::Empty));
         }
         if shards.is_some() {
-            return Ok(Ok(held(BatchLock::Shards(transaction), events)));
+            return Ok(Ok(held(BatchLock::Shards(transaction), selected)));
         }
         transaction.commit().await?;
-        Ok(Ok(held(lease, events)))
+        Ok(Ok(held(lease, selected)))
     }
 
     /// Like [`route::agree`], while the events are locked.
@@ -207,19 +243,21 @@ async fn lock<DB: Store>(
     destination: &str,
     round: &Round,
     holder: Uuid,
-    floors: &mut IdFloors,
+    position: &mut RelayPosition,
     now: Millis,
 ) -> sqlx::Result<Result<Option<Vec<i16>>, NotLocked>> {
     if DB::SYNTAX == Syntax::Postgres {
         DB::prepare_search(connection).await?;
-        if !floors::of_outbox::<DB>(connection, destination, floors, now).await? {
+        let Some(floors) = position.locate::<DB>(connection, destination, round, now).await? else {
             return Ok(Err(NotLocked::Empty));
-        }
-        let shards = DB::hold_shards(connection, destination, round, floors.get()).await?;
+        };
+        let shards =
+            DB::hold_shards(connection, destination, round, &floors, position.turns.first_shard(round))
+                .await?;
         if shards.as_ref().is_some_and(|shards| !shards.is_empty()) {
             return Ok(Ok(shards));
         }
-        if !DB::has_events(connection, destination, round, floors.get()).await? {
+        if !DB::has_events(connection, destination, round, &floors).await? {
             return Ok(Err(NotLocked::Empty));
         }
         if shards.is_some() {
@@ -230,16 +268,6 @@ async fn lock<DB: Store>(
         .await?
         .then_some(None)
         .ok_or(NotLocked::Busy))
-}
-
-async fn read<DB: Store>(
-    connection: &mut DB::Connection,
-    destination: &str,
-    shards: &[i16],
-    round: &Round,
-    floors: &[i64],
-) -> Result<Vec<WaitingEvent>, Failure> {
-    DB::waiting_events(connection, destination, shards, round, floors).timed::<DB>(READING).await
 }
 
 /// Derives the id of the `number`th event published for a message. It is the same on every delivery.

@@ -16,7 +16,7 @@ use crate::store::footprint::Footprint;
 use crate::store::heartbeats::MessageCounts;
 use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
-use crate::store::outbox::{RefusedEvent, Round, WaitingEvent};
+use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::progress::{RestartUpdate, Save};
 use crate::store::schema;
 use crate::store::server_info::ServerInfo;
@@ -99,11 +99,11 @@ impl MaintenanceStore for Postgres {
     async fn waiting_events(
         connection: &mut PgConnection,
         destination: &str,
-        shards: &[i16],
         round: &Round,
-        floors: &[i64],
+        read: &Read,
+        bytes: usize,
     ) -> sqlx::Result<Vec<WaitingEvent>> {
-        outbox::waiting_events(connection, destination, shards, round, floors).await
+        outbox::waiting_events(connection, destination, round, read, bytes).await
     }
 
     async fn delete_events(

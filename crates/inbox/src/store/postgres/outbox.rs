@@ -1,6 +1,6 @@
 use sqlx::{PgConnection, Postgres};
 
-use crate::store::outbox::{KAFKA, RefusedEvent, Round, WaitingEvent};
+use crate::store::outbox::{KAFKA, Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::schema::query;
 use crate::store::sql::{Statement, sql};
 
@@ -9,13 +9,9 @@ use crate::store::sql::{Statement, sql};
 /// An outbox grows faster than its statistics. `CASE` hides the conditions from the planner, which could otherwise expect
 /// a handful of rows, and sort the whole backlog instead of reading its head.
 macro_rules! is_selected {
-    ($($unless:literal)?) => {
-        concat!(
-            " CASE WHEN (e.topic IN (SELECT unnest($1::text[]))) <> $2 THEN false
-                   WHEN e.retry_at IS NOT NULL AND NOT ($3 AND e.retry_at <= now()) THEN false ",
-            $("WHEN ", $unless, " THEN false ",)?
-            "ELSE true END "
-        )
+    () => {
+        " CASE WHEN (e.topic IN (SELECT unnest($1::text[]))) <> $2 THEN false
+               WHEN e.retry_at IS NOT NULL AND NOT ($3 AND e.retry_at <= now()) THEN false ELSE true END "
     };
 }
 
@@ -42,45 +38,75 @@ const ANY_FOR_SINK: &str = concat!(
     "ORDER BY e.destination, e.id LIMIT 1) IS NOT NULL"
 );
 
-/// The random order keeps blocked shards from starving the others.
-const HOLD_SHARDS: &str =
-    concat!(shards_with_events!(), " ORDER BY random() LIMIT 16 FOR UPDATE OF s SKIP LOCKED");
-
-/// Reads up to 250 events and 1 MiB per shard, or a single larger event. The order leaves the planner only the index of
-/// refused events.
-const NEXT_FOR_KAFKA: &str = concat!(
-    "SELECT held.shard, o.id, o.event_id, o.topic, o.message_key, o.payload, o.headers, o.cluster
-     FROM unnest($5::int2[]) AS held (shard),
-          LATERAL (SELECT first.*, row_number() OVER shard AS place, sum(coalesce(octet_length(payload), 0)) OVER shard AS bytes
-                   FROM (SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers, e.cluster
-                         FROM handstamp.outbox e
-                         WHERE e.shard = held.shard AND e.id >= coalesce($4[held.shard + 1], 0) AND",
-    is_selected!(
-        "(SELECT true FROM handstamp.outbox refused
-          WHERE refused.retry_at IS NOT NULL AND refused.shard = e.shard AND refused.topic = e.topic
-            AND refused.message_key BETWEEN e.message_key AND e.message_key AND refused.id < e.id
-          ORDER BY refused.message_key LIMIT 1)"
-),
-    "ORDER BY e.id LIMIT least($6, 250)) AS first
-                   WINDOW shard AS (ORDER BY first.id)) AS o
-     WHERE o.place = 1 OR o.bytes <= 1048576
-     ORDER BY o.id LIMIT $6"
+/// Shards take turns, starting at `$6`.
+const HOLD_SHARDS: &str = concat!(
+    shards_with_events!(),
+    " ORDER BY s.shard < $6, s.shard LIMIT least($5, 16) FOR UPDATE OF s SKIP LOCKED"
 );
 
-/// Reads up to 2,000 events and 8 MiB, or a single larger event. The cast has the same purpose.
-const NEXT_FOR_SINK: &str = concat!(
-    "SELECT 0::int2, id, event_id, topic, message_key, payload, headers, NULL::text AS cluster
-     FROM (SELECT first.*, row_number() OVER batch AS place, sum(coalesce(octet_length(payload), 0)) OVER batch AS bytes
-           FROM (SELECT e.*", of_sink!(),
-    is_selected!(
-        "EXISTS (SELECT FROM handstamp.sink_outbox refused
-                 WHERE refused.retry_at IS NOT NULL AND refused.message_key = e.message_key
-                   AND (refused.destination = $5 AND refused.topic = e.topic AND refused.id < e.id)::int4 = 1)"
-    ),
-    "ORDER BY e.destination, e.id LIMIT least($6, 2000)) AS first
-           WINDOW batch AS (ORDER BY first.id)) AS o
-     WHERE place = 1 OR bytes <= 8388608
-     ORDER BY id"
+/// Whether the event `e` waits for its retry.
+macro_rules! is_deferred {
+    () => {
+        " (e.retry_at IS NOT NULL AND NOT ($3 AND e.retry_at <= now())) "
+    };
+}
+
+/// Whether a read leaves out the event `e`. `$8` to `$12` list the passed topics and keys.
+macro_rules! is_passed {
+    () => {
+        " ((part.shard, e.topic) IN (SELECT * FROM unnest($8::int2[], $9::text[]))
+       OR (part.shard, e.topic, coalesce(e.message_key, convert_to(e.event_id, 'UTF8')))
+          IN (SELECT * FROM unnest($10::int2[], $11::text[], $12::bytea[]))) "
+    };
+}
+
+/// Runs a [`Read`]. `$4`, `$5`, `$6` and `$14` list each shard's `from`, number, `limit` and `until`, and `$7` the shards
+/// that skip held events. A shard returns up to `$13` bytes, or a single larger event.
+///
+/// A read starts at each key's oldest event, so only a row after a refused one can be blocked.
+macro_rules! read_events {
+    (cluster: $cluster:literal, from: $from:literal, order: $order:literal, is_blocked: $is_blocked:literal) => {
+        concat!(
+            "SELECT part.shard, id, event_id, topic, message_key,
+                    CASE WHEN NOT (is_held OR is_passed) THEN payload END AS payload, headers, cluster, error, is_held, is_passed
+             FROM unnest($4::int8[], $5::int2[], $6::int8[], $14::int8[]) AS part (lowest, shard, size, until),
+                  LATERAL (SELECT e.*, row_number() OVER batch AS place, count(*) FILTER (WHERE is_passed) OVER batch AS passed,
+                                  sum(octet_length(payload)) FILTER (WHERE NOT", is_deferred!(), ") OVER batch AS bytes,
+                                  count(retry_at) OVER batch > 0 AND (", is_deferred!(), " OR ", $is_blocked, ") AS is_held
+                           FROM (SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers, e.error, e.retry_at, ",
+                                        $cluster, " AS cluster, e.id >= part.until AND", is_passed!(), "AS is_passed
+                                 FROM ", $from, "
+                                   AND CASE WHEN (e.topic IN (SELECT unnest($1::text[]))) <> $2 THEN false
+                                            WHEN", is_passed!(), "THEN e.id >= part.until
+                                            WHEN part.shard = ANY ($7::int2[]) THEN NOT (", is_deferred!(), " OR ", $is_blocked, ")
+                                            ELSE true END
+                                 ORDER BY ", $order, " LIMIT part.size) AS e
+                           WINDOW batch AS (ORDER BY e.id)) AS o
+             WHERE place = 1 OR (passed = 0 AND coalesce(bytes, 0) <= $13)
+             ORDER BY id"
+        )
+    };
+}
+
+/// The subquery's order leaves the planner only the index of refused events.
+const READ_FOR_KAFKA: &str = read_events!(
+    cluster: "e.cluster",
+    from: "handstamp.outbox e WHERE e.shard = part.shard AND e.id >= part.lowest",
+    order: "e.id",
+    is_blocked: "(SELECT true FROM handstamp.outbox refused
+                  WHERE refused.retry_at IS NOT NULL AND refused.shard = part.shard AND refused.topic = e.topic
+                    AND refused.message_key BETWEEN e.message_key AND e.message_key AND refused.id < e.id
+                  ORDER BY refused.message_key LIMIT 1) IS NOT NULL"
+);
+
+/// The cast has the same purpose. `$15` is the destination.
+const READ_FOR_SINK: &str = read_events!(
+    cluster: "NULL::text",
+    from: "handstamp.sink_outbox e WHERE (e.destination, e.id) >= ($15, part.lowest) AND e.destination <= $15",
+    order: "e.destination, e.id",
+    is_blocked: "EXISTS (SELECT FROM handstamp.sink_outbox refused
+                         WHERE refused.retry_at IS NOT NULL AND refused.message_key = e.message_key
+                           AND (refused.destination = $15 AND refused.topic = e.topic AND refused.id < e.id)::int4 = 1)"
 );
 
 pub(super) async fn has_events(
@@ -99,15 +125,28 @@ pub(super) async fn has_events(
 pub(super) async fn waiting_events(
     connection: &mut PgConnection,
     destination: &str,
-    shards: &[i16],
     round: &Round,
-    floors: &[i64],
+    read: &Read,
+    bytes: usize,
 ) -> sqlx::Result<Vec<WaitingEvent>> {
-    let next = match destination {
-        KAFKA => bind_round(NEXT_FOR_KAFKA, round, floors).bind_list(shards),
-        sink => bind_round(NEXT_FOR_SINK, round, floors).bind(sink),
-    };
-    next.bind(i64::from(round.size)).fetch_all(connection).await
+    fn column<T, C>(rows: &[T], value: impl Fn(&T) -> C) -> Vec<C> {
+        rows.iter().map(value).collect()
+    }
+    let Read { shards, passed_topics, passed_keys } = read;
+    let skipping: Vec<_> = shards.iter().filter(|part| part.skips_held).map(|part| part.shard).collect();
+    let text = if destination == KAFKA { READ_FOR_KAFKA } else { READ_FOR_SINK };
+    let events = bind_round(text, round, &column(shards, |part| part.from))
+        .bind_list(column(shards, |part| part.shard))
+        .bind_list(column(shards, |part| i64::from(part.limit)))
+        .bind_list(skipping)
+        .bind_list(column(passed_topics, |(shard, _)| *shard))
+        .bind_list(column(passed_topics, |(_, topic)| topic.clone()))
+        .bind_list(column(passed_keys, |(shard, ..)| *shard))
+        .bind_list(column(passed_keys, |(_, topic, _)| topic.clone()))
+        .bind_list(column(passed_keys, |(.., key)| key.clone()))
+        .bind(i64::try_from(bytes).unwrap_or(i64::MAX))
+        .bind_list(column(shards, |part| part.until));
+    if destination == KAFKA { events } else { events.bind(destination) }.fetch_all(connection).await
 }
 
 pub(super) async fn delete_events(
@@ -159,11 +198,17 @@ pub(super) async fn hold_shards(
     destination: &str,
     round: &Round,
     floors: &[i64],
+    first: i16,
 ) -> sqlx::Result<Option<Vec<i16>>> {
     if destination != KAFKA {
         return Ok(None);
     }
-    bind_round(HOLD_SHARDS, round, floors).fetch_all(connection).await.map(Some)
+    bind_round(HOLD_SHARDS, round, floors)
+        .bind(i64::from(round.size))
+        .bind(first)
+        .fetch_all(connection)
+        .await
+        .map(Some)
 }
 
 pub(super) async fn lock_shards(connection: &mut PgConnection, ids: &[i64]) -> sqlx::Result<()> {

@@ -120,8 +120,9 @@ impl PostgresOnly for Postgres {
         destination: &str,
         round: &Round,
         floors: &[i64],
+        first: i16,
     ) -> sqlx::Result<Option<Vec<i16>>> {
-        outbox::hold_shards(connection, destination, round, floors).await
+        outbox::hold_shards(connection, destination, round, floors, first).await
     }
 
     async fn start_footprint(connection: &mut PgConnection, footprint: &mut Footprint) -> sqlx::Result<()> {

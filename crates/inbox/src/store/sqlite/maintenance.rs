@@ -14,7 +14,7 @@ use crate::store::footprint::Footprint;
 use crate::store::heartbeats::MessageCounts;
 use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
-use crate::store::outbox::{RefusedEvent, Round, WaitingEvent};
+use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::progress::{RestartUpdate, Save};
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
@@ -94,19 +94,19 @@ impl MaintenanceStore for Sqlite {
         connection: &mut SqliteConnection,
         destination: &str,
         round: &Round,
-        _floors: &[i64],
+        floors: &[i64],
     ) -> sqlx::Result<bool> {
-        outbox::has_events(connection, destination, round).await
+        outbox::has_events(connection, destination, round, floors).await
     }
 
     async fn waiting_events(
         connection: &mut SqliteConnection,
         destination: &str,
-        _: &[i16],
         round: &Round,
-        _floors: &[i64],
+        read: &Read,
+        bytes: usize,
     ) -> sqlx::Result<Vec<WaitingEvent>> {
-        outbox::waiting_events(connection, destination, round).await
+        outbox::waiting_events(connection, destination, round, read, bytes).await
     }
 
     async fn delete_events(
