@@ -63,7 +63,7 @@ impl Outbox {
         self.add(transaction, record.into()).await
     }
 
-    /// Enqueues a job if and only if `transaction` commits. Returns its id, a version 7 UUID. Jobs have no guaranteed order.
+    /// Enqueues a job if and only if `transaction` commits. Returns its id, a version 7 UUID. Only [`Job::key`] orders jobs.
     ///
     /// # Errors
     /// Fails if no worker has registered the consumer, the job is invalid, or the database fails.
