@@ -3,28 +3,27 @@
 use super::{CrashStore, HeldJob, HeldMessage, JobRequest, JobResult, JobRunner, ParkRequest};
 use crate::context::until_abandoned;
 use handstamp_core::source::async_trait;
-use handstamp_flow::held::{RecallBudget, RetryResult};
+use handstamp_flow::held::{CatchUp, RetryCost, RetryResult};
 use handstamp_flow::{Coordination, MAX_CRASHES};
 use handstamp_inbox::apply::{JobFailure, Task, Tenure};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::store::{Store, queues, retries};
 
 impl<DB: Store> JobRunner<DB> {
-    /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. Also returns whether
-    /// it was a single retry that had been overtaken before. An error ends the job.
+    /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. An error ends the job.
     pub(super) async fn retry(
         &self,
         request: JobRequest<'_>,
+        catch_up: &CatchUp,
         ids: &[i64],
         task: Task,
-    ) -> Result<(RetryResult, bool), JobFailure> {
-        let rank = request.job.rank(0);
+    ) -> Result<RetryResult, JobFailure> {
         let letters = statement(request, retries::load(self.connections(), ids)).await?;
         let loaded: Vec<_> =
             letters.into_iter().map(|letter| HeldMessage::new(&self.consumer, letter)).collect();
         let messages: Vec<_> = loaded.iter().collect();
-        let Some(&first) = messages.first() else { return Ok((RetryResult::Finished(ids.len()), false)) };
-        let was_overtaken = ids.len() == 1 && !first.letter.rank.precedes(rank);
+        let Some(&first) = messages.first() else { return Ok(RetryResult::Finished(ids.len())) };
+        let rank = first.letter.rank;
         // If the job is suspected of crashing the process, the retry may be the real cause.
         let mut suspect = None;
         if request.crashes.is_some() {
@@ -35,7 +34,7 @@ impl<DB: Store> JobRunner<DB> {
             {
                 let park = ParkRequest { reason, error: &error, attempts, retry_after: None };
                 statement(request, self.park(first, park)).await?;
-                return statement(request, marker.set(0)).await.map(|()| (RetryResult::Finished(1), false));
+                return statement(request, marker.set(0)).await.map(|()| RetryResult::Finished(1));
             }
         }
         let mut job = HeldJob::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
@@ -43,27 +42,22 @@ impl<DB: Store> JobRunner<DB> {
         let crashes = suspect.as_ref().map(|suspect| suspect as &dyn CrashStore);
         let result = self.attempt(job.request(crashes, request.cancel), self.connections()).await;
         self.held_job_ended(&job, &result);
-        if was_overtaken {
-            self.consumer.update_recalls(|budget, now| match &result {
-                Ok(_) => *budget = RecallBudget::default(),
-                Err(failed) => {
-                    budget.failed(now, job.elapsed().into(), failed.failure.retry_after().map(Into::into));
-                }
-            });
-        }
+        let cost = result.as_ref().err().map(|failed| RetryCost {
+            took: job.elapsed().into(),
+            retry_after: failed.failure.retry_after().map(Into::into),
+        });
+        self.consumer.update_recalls(|budget, now| catch_up.charge(budget, now, rank, cost));
         match self.record_retry(request, ids, &messages, &job, result).await {
-            // An earlier call that is still open must not stop the unit again.
             Err(failed)
-                if was_overtaken
-                    && failed.failure.kind() == FailureKind::Cancelled
-                    && !failed.sharing.is_behind_stored =>
+                if failed.failure.kind() == FailureKind::Cancelled && !failed.sharing.is_behind_stored =>
             {
-                Ok((RetryResult::Failed, true))
+                catch_up.cancelled(rank).ok_or(failed)
             }
-            result => Ok((result?, was_overtaken)),
+            result => result,
         }
     }
 
+    /// Records a failure in the retry's row, and classifies the result.
     async fn record_retry(
         &self,
         request: JobRequest<'_>,
@@ -79,6 +73,7 @@ impl<DB: Store> JobRunner<DB> {
             }
             Err(failed) => failed,
         };
+        let failure = RetryResult::Failed(messages[0].letter.rank);
         self.rest_unit(job, &failed, request.cancel).await;
         let retry_after = failed.failure.retry_after();
         match (failed.failure.kind(), failed.failure.reason()) {
@@ -87,16 +82,17 @@ impl<DB: Store> JobRunner<DB> {
                 Ok(RetryResult::Finished(ids.len()))
             }
             (FailureKind::Superseded, _) => Ok(RetryResult::Finished(0)),
-            _ if ids.len() > 1 => Ok(RetryResult::Failed),
+            _ if ids.len() > 1 => Ok(failure),
             (_, Some(Reason::Early)) => Ok(RetryResult::Finished(1)),
             (_, Some(reason)) => {
                 let park = ParkRequest { reason, error: &report(&failed.failure), attempts: 0, retry_after };
                 let will_retry = statement(request, self.park(messages[0], park)).await?;
-                Ok(if will_retry { RetryResult::Failed } else { RetryResult::Finished(1) })
+                Ok(if will_retry { failure } else { RetryResult::Finished(1) })
             }
             // A retry that keeps hitting a lock, or lacks its schema, must not stop its unit.
-            (FailureKind::Environment, _) if failed.in_handler => Ok(RetryResult::Failed),
-            _ if failed.failure.is_registry_outage() => Ok(RetryResult::Failed),
+            (FailureKind::Environment, _) if failed.in_handler => Ok(failure),
+            _ if failed.failure.is_registry_outage() => Ok(failure),
+            _ if failed.sharing.was_rehearsed => Ok(RetryResult::Rehearsed),
             _ if failed.sharing.is_behind_stored => Err(failed),
             _ => Err(JobFailure::elsewhere(failed.failure)),
         }

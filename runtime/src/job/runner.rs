@@ -105,11 +105,7 @@ impl<DB: Store> JobRunner<DB> {
         };
         let job = async {
             match self.attempt(request, self.connections()).await {
-                // A batch of held messages may contain those retries, so its scheduler splits it first.
-                Err(failed)
-                    if !failed.earlier_retries.is_empty()
-                        && (request.messages.len() == 1 || request.job.held().is_none()) =>
-                {
+                Err(failed) if !failed.earlier_retries.is_empty() => {
                     Box::pin(self.catch_up(request, failed)).await
                 }
                 result => result,

@@ -52,12 +52,8 @@ pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
         .and_then(|()| {
             recovery.run().map_err(|(invariant, details)| (invariant, format!("recovery: {details}")))
         });
-    let mut report = Report {
-        queue_steps: queue.steps,
-        recovery_steps: recovery.steps,
-        recovered: recovery.recovered(),
-        ..world.report
-    };
+    let mut report = Report { queue_steps: queue.steps, ..world.report };
+    report += recovery.report();
     let violation = result.err().map(|(invariant, details)| {
         report.violations = 1;
         report.overlapped = u64::from(invariant == Invariant::NoneOverlapped);

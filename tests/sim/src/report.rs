@@ -21,6 +21,7 @@ pub struct Report {
     pub refused_starts: u64,
     pub environment_errors: u64,
     pub unknown_commits: u64,
+    /// Kafka jobs that the guard rolled back, because another process had passed their records.
     pub overtaken: u64,
     pub errors_hidden: u64,
     pub transactions_ended: u64,
@@ -57,9 +58,21 @@ pub struct Report {
     pub recovery_steps: u64,
     /// The dead letters that it applied.
     pub recovered: u64,
+    /// The retries that a later message overtook.
+    pub retries_overtaken: u64,
+    /// Transactions that tried an overtaken retry before a later message.
+    pub recalls: u64,
+    /// Those of them that applied it.
+    pub recalls_applied: u64,
+    /// Transactions that went ahead of overtaken retries without recalling them.
+    pub passes: u64,
+    /// Retries that were rehearsed, so that their witness ran again.
+    pub witness_checks: u64,
+    /// Witnesses that no longer failed then.
+    pub witnesses_finished: u64,
     /// Seeds in which overlapping calls lost an update.
     pub overlapped: u64,
-    /// Seeds in which a message overwrote a later one, without having been rightly overtaken and reported.
+    /// Seeds in which a message was applied ahead of an earlier one that it was not allowed to overtake.
     pub stale: u64,
 }
 
@@ -105,6 +118,12 @@ impl AddAssign for Report {
         self.queue_steps += other.queue_steps;
         self.recovery_steps += other.recovery_steps;
         self.recovered += other.recovered;
+        self.retries_overtaken += other.retries_overtaken;
+        self.recalls += other.recalls;
+        self.recalls_applied += other.recalls_applied;
+        self.passes += other.passes;
+        self.witness_checks += other.witness_checks;
+        self.witnesses_finished += other.witnesses_finished;
         self.overlapped += other.overlapped;
         self.stale += other.stale;
     }
@@ -144,7 +163,7 @@ pub enum Invariant {
     NoReceiveInOutage,
     /// No delivery expires while its worker and the broker are healthy.
     HoldsKept,
-    /// A worker stays within its limits for messages, bytes and jobs.
+    /// A worker stays within its limits for messages, bytes, jobs and recalls.
     Bounded,
     /// The queue driver can execute every action.
     DriverContract,

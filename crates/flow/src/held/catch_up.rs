@@ -2,182 +2,327 @@
 //!
 //! A retry that fails may be a bad message, which later ones must overtake, or the sign of an outage, which may end just
 //! before the next message runs. Only a success between two of its failures tells them apart. So the next message is
-//! rehearsed: called, and rolled back.
+//! *rehearsed*: called, and rolled back.
+//!
+//! An overtaken retry is *recalled*: tried again before later messages, in case its cause is gone. If it still fails, the
+//! job *passes* all overtaken retries.
+//!
+//! The retries behind an overtaken one may share its cause, and that may end at any time. So the overtaken one is their
+//! *witness*: it must fail once more after one of them was rehearsed, or the job starts over.
+//!
+//! `State` lists the stages, and [`CatchUp::retried`] and [`CatchUp::ran`] hold the transitions. A driver executes
+//! [`CatchUp::step`] and reports the result. It ends the job by itself only after an error that is no result of a call,
+//! such as a lost connection or a busy unit.
+
+use super::{Rank, RecallBudget, RetryCost, RunMode};
+use crate::Millis;
 
 /// The most retries in one transaction. It bounds their memory, and stays within PostgreSQL's subtransaction cache.
 const MAX_BATCH: usize = 32;
+/// How long a job runs retries before it returns to its scheduler, which may have been paused or have other work.
+const MAX_DURATION: Millis = Millis(1_000);
 
-/// A message's place among those with its message key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rank {
-    /// Its row's id, which gives the original order.
-    pub id: i64,
-    /// 0 until it is overtaken, and then one more than the level of the message that overtook it.
-    pub level: i32,
+/// A job that has found retries ahead of one of its messages.
+#[derive(Clone, Copy, Debug)]
+pub struct CatchUpJob {
+    /// The rank of its first message.
+    pub rank: Rank,
+    pub messages: usize,
+    /// The attempt number, starting at 1.
+    pub attempt: u32,
+    /// How many held messages the handler allows in one transaction.
+    pub max_batch: usize,
+    /// Whether the handler makes an external call, which cannot be rolled back.
+    pub is_leased: bool,
+    /// Whether the job is suspected of crashing the process. A retry may be the real cause, so each runs alone.
+    pub is_suspect: bool,
 }
 
-impl Rank {
-    /// The rank of a message from a broker.
-    pub const LIVE: Self = Self { id: i64::MAX, level: 0 };
-
-    /// Returns whether this retry must run before `later`. Overtaken retries keep their order among themselves.
-    #[must_use]
-    pub fn precedes(self, later: Self) -> bool {
-        self.id < later.id && self.level <= later.level
-    }
-
-    /// With `recalls`, a message that was never overtaken also follows the retries that were, in case their cause is gone.
-    #[must_use]
-    pub fn recalling(self, recalls: bool) -> Self {
-        if recalls && self.level == 0 { Self { level: i32::MAX, ..self } } else { self }
-    }
-
-    /// Returns the level of the retries that this message overtakes.
-    #[must_use]
-    pub fn overtaken_level(self) -> i32 {
-        self.level.saturating_add(1)
-    }
+/// Consecutive retries that precede a message.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RetryPage {
+    /// Their ids, in ascending order.
+    pub ids: Vec<i64>,
+    /// Whether more may follow.
+    pub has_more: bool,
 }
 
-/// What the runner does next.
+/// What the driver does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CatchUpStep {
-    /// Run these retries in one transaction, and answer with [`CatchUp::retried`].
+    /// Read at least this many more retries, or all that are left. Answer with [`CatchUp::read`].
+    Read(usize),
+    /// Run these retries in one transaction. Call [`CatchUp::charge`], and answer with [`CatchUp::retried`].
     Retry(Vec<i64>),
-    /// Rehearse the message. If that succeeds, answer with [`CatchUp::rehearsed`]. Otherwise the message has failed.
-    Rehearse,
-    /// Record that the message overtakes this retry, and answer with [`RetryResult::Finished`].
-    Overtake(i64),
-    /// Run the message.
-    Run,
+    /// The same for one retry, but roll back.
+    RehearseRetry(i64),
+    /// Run the job's own messages. Answer with [`CatchUp::ran`].
+    Run(RunMode),
+    /// Record that the job overtakes these retries. Answer with [`CatchUp::overtook`].
+    Overtake(Vec<i64>),
+    /// End the job without a failure, so that it starts over.
+    Restart,
+    /// End the job with the last result of its own messages, other than a successful rehearsal. If they are still behind
+    /// retries, the scheduler splits the job or runs it again.
+    End,
 }
 
-/// The result of [`CatchUpStep::Retry`].
+/// The result of [`CatchUpStep::Retry`] or [`CatchUpStep::RehearseRetry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryResult {
-    /// This many of the first retries no longer precede the message.
+    /// This many of the first retries are no longer scheduled. It is 0 if another worker has changed one of them.
     Finished(usize),
-    Failed,
-    /// It needs no rehearsal, because a later retry has succeeded.
-    KeepsFailing,
+    /// The transaction failed, and its retries are still scheduled. This is the first one's rank.
+    Failed(Rank),
+    /// The call succeeded, and was rolled back.
+    Rehearsed,
+}
+
+/// The result of [`CatchUpStep::Run`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MessageResult {
+    /// A message did not run, because these retries precede it.
+    Behind(RetryPage),
+    /// The call succeeded, and was rolled back.
+    Rehearsed,
+    /// The job's only message was applied.
+    Applied,
+    /// Any other success or failure.
+    Other,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Evidence {
-    None,
-    Failed,
-    Rehearsed,
-    KeepsFailing,
+enum State {
+    /// Rehearses the first retry, because there is a witness.
+    RehearseRetry,
+    /// Runs the witness after that rehearsal has succeeded.
+    RetryWitness(i64),
+    /// Runs a batch of the first retries.
+    Retry,
+    /// Runs the second retry after the first has failed. Its success replaces the rehearsal of an external call.
+    RetrySecond,
+    /// Rehearses the message after the first retry has failed.
+    Rehearse,
+    /// Overtakes the first retry, which has failed on both sides of a success.
+    Overtake,
+    /// Overtakes all retries, because the rehearsal was an external call and has applied the message.
+    OvertakeAll,
+    /// Runs the messages after a recall has failed. They may still be behind retries that were never overtaken.
+    Pass,
+    /// Runs the messages, because no retry is left.
+    Run,
+    Restart,
+    End,
 }
 
-/// The retries that precede one message.
+/// The state machine that orders one job and the retries that precede it.
 #[derive(Clone, Debug)]
 pub struct CatchUp {
-    retries: Vec<i64>,
+    job: CatchUpJob,
+    deadline: Millis,
+    state: State,
+    /// The retries that are known to precede the message.
+    retries: RetryPage,
+    /// How many of them run next. It doubles with each success, up to `max_batch`.
     batch: usize,
     max_batch: usize,
-    /// What is known about the first retry.
-    evidence: Evidence,
+    /// Whether the message has been rehearsed since the first retry failed.
+    is_rehearsed: bool,
+    /// A retry that the job has gone ahead of. It is cleared when a later retry's rehearsal makes it run again, and the next
+    /// one that the job goes ahead of takes its place.
+    witness: Option<i64>,
+    /// How the messages finally run. A job that has gone ahead of a retry must not recall it.
+    mode: RunMode,
 }
 
 impl CatchUp {
-    /// `retries` are ids in ascending order.
+    /// `retries` are those that the job's first transaction found.
     #[must_use]
-    pub fn new(retries: Vec<i64>, max_batch: usize) -> Self {
-        Self { retries, batch: 1, max_batch: max_batch.clamp(1, MAX_BATCH), evidence: Evidence::None }
+    pub fn new(now: Millis, job: CatchUpJob, retries: RetryPage) -> Self {
+        // A batch of held messages may contain those retries, so its scheduler splits it first.
+        let is_held_batch = job.messages > 1 && job.rank != Rank::LIVE;
+        let catch_up = Self {
+            job,
+            deadline: now + MAX_DURATION,
+            state: if is_held_batch { State::End } else { State::Retry },
+            retries,
+            batch: 1,
+            max_batch: if job.is_suspect { 1 } else { job.max_batch.clamp(1, MAX_BATCH) },
+            is_rehearsed: false,
+            witness: None,
+            mode: RunMode::Apply,
+        };
+        catch_up.debug_check();
+        catch_up
     }
 
     #[must_use]
     pub fn step(&self) -> CatchUpStep {
-        match (self.retries.first(), self.evidence) {
-            (None, _) => CatchUpStep::Run,
-            (_, Evidence::None | Evidence::Rehearsed) => {
-                CatchUpStep::Retry(self.retries[..self.batch].to_vec())
+        self.debug_check();
+        let ids = &self.retries.ids;
+        match self.state {
+            State::Restart => CatchUpStep::Restart,
+            State::End => CatchUpStep::End,
+            State::OvertakeAll if self.retries.has_more => CatchUpStep::Read(usize::MAX),
+            // With a batch to spare, no transition mistakes the last known retry for the last one.
+            _ if self.retries.has_more && ids.len() < 2 * self.max_batch => {
+                CatchUpStep::Read(2 * self.max_batch - ids.len())
             }
-            (_, Evidence::Failed) => CatchUpStep::Rehearse,
-            (Some(&first), Evidence::KeepsFailing) => CatchUpStep::Overtake(first),
+            State::RehearseRetry => CatchUpStep::RehearseRetry(ids[0]),
+            State::RetryWitness(witness) => CatchUpStep::Retry(vec![witness]),
+            State::Retry => CatchUpStep::Retry(ids[..self.batch].to_vec()),
+            State::RetrySecond => CatchUpStep::Retry(vec![ids[1]]),
+            State::Rehearse => CatchUpStep::Run(RunMode::Rehearse),
+            State::Overtake => CatchUpStep::Overtake(vec![ids[0]]),
+            State::OvertakeAll => CatchUpStep::Overtake(ids.clone()),
+            State::Pass | State::Run => CatchUpStep::Run(self.mode),
         }
     }
 
-    pub fn retried(&mut self, result: RetryResult) {
-        match result {
-            RetryResult::Finished(count) => {
-                self.retries.drain(..count.min(self.retries.len()));
-                self.batch = (2 * count).clamp(1, self.max_batch).min(self.retries.len());
-                self.evidence = Evidence::None;
-            }
+    /// Reports the result of [`CatchUpStep::Read`].
+    pub fn read(&mut self, page: RetryPage) {
+        debug_assert!(matches!(self.step(), CatchUpStep::Read(_)), "nothing was to be read: {self:?}");
+        self.retries.ids.extend(page.ids);
+        self.retries.has_more = page.has_more;
+    }
+
+    /// Updates the handler's budget when the current step's transaction has ended. `first` is the rank of its first
+    /// retry, and `cost` is `None` if it committed.
+    pub fn charge(&self, budget: &mut RecallBudget, now: Millis, first: Rank, cost: Option<RetryCost>) {
+        match cost {
+            _ if !self.is_recall(first) => {}
+            Some(cost) => budget.failed(now, cost),
+            None => *budget = RecallBudget::default(),
+        }
+    }
+
+    /// Returns the result to report if the current step's transaction was cancelled, or `None` if that ends the job. An
+    /// overtaken retry whose earlier call is still open must not stop its unit again.
+    #[must_use]
+    pub fn cancelled(&self, first: Rank) -> Option<RetryResult> {
+        self.is_recall(first).then_some(RetryResult::Failed(first))
+    }
+
+    /// Reports the result of [`CatchUpStep::Retry`] or [`CatchUpStep::RehearseRetry`].
+    pub fn retried(&mut self, now: Millis, result: RetryResult) {
+        debug_assert!(
+            match self.step() {
+                CatchUpStep::Retry(_) => result != RetryResult::Rehearsed,
+                step => matches!(step, CatchUpStep::RehearseRetry(_)),
+            },
+            "{result:?} does not answer {self:?}"
+        );
+        self.state = match (self.state, result) {
+            (State::RetryWitness(_), RetryResult::Failed(_)) => State::Retry,
+            // Its cause has ended, so the other overtaken retries go first too.
+            (State::RetryWitness(_), _) => State::Restart,
+            (State::RetrySecond, RetryResult::Finished(1)) => State::Overtake,
+            (State::RetrySecond, _) => State::Rehearse,
+            (_, RetryResult::Rehearsed) => self.witness.take().map_or(State::Retry, State::RetryWitness),
+            (_, RetryResult::Finished(count)) => self.advance(now, count),
             // A message may fail only as part of a batch.
-            RetryResult::Failed if self.batch > 1 => (self.max_batch, self.batch) = (self.batch / 2, 1),
-            RetryResult::Failed if self.evidence == Evidence::None => self.evidence = Evidence::Failed,
-            RetryResult::Failed | RetryResult::KeepsFailing => self.evidence = Evidence::KeepsFailing,
-        }
-    }
-
-    pub fn rehearsed(&mut self) {
-        self.evidence = Evidence::Rehearsed;
-    }
-
-    /// Returns how many more retries to add before the next step, if there are more. No step then mistakes the last
-    /// known retry for the last one.
-    #[must_use]
-    pub fn wanted(&self) -> usize {
-        (2 * self.max_batch).saturating_sub(self.retries.len())
-    }
-
-    /// Adds retries that follow the known ones.
-    pub fn extend(&mut self, retries: Vec<i64>) {
-        self.retries.extend(retries);
-    }
-
-    /// Returns the retries that still precede the message.
-    #[must_use]
-    pub fn remaining(&self) -> &[i64] {
-        &self.retries
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Runs a message behind ten retries, and returns what applied. The first `outage` transactions fail.
-    fn run(outage: usize, bad: &[i64]) -> Vec<i64> {
-        let (mut catch_up, mut applied) = (CatchUp::new((1..=10).collect(), 500), Vec::new());
-        for transaction in 0..100 {
-            let is_down = transaction < outage;
-            match catch_up.step() {
-                CatchUpStep::Retry(ids) if is_down || ids.iter().any(|id| bad.contains(id)) => {
-                    catch_up.retried(RetryResult::Failed);
-                }
-                CatchUpStep::Retry(ids) => {
-                    catch_up.retried(RetryResult::Finished(ids.len()));
-                    applied.extend(ids);
-                }
-                CatchUpStep::Rehearse if is_down => {
-                    catch_up = CatchUp::new(catch_up.remaining().to_vec(), 500);
-                }
-                CatchUpStep::Rehearse => catch_up.rehearsed(),
-                CatchUpStep::Overtake(_) => catch_up.retried(RetryResult::Finished(1)),
-                CatchUpStep::Run => return applied,
+            (_, RetryResult::Failed(_)) if self.batch > 1 => {
+                (self.max_batch, self.batch) = (self.batch / 2, 1);
+                self.next_retry()
             }
-        }
-        panic!("the message never ran");
+            (_, RetryResult::Failed(first)) => self.first_failed(first),
+        };
     }
 
-    #[test]
-    fn only_bad_messages_are_overtaken_whenever_an_outage_ends() {
-        for outage in 0..8 {
-            for bad in [&[][..], &[1], &[3, 4], &[10]] {
-                let good: Vec<_> = (1..=10).filter(|id| !bad.contains(id)).collect();
-                assert_eq!(run(outage, bad), good, "outage of {outage}");
+    /// Reports the result of [`CatchUpStep::Run`].
+    pub fn ran(&mut self, result: MessageResult) {
+        debug_assert!(matches!(self.step(), CatchUpStep::Run(_)), "{result:?} does not answer {self:?}");
+        self.state = match (self.state, result) {
+            (State::Rehearse, MessageResult::Rehearsed) => {
+                self.is_rehearsed = true;
+                self.next_retry()
             }
+            (State::Rehearse, MessageResult::Applied) => State::OvertakeAll,
+            (State::Pass, MessageResult::Behind(retries)) => {
+                let Self { deadline, witness, mode, .. } = *self;
+                *self = Self { deadline, witness, mode, ..Self::new(deadline, self.job, retries) };
+                self.next_retry()
+            }
+            _ => State::End,
+        };
+    }
+
+    /// Reports that [`CatchUpStep::Overtake`] is done.
+    pub fn overtook(&mut self, now: Millis) {
+        debug_assert!(
+            matches!(self.step(), CatchUpStep::Overtake(_)),
+            "nothing was to be overtaken: {self:?}"
+        );
+        self.state = if self.state == State::OvertakeAll {
+            State::End
+        } else {
+            self.go_ahead_of_first();
+            self.advance(now, 1)
+        };
+    }
+
+    /// Returns whether the current step runs a single retry that was overtaken before.
+    fn is_recall(&self, first: Rank) -> bool {
+        (self.state != State::Retry || self.batch == 1) && !first.precedes(self.job.rank)
+    }
+
+    /// Decides what follows when the first retry has failed alone.
+    fn first_failed(&mut self, first: Rank) -> State {
+        let CatchUpJob { messages, attempt, is_leased, .. } = self.job;
+        // Only a message that has failed is likely to share an overtaken retry's cause, and so needs a rehearsal.
+        let passes_at_once = attempt == 1 || is_leased;
+        if self.is_recall(first) && (passes_at_once || self.is_rehearsed) {
+            self.go_ahead_of_first();
+            State::Pass
+        } else if self.is_rehearsed {
+            State::Overtake
+        } else if messages > 1 {
+            // A rehearsal needs the message alone.
+            State::End
+        } else if is_leased && self.retries.ids.len() > 1 {
+            State::RetrySecond
+        } else {
+            State::Rehearse
         }
     }
 
-    #[test]
-    fn overtaken_retries_precede_only_each_other() {
-        let [first, second] = [1, 2].map(|id| Rank { id, level: Rank::LIVE.overtaken_level() });
-        assert!(first.precedes(second) && !second.precedes(first) && !first.precedes(Rank::LIVE));
-        assert!(!Rank { level: second.overtaken_level(), ..first }.precedes(second));
+    fn go_ahead_of_first(&mut self) {
+        self.mode = RunMode::Pass;
+        // A witness needs a rehearsal, which an external call does not allow.
+        if !self.job.is_leased {
+            self.witness.get_or_insert(self.retries.ids[0]);
+        }
+    }
+
+    /// Drops the first retries, which no longer precede the message.
+    fn advance(&mut self, now: Millis, count: usize) -> State {
+        debug_assert!(count <= self.batch, "{count} retries finished in {self:?}");
+        self.retries.ids.drain(..count);
+        self.batch = (2 * count).min(self.max_batch).min(self.retries.ids.len()).max(1);
+        self.is_rehearsed = false;
+        if self.retries.ids.is_empty() {
+            State::Run
+        } else if self.deadline <= now {
+            State::End
+        } else {
+            self.next_retry()
+        }
+    }
+
+    fn next_retry(&self) -> State {
+        if self.witness.is_some() { State::RehearseRetry } else { State::Retry }
+    }
+
+    fn debug_check(&self) {
+        let RetryPage { ids, has_more } = &self.retries;
+        debug_assert!(ids.is_sorted_by(|one, next| one < next), "retries are out of order: {self:?}");
+        debug_assert!(
+            ids.last() < Some(&self.job.rank.id) || self.job.messages > 1,
+            "{self:?} waits for itself"
+        );
+        debug_assert!((1..=self.max_batch).contains(&self.batch), "the batch is out of bounds: {self:?}");
+        debug_assert!(!ids.is_empty() || !has_more, "unread retries look finished: {self:?}");
+        debug_assert!(self.state != State::Run || ids.is_empty(), "the message runs too early: {self:?}");
+        debug_assert!(self.witness.is_none() || self.mode == RunMode::Pass, "{self:?} recalls its witness");
     }
 }

@@ -2,16 +2,18 @@
 
 mod catch_up;
 mod pace;
+mod rank;
 mod recall;
 mod search;
 mod state;
 mod turns;
 mod unit;
 
-pub use catch_up::{CatchUp, CatchUpStep, Rank, RetryResult};
+pub use catch_up::{CatchUp, CatchUpJob, CatchUpStep, MessageResult, RetryPage, RetryResult};
 pub(crate) use pace::local_rest;
 pub use pace::{LeasePace, unit_rest};
-pub use recall::RecallBudget;
+pub use rank::Rank;
+pub use recall::{RecallBudget, RetryCost, RunMode};
 pub use search::{HeldSearch, Page, Scan};
 pub use state::{HeldColumns, HeldState};
 pub use turns::{DuePosition, Turn, TurnKey, TurnResult};

@@ -142,10 +142,8 @@ async fn execute_once<DB: Store>(
         units: if matches!(phase, CallPhase::Made { .. }) {
             BatchUnits::default()
         } else {
-            BatchUnits::of(spec, job, messages).recalling_overtaken(
-                matches!(job.task, super::Task::Apply)
-                    && handler.with_recalls(|budget, now| budget.allows(now)),
-            )
+            BatchUnits::of(spec, job, messages)
+                .recalling_overtaken(handler.with_recalls(|budget, now| job.run_mode().recalls(*budget, now)))
         },
     };
     let mut batch: Vec<_> =

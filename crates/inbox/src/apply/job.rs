@@ -4,10 +4,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::HandlerSpec;
-use super::HeldOrigin;
+use super::{HeldOrigin, Tenure};
 use crate::failure::{Condition, Failure, FailureKind};
 use crate::store::retries::EarlierRetries;
-use handstamp_flow::held::Rank;
+use handstamp_flow::held::{Rank, RunMode};
 
 use crate::store::dead_letters::Reason;
 use crate::store::progress::Tracking;
@@ -124,6 +124,16 @@ impl Job {
     /// Returns the rank of the message at an index.
     pub fn rank(&self, index: usize) -> Rank {
         self.held().and_then(|held| held.rows.get(index)).map_or(Rank::LIVE, |row| row.rank)
+    }
+
+    /// Returns how it treats the retries that precede its messages, if it calls the handler.
+    pub(super) fn run_mode(&self) -> RunMode {
+        match self.task {
+            Task::Rehearse => RunMode::Rehearse,
+            _ if self.held().is_some_and(|held| held.tenure == Tenure::Preceding) => RunMode::Retry,
+            Task::Pass => RunMode::Pass,
+            _ => RunMode::Apply,
+        }
     }
 
     /// Returns whether it stores its messages instead of calling the handler.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use handstamp_flow::held::Rank;
+use handstamp_flow::held::{Rank, RetryPage};
 use handstamp_flow::{Millis, Order, RetrySchedule};
 
 use super::handlers::Handlers;
@@ -13,11 +13,45 @@ const LEASE: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Letter {
-    pub(super) level: i32,
+    level: i32,
+    failures: i32,
     /// When it was first parked for a failure. `None` if it is only blocked.
     pub(super) failed_at: Option<u64>,
     pub(super) due: u64,
     pub(super) leased_by: Option<u32>,
+}
+
+impl Letter {
+    pub(super) fn rank(&self, id: MessageId) -> Rank {
+        Rank { id, level: self.level }
+    }
+
+    /// Returns a number that grows whenever a job fails or overtakes it.
+    pub(super) fn tries(&self) -> i32 {
+        self.failures + self.level
+    }
+}
+
+/// Reads the dead letters that precede a message, in pages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Cursor {
+    message: MessageId,
+    rank: Rank,
+    /// The first id that has not been read.
+    next: MessageId,
+}
+
+impl Cursor {
+    pub(super) fn new(message: MessageId, rank: Rank) -> Self {
+        Self { message, rank, next: 0 }
+    }
+
+    /// Moves past the first `limit` of the dead letters that it has found.
+    pub(super) fn page(&mut self, mut ids: Vec<MessageId>, limit: usize) -> RetryPage {
+        ids.truncate(limit);
+        self.next = ids.last().map_or(self.next, |last| last + 1);
+        RetryPage { has_more: ids.len() == limit, ids }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -33,19 +67,40 @@ impl Database {
     }
 
     pub(super) fn rank(&self, id: MessageId) -> Rank {
-        self.letters.get(&id).map_or(Rank::LIVE, |letter| Rank { id, level: letter.level })
+        self.letters.get(&id).map_or(Rank::LIVE, |letter| letter.rank(id))
     }
 
-    /// Returns the dead letters with a message's key that must run before it.
-    pub(super) fn preceding(&self, scenario: &Scenario, id: MessageId) -> Vec<MessageId> {
-        let with_key = self.letters.keys().copied().filter(|other| scenario.key(*other) == scenario.key(id));
-        with_key.filter(|other| self.rank(*other).precedes(self.rank(id))).collect()
+    /// Returns the unread dead letters with a message's key that must run before it.
+    pub(super) fn preceding(&self, scenario: &Scenario, cursor: Cursor) -> Vec<MessageId> {
+        let unread = self.letters.range(cursor.next..).map(|(id, letter)| letter.rank(*id));
+        let with_key = unread.filter(|rank| scenario.key(rank.id) == scenario.key(cursor.message));
+        with_key.filter(|rank| rank.precedes(cursor.rank)).map(|rank| rank.id).collect()
+    }
+
+    /// Records that `later` overtakes these dead letters. Returns how many had not been overtaken before.
+    pub(super) fn overtake(&mut self, ids: &[MessageId], later: Rank) -> u64 {
+        let mut new = 0;
+        for (_, letter) in self.letters.iter_mut().filter(|(id, _)| ids.contains(id)) {
+            new += u64::from(letter.level == 0);
+            letter.level = letter.level.max(later.overtaken_level());
+        }
+        new
+    }
+
+    /// Postpones the retries of a message's unit that no worker has leased.
+    pub(super) fn rest_unit(&mut self, scenario: &Scenario, message: MessageId, until: u64) {
+        for (id, letter) in &mut self.letters {
+            if scenario.unit(*id) == scenario.unit(message) && letter.leased_by.is_none() {
+                letter.due = letter.due.max(until);
+            }
+        }
     }
 
     /// Records a failure and schedules the next retry, unless the message has been applied meanwhile.
     pub(super) fn park(&mut self, now: u64, id: MessageId) {
         if self.handlers.unapplied.contains(&id) {
             let letter = self.letters.entry(id).or_default();
+            letter.failures += 1;
             let age = Millis(now - *letter.failed_at.get_or_insert(now));
             letter.due = now + SCHEDULE.delay(age).expect("a run is shorter than the schedule").0;
         }

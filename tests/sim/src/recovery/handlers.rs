@@ -1,11 +1,8 @@
-//! Two handlers that run for every message, and the checks of their results.
+//! The handler that runs for every message, and the checks of its results.
 //!
-//! One loads its unit's balance, adds one and saves it, so overlapping calls lose an update. The other overwrites its
-//! key's value, so a late message leaves a stale one.
+//! It loads its unit's balance, adds one and saves it, so overlapping calls lose an update.
 
 use std::collections::{BTreeMap, BTreeSet};
-
-use handstamp_flow::Order;
 
 use super::scenario::{MessageId, Scenario};
 use crate::check::{Checked, ensure};
@@ -18,13 +15,9 @@ pub(super) type Balances = BTreeMap<u32, u64>;
 pub(super) struct Handlers {
     balances: Balances,
     expected: Balances,
-    /// The last value of each key.
-    values: BTreeMap<u32, MessageId>,
-    /// The same, among the messages that were overtaken.
-    late_values: BTreeMap<u32, MessageId>,
     pub(super) unapplied: BTreeSet<MessageId>,
-    /// The messages that would have failed when a later one of their key succeeded. Only these may be overtaken.
-    excused: BTreeSet<MessageId>,
+    /// The messages that would have failed when a later one of their key succeeded. A rehearsal overtakes no others.
+    pub(super) excused: BTreeSet<MessageId>,
 }
 
 impl Handlers {
@@ -32,25 +25,23 @@ impl Handlers {
         self.balances.clone()
     }
 
+    /// Returns the unapplied messages that were sent before one, with its key.
+    pub(super) fn earlier(&self, scenario: &Scenario, id: MessageId) -> impl Iterator<Item = MessageId> {
+        self.unapplied.range(..id).copied().filter(move |earlier| scenario.key(*earlier) == scenario.key(id))
+    }
+
     /// Returns whether a call succeeds. Its transaction may still roll back.
     pub(super) fn call(&mut self, scenario: &Scenario, now: u64, id: MessageId) -> bool {
         let succeeds = !scenario.fails(now, id);
-        if succeeds && scenario.order == Order::Partition {
-            let earlier =
-                self.unapplied.range(..id).filter(|earlier| scenario.key(**earlier) == scenario.key(id));
-            self.excused.extend(earlier.filter(|earlier| scenario.fails(now, **earlier)));
+        if succeeds {
+            let failing: Vec<_> = self.earlier(scenario, id).filter(|id| scenario.fails(now, *id)).collect();
+            self.excused.extend(failing);
         }
         succeeds
     }
 
-    /// Commits a call's writes. `is_reported` says that the worker reports the message as overtaken.
-    pub(super) fn save(
-        &mut self,
-        scenario: &Scenario,
-        id: MessageId,
-        loaded: &mut Balances,
-        is_reported: bool,
-    ) -> Checked {
+    /// Commits a call's writes.
+    pub(super) fn save(&mut self, scenario: &Scenario, id: MessageId, loaded: &mut Balances) -> Checked {
         let unit = scenario.unit(id);
         let balance = loaded.entry(unit).or_default();
         let expected = self.expected.entry(unit).or_default();
@@ -60,12 +51,6 @@ impl Handlers {
         ensure(balance == expected, Invariant::NoneOverlapped, || {
             format!("message {id} saved a balance of {balance} instead of {expected}")
         })?;
-        ensure(self.unapplied.remove(&id), Invariant::NoneTwice, || format!("message {id}"))?;
-
-        // Overtaken messages keep their order among themselves.
-        let values =
-            if is_reported && self.excused.contains(&id) { &mut self.late_values } else { &mut self.values };
-        let replaced = values.insert(scenario.key(id), id);
-        ensure(replaced < Some(id), Invariant::NoneStale, || format!("message {id} overwrote {replaced:?}"))
+        ensure(self.unapplied.remove(&id), Invariant::NoneTwice, || format!("message {id}"))
     }
 }

@@ -4,8 +4,10 @@
 
 mod database;
 mod handlers;
+mod order;
 mod runner;
 mod scenario;
+mod transaction;
 mod worker;
 mod world;
 

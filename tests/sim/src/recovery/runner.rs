@@ -1,25 +1,26 @@
-//! Runs a job as the runtime does: it locks the units, runs the retries that precede a message, and then the message.
+//! Runs a job as the runtime does: it tries the job's messages, and executes the steps of [`CatchUp`] if they are behind.
 
-use handstamp_flow::held::{CatchUp, CatchUpStep, RetryResult, Route, UnitLocks};
-use handstamp_flow::{JobId, JobReport, Millis, Order, Outcome, Task};
+use handstamp_flow::held::{
+    CatchUp, CatchUpJob, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryResult, RunMode,
+    unit_rest,
+};
+use handstamp_flow::{JobId, JobReport, Millis, Outcome, Task};
 
-use super::database::{Database, Letter};
-use super::handlers::Balances;
+use super::database::{Cursor, Database, Letter};
+use super::order::{JobHistory, RecallLimit};
 use super::scenario::{MessageId, Scenario};
+use super::transaction::{Ending, Transaction};
 use crate::check::Checked;
-
-/// How long a transaction waits for a shared lock, and for an exclusive one.
-const PATIENCE: [u64; 2] = [500, 4_000];
-/// How long a transaction takes without its calls.
-const OVERHEAD: u64 = 3;
+use crate::report::Report;
 
 /// What jobs and workers act on.
 pub(super) struct Environment {
     pub(super) scenario: Scenario,
     pub(super) database: Database,
     pub(super) now: u64,
-    /// How many dead letters were applied.
-    pub(super) recovered: u64,
+    /// Each worker's budget, and the limit that the checks expect of it.
+    pub(super) recalls: Vec<(RecallBudget, RecallLimit)>,
+    pub(super) report: Report,
 }
 
 /// A job that a scheduler has started.
@@ -29,212 +30,215 @@ pub(super) struct Request {
     pub(super) id: JobId,
     pub(super) is_held: bool,
     pub(super) task: Task,
+    pub(super) attempt: u32,
     pub(super) messages: Vec<MessageId>,
 }
 
-/// A running job, and its current transaction.
+/// What a scheduler is told.
+type JobResult = (Outcome, JobReport);
+
+/// A running job.
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) request: Request,
-    catch_up: Option<CatchUp>,
+    job: CatchUpJob,
+    /// The rows of its held messages, as they were when it started.
+    rows: Vec<(MessageId, Option<Letter>)>,
+    /// Set once a message has been behind retries.
+    catch_up: Option<(CatchUp, Cursor)>,
     step: CatchUpStep,
-    locks: UnitLocks,
-    /// `None` while it waits for its locks.
-    result: Option<Ending>,
-    pub(super) ends: u64,
-}
-
-#[derive(Debug)]
-enum Ending {
-    Commits {
-        calls: Vec<MessageId>,
-        blocked: Vec<MessageId>,
-        loaded: Balances,
-    },
-    Parks,
-    Fails(usize),
-    /// The message with this index must wait, for these retries or for a lock.
-    Behind(usize, Vec<MessageId>),
-    /// A dead letter is closed, or is not the first of its key.
-    Superseded,
+    /// Executes `step`.
+    pub(super) transaction: Transaction,
+    /// The last result of its own messages.
+    result: JobResult,
+    history: JobHistory,
 }
 
 impl Run {
     pub(super) fn new(env: &Environment, request: Request) -> Self {
-        let mut run = Self {
-            request,
-            catch_up: None,
-            step: CatchUpStep::Run,
-            locks: UnitLocks::default(),
-            result: None,
-            ends: env.now + OVERHEAD,
+        let row = |id: &MessageId| (*id, env.database.letters.get(id).copied().filter(|_| request.is_held));
+        let rows: Vec<_> = request.messages.iter().map(row).collect();
+        let job = CatchUpJob {
+            rank: if request.is_held { env.database.rank(request.messages[0]) } else { Rank::LIVE },
+            messages: rows.len(),
+            // A dead letter's attempts include those before it was parked.
+            attempt: request.attempt + u32::from(request.is_held),
+            max_batch: env.scenario.batch,
+            is_leased: env.scenario.is_leased,
+            is_suspect: false,
         };
-        match run.request.task {
-            Task::Park => run.result = Some(Ending::Parks),
-            Task::Apply => run.begin(env, CatchUpStep::Run),
-        }
-        run
-    }
-
-    /// Returns the messages of the current transaction, and whether they are held.
-    fn batch(&self) -> (&[MessageId], bool) {
-        match &self.step {
-            CatchUpStep::Retry(retries) => (retries, true),
-            _ => (&self.request.messages, self.request.is_held),
-        }
-    }
-
-    fn begin(&mut self, env: &Environment, step: CatchUpStep) {
-        self.step = step;
-        let (batch, is_held) = self.batch();
-        let route = match env.scenario.order {
-            _ if !is_held => Route::Live,
-            Order::Key => Route::HeldWithItsKey,
-            _ => Route::Held,
+        let transaction = match request.task {
+            Task::Park => Transaction::statement(env.now),
+            Task::Apply => Transaction::new(env, RunMode::Apply, request.is_held, rows.clone()),
         };
-        let add = |locks: UnitLocks, id: &MessageId| {
-            locks.with(0, Some(env.scenario.partition(*id)), route.access())
-        };
-        self.locks = batch.iter().fold(UnitLocks::default(), add);
-        self.ends = env.now + PATIENCE[usize::from(self.locks.is_exclusive)];
+        let (step, history) = (CatchUpStep::Run(RunMode::Apply), JobHistory::new(job));
+        Self { request, job, rows, catch_up: None, step, transaction, result: waiting(0), history }
     }
 
     /// Runs the transaction up to its commit, unless one that began earlier has or awaits a conflicting lock.
-    pub(super) fn try_lock(&mut self, env: &mut Environment, earlier: &[Self]) {
-        let conflicts = |other: &Self| {
-            self.locks.slots & other.locks.slots != 0 && (self.locks.is_exclusive || other.locks.is_exclusive)
-        };
-        if self.result.is_some() || earlier.iter().any(conflicts) {
-            return;
+    pub(super) fn try_lock(&mut self, env: &mut Environment, earlier: &[Self]) -> Checked {
+        if self.transaction.can_lock(earlier.iter().map(|other| &other.transaction)) {
+            self.transaction.execute(env, self.request.worker, &mut self.history)?;
         }
-        let result = self.execute(env);
-        let calls = match &result {
-            Ending::Commits { calls, .. } => calls.len() as u64 * env.scenario.call_time,
-            Ending::Fails(_) => env.scenario.failure_time,
-            _ => 0,
-        };
-        self.ends = env.now + OVERHEAD + calls;
-        self.result = Some(result);
+        Ok(())
     }
 
-    fn execute(&self, Environment { scenario, database, now, .. }: &mut Environment) -> Ending {
-        let (batch, is_held) = self.batch();
-        let mut calls = Vec::new();
-        let mut blocked = Vec::new();
-        for (index, &id) in batch.iter().enumerate() {
-            let mut preceding = database.preceding(scenario, id);
-            preceding.retain(|earlier| !calls.contains(earlier));
-            match scenario.order {
-                _ if is_held && !database.letters.contains_key(&id) => return Ending::Superseded,
-                _ if !is_held && database.is_processed(id) => {}
-                _ if preceding.is_empty() || self.step == CatchUpStep::Rehearse => calls.push(id),
-                Order::Key if is_held => return Ending::Superseded,
-                Order::Key => blocked.push(id),
-                _ => return Ending::Behind(index, preceding),
+    /// Ends the current step. Returns the job's result, or begins its next step.
+    pub(super) fn end(&mut self, env: &mut Environment) -> Checked<Option<JobResult>> {
+        if self.request.task == Task::Park {
+            env.database.park(env.now, self.request.messages[0]);
+            return Ok(Some((Outcome::Done, JobReport { parked: 1, scheduled: 1, ..JobReport::default() })));
+        }
+        let (now, ending) = (Millis(env.now), self.transaction.end(env, &self.history)?);
+        let Some((mut catch_up, mut cursor)) = self.catch_up.take() else {
+            let Ending::Behind(index, mut cursor, retries) = ending else {
+                return Ok(Some(self.job_result(env, &ending)));
+            };
+            self.result = waiting(index);
+            let page = cursor.page(retries, env.scenario.page);
+            return self.begin(env, CatchUp::new(now, self.job, page), cursor);
+        };
+        match self.step.clone() {
+            CatchUpStep::Read(count) => {
+                let retries = env.database.preceding(&env.scenario, cursor);
+                catch_up.read(cursor.page(retries, count.max(env.scenario.page)));
+            }
+            CatchUpStep::Overtake(ids) => {
+                env.report.retries_overtaken += env.database.overtake(&ids, self.job.rank);
+                self.history.overtook(&ids);
+                catch_up.overtook(now);
+            }
+            CatchUpStep::Run(_) => catch_up.ran(self.message_result(env, ending, &mut cursor)),
+            step => {
+                let count = if let CatchUpStep::Retry(ids) = step { ids.len() } else { 1 };
+                let Some(result) = self.retry_result(env, &catch_up, count, &ending) else {
+                    return Ok(Some(waiting(0)));
+                };
+                env.report.witness_checks += u64::from(result == RetryResult::Rehearsed);
+                catch_up.retried(now, result);
             }
         }
-        match batch.iter().position(|id| calls.contains(id) && !database.handlers.call(scenario, *now, *id)) {
-            Some(index) => Ending::Fails(index),
-            None => Ending::Commits { calls, blocked, loaded: database.handlers.load() },
-        }
+        self.begin(env, catch_up, cursor)
     }
 
-    /// Ends the current transaction. Returns the job's result, or begins its next transaction.
-    pub(super) fn end(&mut self, env: &mut Environment) -> Checked<Option<(Outcome, JobReport)>> {
-        let result = self.result.take().unwrap_or(Ending::Behind(0, Vec::new()));
-        match (&mut self.catch_up, &self.step, result) {
-            (None, _, Ending::Behind(_, retries))
-                if self.request.messages.len() == 1 && !retries.is_empty() =>
-            {
-                self.catch_up = Some(CatchUp::new(retries, env.scenario.batch));
+    fn begin(
+        &mut self,
+        env: &mut Environment,
+        catch_up: CatchUp,
+        cursor: Cursor,
+    ) -> Checked<Option<JobResult>> {
+        self.step = catch_up.step();
+        let retries = |mode, ids: &[MessageId]| {
+            let open = ids.iter().filter_map(|id| Some((*id, Some(*env.database.letters.get(id)?))));
+            Transaction::new(env, mode, true, open.collect()).of_retries()
+        };
+        self.transaction = match &self.step {
+            CatchUpStep::Read(_) | CatchUpStep::Overtake(_) => Transaction::statement(env.now),
+            CatchUpStep::Retry(ids) => retries(RunMode::Retry, ids),
+            CatchUpStep::RehearseRetry(id) => retries(RunMode::Rehearse, &[*id]),
+            CatchUpStep::Run(mode) => Transaction::new(env, *mode, self.request.is_held, self.rows.clone()),
+            CatchUpStep::Restart => {
+                env.report.witnesses_finished += 1;
+                return Ok(Some(waiting(0)));
             }
-            (Some(catch_up), CatchUpStep::Rehearse, Ending::Commits { .. }) => catch_up.rehearsed(),
-            (Some(catch_up), CatchUpStep::Retry(retries), result) => match result {
-                Ending::Commits { .. } => {
-                    self.request.conclude(env, result)?;
-                    catch_up.retried(RetryResult::Finished(retries.len()));
+            CatchUpStep::End => {
+                if self.result.1.applied > 0 {
+                    self.history.check_reported(env, &self.request.messages)?;
                 }
-                Ending::Superseded => catch_up.retried(RetryResult::Finished(0)),
-                _ if retries.len() > 1 => catch_up.retried(RetryResult::Failed),
-                Ending::Fails(_) => {
-                    env.database.park(env.now, retries[0]);
-                    catch_up.retried(RetryResult::Failed);
-                }
-                _ => return self.request.conclude(env, result).map(Some),
-            },
-            (.., result) => return self.request.conclude(env, result).map(Some),
-        }
-        let step = self.next_step(&mut env.database);
-        self.begin(env, step);
+                return Ok(Some(self.result));
+            }
+        };
+        env.report.passes += u64::from(self.step == CatchUpStep::Run(RunMode::Pass));
+        self.catch_up = Some((catch_up, cursor));
         Ok(None)
     }
 
-    /// Returns the next step that calls the handler.
-    fn next_step(&mut self, database: &mut Database) -> CatchUpStep {
-        let Some(catch_up) = &mut self.catch_up else { return CatchUpStep::Run };
-        let rank = database.rank(self.request.messages[0]);
-        loop {
-            match catch_up.step() {
-                CatchUpStep::Overtake(id) => {
-                    database
-                        .letters
-                        .entry(id)
-                        .and_modify(|letter| letter.level = letter.level.max(rank.overtaken_level()));
-                }
-                // Another job has applied or overtaken it.
-                CatchUpStep::Retry(retries) if !database.rank(retries[0]).precedes(rank) => {}
-                step => return step,
+    fn message_result(
+        &mut self,
+        env: &mut Environment,
+        ending: Ending,
+        cursor: &mut Cursor,
+    ) -> MessageResult {
+        if ending == Ending::Rehearsed {
+            return MessageResult::Rehearsed;
+        }
+        self.result = self.job_result(env, &ending);
+        match ending {
+            Ending::Behind(_, found, retries) => {
+                *cursor = found;
+                MessageResult::Behind(cursor.page(retries, env.scenario.page))
             }
-            catch_up.retried(RetryResult::Finished(1));
+            Ending::Committed { applied: 1, .. } if self.job.messages == 1 => MessageResult::Applied,
+            _ => MessageResult::Other,
+        }
+    }
+
+    /// Records the end of a step with `count` retries. Returns `None` if that ends the job.
+    fn retry_result(
+        &mut self,
+        env: &mut Environment,
+        catch_up: &CatchUp,
+        count: usize,
+        ending: &Ending,
+    ) -> Option<RetryResult> {
+        let Some(first) = self.transaction.first_rank() else { return Some(RetryResult::Finished(count)) };
+        let cost = (!matches!(ending, Ending::Committed { .. })).then(|| RetryCost {
+            took: self.transaction.elapsed(env.now),
+            retry_after: env.scenario.retry_after.filter(|_| matches!(ending, Ending::Failed(_))),
+        });
+        let (budget, limit) = &mut env.recalls[self.request.worker as usize];
+        catch_up.charge(budget, Millis(env.now), first, cost);
+        if count == 1 && first.level > self.job.rank.level {
+            limit.recalled(env.now, cost);
+            env.report.recalls += 1;
+            env.report.recalls_applied += u64::from(cost.is_none());
+        }
+        if let Ending::Failed(_) = ending {
+            if count == 1 {
+                env.database.park(env.now, first.id);
+            }
+            self.rest_unit(env, first.id);
+        }
+        match ending {
+            Ending::Committed { .. } => Some(RetryResult::Finished(count)),
+            Ending::Rehearsed => Some(RetryResult::Rehearsed),
+            Ending::Superseded => Some(RetryResult::Finished(0)),
+            Ending::Failed(_) => Some(RetryResult::Failed(first)),
+            Ending::Busy | Ending::Behind(..) => (count > 1).then_some(RetryResult::Failed(first)),
+        }
+    }
+
+    /// Postpones a unit's retries after one has kept its live messages out for long, and failed.
+    fn rest_unit(&self, env: &mut Environment, failed: MessageId) {
+        if let Some(rest) = unit_rest(self.transaction.elapsed(env.now))
+            && self.transaction.is_exclusive()
+        {
+            env.database.rest_unit(&env.scenario, failed, env.now + rest.0);
+        }
+    }
+
+    fn job_result(&self, env: &mut Environment, ending: &Ending) -> JobResult {
+        let report = JobReport::default();
+        match *ending {
+            Ending::Committed { applied, blocked } => {
+                let handlers = Millis(applied as u64 * env.scenario.call_time);
+                (Outcome::Done, JobReport { handlers, applied, blocked, ..report })
+            }
+            Ending::Failed(index) => {
+                self.rest_unit(env, self.request.messages[0]);
+                // A dead letter gets one attempt.
+                let outcome = if self.request.is_held { Outcome::Rejected } else { Outcome::Failed };
+                let retry_after = env.scenario.retry_after;
+                (outcome, JobReport { in_handler: true, culprit: Some(index), retry_after, ..report })
+            }
+            Ending::Behind(index, ..) => waiting(index),
+            Ending::Busy | Ending::Rehearsed => waiting(0),
+            Ending::Superseded => (Outcome::Skipped, report),
         }
     }
 }
 
-impl Request {
-    /// Commits or rolls back, and returns what a scheduler is told.
-    fn conclude(&self, env: &mut Environment, result: Ending) -> Checked<(Outcome, JobReport)> {
-        let Environment { scenario, database, now, recovered } = env;
-        let report = JobReport::default();
-        Ok(match result {
-            Ending::Commits { calls, blocked, mut loaded } => {
-                for id in &calls {
-                    let letter = database.letters.remove(id);
-                    *recovered += u64::from(letter.is_some());
-                    database.handlers.save(
-                        scenario,
-                        *id,
-                        &mut loaded,
-                        letter.is_some_and(|letter| letter.level > 0),
-                    )?;
-                }
-                database.letters.extend(blocked.iter().map(|id| (*id, Letter::default())));
-                let handlers = Millis(calls.len() as u64 * scenario.call_time);
-                (
-                    Outcome::Done,
-                    JobReport { handlers, applied: calls.len(), blocked: blocked.len(), ..report },
-                )
-            }
-            Ending::Parks => {
-                database.park(*now, self.messages[0]);
-                (Outcome::Done, JobReport { parked: 1, scheduled: 1, ..report })
-            }
-            Ending::Fails(index) => {
-                // A dead letter gets one attempt.
-                let outcome = if self.is_held { Outcome::Rejected } else { Outcome::Failed };
-                (
-                    outcome,
-                    JobReport {
-                        in_handler: true,
-                        culprit: Some(index),
-                        retry_after: scenario.retry_after,
-                        ..report
-                    },
-                )
-            }
-            Ending::Behind(index, _) => {
-                (Outcome::Cancelled, JobReport { culprit: Some(index), is_behind_stored: true, ..report })
-            }
-            Ending::Superseded => (Outcome::Skipped, report),
-        })
-    }
+/// Returns the result of a job whose message with this index must wait.
+fn waiting(index: usize) -> JobResult {
+    (Outcome::Cancelled, JobReport { culprit: Some(index), is_behind_stored: true, ..JobReport::default() })
 }

@@ -9,16 +9,18 @@ use crate::random::Random;
 /// Traffic outlasts the last fault by more than the longest delay of a scheduled retry.
 const TRAFFIC_ENDS: u64 = 65_000;
 const FAULTS_END: u64 = 45_000;
+/// No job takes this long from one failure of a retry to the next.
+const LONGEST_PROOF: u64 = 10_000;
 
-/// A message's place in the traffic. It is also its offset, the id of its dead letter, and the value that it writes.
+/// A message's place in the traffic. It is also its offset and the id of its dead letter.
 pub(super) type MessageId = i64;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Message {
     pub(super) sent: u64,
     pub(super) key: u32,
-    /// Whether it fails until the repair, while others succeed.
-    is_bad: bool,
+    /// Until then it fails, while others succeed.
+    repaired: u64,
 }
 
 #[derive(Debug)]
@@ -28,6 +30,10 @@ pub(super) struct Scenario {
     pub(super) partitions: u32,
     pub(super) slots: usize,
     pub(super) batch: usize,
+    /// Whether the handler makes an external call, which cannot be rolled back.
+    pub(super) is_leased: bool,
+    /// How many retries one search returns.
+    pub(super) page: usize,
     pub(super) attempts: u32,
     /// Without one, an outage parks every message, as a bad migration does.
     pub(super) circuit_breaker: bool,
@@ -38,7 +44,6 @@ pub(super) struct Scenario {
     pub(super) kills: Vec<u64>,
     /// When every call fails. They are far apart, because a retry that fails on both sides of a success counts as bad.
     outages: [Range<u64>; 2],
-    repaired: u64,
     pub(super) messages: Vec<Message>,
 }
 
@@ -47,29 +52,41 @@ impl Scenario {
         let outages = [1_000, 33_000].map(|start| start..start + random.below(10_000));
         let mut kills: Vec<_> = (0..random.below(3)).map(|_| random.below(FAULTS_END)).collect();
         kills.sort_unstable_by(|one, other| other.cmp(one));
-        let bad_rate = random.pick(&[0, 30, 150]);
+        let bad_rate = random.pick(&[0, 30, 150, 300, 300]);
+        // Several messages share each of these causes.
+        let repairs =
+            [random.below(FAULTS_END), random.below(FAULTS_END), random.below(FAULTS_END), FAULTS_END];
         let mut messages = Vec::new();
         let mut sent = 0;
         while sent < TRAFFIC_ENDS {
             // Bursts form batches, and half of the traffic has key 0.
             sent += if random.chance(500) { 0 } else { random.below(1_600) };
             let key = if random.chance(500) { 0 } else { random.pick(&[1, 2, 3, 4, 5, 6]) };
-            messages.push(Message { sent, key, is_bad: random.chance(bad_rate) });
+            // Others have a brief cause of their own, so that healthy retries wait behind overtaken ones.
+            let brief = FAULTS_END.min(sent + random.below(4_000));
+            let repaired = if random.chance(400) { brief } else { random.pick(&repairs) };
+            // A repair just before an outage would also put a success between two failures.
+            let mut starts = outages.iter().map(|outage| outage.start);
+            let next = starts.find(|start| (repaired..repaired + LONGEST_PROOF).contains(start));
+            let repaired = if random.chance(bad_rate) { next.unwrap_or(repaired) } else { 0 };
+            messages.push(Message { sent, key, repaired });
         }
+        let is_leased = random.chance(200);
         Self {
-            order: random.pick(&[Order::Partition, Order::Partition, Order::Key]),
+            order: random.pick(&[Order::Partition, Order::Partition, Order::Partition, Order::Key]),
             workers: random.pick(&[1, 2, 3]),
             partitions: random.pick(&[1, 2, 3]),
             slots: random.pick(&[1, 2, 8]),
-            batch: random.pick(&[1, 4, 100]),
+            batch: if is_leased { 1 } else { random.pick(&[1, 4, 100]) },
+            is_leased,
+            page: random.pick(&[1, 3, 256]),
             attempts: random.pick(&[1, 2, 5]),
             circuit_breaker: random.chance(400),
             retry_after: random.chance(300).then_some(Millis(1_500)),
             call_time: random.pick(&[1, 20, 150]),
-            failure_time: random.pick(&[1, 50, 700]),
+            failure_time: random.pick(&[1, 50, 300, 700, 1_100]),
             kills,
             outages,
-            repaired: random.pick(&[20_000, FAULTS_END]),
             messages,
         }
     }
@@ -92,7 +109,7 @@ impl Scenario {
     }
 
     pub(super) fn fails(&self, now: u64, id: MessageId) -> bool {
-        let is_bad = now < self.repaired && self.message(id).is_some_and(|message| message.is_bad);
+        let is_bad = self.message(id).is_some_and(|message| now < message.repaired);
         is_bad || self.outages.iter().any(|outage| outage.contains(&now))
     }
 }

@@ -211,6 +211,7 @@ impl Worker {
                         id: job.id,
                         is_held: false,
                         task: job.task,
+                        attempt: job.attempt,
                         messages,
                     });
                 }
@@ -249,6 +250,7 @@ impl Worker {
                         id: job.id,
                         is_held: true,
                         task,
+                        attempt: job.attempt,
                         messages,
                     });
                 }

@@ -6,7 +6,7 @@ use super::scenario::Scenario;
 use super::worker::Worker;
 use crate::check::{Checked, ensure};
 use crate::random::Random;
-use crate::report::Invariant;
+use crate::report::{Invariant, Report};
 
 /// Separates this simulation's random numbers from those of the others.
 const STREAM: u64 = 0x7265_636f_7665;
@@ -22,7 +22,7 @@ pub(crate) struct RecoveryWorld {
     /// The running jobs, in the order in which their transactions asked for locks.
     runs: Vec<Run>,
     trace: bool,
-    pub(crate) steps: u64,
+    steps: u64,
 }
 
 impl RecoveryWorld {
@@ -34,15 +34,15 @@ impl RecoveryWorld {
         }
         let mut database = Database::default();
         database.handlers.unapplied.extend((0..).take(scenario.messages.len()));
-        let mut env = Environment { scenario, database, now: 0, recovered: 0 };
+        let recalls = vec![Default::default(); scenario.workers as usize];
+        let mut env = Environment { scenario, database, now: 0, recalls, report: Report::default() };
         let workers =
             (0..env.scenario.workers).map(|number| Worker::new(&mut env, number, random.next())).collect();
         Self { env, random, workers, runs: Vec::new(), trace, steps: 0 }
     }
 
-    /// Returns how many dead letters were applied.
-    pub(crate) fn recovered(&self) -> u64 {
-        self.env.recovered
+    pub(crate) fn report(&self) -> Report {
+        Report { recovery_steps: self.steps, ..self.env.report }
     }
 
     pub(crate) fn run(&mut self) -> Checked {
@@ -57,7 +57,7 @@ impl RecoveryWorld {
             self.runs.extend(started.map(|request| Run::new(&self.env, request)));
             for index in 0..self.runs.len() {
                 let (earlier, rest) = self.runs.split_at_mut(index);
-                rest[0].try_lock(&mut self.env, earlier);
+                rest[0].try_lock(&mut self.env, earlier)?;
             }
         }
         Ok(())
@@ -73,7 +73,7 @@ impl RecoveryWorld {
             .min();
         let times = runs
             .iter()
-            .map(|run| run.ends)
+            .map(|run| run.transaction.ends)
             .chain(wakeup.map(|(at, _)| at))
             .chain(env.scenario.kills.last().copied());
         env.now = env.now.max(times.min().unwrap_or(TIME_LIMIT));
@@ -81,8 +81,9 @@ impl RecoveryWorld {
             let number = random.pick(&[0, env.scenario.workers - 1]);
             runs.retain(|run| run.request.worker != number);
             env.database.abandon(env.now, number);
+            env.recalls[number as usize] = Default::default();
             workers[number as usize] = Worker::new(env, number, random.next());
-        } else if let Some(index) = runs.iter().position(|run| run.ends <= env.now) {
+        } else if let Some(index) = runs.iter().position(|run| run.transaction.ends <= env.now) {
             let mut run = runs.remove(index);
             if *trace {
                 println!("{} {run:?}", env.now);

@@ -5,7 +5,7 @@ use futures_util::FutureExt as _;
 use super::Executor;
 use crate::apply::call::cancelled;
 use crate::apply::context::CallPhase;
-use crate::apply::{Task, Tenure, rescued, units};
+use crate::apply::{Task, rescued, units};
 use crate::failure::Failure;
 use crate::store::claim::{Claim, UnitWait};
 use crate::store::consumers::ConsumerId;
@@ -78,11 +78,7 @@ impl<DB: Store> Executor<'_, DB> {
             self.monitor.report.has_old_snapshot = true;
             return Err(self.must_wait(0));
         }
-        let job = self.context.job;
-        // The runner has already put these in order.
-        let is_catching_up = matches!(job.task, Task::Rehearse)
-            || job.held().is_some_and(|held| held.tenure == Tenure::Preceding);
-        if !is_catching_up
+        if self.context.job.run_mode().waits_for_retries()
             && let Some((index, retries)) =
                 units.first_behind::<DB>(inbox.transaction().connection(), consumer, runs).await?
         {
