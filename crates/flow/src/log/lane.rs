@@ -213,6 +213,7 @@ impl Lane {
         bytes: impl Fn(Offset) -> usize,
         mut limits: JobLimits,
     ) -> Option<LaneJob> {
+        debug_assert!(self.queues_match_watermark(), "a record is lost or queued twice: {self:?}");
         for number in joined {
             limits.records = limits.records.min(self.sub_lane(*number)?.batcher.limit());
         }
@@ -239,6 +240,12 @@ impl Lane {
         LaneJob { batch, watermark, acknowledged: self.acknowledged, ahead }
     }
 
+    /// Returns whether the lane queues as many records as its watermark waits for.
+    fn queues_match_watermark(&self) -> bool {
+        let queued: usize = self.sub_lanes.iter().map(|sub_lane| sub_lane.queue.len()).sum();
+        queued + self.unassigned.len() == self.watermark.unfinished().len()
+    }
+
     /// Returns the out-of-order offsets that the progress row must cover, even if the watermark has since passed them.
     /// A record must not be applied if the database lost an earlier one with the same Kafka key.
     fn relied(&self) -> Offsets {
@@ -256,6 +263,7 @@ impl Lane {
         for &offset in offsets {
             self.restarts.crashed.take_if(|crashed| crashed.offset == offset);
             let gap = self.watermark.finished(offset);
+            debug_assert!(gap.is_some(), "{offset:?} finished twice");
             if acknowledged.is_some_and(|next| offset.0 >= next.0) {
                 self.ahead.insert(gap.unwrap_or(offset), offset.next());
             }
@@ -272,6 +280,10 @@ impl Lane {
             }
         }
         if let Some(next) = acknowledged {
+            debug_assert!(
+                Some(next) <= self.watermark.next(),
+                "{next:?} passes an unfinished record: {self:?}"
+            );
             self.acknowledge(next);
         }
     }

@@ -199,6 +199,7 @@ impl SubLane {
 
     /// Lets another sub-lane's job run its first records.
     pub(crate) fn join(&mut self, job: JobId) {
+        debug_assert_eq!(self.state, State::Ready, "only a ready sub-lane joins a job");
         self.state = State::Running(job);
     }
 
@@ -209,6 +210,7 @@ impl SubLane {
     }
 
     pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedJob) {
+        debug_assert!(self.running().is_some(), "{offsets:?} finished without a job: {self:?}");
         self.batcher.committed(offsets, committed);
         for offset in offsets {
             self.queue.remove(offset);
@@ -220,6 +222,7 @@ impl SubLane {
     }
 
     pub(crate) fn failed(&mut self, now: Millis, offsets: &[Offset], outcome: Outcome, report: JobReport) {
+        debug_assert!(self.running().is_some(), "{offsets:?} failed without a job: {self:?}");
         self.state = State::Idle;
         self.failing_since.get_or_insert(now);
         self.batcher.failed(offsets, outcome, report);

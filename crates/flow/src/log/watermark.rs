@@ -25,6 +25,7 @@ impl Watermark {
     }
 
     pub(crate) fn fetched(&mut self, offset: Offset) {
+        debug_assert!(!self.has_passed(offset), "{offset:?} would move the watermark back: {self:?}");
         let gap = self.fetch_position.map_or(offset, |fetch_position| offset.min(Offset(fetch_position.0)));
         self.unfinished.insert(offset, gap);
         self.reached(offset.next());
@@ -46,7 +47,7 @@ impl Watermark {
     }
 
     /// Returns the unfinished offsets in ascending order.
-    pub(crate) fn unfinished(&self) -> impl Iterator<Item = Offset> {
+    pub(crate) fn unfinished(&self) -> impl ExactSizeIterator<Item = Offset> {
         self.unfinished.keys().copied()
     }
 
@@ -57,6 +58,7 @@ impl Watermark {
 
     /// Returns what [`Self::next`] will be once `taken` is finished. `taken` must be sorted and not empty.
     pub(crate) fn next_without(&self, taken: &[Offset]) -> NextOffset {
+        debug_assert!(!taken.is_empty() && taken.is_sorted(), "a job has the offsets {taken:?}");
         let other = self.unfinished().find(|offset| taken.binary_search(offset).is_err());
         self.lowest(other).unwrap_or_else(|| NextOffset(taken.first().map_or(0, |first| first.0)))
     }
