@@ -45,7 +45,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     };
     for violation in violations.iter().take(SHOWN) {
         eprintln!("{violation}");
-        eprintln!("    replay: cargo run --release --bin lab -- sim --seed {}", violation.seed);
+        eprintln!("    replay: cargo run --profile simulation --bin lab -- sim --seed {}", violation.seed);
     }
     let failed_seeds = violations.iter().take(SHOWN).map(|violation| violation.seed).collect();
     let seconds = started.elapsed().as_secs_f64();

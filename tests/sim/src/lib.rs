@@ -34,6 +34,9 @@ mod state;
 mod topics;
 mod world;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use self::check::Checked;
 use self::queue::QueueWorld;
 use self::recovery::RecoveryWorld;
 pub use self::report::{Invariant, Report, Violation};
@@ -46,12 +49,9 @@ const REGRESSIONS: &str = include_str!("regressions.txt");
 pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
     let (mut world, mut queue) = (World::new(seed, trace), QueueWorld::new(seed, trace));
     let mut recovery = RecoveryWorld::new(seed, trace);
-    let result = world
-        .run()
-        .and_then(|()| queue.run().map_err(|(invariant, details)| (invariant, format!("queue: {details}"))))
-        .and_then(|()| {
-            recovery.run().map_err(|(invariant, details)| (invariant, format!("recovery: {details}")))
-        });
+    let result = checked("", || world.run())
+        .and_then(|()| checked("queue: ", || queue.run()))
+        .and_then(|()| checked("recovery: ", || recovery.run()));
     let mut report = Report { queue_steps: queue.steps, ..world.report };
     report += recovery.report();
     let violation = result.err().map(|(invariant, details)| {
@@ -66,6 +66,15 @@ pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
         }
     });
     (report, violation)
+}
+
+/// Runs one world. A failed assertion is a violation too, so that it is reported with its seed.
+fn checked(prefix: &str, run: impl FnOnce() -> Checked) -> Checked {
+    let result = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+        Err((Invariant::Assertion, text.unwrap_or("a panic").to_owned()))
+    });
+    result.map_err(|(invariant, details)| (invariant, format!("{prefix}{details}")))
 }
 
 /// Returns the seeds in `regressions.txt`, each with the mutant that reintroduces its bug.
@@ -87,9 +96,18 @@ mod tests {
         for seed in regressions().map(|(seed, _)| seed).chain(0..20) {
             let (_, violation) = run(seed, false);
             if let Some(violation) = violation {
-                panic!("{violation}; replay: cargo run --release --bin lab -- sim --seed {seed}");
+                panic!("{violation}; replay: cargo run --profile simulation --bin lab -- sim --seed {seed}");
             }
         }
+    }
+
+    #[test]
+    fn a_failed_debug_assertion_is_a_violation() {
+        let result = checked("world: ", || {
+            debug_assert!(REGRESSIONS.is_empty(), "it failed");
+            Ok(())
+        });
+        assert_eq!(result, Err((Invariant::Assertion, "world: it failed".into())));
     }
 
     #[test]

@@ -171,6 +171,8 @@ pub enum Invariant {
     NoneOverlapped,
     /// A key's retries apply in order and before its later messages, unless they keep failing while those succeed.
     NoneStale,
+    /// No state machine panics or fails one of its debug assertions.
+    Assertion,
 }
 
 impl fmt::Display for Violation {

@@ -41,6 +41,9 @@ impl Search {
 
 /// Runs the regression seeds, then the remaining seeds below `seeds`.
 pub fn run_all(seeds: u64) -> (Report, Vec<Violation>) {
+    if !cfg!(debug_assertions) {
+        eprintln!("warning: this build skips the assertions in handstamp-flow; use `--profile simulation`");
+    }
     let kept: BTreeSet<u64> = crate::regressions().map(|(seed, _)| seed).collect();
     let others = (0..seeds).filter(|seed| !kept.contains(seed));
     let queue: Vec<_> = kept.iter().copied().chain(others).collect();
