@@ -52,7 +52,8 @@ pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
     let result = checked("", || world.run())
         .and_then(|()| checked("queue: ", || queue.run()))
         .and_then(|()| checked("recovery: ", || recovery.run()));
-    let mut report = Report { queue_steps: queue.steps, ..world.report };
+    let mut report = world.report;
+    report += queue.report();
     report += recovery.report();
     let violation = result.err().map(|(invariant, details)| {
         report.violations = 1;
@@ -99,6 +100,22 @@ mod tests {
                 panic!("{violation}; replay: cargo run --profile simulation --bin lab -- sim --seed {seed}");
             }
         }
+    }
+
+    /// A mutant that only a lucky seed catches escapes at the next change to a model.
+    #[test]
+    fn two_hundred_seeds_reach_the_rare_paths() {
+        let mut report = Report::default();
+        for seed in 0..200 {
+            let (mut queue, mut recovery) = (QueueWorld::new(seed, false), RecoveryWorld::new(seed, false));
+            assert_eq!(queue.run().and_then(|()| recovery.run()), Ok(()), "seed {seed}");
+            report += queue.report();
+            report += recovery.report();
+        }
+        let Report { holds_lost, retries_overtaken, recalls_applied, passes, witnesses_finished, .. } =
+            report;
+        let counts = [holds_lost, retries_overtaken, recalls_applied, passes, witnesses_finished];
+        assert!(counts.iter().all(|count| *count >= 3), "{report:?}");
     }
 
     #[test]

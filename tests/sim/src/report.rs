@@ -54,6 +54,8 @@ pub struct Report {
     pub postponed: u64,
     /// Steps of the queue simulation. The events above are those of the Kafka simulation.
     pub queue_steps: u64,
+    /// The waiting deliveries that its workers dropped, because their holds had expired.
+    pub holds_lost: u64,
     /// Steps of the simulation of retries beside live traffic.
     pub recovery_steps: u64,
     /// The dead letters that it applied.
@@ -116,6 +118,7 @@ impl AddAssign for Report {
         self.turns += other.turns;
         self.postponed += other.postponed;
         self.queue_steps += other.queue_steps;
+        self.holds_lost += other.holds_lost;
         self.recovery_steps += other.recovery_steps;
         self.recovered += other.recovered;
         self.retries_overtaken += other.retries_overtaken;

@@ -114,6 +114,14 @@ impl Broker {
         self.extend(now, receipt, delay);
     }
 
+    /// Ends every hold. A worker learns of that when it next extends or acknowledges.
+    pub(super) fn expire_holds(&mut self) {
+        for slot in self.slots.iter_mut().filter(|slot| slot.holder.is_some()) {
+            slot.hidden_until = 0;
+        }
+        self.has_changed = true;
+    }
+
     /// Returns a process's messages, unless they stay hidden until their hold ends.
     pub(super) fn disconnect(&mut self, scenario: &Scenario, process: u64) {
         for slot in self.slots.iter_mut().filter(|slot| slot.holder == Some(process)) {

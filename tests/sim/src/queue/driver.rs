@@ -27,6 +27,7 @@ pub(super) struct Environment {
     pub(super) broker: Broker,
     pub(super) rows: Vec<Row>,
     pub(super) trace: bool,
+    pub(super) holds_lost: u64,
 }
 
 impl Environment {
@@ -240,7 +241,10 @@ impl Driver {
                     self.forget(ticket);
                 }
             }
-            QueueAction::Forget(ticket) => self.forget(ticket),
+            QueueAction::Forget(ticket) => {
+                env.holds_lost += 1;
+                self.forget(ticket);
+            }
             QueueAction::Close(tickets) => {
                 ensure(self.receive.is_none(), Invariant::DriverContract, || {
                     "closed during a receive".into()

@@ -19,7 +19,7 @@ pub(super) enum Faults {
     CrashingMessages,
     /// A supervisor keeps killing workers whose handler fails.
     RestartLoop,
-    /// Includes kills, disconnects and failing writes, which together can defeat a low delivery limit.
+    /// Includes kills, disconnects, lost holds and failing writes, which together can defeat a low delivery limit.
     All,
 }
 

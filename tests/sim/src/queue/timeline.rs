@@ -26,6 +26,8 @@ pub(super) enum Occurrence {
     Publish,
     /// A kill, shutdown or disconnect of any worker.
     Fault,
+    /// The broker loses all holds, as in a failover, while the connections stay open.
+    HoldsLost,
     Process(u64, Input),
 }
 

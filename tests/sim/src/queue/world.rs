@@ -9,7 +9,7 @@ use super::scenario::{Faults, SAFE_LIMIT, Scenario};
 use super::timeline::{Input, Occurrence, Timeline};
 use crate::check::{Checked, ensure};
 use crate::random::Random;
-use crate::report::Invariant;
+use crate::report::{Invariant, Report};
 
 /// Separates this simulation's random numbers from those of the Kafka simulation.
 const STREAM: u64 = 0x7175_6575_6573;
@@ -21,7 +21,7 @@ const MAX_STEPS_PER_SECOND: u64 = 2_000;
 pub(crate) struct QueueWorld {
     env: Environment,
     drivers: Vec<Driver>,
-    pub(crate) steps: u64,
+    steps: u64,
     /// The current second, and the step with which it began.
     second: (u64, u64),
 }
@@ -43,10 +43,20 @@ impl QueueWorld {
             let before = random.pick(&[2_000, scenario.quiet_from]);
             time.after(random.below(before), Occurrence::Fault);
         }
+        // Failed extensions alone almost never outlast a hold.
+        let loses_holds = scenario.faults == Faults::All && scenario.limits.hold.is_some();
+        for _ in 0..if loses_holds { random.below(4) } else { 0 } {
+            let before = random.pick(&[2_000, scenario.quiet_from]);
+            time.after(random.below(before), Occurrence::HoldsLost);
+        }
         let messages = scenario.messages.len();
         let (broker, rows) = (Broker::new(messages), vec![Row::default(); messages]);
-        let env = Environment { scenario, random, time, broker, rows, trace };
+        let env = Environment { scenario, random, time, broker, rows, trace, holds_lost: 0 };
         Self { env, drivers: Vec::new(), steps: 0, second: (0, 0) }
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        Report { queue_steps: self.steps, holds_lost: self.env.holds_lost, ..Report::default() }
     }
 
     pub(crate) fn run(&mut self) -> Checked {
@@ -96,6 +106,7 @@ impl QueueWorld {
                 }
             }
             Occurrence::Publish => env.broker.has_changed = true,
+            Occurrence::HoldsLost => env.broker.expire_holds(),
             Occurrence::Fault if !drivers.is_empty() => {
                 let input = match env.random.below(3) {
                     0 => Input::Kill,
