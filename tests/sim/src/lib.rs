@@ -23,6 +23,7 @@ mod kafka;
 mod knobs;
 mod locks;
 mod moves;
+pub mod mutants;
 mod oracle;
 mod process;
 mod queue;

@@ -1,10 +1,24 @@
-//! `first-violation SEEDS [MUTANT]` prints a [`Search`] as JSON. `lab mutants` rebuilds it for each patch.
+//! Checks the mutants without building the lab.
+//!
+//! `mutants` rebuilds this binary for each patch, and runs `search`, which prints a [`Search`] as JSON.
 
+use anyhow::{Result, bail};
+use handstamp_sim::mutants;
 use handstamp_sim::seeds::Search;
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut arguments = std::env::args().skip(1);
-    let seeds = arguments.next().ok_or("usage: first-violation SEEDS [MUTANT]")?.parse()?;
-    println!("{}", serde_json::to_string(&Search::run(seeds, &arguments.next().unwrap_or_default()))?);
-    Ok(())
+fn main() -> Result<()> {
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    match &arguments[..] {
+        [command, seeds, names @ ..] if command == "mutants" => {
+            let summary = mutants::run(names, seeds.parse()?, None)?;
+            println!("{summary}");
+            summary.check()
+        }
+        [command, seeds, name @ ..] if command == "search" && name.len() <= 1 => {
+            let search = Search::run(seeds.parse()?, name.first().map_or("", String::as_str));
+            println!("{}", serde_json::to_string(&search)?);
+            Ok(())
+        }
+        _ => bail!("usage: handstamp-sim mutants SEEDS [MUTANT...] | search SEEDS [MUTANT]"),
+    }
 }
