@@ -23,6 +23,7 @@ mod kafka;
 mod knobs;
 mod locks;
 mod moves;
+pub mod mutants;
 mod oracle;
 mod process;
 mod queue;
@@ -34,6 +35,9 @@ mod state;
 mod topics;
 mod world;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use self::check::Checked;
 use self::queue::QueueWorld;
 use self::recovery::RecoveryWorld;
 pub use self::report::{Invariant, Report, Violation};
@@ -46,18 +50,12 @@ const REGRESSIONS: &str = include_str!("regressions.txt");
 pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
     let (mut world, mut queue) = (World::new(seed, trace), QueueWorld::new(seed, trace));
     let mut recovery = RecoveryWorld::new(seed, trace);
-    let result = world
-        .run()
-        .and_then(|()| queue.run().map_err(|(invariant, details)| (invariant, format!("queue: {details}"))))
-        .and_then(|()| {
-            recovery.run().map_err(|(invariant, details)| (invariant, format!("recovery: {details}")))
-        });
-    let mut report = Report {
-        queue_steps: queue.steps,
-        recovery_steps: recovery.steps,
-        recovered: recovery.recovered(),
-        ..world.report
-    };
+    let result = checked("", || world.run())
+        .and_then(|()| checked("queue: ", || queue.run()))
+        .and_then(|()| checked("recovery: ", || recovery.run()));
+    let mut report = world.report;
+    report += queue.report();
+    report += recovery.report();
     let violation = result.err().map(|(invariant, details)| {
         report.violations = 1;
         report.overlapped = u64::from(invariant == Invariant::NoneOverlapped);
@@ -70,6 +68,15 @@ pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
         }
     });
     (report, violation)
+}
+
+/// Runs one world. A failed assertion is a violation too, so that it is reported with its seed.
+fn checked(prefix: &str, run: impl FnOnce() -> Checked) -> Checked {
+    let result = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+        Err((Invariant::Assertion, text.unwrap_or("a panic").to_owned()))
+    });
+    result.map_err(|(invariant, details)| (invariant, format!("{prefix}{details}")))
 }
 
 /// Returns the seeds in `regressions.txt`, each with the mutant that reintroduces its bug.
@@ -91,9 +98,34 @@ mod tests {
         for seed in regressions().map(|(seed, _)| seed).chain(0..20) {
             let (_, violation) = run(seed, false);
             if let Some(violation) = violation {
-                panic!("{violation}; replay: cargo run --release --bin lab -- sim --seed {seed}");
+                panic!("{violation}; replay: cargo run --profile simulation --bin lab -- sim --seed {seed}");
             }
         }
+    }
+
+    /// A mutant that only a lucky seed catches escapes at the next change to a model.
+    #[test]
+    fn two_hundred_seeds_reach_the_rare_paths() {
+        let mut report = Report::default();
+        for seed in 0..200 {
+            let (mut queue, mut recovery) = (QueueWorld::new(seed, false), RecoveryWorld::new(seed, false));
+            assert_eq!(queue.run().and_then(|()| recovery.run()), Ok(()), "seed {seed}");
+            report += queue.report();
+            report += recovery.report();
+        }
+        let Report { holds_lost, retries_overtaken, recalls_applied, passes, witnesses_finished, .. } =
+            report;
+        let counts = [holds_lost, retries_overtaken, recalls_applied, passes, witnesses_finished];
+        assert!(counts.iter().all(|count| *count >= 3), "{report:?}");
+    }
+
+    #[test]
+    fn a_failed_debug_assertion_is_a_violation() {
+        let result = checked("world: ", || {
+            debug_assert!(REGRESSIONS.is_empty(), "it failed");
+            Ok(())
+        });
+        assert_eq!(result, Err((Invariant::Assertion, "world: it failed".into())));
     }
 
     #[test]
