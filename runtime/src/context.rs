@@ -11,7 +11,7 @@ use crate::error::WorkerError;
 use crate::job::JobResources;
 use crate::notice::Observers;
 use handstamp_flow::Millis;
-use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::failure::{CancelCause, Failure};
 use handstamp_inbox::store::{SharedConnection, Store};
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
@@ -111,6 +111,6 @@ pub(crate) async fn until_abandoned<T>(
     };
     tokio::select! {
         result = work => result,
-        () = abandoned => Err(Failure::new(FailureKind::Cancelled, "the worker is shutting down")),
+        () = abandoned => Err(Failure::cancelled(CancelCause::Interrupted, "the worker is shutting down")),
     }
 }

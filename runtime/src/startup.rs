@@ -90,6 +90,9 @@ pub(crate) async fn register<DB: Store>(
         check_pending(pool, consumer, id).await?;
         consumer.learn_retention(retention::record(pool, id).await?.as_ref());
         retention::declare_option(pool, id, options.retention).await?;
+        if let Some(schedule) = options.retry_schedule() {
+            handstamp_inbox::store::transitions::resume_retries(pool, id, schedule.window.into()).await?;
+        }
         consumers::declare_job_order(pool, id, consumer.spec().options.order).await?;
         if options.by_day && options.retention.is_some() {
             days::prepare(pool, id).await?;

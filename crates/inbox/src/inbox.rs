@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use self::id_seed::IdSeed;
-use crate::failure::{Class, Condition, Failure, FailureKind, LockConflict, describe};
+use crate::failure::{CancelCause, Class, Condition, Failure, FailureKind, LockConflict, describe};
 use crate::follow_up::RecordedStep;
 use crate::request::Identity;
 use crate::store::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
@@ -71,8 +71,6 @@ pub struct Inbox<DB: Store> {
     pub(crate) reply: Option<crate::request::Reply>,
     /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
     pub(crate) was_denied: bool,
-    /// The transaction-scoped state that the guard refused.
-    pub(crate) left_state: Option<&'static str>,
 }
 
 impl<DB: Store> Inbox<DB> {
@@ -119,7 +117,6 @@ impl<DB: Store> Inbox<DB> {
             request: Identity::default(),
             reply: None,
             was_denied: false,
-            left_state: None,
         })
     }
 
@@ -263,7 +260,7 @@ impl<DB: Store> Inbox<DB> {
             return Ok(());
         }
         let text = "the lease expired and another process took over the call; this attempt was rolled back";
-        Err(Failure::new(FailureKind::Cancelled, text))
+        Err(Failure::cancelled(CancelCause::CallElsewhere, text))
     }
 
     /// Runs the recorded statements, then writes the recorded events. `before` holds the statements if
@@ -358,9 +355,6 @@ impl<DB: Store> Inbox<DB> {
         }
         let (connection, mark) = self.transaction.parts();
         let broken = DB::diagnose(connection, mark, guard).timed::<DB>("diagnosing a guard failure").await?;
-        if let GuardFailure::LeftState(state) = broken {
-            self.left_state = Some(state);
-        }
         Err(self.broken(broken))
     }
 
@@ -443,9 +437,10 @@ impl<DB: Store> Inbox<DB> {
                 );
                 Failure::new(FailureKind::TransactionEnded, text)
             }
-            GuardFailure::LeftState(state) => {
-                Failure::new(FailureKind::Cancelled, format!("the handler changed {state} in a batch"))
-            }
+            GuardFailure::LeftState(state) => Failure::cancelled(
+                CancelCause::LeftState(state),
+                format!("the handler changed {state} in a batch"),
+            ),
             GuardFailure::WentBack { stored, acknowledged } => {
                 let text = format!(
                     "the database lost commits in a restore or failover: the progress of `{consumer}` is \

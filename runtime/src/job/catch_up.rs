@@ -7,6 +7,7 @@ use super::{JobRequest, JobResult, JobRunner};
 use handstamp_flow::Millis;
 use handstamp_flow::held::{CatchUp, CatchUpJob, CatchUpStep, MessageResult, RetryPage, RunMode};
 use handstamp_inbox::apply::{Disposition, Job, JobFailure, Task};
+use handstamp_inbox::failure::CancelCause;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::retries::{self, EarlierRetries, RetryCursor};
 
@@ -49,7 +50,9 @@ impl<DB: Store> JobRunner<DB> {
                     catch_up.retried(now(), retried);
                 }
                 CatchUpStep::Run(mode) => match self.attempt_as(request, mode).await {
-                    Err(failed) if failed.sharing.was_rehearsed => catch_up.ran(MessageResult::Rehearsed),
+                    Err(failed) if failed.failure.cancel_cause() == Some(CancelCause::Rehearsed) => {
+                        catch_up.ran(MessageResult::Rehearsed)
+                    }
                     mut ended => {
                         catch_up.ran(match &mut ended {
                             Err(failed) if !failed.earlier_retries.is_empty() => {

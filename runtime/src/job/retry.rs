@@ -6,7 +6,7 @@ use handstamp_core::source::async_trait;
 use handstamp_flow::held::{CatchUp, RetryCost, RetryResult};
 use handstamp_flow::{Coordination, MAX_CRASHES};
 use handstamp_inbox::apply::{JobFailure, Task, Tenure};
-use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
+use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason, report};
 use handstamp_inbox::store::{Store, queues, retries};
 
 impl<DB: Store> JobRunner<DB> {
@@ -49,7 +49,7 @@ impl<DB: Store> JobRunner<DB> {
         self.consumer.update_recalls(|budget, now| catch_up.charge(budget, now, rank, cost));
         match self.record_retry(request, ids, &messages, &job, result).await {
             Err(failed)
-                if failed.failure.kind() == FailureKind::Cancelled && !failed.sharing.is_behind_stored =>
+                if failed.failure.kind() == FailureKind::Cancelled && !failed.failure.is_behind_held() =>
             {
                 catch_up.cancelled(rank).ok_or(failed)
             }
@@ -92,8 +92,8 @@ impl<DB: Store> JobRunner<DB> {
             // A retry that keeps hitting a lock, or lacks its schema, must not stop its unit.
             (FailureKind::Environment, _) if failed.in_handler => Ok(failure),
             _ if failed.failure.is_registry_outage() => Ok(failure),
-            _ if failed.sharing.was_rehearsed => Ok(RetryResult::Rehearsed),
-            _ if failed.sharing.is_behind_stored => Err(failed),
+            _ if failed.failure.cancel_cause() == Some(CancelCause::Rehearsed) => Ok(RetryResult::Rehearsed),
+            _ if failed.failure.is_behind_held() => Err(failed),
             _ => Err(JobFailure::elsewhere(failed.failure)),
         }
     }

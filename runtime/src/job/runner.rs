@@ -13,7 +13,7 @@ use crate::context::{WorkerContext, stopped, until_abandoned};
 use handstamp_core::message::Message;
 use handstamp_core::source::async_trait;
 use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Task};
-use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::failure::{CancelCause, Failure, FailureKind};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::{Connections, Store};
 
@@ -100,7 +100,7 @@ impl<DB: Store> JobRunner<DB> {
             biased;
             admitted = admission => admitted,
             () = stopped(request.cancel.clone()) => {
-                return Err(JobFailure::elsewhere(Failure::new(FailureKind::Cancelled, "cancelled before it began")));
+                return Err(JobFailure::elsewhere(Failure::cancelled(CancelCause::Interrupted, "cancelled before it began")));
             }
         };
         let job = async {

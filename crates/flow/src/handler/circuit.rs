@@ -5,7 +5,7 @@ use crate::{Millis, OrderKey};
 
 /// The breaker opens at this score.
 /// One bad message scores at most two, so it never opens the breaker.
-const OPEN_AT: usize = 5;
+pub(crate) const OPEN_AT: usize = 5;
 const MAX_SCORE: usize = 2 * OPEN_AT;
 /// A failure after this long without one starts from a score of zero.
 const QUIET: Millis = Millis(300_000);
@@ -52,6 +52,10 @@ pub(crate) struct Probes {
 impl Probes {
     pub(crate) fn new(now: Millis) -> Self {
         Self { next: now + FIRST_PROBE_DELAY, delay: FIRST_PROBE_DELAY }
+    }
+
+    pub(crate) fn restart(&mut self, now: Millis) {
+        *self = Self { next: self.next.min(now + FIRST_PROBE_DELAY), ..Self::new(now) };
     }
 
     pub(crate) fn started(&mut self, now: Millis) {
@@ -105,12 +109,12 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
 
     /// Records that messages were applied, on a retry or at once. Returns whether that closes the breaker.
     pub fn succeeded(&mut self, now: Millis, messages: usize, on_retry: bool) -> bool {
-        // Each success takes back a key's point, so the key may earn it again.
-        self.failed_keys = RecentKeys::default();
         if let Some(open) = &mut self.open {
             open.succeeding_until = now + BLOCKING;
         }
         self.score = if on_retry { 0 } else { self.score.saturating_sub(messages) };
+        // A key whose point is taken back may earn it again.
+        self.failed_keys.truncate(self.score);
         self.score < OPEN_AT && self.open.take().is_some()
     }
 

@@ -21,6 +21,15 @@ impl RecentKeys {
         is_new
     }
 
+    /// Forgets all but the latest keys.
+    pub(crate) fn truncate(&mut self, count: usize) {
+        self.0.truncate(count);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn contains(&self, key: OrderKey) -> bool {
         self.0.contains(&key)
     }

@@ -1,6 +1,7 @@
 //! Decides how held messages, which wait in the database, run beside live ones.
 
 mod catch_up;
+mod failing_keys;
 mod pace;
 mod rank;
 mod recall;
@@ -14,7 +15,7 @@ pub(crate) use pace::local_rest;
 pub use pace::{LeasePace, unit_rest};
 pub use rank::Rank;
 pub use recall::{RecallBudget, RetryCost, RunMode};
-pub use search::{HeldSearch, Page, Scan};
+pub use search::{HeldEvent, HeldSearch, Page, Scan};
 pub use state::{HeldColumns, HeldState};
 pub use turns::{DuePosition, Turn, TurnKey, TurnResult};
 pub use unit::{Route, UnitAccess, UnitLocks};

@@ -146,8 +146,7 @@ impl LeasePace {
     }
 
     /// Records a committed job of this many messages, some of which were `retries`.
-    pub fn succeeded(&mut self, now: Millis, messages: usize, retries: usize, took: Millis) {
-        self.probes = self.probes.map(|_| Probes::new(now));
+    pub fn succeeded(&mut self, messages: usize, retries: usize, took: Millis) {
         self.suspects = self.suspects.saturating_sub(messages);
         let fitting = messages as u64 * READ_AHEAD.0 / took.0.max(1);
         self.read_ahead = usize::try_from(fitting).unwrap_or(usize::MAX).min(self.max_messages);
@@ -155,6 +154,13 @@ impl LeasePace {
         if retries > 0 {
             self.window = (self.window + retries).min(self.max_messages / 2);
             self.is_failing = false;
+        }
+    }
+
+    /// Records that the handler applied a message, so an outage may have ended.
+    pub fn applied(&mut self, now: Millis) {
+        if let Some(probes) = &mut self.probes {
+            probes.restart(now);
         }
     }
 
@@ -177,7 +183,7 @@ mod tests {
     #[test]
     fn failing_retries_are_not_prefetched() {
         let mut pace = LeasePace::new(8, 1_000);
-        pace.succeeded(Millis(0), 60, 60, Millis(10));
+        pace.succeeded(60, 60, Millis(10));
         assert_eq!(pace.retries(Millis(0), 64), 64);
         pace.retry_failed();
         assert_eq!(pace.retries(Millis(0), 64), 8);
@@ -189,9 +195,9 @@ mod tests {
     fn rescued_suspects_are_not_read_ahead() {
         let mut pace = LeasePace::new(1, 1_000);
         pace.suspect(2);
-        pace.succeeded(Millis(0), 1, 0, Millis(10));
+        pace.succeeded(1, 0, Millis(10));
         assert_eq!(pace.successors(), (0, 0));
-        pace.succeeded(Millis(0), 1, 0, Millis(10));
+        pace.succeeded(1, 0, Millis(10));
         assert_eq!(pace.successors(), (25, 25));
     }
 
@@ -218,6 +224,9 @@ mod tests {
             calls[usize::try_from(now / 10_000).unwrap()] += retries;
         }
         assert_eq!(calls, [6, 2, 2]);
+        // Steady successes bring the next one forward, and never put it off.
+        (30_000..30_200).for_each(|now| pace.applied(Millis(now)));
+        assert_eq!(pace.retries_at(), Some(Millis(30_100)));
         pace.set_circuit(Millis(30_000), false);
         assert_eq!(pace.retries(Millis(30_000), 200), 8);
     }

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use super::failing_keys::FailingKeys;
 use super::turns::{DuePosition, Turn, TurnKey, TurnQueue, TurnResult};
 use crate::Millis;
 use crate::poll::{DueCursor, IdFloors};
@@ -16,6 +17,7 @@ const SCAN_RATE: u64 = 20;
 const MAX_PAUSE: Millis = Millis(1_000);
 /// The same for scans from the first row, which are needed only for a row that committed seconds after it was due.
 const FULL_SCAN_RATE: u64 = 5;
+const MAX_REST: Millis = Millis(60_000);
 /// The most rows that a worker reads behind a leased one: a scheduler's buffer.
 const MAX_READ_AHEAD: usize = 1_000;
 
@@ -36,6 +38,19 @@ pub struct Page {
     pub last: DuePosition,
     /// The database's time.
     pub now_micros: i64,
+}
+
+/// What happened to a leased message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HeldEvent {
+    /// The last of the messages that were leased together has left this process. It had this order key.
+    Finished { order_key: Option<Vec<u8>>, was_retry: bool },
+    /// It went back before its key had a turn.
+    Returned { key: TurnKey, was_retry: bool },
+    /// The handler applied a message of this unordered key.
+    Applied(i32),
+    /// Its call failed in a way that an outage could explain.
+    Failed { key: i32, was_retry: bool },
 }
 
 /// A scan that may take several pages.
@@ -97,6 +112,7 @@ pub struct HeldSearch {
     untried: Class,
     retries: Class,
     was_reversed: bool,
+    failing: FailingKeys,
     /// The keys that a worker died with, and how many more of their rows are leased one by one.
     suspects: HashMap<Vec<u8>, usize>,
     /// Set once an order key has been found.
@@ -113,6 +129,12 @@ impl HeldSearch {
     /// Scans from the first row again, because turns were lost.
     pub fn restart(&mut self) {
         (self.untried, self.retries) = Default::default();
+    }
+
+    /// Returns whether a scan has more pages.
+    #[must_use]
+    pub fn is_scanning(&self) -> bool {
+        self.untried.scan.is_some() || self.retries.scan.is_some()
     }
 
     /// Returns whether the last turns left untried messages.
@@ -137,7 +159,7 @@ impl HeldSearch {
         self.floors.as_mut().filter(|_| self.rest > Millis(0))
     }
 
-    /// Returns the pages to scan before the next turns. Answer each with [`Self::scanned`].
+    /// Returns the pages to scan before the next turns. Answer each with [`Self::scanned`], and ask again.
     pub fn scans(&mut self, now: Millis, wants_retries: bool) -> Vec<Scan> {
         if self.untried.next_poll <= now {
             let new = self.untried.poll(now, self.poll);
@@ -172,7 +194,7 @@ impl HeldSearch {
         class.cursor.reached(page.now_micros / 1_000);
         class.paused_until = now + Millis(open.rows / SCAN_RATE).min(MAX_PAUSE);
         if open.is_full {
-            class.cursor.rest(now, rest.max(Millis(open.rows / FULL_SCAN_RATE)));
+            class.cursor.rest(now, rest.max(Millis(open.rows / FULL_SCAN_RATE).min(MAX_REST)));
         }
     }
 
@@ -191,13 +213,17 @@ impl HeldSearch {
     ///
     /// While calls are failing, the oldest messages without a key may all be one tenant's, so every other turn takes the
     /// newest.
-    pub fn turns(&mut self, untried: usize, retries: usize, is_failing: bool) -> Vec<Turn> {
+    pub fn turns(&mut self, now: Millis, untried: usize, retries: usize, is_failing: bool) -> Vec<Turn> {
         let mut turns = self.untried.keys.take(untried, false);
         if let Some(turn) = turns.iter_mut().find(|turn| turn.key == TurnKey::NONE) {
             self.was_reversed = is_failing && !self.was_reversed;
             turn.is_reversed = self.was_reversed;
         }
         turns.extend(self.retries.keys.take(retries, true));
+        turns.retain_mut(|turn| {
+            let until = self.failing.admit(now, turn);
+            until.inspect(|until| self.class(turn.is_retry).keys.put_off(turn, *until)).is_none()
+        });
         turns
     }
 
@@ -205,7 +231,16 @@ impl HeldSearch {
         self.class(turn.is_retry).keys.ended(now, turn, result);
     }
 
-    /// Records that the last of the messages that were leased together has left this process.
+    pub fn record(&mut self, now: Millis, event: HeldEvent) {
+        match event {
+            HeldEvent::Finished { order_key, was_retry } => self.finished(order_key, was_retry),
+            HeldEvent::Returned { key, was_retry } => self.class(was_retry).keys.add_first(key),
+            HeldEvent::Applied(key) => self.failing.succeeded(key),
+            HeldEvent::Failed { key, was_retry } => self.failing.failed(now, key, was_retry),
+        }
+    }
+
+    /// See [`HeldEvent::Finished`].
     pub fn finished(&mut self, order_key: Option<Vec<u8>>, was_retry: bool) {
         if let Some(key) = order_key.map(TurnKey::Ordered) {
             if was_retry {

@@ -73,6 +73,20 @@ impl TurnQueue {
         debug_assert_eq!(self.queue.len(), self.positions.len());
     }
 
+    /// Puts a key first.
+    pub(super) fn add_first(&mut self, key: TurnKey) {
+        if self.positions.insert(key.clone(), DuePosition::default()).is_some() {
+            self.queue.retain(|other| *other != key);
+        }
+        self.busy.remove(&key);
+        self.queue.push_front(key);
+    }
+
+    /// Keeps a key out of the queue until the first poll after `until`.
+    pub(super) fn put_off(&mut self, turn: &Turn, until: Millis) {
+        self.busy.insert(turn.key.clone(), (until, turn.after));
+    }
+
     /// Queues the busy keys whose delay has passed.
     pub(super) fn wake(&mut self, now: Millis) {
         let mut due: Vec<_> = self.busy.extract_if(|_, (at, _)| *at <= now).collect();
@@ -100,7 +114,7 @@ impl TurnQueue {
     pub(super) fn ended(&mut self, now: Millis, turn: Turn, result: TurnResult) {
         match result {
             TurnResult::More(after) => self.add(turn.key, if turn.is_reversed { turn.after } else { after }),
-            TurnResult::Busy => drop(self.busy.insert(turn.key, (now + BUSY_DELAY, turn.after))),
+            TurnResult::Busy => self.put_off(&turn, now + BUSY_DELAY),
             TurnResult::Empty => {}
         }
     }

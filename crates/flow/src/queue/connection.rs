@@ -215,6 +215,7 @@ impl QueueScheduler {
     /// blocked unit does not starve the others.
     fn request_messages(&mut self) {
         if self.probe.is_some()
+            || self.now < self.busy_until
             || self.receive == Request::Pending
             || self.held_bytes() >= self.config.max_bytes
         {

@@ -2,6 +2,7 @@
 
 use super::scheduler::SourceState;
 use super::{Arrival, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
+use crate::handler::circuit::OPEN_AT;
 use crate::handler::retry::RetryState;
 use crate::handler::throttle::Throttle;
 use crate::handler::verdict::{AtParkLimit, CommittedJob, FinishedJob, Verdict};
@@ -13,6 +14,7 @@ impl QueueScheduler {
         let Some(job) = self.jobs.remove(&id) else { return };
         let took = self.policy.stopped(self.now, id, report);
         self.retry_slots.finished(self.now, id, took.all, outcome, report);
+        self.busy_until = Millis(0);
         for ticket in &job.tickets {
             self.backlog.entries.entry(*ticket).and_modify(|entry| entry.is_running = false);
         }
@@ -76,11 +78,21 @@ impl QueueScheduler {
 
     /// Returns how many of a job's dead letters count towards the park limit. One key must not pause the others.
     fn counted_dead_letters(&mut self, job: &QueueJob, report: JobReport) -> usize {
+        if report.applied > 0 {
+            self.parking_keys.truncate(0);
+        }
         if report.parked <= report.scheduled || !self.config.pauses_at_limit {
             return report.parked;
         }
         let key = |ticket: &Ticket| self.backlog.entries.get(ticket)?.arrival.key;
         let last_parked = job.tickets.get(report.culprit.unwrap_or(0)).and_then(key);
+        if let Some(key) = last_parked {
+            self.parking_keys.insert(key);
+        }
+        // That many keys in a row point to the handler.
+        if self.parking_keys.len() >= OPEN_AT {
+            return report.parked;
+        }
         let is_new = last_parked.is_some_and(|key| self.parked_keys.insert(key));
         let known = job.tickets.iter().filter_map(key).filter(|key| self.parked_keys.contains(*key)).count();
         report.parked.saturating_sub(known) + usize::from(is_new)

@@ -6,6 +6,8 @@ use crate::Millis;
 
 /// How long a message may wait for its first call. Only a source that keeps order itself can take one back.
 const MAX_WAIT: Millis = Millis(1_000);
+/// How long a worker then leaves them to the others, which outlasts their polls.
+const BUSY_FOR: Millis = Millis(3_000);
 
 impl QueueScheduler {
     /// Returns each waiting message that is first of its unit, and when it must go back.
@@ -33,6 +35,9 @@ impl QueueScheduler {
         self.batcher.remove(&tickets);
         // The handler is slower than the window assumed.
         self.window = self.config.max_running;
+        if !self.jobs.is_empty() {
+            self.busy_until = self.now + BUSY_FOR;
+        }
         self.actions.push(QueueAction::GiveBack(tickets));
     }
 }

@@ -89,6 +89,10 @@ pub struct QueueScheduler {
     pub(super) retry_slots: RetrySlots,
     /// The keys that have counted towards the park limit.
     pub(super) parked_keys: RecentKeys,
+    /// The keys that have had a message parked since one was applied.
+    pub(super) parking_keys: RecentKeys,
+    /// Until when it receives nothing, unless a job ends, because it has given messages back.
+    pub(super) busy_until: Millis,
     /// Until when each group's retries leave its unit to live messages, after one has failed.
     pub(super) resting: HashMap<OrderKey, Millis>,
     /// The messages before this one have been rescued for their age.
@@ -140,6 +144,8 @@ impl QueueScheduler {
             policy: HandlerPolicy::new(config.seed, config.unix_time),
             resting: HashMap::new(),
             parked_keys: RecentKeys::default(),
+            parking_keys: RecentKeys::default(),
+            busy_until: Millis(0),
             retry_slots: RetrySlots::new(config.max_running),
             aged_before: Ticket(0),
             rescue_throttle: Throttle::default(),
@@ -190,6 +196,7 @@ impl QueueScheduler {
             self.next_rescue().map(|(_, at)| at),
             self.paced_until(),
             self.next_give_back(),
+            Some(self.busy_until),
             self.rescue_throttle.until(self.now),
             self.retry_slots.next_wakeup(self.now).filter(|_| !self.backlog.retries.is_empty()),
             self.cancel_at,

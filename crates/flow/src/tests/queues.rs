@@ -364,7 +364,7 @@ fn one_key_neither_opens_the_breaker_nor_reaches_the_park_limit() {
         ((Outcome::Failed, JobReport::default()), QueueAction::Circuit { is_open: true }),
         (parked, QueueAction::ParkLimitReached),
     ] {
-        for keys in [1, 4, 300] {
+        for keys in [1, 4, 5, 300] {
             let config = QueueConfig {
                 defer_after: Some(Millis(0)),
                 park_limit: Some(100),
@@ -374,7 +374,7 @@ fn one_key_neither_opens_the_breaker_nor_reaches_the_park_limit() {
             let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
             let trips =
                 (0..300).any(|number| run_one(&mut scheduler, number, number % keys, end).contains(&action));
-            assert_eq!(trips, keys == 300, "{keys} keys: {action:?}");
+            assert_eq!(trips, keys >= 5, "{keys} keys: {action:?}");
         }
     }
 }
@@ -464,5 +464,16 @@ fn waiting_behind_a_stored_message_is_reported_if_that_has_failed() {
         let report = JobReport { is_behind_stored: true, is_behind_failed, ..JobReport::default() };
         scheduler.step(Millis(now), QueueEvent::Finished { job, outcome: Outcome::Cancelled, report });
         assert_eq!(scheduler.snapshot().retrying.map(|(since, _)| since.0), since);
+    }
+}
+
+#[test]
+fn two_failing_keys_beside_a_healthy_one_open_no_breaker() {
+    let mut scheduler = deferring();
+    for number in 0..60 {
+        let outcome = if number % 3 == 0 { Outcome::Done } else { Outcome::Failed };
+        let report = JobReport { applied: usize::from(outcome == Outcome::Done), ..JobReport::default() };
+        let actions = run_one(&mut scheduler, number, number % 3, (outcome, report));
+        assert!(!actions.contains(&QueueAction::Circuit { is_open: true }), "{number}");
     }
 }

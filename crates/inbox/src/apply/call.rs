@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::instance::HandlerInstance;
 use super::spec::{Input, Target};
 use super::{HandlerSpec, hook};
-use crate::failure::{BoxError, Failure, FailureKind, report};
+use crate::failure::{BoxError, CancelCause, Failure, FailureKind, report};
 
 use crate::store::{Inbox, Store};
 use handstamp_core::message::Message;
@@ -130,7 +130,7 @@ pub(super) fn caught<T, E: Into<BoxError>>(read: impl FnOnce() -> Result<T, E>) 
 }
 
 pub(super) fn cancelled() -> Failure {
-    Failure::new(FailureKind::Cancelled, "cancelled before commit")
+    Failure::cancelled(CancelCause::Interrupted, "cancelled before commit")
 }
 
 fn panicked(spec: &HandlerSpec, panic: &(dyn Any + Send)) -> Failure {

@@ -22,7 +22,7 @@ use super::spec::Input;
 use super::units::BatchUnits;
 use super::{Duplicate, HandlerSpec, Job, JobDone, JobFailure, Origin, ParkedMessage, Times, UnusableValue};
 use super::{park, rescued};
-use crate::failure::{Condition, Failure, FailureKind, report};
+use crate::failure::{CancelCause, Condition, Failure, FailureKind, report};
 use crate::handler::{OnCollision, OnLate};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::Reason;
@@ -71,7 +71,11 @@ pub(super) async fn execute<DB: Store>(
         {
             Err(failed) if failed.sharing.needs_precaution => {}
             // The live jobs that waited behind this one are backing off, so its unit is probably free now.
-            Err(failed) if failed.sharing.has_old_snapshot && job.held().is_some() && conflicts == 0 => {
+            Err(failed)
+                if failed.failure.cancel_cause() == Some(CancelCause::OldSnapshot)
+                    && job.held().is_some()
+                    && conflicts == 0 =>
+            {
                 conflicts = 1;
             }
             Err(failed) if messages.len() == 1 && failed.failure.is_unobserved() => {
@@ -457,7 +461,7 @@ impl<DB: Store> Executor<'_, DB> {
                 Some(index) if abort_reason == AbortReason::Unreadable => self.unreadable(machine, index),
                 _ if abort_reason == AbortReason::Cancelled => {
                     let gap = (0..self.batch.len()).find_map(|index| self.gap(machine, index));
-                    gap.map_or_else(cancelled, |gap| Failure::new(FailureKind::Cancelled, gap.returned()))
+                    gap.map_or_else(cancelled, |gap| Failure::cancelled(CancelCause::Gap, gap.returned()))
                 }
                 _ => inbox.refused(self.context.job.partitions(), &claim.rows),
             });
@@ -588,7 +592,7 @@ impl<DB: Store> Executor<'_, DB> {
             CallPhase::Before | CallPhase::Due => {
                 *self.phase = CallPhase::Due;
                 let text = "the external call must run before the transaction";
-                return self.failed(Failure::new(FailureKind::Cancelled, text));
+                return self.failed(Failure::cancelled(CancelCause::CallDue, text));
             }
         }
         let arguments = self.batch.get_mut(index).and_then(|decoded| {
@@ -708,7 +712,6 @@ impl<DB: Store> Executor<'_, DB> {
         }
         let begun = Instant::now();
         let mut guarded = inbox.guard(&Guard { consumer, partitions: &partitions, checks_state }).await;
-        self.monitor.report.left_state = inbox.left_state;
         self.times.commit += begun.elapsed();
         if let (Ok(()), Some(held)) = (&guarded, self.context.job.held()) {
             guarded =

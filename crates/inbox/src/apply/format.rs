@@ -2,7 +2,7 @@
 
 use super::call::{Cancel, cancelled};
 use super::{Job, Task};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{CancelCause, Failure, FailureKind};
 use crate::handler::Handler;
 use handstamp_core::format::{Format, RegistryError};
 use handstamp_core::message::{Arguments, Message};
@@ -54,9 +54,8 @@ pub(super) fn decode_offline(format: Option<Format>, message: &Message) -> Optio
 
 /// An unavailable registry makes the message wait: it costs no attempt, and does not count as a database outage.
 fn failure(error: RegistryError) -> Failure {
-    let kind = match error {
-        RegistryError::Configuration(_) => FailureKind::Configuration,
-        _ => FailureKind::Cancelled,
-    };
-    Failure::new(kind, error)
+    match error {
+        RegistryError::Configuration(_) => Failure::new(FailureKind::Configuration, error),
+        _ => Failure::cancelled(CancelCause::RegistryOutage, error),
+    }
 }

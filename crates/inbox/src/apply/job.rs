@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::HandlerSpec;
 use super::{HeldOrigin, Tenure};
-use crate::failure::{Condition, Failure, FailureKind};
+use crate::failure::{CancelCause, Condition, Failure, FailureKind};
 use crate::store::retries::EarlierRetries;
 use handstamp_flow::held::{Rank, RunMode};
 
@@ -239,14 +239,6 @@ pub struct SharingReport {
     /// Whether the job failed because the handler was not yet known to leave savepoints, or to take a role that lacks
     /// privileges on the inbox.
     pub needs_precaution: bool,
-    /// Whether the job failed because other messages of its ordering unit must run or finish first.
-    pub is_behind_stored: bool,
-    /// Whether the job failed because it waited for its unit, after which its snapshot was out of date.
-    pub has_old_snapshot: bool,
-    /// Whether the job was a rehearsal that succeeded.
-    pub was_rehearsed: bool,
-    /// The transaction-scoped state that the batch was rolled back for.
-    pub left_state: Option<&'static str>,
     /// How many subtransactions of a batch have written, if the server tells.
     pub subtransactions: Option<u32>,
 }
@@ -283,8 +275,7 @@ impl JobFailure {
 
     /// Returns the failure of a job that must wait for other messages of its ordering unit.
     pub fn waiting() -> Self {
-        let sharing = SharingReport { is_behind_stored: true, ..SharingReport::default() };
-        Self { sharing, ..Self::elsewhere(super::units::waiting()) }
+        Self::elsewhere(super::units::waiting(CancelCause::BehindHeld))
     }
 
     /// Wraps a failure that occurred outside the transaction's handler steps.
@@ -304,7 +295,6 @@ impl JobFailure {
 pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outcome, JobReport) {
     let (Ok(JobDone { sharing, .. }) | Err(JobFailure { sharing, .. })) = ended;
     let report = JobReport {
-        left_state: sharing.left_state.is_some(),
         uses_snapshot: sharing.uses_snapshot,
         conflict: sharing.conflict,
         turn_wait: sharing.turn_wait.map(Millis::from),
@@ -335,9 +325,11 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
                 JobReport {
                     retry_after,
                     in_handler,
-                    culprit: sharing.is_behind_stored.then_some(at).or(culprit),
+                    culprit: failure.is_behind_held().then_some(at).or(culprit),
                     is_postponed,
-                    is_behind_stored: sharing.is_behind_stored,
+                    is_behind_stored: failure.is_behind_held(),
+                    is_behind_failed: failure.cancel_cause() == Some(CancelCause::BehindFailed),
+                    left_state: matches!(failure.cancel_cause(), Some(CancelCause::LeftState(_))),
                     is_data_error: failure.describes_data(),
                     ..report
                 },

@@ -17,7 +17,7 @@ use super::read::DecodedMessage;
 use super::spec::{Input, Target};
 use super::units::BatchUnits;
 use super::{Disposition, Job, JobDone, JobFailure, Task};
-use crate::failure::{Failure, FailureKind, report};
+use crate::failure::{CancelCause, Failure, FailureKind, report};
 use crate::store::dead_letters::Reason;
 use crate::store::effects::Call;
 use crate::store::leases::{self, CallLeaseRequest, CallLeaseResult, Lease};
@@ -199,7 +199,7 @@ fn call_in_progress(idempotency_key: &str, lease: Duration) -> Failure {
         "another process is calling for `{idempotency_key}` or crashed during the call; retrying until its \
          lease of {lease:?} ends"
     );
-    Failure::new(FailureKind::Cancelled, text)
+    Failure::cancelled(CancelCause::CallElsewhere, text)
 }
 
 /// Releases the lease after its message is processed.
@@ -313,8 +313,7 @@ impl<DB: Store> Leased<'_, DB> {
             biased;
             // Nothing renews the lease between a check and its call.
             done = limited(&self.handler.spec, work, cancel), if is_valid => done,
-            () = lost(self.pool, self.lease, self.duration, &mut self.since) => Err(Failure::new(
-                FailureKind::Cancelled,
+            () = lost(self.pool, self.lease, self.duration, &mut self.since) => Err(Failure::cancelled(CancelCause::CallElsewhere,
                 "the lease expired before it could be renewed, so another process may be making the external call",
             )),
         }

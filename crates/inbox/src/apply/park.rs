@@ -4,7 +4,7 @@ use super::cause::ParkCause;
 use super::context::BatchContext;
 use super::read::DecodedMessage;
 use super::{Origin, Task};
-use crate::failure::{Failure, FailureKind, storable};
+use crate::failure::{CancelCause, Failure, FailureKind, storable};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{self, NewDeadLetter, Reason};
 use crate::store::sql::Timed as _;
@@ -103,7 +103,10 @@ async fn block_successors<DB: Store>(
     if is_blocked.timed::<DB>("blocking messages behind a dead letter").await? {
         return Ok(());
     }
-    Err(Failure::new(FailureKind::Cancelled, "the blocking dead letter was replayed or dropped concurrently"))
+    Err(Failure::cancelled(
+        CancelCause::Unblocked,
+        "the blocking dead letter was replayed or dropped concurrently",
+    ))
 }
 
 /// Writes a dead letter in the open transaction. Returns its id, unless the message already has one.

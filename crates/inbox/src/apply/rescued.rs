@@ -7,7 +7,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use super::Origin;
 use super::read::{DecodedMessage, OrderDigest};
-use crate::failure::Failure;
+use crate::failure::{CancelCause, Failure};
 use crate::store::consumers::ConsumerId;
 use crate::store::order_keys::{KeyHead, digest};
 use crate::store::replays::UNIT_KEYS_END;
@@ -51,7 +51,7 @@ pub(super) async fn first_waiting<DB: Store>(
     origin: &Origin,
     batch: &mut [DecodedMessage<'_>],
     found: &mut [ClaimStatus],
-) -> Result<Option<usize>, Failure> {
+) -> Result<Option<(usize, CancelCause)>, Failure> {
     let mut heads = BTreeMap::new();
     for (index, (decoded, found)) in batch.iter_mut().zip(found).enumerate() {
         if !found.blocked {
@@ -70,7 +70,15 @@ pub(super) async fn first_waiting<DB: Store>(
         let follows_stored = head == KeyHead::Stored && matches!(origin, Origin::Queue(_));
         // If every new message were parked, a busy key would never be unblocked.
         if runs && (follows_stored || head == KeyHead::CatchingUp) {
-            return Ok(Some(index));
+            // A message key's head is known to be untried by now. A unit's may be waiting for a retry.
+            let has_failed = match decoded.unit_key {
+                Some(key) => order_keys::head::<DB>(connection, consumer, &key).await? == KeyHead::Other,
+                None => false,
+            };
+            return Ok(Some((
+                index,
+                if has_failed { CancelCause::BehindFailed } else { CancelCause::BehindHeld },
+            )));
         }
         found.blocked = !follows_stored;
     }

@@ -146,9 +146,7 @@ impl<'a> BatchMonitor<'a> {
         let inspection = inbox.inspect_batch(is_last, cancel).await?;
         self.report.subtransactions =
             inspection.subtransactions.map(|count| count.saturating_sub(self.fixed_subtransactions));
-        self.report.left_state =
-            inspection.changed.filter(|_| self.checked_calls.is_some() && !inspection.ended);
-        match self.report.left_state {
+        match inspection.changed.filter(|_| self.checked_calls.is_some() && !inspection.ended) {
             Some(state) => Err(inbox.broken(GuardFailure::LeftState(state))),
             None => Ok(!inspection.ended),
         }

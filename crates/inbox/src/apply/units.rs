@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::{HandlerSpec, Job, Origin, Task};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{CancelCause, Failure};
 use crate::store::claim::{UnitEntry, UnitWait};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::NO_UNIT;
@@ -228,8 +228,8 @@ impl<'a> BatchUnits<'a> {
     }
 }
 
-pub(super) fn waiting() -> Failure {
+pub(super) fn waiting(cause: CancelCause) -> Failure {
     let text =
         "waiting for other messages of its ordering unit; `handstamp stats` counts those in the database";
-    Failure::new(FailureKind::Cancelled, text)
+    Failure::cancelled(cause, text)
 }

@@ -228,6 +228,7 @@ impl Failure {
         let Class { kind, breaks_connection, retry_after, may_have_acted } = class.unwrap_or(Class::HANDLER);
         Self {
             kind,
+            cancel_cause: (kind == FailureKind::Cancelled).then_some(super::CancelCause::Postponed),
             error: error.into(),
             breaks_connection,
             uncertain: class.is_none(),

@@ -1,5 +1,6 @@
 //! Processing failures and their classification.
 
+mod cancel_cause;
 mod class;
 mod condition;
 mod marker;
@@ -15,6 +16,8 @@ use handstamp_core::escape::Escaped;
 use handstamp_core::key::Key;
 use handstamp_flow::Interruption;
 
+#[doc(hidden)]
+pub use cancel_cause::CancelCause;
 #[cfg(feature = "postgres")]
 pub(crate) use class::sqlstate;
 pub(crate) use class::{Class, outcome_is_open};
@@ -30,6 +33,8 @@ pub use text::{describe, report};
 #[derive(Clone)]
 pub struct Failure {
     kind: FailureKind,
+    /// Set if the kind is `Cancelled`.
+    cancel_cause: Option<CancelCause>,
     error: Arc<dyn Error + Send + Sync>,
     breaks_connection: bool,
     uncertain: bool,
@@ -98,13 +103,32 @@ impl Failure {
     #[doc(hidden)]
     #[must_use]
     pub fn is_registry_outage(&self) -> bool {
-        self.kind == FailureKind::Cancelled && self.error.is::<handstamp_core::format::RegistryError>()
+        self.cancel_cause == Some(CancelCause::RegistryOutage)
+    }
+
+    #[doc(hidden)]
+    pub fn cancelled(cause: CancelCause, error: impl Into<BoxError>) -> Self {
+        Self { cancel_cause: Some(cause), ..Self::new(FailureKind::Cancelled, error) }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cancel_cause(&self) -> Option<CancelCause> {
+        self.cancel_cause
+    }
+
+    /// See [`CancelCause::is_behind_held`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_behind_held(&self) -> bool {
+        self.cancel_cause.is_some_and(CancelCause::is_behind_held)
     }
 
     #[doc(hidden)]
     pub fn new(kind: FailureKind, error: impl Into<BoxError>) -> Self {
         Self {
             kind,
+            cancel_cause: (kind == FailureKind::Cancelled).then_some(CancelCause::Interrupted),
             error: error.into().into(),
             breaks_connection: false,
             uncertain: false,
@@ -127,6 +151,7 @@ impl Failure {
         let uncertain = false;
         Self {
             kind,
+            cancel_cause: None,
             error: Arc::new(AtStep { step, source }),
             breaks_connection,
             uncertain,
@@ -188,13 +213,13 @@ impl Failure {
     /// Returns the whole delay of a [`postpone`].
     #[doc(hidden)]
     pub fn postponed_for(&self) -> Option<Duration> {
-        self.retry_after.filter(|_| self.kind == FailureKind::Cancelled)
+        self.retry_after.filter(|_| self.cancel_cause == Some(CancelCause::Postponed))
     }
 
     /// Turns a [`postpone`] into a [`retry_after`].
     pub(crate) fn count_postponement(&mut self) {
         if self.postponed_for().is_some() {
-            self.kind = FailureKind::Handler;
+            (self.kind, self.cancel_cause) = (FailureKind::Handler, None);
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{CancelCause, Failure};
 use crate::store::{Store, results, server};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -82,6 +82,6 @@ pub(crate) async fn lock<DB: Store>(
     if results::try_lock::<DB>(connection, consumer, key).await? {
         Ok(())
     } else {
-        Err(Failure::new(FailureKind::Cancelled, InProgress))
+        Err(Failure::cancelled(CancelCause::RequestInProgress, InProgress))
     }
 }

@@ -26,7 +26,7 @@ pub use reply::Reply;
 
 use self::exclusion::{InProgress, RUNNING, RequestId, WAITING};
 use crate::apply::{Consumer, Disposition, JobDone};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{CancelCause, Failure, FailureKind};
 use crate::handler::Handler;
 use crate::store::results::{self, StoredResult};
 use crate::store::{Connections, Store};
@@ -107,7 +107,7 @@ async fn connect<DB: Store>(pool: &Pool<DB>, id: &RequestId) -> Result<Connectio
             Some(_) => {
                 Failure::environment("acquiring a connection from the pool", sqlx::Error::PoolTimedOut)
             }
-            None => Failure::new(FailureKind::Cancelled, InProgress),
+            None => Failure::cancelled(CancelCause::RequestInProgress, InProgress),
         })
     })
 }

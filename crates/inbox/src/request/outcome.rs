@@ -1,7 +1,6 @@
 use super::Reply;
-use super::exclusion::InProgress;
 use super::reply::Refusal;
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{CancelCause, Failure, FailureKind};
 
 const RETRY: &str = "retry the request with the same key";
 /// A pause lasts minutes rather than seconds.
@@ -39,7 +38,7 @@ impl RequestOutcome {
                 "The request was rejected",
                 &failure.get_ref().to_string(),
             ))),
-            _ if failure.find::<InProgress>().is_some() => Ok(Self::InProgress),
+            _ if failure.cancel_cause() == Some(CancelCause::RequestInProgress) => Ok(Self::InProgress),
             _ => Err(failure),
         }
     }

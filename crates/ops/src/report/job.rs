@@ -11,7 +11,7 @@ use super::outcomes::Outcomes;
 use super::scheduler::SchedulerReport;
 use super::{ConsumerReport, lock};
 use handstamp_inbox::apply::{JobDone, JobFailure};
-use handstamp_inbox::failure::{Failure, FailureKind, Reason};
+use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
 use handstamp_inbox::store::dead_letters::DeadLetter;
 
 /// Where a reporter's jobs get their messages.
@@ -127,13 +127,10 @@ impl JobReporter {
         let JobFailure { at, failure, sharing, .. } = failed;
         let kind = failure.kind();
         self.metrics.record_job(job.messages, job.took);
-        if let Some(state) = sharing.left_state {
+        if let Some(CancelCause::LeftState(state)) = failure.cancel_cause() {
             self.left_state(state);
-            return false;
         }
-        if sharing.is_behind_stored
-            || failure.postponed_for().is_some()
-            || (self.source.is_database() && only_waits(failed))
+        if failure.cancel_cause().is_some_and(is_routine) || (self.source.is_database() && only_waits(failed))
         {
             return false;
         }
@@ -205,6 +202,23 @@ impl JobReporter {
         for attempt in attempts {
             counters::count(&mut counts, attempt);
         }
+    }
+}
+
+/// Returns whether a cancellation is part of normal scheduling, and so is neither logged nor counted.
+fn is_routine(cause: CancelCause) -> bool {
+    use CancelCause as C;
+    match cause {
+        C::Postponed | C::BehindHeld | C::BehindFailed | C::OldSnapshot | C::Rehearsed | C::LeftState(_) => {
+            true
+        }
+        C::Interrupted
+        | C::Unblocked
+        | C::Gap
+        | C::CallDue
+        | C::CallElsewhere
+        | C::RegistryOutage
+        | C::RequestInProgress => false,
     }
 }
 

@@ -94,6 +94,10 @@ impl Lease {
         self.waiting.get().is_some()
     }
 
+    pub(super) fn is_first(&self) -> bool {
+        self.position == 0
+    }
+
     /// Returns whether the next row of its key is still to be leased.
     pub(super) fn is_last(&self) -> bool {
         self.position + 1 == self.runnable.load(Ordering::Relaxed)

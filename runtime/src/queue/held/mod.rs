@@ -20,7 +20,7 @@ use super::feed::{Binding, Feed, Item, Items, JobEnd};
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use crate::job::CrashStore;
 use handstamp_core::source::{Settle, async_trait};
-use handstamp_flow::held::{HeldSearch, LeasePace};
+use handstamp_flow::held::{HeldEvent, HeldSearch, LeasePace, TurnKey};
 use handstamp_flow::queue::{HoldLimits, QueueJob, Settlement};
 use handstamp_flow::{Millis, OnFailure, Order};
 use handstamp_inbox::apply::{Consumer, Task};
@@ -44,8 +44,8 @@ pub(crate) struct HeldFeed<DB: Store> {
     search: tokio::sync::Mutex<HeldSearch>,
     shared: Arc<SharedPace>,
     clock_origin: Instant,
-    /// The order key of each chain that has ended since the last search, and whether it was a retry.
-    finished: Mutex<Vec<(Option<Vec<u8>>, bool)>>,
+    /// What the search has yet to learn.
+    events: Mutex<Vec<HeldEvent>>,
     hasher: RandomState,
 }
 
@@ -87,7 +87,7 @@ impl<DB: Store> HeldFeed<DB> {
                 waiting: Arc::new(Semaphore::new(MAX_WAITING)),
             }),
             clock_origin: Instant::now(),
-            finished: Mutex::default(),
+            events: Mutex::default(),
             hasher: RandomState::new(),
         })
     }
@@ -98,6 +98,11 @@ impl<DB: Store> HeldFeed<DB> {
 
     fn pace(&self) -> MutexGuard<'_, LeasePace> {
         lock(&self.shared.pace)
+    }
+
+    fn record(&self, events: impl IntoIterator<Item = HeldEvent>) {
+        lock(&self.events).extend(events);
+        self.shared.changed.notify_one();
     }
 
     /// Makes messages due after `delay`, with the crash counts that they were leased with.
@@ -147,10 +152,10 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         match how {
             Settle::Ack => {
                 let last = items.iter().map(|item| &item.receipt).filter(|lease| lease.is_last());
-                lock(&self.finished).extend(
-                    last.map(|lease| (lease.held.letter.order_key.clone(), lease.held.letter.was_tried())),
-                );
-                self.shared.changed.notify_one();
+                self.record(last.map(|lease| &lease.held.letter).map(|letter| HeldEvent::Finished {
+                    order_key: letter.order_key.clone(),
+                    was_retry: letter.was_tried(),
+                }));
             }
             Settle::Extend(_) => {
                 let until = Instant::now() + self.lease;
@@ -167,7 +172,17 @@ impl<DB: Store> Feed for HeldFeed<DB> {
                     .collect();
             }
             Settle::Release => {
-                drop(timeout(SHUTDOWN_TIMEOUT, self.release(&valid(items), Duration::ZERO)).await);
+                let leases = valid(items);
+                drop(timeout(SHUTDOWN_TIMEOUT, self.release(&leases, Duration::ZERO)).await);
+                self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {
+                    let letter = &lease.held.letter;
+                    let key = letter
+                        .order_key
+                        .clone()
+                        .map(TurnKey::Ordered)
+                        .or(letter.turn.map(TurnKey::Unordered))?;
+                    Some(HeldEvent::Returned { key, was_retry: letter.was_tried() })
+                }));
             }
         }
         vec![Settlement::Done; items.len()]

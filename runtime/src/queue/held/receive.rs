@@ -36,7 +36,7 @@ impl<DB: Store> HeldFeed<DB> {
         let mut not_before = Millis(0);
         let mut found_nothing = false;
         loop {
-            self.report_finished(&mut search);
+            self.report_events(&mut search);
             let (retries_at, deferred) = {
                 let pace = self.pace();
                 (pace.retries_at(), pace.next_deferred())
@@ -73,9 +73,9 @@ impl<DB: Store> HeldFeed<DB> {
         }
     }
 
-    fn report_finished(&self, search: &mut HeldSearch) {
-        for (order_key, was_retry) in std::mem::take(&mut *lock(&self.finished)) {
-            search.finished(order_key, was_retry);
+    fn report_events(&self, search: &mut HeldSearch) {
+        for event in std::mem::take(&mut *lock(&self.events)) {
+            search.record(self.now(), event);
             // The next version may have become due.
             if self.binding.consumer.has_sequence() {
                 search.expect_more();
@@ -126,7 +126,7 @@ impl<DB: Store> HeldFeed<DB> {
                 group,
                 key: message
                     .key()
-                    .filter(|_| !self.shares_slots)
+                    .filter(|_| !self.shares_slots || letter.is_job())
                     .map(|key| OrderKey(self.hasher.hash_one(key))),
                 is_failing: is_failing && letter.has_failed(),
                 bytes: message.expanded_size(),

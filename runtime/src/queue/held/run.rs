@@ -11,8 +11,9 @@ use super::lease::Lease;
 use crate::context::{StopSignal, lock, stopped, until_abandoned};
 use crate::job::{CrashStore, HeldJob, ParkRequest, Slot};
 use crate::queue::feed::{Binding, Items, JobEnd};
+use handstamp_flow::held::HeldEvent;
 use handstamp_flow::{Coordination, JobReport, Outcome};
-use handstamp_inbox::apply::{JobFailure, Tenure};
+use handstamp_inbox::apply::{Disposition, JobFailure, Tenure};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::store::{Store, timers, transitions};
 
@@ -69,7 +70,13 @@ impl<DB: Store> HeldFeed<DB> {
         end.report.culprit = end.report.culprit.map(|culprit| indexes[culprit]);
         match result {
             Ok(done) => {
-                self.pace().succeeded(self.now(), done.dispositions.len(), retries, job.elapsed().into());
+                self.pace().succeeded(done.dispositions.len(), retries, job.elapsed().into());
+                let applied =
+                    messages.iter().zip(&done.dispositions).filter(|(_, it)| **it == Disposition::Applied);
+                self.record(applied.filter_map(|(held, _)| held.letter.turn).map(HeldEvent::Applied));
+                if end.report.applied > 0 {
+                    self.pace().applied(self.now());
+                }
                 end.report.postponed =
                     indexes.get(done.dispositions.len()).map_or(0, |first| items.len() - first);
             }
@@ -158,6 +165,10 @@ impl<DB: Store> HeldFeed<DB> {
         }
         // A message that was parked before says nothing about an outage.
         end.report.is_data_error |= self.shares_slots && !letter.has_reason(Reason::Stored);
+        if self.binding.config.circuit_breaker && end.outcome == Outcome::Failed && !end.report.is_data_error
+        {
+            self.record(letter.turn.map(|key| HeldEvent::Failed { key, was_retry: letter.was_tried() }));
+        }
         // A replay gets one attempt.
         if letter.has_failed() {
             end.outcome = Outcome::Rejected;

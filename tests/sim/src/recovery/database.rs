@@ -1,8 +1,8 @@
 //! The open dead letters, and the application's tables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use handstamp_flow::held::{Rank, RetryPage};
+use handstamp_flow::held::{DuePosition, Page, Rank, RetryPage, Scan, Turn, TurnKey, TurnResult};
 use handstamp_flow::{Millis, Order, RetrySchedule};
 
 use super::handlers::Handlers;
@@ -10,6 +10,20 @@ use super::scenario::{MessageId, Scenario};
 
 const SCHEDULE: RetrySchedule = RetrySchedule { window: Millis(86_400_000) };
 const LEASE: u64 = 10_000;
+
+/// Converts a time to the database's clock, which is well above zero.
+fn micros(time: u64) -> i64 {
+    (time.cast_signed() + 1_000_000) * 1_000
+}
+
+pub(super) fn turn_key(scenario: &Scenario, id: MessageId) -> TurnKey {
+    let unit = scenario.unit(id);
+    if scenario.order == Order::Key {
+        TurnKey::Ordered(unit.to_be_bytes().into())
+    } else {
+        TurnKey::Unordered(unit.cast_signed())
+    }
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Letter {
@@ -106,17 +120,46 @@ impl Database {
         }
     }
 
-    /// Returns the dead letters that can be leased, longest due first.
-    pub(super) fn due(&self, scenario: &Scenario, now: u64) -> Vec<MessageId> {
-        let mut keys = BTreeSet::new();
-        let first = self
-            .letters
-            .iter()
-            .filter(|(id, _)| scenario.order != Order::Key || keys.insert(scenario.key(**id)));
+    /// Returns the due dead letters that were tried before, or those that were not, in the order of their due times.
+    fn due(&self, now: u64, is_retry: bool) -> Vec<DuePosition> {
+        let due = self.letters.iter().filter(|(_, letter)| {
+            letter.leased_by.is_none() && letter.due <= now && letter.failed_at.is_some() == is_retry
+        });
         let mut due: Vec<_> =
-            first.filter(|(_, letter)| letter.leased_by.is_none() && letter.due <= now).collect();
-        due.sort_by_key(|(_, letter)| letter.due);
-        due.into_iter().map(|(id, _)| *id).collect()
+            due.map(|(id, letter)| DuePosition { micros: micros(letter.due), id: *id }).collect();
+        due.sort_unstable();
+        due
+    }
+
+    pub(super) fn scan(&self, scenario: &Scenario, now: u64, scan: Scan) -> Page {
+        let mut rows = self.due(now, scan.is_retry);
+        rows.retain(|row| *row > scan.after);
+        let before = |row: &DuePosition| (DuePosition { id: -1, ..*row }, turn_key(scenario, row.id));
+        Page {
+            keys: rows.iter().map(before).collect(),
+            rows: rows.len(),
+            now_micros: micros(now),
+            ..Page::default()
+        }
+    }
+
+    /// Returns the dead letters that a turn may lease.
+    pub(super) fn turn(&self, scenario: &Scenario, now: u64, turn: &Turn) -> (Vec<MessageId>, TurnResult) {
+        let mut rows = self.due(now, turn.is_retry);
+        rows.retain(|row| turn_key(scenario, row.id) == turn.key);
+        let result = if let TurnKey::Ordered(_) = turn.key {
+            let first = self.letters.iter().find(|(id, _)| turn_key(scenario, **id) == turn.key);
+            rows.retain(|row| first.is_some_and(|(id, _)| *id == row.id));
+            let is_busy = !rows.is_empty() || first.is_some_and(|(_, letter)| letter.leased_by.is_some());
+            if is_busy { TurnResult::Busy } else { TurnResult::Empty }
+        } else {
+            rows.retain(|row| *row > turn.after);
+            rows.truncate(turn.limit);
+            rows.get(turn.limit - 1).map_or(TurnResult::Empty, |last| TurnResult::More(*last))
+        };
+        let mut ids: Vec<_> = rows.iter().map(|row| row.id).collect();
+        ids.sort_unstable();
+        (ids, result)
     }
 
     /// Leases a dead letter and up to this many that it blocks. Returns each, and whether it has failed before.

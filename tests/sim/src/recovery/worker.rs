@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use handstamp_flow::held::LeasePace;
+use handstamp_flow::held::{HeldSearch, LeasePace, TurnKey};
 use handstamp_flow::queue::{
     Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
 };
@@ -11,6 +11,7 @@ use handstamp_flow::{
     Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task, TopicPartition,
 };
 
+use super::database::turn_key;
 use super::runner::{Environment, Request};
 use super::scenario::{MessageId, Scenario};
 
@@ -25,7 +26,7 @@ pub(super) struct Worker {
     position: MessageId,
     held: QueueScheduler,
     pace: LeasePace,
-    next_search: Millis,
+    search: HeldSearch,
     /// The room of the pending receive, or 0.
     room: usize,
     /// Each leased dead letter, and whether it has failed before.
@@ -67,7 +68,7 @@ impl Worker {
             position: env.database.handlers.unapplied.first().copied().unwrap_or_default(),
             held: QueueScheduler::new(held, HoldLimits::default()),
             pace: LeasePace::new(slots, MAX_LEASED),
-            next_search: Millis(0),
+            search: HeldSearch::new(POLL),
             room: 0,
             leased: BTreeMap::new(),
             next_ticket: 0,
@@ -103,7 +104,7 @@ impl Worker {
 
     pub(super) fn next_wakeup(&self, scenario: &Scenario) -> Option<u64> {
         let record = scenario.message(self.position).map(|message| Millis(message.sent));
-        let lease = self.pace.retries_at().filter(|_| self.room > 0).map(|at| at.max(self.next_search));
+        let lease = (self.room > 0).then(|| self.search.due(self.pace.retries_at()));
         [record, lease, self.live.next_wakeup(), self.held.next_wakeup()]
             .into_iter()
             .flatten()
@@ -148,7 +149,7 @@ impl Worker {
         let retries =
             self.leased.values().filter(|(id, is_retry)| *is_retry && request.messages.contains(id)).count();
         if report.applied > 0 {
-            self.pace.succeeded(Millis(env.now), report.applied, retries, report.handlers);
+            self.pace.succeeded(report.applied, retries, report.handlers);
         } else if outcome == Outcome::Rejected && retries > 0 {
             self.pace.retry_failed();
         }
@@ -158,15 +159,21 @@ impl Worker {
 
     fn lease(&mut self, env: &mut Environment) {
         let Environment { scenario, database, now, .. } = env;
-        let allowed = if self.next_search.0 <= *now { self.pace.retries(Millis(*now), self.room) } else { 0 };
-        let (mut due, untried): (Vec<_>, Vec<_>) =
-            database.due(scenario, *now).into_iter().partition(|id| database.letters[id].failed_at.is_some());
-        due.truncate(allowed);
-        if allowed > 0 {
-            self.next_search = Millis(*now) + if due.is_empty() { POLL } else { Millis(0) };
+        if self.room == 0 {
+            return;
+        }
+        let retries = self.pace.retries(Millis(*now), self.room);
+        for scan in self.search.scans(Millis(*now), retries > 0) {
+            self.search.scanned(Millis(*now), scan, database.scan(scenario, *now, scan));
+        }
+        let mut firsts = Vec::new();
+        for turn in self.search.turns(Millis(*now), self.room, retries, false) {
+            let (ids, result) = database.turn(scenario, *now, &turn);
+            self.search.turn_ended(Millis(*now), turn, result);
+            firsts.extend(ids);
         }
         let mut arrivals = Vec::new();
-        for first in untried.into_iter().chain(due).take(self.room) {
+        for first in firsts {
             let (each, in_all) = self.pace.successors();
             let arrival = Arrival {
                 group: Some(OrderKey(scenario.unit(first).into())),
@@ -191,6 +198,11 @@ impl Worker {
         for (id, is_retry) in tickets.iter().filter_map(|ticket| self.leased.remove(ticket)) {
             self.pace.released(is_retry);
             env.database.letters.entry(id).and_modify(|letter| letter.leased_by = None);
+            let order_key = match turn_key(&env.scenario, id) {
+                TurnKey::Ordered(key) => Some(key),
+                TurnKey::Unordered(_) => None,
+            };
+            self.search.finished(order_key, is_retry);
         }
     }
 

@@ -428,3 +428,13 @@ async fn a_running_replay_does_not_restart_cancelled_ones() {
     replays::request(&database.pool, &Selection::default()).await.unwrap();
     assert_eq!(replay_due(&database, &by_key).await, [2, 3, 4]);
 }
+
+#[tokio::test]
+async fn a_longer_retry_window_resumes_the_retries_that_had_ended() {
+    let (database, _, assigned) = parked(0..1).await;
+    execute(&database, "UPDATE {dead_letters} SET replay_at = NULL").await;
+    for (window, state) in [(Duration::ZERO, Dead), (Duration::from_hours(1), Retrying)] {
+        transitions::resume_retries(&database.pool, assigned.id, window).await.unwrap();
+        assert_eq!(states(&database).await, [state]);
+    }
+}

@@ -230,7 +230,8 @@ async fn polls_skip_the_rows_that_a_snapshot_keeps() {
     let fixture = Fixture::new().await;
     let _snapshot = fixture.snapshot().await;
     fixture.fill(ROWS).await;
-    let churn = "UPDATE handstamp.dead_letters SET order_key = NULL, turn = nullif(id % 3, 0), attempts = id % 2
+    let churn =
+        "UPDATE handstamp.dead_letters SET order_key = NULL, turn = nullif(id % 3, 0), attempts = id % 2
                  WHERE id % 5 = 0;
                  DELETE FROM handstamp.dead_letters; SELECT pg_sleep(2)";
     fixture.execute(churn.to_owned()).await;

@@ -47,7 +47,8 @@ async fn the_guard_finds_state_that_a_batch_leaves_after_the_checked_calls() {
         ("SET LOCAL TimeZone = 'Asia/Tokyo'", "TimeZone"),
         ("CREATE TEMPORARY TABLE staged () ON COMMIT DROP", "a temporary table"),
     ] {
-        assert_eq!(run(&worker, 60, script).await.unwrap_err().sharing.left_state, Some(state));
+        let cause = run(&worker, 60, script).await.unwrap_err().failure.cancel_cause();
+        assert_eq!(cause, Some(handstamp_inbox::failure::CancelCause::LeftState(state)));
         assert_eq!(worker.1.progress().await.next, 120);
     }
     run(&worker, 60, "SELECT").await.unwrap();

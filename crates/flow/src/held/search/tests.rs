@@ -79,7 +79,7 @@ impl Table {
                 self.scanned += page.rows;
                 search.scanned(Millis(now), scan, page);
             }
-            for turn in search.turns(1, 0, self.is_failing) {
+            for turn in search.turns(Millis(now), 1, 0, self.is_failing) {
                 let Some(id) = self.next(&turn.key, turn.is_reversed, now) else { continue };
                 let Row { key, due, .. } = self.rows.remove(&id).unwrap();
                 self.by_due.remove(&position(due, id));
@@ -161,13 +161,13 @@ fn while_calls_fail_every_other_turn_takes_the_newest() {
 fn a_key_that_another_worker_has_is_tried_again() {
     let (mut search, key) = (HeldSearch::new(Millis(POLL)), ordered(1, 0).key);
     search.finished(Some(1_i64.to_be_bytes().into()), false);
-    let turn = search.turns(1, 0, false).remove(0);
+    let turn = search.turns(Millis(0), 1, 0, false).remove(0);
     search.turn_ended(Millis(0), turn, TurnResult::Busy);
     for (now, is_tried) in [(500, false), (1_000, true)] {
         for scan in search.scans(Millis(now), true) {
             search.scanned(Millis(now), scan, Page::default());
         }
-        assert_eq!(search.turns(9, 0, false).iter().any(|turn| turn.key == key), is_tried);
+        assert_eq!(search.turns(Millis(now), 9, 0, false).iter().any(|turn| turn.key == key), is_tried);
         assert_eq!(search.is_idle(), is_tried);
     }
 }
@@ -178,4 +178,29 @@ fn only_its_own_rows_clear_a_key_that_a_worker_died_with() {
     assert!(!search.may_read_ahead(b"a", true));
     assert!((0..5_000).all(|_| search.may_read_ahead(b"b", false)));
     assert_eq!((1..5_000).find(|_| search.may_read_ahead(b"a", false)), Some(MAX_READ_AHEAD));
+}
+
+#[test]
+fn a_key_that_was_given_back_keeps_its_turn() {
+    let mut search = HeldSearch::default();
+    for key in 1..=3 {
+        search.finished(Some(vec![key]), false);
+    }
+    search.record(Millis(0), HeldEvent::Returned { key: TurnKey::Ordered(vec![3]), was_retry: false });
+    let keys: Vec<_> = search.turns(Millis(0), 9, 0, false).into_iter().map(|turn| turn.key).collect();
+    assert_eq!(keys, [3, 1, 2].map(|key| TurnKey::Ordered(vec![key])));
+}
+
+#[test]
+fn a_failing_key_gets_few_retries_and_another_all_of_its_own() {
+    let mut search = HeldSearch::default();
+    (0..5).for_each(|_| search.record(Millis(0), HeldEvent::Failed { key: 1, was_retry: false }));
+    let retries = |search: &mut HeldSearch, now, key| {
+        search.add(TurnKey::Unordered(key), true, DuePosition::default());
+        search.turns(Millis(now), 0, 8, false).iter().map(|turn| turn.limit).sum::<usize>()
+    };
+    assert_eq!((0..30_000).map(|now| retries(&mut search, now, 1)).sum::<usize>(), 10);
+    assert_eq!(retries(&mut search, 30_000, 2), 8);
+    search.record(Millis(30_000), HeldEvent::Applied(1));
+    assert_eq!(retries(&mut search, 30_000, 1), 8);
 }

@@ -6,7 +6,7 @@ use super::Executor;
 use crate::apply::call::cancelled;
 use crate::apply::context::CallPhase;
 use crate::apply::{Task, rescued, units};
-use crate::failure::Failure;
+use crate::failure::{CancelCause, Failure};
 use crate::store::claim::{Claim, UnitWait};
 use crate::store::consumers::ConsumerId;
 use crate::store::transitions;
@@ -14,16 +14,17 @@ use crate::store::{Inbox, Store};
 use handstamp_flow::TransactionMachine;
 
 impl<DB: Store> Executor<'_, DB> {
-    fn must_wait(&mut self, index: usize) -> Failure {
+    fn must_wait(&mut self, index: usize, cause: CancelCause) -> Failure {
         self.at = index;
-        self.monitor.report.is_behind_stored = true;
-        units::waiting()
+        units::waiting(cause)
     }
 
     /// Returns whether it had to wait.
     pub(super) async fn lock_units(&mut self, inbox: &mut Inbox<DB>) -> Result<bool, Failure> {
         match self.context.units.lock::<DB>(inbox.transaction().connection(), self.context.consumer).await? {
-            UnitWait::TimedOut(number) => Err(self.must_wait(self.context.units.first_with_lock(number))),
+            UnitWait::TimedOut(number) => {
+                Err(self.must_wait(self.context.units.first_with_lock(number), CancelCause::BehindHeld))
+            }
             wait => Ok(wait == UnitWait::Waited),
         }
     }
@@ -46,7 +47,7 @@ impl<DB: Store> Executor<'_, DB> {
                 transitions::lock_for_closing::<DB>(connection, &held.ids()).await?;
             }
         } else if self.context.stored_block
-            && let Some(first) = rescued::first_waiting::<DB>(
+            && let Some((first, cause)) = rescued::first_waiting::<DB>(
                 connection,
                 consumer,
                 &job.origin,
@@ -55,7 +56,7 @@ impl<DB: Store> Executor<'_, DB> {
             )
             .await?
         {
-            return Err(self.must_wait(first));
+            return Err(self.must_wait(first, cause));
         }
         Ok(())
     }
@@ -75,15 +76,14 @@ impl<DB: Store> Executor<'_, DB> {
         }
         let waited = if units.locks.is_exclusive { waited } else { self.lock_units(inbox).await? };
         if waited && self.monitor.report.uses_snapshot {
-            self.monitor.report.has_old_snapshot = true;
-            return Err(self.must_wait(0));
+            return Err(self.must_wait(0, CancelCause::OldSnapshot));
         }
         if self.context.job.run_mode().waits_for_retries()
             && let Some((index, retries)) =
                 units.first_behind::<DB>(inbox.transaction().connection(), consumer, runs).await?
         {
             self.earlier_retries = retries;
-            return Err(self.must_wait(index));
+            return Err(self.must_wait(index, CancelCause::BehindHeld));
         }
         Ok(())
     }
@@ -103,7 +103,6 @@ impl<DB: Store> Executor<'_, DB> {
         {
             return Ok(());
         }
-        self.monitor.report.was_rehearsed = true;
-        Err(self.must_wait(0))
+        Err(Failure::cancelled(CancelCause::Rehearsed, "the rehearsal succeeded, and was rolled back"))
     }
 }

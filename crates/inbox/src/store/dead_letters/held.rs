@@ -16,6 +16,9 @@ use crate::store::{Store, floors, transitions};
 use handstamp_flow::Millis;
 use handstamp_flow::held::{HeldSearch, Turn, TurnKey, TurnResult};
 
+/// A slow handler leases rarely, so each lease scans a long way. This takes about a second.
+const MAX_PAGES: usize = 25;
+
 /// Which messages to lease.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseRequest<'a> {
@@ -54,21 +57,30 @@ pub async fn lease<DB: Store>(
             Some(floors) => floors::of_held::<DB>(connection, consumer, floors, now).await?,
             None => 0,
         };
-        for scan in search.scans(now, retries > 0) {
-            search.scanned(now, scan, search::scan::<DB>(connection, consumer, scan, floor).await?);
+        for _ in 0..MAX_PAGES {
+            for scan in search.scans(now, retries > 0) {
+                search.scanned(now, scan, search::scan::<DB>(connection, consumer, scan, floor).await?);
+            }
+            if !search.is_scanning() {
+                break;
+            }
         }
-        let turns = search.turns(count, retries, is_failing);
+        let turns = search.turns(now, count, retries, is_failing);
         let found = search::turns::<DB>(connection, consumer, &turns, floor).await?;
         let (mut ids, mut bytes) = (Vec::new(), 0);
         for (turn, found) in turns.into_iter().zip(found) {
+            let first = ids.len();
             let result = choose(&turn, &found, &mut ids, &mut bytes);
+            // Retries of one message key must run oldest first.
+            ids[first..].sort_unstable();
             search.turn_ended(now, turn, result);
         }
         ids.retain(|id| !request.almost_due.contains(id));
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let heads = transitions::lease::<DB>(connection, consumer, &ids, duration, floor).await?;
+        let mut heads = transitions::lease::<DB>(connection, consumer, &ids, duration, floor).await?;
+        heads.sort_by_cached_key(|head| ids.iter().position(|id| *id == head.id));
         super::successors::read::<DB>(connection, search, heads, request, floor).await
     };
     let leased = leased.timed::<DB>("leasing held messages").await?;

@@ -13,7 +13,7 @@ macro_rules! letters {
                   {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
                   {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
                   {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
-                  coalesce(d.partition, d.unit) AS unit, d.overtaken, d.entity, d.version
+                  coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version
            FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
            "#
     };
@@ -127,6 +127,8 @@ pub struct DeadLetter {
     pub is_due: bool,
     /// Its partition, or a hash of its ordering unit at a queue broker. [`NO_UNIT`] if it has none, and `None` if unknown.
     pub unit: Option<i32>,
+    /// A hash of its key, if that only shares turns.
+    pub turn: Option<i32>,
     /// Its place among the failed messages with its message key.
     pub rank: Rank,
     /// Its entity and version, if it belongs to a sequence.
@@ -266,6 +268,7 @@ impl FromRow for DeadLetter {
             replay_error,
             is_due,
             unit: row.get("unit")?,
+            turn: row.get("turn")?,
             rank: Rank { id, level: row.get("overtaken")? },
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,

@@ -1,6 +1,6 @@
 //! Runs the scans and turns of a [`HeldSearch`], in a transaction that has called `prepare_search`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use crate::store::consumers::ConsumerId;
 use crate::store::sql::{FromRow, Row, Statement, sql};
@@ -102,11 +102,10 @@ pub(super) async fn turns<DB: Store>(
 ) -> sqlx::Result<Vec<Found>> {
     let mut found: Vec<_> = turns.iter().map(|_| Found::default()).collect();
     ordered::<DB>(connection, consumer, turns, floor, &mut found).await?;
-    for (is_retry, is_reversed) in [(false, false), (false, true), (true, false)] {
+    let shape = |turn: &Turn| (turn.is_retry, turn.is_reversed, turn.limit);
+    for wanted @ (is_retry, ..) in turns.iter().map(shape).collect::<BTreeSet<_>>() {
         let alike = turns.iter().zip(&mut found).filter_map(|(turn, found)| match turn.key {
-            TurnKey::Unordered(key) if (turn.is_retry, turn.is_reversed) == (is_retry, is_reversed) => {
-                Some((key, turn, found))
-            }
+            TurnKey::Unordered(key) if shape(turn) == wanted => Some((key, turn, found)),
             _ => None,
         });
         let mut alike: Vec<_> = alike.collect();

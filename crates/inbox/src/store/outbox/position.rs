@@ -34,9 +34,8 @@ impl RelayPosition {
             if !floors::of_outbox::<DB>(connection, destination, &mut self.floors, now).await? {
                 return Ok(None);
             }
-            let epoch = sql("SELECT epoch FROM handstamp.id_status($1, $2)").bind(table).bind(i64::MAX);
-            let settled = settled(&mut self.floors);
-            self.turns.settle(epoch.fetch_one(connection).await?, settled);
+            let (settled, epoch) = self.floors.settled();
+            self.turns.settle(epoch.to_owned(), settled);
             self.floors.get()
         } else {
             // With one writer, ids commit in order.
@@ -109,13 +108,4 @@ impl RelayPosition {
         events.sort_by_key(|&(place, _)| place);
         Ok((events.into_iter().map(|(_, event)| event).collect(), selection.shape()))
     }
-}
-
-/// Returns the id up to which no more rows can appear. The floor of an empty shard is the next one.
-fn settled(floors: &mut IdFloors) -> i64 {
-    let firsts: Vec<_> = floors.get().iter().copied().map(Some).collect();
-    floors.raise(&[None]);
-    let settled = floors.get()[0] - 1;
-    floors.raise(&firsts);
-    settled
 }

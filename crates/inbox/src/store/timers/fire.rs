@@ -89,17 +89,21 @@ const LOCK_OLDEST: &str = lock_due!(
 );
 
 /// Selects the first timer of each turn, if it is due. A turn is a consumer or a topic, and some of its keys.
-const DUE_TURNS: &str = "
+macro_rules! due_turns {
+    ($next:literal) => {
+        concat!("
     WITH RECURSIVE firsts (id) AS (
         SELECT (SELECT id FROM handstamp.timers ORDER BY consumer, destination, topic, turn, due_ms + 0, id LIMIT 1)
         UNION ALL
         SELECT (SELECT (SELECT next.id FROM handstamp.timers next {indexed timers_turn}
-                        WHERE (next.consumer, next.destination, next.topic, next.turn) >= (t.consumer, t.destination, t.topic, t.turn + 1)
+                        WHERE (next.consumer, next.destination, next.topic, next.turn) >= (", $next, ")
                         ORDER BY next.consumer, next.destination, next.topic, next.turn, next.due_ms + 0, next.id LIMIT 1)
                 FROM handstamp.timers t WHERE t.id = firsts.id)
         FROM firsts WHERE id IS NOT NULL
     )
-    SELECT id FROM firsts WHERE (SELECT due_ms FROM handstamp.timers t WHERE t.id = firsts.id) <= {unix_ms}";
+    SELECT id FROM firsts WHERE (SELECT due_ms FROM handstamp.timers t WHERE t.id = firsts.id) <= {unix_ms}")
+    };
+}
 
 /// Locks timers from the turns of the timers `$4`.
 const LOCK_IN_TURNS: &str = concat!(
@@ -159,7 +163,10 @@ async fn take<DB: Store>(
         sql(LOCK_OLDEST).bind(from).bind(MAX_TIMERS).bind_list(&*held_back).fetch_all(connection).await?;
     // With more than a batch, the oldest may all belong to one recipient or key.
     if i64::try_from(due.len()) == Ok(MAX_TIMERS) {
-        let turns: Vec<String> = sql(DUE_TURNS).fetch_all(connection).await?;
+        // Without the signs, SQLite would seek on the first column only.
+        let turns = sql(due_turns!("t.consumer, t.destination, t.topic, t.turn + 1"))
+            .sqlite(due_turns!("+t.consumer, +t.destination, +t.topic, t.turn + 1"));
+        let turns: Vec<String> = turns.fetch_all(connection).await?;
         let share = (MAX_TIMERS / i64::try_from(turns.len().max(1)).unwrap_or(i64::MAX)).max(1);
         let statement = sql(LOCK_IN_TURNS).sqlite(LOCK_IN_TURNS_ON_SQLITE).bind(from).bind(share);
         let mut others: Vec<(String, i64, bool)> =

@@ -84,10 +84,19 @@ async fn one_keys_rejected_jobs_pause_no_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_gets_few_calls_however_many_jobs_wait() {
+    outage(200, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn so_does_the_outage_of_one_key() {
+    outage(40, Some(1)).await;
+}
+
+async fn outage(count: u32, key: Option<u32>) {
     let mut service = Service::new().await;
     service.start().await;
-    let jobs = service.submit(200, false, None, Fails).await;
-    until_count(&service.database, "{dead_letters} WHERE attempts > 0", 200).await;
+    let jobs = service.submit(count, false, key, Fails).await;
+    until_count(&service.database, "{dead_letters} WHERE attempts > 0", count.into()).await;
     let before = service.calls(&jobs);
     sleep(Duration::from_secs(10)).await;
     let calls = service.calls(&jobs) - before;

@@ -3,12 +3,14 @@
 //! Statements that change several rows lock them in id order. A worker closes one dead letter and then schedules the
 //! next, so another order could deadlock with it.
 
+use std::time::Duration;
+
 use sqlx::Pool;
 
 use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
-use crate::store::replays::STOPPED;
+use crate::store::replays::{STOPPED, seconds};
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::acquire;
 
@@ -127,6 +129,41 @@ pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Resu
     .bind(consumer.0)
     .execute(&mut *acquire(pool).await?)
     .timed::<DB>("rescheduling retries")
+    .await
+    .map(drop)
+}
+/// Schedules the retries that ended before `window` had passed, because a deploy had a shorter one.
+///
+/// # Errors
+/// `Environment`.
+pub async fn resume_retries<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    window: Duration,
+) -> Result<(), Failure> {
+    let connection = &mut *acquire(pool).await?;
+    let ended: Vec<i64> = sql("
+        SELECT id FROM handstamp.dead_letters
+        WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
+          AND retrying_since > {now + $2::int4} AND replay_error IS DISTINCT FROM $3")
+    .bind(consumer.0)
+    .bind(-seconds(window))
+    .bind(STOPPED)
+    .fetch_all(connection)
+    .timed::<DB>("resuming retries")
+    .await?;
+    // An UPDATE would wait for SQLite's writer even if it matched nothing.
+    if ended.is_empty() {
+        return Ok(());
+    }
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND closed_at IS NULL AND replay_at IS NULL AND retrying_since IS NOT NULL
+                     {FOR UPDATE SKIP LOCKED})")
+    .bind_list(ended)
+    .execute(connection)
+    .timed::<DB>("resuming retries")
     .await
     .map(drop)
 }

@@ -1,0 +1,57 @@
+//! Slows down a key whose calls all fail, as an open circuit breaker does for a whole consumer.
+//!
+//! An order key needs none of this, because only its first message runs.
+
+use std::collections::HashMap;
+
+use super::{Turn, TurnKey};
+use crate::Millis;
+use crate::handler::circuit::{OPEN_AT, Probes};
+use crate::handler::throttle::Throttle;
+
+/// With more failing keys than this, the consumer's breaker is open.
+const MAX_KEYS: usize = 1_000;
+
+#[derive(Debug)]
+struct FailingKey {
+    failures: usize,
+    untried: Throttle,
+    retries: Probes,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct FailingKeys(HashMap<i32, FailingKey>);
+
+impl FailingKeys {
+    pub(super) fn failed(&mut self, now: Millis, key: i32, was_retry: bool) {
+        if self.0.len() >= MAX_KEYS && !self.0.contains_key(&key) {
+            self.0.clear();
+        }
+        let new = FailingKey { failures: 0, untried: Throttle::default(), retries: Probes::new(now) };
+        let key = self.0.entry(key).or_insert(new);
+        // One bad message is no outage, however often it fails.
+        if !was_retry {
+            key.failures += 1;
+            key.untried.charge(now, usize::from(key.failures >= OPEN_AT));
+        }
+    }
+
+    pub(super) fn succeeded(&mut self, key: i32) {
+        self.0.remove(&key);
+    }
+
+    /// Fits a turn to its key's pace. Returns until when it must wait instead, if it must.
+    pub(super) fn admit(&mut self, now: Millis, turn: &mut Turn) -> Option<Millis> {
+        let TurnKey::Unordered(key) = turn.key else { return None };
+        let key = self.0.get_mut(&key).filter(|key| key.failures >= OPEN_AT)?;
+        if !turn.is_retry {
+            return key.untried.until(now);
+        }
+        if now < key.retries.next {
+            return Some(key.retries.next);
+        }
+        key.retries.started(now);
+        turn.limit = 1;
+        None
+    }
+}

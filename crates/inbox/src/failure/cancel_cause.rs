@@ -1,0 +1,52 @@
+//! Why a job ended without a commit, although nothing failed.
+
+/// The cause of a [`FailureKind::Cancelled`](super::FailureKind::Cancelled).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CancelCause {
+    /// A shutdown, a rebalance, a time limit or a client that left.
+    Interrupted,
+    /// The handler returned `postpone`.
+    Postponed,
+    /// Other messages of its ordering unit must run or finish first.
+    BehindHeld,
+    /// The same, and the first of those has failed.
+    BehindFailed,
+    /// It waited for its unit, so its snapshot is out of date.
+    OldSnapshot,
+    /// The dead letter that blocked it has just closed.
+    Unblocked,
+    /// A rehearsal succeeded, and was rolled back.
+    Rehearsed,
+    /// An earlier version of its entity is missing.
+    Gap,
+    /// Its external call must run before the transaction.
+    CallDue,
+    /// Another process has, or may have, the lease of its external call.
+    CallElsewhere,
+    /// A schema registry is unavailable.
+    RegistryOutage,
+    /// A copy of the request is running.
+    RequestInProgress,
+    /// The handler left this state in a batch's transaction.
+    LeftState(&'static str),
+}
+
+impl CancelCause {
+    /// Returns whether the job waits for other messages of its ordering unit.
+    #[must_use]
+    pub fn is_behind_held(self) -> bool {
+        match self {
+            Self::BehindHeld | Self::BehindFailed | Self::OldSnapshot => true,
+            Self::Interrupted
+            | Self::Postponed
+            | Self::Unblocked
+            | Self::Rehearsed
+            | Self::Gap
+            | Self::CallDue
+            | Self::CallElsewhere
+            | Self::RegistryOutage
+            | Self::RequestInProgress
+            | Self::LeftState(_) => false,
+        }
+    }
+}
