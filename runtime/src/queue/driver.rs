@@ -260,7 +260,9 @@ impl<F: Feed> QueueDriver<F> {
             QueueAction::GiveBack(tickets) => {
                 let items = self.items(&tickets);
                 self.writes.spawn(async move { drop(feed.settle(&items, Settle::Release).await) });
-                tickets.into_iter().for_each(|ticket| self.forget(ticket));
+                for ticket in tickets {
+                    self.forget(ticket);
+                }
             }
             QueueAction::Circuit { is_open } => feed.set_circuit(is_open),
             QueueAction::Forget(ticket) => self.forget(ticket),

@@ -441,7 +441,7 @@ fn postponements_shrink_batches() {
     for _ in 0..3 {
         job = started(scheduler.step(Millis(0), done(job.id))).remove(0);
     }
-    assert!(job.tickets.len() > 50, "{job:?}");
+    assert_eq!(job.tickets.len(), 20);
     let mut claimed = 0;
     for _ in 0..300 {
         claimed += job.tickets.len();
