@@ -81,8 +81,8 @@ impl Reader {
             max_in_flight: settings.max_in_flight,
             reach: settings.reach,
         };
-        let audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
-        start::resume(&client, &mut snapshot, &audit, demand).await.map_err(classify)?;
+        let mut audit = Audit::new(config, snapshot.topic_id, demand.bookmark.as_deref());
+        start::resume(&client, &mut snapshot, &mut audit, demand).await.map_err(classify)?;
         match start::initialize(&client, &mut snapshot, &audit, demand).await {
             Ok(()) => {}
             Err(error)

@@ -24,7 +24,7 @@ pub(crate) fn is_renamed(client: &Client, demand: &Demand) -> bool {
 pub(crate) async fn resume(
     client: &Client,
     snapshot: &mut Snapshot,
-    audit: &Audit,
+    audit: &mut Audit,
     demand: &Demand,
 ) -> Result<(), KrafkaError> {
     if !is_renamed(client, demand) && snapshot.epoch > UNUSED_EPOCH && !audit.is_ahead_of(snapshot.epoch) {
@@ -56,8 +56,11 @@ pub(crate) async fn resume(
         return Ok(());
     }
     match offsets::set_starts(client, starts.clone()).await {
-        // Its members are workers, and the first of them has moved it.
-        Err(error) if code(&error) == Some(ErrorCode::NonEmptyGroup) => return Ok(()),
+        // If its members are workers, the first of them has moved it. But they may belong to another service.
+        Err(error) if code(&error) == Some(ErrorCode::NonEmptyGroup) => {
+            audit.distrust_group();
+            return Ok(());
+        }
         result => result?,
     }
     for (partition, start) in starts {

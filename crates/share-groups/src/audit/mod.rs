@@ -77,6 +77,13 @@ impl Audit {
         }
     }
 
+    /// Rereads what the group has completed since the bookmark, because other readers may have taken it.
+    pub fn distrust_group(&mut self) {
+        for audit in self.partitions.values_mut() {
+            audit.forced_to = partition::UNBOUNDED;
+        }
+    }
+
     /// Returns `TOPIC_ID DELIVERY_LIMIT PARTITION:OFFSET:EPOCH:LEADER_EPOCH:FORCED_TO[:STANDSTILL] …`.
     pub fn bookmark(&self) -> String {
         let mut text = format!("{} {}", Uuid::from_bytes(self.topic_id).simple(), self.config.delivery_limit);

@@ -11,7 +11,7 @@ use crate::offsets::PartitionOffsets;
 /// Beyond this many, checkpoints are further apart, which only widens a reread.
 const MAX_PENDING: usize = 128;
 /// The value of `forced_to` until the group reports its position in the current log.
-const UNBOUNDED: i64 = i64::MAX;
+pub(super) const UNBOUNDED: i64 = i64::MAX;
 
 /// No record at or after `offset` lost a delivery before the group reached `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -155,6 +155,14 @@ fn the_bookmark_of_another_topic_vouches_for_nothing() {
 }
 
 #[test]
+fn a_group_that_cannot_be_moved_to_the_bookmark_is_reread_from_there() {
+    let mut scene = Scene::new(Some(&Scene::with_backlog().audit.bookmark()));
+    scene.audit.distrust_group();
+    scene.observe(0, 11, 40..50);
+    assert_eq!(scene.audit.suspects(), [(0, 0..40)]);
+}
+
+#[test]
 fn a_changed_delivery_limit_makes_the_records_in_flight_suspect() {
     let mut running = Scene::with_backlog();
     let mut restarted = Scene::new(Some(&running.audit.bookmark().replace(" 5 ", " 2 ")));
