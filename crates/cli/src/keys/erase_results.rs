@@ -42,7 +42,11 @@ impl database::Command for EraseResults {
         let consumer = consumers::get(pool, &name).await?;
         let selection = match (event_key, older_than) {
             (Some(key), None) => ResultSelection::Key(parse(&consumer, &key, kind)?),
-            // The cutoff is exclusive, and an age of zero must cover the current second.
+            // PostgreSQL rounds a result's time, so one that was just stored may have the next second.
+            (None, Some(age)) if age.is_zero() => {
+                ResultSelection::Before(retention::now(pool).await?.before(-2))
+            }
+            // The cutoff is exclusive.
             (None, Some(age)) => {
                 ResultSelection::Before(retention::now(pool).await?.before(age.as_secs().cast_signed() - 1))
             }
