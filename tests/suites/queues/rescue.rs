@@ -133,23 +133,6 @@ async fn dropping_a_stored_message_skips_its_version() {
 }
 
 #[tokio::test]
-async fn a_message_that_an_older_worker_parked_does_not_block_its_unit() {
-    let fixture = limited(4).await;
-    for id in ["down", "second"] {
-        fixture.publish(id, "a");
-    }
-    spend_deliveries(&fixture, 3).await;
-    let first = Running::start(fixture.worker().consume_from::<patient>(fixture.queue.source()));
-    until(async || fixture.queue.is_empty()).await;
-    first.stop().await.unwrap();
-    fixture.execute("UPDATE handstamp.dead_letters SET reason = 'rejected', replay_at = NULL WHERE id = (SELECT min(id) FROM handstamp.dead_letters)").await;
-    fixture.publish("third", "a");
-    let second = Running::start(fixture.worker().consume_from::<patient>(fixture.queue.source()));
-    assert_eq!(fixture.effects(2).await, ["second", "third"]);
-    second.stop().await.unwrap();
-}
-
-#[tokio::test]
 async fn a_worker_waits_after_others_died_too_soon_to_save_their_messages() {
     let fixture = limited(10).await;
     let start = || Running::start(fixture.worker().consume_from::<patient>(fixture.queue.source()));

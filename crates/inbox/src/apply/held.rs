@@ -12,7 +12,7 @@ use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE, UNIT_KEYS_END};
 use crate::store::transitions;
 use crate::store::{Store, held};
 use handstamp_flow::Order;
-use handstamp_flow::held::{Rank, Route};
+use handstamp_flow::held::{Rank, Route, RunMode};
 
 /// The rows that a job's messages were read from.
 #[derive(Clone, Debug)]
@@ -98,6 +98,7 @@ impl HeldOrigin {
         &self,
         connection: &mut DB::Connection,
         consumer: ConsumerId,
+        mode: RunMode,
     ) -> Result<(), Failure> {
         let tries: Vec<_> = self.rows.iter().map(|row| row.replays + row.rank.level).collect();
         let is_leased = self.tenure != Tenure::Preceding;
@@ -105,7 +106,8 @@ impl HeldOrigin {
             return Ok(());
         }
         let first = &self.rows[0];
-        let may_rest = is_leased && first.has_failed && first.route == Some(Route::Held);
+        // A job that is passing a failed retry has caused the rest itself.
+        let may_rest = is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Held);
         let may_run = held::are_runnable::<DB>(connection, &self.ids(), &tries, is_leased).await?
             && !(may_rest && held::rests::<DB>(connection, consumer, first.rank.id).await?);
         may_run.then_some(()).ok_or_else(superseded)

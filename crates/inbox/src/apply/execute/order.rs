@@ -41,7 +41,7 @@ impl<DB: Store> Executor<'_, DB> {
         if let Some(held) = job.held() {
             // A call that was made is recorded, even if its replay was cancelled meanwhile.
             if !matches!(self.phase, CallPhase::Made { .. }) {
-                held.check::<DB>(connection, consumer).await?;
+                held.check::<DB>(connection, consumer, job.run_mode()).await?;
             }
             if claim.uses_snapshot {
                 transitions::lock_for_closing::<DB>(connection, &held.ids()).await?;
