@@ -176,7 +176,7 @@ impl<'a> Selection<'a> {
             } else {
                 cursors.last_read.max(if skips_held { from } else { horizon }) + RESCAN_IDS
             };
-            let limit = width.min(budget.events).max(MIN_READ);
+            let limit = if skips_held { budget.events } else { width.min(budget.events) }.max(MIN_READ);
             read.shards.push(ShardRead { shard, from, until, limit, skips_held });
             for (name, topic) in cursors.topics(&self.scope) {
                 if topic.rest.turn == Turn::Waiting {
@@ -280,7 +280,9 @@ impl<'a> Selection<'a> {
         let held = keys.iter().filter(|key| key.is_held()).count();
         let has_surplus = keys.iter().any(|key| key.ready > self.turn);
         // The rows of a held or busy key crowd out the others, which therefore get a read without them.
-        let minimum = if has_surplus && keys.len() <= self.limits.keys { self.turn } else { 1 };
+        let was_complete = budget.held <= self.limits.keys;
+        let minimum =
+            if has_surplus && was_complete && keys.len() <= self.limits.keys { self.turn } else { 1 };
         for (&(index, row), owner) in rows.iter().zip(owners).filter(|_| held == 0) {
             let key = &mut keys[owner];
             let has_turn = key.ready >= minimum && key.taken < self.turn;
@@ -297,7 +299,10 @@ impl<'a> Selection<'a> {
             (0, true) => 2 * usable,
             _ => 2 * held,
         };
-        let was_complete = budget.held <= self.limits.keys;
+        // Cursors cannot follow a read that skips held events, so each further read would scan those again.
+        if !was_complete && held == 0 {
+            budget.events = 0;
+        }
         budget.held += held;
         let passes_held = !was_complete || budget.held <= self.limits.keys;
 

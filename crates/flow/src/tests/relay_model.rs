@@ -100,6 +100,15 @@ impl Outbox {
         self.last_id
     }
 
+    /// Stores all events as refused until `retry_at`.
+    pub(super) fn refuse_all(&mut self, retry_at: u64, is_unanswered: bool) {
+        for event in
+            self.shards.iter_mut().flat_map(BTreeMap::values_mut).filter(|event| event.retry_at.is_none())
+        {
+            (event.retry_at, event.is_unanswered) = (Some(retry_at), is_unanswered);
+        }
+    }
+
     pub(super) fn shard_count(&self) -> usize {
         self.shards.len()
     }

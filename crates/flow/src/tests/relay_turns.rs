@@ -142,6 +142,22 @@ fn a_new_event_passes_any_number_of_refused_ones() {
 }
 
 #[test]
+fn a_round_does_not_scan_blocked_events_for_each_of_its_keys() {
+    let mut outbox = Outbox::with_shards(1);
+    outbox.write(0, 1_000..1_150);
+    outbox.refuse_all(u64::MAX, false);
+    outbox.write(0, vec![1_000; 20_000]);
+    outbox.write(0, (0..20_000).map(|n| n / 1_000));
+    outbox.until(1_000, &pipelined(20), |outbox| outbox.sent == 20_000);
+    let scans = outbox.rows_read / 20_000;
+    assert!(
+        scans <= 3 * usize::try_from(outbox.rounds).unwrap(),
+        "{scans} scans in {} rounds",
+        outbox.rounds
+    );
+}
+
+#[test]
 fn an_event_that_commits_late_is_sent_before_its_successor() {
     for mut outbox in Outbox::both() {
         outbox.write(0, [0; 2_000]);
