@@ -161,7 +161,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             {
                 Ok(held) => held,
                 Err(NotLocked::Empty) => {
-                    self.position.turns.rest(now);
+                    self.position.turns.rest(&round, now);
                     return Ok(self.finish_round(&round, &RoundResult::Empty));
                 }
                 Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
@@ -174,20 +174,24 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             }
         }
         let (waiting, shape, sending) = (std::mem::take(&mut held.events), held.shape, Instant::now());
-        let mut results = match resolved {
+        let results = match resolved {
             Ok(()) => self.send_own(&waiting).await,
             Err(error) => waiting.iter().map(|_| Sent::Unknown(error.clone())).collect(),
         };
         let send_time = sending.elapsed().into();
-        let retry_delay = self.hold_back(&waiting, &mut results).unwrap_or(RelayScheduler::REFUSAL_DELAY);
+        let is_held_back = self.record(&waiting, &results);
         let (mut sent, mut refused, mut outcomes, mut failed) = (Vec::new(), Vec::new(), Vec::new(), None);
         for (waiting, result) in waiting.iter().zip(results) {
             let topic = waiting.event.topic.as_str();
             outcomes.push((topic, outcome(&result)));
             match result {
                 Sent::Acknowledged => sent.push((waiting.shard, waiting.id)),
-                Sent::Refused { error, .. } => refused.push(self.refused(waiting, &error, retry_delay)),
+                Sent::Refused { error, .. } => refused.push(self.refused(waiting, &error)),
                 Sent::Pending => {}
+                // The scheduler still sees an unknown outcome, and backs off.
+                Sent::Unknown(error) if is_held_back => {
+                    refused.push(self.refused(waiting, &format!("{UNANSWERED}{error}")));
+                }
                 Sent::Unknown(error) => {
                     self.metrics.sent(RelayResult::Failed, 1);
                     failed.get_or_insert((&waiting.event, error));
@@ -205,25 +209,21 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         Ok(self.finish_round(&round, &RoundResult::Sent { outcomes, shape, send_time }))
     }
 
-    /// Records a round's results, and refuses an event that never gets an answer. Returns the delay before its retry.
-    fn hold_back(&mut self, waiting: &[WaitingEvent], results: &mut [Sent]) -> Option<Millis> {
-        let attempts = waiting.iter().zip(&*results).map(|(waiting, result)| Attempt {
+    /// Records a round's results. Returns whether its only event must be stored as refused, because it gets no answer.
+    fn record(&mut self, waiting: &[WaitingEvent], results: &[Sent]) -> bool {
+        let attempts = waiting.iter().zip(results).map(|(waiting, result)| Attempt {
             row: waiting.row(),
             outcome: outcome(result),
             is_unanswered: is_unanswered(result),
         });
         let now = self.now();
-        let delay = self.position.turns.finish(&attempts.collect::<Vec<_>>(), now)?;
-        if let [Sent::Unknown(error)] = results {
-            results[0] =
-                Sent::Refused { error: format!("{UNANSWERED}{error}"), refused: RefusalScope::Record };
-        }
-        Some(delay)
+        self.position.turns.finish(&attempts.collect::<Vec<_>>(), now)
     }
 
     fn finish_round(&mut self, round: &Round, result: &RoundResult<'_>) -> Duration {
         let delay = self.scheduler.finish(round, result, self.now());
-        if self.error.take_if(|_| !self.scheduler.has_unconfirmed()).is_some() {
+        let has_unconfirmed = self.scheduler.has_unconfirmed() || self.position.turns.has_unconfirmed();
+        if self.error.take_if(|_| !has_unconfirmed).is_some() {
             self.errors.reset(Self::ACTIVITY);
             info!(destination = self.destination, "{} works again", Self::ACTIVITY);
         }
@@ -248,7 +248,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     }
 
     /// Logs a refusal, and returns what to store about it.
-    fn refused(&mut self, waiting: &WaitingEvent, error: &str, retry_delay: Millis) -> RefusedEvent {
+    fn refused(&mut self, waiting: &WaitingEvent, error: &str) -> RefusedEvent {
         self.metrics.sent(RelayResult::Refused, 1);
         if let Some(repeats) = self.refusals.should_log(&waiting.event.topic, Instant::now()) {
             let event = Escaped(&waiting.event.event_id).to_string();
@@ -260,7 +260,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 Escaped(error)
             );
         }
-        let retry_in_seconds = i32::try_from(retry_delay.0 / 1_000).unwrap_or(i32::MAX);
+        let retry_in_seconds = i32::try_from(RelayScheduler::REFUSAL_DELAY.0 / 1_000).unwrap_or(i32::MAX);
         // PostgreSQL cannot store NUL in text.
         RefusedEvent {
             shard: waiting.shard,

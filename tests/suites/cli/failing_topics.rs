@@ -28,7 +28,7 @@ enum Fault {
     Error,
     /// A call with more of its events than this fails as a whole.
     Slow(usize),
-    /// Any call with its event 1 fails as a whole.
+    /// Any call with its event 2 fails as a whole.
     Unanswered,
     /// Each call takes 20 ms for each of its events.
     Distant,
@@ -70,7 +70,7 @@ impl Sink for FaultySink {
         let mut broker = self.broker();
         let capacity = match broker.fault {
             Fault::Error => 0,
-            Fault::Unanswered if events.iter().any(|event| event.topic == "bad" && event.event_id == "1") => {
+            Fault::Unanswered if events.iter().any(|event| event.topic == "bad" && event.event_id == "2") => {
                 0
             }
             Fault::Slow(capacity) => capacity,
@@ -205,21 +205,28 @@ on_both! {
     async fn an_event_without_an_answer_blocks_only_its_key_and_is_named() {
         for destination in ["billing", "kafka"] {
             let fixture = registered().await;
-            // The last event has the first one's key.
-            write(&fixture, destination, "bad", 52, "n % 51").await;
+            // The last event has the second one's key.
+            write(&fixture, destination, "bad", 53, "n % 51").await;
             let (sink, _stop) = start(&fixture.pool, destination, Fault::Unanswered);
             let list = async || fixture.cli.json(["outbox", "list", "--json"]).await;
-            until("only its key is left", async || list().await.as_array().is_some_and(|events| events.len() == 2)).await;
-            until("the event is held back", async || list().await[0]["state"] == "refused").await;
+            let left = async || list().await.as_array().map(Vec::len);
+            until("only its key is left", async || left().await == Some(2)).await;
+            // Only answers between its failures rule out an outage.
+            until("the event is held back", async || {
+                write(&fixture, destination, "bad", 1, "99").await;
+                list().await[0]["state"] == "refused"
+            })
+            .await;
+            until("the other events arrive", async || left().await == Some(2)).await;
             let events = list().await;
-            assert_eq!([&events[0]["event_id"], &events[1]["state"]], ["1", "blocked"]);
+            assert_eq!([&events[0]["event_id"], &events[1]["state"]], ["2", "blocked"]);
             let error = events[0]["error"].as_str().unwrap();
             assert!(error.contains("does not answer") && error.contains("timed out"), "{error}");
 
             sink.broker().fault = Fault::None;
             fixture.cli.run(["outbox", "retry", "--topic", "bad"]).await.done();
-            until("its key arrives", async || sink.broker().received["bad"].len() >= 52).await;
-            assert_eq!(sink.broker().received["bad"][50..], [1, 52]);
+            until("its key arrives", async || sink.broker().received["bad"].contains(&53)).await;
+            assert!(sink.broker().received["bad"].ends_with(&[2, 53]));
         }
     }
 

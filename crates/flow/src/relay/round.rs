@@ -12,6 +12,8 @@ pub struct Round {
     pub is_isolated: bool,
     /// Whether the round includes refused events that are due again.
     pub retries: bool,
+    /// Whether the round may be a probe, which sends only an event that got no answer before.
+    pub probes: bool,
     /// The maximum number of events.
     pub size: u16,
     /// The maximum number of events of one key.
@@ -21,7 +23,7 @@ pub struct Round {
 impl Default for Round {
     fn default() -> Self {
         let size = RoundSize::MAX.get();
-        Self { topics: Vec::new(), is_isolated: false, retries: true, size, turn: size }
+        Self { topics: Vec::new(), is_isolated: false, retries: true, probes: true, size, turn: size }
     }
 }
 
@@ -32,6 +34,8 @@ pub struct RoundShape {
     pub depth: u16,
     /// Whether a limit may have left events out.
     pub has_more: bool,
+    /// Whether the only event got no answer before.
+    pub is_probe: bool,
 }
 
 /// The result of a [`Round`].

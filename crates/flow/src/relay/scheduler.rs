@@ -22,6 +22,8 @@ pub struct RelayScheduler {
     shared_is_empty: bool,
     /// When a failing topic may have a round again. A sink sends one round at a time, so all such topics share this
     /// backoff: otherwise their timeouts would add up.
+    failing_at: Millis,
+    /// When a working topic may probe one of its unanswered events again. All such events share this backoff.
     probe_at: Millis,
     /// Whether no topic has delivered since a round left events unconfirmed. A backoff would then protect nobody, and
     /// only delay the recovery from an outage.
@@ -38,6 +40,8 @@ struct IsolatedTopic {
     retries: bool,
     /// Whether its last round left an event unconfirmed.
     is_unconfirmed: bool,
+    /// Whether its next round may be a probe although it is unconfirmed, because it has no other events.
+    probes: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +62,7 @@ impl Default for RelayScheduler {
             turn: TurnSize::INITIAL,
             shared_is_next: true,
             shared_is_empty: false,
+            failing_at: Millis(0),
             probe_at: Millis(0),
             is_unanswered: false,
             started: Millis(0),
@@ -75,15 +80,21 @@ impl RelayScheduler {
     pub fn start(&mut self, now: Millis) -> Round {
         self.started = now;
         match self.next_isolated(now).filter(|_| !self.shared_is_next) {
-            Some((name, topic)) => Round {
-                topics: vec![name.clone()],
-                is_isolated: true,
-                retries: topic.retries,
-                size: topic.size.get(),
-                turn: self.turn.get(),
-            },
+            Some((name, topic)) => {
+                let probes =
+                    if topic.is_unconfirmed { topic.probes } else { topic.retries && now >= self.probe_at };
+                Round {
+                    topics: vec![name.clone()],
+                    is_isolated: true,
+                    retries: topic.retries || probes,
+                    probes,
+                    size: topic.size.get(),
+                    turn: self.turn.get(),
+                }
+            }
             None => Round {
                 topics: self.isolated.keys().cloned().collect(),
+                probes: now >= self.probe_at,
                 size: self.shared_size.get(),
                 turn: self.turn.get(),
                 ..Round::default()
@@ -99,11 +110,24 @@ impl RelayScheduler {
             self.shared_is_empty = !matches!(result, RoundResult::Sent { .. });
         }
         let own_topic = round.topics.first().filter(|_| round.is_isolated);
+        let is_unconfirmed =
+            own_topic.and_then(|name| self.isolated.get(name)).is_some_and(|topic| topic.is_unconfirmed);
         match (result, own_topic) {
+            // The failure of a probe says nothing new about its topic, whose other keys continue.
+            (RoundResult::Sent { outcomes, shape, .. }, _)
+                if shape.is_probe
+                    && !is_unconfirmed
+                    && matches!(outcomes[..], [(_, SendOutcome::Unknown | SendOutcome::Pending)]) =>
+            {
+                self.probe_at = now + backoff(took).max(RETRY_DELAY);
+            }
             (RoundResult::Sent { outcomes, shape, send_time }, _) => {
                 return self.sent(round, outcomes, *shape, *send_time, now);
             }
             (RoundResult::Busy, _) => return Self::POLL_INTERVAL,
+            (RoundResult::Empty, Some(name)) if is_unconfirmed && !round.probes => {
+                self.isolated.entry(name.clone()).and_modify(|topic| topic.probes = true);
+            }
             (RoundResult::Empty, Some(name)) if round.retries => drop(self.isolated.remove(name)),
             (RoundResult::Empty, Some(name)) => {
                 self.isolated.entry(name.clone()).and_modify(|topic| topic.retries = true);
@@ -137,8 +161,8 @@ impl RelayScheduler {
     fn next_isolated(&self, now: Millis) -> Option<(&String, &IsolatedTopic)> {
         let may_send = |topic: &IsolatedTopic| match topic.status {
             TopicStatus::Working => true,
-            TopicStatus::Suspect => now >= self.probe_at || self.shared_is_empty,
-            TopicStatus::Failing => now >= self.probe_at || (topic.is_unconfirmed && self.is_unanswered),
+            TopicStatus::Suspect => now >= self.failing_at || self.shared_is_empty,
+            TopicStatus::Failing => now >= self.failing_at || (topic.is_unconfirmed && self.is_unanswered),
         };
         let due = self.isolated.iter().filter(|(_, topic)| topic.due <= now && may_send(topic));
         due.min_by_key(|(_, topic)| topic.due)
@@ -201,13 +225,15 @@ impl RelayScheduler {
         let mut topic = IsolatedTopic::after_round(counts, before.size.after(counts, took), now);
         if topic.status == TopicStatus::Suspect {
             topic.status = TopicStatus::Failing;
-            self.probe_at = self.probe_at.max(now + backoff(took));
+            // The backoff of a failed probe comes first, so that both kinds of timeout do not share one pause.
+            self.failing_at =
+                self.failing_at.max(now.max(self.probe_at) + backoff(took)).min(now + MAX_BACKOFF);
             if counts.acknowledged == 0 {
                 topic.due = now + if topic.is_unconfirmed { RETRY_DELAY } else { Self::REFUSAL_DELAY };
             }
         } else if before.status == TopicStatus::Failing && counts.acknowledged > 0 {
             // The other failing topics may have had the same cause.
-            self.probe_at = now;
+            self.failing_at = now;
         }
         // A slow topic stays isolated while its backlog exceeds its size, or it would time out in a shared round again.
         let keeps_up = before.size == RoundSize::MAX || !has_more;
@@ -225,6 +251,7 @@ impl IsolatedTopic {
             size: if is_refused { size.min(RoundSize::PROBE) } else { size },
             retries: true,
             is_unconfirmed,
+            probes: false,
         }
     }
 }

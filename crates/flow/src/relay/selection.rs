@@ -1,9 +1,10 @@
 //! Fills one round from a series of reads. Each read leaves out the topics and keys that have had their turn.
 //!
 //! A key's events in a round all come from one read, which starts at or below its oldest event. That keeps its order,
-//! whatever other relays and writers do between the reads.
+//! whatever other relays and writers do between the reads. A probe reads only its suspect, which an earlier round found
+//! to be the oldest event of its key.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::cursors::{Scope, ShardCursors, Turn};
 use super::round::{Round, RoundShape};
@@ -85,7 +86,11 @@ pub struct EventRow<'a> {
 pub struct Selection<'a> {
     turns: &'a mut Turns,
     scope: Scope<'a>,
-    turn: u16,
+    round: &'a Round,
+    /// In the order of locking.
+    locked: &'a [i16],
+    /// The id of the suspect that the last read asked for.
+    probe: Option<i64>,
     limits: ShardLimits,
     /// The shards that may add events.
     open: BTreeMap<i16, Budget>,
@@ -125,11 +130,10 @@ impl<'a> Selection<'a> {
     pub fn new(
         turns: &'a mut Turns,
         round: &'a Round,
-        shards: &[i16],
+        shards: &'a [i16],
         floors: &[i64],
         limits: ShardLimits,
     ) -> Self {
-        turns.pass_shards(round, shards);
         let scope = Scope::of(round);
         let share = round.size / u16::try_from(shards.len().max(1)).unwrap_or(u16::MAX);
         let mut open = BTreeMap::new();
@@ -144,11 +148,30 @@ impl<'a> Selection<'a> {
             let (events, bytes) = (share.clamp(1, limits.events), limits.bytes / 2);
             open.insert(shard, Budget { floor, events, bytes, held: 0, scans: 0, is_exhaustive: false });
         }
-        Self { turns, scope, turn: round.turn, limits, open, reads: 0, shape: RoundShape::default() }
+        Self {
+            turns,
+            scope,
+            round,
+            locked: shards,
+            probe: None,
+            limits,
+            open,
+            reads: 0,
+            shape: RoundShape::default(),
+        }
     }
 
     /// Returns the next read, or `None` once the round is complete.
     pub fn next_read(&mut self) -> Option<Read> {
+        if self.shape.is_probe {
+            return None;
+        }
+        if self.reads == 0 {
+            if let Some(read) = self.probe_read() {
+                return Some(read);
+            }
+            self.turns.pass_shards(self.round, self.locked);
+        }
         if self.reads >= MAX_READS && self.shape.depth > 0 {
             self.shape.has_more |= !self.open.is_empty();
             return None;
@@ -188,26 +211,44 @@ impl<'a> Selection<'a> {
             }
             true
         });
+        if read.shards.is_empty() && self.shape.depth == 0 {
+            // The reads may have found a suspect that is due again.
+            return self.probe_read();
+        }
         (!read.shards.is_empty()).then_some(read)
     }
 
     /// Records the rows of the last read, and returns for each whether the round sends it.
     pub fn take(&mut self, rows: &[EventRow<'_>]) -> Vec<bool> {
-        let mut shards: BTreeMap<_, Vec<_>> = self.open.keys().map(|&shard| (shard, Vec::new())).collect();
-        for (index, row) in rows.iter().enumerate() {
-            shards.entry(row.shard).or_default().push((index, *row));
-        }
         let mut taken = vec![false; rows.len()];
-        // A suspect has a round to itself, so that its failure neither affects other events nor is caused by them.
-        let mut firsts = shards.values().filter_map(|rows| rows.first());
-        if self.shape.depth == 0
-            && let Some(&(index, row)) = firsts.find(|(_, row)| self.turns.is_suspect(row))
-        {
-            self.turns.shard(row.shard).topic(row.topic).key(row.key).turn = Turn::Current;
-            taken[index] = true;
-            self.open.clear();
-            self.shape = RoundShape { depth: 1, has_more: true };
+        if let Some(id) = self.probe.take() {
+            match rows.first() {
+                Some(row)
+                    if row.id == id && matches!(row.readiness, Readiness::Ready | Readiness::Unanswered) =>
+                {
+                    taken[0] = true;
+                    self.shape = RoundShape { depth: 1, has_more: true, is_probe: true };
+                }
+                // Another relay or an operator has sent, refused or dropped it.
+                _ => self.turns.suspects.remove(id),
+            }
             return taken;
+        }
+        let mut shards: BTreeMap<_, Vec<_>> = self.open.keys().map(|&shard| (shard, Vec::new())).collect();
+        let (mut keys, mut suspect_keys) = (HashSet::new(), HashSet::new());
+        for (index, mut row) in rows.iter().copied().enumerate() {
+            let key = (row.topic, row.key);
+            let is_oldest = keys.insert(key);
+            if row.readiness == Readiness::Unanswered && is_oldest {
+                self.turns.suspects.add_due(&row);
+            }
+            if row.readiness == Readiness::Unanswered || self.turns.suspects.contains(row.id) {
+                suspect_keys.insert(key);
+            }
+            if row.readiness != Readiness::Passed && suspect_keys.contains(&key) {
+                row.readiness = Readiness::Held;
+            }
+            shards.entry(row.shard).or_default().push((index, row));
         }
         // Shards with rows go first, so that the others know whether the round has events.
         let mut shards = Vec::from_iter(shards);
@@ -215,20 +256,15 @@ impl<'a> Selection<'a> {
             .sort_by_key(|(_, rows)| rows.first().is_none_or(|(_, row)| row.readiness == Readiness::Passed));
         for (shard, rows) in shards {
             let Some(mut budget) = self.open.remove(&shard) else { continue };
-            let is_usable = |(_, row): &&(usize, EventRow<'_>)| {
-                row.readiness != Readiness::Passed && !self.turns.is_suspect(row)
-            };
-            let usable = rows.iter().take_while(is_usable).count();
+            let usable = rows.iter().take_while(|(_, row)| row.readiness != Readiness::Passed).count();
             let is_open = match rows.first() {
                 None => self.pass(shard, None, &mut budget),
                 Some((_, row)) if row.readiness == Readiness::Passed => {
                     self.pass(shard, Some(row.id), &mut budget)
                 }
                 Some(_) => {
-                    if usable > 0 {
-                        self.take_from_shard(&rows[..usable], &mut budget, &mut taken);
-                    }
-                    let has_room = usable > 0 && budget.events > 0 && budget.bytes > 0;
+                    self.take_from_shard(&rows[..usable], &mut budget, &mut taken);
+                    let has_room = budget.events > 0 && budget.bytes > 0;
                     self.shape.has_more |= !has_room;
                     has_room
                 }
@@ -244,6 +280,19 @@ impl<'a> Selection<'a> {
     #[must_use]
     pub fn shape(&self) -> RoundShape {
         self.shape
+    }
+
+    /// Returns the read of the next suspect, if the round may send it.
+    fn probe_read(&mut self) -> Option<Read> {
+        let (shard, id) = self.turns.suspects.next(&self.scope).filter(|_| self.round.probes)?;
+        if !self.locked.contains(&shard) {
+            // Its shard is empty, or another relay has it. It must not stay in front of the other suspects.
+            self.turns.suspects.remove(id);
+            return None;
+        }
+        self.probe = Some(id);
+        let part = ShardRead { shard, from: id, until: i64::MAX, limit: 1, skips_held: false };
+        Some(Read { shards: vec![part], ..Read::default() })
     }
 
     /// Records a read that found no event up to the id `reached`, or up to the end. Returns whether to read on.
@@ -278,14 +327,14 @@ impl<'a> Selection<'a> {
             owners.push(owner);
         }
         let held = keys.iter().filter(|key| key.is_held()).count();
-        let has_surplus = keys.iter().any(|key| key.ready > self.turn);
+        let has_surplus = keys.iter().any(|key| key.ready > self.round.turn);
         // The rows of a held or busy key crowd out the others, which therefore get a read without them.
         let was_complete = budget.held <= self.limits.keys;
         let minimum =
-            if has_surplus && was_complete && keys.len() <= self.limits.keys { self.turn } else { 1 };
+            if has_surplus && was_complete && keys.len() <= self.limits.keys { self.round.turn } else { 1 };
         for (&(index, row), owner) in rows.iter().zip(owners).filter(|_| held == 0) {
             let key = &mut keys[owner];
-            let has_turn = key.ready >= minimum && key.taken < self.turn;
+            let has_turn = key.ready >= minimum && key.taken < self.round.turn;
             if has_turn && row.readiness != Readiness::Held && budget.events > 0 {
                 (taken[index], key.taken) = (true, key.taken + 1);
                 (budget.events, budget.bytes) = (budget.events - 1, budget.bytes.saturating_sub(row.bytes));
@@ -293,7 +342,7 @@ impl<'a> Selection<'a> {
             }
         }
         self.shape.has_more |= has_surplus;
-        let usable: usize = keys.iter().map(|key| usize::from(key.ready.clamp(1, self.turn))).sum();
+        let usable: usize = keys.iter().map(|key| usize::from(key.ready.clamp(1, self.round.turn))).sum();
         let width = match (held, has_surplus) {
             (0, false) => usize::MAX,
             (0, true) => 2 * usable,

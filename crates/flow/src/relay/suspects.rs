@@ -1,20 +1,21 @@
-//! Tells an event that never gets an answer from an outage.
+//! Keeps the events that get no answer away from the others.
 //!
-//! A round's oldest unanswered event becomes a suspect, which is sent alone. It is held back once it has failed alone
-//! twice although the broker acknowledges other events.
+//! An event that gets no answer, alone or while others of its topic do, becomes a suspect: rounds leave out its key, and
+//! suspects take turns in probes, which send one of them alone. A suspect is stored as refused once it has failed three
+//! times, over at least 30 seconds, with acknowledgements in its topic in between.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 
+use super::cursors::Scope;
 use super::round::SendOutcome;
-use super::selection::{EventRow, Readiness};
+use super::selection::EventRow;
 use crate::Millis;
 
-/// How often a suspect fails alone, on a working broker, before it is held back.
-const MAX_FAILURES: u8 = 2;
-const MAX_SUSPECTS: usize = 256;
-/// The time between the retries of events that are held back. Each retry can occupy the sink until it times out.
-const RETRY_SPACING: Millis = Millis(30_000);
-const MAX_RETRY_DELAY: Millis = Millis(300_000);
+const MAX_FAILURES: u8 = 3;
+/// How long an event must get no answer before it is stored as refused. This outlasts a leader election.
+const MIN_SILENCE: Millis = Millis(30_000);
+/// Beyond this number, a new suspect replaces another. Every cycle must read past each suspect.
+const MAX_SUSPECTS: usize = 1_000;
 
 /// An event of a round, and what became of it.
 #[derive(Clone, Copy, Debug)]
@@ -25,18 +26,12 @@ pub struct Attempt<'a> {
     pub is_unanswered: bool,
 }
 
-impl<'a> Attempt<'a> {
-    pub(super) fn suspect(attempts: &[Self]) -> Option<EventRow<'a>> {
-        let unanswered = attempts.iter().filter(|attempt| attempt.is_unanswered);
-        unanswered.map(|attempt| attempt.row).min_by_key(|row| row.id)
-    }
-}
-
+/// Each suspect is the oldest event of its key, so a probe can send it without reading any other.
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
-    /// The most recent one is last.
-    events: Vec<Suspect>,
-    last_retry: Millis,
+    /// In the order of their next probes.
+    queue: VecDeque<Suspect>,
+    ids: HashSet<i64>,
 }
 
 #[derive(Debug)]
@@ -44,72 +39,123 @@ struct Suspect {
     id: i64,
     shard: i16,
     topic: String,
-    key: Vec<u8>,
-    has_failed_alone: bool,
-    /// Its failures since the broker showed that it works. `None` while an outage may explain them.
-    failures: Option<u8>,
+    /// `None` once it is stored as refused.
+    evidence: Option<Evidence>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Evidence {
+    since: Millis,
+    failures: u8,
+    /// Whether its topic has had an acknowledgement since its last failure. Only then does the next one count.
+    topic_works: bool,
+}
+
+impl Evidence {
+    fn new(now: Millis) -> Self {
+        Self { since: now, failures: 1, topic_works: false }
+    }
 }
 
 impl Suspects {
     pub(super) fn contains(&self, id: i64) -> bool {
-        self.events.iter().any(|suspect| suspect.id == id)
+        self.ids.contains(&id)
     }
 
-    /// Returns the shard and key of each of a topic's suspects.
-    pub(super) fn keys(&self, topic: &str) -> impl Iterator<Item = (i16, &[u8])> {
-        let suspects = self.events.iter().filter(move |suspect| suspect.topic == topic);
-        suspects.map(|suspect| (suspect.shard, &*suspect.key))
+    /// Returns whether a suspect is not stored as refused.
+    pub(super) fn has_unconfirmed(&self) -> bool {
+        self.queue.iter().any(|suspect| suspect.evidence.is_some())
     }
 
-    /// Records a round. If its only event must be held back, returns the delay before its retry.
-    pub(super) fn record(&mut self, attempts: &[Attempt<'_>], now: Millis) -> Option<Millis> {
-        if !self.events.is_empty() {
-            self.record_answers(attempts);
-        }
-        let (row, is_alone) = (Attempt::suspect(attempts)?, attempts.len() == 1);
-        let known = self.events.iter().position(|suspect| suspect.id == row.id);
-        let failures = known.and_then(|index| self.events.remove(index).failures).map(|count| count + 1);
-        if is_alone && (row.readiness == Readiness::Unanswered || failures >= Some(MAX_FAILURES)) {
-            self.last_retry = (self.last_retry.max(now) + RETRY_SPACING).min(now + MAX_RETRY_DELAY);
-            return Some(Millis(self.last_retry.0 - now.0));
-        }
-        if failures.is_none() && attempts.iter().all(|attempt| attempt.outcome != SendOutcome::Acknowledged) {
-            for suspect in &mut self.events {
-                suspect.failures = None;
-            }
-        }
-        if self.events.len() >= MAX_SUSPECTS {
-            self.events.remove(0);
-        }
-        let (topic, key) = (row.topic.to_owned(), row.key.to_owned());
-        self.events.push(Suspect {
-            id: row.id,
-            shard: row.shard,
-            topic,
-            key,
-            has_failed_alone: is_alone,
-            failures,
-        });
-        None
+    /// Returns the shard and id of the scope's next probe.
+    pub(super) fn next(&self, scope: &Scope<'_>) -> Option<(i16, i64)> {
+        let next = self.queue.iter().find(|suspect| scope.contains(&suspect.topic));
+        next.map(|suspect| (suspect.shard, suspect.id))
     }
 
-    fn record_answers(&mut self, attempts: &[Attempt<'_>]) {
-        if let [Attempt { row, outcome, .. }] = attempts
-            && !matches!(outcome, SendOutcome::Unknown | SendOutcome::Pending)
+    /// Queues an event that is stored as refused and is due again.
+    pub(super) fn add_due(&mut self, row: &EventRow<'_>) {
+        if self.ids.insert(row.id) {
+            self.queue.push_back(Suspect::new(row, None));
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: i64) {
+        self.retain(|suspect| suspect.id != id);
+    }
+
+    /// Removes the scope's suspects, except those that are stored as refused.
+    pub(super) fn remove_unconfirmed(&mut self, scope: &Scope<'_>) {
+        self.retain(|suspect| suspect.evidence.is_none() || !scope.contains(&suspect.topic));
+    }
+
+    /// Records a round. Returns whether its only event must be stored as refused.
+    pub(super) fn record(&mut self, attempts: &[Attempt<'_>], now: Millis) -> bool {
+        if let [attempt] = attempts
+            && self.contains(attempt.row.id)
         {
-            // If it had failed alone, an outage has ended, which explains the topic's other suspects too.
-            let was_outage =
-                self.events.iter().any(|suspect| suspect.id == row.id && suspect.has_failed_alone);
-            self.events.retain(|suspect| suspect.id != row.id && !(was_outage && suspect.topic == row.topic));
+            return self.record_probe(attempt, now);
         }
-        let acknowledged = attempts.iter().filter(|attempt| attempt.outcome == SendOutcome::Acknowledged);
-        let working: BTreeSet<_> = acknowledged.map(|attempt| attempt.row.topic).collect();
-        for index in 0..self.events.len() {
-            // Several suspects in a topic that delivers nothing point to the topic.
-            let topic = self.events[index].topic.as_str();
-            if working.contains(topic) || (!working.is_empty() && self.keys(topic).count() == 1) {
-                self.events[index].failures.get_or_insert(0);
+        let mut works = BTreeMap::<_, bool>::new();
+        for Attempt { row, outcome, is_unanswered } in attempts {
+            if *is_unanswered || *outcome == SendOutcome::Acknowledged {
+                *works.entry(row.topic).or_default() |= !is_unanswered;
             }
         }
+        for Suspect { topic, evidence, .. } in &mut self.queue {
+            match (evidence, works.get(topic.as_str())) {
+                (Some(evidence), Some(true)) => evidence.topic_works = true,
+                // An outage may explain its failures.
+                (Some(evidence), Some(false)) => *evidence = Evidence::new(now),
+                _ => {}
+            }
+        }
+        let mut keys = BTreeSet::new();
+        for Attempt { row, is_unanswered, .. } in attempts {
+            // An acknowledged predecessor is sent again if its deletion fails, and a probe would overtake it.
+            let is_oldest = keys.insert((row.topic, row.key));
+            let is_suspect = is_oldest && *is_unanswered && (attempts.len() == 1 || works[row.topic]);
+            // A new suspect goes first, because it is the most likely to succeed.
+            if is_suspect && self.ids.insert(row.id) {
+                if self.queue.len() >= MAX_SUSPECTS
+                    && let Some(last) = self.queue.pop_back()
+                {
+                    self.ids.remove(&last.id);
+                }
+                self.queue.push_front(Suspect::new(row, Some(Evidence::new(now))));
+            }
+        }
+        false
+    }
+
+    fn record_probe(&mut self, &Attempt { row, is_unanswered, .. }: &Attempt<'_>, now: Millis) -> bool {
+        let evidence =
+            self.queue.iter().find(|suspect| suspect.id == row.id).and_then(|suspect| suspect.evidence);
+        self.remove(row.id);
+        if !is_unanswered {
+            // An outage has probably ended. It explains the suspects that have not failed while their topic worked.
+            self.retain(|other| {
+                other.topic != row.topic || other.evidence.is_none_or(|other| other.failures > 1)
+            });
+            return false;
+        }
+        let Some(Evidence { since, failures, topic_works }) = evidence else { return true };
+        let failures = failures.saturating_add(topic_works.into());
+        if topic_works && failures >= MAX_FAILURES && now >= since + MIN_SILENCE {
+            return true;
+        }
+        self.ids.insert(row.id);
+        self.queue.push_back(Suspect::new(&row, Some(Evidence { since, failures, topic_works: false })));
+        false
+    }
+
+    fn retain(&mut self, keeps: impl Fn(&Suspect) -> bool) {
+        self.queue.retain(|suspect| keeps(suspect) || !self.ids.remove(&suspect.id));
+    }
+}
+
+impl Suspect {
+    fn new(row: &EventRow<'_>, evidence: Option<Evidence>) -> Self {
+        Self { id: row.id, shard: row.shard, topic: row.topic.to_owned(), evidence }
     }
 }

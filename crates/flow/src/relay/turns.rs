@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::cursors::{Scope, ShardCursors, Turn};
 use super::round::{Round, SendOutcome};
-use super::selection::{EventRow, Read, Readiness, ShardRead};
+use super::selection::{EventRow, Read, ShardRead};
 use super::suspects::{Attempt, Suspects};
 use crate::Millis;
 
@@ -22,7 +22,7 @@ pub struct Turns {
     epoch: String,
     settled: i64,
     expires_at: Option<Millis>,
-    suspects: Suspects,
+    pub(super) suspects: Suspects,
 }
 
 impl Turns {
@@ -30,12 +30,16 @@ impl Turns {
     pub fn settle(&mut self, epoch: String, settled: i64) {
         if epoch != self.epoch || settled < self.settled {
             self.shards.clear();
+            self.suspects = Suspects::default();
         }
         (self.epoch, self.settled) = (epoch, settled);
     }
 
     /// Records that a round found nothing to send.
-    pub fn rest(&mut self, now: Millis) {
+    pub fn rest(&mut self, round: &Round, now: Millis) {
+        if round.probes {
+            self.suspects.remove_unconfirmed(&Scope::of(round));
+        }
         if *self.expires_at.get_or_insert(now + LIFETIME) <= now {
             self.shards.clear();
             self.expires_at = None;
@@ -72,8 +76,8 @@ impl Turns {
         }
     }
 
-    /// Records a round's outcomes. If its only event is now known to get no answer, returns how long to hold it back.
-    pub fn finish(&mut self, attempts: &[Attempt<'_>], now: Millis) -> Option<Millis> {
+    /// Records a round's outcomes. Returns whether its only event must be stored as refused, because it gets no answer.
+    pub fn finish(&mut self, attempts: &[Attempt<'_>], now: Millis) -> bool {
         // Smaller rounds over the same events narrow down which of them fails.
         if attempts.len() > 1 && attempts.iter().all(|attempt| attempt.outcome == SendOutcome::Unknown) {
             self.first_shards.extend([self.last_round.clone()]);
@@ -86,19 +90,23 @@ impl Turns {
                 cursor.turn = Turn::Waiting;
             }
         }
-        let delay = self.suspects.record(attempts, now);
-        if let Some(row) = Attempt::suspect(attempts) {
-            // The other keys go first, which also shows whether the broker works.
-            for (shard, key) in self.suspects.keys(row.topic) {
-                self.shards.entry(shard).or_default().topic(row.topic).key(key).turn = Turn::Over;
-            }
-        }
-        delay
+        self.suspects.record(attempts, now)
+    }
+
+    /// Returns whether an event that got no answer waits for a probe, without being stored as refused.
+    #[must_use]
+    pub fn has_unconfirmed(&self) -> bool {
+        self.suspects.has_unconfirmed()
     }
 
     /// Returns the shard from which a round locks those that have events, in ascending order and wrapping around.
     #[must_use]
     pub fn first_shard(&self, round: &Round) -> i16 {
+        let probe = round.probes.then(|| self.suspects.next(&Scope::of(round))).flatten();
+        probe.map_or_else(|| self.next_shard(round), |(shard, _)| shard)
+    }
+
+    fn next_shard(&self, round: &Round) -> i16 {
         self.first_shards.get(own_topic(round)).copied().unwrap_or(0)
     }
 
@@ -108,16 +116,8 @@ impl Turns {
             let shared = Scope::of(round);
             self.first_shards.retain(|topic, _| topic.is_empty() || !shared.contains(topic));
         }
-        self.last_round = (own_topic(round).to_owned(), self.first_shard(round));
+        self.last_round = (own_topic(round).to_owned(), self.next_shard(round));
         self.first_shards.extend(shards.last().map(|last| (own_topic(round).to_owned(), last + 1)));
-    }
-
-    pub(super) fn is_suspect(&self, row: &EventRow<'_>) -> bool {
-        match row.readiness {
-            Readiness::Ready => self.suspects.contains(row.id),
-            Readiness::Unanswered => true,
-            Readiness::Held | Readiness::Passed => false,
-        }
     }
 
     /// Returns the highest id that a cursor may have. An event above it can still commit late.

@@ -69,7 +69,7 @@ impl Relay {
         }
         self.outbox.retain(|&(topic, _)| topic != u32::MAX);
         let sent: Vec<_> = names.iter().map(String::as_str).zip(outcomes).collect();
-        let shape = RoundShape { depth: 1, has_more: sent.len() == round.size.into() };
+        let shape = RoundShape { depth: 1, has_more: sent.len() == round.size.into(), is_probe: false };
         let result = if sent.is_empty() {
             RoundResult::Empty
         } else {

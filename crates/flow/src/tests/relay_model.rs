@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Millis;
 use crate::relay::SendOutcome::{Acknowledged, Pending, RecordRefused, TopicRefused, Unknown};
 use crate::relay::{
-    Attempt, EventRow, Read, Readiness, RelayScheduler, Round, RoundResult, Selection, SendOutcome,
-    ShardLimits, Turns,
+    Attempt, EventRow, Read, Readiness, RelayScheduler, Round, RoundResult, RoundShape, Selection,
+    SendOutcome, ShardLimits, Turns,
 };
 
 pub(super) const TIMEOUT: u64 = 5_000;
@@ -20,6 +20,8 @@ pub(super) struct Event {
     pub(super) topic: usize,
     pub(super) key: [u8; 4],
     shard: i16,
+    /// The last id that had been written when it committed. It need not precede the events up to that one.
+    committed_at: i64,
     retry_at: Option<u64>,
     is_unanswered: bool,
 }
@@ -63,6 +65,8 @@ pub(super) struct Outbox {
     pub(super) rounds: u64,
     pub(super) rows_read: usize,
     pub(super) sent: usize,
+    /// The time spent in rounds that timed out.
+    pub(super) timed_out: u64,
     /// The events that were held back for getting no answer.
     pub(super) unanswered: BTreeSet<i64>,
 }
@@ -82,11 +86,20 @@ impl Outbox {
         self.last_id += 1;
         let shard = i16::try_from(usize::try_from(key).unwrap() % self.shards.len()).unwrap();
         let (id, key) = (self.last_id, key.to_be_bytes());
-        self.uncommitted.push(Event { id, topic, key, shard, retry_at: None, is_unanswered: false });
+        self.uncommitted.push(Event {
+            id,
+            topic,
+            key,
+            shard,
+            committed_at: 0,
+            retry_at: None,
+            is_unanswered: false,
+        });
     }
 
     pub(super) fn commit(&mut self) {
         if let Some(event) = self.uncommitted.pop() {
+            let event = Event { committed_at: self.last_id, ..event };
             self.shard(event.shard).insert(event.id, event);
         }
     }
@@ -107,6 +120,32 @@ impl Outbox {
         {
             (event.retry_at, event.is_unanswered) = (Some(retry_at), is_unanswered);
         }
+    }
+
+    /// Deletes an event, like an operator or another relay.
+    pub(super) fn delete(&mut self, id: i64) {
+        for shard in &mut self.shards {
+            shard.remove(&id);
+        }
+    }
+
+    /// Runs a relay, and calls `write` with the number of each second that passes.
+    pub(super) fn run_writing(&mut self, seconds: u32, broker: &impl Broker, write: impl Fn(&mut Self, u32)) {
+        let start = self.now;
+        for second in 0..seconds {
+            write(self, second);
+            while self.now < start + u64::from(second + 1) * 1_000 {
+                self.round(0, broker);
+            }
+        }
+    }
+
+    pub(super) fn count(&self, is_counted: impl Fn(&Event) -> bool) -> usize {
+        self.shards.iter().flat_map(BTreeMap::values).filter(|event| is_counted(event)).count()
+    }
+
+    pub(super) fn has_suspects(&self) -> bool {
+        self.relays[0].1.has_unconfirmed()
     }
 
     pub(super) fn shard_count(&self) -> usize {
@@ -141,44 +180,61 @@ impl Outbox {
         let (mut scheduler, mut turns) = std::mem::take(&mut self.relays[relay]);
         let round = scheduler.start(Millis(self.now));
         turns.settle(String::new(), self.uncommitted.first().map_or(self.last_id, |event| event.id - 1));
-        let shards = self.lock(&round, &mut turns);
-        let limits = match self.shards.len() {
-            1 => ShardLimits { events: 2_000, bytes: 8 << 20, keys: 100 },
-            _ => ShardLimits { events: 1_000, bytes: 1 << 20, keys: 25 },
-        };
-        let (mut selection, mut events) =
-            (Selection::new(&mut turns, &round, &shards, &[], limits), Vec::new());
-        while let Some(read) = selection.next_read() {
-            let found = self.read(&round, &read);
-            let taken = selection.take(&found.iter().map(row).collect::<Vec<_>>());
-            events.extend(
-                found.into_iter().zip(taken).filter_map(|(event, is_taken)| is_taken.then_some(event)),
-            );
-        }
-        let (shape, sent) = (selection.shape(), events.iter().map(|&(event, _)| event).collect::<Vec<_>>());
+        let (events, shape) = self.select(&round, &mut turns);
+        let sent: Vec<_> = events.iter().map(|&(event, _)| event).collect();
         assert!(sent.len() <= round.size.into());
-        self.check_order(&sent);
+        self.check_order(&sent, shape.is_probe);
         self.now += OVERHEAD;
         let result = if sent.is_empty() {
-            turns.rest(Millis(self.now));
+            turns.rest(&round, Millis(self.now));
             RoundResult::Empty
         } else {
-            let (took, mut outcomes) = broker(&sent);
+            let (took, outcomes) = broker(&sent);
             (self.now, self.rounds) = (self.now + took, self.rounds + 1);
+            self.timed_out += if took >= TIMEOUT { took } else { 0 };
             let attempt =
                 |(event, &outcome)| Attempt { row: row(event), outcome, is_unanswered: outcome == Unknown };
-            let delay = turns
-                .finish(&events.iter().zip(&outcomes).map(attempt).collect::<Vec<_>>(), Millis(self.now));
-            if delay.is_some() {
+            let attempts: Vec<_> = events.iter().zip(&outcomes).map(attempt).collect();
+            if turns.finish(&attempts, Millis(self.now)) {
                 self.unanswered.insert(sent[0].id);
-                outcomes = vec![RecordRefused];
+                self.store(&sent, &[RecordRefused], true);
+            } else {
+                self.store(&sent, &outcomes, false);
             }
-            self.store(&sent, &outcomes, delay);
             let outcomes = sent.iter().map(|event| TOPICS[event.topic]).zip(outcomes).collect();
             RoundResult::Sent { outcomes, shape, send_time: Millis(took) }
         };
         self.now += scheduler.finish(&round, &result, Millis(self.now)).0;
         self.relays[relay] = (scheduler, turns);
+    }
+
+    /// Reads a round's events. While the locked shards have none to send, it locks the next ones.
+    fn select(&mut self, round: &Round, turns: &mut Turns) -> (Vec<(Event, Readiness)>, RoundShape) {
+        let limits = match self.shards.len() {
+            1 => ShardLimits { events: 2_000, bytes: 8 << 20, keys: 100 },
+            _ => ShardLimits { events: 1_000, bytes: 1 << 20, keys: 25 },
+        };
+        let (mut tried, mut events) = (Vec::new(), Vec::new());
+        while tried.len() < self.shards.len() {
+            let mut shards = self.lock(round, turns);
+            shards.retain(|shard| !tried.contains(shard));
+            if shards.is_empty() {
+                break;
+            }
+            let mut selection = Selection::new(turns, round, &shards, &[], limits);
+            while let Some(read) = selection.next_read() {
+                let found = self.read(round, &read);
+                let taken = selection.take(&found.iter().map(row).collect::<Vec<_>>());
+                events.extend(
+                    found.into_iter().zip(taken).filter_map(|(event, is_taken)| is_taken.then_some(event)),
+                );
+            }
+            if !events.is_empty() {
+                return (events, selection.shape());
+            }
+            tried.append(&mut shards);
+        }
+        (events, RoundShape::default())
     }
 
     fn shard(&mut self, shard: i16) -> &mut BTreeMap<i64, Event> {
@@ -236,14 +292,17 @@ impl Outbox {
         found
     }
 
-    fn check_order(&self, sent: &[Event]) {
+    fn check_order(&self, sent: &[Event], is_probe: bool) {
         let mut keys = BTreeMap::<_, Vec<_>>::new();
         for event in sent {
             keys.entry((event.topic, event.key)).or_default().push(event.id);
         }
         // This is quadratic, so it leaves out the large backlogs of the tests of cost.
         for shard in self.shards.iter().filter(|_| self.last_id <= 10_000) {
-            for event in shard.values() {
+            for event in shard
+                .values()
+                .filter(|event| !is_probe || event.id >= sent[0].id || event.committed_at < sent[0].id)
+            {
                 if let Some(ids) = keys.get_mut(&(event.topic, event.key)).filter(|ids| !ids.is_empty()) {
                     assert_eq!(ids.remove(0), event.id, "an event overtakes {event:?}");
                 }
@@ -252,13 +311,13 @@ impl Outbox {
         assert!(self.last_id > 10_000 || keys.values().all(Vec::is_empty), "a round repeats an event");
     }
 
-    fn store(&mut self, sent: &[Event], outcomes: &[SendOutcome], delay: Option<Millis>) {
-        let retry_at = Some(self.now + delay.unwrap_or(RelayScheduler::REFUSAL_DELAY).0);
+    fn store(&mut self, sent: &[Event], outcomes: &[SendOutcome], is_unanswered: bool) {
+        let retry_at = Some(self.now + RelayScheduler::REFUSAL_DELAY.0);
         for (&event, outcome) in sent.iter().zip(outcomes) {
             match outcome {
                 Acknowledged => self.sent += usize::from(self.shard(event.shard).remove(&event.id).is_some()),
                 RecordRefused | TopicRefused => {
-                    let refused = Event { retry_at, is_unanswered: delay.is_some(), ..event };
+                    let refused = Event { retry_at, is_unanswered, ..event };
                     self.shard(event.shard).insert(event.id, refused);
                 }
                 Pending | Unknown => {}

@@ -17,19 +17,18 @@ fn silent(events: &[Event]) -> (u64, Vec<SendOutcome>) {
 
 #[test]
 fn an_unanswered_event_is_held_back_and_blocks_only_its_key() {
-    for (id, timeouts) in [(1, 1), (2, 2), (30, 5), (51, 5)] {
+    for (id, timeouts) in [(1, 3), (2, 4), (30, 8), (51, 6)] {
         for mut outbox in Outbox::both() {
             let (ids, key) = ([id], u32::try_from(id).unwrap());
             let broker = choking_on(&ids);
             outbox.write(0, (1..=51).chain([key]));
-            // A small round locks few shards, so it may find only a suspect.
-            let timeouts = timeouts + 2 * u64::from(outbox.shard_count() > 1);
             outbox.until(timeouts * (TIMEOUT + 1_500), &broker, |outbox| outbox.left() == 2);
-            // Only an answer after its failure rules out an outage.
-            outbox.write(0, [99]);
-            outbox.until(4 * TIMEOUT, &broker, |outbox| !outbox.unanswered.is_empty());
+            // Only answers between its failures rule out an outage.
+            outbox.run_writing(70, &broker, |outbox, _| {
+                outbox.write(0, [99]);
+            });
             assert!(outbox.unanswered.iter().eq(&ids));
-            outbox.until(31_000, &pipelined(20), |outbox| outbox.left() == 0);
+            outbox.until(16_000, &pipelined(20), |outbox| outbox.left() == 0);
         }
     }
 }
@@ -40,7 +39,7 @@ fn it_is_held_back_while_new_events_keep_coming() {
         let broker = stepwise(20, |event| if event.id == 7 { Unknown } else { Acknowledged });
         for _ in 0..30 {
             outbox.write(0, 0..200);
-            outbox.run_for(500, &broker);
+            outbox.run_for(1_500, &broker);
         }
         assert!(outbox.unanswered.iter().eq(&[7]), "{:?}", outbox.unanswered);
         outbox.until(20_000, &broker, |outbox| outbox.left() == 30);
@@ -48,12 +47,15 @@ fn it_is_held_back_while_new_events_keep_coming() {
 }
 
 #[test]
-fn a_topics_only_event_is_held_back_if_other_topics_work() {
+fn a_topics_only_event_stays_unconfirmed_and_lets_a_new_one_pass() {
     let (mut outbox, broker) = (Outbox::with_shards(1), choking_on(&[1]));
     outbox.write(0, [0]);
-    outbox.write(1, [0]);
-    outbox.until(60_000, &broker, |outbox| outbox.unanswered.contains(&1));
-    assert_eq!(outbox.left(), 1);
+    outbox.run_writing(120, &broker, |outbox, _| {
+        outbox.write(1, [0]);
+    });
+    assert!(outbox.unanswered.is_empty() && outbox.has_suspects());
+    outbox.write(0, [1]);
+    outbox.until(21_000, &broker, |outbox| outbox.left() == 1);
 }
 
 #[test]
@@ -62,7 +64,7 @@ fn several_unanswered_events_leave_most_of_the_time_to_the_others() {
         let broker = choking_on(&[1, 2, 3, 4, 5, 6]);
         outbox.write(0, 0..6);
         let mut waits = Vec::new();
-        while waits.len() < 600 {
+        while waits.len() < 400 {
             let (id, start) = (outbox.write(0, [100]), outbox.now);
             outbox.until(60_000, &broker, |outbox| !outbox.has(id));
             waits.push(outbox.now - start);
@@ -72,7 +74,7 @@ fn several_unanswered_events_leave_most_of_the_time_to_the_others() {
         assert!(waits[100..].iter().all(|&wait| wait <= TIMEOUT + 500), "{waits:?}");
         let before = outbox.rounds;
         outbox.run_for(300_000, &broker);
-        assert!((9..=11).contains(&(outbox.rounds - before)), "{}", outbox.rounds - before);
+        assert!((14..=16).contains(&(outbox.rounds - before)), "{}", outbox.rounds - before);
     }
 }
 
@@ -119,5 +121,132 @@ fn a_topics_outage_holds_back_none_of_its_events() {
             outbox.run_for(1_000, &broker);
         }
         assert!(outbox.unanswered.is_empty(), "{:?}", outbox.unanswered);
+    }
+}
+
+/// Times out on these events, and acknowledges the others.
+fn ignoring(is_ignored: impl Fn(&Event) -> bool) -> impl Broker {
+    stepwise(20, move |event| if is_ignored(event) { Unknown } else { Acknowledged })
+}
+
+fn is_in_dead_partition(event: &Event) -> bool {
+    event.topic == 0 && u32::from_be_bytes(event.key).is_multiple_of(3)
+}
+
+#[test]
+fn events_that_failed_in_an_outage_pass_one_that_keeps_failing() {
+    for mut outbox in Outbox::both() {
+        outbox.write(0, [0, 64, 128]);
+        outbox.run_for(30_000, &silent);
+        outbox.run_writing(180, &ignoring(|event| event.id == 1), |outbox, second| {
+            outbox.write(0, [64, 128].into_iter().filter(|_| second % 30 == 0));
+            outbox.write(1, [0]);
+        });
+        assert_eq!(outbox.count(|event| event.topic == 0), 1);
+        assert!(outbox.unanswered.iter().eq(&[1]), "{:?}", outbox.unanswered);
+    }
+}
+
+#[test]
+fn a_short_partial_outage_holds_back_no_event() {
+    // The events that work belong to the same topic, or to another.
+    for topic in [0, 1] {
+        for mut outbox in Outbox::both() {
+            let broker = |events: &[Event]| {
+                (5, events.iter().map(|event| if event.id == 1 { Unknown } else { Acknowledged }).collect())
+            };
+            outbox.write(0, [0]);
+            while outbox.now < 20_000 {
+                outbox.write(topic, [1]);
+                outbox.round(0, &broker);
+            }
+            assert!(outbox.unanswered.is_empty());
+            outbox.until(1_500, &pipelined(20), |outbox| outbox.left() == 0);
+        }
+    }
+}
+
+#[test]
+fn an_outage_after_one_answer_holds_back_no_event() {
+    for failures in 1..4 {
+        for mut outbox in Outbox::both() {
+            outbox.write(0, [0, 1]);
+            outbox.until(30_000, &silent, |outbox| outbox.rounds == failures);
+            outbox.until(30_000, &ignoring(|event| event.id == 1), |outbox| outbox.left() == 1);
+            outbox.run_for(120_000, &silent);
+            assert!(outbox.unanswered.is_empty());
+            outbox.until(16_000, &pipelined(20), |outbox| outbox.left() == 0);
+        }
+    }
+}
+
+#[test]
+fn a_dead_partition_blocks_only_its_keys_until_it_returns() {
+    for (shards, keys, seconds) in [(1, 60, 1_800), (64, 30, 600), (1, 300, 3_600)] {
+        let mut outbox = Outbox::with_shards(shards);
+        outbox.run_writing(seconds, &ignoring(is_in_dead_partition), |outbox, second| {
+            outbox.write(0, [second % keys]);
+            outbox.write(1, [1]);
+        });
+        let (healthy, share) =
+            (outbox.count(|event| !is_in_dead_partition(event)), outbox.timed_out * 100 / outbox.now);
+        assert!(healthy <= 20 && share <= 30, "{keys} keys: {healthy} left, {share} %");
+        outbox.until(30_000, &pipelined(20), |outbox| outbox.left() == 0);
+    }
+}
+
+#[test]
+fn retries_take_a_quarter_of_the_time_and_reach_every_event() {
+    for (shards, events) in [(1, 10), (1, 60), (64, 20)] {
+        let mut outbox = Outbox::with_shards(shards);
+        let last = outbox.write(0, 0..=events);
+        outbox.refuse_all(0, true);
+        outbox.run_writing(21 * events + 20, &ignoring(|event| event.id < last), |outbox, _| {
+            outbox.write(1, [1]);
+        });
+        assert!(outbox.timed_out * 100 / outbox.now <= 26, "{events}: {}", outbox.timed_out);
+        assert!(!outbox.has(last));
+    }
+}
+
+#[test]
+fn a_held_back_event_is_retried_behind_many_refused_keys() {
+    let mut outbox = Outbox::with_shards(64);
+    outbox.write(0, (1..=30).map(|n| n * 64));
+    outbox.refuse_all(u64::MAX, false);
+    let held = outbox.write(0, [0]);
+    outbox.refuse_all(0, true);
+    let healthy = outbox.write(0, [6_400]);
+    for _ in 0..10 {
+        outbox.write(0, [1, 2]);
+        outbox.round(0, &pipelined(20));
+    }
+    assert!(!outbox.has(held) && !outbox.has(healthy));
+}
+
+#[test]
+fn a_deleted_suspect_is_forgotten() {
+    for mut outbox in Outbox::both() {
+        let first = outbox.write(0, [0]);
+        outbox.run_for(8_000, &silent);
+        outbox.delete(first);
+        outbox.run_for(2_000, &silent);
+        assert!(!outbox.has_suspects());
+
+        let second = outbox.write(0, [1]);
+        outbox.run_writing(120, &ignoring(|event| event.id == second), |outbox, _| {
+            outbox.write(0, [2]);
+        });
+        assert!(outbox.unanswered.iter().eq(&[second]));
+    }
+}
+
+#[test]
+fn a_new_relay_sends_a_held_back_event_in_its_first_round() {
+    for mut outbox in Outbox::both() {
+        outbox.write(0, [0]);
+        outbox.refuse_all(0, true);
+        outbox.round(0, &pipelined(20));
+        assert_eq!(outbox.left(), 0);
     }
 }
