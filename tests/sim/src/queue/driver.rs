@@ -1,6 +1,6 @@
 //! One worker process. It executes actions as the runtime's queue driver does, and checks each of them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use handstamp_flow::queue::{Arrival, QueueAction, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket};
 use handstamp_flow::{JobId, JobReport, Millis, Outcome};
@@ -28,6 +28,8 @@ pub(super) struct Environment {
     pub(super) rows: Vec<Row>,
     pub(super) trace: bool,
     pub(super) holds_lost: u64,
+    /// For each message, the workers that could not avoid its redelivery. See [`Driver::cannot_refuse`].
+    pub(super) forced_on: Vec<BTreeSet<u64>>,
 }
 
 impl Environment {
@@ -296,10 +298,23 @@ impl Driver {
         Ok(())
     }
 
+    /// Returns whether a database outage has lasted for so long that other workers must return their messages, while
+    /// this one still holds its own. It could stop a broker that pushes only by returning those too.
+    fn cannot_refuse(&self, env: &Environment) -> bool {
+        let Scenario { limits, database_outage, .. } = &env.scenario;
+        let holds_end = |Millis(max)| database_outage.start + max / 4 * 3 <= env.time.now;
+        !env.has_database() && limits.max_hold.is_some_and(holds_end) && !self.items.is_empty()
+    }
+
     fn poll(&mut self, env: &mut Environment) -> Checked {
         if let Some(prefetch) = self.prefetch.filter(|_| self.connection == Connection::Open) {
             let credit = prefetch.saturating_sub(env.broker.outstanding(env.time.now, self.id));
-            self.buffer.extend(env.broker.receive(&env.scenario, env.time.now, self.id, credit));
+            for (receipt, arrival) in env.broker.receive(&env.scenario, env.time.now, self.id, credit) {
+                if arrival.redelivered && self.cannot_refuse(env) {
+                    env.forced_on[receipt.message].insert(self.id);
+                }
+                self.buffer.push_back((receipt, arrival));
+            }
         }
         let Some((room, deadline)) = self.receive.take() else { return Ok(()) };
         if self.connection == Connection::Broken {

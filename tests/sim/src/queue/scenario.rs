@@ -9,7 +9,7 @@ use crate::random::Random;
 
 const MAX_MESSAGE_BYTES: usize = 100;
 const MAX_HOLD: u64 = 60_000;
-/// RabbitMQ's default, under which no combination of faults may lose a message.
+/// RabbitMQ's default, under which no combination of faults may lose a message with this few workers.
 pub(super) const SAFE_LIMIT: u32 = 21;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,7 @@
 //! Runs one scenario: faults, then quiet until the queue is empty, then a graceful shutdown.
 
+use std::collections::BTreeSet;
+
 use handstamp_flow::queue::QueueEvent;
 
 use super::broker::Broker;
@@ -51,7 +53,8 @@ impl QueueWorld {
         }
         let messages = scenario.messages.len();
         let (broker, rows) = (Broker::new(messages), vec![Row::default(); messages]);
-        let env = Environment { scenario, random, time, broker, rows, trace, holds_lost: 0 };
+        let forced_on = vec![BTreeSet::new(); messages];
+        let env = Environment { scenario, random, time, broker, rows, trace, holds_lost: 0, forced_on };
         Self { env, drivers: Vec::new(), steps: 0, second: (0, 0) }
     }
 
@@ -69,11 +72,13 @@ impl QueueWorld {
         while !self.drivers.is_empty() {
             self.step()?;
         }
-        let Environment { scenario, broker, rows, .. } = &self.env;
-        let is_excused = |message| {
-            scenario.faults == Faults::All
-                && scenario.limits.deliveries < Some(SAFE_LIMIT)
-                && broker.dropped.contains(&message)
+        let Environment { scenario, broker, rows, forced_on, .. } = &self.env;
+        let is_excused = |message: usize| {
+            let Some(limit) = scenario.limits.deliveries else { return false };
+            // Each delivery after the first went to a different worker that could not refuse it.
+            let was_passed_on = forced_on[message].len() + 1 >= limit as usize;
+            broker.dropped.contains(&message)
+                && (was_passed_on || (scenario.faults == Faults::All && limit < SAFE_LIMIT))
         };
         let lost = (0..rows.len()).find(|&message| !rows[message].is_processed && !is_excused(message));
         ensure(lost.is_none(), Invariant::NoneLost, || format!("{:?} lost message {lost:?}", scenario.faults))
@@ -136,5 +141,25 @@ impl QueueWorld {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Six workers prefetch through a database outage that outlasts the longest hold.
+    #[test]
+    fn a_long_outage_drops_messages_only_if_the_limit_does_not_exceed_the_workers() {
+        for seed in [34_305, 36_799] {
+            for (limit, drops) in [(4, true), (7, false)] {
+                let mut world = QueueWorld::new(seed, false);
+                let scenario = &mut world.env.scenario;
+                assert_eq!((scenario.faults, scenario.workers), (Faults::DatabaseOutage, 6), "seed {seed}");
+                scenario.limits.deliveries = Some(limit);
+                assert_eq!(world.run(), Ok(()), "seed {seed}, limit {limit}");
+                assert_eq!(!world.env.broker.dropped.is_empty(), drops, "seed {seed}, limit {limit}");
+            }
+        }
     }
 }
