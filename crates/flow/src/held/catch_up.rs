@@ -8,7 +8,8 @@
 //! job *passes* all overtaken retries.
 //!
 //! The retries behind an overtaken one may share its cause, and that may end at any time. So the overtaken one is their
-//! *witness*: it must fail once more after one of them was rehearsed, or the job starts over.
+//! *witness*: it must fail once more after one of them was rehearsed, or the job starts over. A later witness is such
+//! a retry too, so it is rehearsed, and applies only if the witness before it still fails.
 //!
 //! `State` lists the stages, and [`CatchUp::retried`] and [`CatchUp::ran`] hold the transitions. A driver executes
 //! [`CatchUp::step`] and reports the result. It ends the job by itself only after an error that is no result of a call,
@@ -95,8 +96,10 @@ pub enum MessageResult {
 enum State {
     /// Rehearses the first retry, because there is a witness.
     RehearseRetry,
-    /// Runs the witness after that rehearsal has succeeded.
-    RetryWitness(i64),
+    /// Rehearses the called witness with this index, which has an older one, after a later retry's rehearsal has succeeded.
+    RehearseWitness(usize),
+    /// Runs the called witness with this index. It is the oldest, or the one before it has failed since its rehearsal.
+    RetryWitness(usize),
     /// Runs a batch of the first retries.
     Retry,
     /// Runs the second retry after the first has failed. Its success replaces the rehearsal of an external call.
@@ -115,6 +118,13 @@ enum State {
     End,
 }
 
+impl State {
+    /// Only the oldest witness may apply without a rehearsal.
+    fn call_witness(index: usize) -> Self {
+        if index == 0 { Self::RetryWitness(index) } else { Self::RehearseWitness(index) }
+    }
+}
+
 /// The state machine that orders one job and the retries that precede it.
 #[derive(Clone, Debug)]
 pub struct CatchUp {
@@ -131,6 +141,8 @@ pub struct CatchUp {
     /// A retry that the job has gone ahead of. It is cleared when a later retry's rehearsal makes it run again, and the next
     /// one that the job goes ahead of takes its place.
     witness: Option<i64>,
+    /// The witnesses that a rehearsal has made run again, oldest first.
+    called_witnesses: Vec<i64>,
     /// How the messages finally run. A job that has gone ahead of a retry must not recall it.
     mode: RunMode,
 }
@@ -150,6 +162,7 @@ impl CatchUp {
             max_batch: if job.is_suspect { 1 } else { job.max_batch.clamp(1, MAX_BATCH) },
             is_rehearsed: false,
             witness: None,
+            called_witnesses: Vec::new(),
             mode: RunMode::Apply,
         };
         catch_up.debug_check();
@@ -169,7 +182,8 @@ impl CatchUp {
                 CatchUpStep::Read(2 * self.max_batch - ids.len())
             }
             State::RehearseRetry => CatchUpStep::RehearseRetry(ids[0]),
-            State::RetryWitness(witness) => CatchUpStep::Retry(vec![witness]),
+            State::RehearseWitness(index) => CatchUpStep::RehearseRetry(self.called_witnesses[index]),
+            State::RetryWitness(index) => CatchUpStep::Retry(vec![self.called_witnesses[index]]),
             State::Retry => CatchUpStep::Retry(ids[..self.batch].to_vec()),
             State::RetrySecond => CatchUpStep::Retry(vec![ids[1]]),
             State::Rehearse => CatchUpStep::Run(RunMode::Rehearse),
@@ -213,12 +227,20 @@ impl CatchUp {
             "{result:?} does not answer {self:?}"
         );
         self.state = match (self.state, result) {
-            (State::RetryWitness(_), RetryResult::Failed(_)) => State::Retry,
+            (State::RehearseWitness(index), RetryResult::Rehearsed) => State::call_witness(index - 1),
+            // The retry that was rehearsed before this call has another cause.
+            (State::RehearseWitness(index) | State::RetryWitness(index), RetryResult::Failed(_)) => {
+                if index + 1 < self.called_witnesses.len() {
+                    State::RetryWitness(index + 1)
+                } else {
+                    State::Retry
+                }
+            }
             // Its cause has ended, so the other overtaken retries go first too.
-            (State::RetryWitness(_), _) => State::Restart,
+            (State::RehearseWitness(_) | State::RetryWitness(_), _) => State::Restart,
             (State::RetrySecond, RetryResult::Finished(1)) => State::Overtake,
             (State::RetrySecond, _) => State::Rehearse,
-            (_, RetryResult::Rehearsed) => self.witness.take().map_or(State::Retry, State::RetryWitness),
+            (_, RetryResult::Rehearsed) => self.retry_rehearsed(),
             (_, RetryResult::Finished(count)) => self.advance(now, count),
             // A message may fail only as part of a batch.
             (_, RetryResult::Failed(_)) if self.batch > 1 => {
@@ -240,7 +262,14 @@ impl CatchUp {
             (State::Rehearse, MessageResult::Applied) => State::OvertakeAll,
             (State::Pass, MessageResult::Behind(retries)) => {
                 let Self { deadline, witness, mode, .. } = *self;
-                *self = Self { deadline, witness, mode, ..Self::new(deadline, self.job, retries) };
+                let called_witnesses = std::mem::take(&mut self.called_witnesses);
+                *self = Self {
+                    deadline,
+                    witness,
+                    called_witnesses,
+                    mode,
+                    ..Self::new(deadline, self.job, retries)
+                };
                 self.next_retry()
             }
             _ => State::End,
@@ -264,6 +293,13 @@ impl CatchUp {
     /// Returns whether the current step runs a single retry that was overtaken before.
     fn is_recall(&self, first: Rank) -> bool {
         (self.state != State::Retry || self.batch == 1) && !first.precedes(self.job.rank)
+    }
+
+    /// Decides what follows when the first retry's rehearsal has succeeded.
+    fn retry_rehearsed(&mut self) -> State {
+        let Some(witness) = self.witness.take() else { return State::Retry };
+        self.called_witnesses.push(witness);
+        State::call_witness(self.called_witnesses.len() - 1)
     }
 
     /// Decides what follows when the first retry has failed alone.

@@ -119,6 +119,41 @@ fn a_later_retry_applies_only_if_the_witness_still_fails() {
     }
 }
 
+/// Passes retry 1, overtakes retry 2, and rehearses retry 3.
+fn with_a_second_witness() -> Script {
+    let mut script = Script::new(LIVE, &[1, 2, 3]);
+    script
+        .retry(&[1], Failed(overtaken(1)))
+        .run(RunMode::Pass, MessageResult::Behind(page(&[2, 3])))
+        .rehearse_retry(2)
+        .retry(&[1], Failed(overtaken(1)))
+        .retry(&[2], Failed(waiting(2)))
+        .run(RunMode::Rehearse, MessageResult::Rehearsed)
+        .retry(&[2], Failed(waiting(2)))
+        .overtake(&[2])
+        .rehearse_retry(3);
+    script
+}
+
+#[test]
+fn a_second_witness_that_still_fails_is_called_once() {
+    let mut script = with_a_second_witness();
+    script.expect(&RehearseRetry(2)).0.retried(NOW, Failed(overtaken(2)));
+    script.expect(&Retry(vec![3]));
+}
+
+#[test]
+fn a_second_witness_applies_only_if_the_first_still_fails() {
+    with_a_second_witness().rehearse_retry(2).retry(&[1], Finished(1)).expect(&Restart);
+    for (second, next) in [(Finished(1), Restart), (Failed(overtaken(2)), Retry(vec![3]))] {
+        with_a_second_witness()
+            .rehearse_retry(2)
+            .retry(&[1], Failed(overtaken(1)))
+            .retry(&[2], second)
+            .expect(&next);
+    }
+}
+
 #[test]
 fn a_first_attempt_passes_a_failed_recall_and_keeps_it_as_the_witness() {
     Script::new(CatchUpJob { messages: 3, ..LIVE }, &[1, 2, 3])

@@ -48,8 +48,6 @@ pub(super) struct JobHistory {
     may_skip_recall: bool,
     /// The retries that have failed, or that another worker changed first.
     tried: BTreeSet<MessageId>,
-    /// The retries that it has overtaken.
-    overtaken: Vec<MessageId>,
     /// For the job's own message.
     message: Proof,
     /// For any retry behind the last one that the job has overtaken.
@@ -62,7 +60,6 @@ impl JobHistory {
             job,
             may_skip_recall: false,
             tried: BTreeSet::new(),
-            overtaken: Vec::new(),
             message: Proof::None,
             retries: Proof::None,
         }
@@ -97,8 +94,7 @@ impl JobHistory {
         }
     }
 
-    pub(super) fn overtook(&mut self, ids: &[MessageId]) {
-        self.overtaken.extend(ids);
+    pub(super) fn overtook(&mut self) {
         self.retries = Proof::None;
     }
 
@@ -133,10 +129,6 @@ impl JobHistory {
             return Ok(());
         }
         require(!self.tried.is_empty(), "no overtaken retry was recalled")?;
-        // A witness is not rehearsed, so it may go ahead of the retries that the job passed before it.
-        if self.overtaken.contains(&id) {
-            return Ok(());
-        }
         let has_failed = is_retry || self.job.attempt > 1;
         let proof = if is_retry { self.retries } else { self.message };
         require(

@@ -105,7 +105,7 @@ impl Run {
             }
             CatchUpStep::Overtake(ids) => {
                 env.report.retries_overtaken += env.database.overtake(&ids, self.job.rank);
-                self.history.overtook(&ids);
+                self.history.overtook();
                 catch_up.overtook(now);
             }
             CatchUpStep::Run(_) => catch_up.ran(self.message_result(env, ending, &mut cursor)),
