@@ -51,7 +51,7 @@ impl<DB: Store> JobRunner<DB> {
                 }
                 CatchUpStep::Run(mode) => match self.attempt_as(request, mode).await {
                     Err(failed) if failed.failure.cancel_cause() == Some(CancelCause::Rehearsed) => {
-                        catch_up.ran(MessageResult::Rehearsed)
+                        catch_up.ran(MessageResult::Rehearsed);
                     }
                     mut ended => {
                         catch_up.ran(match &mut ended {

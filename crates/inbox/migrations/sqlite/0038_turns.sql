@@ -12,10 +12,11 @@ CREATE INDEX handstamp_dead_letters_turns ON handstamp_dead_letters (
 CREATE INDEX handstamp_dead_letters_keyed ON handstamp_dead_letters (consumer, replay_at, id)
     WHERE replay_at IS NOT NULL AND closed_at IS NULL AND attempts = 0 AND replays = 0
       AND (order_key IS NOT NULL OR turn IS NOT NULL);
--- Finds the running job of a key. Ordering by the expression selects this index, as it does timers_turn.
+-- Finds the running job of a key. Ordering by the expression selects this index.
 CREATE INDEX handstamp_dead_letters_taken ON handstamp_dead_letters (consumer, order_key, (id + 0))
     WHERE taken > 0 AND source = 'apply' AND order_key IS NOT NULL AND closed_at IS NULL;
-CREATE INDEX handstamp_timers_turn ON handstamp_timers (consumer, destination, topic, turn, (due_ms + 0), id);
+-- The condition is always true. It keeps the planner from using this index to find a name or a key.
+CREATE INDEX handstamp_timers_turn ON handstamp_timers (consumer, destination, topic, turn, (due_ms + 0), id) WHERE turn >= 0;
 
 -- Before 0.1.3, a worker could leave a dead letter in the order of its broker's unit, which blocks the whole unit.
 UPDATE handstamp_dead_letters SET order_key = NULL WHERE order_key < x'000000000001' AND closed_at IS NULL AND reason <> 'stored';

@@ -107,7 +107,8 @@ impl HeldOrigin {
         }
         let first = &self.rows[0];
         // A job that is passing a failed retry has caused the rest itself.
-        let may_rest = is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Held);
+        let may_rest =
+            is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Held);
         let may_run = held::are_runnable::<DB>(connection, &self.ids(), &tries, is_leased).await?
             && !(may_rest && held::rests::<DB>(connection, consumer, first.rank.id).await?);
         may_run.then_some(()).ok_or_else(superseded)

@@ -93,10 +93,10 @@ macro_rules! due_turns {
     ($next:literal) => {
         concat!("
     WITH RECURSIVE firsts (id) AS (
-        SELECT (SELECT id FROM handstamp.timers ORDER BY consumer, destination, topic, turn, due_ms + 0, id LIMIT 1)
+        SELECT (SELECT id FROM handstamp.timers WHERE turn >= 0 ORDER BY consumer, destination, topic, turn, due_ms + 0, id LIMIT 1)
         UNION ALL
         SELECT (SELECT (SELECT next.id FROM handstamp.timers next {indexed timers_turn}
-                        WHERE (next.consumer, next.destination, next.topic, next.turn) >= (", $next, ")
+                        WHERE next.turn >= 0 AND (next.consumer, next.destination, next.topic, next.turn) >= (", $next, ")
                         ORDER BY next.consumer, next.destination, next.topic, next.turn, next.due_ms + 0, next.id LIMIT 1)
                 FROM handstamp.timers t WHERE t.id = firsts.id)
         FROM firsts WHERE id IS NOT NULL
@@ -112,7 +112,7 @@ const LOCK_IN_TURNS: &str = concat!(
         "t.id, coalesce(length(t.payload), 0)::int8 + length(t.headers), t.message_key IS NOT NULL",
         "timers_turn",
         "t.due_ms + 0",
-        "(t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)"
+        "t.turn >= 0 AND (t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)"
     ),
     ") AS next WHERE f.id = ANY ($4)"
 );
@@ -123,7 +123,7 @@ const LOCK_IN_TURNS_ON_SQLITE: &str = concat!(
         "t.id",
         "timers_turn",
         "t.due_ms + 0",
-        "(t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)"
+        "t.turn >= 0 AND (t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)"
     ),
     ") WHERE f.id {in $4}"
 );

@@ -238,7 +238,7 @@ async fn a_busy_worker_leaves_jobs_to_the_other() {
     // A slow job holds SQLite's only writer.
     history(1, async |model| {
         if CONCURRENT_WRITERS {
-            model.slow_job().await
+            model.slow_job().await;
         }
     })
     .await;
@@ -259,7 +259,7 @@ async fn idle_workers_read_no_postponed_messages() {
     // Only PostgreSQL counts the rows that it reads.
     history(4, async |model| {
         if CONCURRENT_WRITERS {
-            model.idle_beside_postponed().await
+            model.idle_beside_postponed().await;
         }
     })
     .await;

@@ -123,7 +123,8 @@ async fn a_success_makes_a_consumer_ready_although_its_breaker_is_open() {
     until_count(&service.database, "{dead_letters} WHERE attempts > 0", 20).await;
     until_open(true).await;
     execute(&service.database, "DELETE FROM {dead_letters}").await;
-    service.submit(1, false, None, Succeeds).await;
+    let good = service.submit(1, false, None, Succeeds).await;
+    service.until_applied(&good).await;
     let slow = service.submit(1, false, None, Hangs).await;
     service.until_called(&slow, 1).await;
     until_open(false).await;
