@@ -90,3 +90,11 @@ async fn a_lease_check_does_not_end_a_running_pass() {
     });
     assert!(matches!(step.unwrap(), Step::Finished(_)));
 }
+
+#[tokio::test]
+async fn the_server_ends_a_reading_transaction_that_its_worker_abandons() {
+    let database = new_database().await;
+    let mut reading = handstamp_inbox::store::transaction::begin_reading(&database.pool).await.unwrap();
+    let timeout = sqlx::query_scalar::<_, String>("SHOW idle_in_transaction_session_timeout");
+    assert_eq!(timeout.fetch_one(&mut *reading).await.unwrap(), "30s");
+}

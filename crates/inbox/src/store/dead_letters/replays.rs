@@ -18,7 +18,7 @@ use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{Reason, Selection, selected};
 
 use crate::store::sql::{Statement, Timed as _, sql};
-use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, begin_reading};
 use crate::store::{Store, audit, leases, transitions, versions};
 
 /// The outcome of a replay that called the handler.
@@ -333,9 +333,8 @@ pub async fn count_unretried<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -
 }
 
 async fn count<DB: Store>(pool: &Pool<DB>, statement: Statement<DB>) -> Result<i64, Failure> {
-    // A plain transaction does not wait for SQLite's writer.
     let count = async {
-        let mut transaction = pool.begin().await?;
+        let mut transaction = begin_reading(pool).await?;
         DB::prepare_search(&mut transaction).await?;
         let count = statement.fetch_one(&mut *transaction).await?;
         transaction.commit().await.map(|()| count)

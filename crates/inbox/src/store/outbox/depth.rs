@@ -7,7 +7,7 @@ use sqlx::Pool;
 use super::{KAFKA, READING, unread};
 use crate::failure::Failure;
 use crate::store::sql::{FromRow, Row, Timed as _, sql, within};
-use crate::store::transaction::HOUSEKEEPING;
+use crate::store::transaction::{HOUSEKEEPING, begin_reading};
 use crate::store::{Dialect, Store};
 
 /// The outbox backlog.
@@ -55,8 +55,7 @@ async fn of_kafka<DB: Store>(connection: &mut DB::Connection) -> Result<Depth, F
 /// # Errors
 /// `Environment`.
 pub async fn depths<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, Depth>, Failure> {
-    // A plain transaction works on a standby, and does not wait for SQLite's writer.
-    let mut transaction = within(HOUSEKEEPING, pool.begin()).await.map_err(unread)?;
+    let mut transaction = within(HOUSEKEEPING, begin_reading(pool)).await.map_err(unread)?;
     let connection = &mut *transaction;
     DB::prepare_search(connection).timed::<DB>(READING).await?;
     let kafka = (KAFKA.to_owned(), of_kafka::<DB>(connection).await?);

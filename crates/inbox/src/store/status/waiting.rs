@@ -7,7 +7,7 @@ use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
-use crate::store::transaction::{HOUSEKEEPING, acquire};
+use crate::store::transaction::{HOUSEKEEPING, acquire, begin_reading};
 use handstamp_flow::Millis;
 use handstamp_flow::health::{BacklogSample, DueWork, MAX_COUNTED, MIN_OBSTRUCTED};
 
@@ -63,9 +63,8 @@ macro_rules! columns {
 
 async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<WaitingMessages, Failure> {
     let step = "sampling waiting messages";
-    // A plain transaction works on a standby, and does not wait for SQLite's writer.
     let failed = |error| Failure::environment(step, error);
-    let mut transaction = pool.begin().await.map_err(failed)?;
+    let mut transaction = begin_reading(pool).await.map_err(failed)?;
     let connection = &mut *transaction;
     DB::prepare_search(connection).timed::<DB>(step).await?;
     let sample = sql(concat!(

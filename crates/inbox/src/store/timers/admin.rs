@@ -7,7 +7,7 @@ use sqlx::Pool;
 
 use crate::failure::Failure;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
-use crate::store::transaction::{HOUSEKEEPING, Transaction};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, begin_reading};
 use crate::store::{Dialect, Store, audit};
 
 /// How long after its due time a timer is reported as overdue.
@@ -143,7 +143,7 @@ async fn page<DB: Store>(
     };
     let (due_ms, id) = after.map_or((i64::MIN, ""), |timer| (timer.due_ms, timer.id.as_str()));
     let read = async {
-        let mut transaction = pool.begin().await?;
+        let mut transaction = begin_reading(pool).await?;
         let timers: Vec<TimerEntry> = sql(text)
             .persistent(false)
             .bind_list(&filter.ids)

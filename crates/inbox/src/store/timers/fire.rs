@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
 use crate::store::outgoing::EventOrigin;
 use crate::store::sql::{FromRow, Row, SqlxSession, Timed as _, sql};
-use crate::store::transaction::{HOUSEKEEPING, Transaction};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, begin_reading};
 use crate::store::{Dialect, Store, outgoing};
 use handstamp_core::message::Headers;
 use handstamp_core::record::NewEvent;
@@ -28,7 +28,7 @@ pub struct DueTimers {
 /// Finds the first timer that became due at `from` or later. It only reads, and also sees a locked timer.
 pub async fn oldest_due<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<DueTimers, Failure> {
     let read = async {
-        let mut transaction = pool.begin().await?;
+        let mut transaction = begin_reading(pool).await?;
         DB::prepare_search(&mut transaction).await?;
         let (now, oldest) = sql("
             SELECT {unix_ms}, (SELECT due_ms FROM handstamp.timers WHERE due_ms BETWEEN $1 AND {unix_ms}

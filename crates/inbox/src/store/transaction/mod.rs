@@ -32,6 +32,20 @@ const ROLL_BACK: &str = "ROLLBACK TO SAVEPOINT handstamp; RELEASE SAVEPOINT hand
 /// The statement timeout in a transaction without a handler.
 pub const HOUSEKEEPING: Duration = Duration::from_secs(30);
 
+/// Begins a transaction that only reads. It works on a standby, and does not wait for SQLite's writer.
+///
+/// # Errors
+/// Any database error.
+pub async fn begin_reading<DB: Store>(pool: &Pool<DB>) -> sqlx::Result<sqlx::Transaction<'static, DB>> {
+    match DB::SYNTAX {
+        // The locks of a worker that froze or lost its network would otherwise block every migration.
+        super::sql::Syntax::Postgres => {
+            pool.begin_with("BEGIN; SET LOCAL idle_in_transaction_session_timeout = '30s'").await
+        }
+        super::sql::Syntax::Sqlite => pool.begin().await,
+    }
+}
+
 /// A transaction that owns its pooled connection and so needs no lifetime parameter.
 ///
 /// It closes the connection whenever its state is uncertain: on a drop while open, a timeout or a failed COMMIT.
