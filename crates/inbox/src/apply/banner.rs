@@ -17,10 +17,14 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
         OnTombstone::Skip => "skipped",
         OnTombstone::Park => "parked",
     };
-    // Jobs have no order, and their failures are always parked.
+    // Only its key orders a job, and its failures are always parked.
     let options =
         &if topics.is_empty() { options.order(Order::None).on_failure(OnFailure::Park) } else { *options };
-    let order = options.order.describe();
+    let order = if topics.is_empty() {
+        "none, except among one key's jobs, unless `order = none`"
+    } else {
+        options.order.describe()
+    };
     let order = match options.workers {
         Some(workers) => {
             let order = if options.order == Order::None { order } else { "by message key" };

@@ -11,8 +11,8 @@
 //!
 //! Each statement's `WHERE` is its precondition, so a transition that lost a race changes nothing.
 //!
-//! A search finds a key by its rows' due times. So whoever lets a row run either gives it a due time of now or later, or
-//! is the worker that looks up its key next.
+//! A search finds a key by its rows' due times. So a transition that lets a row run gives it a due time of now or
+//! later, unless the worker that made it looks up that key next.
 
 mod arrival;
 #[cfg(feature = "postgres")]
