@@ -135,6 +135,7 @@ impl<'a> Selection<'a> {
         limits: ShardLimits,
     ) -> Self {
         let scope = Scope::of(round);
+        turns.missed_suspect = false;
         let share = round.size / u16::try_from(shards.len().max(1)).unwrap_or(u16::MAX);
         let mut open = BTreeMap::new();
         for &shard in shards {
@@ -226,8 +227,14 @@ impl<'a> Selection<'a> {
                 Some(row)
                     if row.id == id && matches!(row.readiness, Readiness::Ready | Readiness::Unanswered) =>
                 {
-                    taken[0] = true;
-                    self.shape = RoundShape { depth: 1, has_more: true, is_probe: true };
+                    if self.locked.contains(&row.shard) {
+                        taken[0] = true;
+                        self.shape = RoundShape { depth: 1, has_more: true, is_probe: true };
+                    } else {
+                        // Another relay may be waiting for its answer too.
+                        self.turns.suspects.put_last(id);
+                        self.turns.missed_suspect = true;
+                    }
                 }
                 // Another relay or an operator has sent, refused or dropped it.
                 _ => self.turns.suspects.remove(id),
@@ -284,12 +291,11 @@ impl<'a> Selection<'a> {
 
     /// Returns the read of the next suspect, if the round may send it.
     fn probe_read(&mut self) -> Option<Read> {
-        let (shard, id) = self.turns.suspects.next(&self.scope).filter(|_| self.round.probes)?;
-        if !self.locked.contains(&shard) {
-            // Its shard is empty, or another relay has it. It must not stay in front of the other suspects.
-            self.turns.suspects.remove(id);
-            return None;
-        }
+        let (shard, id) = self
+            .turns
+            .suspects
+            .next(&self.scope)
+            .filter(|_| self.round.probes && !self.turns.missed_suspect)?;
         self.probe = Some(id);
         let part = ShardRead { shard, from: id, until: i64::MAX, limit: 1, skips_held: false };
         Some(Read { shards: vec![part], ..Read::default() })

@@ -80,6 +80,12 @@ impl Suspects {
         }
     }
 
+    pub(super) fn put_last(&mut self, id: i64) {
+        let position = self.queue.iter().position(|suspect| suspect.id == id);
+        let suspect = position.and_then(|position| self.queue.remove(position));
+        self.queue.extend(suspect);
+    }
+
     pub(super) fn remove(&mut self, id: i64) {
         self.retain(|suspect| suspect.id != id);
     }

@@ -23,6 +23,8 @@ pub struct Turns {
     settled: i64,
     expires_at: Option<Millis>,
     pub(super) suspects: Suspects,
+    /// Whether the last selection found a suspect in a shard that it had not locked.
+    pub(super) missed_suspect: bool,
 }
 
 impl Turns {
@@ -37,7 +39,7 @@ impl Turns {
 
     /// Records that a round found nothing to send.
     pub fn rest(&mut self, round: &Round, now: Millis) {
-        if round.probes {
+        if !std::mem::take(&mut self.missed_suspect) && round.probes {
             self.suspects.remove_unconfirmed(&Scope::of(round));
         }
         if *self.expires_at.get_or_insert(now + LIFETIME) <= now {

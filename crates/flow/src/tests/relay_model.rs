@@ -69,6 +69,8 @@ pub(super) struct Outbox {
     pub(super) timed_out: u64,
     /// The events that were held back for getting no answer.
     pub(super) unanswered: BTreeSet<i64>,
+    /// A shard that another relay has locked.
+    pub(super) busy_shard: Option<i16>,
 }
 
 impl Outbox {
@@ -185,7 +187,14 @@ impl Outbox {
         assert!(sent.len() <= round.size.into());
         self.check_order(&sent, shape.is_probe);
         self.now += OVERHEAD;
-        let result = if sent.is_empty() {
+        let is_busy = |event: &Event| {
+            self.busy_shard == Some(event.shard)
+                && is_selected(event, &round)
+                && is_due(event, &round, self.now)
+        };
+        let result = if sent.is_empty() && self.busy_shard.is_some() && self.count(is_busy) > 0 {
+            RoundResult::Busy
+        } else if sent.is_empty() {
             turns.rest(&round, Millis(self.now));
             RoundResult::Empty
         } else {
@@ -255,6 +264,7 @@ impl Outbox {
                 shards.push(number);
             }
         }
+        shards.retain(|shard| self.busy_shard != Some(*shard));
         shards.sort_by_key(|&shard| shard < turns.first_shard(round));
         shards.truncate(round.size.min(16).into());
         shards

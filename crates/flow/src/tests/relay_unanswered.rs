@@ -47,6 +47,19 @@ fn it_is_held_back_while_new_events_keep_coming() {
 }
 
 #[test]
+fn it_is_held_back_although_another_relay_often_has_its_shard() {
+    for period in [12, 14, 16, 18, 25] {
+        let (mut outbox, broker) = (Outbox::with_shards(64), choking_on(&[1]));
+        outbox.write(0, [7]);
+        outbox.run_writing(300, &broker, |outbox, second| {
+            outbox.busy_shard = (second % period >= 7).then_some(7);
+            outbox.write(0, [9]);
+        });
+        assert!(outbox.unanswered.iter().eq(&[1]), "{period}: {:?}", outbox.unanswered);
+    }
+}
+
+#[test]
 fn a_topics_only_event_stays_unconfirmed_and_lets_a_new_one_pass() {
     let (mut outbox, broker) = (Outbox::with_shards(1), choking_on(&[1]));
     outbox.write(0, [0]);
