@@ -17,6 +17,7 @@ struct FailingKey {
     failures: usize,
     untried: Throttle,
     retries: Probes,
+    was_reversed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -27,7 +28,12 @@ impl FailingKeys {
         if self.0.len() >= MAX_KEYS && !self.0.contains_key(&key) {
             self.0.clear();
         }
-        let new = FailingKey { failures: 0, untried: Throttle::default(), retries: Probes::new(now) };
+        let new = FailingKey {
+            failures: 0,
+            untried: Throttle::default(),
+            retries: Probes::new(now),
+            was_reversed: false,
+        };
         let key = self.0.entry(key).or_insert(new);
         // One bad message is no outage, however often it fails.
         if !was_retry {
@@ -45,7 +51,11 @@ impl FailingKeys {
         let TurnKey::Unordered(key) = turn.key else { return None };
         let key = self.0.get_mut(&key).filter(|key| key.failures >= OPEN_AT)?;
         if !turn.is_retry {
-            return key.untried.until(now);
+            // Its oldest messages may all be bad, so every other turn takes the newest.
+            let until = key.untried.until(now);
+            key.was_reversed ^= until.is_none();
+            turn.is_reversed = key.was_reversed;
+            return until;
         }
         if now < key.retries.next {
             return Some(key.retries.next);

@@ -204,3 +204,14 @@ fn a_failing_key_gets_few_retries_and_another_all_of_its_own() {
     search.record(Millis(30_000), HeldEvent::Applied(1));
     assert_eq!(retries(&mut search, 30_000, 1), 8);
 }
+
+#[test]
+fn a_failing_key_also_tries_its_newest_messages() {
+    let mut search = HeldSearch::default();
+    (0..5).for_each(|_| search.record(Millis(0), HeldEvent::Failed { key: 1, was_retry: false }));
+    let reversed = [1_000, 2_000, 3_000].map(|now| {
+        search.add(TurnKey::Unordered(1), false, DuePosition::default());
+        search.turns(Millis(now), 8, 0, false)[0].is_reversed
+    });
+    assert_eq!(reversed, [true, false, true]);
+}
