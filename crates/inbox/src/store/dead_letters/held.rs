@@ -1,6 +1,6 @@
 //! Chooses and leases held messages: stored ones, jobs, and dead letters that are due for a retry or a replay.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 
@@ -16,8 +16,8 @@ use crate::store::{Store, floors, transitions};
 use handstamp_flow::Millis;
 use handstamp_flow::held::{HeldSearch, Turn, TurnKey, TurnResult};
 
-/// A slow handler leases rarely, so each lease scans a long way. This takes about a second.
-const MAX_PAGES: usize = 25;
+/// A slow handler leases rarely, so each lease scans a long way. The next one continues the scan.
+const MAX_SCAN_TIME: Duration = Duration::from_millis(500);
 
 /// Which messages to lease.
 #[derive(Clone, Copy, Debug)]
@@ -57,11 +57,13 @@ pub async fn lease<DB: Store>(
             Some(floors) => floors::of_held::<DB>(connection, consumer, floors, now).await?,
             None => 0,
         };
-        for _ in 0..MAX_PAGES {
-            for scan in search.scans(now, retries > 0) {
+        let started = Instant::now();
+        loop {
+            let scans = search.scans(now, retries > 0);
+            for &scan in &scans {
                 search.scanned(now, scan, search::scan::<DB>(connection, consumer, scan, floor).await?);
             }
-            if !search.is_scanning() {
+            if scans.is_empty() || !search.is_scanning() || started.elapsed() >= MAX_SCAN_TIME {
                 break;
             }
         }
