@@ -34,6 +34,8 @@ pub(crate) struct WorkerContext<DB: Store> {
     /// Has a receiver while messages near their delivery limit may be on their way to the database. Queue handlers wait
     /// for that, because a crash would cost those messages another delivery.
     pub(crate) rescues: watch::Sender<()>,
+    /// Sent when a shutdown begins, before the grace period.
+    pub(crate) stopping: watch::Receiver<bool>,
     /// Whether startup outlasts an unreachable broker, because failing would stop a server too.
     pub(crate) waits_for_brokers: bool,
 }

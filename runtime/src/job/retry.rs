@@ -129,6 +129,10 @@ impl<DB: Store> CrashStore for RetryCrashes<'_, DB> {
         self.set(0).await
     }
 
+    async fn excuse(&self) -> Result<(), Failure> {
+        self.set(self.crashes).await
+    }
+
     fn is_isolated(&self) -> bool {
         false
     }

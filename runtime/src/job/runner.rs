@@ -29,6 +29,9 @@ pub(crate) trait CrashStore: Sync {
     /// Takes that back, because the process survived.
     async fn unmark(&self, result: &JobResult) -> Result<(), Failure>;
 
+    /// Takes it back while the job runs, because a process that ends during its shutdown was probably killed.
+    async fn excuse(&self) -> Result<(), Failure>;
+
     /// Returns whether no other job may run, so that a crash is attributed to these messages only.
     fn is_isolated(&self) -> bool;
 
@@ -126,7 +129,20 @@ impl<DB: Store> JobRunner<DB> {
             until_abandoned(cancel, crashes.mark()).await.map_err(JobFailure::elsewhere)?;
         }
         let running = self.consumer.run(connections, messages, job, Box::pin(stopped(cancel.clone())));
-        let result = running.instrument(span.clone()).await;
+        let excused = async {
+            if let Some(crashes) = crashes {
+                stopped(self.context.stopping.clone()).await;
+                if let Err(error) = crashes.excuse().await {
+                    debug!(%error, "failed to clear a crash marker");
+                }
+            }
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            biased;
+            result = running.instrument(span.clone()) => result,
+            never = excused => never,
+        };
         if let Some(crashes) = crashes
             && let Err(error) = until_abandoned(cancel, crashes.unmark(&result)).await
         {

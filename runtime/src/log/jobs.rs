@@ -134,6 +134,10 @@ impl<DB: Store> CrashStore for RowCrashes<'_, DB> {
         self.save(self.marker.after).await
     }
 
+    async fn excuse(&self) -> Result<(), Failure> {
+        self.save(self.marker.after).await
+    }
+
     fn is_isolated(&self) -> bool {
         true
     }

@@ -65,12 +65,17 @@ impl<F: Feed> CrashStore for FeedCrashes<'_, F> {
         self.feed.restore_crashes(self.items, self.job.crashes_after(outcome, report), result.is_ok()).await
     }
 
+    async fn excuse(&self) -> Result<(), Failure> {
+        self.feed.restore_crashes(self.items, self.job.crashes.unwrap_or(0), false).await
+    }
+
     fn is_isolated(&self) -> bool {
         self.job.isolated
     }
 
     async fn end_isolation(&self) {
         if let Some(crashes) = self.job.crashes_beside_others()
+            && !*self.feed.binding().context.stopping.borrow()
             && let Err(error) = self.feed.set_crashes(self.items, crashes).await
         {
             tracing::debug!(%error, "failed to record that a suspect message no longer runs alone");

@@ -218,12 +218,22 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         self
     }
 
+    /// Sets how long running handlers and requests may take to finish at a shutdown. The default is 10 seconds, and the
+    /// maximum a day.
+    ///
+    /// Choose 5 seconds less than your platform allows before it kills the process, so that the worker can roll back
+    /// and return what is left. The period also applies when Kafka revokes a partition, and a Kafka handler gets at most
+    /// a quarter of `max.poll.interval.ms`.
+    pub fn grace_period(mut self, period: Duration) -> Self {
+        self.config.intervals.drain = period.min(Duration::from_hours(24));
+        self
+    }
+
     /// Reads and applies messages until shutdown. It takes over SIGTERM and Ctrl-C, so use [`run_with`](Self::run_with) if
     /// the process also has a server.
     ///
-    /// On shutdown, the worker gives running handlers up to 10 seconds (at most a quarter of `max.poll.interval.ms`),
-    /// commits offsets and leaves the group. Handlers that take longer are rolled back, and their messages are
-    /// redelivered. Allow 30 seconds before a SIGKILL.
+    /// On shutdown, the worker gives running handlers the [`grace_period`](Self::grace_period), commits offsets and
+    /// leaves the group. Handlers that take longer are rolled back, and their messages are redelivered.
     ///
     /// # Errors
     /// Fails at startup if the database or a broker is unreachable or the configuration is invalid. Fails later if a
@@ -244,7 +254,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// ```
     ///
     /// The server starts once the database knows the consumers, so that its first request can submit a job. It waits
-    /// at most 5 seconds for that, and gets 10 seconds to finish its requests. The outbox relay stops after it.
+    /// at most 5 seconds for that, and gets the grace period to finish its requests. The outbox relay stops after it.
     ///
     /// So that the server stays available, the worker plans with half of the pool, and waits for a broker that is
     /// unreachable at startup. It reads no broker until all have answered, but runs jobs and the relay. A wrong

@@ -93,6 +93,7 @@ pub(super) async fn start<DB: Store>(
         max_running,
         jobs,
         rescues: watch::Sender::default(),
+        stopping: tasks.stop_drivers.subscribe(),
         waits_for_brokers: config.has_server,
     });
     let scopes = ScopeSender::default();

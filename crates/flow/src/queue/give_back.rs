@@ -12,8 +12,8 @@ const BUSY_FOR: Millis = Millis(3_000);
 impl QueueScheduler {
     /// Returns each waiting message that is first of its unit, and when it must go back.
     fn unstarted(&self) -> impl Iterator<Item = (Millis, Ticket)> {
-        let can_return =
-            self.config.defer_after.is_some() && self.source == SourceState::Open && self.probe.is_none();
+        let is_connected = matches!(self.source, SourceState::Open | SourceState::Draining(_));
+        let can_return = self.config.defer_after.is_some() && is_connected && self.probe.is_none();
         let heads = self.backlog.ready.iter().chain(&self.backlog.retries).take_while(move |_| can_return);
         heads.filter_map(|ticket| Some((self.backlog.entries[ticket].unstarted_since? + MAX_WAIT, *ticket)))
     }

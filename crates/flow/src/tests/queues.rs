@@ -418,6 +418,17 @@ fn a_busy_worker_gives_back_what_it_has_not_started() {
 }
 
 #[test]
+fn a_long_grace_period_keeps_no_unstarted_message() {
+    let config = QueueConfig { defer_after: Some(Millis(0)), max_running: 1, ..config(Order::None) };
+    let mut scheduler =
+        QueueScheduler::new(QueueConfig { drain: Millis(600_000), ..config }, HoldLimits::default());
+    scheduler.step(Millis(0), received(0..1, Arrival::default()));
+    scheduler.step(Millis(0), received(1..2, Arrival::default()));
+    scheduler.step(Millis(1), QueueEvent::Drain);
+    assert_eq!(scheduler.step(Millis(1_000), QueueEvent::Tick), [QueueAction::GiveBack(vec![Ticket(1)])]);
+}
+
+#[test]
 fn a_slow_key_does_not_keep_its_turn() {
     let mut scheduler = deferring();
     let chain = Arrival { unit: Some(OrderKey(1)), ..Arrival::default() };
