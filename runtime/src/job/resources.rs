@@ -22,14 +22,14 @@ pub(crate) enum Slot<'a> {
     Held,
     /// The same, but retries that keep failing get at most half of them, however many consumers have some.
     Failing,
-    /// One that is reserved for the consumer's `workers`.
+    /// One that is reserved for the consumer's `workers`. An external call takes its slots statement by statement instead.
     Reserved,
 }
 
 pub(crate) struct JobResources<DB: Store> {
     /// One cache for all sources, so that held messages can use what an idle source does not.
     pub(crate) connections: Connections<DB>,
-    slots: Semaphore,
+    pub(super) slots: Arc<Semaphore>,
     failing_slots: Semaphore,
     pub(super) writer: SingleWriter,
     held: Mutex<BTreeMap<&'static str, Arc<HeldWork>>>,
@@ -52,7 +52,7 @@ impl<DB: Store> JobResources<DB> {
     pub(crate) fn new(pool: &Pool<DB>, slots: usize) -> Self {
         Self {
             connections: Connections::keeping(pool),
-            slots: Semaphore::new(slots),
+            slots: Arc::new(Semaphore::new(slots)),
             writer: SingleWriter::new(),
             failing_slots: Semaphore::new((slots / 2).max(1)),
             held: Mutex::default(),

@@ -56,6 +56,7 @@ pub(crate) struct JobRunner<DB: Store> {
     pub(crate) consumer: Arc<Consumer<DB>>,
     pub(super) id: ConsumerId,
     pub(crate) held: Arc<HeldWork>,
+    connections: Connections<DB>,
 }
 
 impl<DB: Store> JobRunner<DB> {
@@ -65,11 +66,17 @@ impl<DB: Store> JobRunner<DB> {
         id: ConsumerId,
     ) -> Self {
         let held = context.jobs.held(consumer.name(), &context.reporters);
-        Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, held }
+        let connections = context.jobs.connections.clone();
+        Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, held, connections }
+    }
+
+    /// Lets its jobs outnumber the connections, by taking a slot only while they use the database.
+    pub(crate) fn share_connections(&mut self) {
+        self.connections = self.connections.limited(&self.context.jobs.slots);
     }
 
     pub(super) fn connections(&self) -> &Connections<DB> {
-        &self.context.jobs.connections
+        &self.connections
     }
 
     /// Runs a job once it has a connection and no suspect runs alone, and after the retries that precede it.

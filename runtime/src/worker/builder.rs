@@ -53,7 +53,8 @@ impl Worker {
     /// Starts building a worker that writes the inbox and the handlers' changes through `pool`.
     ///
     /// The pool needs one connection per concurrent transaction, two spare connections, and one for each of the
-    /// `workers` of stored handlers. If the application shares it, see [`WorkerBuilder::max_connections`].
+    /// `workers` of jobs and stored messages. A handler with `effect = lease(…)` needs one for all its `workers`. If the
+    /// application shares the pool, see [`WorkerBuilder::max_connections`].
     pub fn builder<DB: Store>(pool: Pool<DB>) -> WorkerBuilder<DB, ()> {
         WorkerBuilder {
             state: (),
@@ -127,7 +128,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// Runs `H` for the messages that other handlers pass to [`Inbox::enqueue`](crate::Inbox::enqueue).
     ///
     /// `H` reads no topic. It processes one message at a time, or up to `workers` concurrently, each on its own pool
-    /// connection. The worker also replays its dead letters and prunes its keys, so use this for the handlers of
+    /// connection unless it makes an external call. The worker also replays its dead letters and prunes its keys, so use this for the handlers of
     /// webhooks and [`apply`](crate::apply()) too. A worker with only such handlers needs no broker.
     pub fn consume_enqueued<H>(mut self) -> Self
     where

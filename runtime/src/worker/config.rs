@@ -137,8 +137,11 @@ impl<DB: Store> WorkerConfig<DB> {
             _ => (pool, "the pool has"),
         };
         let mut connections = usize::try_from(limit).unwrap_or(usize::MAX);
-        let spare =
-            SPARE_CONNECTIONS + self.distinct_consumers().iter().map(|(_, workers)| workers).sum::<usize>();
+        // An external call holds no connection, so all of a consumer's calls need one, and borrow those that are free.
+        let reserved = self.distinct_consumers().into_iter().map(|(consumer, workers)| {
+            if consumer.options().lease.is_some() { workers.min(1) } else { workers }
+        });
+        let spare = SPARE_CONNECTIONS + reserved.sum::<usize>();
         if connections < sources + spare {
             return Err(WorkerError::Configuration(format!(
                 "{owner} {connections} connections, but the worker needs at least {}: one for each of its {sources} \

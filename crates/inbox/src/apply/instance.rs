@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use super::HandlerSpec;
 use super::ingest::IngestGate;
+use super::renewals::Renewals;
 use super::sharing::COUNT_INTERVAL;
 use super::spec::Invoke;
 use crate::handler::{Format, KeySource, Options};
@@ -29,6 +30,7 @@ pub(super) struct HandlerInstance<DB: Store> {
     recalls: Mutex<RecallBudget>,
     clock_origin: Instant,
     pub(super) ingest: Arc<IngestGate>,
+    pub(super) renewals: Arc<Renewals>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
     /// How many messages were batched since a count found no subtransactions.
@@ -53,6 +55,7 @@ impl<DB: Store> HandlerInstance<DB> {
             recalls: Mutex::default(),
             clock_origin: Instant::now(),
             ingest: Arc::new(IngestGate::new()),
+            renewals: Arc::default(),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
             leaves_savepoints: AtomicBool::new(false),

@@ -6,8 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use sqlx::Pool;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::call::{Cancel, caught, limited};
 use super::context::CallPhase;
@@ -86,7 +85,6 @@ impl<DB: Store> CallJob<'_, DB> {
         cancel: Cancel<'_>,
     ) -> Result<CallOutcome<DB::Effects>, Failure> {
         let Self { handler, connections, message, job, duration } = *self;
-        let pool = connections.pool();
         let arguments = || {
             let extracted = caught(|| (handler.spec.extract)(message, key));
             extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
@@ -102,9 +100,8 @@ impl<DB: Store> CallJob<'_, DB> {
             letter: job.letter(),
             units: BatchUnits::of(&handler.spec, job, &[message]).locks,
         };
-        let since = Instant::now();
-        let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy }) =
-            leases::take(pool, &request).await?
+        let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy, since }) =
+            leases::take(connections, &request).await?
         else {
             return Ok(CallOutcome::AlreadyApplied);
         };
@@ -113,7 +110,7 @@ impl<DB: Store> CallJob<'_, DB> {
             (CallDecision::Skip, Some(lease)) => Ok(CallOutcome::Made(lease, DB::Effects::default())),
             (CallDecision::Make, Some(lease)) => {
                 let call = Call { idempotency_key, attempt: job.attempt, may_have_acted: open > 0 };
-                let leased = Leased { handler, pool, lease, duration, since, call };
+                let leased = Leased { handler, connections, lease, duration, since, call };
                 match leased.make(arguments, cancel).await {
                     Ok(effects) => Ok(CallOutcome::Made(lease, effects)),
                     Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
@@ -134,7 +131,7 @@ impl<DB: Store> CallJob<'_, DB> {
         mut effects: DB::Effects,
         mut cancel: Cancel<'_>,
     ) -> Result<Option<JobDone>, JobFailure> {
-        let pool = self.connections.pool();
+        let connections = self.connections;
         let output = DB::take_output(&mut effects);
         let mut phase = CallPhase::Made { lease, effects, output };
         let (mut failures, seed) = (1_u32, uuid::Uuid::now_v7().as_u64_pair().1);
@@ -142,7 +139,7 @@ impl<DB: Store> CallJob<'_, DB> {
             let result = self.execute_renewing(lease, &mut phase, cancel.as_mut()).await;
             let is_transient = match &result {
                 Ok(done) => {
-                    leave(pool, lease, done.as_ref()).await;
+                    leave(connections, lease, done.as_ref()).await;
                     return result;
                 }
                 Err(failed) => {
@@ -156,7 +153,7 @@ impl<DB: Store> CallJob<'_, DB> {
                     () = sleep(outage_delay(failures, seed).into()) => true,
                 };
             if !retries {
-                log_failure(leases::release(pool, lease, true).await);
+                log_failure(leases::release(connections, lease, true).await);
                 return result;
             }
             failures = failures.saturating_add(1);
@@ -174,8 +171,8 @@ impl<DB: Store> CallJob<'_, DB> {
         let messages = [message];
         let execute = execute::execute(handler, connections, &messages, job, cancel, phase);
         let mut since = Instant::now();
-        let (mut execute, mut lost) =
-            (pin!(execute), pin!(lost(connections.pool(), lease, duration, &mut since)));
+        let lost = handler.renewals.until_lost(connections, lease, duration, &mut since);
+        let (mut execute, mut lost) = (pin!(execute), pin!(lost));
         tokio::select! {
             biased;
             result = &mut execute => result,
@@ -203,15 +200,13 @@ fn call_in_progress(idempotency_key: &str, lease: Duration) -> Failure {
 }
 
 /// Releases the lease after its message is processed.
-async fn leave<DB: Store>(pool: &Pool<DB>, lease: Lease, done: Option<&JobDone>) {
-    let mut dispositions = done.iter().flat_map(|done| &done.dispositions);
-    // The call is also finished if the message became a duplicate or stale while it ran.
-    let applied = dispositions
-        .any(|it| matches!(it, Disposition::Applied | Disposition::Duplicate | Disposition::Stale));
-    log_failure(if applied {
-        leases::finish(pool, lease).await
-    } else {
-        leases::release(pool, lease, true).await
+async fn leave<DB: Store>(connections: &Connections<DB>, lease: Lease, done: Option<&JobDone>) {
+    log_failure(match done.and_then(|done| done.dispositions.first()) {
+        // Its transaction has deleted the lease.
+        Some(Disposition::Applied) => Ok(()),
+        // The call is also finished if the message became a duplicate or stale while it ran.
+        Some(Disposition::Duplicate | Disposition::Stale) => leases::finish(connections, lease).await,
+        _ => leases::release(connections, lease, true).await,
     });
 }
 
@@ -242,7 +237,7 @@ fn log_failure(left: Result<(), Failure>) {
 /// An external call, and the lease that makes it exclusive.
 struct Leased<'a, DB: Store> {
     handler: &'a HandlerInstance<DB>,
-    pool: &'a Pool<DB>,
+    connections: &'a Connections<DB>,
     lease: Lease,
     duration: Duration,
     /// A lower bound on when the lease was last acquired or renewed.
@@ -267,12 +262,12 @@ impl<DB: Store> Leased<'_, DB> {
                 Ok(Some(true)) => return Ok(effects),
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
-                    log_failure(leases::clear(self.pool, self.lease).await);
+                    log_failure(leases::clear(self.connections, self.lease).await);
                 }
                 Ok(None) => {}
                 Err(failure) => {
                     // Only the check ran, so this attempt had no external effect.
-                    log_failure(leases::release(self.pool, self.lease, false).await);
+                    log_failure(leases::release(self.connections, self.lease, false).await);
                     return Err(failure);
                 }
             }
@@ -293,10 +288,10 @@ impl<DB: Store> Leased<'_, DB> {
         if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
             // Let the lease expire first: an immediate check could miss a request that the provider is
             // still processing.
-            log_failure(leases::leave_units(self.pool, self.lease).await);
+            log_failure(leases::leave_units(self.connections, self.lease).await);
             return Err(failure);
         }
-        log_failure(leases::release(self.pool, self.lease, may_have_acted).await);
+        log_failure(leases::release(self.connections, self.lease, may_have_acted).await);
         // This may have been its last attempt, and a bulk replay must not include it.
         let is_unknown = may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Park;
         Err(if is_unknown { failure.with_reason(Reason::Unknown) } else { failure })
@@ -309,29 +304,16 @@ impl<DB: Store> Leased<'_, DB> {
         cancel: Cancel<'_>,
     ) -> Result<T, Failure> {
         let is_valid = self.since.elapsed() < self.duration;
+        let lost =
+            self.handler.renewals.until_lost(self.connections, self.lease, self.duration, &mut self.since);
         tokio::select! {
             biased;
             // Nothing renews the lease between a check and its call.
             done = limited(&self.handler.spec, work, cancel), if is_valid => done,
-            () = lost(self.pool, self.lease, self.duration, &mut self.since) => Err(Failure::cancelled(CancelCause::CallElsewhere,
+            () = lost => Err(Failure::cancelled(
+                CancelCause::CallElsewhere,
                 "the lease expired before it could be renewed, so another process may be making the external call",
             )),
-        }
-    }
-}
-
-/// Renews a lease, and returns once it is lost. If the database is unreachable, the lease remains valid for `duration`
-/// after the last renewal, `since`.
-async fn lost<DB: Store>(pool: &Pool<DB>, lease: Lease, duration: Duration, since: &mut Instant) {
-    let mut requested_at = *since;
-    while since.elapsed() < duration {
-        let over = *since + duration;
-        sleep_until(over.min(requested_at + duration / 3)).await;
-        requested_at = Instant::now();
-        match timeout_at(over, leases::renew(pool, lease, duration)).await {
-            Ok(Ok(true)) => *since = requested_at,
-            Ok(Ok(false)) => return,
-            Ok(Err(_)) | Err(_) => {}
         }
     }
 }

@@ -19,6 +19,7 @@ mod learned;
 mod leased;
 mod park;
 mod read;
+mod renewals;
 mod rescued;
 mod sharing;
 mod spec;

@@ -3,17 +3,19 @@
 //! The lease row is committed before the call and deleted in the transaction that applies the message. A call is *open*
 //! while it is running or may have taken effect. All times use the database's clock.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
+use tokio::time::Instant;
 
 use super::claim::UnitWait;
 use super::consumers::ConsumerId;
 use super::dialect::Dialect;
 use super::sql::{FromRow, Row, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
-use super::{Store, keys};
+use super::{Connections, Store, keys};
 use crate::failure::Failure;
 use handstamp_flow::held::UnitLocks;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown};
@@ -61,6 +63,8 @@ pub struct CallLeaseResult {
     pub open: u32,
     /// Whether it must wait because another message of its unit is being called.
     pub is_unit_busy: bool,
+    /// A lower bound on when the lease began.
+    pub since: Instant,
 }
 
 /// A call that may have taken effect and whose lease has ended.
@@ -122,13 +126,15 @@ fn provider_key(key: &str) -> String {
 /// # Errors
 /// `Environment` or `CommitUnknown`. Nothing was called.
 pub async fn take<DB: Store>(
-    pool: &Pool<DB>,
+    connections: &Connections<DB>,
     request: &CallLeaseRequest<'_>,
 ) -> Result<Option<CallLeaseResult>, Failure> {
     let step = "acquiring a lease";
     let failed = |error| Failure::environment(step, error);
     let effect = effect(request.idempotency_key);
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = connections.acquire().await?;
+    let since = Instant::now();
+    let mut transaction = Transaction::begin_on(connection, connections, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     if let Some(letter) = request.letter {
         // An operator's drop either precedes this lock, or sees the call.
@@ -191,7 +197,7 @@ pub async fn take<DB: Store>(
         return Ok(None);
     }
     // An operator's decision covers only the calls made before it.
-    let decided = match request.letter {
+    let decided = match request.letter.filter(|_| calls.open > 0) {
         Some(letter) => {
             sql("
                 SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d, handstamp.leases l
@@ -220,6 +226,7 @@ pub async fn take<DB: Store>(
         lease: token.map(|token| Lease { effect, token }),
         open: calls.open,
         is_unit_busy,
+        since,
     }))
 }
 
@@ -254,14 +261,27 @@ async fn enter_units<DB: Store>(
 }
 
 /// Frees the units of a call that has ended, while its lease runs on.
-pub(crate) async fn leave_units<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Failure> {
-    sql("UPDATE handstamp.leases SET units = NULL WHERE effect = $1 AND token = $2")
-        .bind(lease.effect.as_slice())
-        .bind(lease.token)
-        .execute(&mut *acquire(pool).await?)
-        .timed::<DB>("releasing a lease")
+pub(crate) async fn leave_units<DB: Store>(
+    connections: &Connections<DB>,
+    lease: Lease,
+) -> Result<(), Failure> {
+    update(connections, lease, &["UPDATE handstamp.leases SET units = NULL WHERE effect = $1 AND token = $2"])
         .await
-        .map(drop)
+}
+
+/// Runs statements whose parameters are a lease's id and token.
+async fn update<DB: Store>(
+    connections: &Connections<DB>,
+    lease: Lease,
+    statements: &[&'static str],
+) -> Result<(), Failure> {
+    let mut connection = connections.acquire().await?;
+    for statement in statements {
+        let statement = sql(statement).bind(lease.effect.as_slice()).bind(lease.token);
+        statement.execute(&mut **connection).timed::<DB>("releasing a lease").await?;
+    }
+    connections.give_back(connection);
+    Ok(())
 }
 
 /// Records the start of a call and returns the new token.
@@ -292,77 +312,96 @@ async fn begin_call<DB: Store>(
     .await
 }
 
-/// Extends a lease to `duration` from now. Returns whether it is still held.
+/// Extends leases to `duration` from now. Returns for each whether it is still held, or `None` if its row is locked: one
+/// transaction must not delay the other renewals.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn renew<DB: Store>(pool: &Pool<DB>, lease: Lease, duration: Duration) -> Result<bool, Failure> {
-    let renewed = sql("
-        UPDATE handstamp.leases SET locked_until = {clock + $3}
-        WHERE effect = $1 AND token = $2")
-    .bind(lease.effect.as_slice())
-    .bind(lease.token)
+pub async fn renew<DB: Store>(
+    connections: &Connections<DB>,
+    leases: &[Lease],
+    duration: Duration,
+) -> Result<Vec<Option<bool>>, Failure> {
+    let mut connection = connections.acquire().await?;
+    let held: Vec<(Vec<u8>, i64, bool)> = sql("
+        WITH asked AS (
+            SELECT decode(effect, 'hex') AS effect, token FROM unnest($1::text[], $2::int8[]) AS asked (effect, token)
+        ), renewed AS (
+            UPDATE handstamp.leases SET locked_until = {clock + $3}
+            WHERE effect = ANY (ARRAY(SELECT effect FROM handstamp.leases l JOIN asked USING (effect, token)
+                                      FOR UPDATE OF l SKIP LOCKED))
+            RETURNING effect
+        )
+        SELECT effect, token, effect IN (SELECT effect FROM renewed) FROM handstamp.leases JOIN asked USING (effect, token)")
+    .sqlite(
+        "UPDATE handstamp.leases SET locked_until = {clock + $3}
+         WHERE (lower(hex(effect)), token) IN (SELECT value, $2 ->> key FROM json_each($1)) RETURNING effect, token, true",
+    )
+    .bind_list(leases.iter().map(|lease| hex::encode(lease.effect)).collect::<Vec<_>>())
+    .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
     .bind(milliseconds(duration))
-    .execute(&mut *acquire(pool).await?)
+    .fetch_all(&mut **connection)
     .timed::<DB>("renewing a lease")
     .await?;
-    Ok(renewed == 1)
+    connections.give_back(connection);
+    let held: HashMap<_, _> =
+        held.iter().map(|(effect, token, is_renewed)| ((&effect[..], *token), *is_renewed)).collect();
+    let result = |lease: &Lease| match held.get(&(&lease.effect[..], lease.token)) {
+        Some(is_renewed) => is_renewed.then_some(true),
+        None => Some(false),
+    };
+    Ok(leases.iter().map(result).collect())
 }
 
 /// Releases a lease. The call stays open if `may_have_acted` is set.
 ///
 /// # Errors
 /// `Environment`. The lease then expires on its own.
-pub async fn release<DB: Store>(pool: &Pool<DB>, lease: Lease, may_have_acted: bool) -> Result<(), Failure> {
-    let mut connection = acquire(pool).await?;
-    sql("
-        UPDATE handstamp.leases SET locked_until = NULL, open_calls = open_calls - $3
-        WHERE effect = $1 AND token = $2")
-    .bind(lease.effect.as_slice())
-    .bind(lease.token)
-    .bind(i32::from(!may_have_acted))
-    .execute(&mut *connection)
-    .timed::<DB>("releasing a lease")
-    .await?;
+pub async fn release<DB: Store>(
+    connections: &Connections<DB>,
+    lease: Lease,
+    may_have_acted: bool,
+) -> Result<(), Failure> {
+    let release = if may_have_acted {
+        "UPDATE handstamp.leases SET locked_until = NULL WHERE effect = $1 AND token = $2"
+    } else {
+        "UPDATE handstamp.leases SET locked_until = NULL, open_calls = open_calls - 1 WHERE effect = $1 AND token = $2"
+    };
     // Delete the row if it has no open or confirmed call, unless another worker has since taken the lease.
-    sql("
-        DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2 AND open_calls = 0 AND NOT confirmed")
-    .bind(lease.effect.as_slice())
-    .bind(lease.token)
-    .execute(&mut *connection)
-    .timed::<DB>("releasing a lease")
-    .await
-    .map(drop)
+    let delete =
+        "DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2 AND open_calls = 0 AND NOT confirmed";
+    update(connections, lease, &[release, delete]).await
 }
 
 /// Records that no earlier call took effect.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn clear<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Failure> {
-    sql("UPDATE handstamp.leases SET open_calls = 1 WHERE effect = $1 AND token = $2")
-        .bind(lease.effect.as_slice())
-        .bind(lease.token)
-        .execute(&mut *acquire(pool).await?)
-        .timed::<DB>("clearing calls")
-        .await
-        .map(drop)
+pub async fn clear<DB: Store>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
+    update(
+        connections,
+        lease,
+        &["UPDATE handstamp.leases SET open_calls = 1 WHERE effect = $1 AND token = $2"],
+    )
+    .await
 }
 
-/// Deletes the lease of an applied message.
+/// Deletes the lease of a message that another transaction has applied.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn finish<DB: Store>(pool: &Pool<DB>, lease: Lease) -> Result<(), Failure> {
-    delete::<DB>(&mut *acquire(pool).await?, lease).await.map(drop)
+pub async fn finish<DB: Store>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
+    update(connections, lease, &[DELETE]).await
 }
+
+const DELETE: &str = "DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2";
 
 /// Deletes a lease. Returns `false` if another worker has taken it.
 pub(crate) async fn delete<DB: Store>(
     connection: &mut DB::Connection,
     lease: Lease,
 ) -> Result<bool, Failure> {
-    let deleted = sql("DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2")
+    let deleted = sql(DELETE)
         .bind(lease.effect.as_slice())
         .bind(lease.token)
         .execute(connection)

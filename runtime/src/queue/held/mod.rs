@@ -35,6 +35,8 @@ const LEASE: Duration = Duration::from_secs(30);
 const SHORT_LEASE: Duration = Duration::from_secs(10);
 /// How many ready messages keep a worker busy while the next ones are leased.
 const READY_PER_WORKER: usize = 8;
+/// How many jobs write a failure or a crash count at once. Hundreds of external calls can fail together.
+const MAX_WRITES: usize = 4;
 
 pub(crate) struct HeldFeed<DB: Store> {
     binding: Binding<DB>,
@@ -47,6 +49,7 @@ pub(crate) struct HeldFeed<DB: Store> {
     /// What the search has yet to learn.
     events: Mutex<Vec<HeldEvent>>,
     hasher: RandomState,
+    writes: Semaphore,
 }
 
 impl<DB: Store> HeldFeed<DB> {
@@ -59,6 +62,9 @@ impl<DB: Store> HeldFeed<DB> {
     ) -> Arc<Self> {
         let shares_slots = workers == 0;
         let mut binding = Binding::new(context, consumer, id, JobSource::Database);
+        if !shares_slots && binding.consumer.options().lease.is_some() {
+            binding.runner.share_connections();
+        }
         let config = &mut binding.config;
         if shares_slots {
             config.park_limit = None;
@@ -89,6 +95,7 @@ impl<DB: Store> HeldFeed<DB> {
             clock_origin: Instant::now(),
             events: Mutex::default(),
             hasher: RandomState::new(),
+            writes: Semaphore::new(MAX_WRITES),
         })
     }
 
@@ -103,6 +110,12 @@ impl<DB: Store> HeldFeed<DB> {
     fn record(&self, events: impl IntoIterator<Item = HeldEvent>) {
         lock(&self.events).extend(events);
         self.shared.changed.notify_one();
+    }
+
+    /// Runs one job's write outside its transaction. See [`MAX_WRITES`].
+    async fn write<T>(&self, write: impl Future<Output = T>) -> T {
+        let _permit = self.writes.acquire().await;
+        write.await
     }
 
     /// Makes messages due after `delay`, with the crash counts that they were leased with.
@@ -189,7 +202,13 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     }
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
-        transitions::reschedule(&self.binding.context.pool, &ids(&valid(items)), crashes, self.lease).await
+        self.write(transitions::reschedule(
+            &self.binding.context.pool,
+            &ids(&valid(items)),
+            crashes,
+            self.lease,
+        ))
+        .await
     }
 
     async fn restore_crashes(&self, items: &Items<Self>, crashes: u32, is_done: bool) -> Result<(), Failure> {
@@ -208,14 +227,17 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         let Task::Park { reason, error, attempts } = task else {
             return self.apply(items, job.coordination, crashes, cancel).await;
         };
-        until_abandoned(cancel, self.park(&items[0].receipt, reason, error, attempts))
+        until_abandoned(cancel, self.write(self.park(&items[0].receipt, reason, error, attempts)))
             .await
             .unwrap_or_else(JobEnd::failed)
     }
 
     async fn defer(&self, item: &Item<Lease>, failures: u32, error: &str, delay: Duration) {
         let letter = item.receipt.held.letter.id;
-        match transitions::retry_later(&self.binding.context.pool, letter, failures, error, delay).await {
+        match self
+            .write(transitions::retry_later(&self.binding.context.pool, letter, failures, error, delay))
+            .await
+        {
             Ok(()) => self.pace().deferred(self.now(), letter, delay.into()),
             Err(error) => {
                 debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires");

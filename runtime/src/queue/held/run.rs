@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -104,47 +105,36 @@ impl<DB: Store> HeldFeed<DB> {
         failed: &JobFailure,
         cancel: &watch::Receiver<bool>,
     ) -> Option<Outcome> {
-        let is_alone = leases.len() == 1;
+        let Binding { context, runner, .. } = &self.binding;
+        let (failure, letter, is_alone) = (&failed.failure, &leases[0].held.letter, leases.len() == 1);
+        let messages: Vec<_> = leases.iter().map(|lease| &lease.held).collect();
         let mut outcome = Outcome::Skipped;
-        let written = match failed.failure.kind() {
+        let write = match (failure.kind(), failure.postponed_for()) {
             // Another worker or an operator changed a row. The next lease finds those that can still run.
-            FailureKind::Superseded => until_abandoned(cancel, self.release(leases, Duration::ZERO)).await,
-            FailureKind::TransactionEnded => {
-                let messages: Vec<_> = leases.iter().map(|lease| &lease.held).collect();
+            (FailureKind::Superseded, _) => self.release(leases, Duration::ZERO).boxed(),
+            (FailureKind::TransactionEnded, _) => {
                 if messages.iter().any(|held| held.letter.has_reason(Reason::Stored)) {
                     outcome = Outcome::TransactionEnded;
                 }
-                until_abandoned(cancel, self.binding.runner.park_in_doubt(&messages, &failed.failure)).await
+                runner.park_in_doubt(&messages, failure).boxed()
             }
-            _ if is_alone && failed.failure.postponed_for().is_some() => {
-                let letter = &leases[0].held.letter;
-                if let Some(delay) = failed.failure.postponed_for().filter(|_| letter.is_job()) {
-                    until_abandoned(cancel, timers::postpone(&self.binding.context.pool, letter, delay)).await
-                } else {
-                    let delay = failed.failure.retry_after().unwrap_or_default();
-                    until_abandoned(
-                        cancel,
-                        transitions::postpone(&self.binding.context.pool, letter.id, delay),
-                    )
-                    .await
-                }
+            _ if !is_alone => return None,
+            (_, Some(delay)) if letter.is_job() => timers::postpone(&context.pool, letter, delay).boxed(),
+            (_, Some(_)) => {
+                transitions::postpone(&context.pool, letter.id, failure.retry_after().unwrap_or_default())
+                    .boxed()
             }
             // The handler of a duplicate may run for hours. Waiting for it would occupy a worker, and look like an outage.
-            _ if is_alone && failed.is_behind_peer() => {
-                until_abandoned(cancel, self.release(leases, self.lease)).await
-            }
+            _ if failed.is_behind_peer() => self.release(leases, self.lease).boxed(),
             // Only a failed attempt is deferred, so other waits could fill the buffer.
-            _ if is_alone
-                && failed.failure.reason().is_none()
-                && failed.failure.is_retryable()
-                && !leases[0].step_aside() =>
-            {
-                until_abandoned(cancel, self.release(leases, self.lease)).await
+            _ if failure.reason().is_none() && failure.is_retryable() && !leases[0].step_aside() => {
+                self.release(leases, self.lease).boxed()
             }
             // It now waits for earlier versions.
-            _ if is_alone && failed.failure.reason() == Some(Reason::Early) => Ok(()),
+            _ if failure.reason() == Some(Reason::Early) => async { Ok(()) }.boxed(),
             _ => return None,
         };
+        let written = until_abandoned(cancel, self.write(write)).await;
         if let Err(failure) = written {
             self.binding.reporter.statement_failed(&failure);
         }

@@ -285,9 +285,19 @@ async fn a_dropped_dead_letter_gets_no_lease() {
         letter,
         units: handstamp_flow::held::UnitLocks::default(),
     };
-    assert!(leases::take(&database.pool, &request).await.unwrap().is_some());
+    assert!(
+        leases::take(&handstamp_inbox::store::Connections::of(&database.pool), &request)
+            .await
+            .unwrap()
+            .is_some()
+    );
     replays::drop_letters(&database.pool, &dead_letters::Selection::default()).await.unwrap();
-    assert!(leases::take(&database.pool, &request).await.unwrap().is_none());
+    assert!(
+        leases::take(&handstamp_inbox::store::Connections::of(&database.pool), &request)
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@ use std::time::Duration;
 
 use sqlx::pool::PoolConnection;
 use sqlx::{Database, Pool};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::failure::Failure;
@@ -14,11 +15,13 @@ pub struct CheckedOutConnection<DB: Store> {
     connection: PoolConnection<DB>,
     taken: Instant,
     session: DB::SessionCache,
+    /// Held while it is in use, if its user is [limited](super::connections::Connections::limited).
+    pub(super) slot: Option<OwnedSemaphorePermit>,
 }
 
 impl<DB: Store> CheckedOutConnection<DB> {
     pub(crate) fn of(connection: PoolConnection<DB>) -> Self {
-        Self { connection, taken: Instant::now(), session: DB::SessionCache::default() }
+        Self { connection, taken: Instant::now(), session: DB::SessionCache::default(), slot: None }
     }
 
     pub(crate) fn age(&self) -> Duration {

@@ -3,6 +3,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::checkout::{CheckedOutConnection, acquire};
@@ -26,6 +27,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Connections<DB: Store> {
     pool: Pool<DB>,
     idle: Option<IdleConnections<DB>>,
+    /// A user takes a permit from either, preferably the first.
+    slots: Option<[Arc<Semaphore>; 2]>,
     /// The application's transaction, if inbox transactions run inside it. Empty while one does, or once it is lost.
     joined: Option<Arc<Mutex<Option<JoinedTransaction<DB>>>>>,
 }
@@ -35,7 +38,8 @@ type IdleConnections<DB> = Arc<Mutex<Vec<(CheckedOutConnection<DB>, Instant)>>>;
 
 impl<DB: Store> Clone for Connections<DB> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), idle: self.idle.clone(), joined: self.joined.clone() }
+        let Self { pool, idle, slots, joined } = self;
+        Self { pool: pool.clone(), idle: idle.clone(), slots: slots.clone(), joined: joined.clone() }
     }
 }
 
@@ -43,7 +47,7 @@ impl<DB: Store> Connections<DB> {
     /// Wraps a pool without caching connections.
     #[must_use]
     pub fn of(pool: &Pool<DB>) -> Self {
-        Self { pool: pool.clone(), idle: None, joined: None }
+        Self { pool: pool.clone(), idle: None, slots: None, joined: None }
     }
 
     /// Wraps a pool and caches as many connections as were in use at once. Each stays until [`Self::release_idle`]
@@ -51,6 +55,18 @@ impl<DB: Store> Connections<DB> {
     #[must_use]
     pub fn keeping(pool: &Pool<DB>) -> Self {
         Self { idle: Some(Arc::default()), ..Self::of(pool) }
+    }
+
+    /// Shares the cache with users that may outnumber the pool. Each holds a slot for as long as it has a connection: their
+    /// own one, or else one of `shared`.
+    #[must_use]
+    pub fn limited(&self, shared: &Arc<Semaphore>) -> Self {
+        Self { slots: Some([Arc::new(Semaphore::new(1)), Arc::clone(shared)]), ..self.clone() }
+    }
+
+    /// Shares the cache with a user that must not wait for a slot.
+    pub(crate) fn unlimited(&self) -> Self {
+        Self { slots: None, ..self.clone() }
     }
 
     /// Runs inbox transactions as savepoints in `transaction`.
@@ -109,6 +125,20 @@ impl<DB: Store> Connections<DB> {
     }
 
     pub async fn acquire(&self) -> Result<CheckedOutConnection<DB>, Failure> {
+        let slot = match self.slots.clone() {
+            Some([own, shared]) => tokio::select! {
+                biased;
+                slot = own.acquire_owned() => slot.ok(),
+                slot = shared.acquire_owned() => slot.ok(),
+            },
+            None => None,
+        };
+        let mut checkout = self.take().await?;
+        checkout.slot = slot;
+        Ok(checkout)
+    }
+
+    async fn take(&self) -> Result<CheckedOutConnection<DB>, Failure> {
         if let Some(idle) = &self.idle {
             let last = idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
             match last {
@@ -121,7 +151,9 @@ impl<DB: Store> Connections<DB> {
     }
 
     /// Returns a healthy connection to the cache or the pool.
-    pub fn give_back(&self, checkout: CheckedOutConnection<DB>) {
+    pub fn give_back(&self, mut checkout: CheckedOutConnection<DB>) {
+        // The slot's next holder must find this connection.
+        let _slot = checkout.slot.take();
         match &self.idle {
             Some(idle) if checkout.age() < MAX_CHECKOUT => {
                 idle.lock().unwrap_or_else(PoisonError::into_inner).push((checkout, Instant::now()));
