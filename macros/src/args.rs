@@ -13,7 +13,7 @@ use crate::spelling::{nearest, suggest};
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 33] = [
+const OPTIONS: [&str; 34] = [
     "consumer",
     "key",
     "format",
@@ -29,6 +29,7 @@ const OPTIONS: [&str; 33] = [
     "effect",
     "on_unknown",
     "check",
+    "rate_limit",
     "around",
     "forward",
     "mode",

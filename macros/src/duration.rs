@@ -30,7 +30,7 @@ pub fn parse(input: ParseStream, what: &str, example: &str) -> syn::Result<(LitS
 }
 
 /// Parses a whole number and a unit into milliseconds.
-fn milliseconds(text: &str) -> Result<u64, String> {
+pub fn milliseconds(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit = unit.trim_start();

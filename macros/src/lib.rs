@@ -40,6 +40,7 @@ mod keyword;
 mod model;
 mod options;
 mod pointer;
+mod rate_limit;
 mod recipe;
 mod rules;
 mod setting;

@@ -126,6 +126,7 @@ fn settings(options: &Options) -> Vec<Setting> {
         options.effect.value.map(Setting::LeaseMs),
         options.on_unknown.value.map(Setting::OnUnknown),
         options.check.value.clone().map(Setting::Check),
+        options.rate_limit.value.map(Setting::RateLimit),
         options.around.value.clone().map(|(path, _)| Setting::Around(path)),
         options.forward.value.clone().map(Setting::Forward),
         options.workers.value.filter(|_| !matches!(mode, Some(Setting::Stored(_)))).map(Setting::Workers),

@@ -19,6 +19,7 @@ use crate::keyword::Keyword::{
     self, Apply, Block, Earliest, Latest, Off, Park, Partition, ReadCommitted, RepeatableRead, Retry,
     Serializable, Skip, Stop, Wait,
 };
+use crate::rate_limit::RateLimit;
 use crate::version::{self, Version};
 use crate::window::{self, Retention, Source};
 
@@ -60,6 +61,7 @@ pub struct Options {
     pub effect: Parsed<u64>,
     pub on_unknown: Parsed<Keyword>,
     pub check: Parsed<Path>,
+    pub rate_limit: Parsed<RateLimit>,
     /// The hook, and the state that it takes.
     pub around: Parsed<(Path, Option<syn::Type>)>,
     pub forward: Parsed<Vec<LitStr>>,
@@ -120,6 +122,7 @@ impl Options {
             effect: args.read("effect", lease, settings),
             on_unknown: keyword("on_unknown", &[Retry, Park], settings),
             check: args.read("check", |input| function(input, "check", "was_charged"), settings),
+            rate_limit: args.read("rate_limit", RateLimit::parse, settings),
             around: args.read("around", around, settings),
             forward: args.read("forward", forward, settings),
             redelivered_by: args.read("redelivered_by", window::sources, settings),

@@ -254,7 +254,7 @@ fn check_collisions(options: &Options, errors: &mut Errors) {
 fn check_external_call(options: &Options, errors: &mut Errors) {
     let Options { effect, on_unknown, check, around, batch, .. } = options;
     if !effect.is_present() {
-        for site in [&on_unknown.site, &check.site] {
+        for site in [&on_unknown.site, &check.site, &options.rate_limit.site] {
             let name = site.name;
             let message = format!(
                 "`{name}` applies only to external calls; add `effect = lease(\"60 seconds\")` or remove `{name}`"

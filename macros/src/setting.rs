@@ -8,6 +8,7 @@ use quote::{ToTokens as _, quote};
 use syn::{LitStr, Path};
 
 use crate::keyword::Keyword;
+use crate::rate_limit::RateLimit;
 use crate::{duration, ignored};
 
 /// A validated option. Omitted options use the runtime's defaults.
@@ -36,6 +37,7 @@ pub enum Setting {
     OnUnknown(Keyword),
     /// The function that determines an external call's outcome.
     Check(Path),
+    RateLimit(RateLimit),
     /// The hook that wraps each handler call.
     Around(Path),
     /// The headers that follow-up work inherits.
@@ -74,6 +76,7 @@ impl Setting {
             Self::LeaseMs(milliseconds) => quote!(.lease_ms(#milliseconds)),
             Self::OnUnknown(keyword) => quote!(.on_unknown(#root::handler::OnUnknown::#keyword)),
             Self::Check(_) => quote!(.on_unknown(#root::handler::OnUnknown::Check)),
+            Self::RateLimit(RateLimit { calls, period_ms }) => quote!(.rate_limit(#calls, #period_ms)),
             Self::Around(_) => TokenStream::new(),
             Self::Forward(names) => quote!(.forward(&[#(#names),*])),
             Self::Workers(workers) => quote!(.job_workers(#workers)),
@@ -118,6 +121,7 @@ impl fmt::Display for Setting {
             Self::Around(path) => {
                 write!(f, "around = {}", path.to_token_stream().to_string().replace(' ', ""))
             }
+            Self::RateLimit(limit) => write!(f, "rate_limit = {limit}"),
             Self::Forward(names) => write!(f, "forward = {}", ignored::list_to_source(names)),
             Self::Workers(workers) => write!(f, "workers = {workers}"),
             Self::Request => write!(f, "key = idempotency_key"),

@@ -102,6 +102,12 @@ impl<DB: Store> WorkerConfig<DB> {
                     "consumer `{name}` reads a broker, where `workers` needs `mode = stored`; add that or remove `workers`"
                 ));
             }
+            if options.rate_limit.is_some() && options.workers.is_none() && !self.enqueued.contains(&name) {
+                return refuse(format!(
+                    "consumer `{name}` reads a broker, where `rate_limit` needs `mode = stored`, so that messages wait in \
+                     the database; add that"
+                ));
+            }
             if options.is_request && !self.pruned.contains(&name) {
                 return refuse(format!(
                     "consumer `{name}` answers requests: pass it to `endpoint`, and add it to the worker with `prune`"

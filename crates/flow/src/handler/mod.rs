@@ -8,6 +8,7 @@ pub(crate) mod ingest;
 mod pacer;
 pub(crate) mod park_limit;
 pub(crate) mod policy;
+pub(crate) mod rate_limit;
 pub(crate) mod recent_keys;
 pub(crate) mod retry;
 pub(crate) mod retry_schedule;

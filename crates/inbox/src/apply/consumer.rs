@@ -7,6 +7,7 @@ use super::call::caught;
 use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::learned::HAD_RETENTION;
+use super::rate_gate::RateGate;
 use super::read::DecodedMessage;
 use super::spec::Bound;
 use super::{HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, execute, format, leased, startup};
@@ -153,6 +154,10 @@ impl<DB: Store> Consumer<DB> {
     /// Records that stored messages were leased for this many workers, which may slow the storing of more.
     pub fn record_lease(&self, messages: usize, workers: usize) {
         self.0.ingest.leased(messages, workers);
+    }
+
+    pub fn rate_gate(&self) -> Option<&RateGate> {
+        self.0.rate_gate.as_ref()
     }
 
     /// Returns the recorder of what the handler writes, for `testing::torture`.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::rate_gate::Place;
 use super::{Disposition, HandlerSpec};
 use crate::failure::{Failure, FailureKind};
 use crate::store::consumers::ConsumerId;
@@ -43,11 +44,20 @@ pub struct HeldRow {
     pub route: Option<Route>,
     /// The row that this worker runs after it.
     pub successor: Option<i64>,
+    /// Set if its handler has a rate limit.
+    pub place: Option<Arc<Place>>,
     replays: i32,
     pub(super) has_failed: bool,
 }
 
 impl HeldRow {
+    /// Records that it no longer waits for a turn.
+    pub fn leave_place(&self) {
+        if let Some(place) = &self.place {
+            place.leave();
+        }
+    }
+
     pub fn of(spec: &HandlerSpec, letter: &DeadLetter) -> Self {
         let is_stored = spec.options.workers.is_some();
         let by_key = spec.options.order.is_by_key(is_stored);
@@ -67,6 +77,7 @@ impl HeldRow {
                 Route::Held
             }),
             successor: None,
+            place: None,
             replays: letter.replays,
             has_failed: letter.has_failed(),
         }
@@ -82,6 +93,7 @@ impl HeldOrigin {
             unit: None,
             route: None,
             successor: None,
+            place: None,
             replays: 0,
             has_failed: false,
         };

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use super::HandlerSpec;
 use super::ingest::IngestGate;
+use super::rate_gate::RateGate;
 use super::renewals::Renewals;
 use super::sharing::COUNT_INTERVAL;
 use super::spec::Invoke;
@@ -31,6 +32,7 @@ pub(super) struct HandlerInstance<DB: Store> {
     clock_origin: Instant,
     pub(super) ingest: Arc<IngestGate>,
     pub(super) renewals: Arc<Renewals>,
+    pub(super) rate_gate: Option<RateGate>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
     /// How many messages were batched since a count found no subtransactions.
@@ -56,6 +58,7 @@ impl<DB: Store> HandlerInstance<DB> {
             clock_origin: Instant::now(),
             ingest: Arc::new(IngestGate::new()),
             renewals: Arc::default(),
+            rate_gate: spec.options.rate_limit.map(RateGate::new),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
             leaves_savepoints: AtomicBool::new(false),

@@ -15,7 +15,7 @@ use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::spec::{Input, Target};
 use super::units::BatchUnits;
-use super::{Disposition, Job, JobDone, JobFailure, Task};
+use super::{Disposition, HeldRow, Job, JobDone, JobFailure, Task};
 use crate::failure::{CancelCause, Failure, FailureKind, report};
 use crate::store::dead_letters::Reason;
 use crate::store::effects::Call;
@@ -99,9 +99,15 @@ impl<DB: Store> CallJob<'_, DB> {
             on_unknown: handler.spec.options.on_unknown,
             letter: job.letter(),
             units: BatchUnits::of(&handler.spec, job, &[message]).locks,
+            rate_limit: handler.spec.options.rate_limit,
         };
-        let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy, since }) =
-            leases::take(connections, &request).await?
+        let taken = match &handler.rate_gate {
+            Some(gate) => gate.take(connections, &request).await,
+            None => leases::take(connections, &request).await,
+        };
+        job.held().into_iter().flat_map(|held| &held.rows).for_each(HeldRow::leave_place);
+        let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy, since, .. }) =
+            taken?
         else {
             return Ok(CallOutcome::AlreadyApplied);
         };
@@ -263,6 +269,11 @@ impl<DB: Store> Leased<'_, DB> {
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
                     log_failure(leases::clear(self.connections, self.lease).await);
+                    // The check has used the turn, and may have taken long.
+                    if let Some(gate) = &self.handler.rate_gate {
+                        log_failure(leases::release(self.connections, self.lease, false).await);
+                        return Err(gate.refusal());
+                    }
                 }
                 Ok(None) => {}
                 Err(failure) => {

@@ -18,6 +18,7 @@ mod job;
 mod learned;
 mod leased;
 mod park;
+mod rate_gate;
 mod read;
 mod renewals;
 mod rescued;
@@ -38,6 +39,7 @@ pub use job::{
     Duplicate, Job, JobDone, JobFailure, Origin, ParkedMessage, QueueOrigin, SharingReport, Task, Times,
     UnusableValue, summarise,
 };
+pub use rate_gate::RateGate;
 pub use spec::{DatabaseOf, HandlerSpec, NeedsOf};
 
 pub use handstamp_flow::Disposition;

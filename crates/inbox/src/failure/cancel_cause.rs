@@ -23,6 +23,8 @@ pub enum CancelCause {
     CallDue,
     /// Another process has, or may have, the lease of its external call.
     CallElsewhere,
+    /// Its external call has no turn under the rate limit yet.
+    RateLimited,
     /// A schema registry is unavailable.
     RegistryOutage,
     /// A copy of the request is running.
@@ -44,6 +46,7 @@ impl CancelCause {
             | Self::Gap
             | Self::CallDue
             | Self::CallElsewhere
+            | Self::RateLimited
             | Self::RegistryOutage
             | Self::RequestInProgress
             | Self::LeftState(_) => false,

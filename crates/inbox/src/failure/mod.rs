@@ -166,6 +166,10 @@ impl Failure {
         Self { reason: Some(reason), ..self }
     }
 
+    pub(crate) fn with_retry_after(self, delay: Duration) -> Self {
+        Self { retry_after: Some(delay), ..self }
+    }
+
     pub(crate) fn with_key(self, key: Option<&Key>) -> Self {
         Self { key: key.map(|key| Escaped(key).to_string().into()), ..self }
     }

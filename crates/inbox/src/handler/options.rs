@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use crate::store::Isolation;
 use handstamp_flow::start::First;
-use handstamp_flow::{OnFailure, OnUnknown, Order, RetrySchedule};
+use handstamp_flow::{Millis, OnFailure, OnUnknown, Order, RateLimit, RetrySchedule};
 
 /// The default maximum number of messages per transaction.
 const BATCH: usize = 500;
@@ -53,6 +53,8 @@ pub struct Options {
     #[doc(hidden)]
     pub lease: Option<Duration>,
     pub(crate) on_unknown: OnUnknown,
+    #[doc(hidden)]
+    pub rate_limit: Option<RateLimit>,
     #[doc(hidden)]
     pub workers: Option<u16>,
     /// `workers` without `mode = stored`.
@@ -172,6 +174,7 @@ impl Options {
             by_day: false,
             lease: None,
             on_unknown: OnUnknown::Park,
+            rate_limit: None,
             workers: None,
             job_workers: None,
             forward: &[],
@@ -339,6 +342,17 @@ impl Options {
     #[must_use]
     pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
         self.on_unknown = on_unknown;
+        self
+    }
+
+    /// Limits the external calls that all processes start in a period, in milliseconds.
+    ///
+    /// # Panics
+    /// If either is 0.
+    #[must_use]
+    pub const fn rate_limit(mut self, calls: u32, period_ms: u64) -> Self {
+        assert!(calls > 0 && period_ms > 0, "a rate limit needs at least one call and one millisecond");
+        self.rate_limit = Some(RateLimit { calls, period: Millis(period_ms) });
         self
     }
 

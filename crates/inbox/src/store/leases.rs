@@ -15,10 +15,10 @@ use super::consumers::ConsumerId;
 use super::dialect::Dialect;
 use super::sql::{FromRow, Row, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
-use super::{Connections, Store, keys};
+use super::{Connections, Store, keys, rate_limits};
 use crate::failure::Failure;
 use handstamp_flow::held::UnitLocks;
-use handstamp_flow::{CallDecision, CallHistory, OnUnknown};
+use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateDecision, RateLimit};
 
 /// The lease on one external call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +48,7 @@ pub struct CallLeaseRequest<'a> {
     pub letter: Option<i64>,
     /// The units that the call must have to itself, or must not share with a retry.
     pub units: UnitLocks,
+    pub rate_limit: Option<RateLimit>,
 }
 
 /// The result of a lease request.
@@ -63,6 +64,8 @@ pub struct CallLeaseResult {
     pub open: u32,
     /// Whether it must wait because another message of its unit is being called.
     pub is_unit_busy: bool,
+    /// The rate limit's answer, if nothing else kept the call from starting.
+    pub rate: Option<RateDecision>,
     /// A lower bound on when the lease began.
     pub since: Instant,
 }
@@ -213,19 +216,29 @@ pub async fn take<DB: Store>(
     let decision = calls.evaluate(request.on_unknown, decided);
     let is_unit_busy =
         decision == CallDecision::Make && !enter_units::<DB>(connection, consumer, &effect, request).await?;
-    let decision = if is_unit_busy { CallDecision::Wait } else { decision };
+    let mut rate = None;
+    if let Some(limit) = request.rate_limit.filter(|_| decision == CallDecision::Make && !is_unit_busy) {
+        rate = Some(rate_limits::take_turn::<DB>(connection, consumer, limit).timed::<DB>(step).await?);
+    }
+    let is_early = rate.is_some_and(|rate| rate.turn.is_none());
+    let decision = if is_unit_busy || is_early { CallDecision::Wait } else { decision };
     let token = match decision {
         CallDecision::Wait | CallDecision::Park => None,
         CallDecision::Skip => Some(token),
         CallDecision::Make => Some(begin_call::<DB>(connection, &effect, request.duration).await?),
     };
-    transaction.commit().await?;
+    if is_early {
+        transaction.rollback().await.map_err(failed)?;
+    } else {
+        transaction.commit().await?;
+    }
     Ok(Some(CallLeaseResult {
         idempotency_key,
         decision,
         lease: token.map(|token| Lease { effect, token }),
         open: calls.open,
         is_unit_busy,
+        rate,
         since,
     }))
 }

@@ -56,6 +56,7 @@ macro_rules! include_migrations {
             "0036_timed_events"
             "0037_clusters"
             "0038_turns"
+            "0039_rate_limits"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

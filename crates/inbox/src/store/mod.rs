@@ -21,6 +21,7 @@ pub mod outgoing;
 pub mod poll;
 pub mod progress;
 pub mod queues;
+mod rate_limits;
 pub mod readers;
 pub mod retention;
 pub(crate) mod sql;

@@ -209,9 +209,13 @@ impl JobReporter {
 fn is_routine(cause: CancelCause) -> bool {
     use CancelCause as C;
     match cause {
-        C::Postponed | C::BehindHeld | C::BehindFailed | C::OldSnapshot | C::Rehearsed | C::LeftState(_) => {
-            true
-        }
+        C::Postponed
+        | C::BehindHeld
+        | C::BehindFailed
+        | C::OldSnapshot
+        | C::Rehearsed
+        | C::RateLimited
+        | C::LeftState(_) => true,
         C::Interrupted
         | C::Unblocked
         | C::Gap

@@ -14,8 +14,8 @@ use crate::health::{Health, Problem, Warning};
 use crate::report::{DirectCalls, ProblemGauge, Reporters, now};
 use crate::{Intervals, names};
 use handstamp_core::error::BoxError;
-use handstamp_flow::Millis;
 use handstamp_flow::health::{BacklogFault, BacklogHealth, BacklogSample, count_interval, is_long_gap};
+use handstamp_flow::{Millis, RateLimit};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::{Store, heartbeats, waiting};
@@ -124,6 +124,8 @@ impl<DB: Store> MaintenanceTask for OutcomeMonitor<DB> {
 impl ConsumerWatch {
     fn new(&ConsumerScope { id, name, options, .. }: &ConsumerScope, patience: Duration) -> Self {
         let labels = [Label::new("consumer", name)];
+        // Due work may wait that long for a turn.
+        let patience = patience + Duration::from_micros(options.rate_limit.map_or(0, RateLimit::gap_micros));
         Self {
             id,
             name,

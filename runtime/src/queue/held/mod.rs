@@ -118,6 +118,18 @@ impl<DB: Store> HeldFeed<DB> {
         write.await
     }
 
+    /// Returns messages that were not tried. Their keys keep their turns.
+    async fn give_back(&self, leases: &[&Lease]) -> Result<(), Failure> {
+        self.release(leases, Duration::ZERO).await?;
+        self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {
+            let letter = &lease.held.letter;
+            let key =
+                letter.order_key.clone().map(TurnKey::Ordered).or(letter.turn.map(TurnKey::Unordered))?;
+            Some(HeldEvent::Returned { key, was_retry: letter.was_tried() })
+        }));
+        Ok(())
+    }
+
     /// Makes messages due after `delay`, with the crash counts that they were leased with.
     async fn release(&self, leases: &[&Lease], delay: Duration) -> Result<(), Failure> {
         for alike in leases.chunk_by(|one, other| one.held.letter.crashes == other.held.letter.crashes) {
@@ -185,17 +197,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
                     .collect();
             }
             Settle::Release => {
-                let leases = valid(items);
-                drop(timeout(SHUTDOWN_TIMEOUT, self.release(&leases, Duration::ZERO)).await);
-                self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {
-                    let letter = &lease.held.letter;
-                    let key = letter
-                        .order_key
-                        .clone()
-                        .map(TurnKey::Ordered)
-                        .or(letter.turn.map(TurnKey::Unordered))?;
-                    Some(HeldEvent::Returned { key, was_retry: letter.was_tried() })
-                }));
+                drop(timeout(SHUTDOWN_TIMEOUT, self.give_back(&valid(items))).await);
             }
         }
         vec![Settlement::Done; items.len()]

@@ -15,6 +15,7 @@ use crate::queue::feed::{Binding, Item};
 use handstamp_flow::held::{HeldSearch, Route};
 use handstamp_flow::queue::Arrival;
 use handstamp_flow::{Millis, Order, OrderKey};
+use handstamp_inbox::apply::RateGate;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::{DIRECT_SOURCE, DeadLetter};
@@ -32,6 +33,13 @@ impl<DB: Store> HeldFeed<DB> {
     /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
     pub(super) async fn next_items(&self, room: usize, cancel: &watch::Receiver<bool>) -> Vec<Item<Lease>> {
         let Binding { context, consumer, runner, reporter, .. } = &self.binding;
+        let room = match consumer.rate_gate() {
+            Some(gate) => tokio::select! {
+                turns = gate.room() => room.min(turns),
+                () = stopped(cancel.clone()) => return Vec::new(),
+            },
+            None => room,
+        };
         let mut search = self.search.lock().await;
         let mut not_before = Millis(0);
         let mut found_nothing = false;
@@ -94,7 +102,8 @@ impl<DB: Store> HeldFeed<DB> {
         let is_failing = self.pace().is_circuit_open();
         let almost_due = self.pace().almost_due(now);
         self.pace().suspect(self.binding.runner.held.suspects.swap(0, Ordering::Relaxed));
-        let successors = self.pace().successors();
+        // A successor would take the turn of another key.
+        let successors = if consumer.rate_gate().is_some() { (0, 0) } else { self.pace().successors() };
         let request = LeaseRequest {
             consumer: *id,
             count,
@@ -114,8 +123,9 @@ impl<DB: Store> HeldFeed<DB> {
     }
 
     fn items(&self, chain: Vec<DeadLetter>, until: Instant) -> impl Iterator<Item = Item<Lease>> {
-        let chain: Vec<_> =
-            chain.into_iter().map(|letter| HeldMessage::new(&self.binding.consumer, letter)).collect();
+        let consumer = &self.binding.consumer;
+        let mut chain: Vec<_> = chain.into_iter().map(|letter| HeldMessage::new(consumer, letter)).collect();
+        chain[0].row.place = consumer.rate_gate().map(RateGate::place);
         let unit = (chain.len() > 1).then(|| OrderKey(chain[0].letter.id.cast_unsigned()));
         let group = self.group(&chain[0]);
         let is_failing = self.pace().is_failing();

@@ -15,7 +15,7 @@ use crate::queue::feed::{Binding, Items, JobEnd};
 use handstamp_flow::held::HeldEvent;
 use handstamp_flow::{Coordination, JobReport, Outcome};
 use handstamp_inbox::apply::{Disposition, JobFailure, Tenure};
-use handstamp_inbox::failure::{Failure, FailureKind, Reason};
+use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
 use handstamp_inbox::store::{Store, timers, transitions};
 
 /// How long a batch of stored messages may run. One of them may take hours, and then reruns alone so that other workers
@@ -66,6 +66,7 @@ impl<DB: Store> HeldFeed<DB> {
                 runner.run(job.request(crashes, cancel), slot).await
             };
         runner.held_job_ended(&job, &result);
+        messages.iter().for_each(|held| held.row.leave_place());
 
         let mut end = JobEnd::of(&result, messages.len());
         end.report.culprit = end.report.culprit.map(|culprit| indexes[culprit]);
@@ -119,6 +120,7 @@ impl<DB: Store> HeldFeed<DB> {
                 runner.park_in_doubt(&messages, failure).boxed()
             }
             _ if !is_alone => return None,
+            _ if failure.cancel_cause() == Some(CancelCause::RateLimited) => self.give_back(leases).boxed(),
             (_, Some(delay)) if letter.is_job() => timers::postpone(&context.pool, letter, delay).boxed(),
             (_, Some(_)) => {
                 transitions::postpone(&context.pool, letter.id, failure.retry_after().unwrap_or_default())

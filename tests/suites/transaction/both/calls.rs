@@ -24,6 +24,7 @@ async fn is_renewed(database: &Database<Store>, lease: Lease) -> bool {
 async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResult {
     let asked = CallLeaseRequest {
         units: handstamp_flow::held::UnitLocks::default(),
+        rate_limit: None,
         consumer: "Credits",
         key_definition: r#"header("event_id")"#,
         key: b"a",

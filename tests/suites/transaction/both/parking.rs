@@ -284,6 +284,7 @@ async fn a_dropped_dead_letter_gets_no_lease() {
         on_unknown: handstamp_flow::OnUnknown::Retry,
         letter,
         units: handstamp_flow::held::UnitLocks::default(),
+        rate_limit: None,
     };
     assert!(
         leases::take(&handstamp_inbox::store::Connections::of(&database.pool), &request)

@@ -1,0 +1,91 @@
+//! Spaces out the starts of a consumer's external calls.
+//!
+//! Each call takes a turn, one gap after the last. A call may be late for its turn by a fortieth of the period without
+//! delaying the next. The gaps are a twentieth too long, which covers that and as much again on the way to the provider.
+
+use crate::Millis;
+
+/// How much work a process leases ahead of its turns. A new key waits behind that.
+const LOOKAHEAD: Millis = Millis(250);
+
+/// At most `calls` starts in any `period`. Times are microseconds on the database's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RateLimit {
+    /// At least 1.
+    pub calls: u32,
+    pub period: Millis,
+}
+
+/// The answer to a call that asks for a turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RateDecision {
+    /// The turn to store, if the call may start.
+    pub turn: Option<i64>,
+    /// The time until the next call may.
+    pub wait_micros: u64,
+}
+
+impl RateLimit {
+    /// Returns the time between two turns.
+    #[must_use]
+    pub fn gap_micros(self) -> u64 {
+        (self.period.0 * 1_050).div_ceil(self.calls.into())
+    }
+
+    /// Returns how late a call may be for its turn.
+    fn slack_micros(self) -> u64 {
+        self.period.0 * 25
+    }
+
+    #[must_use]
+    pub fn admit(self, last: i64, now: i64) -> RateDecision {
+        let next = |last: i64| last.saturating_add_unsigned(self.gap_micros());
+        let turn =
+            (next(last) <= now).then(|| next(last).max(now.saturating_sub_unsigned(self.slack_micros())));
+        RateDecision { turn, wait_micros: u64::try_from(next(turn.unwrap_or(last)) - now).unwrap_or(0) }
+    }
+
+    /// Returns how many messages a process may hold that have not had their turn.
+    #[must_use]
+    pub fn lookahead(self) -> usize {
+        usize::try_from(u64::from(self.calls) * LOOKAHEAD.0 / self.period.0).unwrap_or(usize::MAX).max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns the starts of a caller that waits as told, and then for each of `delays`.
+    fn starts(limit: RateLimit, delays: impl IntoIterator<Item = i64>) -> Vec<i64> {
+        let (mut last, mut now, mut starts) = (0, 1 << 50, Vec::new());
+        for delay in delays {
+            let RateDecision { turn, wait_micros } = limit.admit(last, now);
+            starts.extend(turn.map(|_| now));
+            last = turn.unwrap_or(last);
+            now += if delay < 0 { 1 } else { wait_micros.cast_signed() + delay };
+        }
+        starts
+    }
+
+    proptest! {
+        #[test]
+        fn no_period_has_more_starts_than_the_limit(
+            calls in 1..200_u32,
+            delays in prop::collection::vec(prop_oneof![5 => -1..1_i64, 2 => 0..60_000_i64, 1 => 0..3_000_000_i64], 600),
+        ) {
+            let starts = starts(RateLimit { calls, period: Millis(1_000) }, delays);
+            for window in starts.windows(calls as usize + 1) {
+                prop_assert!(window[calls as usize] - window[0] >= 1_025_000);
+            }
+        }
+    }
+
+    #[test]
+    fn a_caller_that_is_slightly_late_loses_no_turn() {
+        let starts = starts(RateLimit { calls: 5, period: Millis(1_000) }, [20_000; 101]);
+        assert_eq!(starts[100] - starts[1], 99 * 210_000);
+    }
+}

@@ -1,0 +1,113 @@
+//! Makes a process's external calls wait for their turns under a rate limit. They hold no connection or lease meanwhile.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::failure::{CancelCause, Failure};
+use crate::store::leases::{self, CallLeaseRequest, CallLeaseResult};
+use crate::store::{Connections, Store};
+use handstamp_flow::{RateDecision, RateLimit};
+
+/// A message that would wait longer goes back to the table, or to the caller of `apply`.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// How long before the next turn a worker leases a message for it.
+const LEAD: Duration = Duration::from_millis(250);
+/// The longest random delay, which gives each process the same chance of a turn. It is within every limit's slack.
+const MAX_JITTER_MICROS: u64 = 15_000;
+
+/// One handler's calls in this process.
+pub struct RateGate {
+    limit: RateLimit,
+    /// Held by the call that asks for the next turn. The others wait in order.
+    asking: tokio::sync::Mutex<()>,
+    /// No turn comes before this.
+    next: Mutex<Instant>,
+    /// Has a receiver for each leased message that has not had its turn.
+    places: watch::Sender<()>,
+    left: Arc<Notify>,
+}
+
+/// Counts a leased message as waiting for its turn, until it leaves or is dropped.
+#[derive(Debug)]
+pub struct Place {
+    counted: Mutex<Option<watch::Receiver<()>>>,
+    left: Arc<Notify>,
+}
+
+impl Place {
+    pub fn leave(&self) {
+        self.counted.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.left.notify_one();
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+impl RateGate {
+    pub(super) fn new(limit: RateLimit) -> Self {
+        Self {
+            limit,
+            asking: tokio::sync::Mutex::default(),
+            next: Mutex::new(Instant::now()),
+            places: watch::Sender::default(),
+            left: Arc::default(),
+        }
+    }
+
+    /// Waits until messages could soon have their turns, and returns how many.
+    pub async fn room(&self) -> usize {
+        loop {
+            match self.limit.lookahead().saturating_sub(self.places.receiver_count()) {
+                0 => self.left.notified().await,
+                room if self.next() <= Instant::now() + LEAD => return room,
+                _ => sleep_until(self.next() - LEAD).await,
+            }
+        }
+    }
+
+    pub fn place(&self) -> Arc<Place> {
+        Arc::new(Place { counted: Mutex::new(Some(self.places.subscribe())), left: Arc::clone(&self.left) })
+    }
+
+    /// As [`leases::take`], but waits for a turn. Fails with `RateLimited` if none comes soon.
+    pub(super) async fn take<DB: Store>(
+        &self,
+        connections: &Connections<DB>,
+        request: &CallLeaseRequest<'_>,
+    ) -> Result<Option<CallLeaseResult>, Failure> {
+        let deadline = Instant::now() + MAX_WAIT;
+        let _asking = timeout_at(deadline, self.asking.lock()).await.map_err(|_| self.refusal())?;
+        while self.next() <= deadline && Instant::now() <= deadline {
+            sleep_until(self.next()).await;
+            let result = leases::take(connections, request).await?;
+            let Some(RateDecision { turn, wait_micros }) = result.as_ref().and_then(|result| result.rate)
+            else {
+                return Ok(result);
+            };
+            let jitter = uuid::Uuid::now_v7().as_u64_pair().1 % MAX_JITTER_MICROS;
+            let wait = if wait_micros == 0 { 0 } else { wait_micros + jitter };
+            *self.next.lock().unwrap_or_else(PoisonError::into_inner) =
+                Instant::now() + Duration::from_micros(wait);
+            if turn.is_some() {
+                return Ok(result);
+            }
+        }
+        Err(self.refusal())
+    }
+
+    pub(super) fn refusal(&self) -> Failure {
+        Failure::cancelled(CancelCause::RateLimited, "the consumer has reached its `rate_limit`")
+            .with_retry_after(self.next().saturating_duration_since(Instant::now()))
+    }
+
+    fn next(&self) -> Instant {
+        *self.next.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
