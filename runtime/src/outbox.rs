@@ -63,12 +63,25 @@ impl Outbox {
         self.add(transaction, record.into()).await
     }
 
-    /// Enqueues a job if and only if `transaction` commits. Returns its id, a version 7 UUID. Only [`Job::key`] orders jobs.
+    /// Enqueues a job if and only if `transaction` commits. Returns its id, by default a version 7 UUID. Only [`Job::key`] orders jobs.
     ///
     /// # Errors
     /// Fails if no worker has registered the consumer, the job is invalid, or the database fails.
     pub async fn submit<C: AsTransaction>(&self, transaction: &mut C, job: Job) -> sqlx::Result<String> {
         self.add(transaction, job.into()).await
+    }
+
+    /// Submits jobs as [`submit`](Self::submit) does, with one statement for every thousand. Returns their ids.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    pub async fn submit_all<C: AsTransaction>(
+        &self,
+        transaction: &mut C,
+        jobs: impl IntoIterator<Item = Job>,
+    ) -> sqlx::Result<Vec<String>> {
+        let jobs = jobs.into_iter().map(|job| (job, None)).collect();
+        follow_up::submit_all(&mut *transaction.session(), jobs).await
     }
 
     /// Submits a [`Job::untyped`]. Prefer [`submit`](Self::submit), where the compiler checks the handler and the payload.

@@ -195,7 +195,7 @@ impl Record {
             return Some(reason);
         }
         if self.event_id.as_deref() == Some("") {
-            return Some("its id is empty: omit `event_id` to generate one".to_owned());
+            return Some("its id is empty: omit it to generate one".to_owned());
         }
         let name = self
             .headers

@@ -269,10 +269,7 @@ impl<DB: Store> Inbox<DB> {
         let effects = std::mem::take(&mut self.effects);
         let events = std::mem::take(&mut self.unwritten);
         DB::write_effects(self.transaction.connection(), before.unwrap_or(&effects)).await?;
-        for (step, id) in events {
-            Box::pin(self.write_step(step, id)).await?;
-        }
-        Ok(())
+        if events.is_empty() { Ok(()) } else { Box::pin(self.write_steps(events)).await }
     }
 
     /// Classifies the failure of a handler that failed or was cancelled.

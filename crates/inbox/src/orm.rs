@@ -71,6 +71,14 @@ impl<'c, DB: Store> SeaOrmConnection<'c, DB> {
         self.lock().await?.submit(job).await.map_err(exec_error)
     }
 
+    /// Enqueues jobs, as [`Inbox::submit_all`] does.
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn submit_all(&self, jobs: impl IntoIterator<Item = Job>) -> Result<Vec<String>, DbErr> {
+        self.lock().await?.submit_all(jobs).await.map_err(exec_error)
+    }
+
     /// Sets a timer, as [`Inbox::schedule`] does.
     ///
     /// # Errors

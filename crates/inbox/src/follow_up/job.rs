@@ -53,6 +53,15 @@ impl Job {
         Self(FollowUp { recipient: Recipient::Consumer(consumer.to_owned()), record, due: None, name: None })
     }
 
+    /// Sets its id, which becomes its `event_id`. A handler with that key applies it once, however often it is submitted.
+    ///
+    /// That holds for as long as the consumer retains keys. A later job with the same id and another payload is a
+    /// collision, which is parked unless the handler has `on_collision = skip`.
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.0.record = self.0.record.map(|record| record.event_id(id));
+        self
+    }
+
     /// Sets its key, such as an account or a tenant. Keys take turns, so one key's backlog or failures delay no other.
     ///
     /// A key's jobs run one at a time, in the order of their submission, and wait behind one that is failing, postponed or
@@ -66,6 +75,10 @@ impl Job {
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
         self.0.record = self.0.record.map(|record| record.header(name, value));
         self
+    }
+
+    pub(crate) fn inherit(self, headers: &[(&str, Vec<u8>)]) -> Self {
+        Self(self.0.inherit(headers))
     }
 }
 

@@ -13,8 +13,9 @@ pub use transaction::{AsConnection, AsTransaction};
 
 use crate::store::outgoing::EventOrigin;
 use crate::store::sql::Session;
+use crate::store::submit::{NewJob, NewJobs};
 use crate::store::{outgoing, timers};
-use handstamp_core::record::{KAFKA, PublishError, Record};
+use handstamp_core::record::{KAFKA, NewEvent, PublishError, Record};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Recipient {
@@ -63,26 +64,52 @@ impl FollowUp {
         derived_id: Option<Uuid>,
     ) -> sqlx::Result<String> {
         let Self { recipient, record, due, name } = self;
-        let id =
-            || derived_id.unwrap_or_else(|| due.map_or_else(Uuid::now_v7, DueTime::event_id)).to_string();
-        let event = record.map_err(invalid)?.into_event(id).map_err(|error| match (&recipient, error) {
-            (Recipient::Consumer(consumer), PublishError::Invalid { reason, .. }) => {
-                invalid(format!("a job for `{consumer}` is invalid: {reason}"))
-            }
-            (_, error) => sqlx::Error::Encode(error.into()),
-        })?;
-        match (due, &recipient) {
-            (Some(due), _) => {
+        let id = || derived_id.unwrap_or_else(|| due.map_or_else(Uuid::now_v7, DueTime::event_id));
+        let event = recipient.event(record, id)?;
+        let id = event.event_id.clone();
+        match (due, recipient) {
+            (Some(due), recipient) => {
                 name.as_deref().map(timer::check_name).transpose()?;
                 timers::set(session, origin, &recipient, &event, due.checked()?, name.as_deref()).await
             }
-            (None, Recipient::Consumer(consumer)) => outgoing::enqueue(session, consumer, &event, 0).await,
+            (None, Recipient::Consumer(consumer)) => {
+                let mut jobs = NewJobs::default();
+                jobs.push(consumer, NewJob::new(event, 0)?);
+                jobs.insert(session).await
+            }
             (None, Recipient::Topic { destination, .. }) => {
-                outgoing::publish(session, origin, destination, &event).await
+                outgoing::publish(session, origin, &destination, &event).await
             }
         }
-        .map(|()| event.event_id)
+        .map(|()| id)
     }
+}
+
+impl Recipient {
+    /// Validates a record for it. Calls `id` if the record has none.
+    fn event(&self, record: Result<Record, String>, id: impl FnOnce() -> Uuid) -> sqlx::Result<NewEvent> {
+        record.map_err(invalid)?.into_event(|| id().to_string()).map_err(|error| match (self, error) {
+            (Self::Consumer(consumer), PublishError::Invalid { reason, .. }) => {
+                invalid(format!("a job for `{consumer}` is invalid: {reason}"))
+            }
+            (_, error) => sqlx::Error::Encode(error.into()),
+        })
+    }
+}
+
+/// Submits jobs, each with its derived id, and returns their ids. It writes none if one is invalid.
+pub async fn submit_all(
+    session: &mut dyn Session,
+    jobs: Vec<(Job, Option<Uuid>)>,
+) -> sqlx::Result<Vec<String>> {
+    let (mut rows, mut ids) = (NewJobs::default(), Vec::with_capacity(jobs.len()));
+    for (Job(FollowUp { recipient, record, .. }), derived_id) in jobs {
+        let event = recipient.event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
+        ids.push(event.event_id.clone());
+        let Recipient::Consumer(consumer) = recipient else { unreachable!("a job is for a consumer") };
+        rows.push(consumer, NewJob::new(event, 0)?);
+    }
+    rows.insert(session).await.map(|()| ids)
 }
 
 /// Cancels a timer, and returns whether it was still waiting.
@@ -102,13 +129,22 @@ impl RecordedStep {
     pub(crate) fn write(follow_up: impl Into<FollowUp>) -> Self {
         Self::Write(Box::new(follow_up.into()))
     }
+
+    /// Returns its job, if it submits one.
+    pub(crate) fn into_job(self) -> Result<Job, Self> {
+        match self {
+            Self::Write(job) if job.due.is_none() && matches!(job.recipient, Recipient::Consumer(_)) => {
+                Ok(Job(*job))
+            }
+            other => Err(other),
+        }
+    }
 }
 
 #[cfg(feature = "postgres")]
 impl RecordedStep {
     pub(crate) fn job(&self) -> Option<Job> {
-        let Self::Write(follow_up) = self else { return None };
-        follow_up.due.is_none().then(|| Job(FollowUp::clone(follow_up)))
+        self.clone().into_job().ok()
     }
 
     pub(crate) fn timer(&self) -> Option<Timer> {

@@ -12,6 +12,7 @@ use crate::store::outbox::EventWriter;
 use crate::store::outgoing::EventOrigin;
 use crate::store::role::Role;
 use crate::store::sql::{SqlxSession, within};
+use crate::store::submit::MAX_JOBS;
 use crate::store::{Store, outbox, results};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
@@ -64,6 +65,27 @@ impl<DB: Store> Inbox<DB> {
     /// Fails if no worker has registered the consumer, the job is invalid, or the database fails.
     pub async fn submit(&mut self, job: Job) -> sqlx::Result<String> {
         self.add(job.into()).await
+    }
+
+    /// Submits jobs as [`submit`](Self::submit) does, with one statement for every thousand. Returns their ids.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    pub async fn submit_all(&mut self, jobs: impl IntoIterator<Item = Job>) -> sqlx::Result<Vec<String>> {
+        let jobs = jobs.into_iter().map(|job| {
+            let id = self.next_id();
+            self.published = self.published.saturating_add(1);
+            (job.inherit(&self.forwarded), id)
+        });
+        let jobs = jobs.collect();
+        self.write_jobs(jobs).await
+    }
+
+    async fn write_jobs(&mut self, jobs: Vec<(Job, Option<Uuid>)>) -> sqlx::Result<Vec<String>> {
+        self.switch_role(Role::Worker).await?;
+        let written =
+            follow_up::submit_all(&mut SqlxSession::<DB>(self.transaction.connection()), jobs).await;
+        self.return_to_handler(written).await
     }
 
     /// Submits a [`Job::untyped`]. Prefer [`submit`](Self::submit), where the compiler checks the handler and the payload.
@@ -182,7 +204,26 @@ impl<DB: Store> Inbox<DB> {
         Ok(())
     }
 
-    pub(super) async fn write_step(&mut self, step: RecordedStep, id: Option<Uuid>) -> Result<(), Failure> {
+    /// Writes what handlers have recorded. Jobs are submitted together, because no other step depends on them.
+    pub(super) async fn write_steps(
+        &mut self,
+        steps: Vec<(RecordedStep, Option<Uuid>)>,
+    ) -> Result<(), Failure> {
+        let mut jobs = Vec::new();
+        for (step, id) in steps {
+            match step.into_job() {
+                Ok(job) => jobs.push((job, id)),
+                Err(step) => self.write_step(step, id).await?,
+            }
+        }
+        while !jobs.is_empty() {
+            let next = jobs.drain(..jobs.len().min(MAX_JOBS)).collect();
+            within(DB::STATEMENT_TIMEOUT, self.write_jobs(next)).await.map_err(output_failed)?;
+        }
+        Ok(())
+    }
+
+    async fn write_step(&mut self, step: RecordedStep, id: Option<Uuid>) -> Result<(), Failure> {
         let write = async {
             match step {
                 RecordedStep::Write(follow_up) => self.write_follow_up(*follow_up, id).await.map(drop),

@@ -22,6 +22,12 @@ pub(super) fn send(kind: WorkKind, name: &str) {
     }
 }
 
+/// Announces a consumer's new jobs.
+pub(super) async fn announce_jobs(_: &mut dyn super::sql::Session, consumer: &str) -> sqlx::Result<()> {
+    send(WorkKind::Due, consumer);
+    Ok(())
+}
+
 /// Receives the hints for one poller.
 pub struct HintListener {
     consumers: Vec<&'static str>,

@@ -26,6 +26,7 @@ pub mod readers;
 pub mod retention;
 pub(crate) mod sql;
 mod status;
+pub(crate) mod submit;
 pub mod timers;
 pub mod transaction;
 

@@ -6,6 +6,7 @@ use crate::failure::Failure;
 use crate::store::consumers::ConsumerId;
 use crate::store::outgoing::EventOrigin;
 use crate::store::sql::{FromRow, Row, SqlxSession, Timed as _, sql};
+use crate::store::submit::{NewJob, NewJobs};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, begin_reading};
 use crate::store::{Dialect, Store, outgoing};
 use handstamp_core::message::Headers;
@@ -56,15 +57,21 @@ pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Fai
         transaction.commit().await?;
     };
     let session = &mut SqlxSession::<DB>(transaction.connection());
-    for TimerRow { consumer, destination, publisher, cluster, attempts, event, .. } in &timers {
-        let origin = EventOrigin { consumer: *publisher, cluster: cluster.as_deref() };
-        match consumer {
-            Some(consumer) => outgoing::enqueue(session, consumer, event, *attempts).timed::<DB>(STEP).await,
-            None => outgoing::publish(session, origin, destination, event).timed::<DB>(STEP).await,
-        }?;
+    let (due, mut jobs) = (timers.iter().map(|timer| timer.order.0).collect(), NewJobs::default());
+    for TimerRow { consumer, destination, publisher, cluster, attempts, event, .. } in timers {
+        if let Some(consumer) = consumer {
+            jobs.push(
+                consumer,
+                NewJob::new(event, attempts).map_err(|error| Failure::environment(STEP, error))?,
+            );
+        } else {
+            let origin = EventOrigin { consumer: publisher, cluster: cluster.as_deref() };
+            outgoing::publish(session, origin, &destination, &event).timed::<DB>(STEP).await?;
+        }
     }
+    jobs.insert(session).timed::<DB>(STEP).await?;
     transaction.commit().await?;
-    Ok(timers.iter().map(|timer| timer.order.0).collect())
+    Ok(due)
 }
 
 /// Locks the first `$2` due timers `t` that meet a condition, without the keys of the timers `$3`. A timer whose consumer was

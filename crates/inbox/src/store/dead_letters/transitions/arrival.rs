@@ -2,7 +2,7 @@
 
 use crate::store::Store;
 use crate::store::dead_letters::NewDeadLetter;
-use crate::store::sql::{Session, Value, sql};
+use crate::store::sql::sql;
 
 /// Inserts a dead letter unless the message already has one. Returns the id of a new row.
 pub(crate) async fn insert<DB: Store>(
@@ -130,26 +130,4 @@ pub(crate) async fn put_in_doubt<DB: Store>(
                 UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL
                 WHERE id = $1").persistent(false).bind(id).bind(letter.reason.as_str()).bind(letter.error).execute(connection).await
     .map(drop)
-}
-
-/// Inserts a job, unless its consumer is unknown or it has a row.
-pub(crate) async fn insert_job(session: &mut dyn Session, values: &[Value<'_>]) -> sqlx::Result<bool> {
-    const INSERT: &str = "
-        INSERT INTO handstamp.dead_letters
-            (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at,
-             message_key, order_key, turn)
-        SELECT id, $2, $3, $4, $5, $6, $7, $8, 'stored', '', {statement_time},
-               $9, CASE WHEN orders_jobs THEN $10 END, CASE WHEN NOT orders_jobs THEN nullif($11, -1) END
-        FROM handstamp.consumers WHERE name = $1
-        ON CONFLICT DO NOTHING RETURNING ''";
-    session.has_rows(INSERT, values).await
-}
-
-/// Deletes a job's row if it is closed. The values are the first three of [`insert_job`].
-pub(crate) async fn remove_closed_job(session: &mut dyn Session, values: &[Value<'_>]) -> sqlx::Result<bool> {
-    const REMOVE_CLOSED: &str = r#"
-        DELETE FROM handstamp.dead_letters
-        WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
-          AND "offset" IS NULL AND closed_at IS NOT NULL RETURNING ''"#;
-    session.has_rows(REMOVE_CLOSED, values).await
 }

@@ -2,7 +2,7 @@
 //!
 //! | File | From | To |
 //! |---|---|---|
-//! | `arrival`, `bulk` | No row | `Queued`, `Retrying`, `Dead`, `Blocked`, `Early` |
+//! | `arrival`, `bulk`, `jobs` | No row | `Queued`, `Retrying`, `Dead`, `Blocked`, `Early` |
 //! | `lease` | A row that may run | `Leased`, and back |
 //! | `failure` | `Leased` | `Queued`, `Retrying`, `Dead`, `Early` |
 //! | `close` | Any open state | `Closed`, and its successor to `Queued` |
@@ -20,6 +20,7 @@ mod bulk;
 mod close;
 mod details;
 mod failure;
+mod jobs;
 mod lease;
 mod replay;
 
@@ -29,5 +30,6 @@ pub(crate) use bulk::*;
 pub(crate) use close::*;
 pub(crate) use details::*;
 pub use failure::*;
+pub(crate) use jobs::*;
 pub use lease::*;
 pub use replay::*;

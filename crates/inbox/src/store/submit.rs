@@ -1,0 +1,109 @@
+//! Inserts jobs. Each function starts with a write, because SQLite may refuse one after a read.
+
+use std::collections::BTreeMap;
+
+use super::dead_letters::{DIRECT_SOURCE, digest, turn};
+use super::outgoing::require_consumer;
+use super::sql::{Session, Syntax};
+use super::{hints, id_sequences, order_keys, transitions};
+use handstamp_core::key::Key;
+use handstamp_core::message::Message;
+use handstamp_core::record::{EVENT_ID, NewEvent};
+
+/// The limits of one statement.
+pub(crate) const MAX_JOBS: usize = 1_000;
+const MAX_BYTES: usize = 4 << 20;
+/// How often a job's insert is tried. Each can meet another submission of its id, which finishes before the next check.
+const ATTEMPTS: usize = 20;
+
+/// The columns of a job's row.
+pub(crate) struct NewJob {
+    pub(super) digest: [u8; 32],
+    pub(super) event_key: Vec<u8>,
+    pub(super) payload: Vec<u8>,
+    pub(super) headers: Vec<u8>,
+    /// Its earlier failures.
+    pub(super) attempts: i32,
+    pub(super) key: Option<Vec<u8>>,
+    pub(super) order_key: Option<[u8; 16]>,
+    /// -1 without a key.
+    pub(super) turn: i32,
+}
+
+impl NewJob {
+    pub(crate) fn new(job: NewEvent, attempts: i32) -> sqlx::Result<Self> {
+        let event_key = Key::text(&job.event_id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
+        let payload = job.payload.unwrap_or_default();
+        let message = Message::builder().header(EVENT_ID, &job.event_id).payload(&payload).build();
+        Ok(Self {
+            digest: digest(&message, Some(&event_key)),
+            headers: [message.headers().as_encoded(), job.headers.as_encoded()].concat(),
+            order_key: job.key.as_deref().and_then(|key| order_keys::digest(DIRECT_SOURCE, 0, key)),
+            turn: job.key.as_deref().map_or(-1, turn),
+            key: job.key,
+            event_key,
+            payload,
+            attempts,
+        })
+    }
+
+    fn size(&self) -> usize {
+        self.payload.len() + self.headers.len() + self.key.as_ref().map_or(0, Vec::len)
+    }
+}
+
+/// Each consumer's jobs, in the order of their submission.
+#[derive(Default)]
+pub(crate) struct NewJobs(BTreeMap<String, Vec<NewJob>>);
+
+impl NewJobs {
+    pub(crate) fn push(&mut self, consumer: String, job: NewJob) {
+        self.0.entry(consumer).or_default().push(job);
+    }
+
+    /// Stores the jobs, except those that already wait.
+    pub(crate) async fn insert(&self, session: &mut dyn Session) -> sqlx::Result<()> {
+        for (consumer, jobs) in &self.0 {
+            let mut rest = &jobs[..];
+            while !rest.is_empty() {
+                let mut bytes = 0;
+                let fitting = rest.iter().take(MAX_JOBS).take_while(|job| {
+                    bytes += job.size();
+                    bytes <= MAX_BYTES
+                });
+                let (jobs, later) = rest.split_at(fitting.count().max(1));
+                // SQLite has no round trips to save.
+                let is_bulk = jobs.len() > 1 && session.syntax() == Syntax::Postgres;
+                if !(is_bulk && transitions::insert_jobs(session, consumer, jobs).await?) {
+                    for job in jobs {
+                        insert_one(session, consumer, job).await?;
+                    }
+                }
+                rest = later;
+            }
+            hints::announce_jobs(session, consumer).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn insert_one(session: &mut dyn Session, consumer: &str, job: &NewJob) -> sqlx::Result<()> {
+    const FIND_OPEN: &str = r#"
+        SELECT '' FROM handstamp.dead_letters
+        WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
+          AND "offset" IS NULL AND closed_at IS NULL"#;
+
+    let identity = [consumer.into(), DIRECT_SOURCE.into(), job.digest[..].into()];
+    for _ in 0..ATTEMPTS {
+        if transitions::insert_job(session, consumer, job).await?
+            || session.has_rows(FIND_OPEN, &identity).await?
+        {
+            return Ok(());
+        }
+        require_consumer(session, consumer).await?;
+        if !transitions::remove_closed_job(session, &identity).await? {
+            id_sequences::repair_in(session).await?;
+        }
+    }
+    Err(id_sequences::unwritten("dead_letters"))
+}
