@@ -12,6 +12,7 @@ use crate::error::WorkerError;
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::failure::{Failure, describe};
 use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
+use handstamp_inbox::store::server::ServerCheck;
 use handstamp_inbox::store::transaction::acquire;
 use handstamp_inbox::store::{Store, days, id_sequences, pending, readers, server};
 use handstamp_inbox::{migrate, retention};
@@ -40,17 +41,19 @@ where
     }
 }
 
-pub(crate) async fn check_database<DB: Store>(pool: &Pool<DB>) -> Result<(), WorkerError> {
+pub(crate) async fn check_database<DB: Store>(pool: &Pool<DB>) -> Result<ServerCheck, WorkerError> {
     let ready = || async move {
-        let warnings = server::examine(pool).await?;
+        let check = server::examine(pool).await?;
         migrate::require_migrated(pool).await?;
-        id_sequences::repair(pool).await.map(|()| warnings)
+        id_sequences::repair(pool).await.map(|()| check)
     };
     match retry_locked(ready).await {
-        Ok(warnings) => warnings.iter().for_each(|warning| warn!("{warning}")),
-        Err(failure) => return Err(unreachable(pool).await.unwrap_or_else(|| WorkerError::startup(failure))),
+        Ok(check) => {
+            check.warnings.iter().for_each(|warning| warn!("{warning}"));
+            Ok(check)
+        }
+        Err(failure) => Err(unreachable(pool).await.unwrap_or_else(|| WorkerError::startup(failure))),
     }
-    Ok(())
 }
 
 /// Connects directly and returns the error, if any. The pool would report only a timeout.

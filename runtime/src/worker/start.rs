@@ -26,6 +26,7 @@ use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::report::Reporters;
 use handstamp_ops::tasks::backlog::BacklogMonitor;
 use handstamp_ops::tasks::heartbeat::Heartbeat;
+use handstamp_ops::tasks::listener::JobListener;
 use handstamp_ops::tasks::outbox_monitor::OutboxMonitor;
 use handstamp_ops::tasks::outcomes::OutcomeMonitor;
 use handstamp_ops::tasks::pauses::{PauseMonitor, Pauses};
@@ -51,7 +52,7 @@ pub(super) async fn start<DB: Store>(
             warn!(consumer = consumer.handler.name(), "{caveat}");
         }
     }
-    startup::check_database(&config.pool).await?;
+    let server = startup::check_database(&config.pool).await?;
     let batched = |has_hook: bool| -> Vec<_> {
         consumers
             .iter()
@@ -73,6 +74,12 @@ pub(super) async fn start<DB: Store>(
     let polled = consumers.iter().map(|consumer| consumer.handler.name()).collect();
     let period = config.intervals.stored_poll.min(config.intervals.replay_poll);
     tasks.maintain(Poller::new(&shared, &known, polled, has_outbox, period));
+    let listened = consumers.iter().filter(|consumer| server.can_listen && consumer.workers > 0);
+    if let Some(listener) =
+        JobListener::new(&config.pool, &known, listened.map(|consumer| consumer.handler.name()))
+    {
+        tasks.maintain(listener);
+    }
     tasks.maintain(TimerTask::new(&config.pool, &known, &config.health));
     // A server publishes while startup waits for a broker, so its events must already reach the others.
     if config.has_server {

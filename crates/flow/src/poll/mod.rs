@@ -5,8 +5,10 @@ mod cursor;
 mod early;
 mod floors;
 mod pace;
+mod wakeups;
 
 pub use self::cursor::DueCursor;
 pub use self::early::EarlyPolls;
 pub use self::floors::{IdFloors, IdStatus};
 pub use self::pace::{RecentRows, ScanPace};
+pub use self::wakeups::Wakeups;

@@ -1,17 +1,18 @@
-//! Tells this process's pollers that an event or a job may soon commit.
+//! Tells this process's pollers that an event or a job may soon commit, and other processes that a job has.
 //!
 //! A caller's transaction does not reveal its pool, so a hint reaches the pollers of every database.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::poll::WorkKind;
+use super::sql::{Session, Syntax};
 use handstamp_flow::Millis;
-use handstamp_flow::poll::EarlyPolls;
+use handstamp_flow::poll::{EarlyPolls, Wakeups};
 
 static LISTENERS: Mutex<Vec<Weak<HintListener>>> = Mutex::new(Vec::new());
 
@@ -22,9 +23,33 @@ pub(super) fn send(kind: WorkKind, name: &str) {
     }
 }
 
-/// Announces a consumer's new jobs.
-pub(super) async fn announce_jobs(_: &mut dyn super::sql::Session, consumer: &str) -> sqlx::Result<()> {
+/// The name of the notification channel. It differs between schemas, and fits whatever their names.
+macro_rules! job_channel {
+    () => {
+        "'hs_jobs_' || 'handstamp.consumers'::regclass::oid"
+    };
+}
+#[cfg(feature = "postgres")]
+pub(super) use job_channel;
+
+/// Announces a consumer's new jobs, and on PostgreSQL notifies other processes at the commit.
+pub(super) async fn announce_jobs(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
+    // A transaction that has notified cannot be prepared for a two-phase commit.
+    const NOTIFY: &str = concat!(
+        "SELECT pg_notify(",
+        job_channel!(),
+        ", $1)::text WHERE current_setting('max_prepared_transactions') = '0'"
+    );
+    static SENT: LazyLock<(Instant, Mutex<BTreeMap<String, Wakeups>>)> =
+        LazyLock::new(|| (Instant::now(), Mutex::default()));
+
     send(WorkKind::Due, consumer);
+    let (clock_origin, sent) = &*SENT;
+    if session.syntax() == Syntax::Postgres
+        && lock(sent).entry(consumer.to_owned()).or_default().admit(clock_origin.elapsed().into())
+    {
+        session.fetch(NOTIFY, &[consumer.into()]).await?;
+    }
     Ok(())
 }
 

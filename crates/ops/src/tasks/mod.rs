@@ -2,6 +2,7 @@
 
 pub mod backlog;
 pub mod heartbeat;
+pub mod listener;
 pub mod outbox_monitor;
 pub mod outcomes;
 pub mod pauses;

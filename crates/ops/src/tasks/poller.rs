@@ -42,12 +42,12 @@ impl KnownWork {
         drop(self.findings.subscribe().wait_for(|found| may_have(found.as_ref(), kind, name)).await);
     }
 
-    /// Completes once a poll has found work that this process wrote, even if that was before the call.
+    /// Completes once a poll has found work that this process wrote, or another has announced some, even if that was before the call.
     pub async fn until_hinted(&self, kind: WorkKind, name: &str) {
         self.waker((kind, name.to_owned())).notified().await;
     }
 
-    fn waker(&self, subject: (WorkKind, String)) -> Arc<Notify> {
+    pub(super) fn waker(&self, subject: (WorkKind, String)) -> Arc<Notify> {
         self.wakers.lock().unwrap_or_else(PoisonError::into_inner).entry(subject).or_default().clone()
     }
 

@@ -12,7 +12,7 @@ use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
 use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::progress::{RestartUpdate, Save};
-use crate::store::server::CHECK_THE_ADDRESS;
+use crate::store::server::{CHECK_THE_ADDRESS, ServerCheck};
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
@@ -182,7 +182,7 @@ pub trait MaintenanceStore: Database {
     }
 
     /// See [`server::examine`](crate::store::server::examine).
-    fn examine(pool: &Pool<Self>) -> impl Future<Output = Result<Vec<String>, Failure>> + Send;
+    fn examine(pool: &Pool<Self>) -> impl Future<Output = Result<ServerCheck, Failure>> + Send;
 
     /// Returns advice for a failed connection attempt.
     #[must_use]

@@ -1,3 +1,4 @@
+use std::convert::Infallible;
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -47,6 +48,15 @@ pub trait PostgresOnly: Dialect + LockStore + RoleStore + SharingStore {
         _effects: &Self::Effects,
     ) -> impl Future<Output = Result<(), Failure>> + Send {
         async { Ok(()) }
+    }
+
+    /// Calls `wake` with the consumer of each notification of new jobs, until it loses its connection, which is not one
+    /// of the pool's.
+    fn listen_for_jobs(
+        _pool: &Pool<Self>,
+        _wake: impl FnMut(&str) + Send,
+    ) -> impl Future<Output = sqlx::Result<Infallible>> + Send {
+        std::future::pending()
     }
 
     /// Returns the days for which a consumer has tables.

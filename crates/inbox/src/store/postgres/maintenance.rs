@@ -17,6 +17,7 @@ use crate::store::migrations::Migration;
 use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::progress::{RestartUpdate, Save};
 use crate::store::schema;
+use crate::store::server::ServerCheck;
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
@@ -160,7 +161,7 @@ impl MaintenanceStore for Postgres {
         migrations::grants(role)
     }
 
-    async fn examine(pool: &Pool<Postgres>) -> Result<Vec<String>, Failure> {
+    async fn examine(pool: &Pool<Postgres>) -> Result<ServerCheck, Failure> {
         server::examine(pool).await
     }
 

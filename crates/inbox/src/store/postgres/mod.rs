@@ -16,6 +16,7 @@ mod outbox;
 mod progress;
 
 mod dialect;
+mod listen;
 mod maintenance;
 mod postgres_only;
 mod server;

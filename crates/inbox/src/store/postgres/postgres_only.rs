@@ -111,6 +111,13 @@ impl PostgresOnly for Postgres {
         crate::store::transitions::store_all(connection, letters).await
     }
 
+    async fn listen_for_jobs(
+        pool: &sqlx::PgPool,
+        wake: impl FnMut(&str) + Send,
+    ) -> sqlx::Result<std::convert::Infallible> {
+        super::listen::for_jobs(pool, wake).await
+    }
+
     async fn prepare_search(connection: &mut PgConnection) -> sqlx::Result<()> {
         held::prepare_search(connection).await
     }

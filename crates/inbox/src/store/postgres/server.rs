@@ -7,12 +7,13 @@ use self::citus::Cluster;
 use crate::failure::{Failure, FailureKind};
 use crate::store::claim::ClaimStore;
 use crate::store::schema::raw_sql;
-use crate::store::server::{CHECK_THE_ADDRESS, OLDEST};
+use crate::store::server::{CHECK_THE_ADDRESS, OLDEST, ServerCheck};
+use crate::store::server_info::Pooling;
 use crate::store::transaction::{acquire, within};
 
 pub(super) use pooler::detect as detect_pooler;
 
-pub(super) async fn examine(pool: &Pool<Postgres>) -> Result<Vec<String>, Failure> {
+pub(super) async fn examine(pool: &Pool<Postgres>) -> Result<ServerCheck, Failure> {
     let mut connection = acquire(pool).await?;
     let settings = within(Postgres::STATEMENT_TIMEOUT, settings(&mut connection));
     let Settings { version, encoding, fsync, recovering } =
@@ -32,14 +33,15 @@ pub(super) async fn examine(pool: &Pool<Postgres>) -> Result<Vec<String>, Failur
         return Err(Failure::new(FailureKind::Environment, text));
     }
     // The pooler probe needs two connections.
-    if pool.options().get_max_connections() > 1
-        && let Some(refusal) = pooler::refusal(&pooler::detect(pool).await?)
-    {
+    let pooling =
+        if pool.options().get_max_connections() > 1 { Some(pooler::detect(pool).await?) } else { None };
+    if let Some(refusal) = pooling.as_ref().and_then(pooler::refusal) {
         return Err(refusal);
     }
     examine_citus(pool, false).await?;
     let warning = "fsync is off: a crash of the database host can lose committed transactions; turn it on";
-    Ok(if fsync { Vec::new() } else { vec![warning.to_owned()] })
+    let warnings = if fsync { Vec::new() } else { vec![warning.to_owned()] };
+    Ok(ServerCheck { warnings, can_listen: matches!(pooling, Some(Pooling::Own)) })
 }
 
 pub(super) fn advice(refused: &sqlx::Error) -> &'static str {

@@ -14,6 +14,7 @@ use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
 use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::progress::{RestartUpdate, Save};
+use crate::store::server::ServerCheck;
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
@@ -157,7 +158,7 @@ impl MaintenanceStore for Sqlite {
         Ok("to write to the database file".to_owned())
     }
 
-    async fn examine(pool: &Pool<Sqlite>) -> Result<Vec<String>, Failure> {
+    async fn examine(pool: &Pool<Sqlite>) -> Result<ServerCheck, Failure> {
         server::examine(pool).await
     }
 

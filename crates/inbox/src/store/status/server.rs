@@ -11,11 +11,20 @@ use crate::store::Store;
 #[cfg(feature = "postgres")]
 pub const OLDEST: i32 = 150_000;
 
-/// Checks the server behind `pool`. Returns warnings for settings that weaken the guarantee without breaking it.
+/// What a usable server turned out to be.
+#[derive(Debug, Default)]
+pub struct ServerCheck {
+    /// The settings that weaken the guarantee without breaking it.
+    pub warnings: Vec<String>,
+    /// Whether a connection can receive notifications. Behind a transaction pooler, it cannot.
+    pub can_listen: bool,
+}
+
+/// Checks the server behind `pool`.
 ///
 /// # Errors
 /// `Configuration` if the setup is unsupported; `Environment` if the server is unreachable or currently read-only.
-pub async fn examine<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
+pub async fn examine<DB: Store>(pool: &Pool<DB>) -> Result<ServerCheck, Failure> {
     DB::examine(pool).await
 }
 
