@@ -13,7 +13,7 @@ use crate::spelling::{nearest, suggest};
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 34] = [
+const OPTIONS: [&str; 35] = [
     "consumer",
     "key",
     "format",
@@ -34,6 +34,7 @@ const OPTIONS: [&str; 34] = [
     "forward",
     "mode",
     "workers",
+    "schedule",
     "batch",
     "isolation",
     "on_failure",

@@ -124,7 +124,17 @@ fn implementation(model: &Model) -> TokenStream {
         _ => None,
     });
     let impl_token = impl_keyword(name);
+    let takes_no_payload =
+        model.settings.iter().any(|setting| matches!(setting, Setting::Schedule(_))).then(|| {
+            quote_spanned! {name.span()=>
+                const _: () = ::core::assert!(
+                    !<<#name as #root::Handler>::Arguments as #root::Arguments>::NEEDS_PAYLOAD,
+                    "the job of a `schedule` has no payload; remove that argument, or use `Timer::repeating`"
+                );
+            }
+        });
     quote! {
+        #takes_no_payload
         #takes
         #job_argument
         // The generated call must not warn if the handler is deprecated.

@@ -253,6 +253,15 @@ fn composite(parts: impl IntoIterator<Item = Key>) -> Key {
 }
 
 impl Key {
+    /// Returns whether it is the header that identifies a job.
+    pub fn is_event_id(&self) -> bool {
+        match self {
+            Self::Header(name) => name.value() == "event_id",
+            Self::Uuid(inner) | Self::Unquoted(inner) => inner.is_event_id(),
+            _ => false,
+        }
+    }
+
     /// Generates the `KeySource` expression. `root` is the runtime crate's path.
     pub fn expand(&self, root: &Path) -> TokenStream {
         let expand_inner = |inner: &Self| inner.expand(root);

@@ -43,6 +43,7 @@ mod pointer;
 mod rate_limit;
 mod recipe;
 mod rules;
+mod schedule;
 mod setting;
 mod spelling;
 mod types;

@@ -130,6 +130,7 @@ fn settings(options: &Options) -> Vec<Setting> {
         options.around.value.clone().map(|(path, _)| Setting::Around(path)),
         options.forward.value.clone().map(Setting::Forward),
         options.workers.value.filter(|_| !matches!(mode, Some(Setting::Stored(_)))).map(Setting::Workers),
+        options.schedule.value.clone().map(Setting::Schedule),
         options.key.value.as_ref().is_some_and(Key::is_request).then_some(Setting::Request),
         mode,
         retention.map(Setting::RetentionMs),

@@ -20,6 +20,7 @@ use crate::keyword::Keyword::{
     Serializable, Skip, Stop, Wait,
 };
 use crate::rate_limit::RateLimit;
+use crate::schedule::{self, Declared};
 use crate::version::{self, Version};
 use crate::window::{self, Retention, Source};
 
@@ -37,6 +38,7 @@ pub struct Options {
     pub newer: Parsed<Version>,
     pub sequence: Parsed<Version>,
     pub workers: Parsed<u16>,
+    pub schedule: Parsed<Declared>,
     pub mode: Parsed<Mode>,
     pub order: Parsed<Keyword>,
     pub attempts: Parsed<u32>,
@@ -102,6 +104,7 @@ impl Options {
             newer: args.read("newer", version::newer, selectors),
             sequence: args.read("sequence", version::sequence, selectors),
             workers: args.read("workers", workers, settings),
+            schedule: args.read("schedule", schedule::parse, settings),
             mode: args.read("mode", mode, settings),
             order: keyword("order", &[Partition, Keyword::Key, Keyword::None], settings),
             attempts: args.read("attempts", attempts, settings),

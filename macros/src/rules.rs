@@ -28,6 +28,7 @@ pub fn check(options: &Options, invalid: ValueErrors, errors: &mut Errors) {
     check_daily_tables(options, errors);
     check_collisions(options, errors);
     check_external_call(options, errors);
+    check_schedule(options, errors);
 }
 
 /// Returns the `on_failure` policy if it disables parking.
@@ -279,6 +280,26 @@ fn check_external_call(options: &Options, errors: &mut Errors) {
     batch.reject("`effect = lease(…)` runs one transaction per message; remove `batch`", errors);
 }
 
+/// Checks that each period's job, which has only an `event_id`, reaches the handler and has its own key.
+fn check_schedule(options: &Options, errors: &mut Errors) {
+    let Options { schedule, key, format, when, event_time, newer, sequence, .. } = options;
+    if !schedule.is_present() {
+        return;
+    }
+    if key.value.as_ref().is_some_and(|key| !key.is_event_id()) {
+        schedule.reject(
+            "`schedule` requires `key = header(\"event_id\")`, which differs for each period",
+            errors,
+        );
+    }
+    for site in [&format.site, &when.site, &event_time.site, &newer.site, &sequence.site] {
+        site.reject(
+            format!("the job of a `schedule` has no payload or headers for `{}`; remove it", site.name),
+            errors,
+        );
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::check;
@@ -316,6 +337,26 @@ mod tests {
             (r#"volatile = ["/a"], key = content_hash"#, "cannot collide; remove `volatile`"),
             (r#"volatile = ["/a"], format = protobuf"#, "`format = protobuf`"),
             (r#"volatile = ["/a"], mode = upsert("safe")"#, "stores no keys"),
+        ] {
+            let errors = errors(attribute);
+            assert!(matches!(&*errors, [only] if only.contains(error)), "{attribute}: {errors:?}");
+        }
+    }
+
+    #[test]
+    fn schedules_and_rate_limits_are_checked() {
+        for (attribute, error) in [
+            (r#"schedule = "0 2 * * *""#, "with a time zone"),
+            (r#"schedule = cron("0 2 * * *")"#, "with a time zone"),
+            (r#"schedule = every("5")"#, "has no unit"),
+            (r#"schedule = every("10 ms")"#, "between 1 second and"),
+            (r#"schedule = every("1 h"), key = content_hash"#, "differs for each period"),
+            (r#"schedule = every("1 h"), when = header("a") == "b""#, "for `when`"),
+            (r#"rate_limit = "5 per second""#, "only to external calls"),
+            #[cfg(feature = "cron")]
+            (r#"schedule = cron("0 25 * * *", "UTC")"#, "is invalid"),
+            #[cfg(feature = "cron")]
+            (r#"schedule = cron("0 2 * * *", "Europe/Berln")"#, "unknown time zone"),
         ] {
             let errors = errors(attribute);
             assert!(matches!(&*errors, [only] if only.contains(error)), "{attribute}: {errors:?}");

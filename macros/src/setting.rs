@@ -9,6 +9,7 @@ use syn::{LitStr, Path};
 
 use crate::keyword::Keyword;
 use crate::rate_limit::RateLimit;
+use crate::schedule::Declared;
 use crate::{duration, ignored};
 
 /// A validated option. Omitted options use the runtime's defaults.
@@ -44,6 +45,7 @@ pub enum Setting {
     Forward(Vec<LitStr>),
     /// The number of jobs to run concurrently.
     Workers(u16),
+    Schedule(Declared),
     /// Implied by `key = idempotency_key`.
     Request,
     /// The number of stored messages to process concurrently.
@@ -80,6 +82,7 @@ impl Setting {
             Self::Around(_) => TokenStream::new(),
             Self::Forward(names) => quote!(.forward(&[#(#names),*])),
             Self::Workers(workers) => quote!(.job_workers(#workers)),
+            Self::Schedule(Declared { encoded, .. }) => quote!(.schedule(#encoded)),
             Self::Request => quote!(.request()),
             Self::Stored(workers) => quote!(.stored(#workers)),
             Self::Upsert(_) => quote!(.upsert()),
@@ -124,6 +127,7 @@ impl fmt::Display for Setting {
             Self::RateLimit(limit) => write!(f, "rate_limit = {limit}"),
             Self::Forward(names) => write!(f, "forward = {}", ignored::list_to_source(names)),
             Self::Workers(workers) => write!(f, "workers = {workers}"),
+            Self::Schedule(Declared { source, .. }) => write!(f, "schedule = {source}"),
             Self::Request => write!(f, "key = idempotency_key"),
             Self::Stored(workers) => write!(f, "mode = stored, workers = {workers}"),
             Self::Upsert(reason) => write!(f, "mode = upsert({:?})", reason.value()),

@@ -70,7 +70,7 @@
 //! | Identify and decode events | [`docs::keys`], [`docs::formats`] |
 //! | Publish events | [`Inbox::publish`] in a handler, [`Outbox`] in your own transactions |
 //! | Take a retried POST | [`docs::requests`] |
-//! | Run work after a commit, or at a time | [`docs::jobs`], [`docs::timers`] |
+//! | Run work after a commit, or at a time | [`docs::jobs`], [`docs::timers`], [`docs::schedules`] |
 //! | Run beside an API | [`WorkerBuilder::run_with`], [`Health::is_serving`] |
 //! | Increase throughput | [`docs::batching`], [`docs::scaling`] |
 //! | Test a handler | [`docs::testing`] |
@@ -129,7 +129,7 @@ pub use handstamp_core::message::{Argument, Arguments, Needs, Nothing, Provides,
 #[doc(inline)]
 pub use handstamp_core::message::{
     CloudEvent, EventId, FromMessage, FromRef, Headers, HeadersIter, Json, Message, MessageBuilder,
-    MessageKey, Payload, Position, State, Text,
+    MessageKey, Payload, Period, Position, State, Text,
 };
 #[doc(inline)]
 pub use handstamp_core::record::{PublishError, Record};
@@ -152,7 +152,7 @@ pub use handstamp_inbox::failure::{
 };
 #[doc(inline)]
 pub use handstamp_inbox::follow_up::{
-    AsConnection, AsTransaction, Job, JobHandler, Timer, TimerAction, TimerName,
+    AsConnection, AsTransaction, InvalidSchedule, Job, JobHandler, Schedule, Timer, TimerAction, TimerName,
 };
 #[doc(inline)]
 pub use handstamp_inbox::handler::{self, Handler};

@@ -9,12 +9,13 @@ const SQL: &[&str] = &["INSERT INTO ", "SELECT ", "UPDATE ", "DELETE FROM ", "CR
 
 /// Each crate, with its direct dependencies among our crates, the database driver and the Kafka client.
 const GRAPH: &[(&str, &str)] = &[
-    ("macros", ""),
+    ("schedule", ""),
+    ("macros", "schedule"),
     ("flow", ""),
     ("sim", "flow"),
     ("core", "flow"),
     ("avro", "core"),
-    ("inbox", "core flow macros sqlx"),
+    ("inbox", "core flow macros schedule sqlx"),
     ("kafka", "core flow rdkafka"),
     ("nats", "core"),
     ("pubsub", "core"),

@@ -19,6 +19,8 @@ pub(crate) struct SystemStatus {
     pub(crate) halted: Result<Vec<HaltedPartition>, Failure>,
     pub(crate) outbox: Result<Vec<Backlog>, Failure>,
     pub(crate) timers: Result<DueTimers, Failure>,
+    /// The consumers with an overdue schedule, each with the delay in milliseconds.
+    pub(crate) schedules: Result<Vec<(String, i64)>, Failure>,
 }
 
 pub(crate) struct ConsumerStatus {
@@ -43,6 +45,7 @@ impl SystemStatus {
             halted: heartbeats::halted_partitions(pool).await,
             outbox: outbox_admin::backlogs(pool).await,
             timers: timers::oldest_due(pool, 0).await,
+            schedules: timers::schedules::overdue(pool).await,
         }
     }
 

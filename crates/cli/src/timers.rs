@@ -15,8 +15,10 @@ use handstamp_inbox::store::timers::admin::{self, TimerEntry, TimerFilter};
 use handstamp_inbox::store::{Store, consumers};
 
 const CELL_WIDTH: usize = 80;
+pub(super) const DECLARED: &str =
+    "a worker declares it; remove `schedule` from the attribute, or pause the consumer";
 
-/// List and cancel jobs and events that wait for their time
+/// List and cancel schedules, and jobs and events that wait for their time
 #[derive(Debug, Subcommand)]
 pub(super) enum Timers {
     List(ListTimers),
@@ -107,7 +109,7 @@ impl database::Command for ListTimers {
 
 /// Delete timers, so that their jobs never run and their events are never published
 ///
-/// This cannot be undone. Cancelling the timer of a recurring job ends the series.
+/// This cannot be undone, and ends a repeating timer. The schedule in a running worker's attribute stays.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("timers").args(["ids", "name", "consumer", "topic", "overdue"]).required(true).multiple(true)))]
 pub(super) struct CancelTimers {
@@ -130,7 +132,13 @@ impl database::Command for CancelTimers {
             _ if self.yes => format!("cancelled {timers}"),
             _ => format!("would cancel {timers}. This cannot be undone; add --yes to confirm"),
         };
-        self.format.print(text, &json!({ "cancelled": self.yes, "count": done.count, "timers": done.ids }))
+        let text = if done.declared > 0 {
+            format!("{text}\nkept {}: {DECLARED}", count(done.declared, "schedule"))
+        } else {
+            text
+        };
+        let document = json!({ "cancelled": self.yes, "count": done.count, "timers": done.ids, "declared": done.declared });
+        self.format.print(text, &document)
     }
 }
 
@@ -139,9 +147,13 @@ pub(super) fn name(timer: &TimerEntry) -> String {
 }
 
 pub(super) fn target(timer: &TimerEntry) -> String {
-    match &timer.route {
-        Some((destination, topic)) => format!("event to {} via {destination}", one_line(topic, CELL_WIDTH)),
-        None => format!("job for {}", timer.consumer.as_deref().unwrap_or("a deleted consumer")),
+    let consumer = timer.consumer.as_deref().unwrap_or("a deleted consumer");
+    match (&timer.route, &timer.schedule) {
+        (Some((destination, topic)), _) => {
+            format!("event to {} via {destination}", one_line(topic, CELL_WIDTH))
+        }
+        (None, Some(schedule)) => format!("job for {consumer}, {}", one_line(schedule, CELL_WIDTH)),
+        (None, None) => format!("job for {consumer}"),
     }
 }
 
@@ -151,11 +163,12 @@ pub(super) fn due_at(timer: &TimerEntry) -> String {
 
 pub(super) fn state(timer: &TimerEntry) -> String {
     let time = duration::approximate(timer.remaining_ms.abs() / 1000);
-    match timer.remaining_ms {
+    let state = match timer.remaining_ms {
         1.. => format!("fires in {time}"),
         _ if timer.is_overdue() => format!("overdue by {time}"),
         _ => "due".to_owned(),
-    }
+    };
+    if timer.missed > 0 { format!("{state}; {} missed", timer.missed) } else { state }
 }
 
 fn document(timer: &TimerEntry) -> Value {
@@ -172,5 +185,8 @@ fn document(timer: &TimerEntry) -> Value {
         "payload_bytes": timer.payload_bytes,
         "due_at": due_at(timer),
         "overdue": timer.is_overdue(),
+        "schedule": timer.schedule,
+        "missed": timer.missed,
+        "declared": timer.is_declared,
     })
 }

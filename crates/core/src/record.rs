@@ -214,6 +214,11 @@ impl Record {
         &self.topic
     }
 
+    #[doc(hidden)]
+    pub fn has_event_id(&self) -> bool {
+        self.event_id.is_some()
+    }
+
     /// Adds the headers whose names it does not have yet.
     #[doc(hidden)]
     pub fn inherit(&mut self, headers: &[(&str, Vec<u8>)]) {

@@ -13,6 +13,7 @@
 //! | `health` | Whether a consumer's calls succeed and its due work finishes |
 //! | `relay` | Which outbox events are sent next: [`relay::RelayScheduler`] |
 
+mod declaration;
 mod handler;
 pub mod health;
 pub mod held;
@@ -29,6 +30,7 @@ mod tests;
 mod time;
 mod transaction;
 
+pub use self::declaration::{DeclarationStep, StoredDeclaration};
 pub use self::handler::circuit::CircuitBreaker;
 pub use self::handler::contention::{BatchMode, Coordination};
 pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};

@@ -341,6 +341,7 @@ pub const ALL: &[Metric] = &[
     OUTBOX_OLDEST,
     TIMERS_FIRED,
     TIMERS_OVERDUE,
+    PERIODS_MISSED,
     REQUESTS,
     WEBHOOKS,
     WEBHOOK_VERIFICATIONS,
@@ -381,6 +382,11 @@ pub(super) const TIMERS_FIRED: Metric = define_counter(
     "handstamp_timers_fired_total",
     &[],
     "Timers that this process turned into jobs or outbox events.",
+);
+pub(super) const PERIODS_MISSED: Metric = define_counter(
+    "handstamp_periods_missed_total",
+    &["consumer"],
+    "Periods of schedules that never ran, because a later one was due before a worker fired them.",
 );
 pub(super) const TIMERS_OVERDUE: Metric = define_gauge(
     "handstamp_timers_overdue_seconds",

@@ -12,6 +12,7 @@ use handstamp_inbox::store::SharedConnection;
 use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::retention::LogEnd;
 use handstamp_inbox::store::sweep;
+use handstamp_inbox::store::timers::schedules::{self, Unreadable};
 use handstamp_inbox::store::transaction::{HOUSEKEEPING, Transaction};
 use handstamp_inbox::store::{Store, consumers, progress, queues, timers};
 
@@ -92,6 +93,7 @@ pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, duration: Duration)
 /// Brings every timer forward by `duration`, fires those that are then due, and returns their number.
 ///
 /// A fired timer is a waiting job or an event in the outbox, which `run_pending` processes. The clocks do not change.
+/// A schedule submits only its latest due period, as after downtime, so advance once for each period.
 ///
 /// # Errors
 /// Fails if the database does.
@@ -104,10 +106,24 @@ pub(crate) async fn fire_due<DB: Store>(pool: &Pool<DB>) -> Result<usize, Failur
     let mut total = 0;
     loop {
         match timers::fire(pool, 0).await?.len() {
-            0 => return Ok(total),
+            0 => break,
             fired => total += fired,
         }
     }
+    let mut unreadable = Unreadable::new();
+    for consumer in consumers::list(pool).await? {
+        loop {
+            let fired = schedules::fire(pool, consumer.id, 0, &mut unreadable).await?;
+            total += fired.jobs;
+            if !fired.has_more {
+                break;
+            }
+        }
+    }
+    unreadable
+        .into_values()
+        .next()
+        .map_or(Ok(total), |error| Err(Failure::new(FailureKind::Configuration, error)))
 }
 
 async fn age<DB: Store>(

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sqlx::Pool;
 
@@ -14,6 +15,7 @@ use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::handler::OnFailure;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
 use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
+use handstamp_inbox::store::timers::declarations::{Declaration, declare};
 use handstamp_inbox::store::{Connections, Store, consumers, timers, transitions};
 use handstamp_inbox::{migrate, retention};
 
@@ -43,6 +45,8 @@ pub async fn run_until_idle<DB: Store>(
         let id = consumers::register(pool, &consumer.registration(None, &[])).await?;
         consumers::declare_job_order(pool, id, consumer.spec().options.order).await?;
         retention::declare_option(pool, id, consumer.options().retention).await?;
+        let own = Declaration { id, name: consumer.name(), schedule: consumer.options().schedule };
+        declare(pool, &[own], Duration::ZERO).await?;
     }
     let mut run = PendingRun { pool, subscribers, rounds: 0, messages: 0 };
     loop {

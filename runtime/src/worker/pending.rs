@@ -7,10 +7,10 @@ use handstamp_testing::{Subscriber, run_until_idle};
 
 /// Runs a worker's follow-up work until none is left, without a broker. Returns the number of messages delivered.
 ///
-/// It creates the inbox tables and registers the handlers, so also call it before a test submits its first job. Then it
+/// It creates the inbox tables and registers the handlers and their schedules, so also call it before a test submits its first job. Then it
 /// repeats these steps, one message at a time:
 ///
-/// 1. It fires the timers that are due.
+/// 1. It fires the timers and schedules that are due.
 /// 2. It runs the handlers' jobs. A rejected job becomes a dead letter, and a postponed one a timer.
 /// 3. It passes each outbox event to the handlers that name its Kafka topic, as [`apply`](crate::apply()) does, and
 ///    removes it. Patterns and queues receive nothing. Other events stay for [`published`](crate::testing::published).

@@ -31,6 +31,7 @@ use handstamp_ops::tasks::outbox_monitor::OutboxMonitor;
 use handstamp_ops::tasks::outcomes::OutcomeMonitor;
 use handstamp_ops::tasks::pauses::{PauseMonitor, Pauses};
 use handstamp_ops::tasks::poller::{KnownWork, Poller};
+use handstamp_ops::tasks::schedules::ScheduleTask;
 use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
 use handstamp_ops::tasks::timers::TimerTask;
 use handstamp_ops::{batching, names};
@@ -252,6 +253,7 @@ impl<DB: Store> Startup<'_, DB> {
                 consumer.handler.name() == name && (consumer.workers > 0 || !consumer.queues.is_empty())
             })
         };
+        tasks.maintain(ScheduleTask::new(pool, known, &registered, intervals.inspect));
         tasks.maintain(BacklogMonitor::new(pool, known, &registered, stores, *intervals));
         tasks.maintain(OutcomeMonitor::new(pool, known, &registered, health, reporters, pauses, *intervals));
         self.runs_held = true;

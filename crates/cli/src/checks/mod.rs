@@ -38,6 +38,7 @@ pub(crate) fn incidents(status: &SystemStatus, only: &[String], now: i64) -> Vec
         .extend(status.sources.as_ref().err().map(|failure| Finding::unchecked("queue", "queues", failure)));
     findings.extend(outbox::evaluate(status.outbox.as_deref(), now));
     findings.push(timers::evaluate(status.timers.as_ref()));
+    findings.extend(timers::schedules(status.schedules.as_deref()));
     findings.extend(halted::evaluate(status.halted.as_deref(), only));
     findings.extend(consumers::evaluate(status.consumers.as_deref(), only, now));
     findings

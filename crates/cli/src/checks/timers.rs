@@ -20,3 +20,21 @@ pub(super) fn evaluate(due: Result<&DueTimers, &Failure>) -> Finding {
         Err(failure) => Finding::unchecked(CHECK, "timers", failure),
     }
 }
+
+pub(super) fn schedules(overdue: Result<&[(String, i64)], &Failure>) -> Vec<Finding> {
+    let finding = |(consumer, delay_ms): &(String, i64)| {
+        Finding::warning(
+            CHECK,
+            format!("a schedule of `{consumer}` is overdue by {}", duration::approximate(delay_ms / 1000)),
+            "its job does not run",
+            format!(
+                "Start a worker that has its handler, and read its log. If the handler is gone, run `handstamp timers cancel \
+                 --consumer {consumer}`"
+            ),
+        )
+    };
+    match overdue {
+        Ok(overdue) => overdue.iter().map(finding).collect(),
+        Err(failure) => vec![Finding::unchecked(CHECK, "schedules", failure)],
+    }
+}

@@ -73,7 +73,9 @@ pub(super) async fn show<DB: Store>(
                     td.wrap data-label="Sends" { (timers::target(timer)) }
                     td data-label="Due" { (timers::due_at(timer)) }
                     td data-label="State" { span.warning[timer.is_overdue()] { (timers::state(timer)) } }
-                    @if permission == Permission::Write {
+                    @if permission == Permission::Write && timer.is_declared {
+                        td { span.muted title=(timers::DECLARED) { "Declared in code" } }
+                    } @else if permission == Permission::Write {
                         td { form method="post" action="/timers/cancel" {
                             input type="hidden" name="search" value=(search);
                             button.error name="id" value=(timer.id) { "Cancel permanently" }

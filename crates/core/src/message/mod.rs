@@ -8,6 +8,7 @@ mod extract;
 mod format;
 mod headers;
 mod message_key;
+mod period;
 mod position;
 #[cfg(feature = "protobuf")]
 mod protobuf;
@@ -30,6 +31,7 @@ pub use cloud_event::CloudEvent;
 pub use extract::{EventId, FromMessage, Json, Payload, State, Text};
 pub use headers::{Headers, HeadersIter};
 pub use message_key::MessageKey;
+pub use period::Period;
 pub use position::Position;
 #[cfg(feature = "protobuf")]
 pub use protobuf::Protobuf;

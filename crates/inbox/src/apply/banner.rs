@@ -3,6 +3,7 @@
 use crate::handler::{OnCollision, OnTombstone, Options, StartAt};
 use crate::store::Tables;
 use crate::store::consumers::Registration;
+use crate::store::timers::admin::describe_schedule;
 use handstamp_core::duration;
 use handstamp_flow::{OnFailure, Order};
 
@@ -68,6 +69,8 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
     };
     let sources =
         if topics.is_empty() { "enqueued messages and replays".to_owned() } else { topics.join(", ") };
+    let schedule = options.schedule.map(|schedule| format!(", and a job {}", describe_schedule(schedule)));
+    let sources = sources + &schedule.unwrap_or_default();
     let group = consumer
         .group
         .map(|group| format!(", group {group}, new consumers start at {start}"))

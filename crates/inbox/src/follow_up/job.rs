@@ -50,7 +50,7 @@ impl Job {
         let record = Record::to("")
             .json(payload)
             .map_err(|error| format!("failed to serialize a job for `{consumer}`: {error}"));
-        Self(FollowUp { recipient: Recipient::Consumer(consumer.to_owned()), record, due: None, name: None })
+        Self(FollowUp { recipient: Recipient::Consumer(consumer.to_owned()), record, timing: None })
     }
 
     /// Sets its id, which becomes its `event_id`. A handler with that key applies it once, however often it is submitted.

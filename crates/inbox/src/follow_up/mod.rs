@@ -6,8 +6,9 @@ mod transaction;
 
 use uuid::Uuid;
 
+pub use handstamp_schedule::{InvalidSchedule, Schedule};
 pub use job::{Job, JobArgument, JobHandler};
-pub(crate) use timer::DueTime;
+pub(crate) use timer::{Due, DueTime, Timing};
 pub use timer::{Timer, TimerAction, TimerName};
 pub use transaction::{AsConnection, AsTransaction};
 
@@ -29,8 +30,8 @@ pub struct FollowUp {
     recipient: Recipient,
     /// Its contents, or the error of serializing them.
     record: Result<Record, String>,
-    due: Option<DueTime>,
-    name: Option<String>,
+    /// Set for a timer.
+    timing: Option<Timing>,
 }
 
 impl From<Record> for FollowUp {
@@ -39,7 +40,7 @@ impl From<Record> for FollowUp {
             destination: record.destination().to_owned(),
             topic: record.topic().to_owned(),
         };
-        Self { recipient, record: Ok(record), due: None, name: None }
+        Self { recipient, record: Ok(record), timing: None }
     }
 }
 
@@ -63,21 +64,21 @@ impl FollowUp {
         origin: EventOrigin<'_>,
         derived_id: Option<Uuid>,
     ) -> sqlx::Result<String> {
-        let Self { recipient, record, due, name } = self;
-        let id = || derived_id.unwrap_or_else(|| due.map_or_else(Uuid::now_v7, DueTime::event_id));
-        let event = recipient.event(record, id)?;
+        let Self { recipient, record, timing } = self;
+        if let Some(timing) = timing {
+            timing.check(record.as_ref().is_ok_and(Record::has_event_id))?;
+            let event = recipient.event(record, || derived_id.unwrap_or_else(|| timing.event_id()))?;
+            return timers::set(session, origin, &recipient, event, &timing).await;
+        }
+        let event = recipient.event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
         let id = event.event_id.clone();
-        match (due, recipient) {
-            (Some(due), recipient) => {
-                name.as_deref().map(timer::check_name).transpose()?;
-                timers::set(session, origin, &recipient, &event, due.checked()?, name.as_deref()).await
-            }
-            (None, Recipient::Consumer(consumer)) => {
+        match recipient {
+            Recipient::Consumer(consumer) => {
                 let mut jobs = NewJobs::default();
                 jobs.push(consumer, NewJob::new(event, 0)?);
                 jobs.insert(session).await
             }
-            (None, Recipient::Topic { destination, .. }) => {
+            Recipient::Topic { destination, .. } => {
                 outgoing::publish(session, origin, &destination, &event).await
             }
         }
@@ -133,7 +134,7 @@ impl RecordedStep {
     /// Returns its job, if it submits one.
     pub(crate) fn into_job(self) -> Result<Job, Self> {
         match self {
-            Self::Write(job) if job.due.is_none() && matches!(job.recipient, Recipient::Consumer(_)) => {
+            Self::Write(job) if job.timing.is_none() && matches!(job.recipient, Recipient::Consumer(_)) => {
                 Ok(Job(*job))
             }
             other => Err(other),
@@ -149,7 +150,7 @@ impl RecordedStep {
 
     pub(crate) fn timer(&self) -> Option<Timer> {
         let Self::Write(follow_up) = self else { return None };
-        follow_up.due.is_some().then(|| Timer(FollowUp::clone(follow_up)))
+        follow_up.timing.is_some().then(|| Timer(FollowUp::clone(follow_up)))
     }
 
     pub(crate) fn cancelled_timer(&self) -> Option<TimerName> {

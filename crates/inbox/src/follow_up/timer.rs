@@ -5,13 +5,14 @@ use uuid::{NoContext, Timestamp, Uuid};
 use super::{FollowUp, Job, Recipient, invalid};
 use crate::handler::Handler;
 use handstamp_core::record::{KAFKA, Record};
+use handstamp_schedule::Schedule;
 
 /// Keeps a name well within the size of an index entry.
 const MAX_NAME_BYTES: usize = 512;
 /// A thousand years. A larger value is a mistake of units, and could overflow a date.
 const MAX_MS: i64 = 1_000 * 365 * 86_400_000;
 
-/// A [`Job`] or a [`Record`] that waits for its time. It fires once, and never early by the database's clock.
+/// A [`Job`] or a [`Record`] that waits for its time. It fires once unless it is [repeating](Self::repeating), and never early by the database's clock.
 ///
 /// ```
 /// use std::time::Duration;
@@ -47,20 +48,38 @@ impl TimerAction for Record {}
 impl Timer {
     /// Creates a timer that is due `delay` after it is written.
     pub fn after(delay: Duration, action: impl TimerAction) -> Self {
-        Self(FollowUp { due: Some(DueTime::after(delay)), ..action.into() })
+        Self::new(Due::Once(DueTime::after(delay)), action.into())
     }
 
     /// Creates a timer that is due at `time`, or at once if that has passed.
     pub fn at(time: impl Into<SystemTime>, action: impl TimerAction) -> Self {
         let unix_ms = milliseconds(time.into().duration_since(UNIX_EPOCH).unwrap_or_default());
-        Self(FollowUp { due: Some(DueTime { delay_ms: 0, unix_ms }), ..action.into() })
+        Self::new(Due::Once(DueTime { delay_ms: 0, unix_ms }), action.into())
+    }
+
+    /// Creates a named timer that submits a job for each period of a schedule, until it is cancelled or replaced.
+    ///
+    /// Setting it again with the same schedule changes only its job, and a period that is already due always runs. Each
+    /// period has its own `event_id`, so that header must be the handler's key.
+    pub fn repeating(name: impl Into<String>, schedule: Schedule, job: Job) -> Self {
+        Self::new(Due::Repeats(schedule), job.into()).name(name)
     }
 
     /// Names the timer, with 1 to 512 bytes, so that a [`TimerName`] can cancel it. It replaces a waiting timer that has
     /// the same name and the same handler or topic.
     pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.0.name = Some(name.into());
+        self.0.timing = self.0.timing.map(|timing| Timing { name: Some(name.into()), ..timing });
         self
+    }
+
+    /// Keeps a waiting timer with the same name, instead of replacing it. Setting this one then returns that one's id.
+    pub fn if_absent(mut self) -> Self {
+        self.0.timing = self.0.timing.map(|timing| Timing { if_absent: true, ..timing });
+        self
+    }
+
+    fn new(due: Due, action: FollowUp) -> Self {
+        Self(FollowUp { timing: Some(Timing { due, name: None, if_absent: false }), ..action })
     }
 }
 
@@ -110,6 +129,41 @@ pub(super) fn check_name(name: &str) -> sqlx::Result<()> {
     Ok(())
 }
 
+/// When a timer fires, and how it treats another with its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Timing {
+    pub(crate) due: Due,
+    pub(crate) name: Option<String>,
+    pub(crate) if_absent: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Due {
+    Once(DueTime),
+    Repeats(Schedule),
+}
+
+impl Timing {
+    /// `has_id` says whether the user chose the id of its job or event.
+    pub(super) fn check(&self, has_id: bool) -> sqlx::Result<()> {
+        self.name.as_deref().map(check_name).transpose()?;
+        let problem = match self.due {
+            _ if self.if_absent && self.name.is_none() => "a timer with `if_absent` needs a name",
+            Due::Once(due) if due.delay_ms.max(due.unix_ms) >= MAX_MS => {
+                "a timer is due in many centuries; check the unit of its time"
+            }
+            Due::Repeats(_) if has_id => "each period of a repeating timer has its own id; remove `Job::id`",
+            Due::Once(_) | Due::Repeats(_) => return Ok(()),
+        };
+        Err(invalid(problem.to_owned()))
+    }
+
+    /// Returns the default id. A repeating timer replaces it for each period.
+    pub(super) fn event_id(&self) -> Uuid {
+        if let Due::Once(due) = self.due { due.event_id() } else { Uuid::nil() }
+    }
+}
+
 /// A timer is due once both its delay and its time have passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DueTime {
@@ -123,15 +177,8 @@ impl DueTime {
         Self { delay_ms: milliseconds(delay) + i64::from(!delay.is_zero()), unix_ms: 0 }
     }
 
-    pub(super) fn checked(self) -> sqlx::Result<Self> {
-        if self.delay_ms.max(self.unix_ms) >= MAX_MS {
-            return Err(invalid("a timer is due in many centuries; check the unit of its time".to_owned()));
-        }
-        Ok(self)
-    }
-
     /// Returns a version 7 UUID with the due time. An earlier one could make a consumer park the event as late.
-    pub(super) fn event_id(self) -> Uuid {
+    fn event_id(self) -> Uuid {
         let now = milliseconds(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
         let due = Duration::from_millis((now + self.delay_ms).max(self.unix_ms).unsigned_abs());
         Uuid::new_v7(Timestamp::from_unix(NoContext, due.as_secs(), due.subsec_nanos()))

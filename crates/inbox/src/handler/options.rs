@@ -60,6 +60,9 @@ pub struct Options {
     /// `workers` without `mode = stored`.
     #[doc(hidden)]
     pub job_workers: Option<u16>,
+    /// As the database stores it.
+    #[doc(hidden)]
+    pub schedule: Option<&'static str>,
     pub(crate) forward: &'static [&'static str],
     /// Whether the key is `idempotency_key`.
     #[doc(hidden)]
@@ -177,6 +180,7 @@ impl Options {
             rate_limit: None,
             workers: None,
             job_workers: None,
+            schedule: None,
             forward: &[],
             is_request: false,
             upsert: false,
@@ -367,6 +371,14 @@ impl Options {
     #[must_use]
     pub const fn job_workers(mut self, workers: u16) -> Self {
         self.job_workers = Some(workers);
+        self
+    }
+
+    /// Sets the schedule, in the form that the attribute has checked and encoded.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn schedule(mut self, encoded: &'static str) -> Self {
+        self.schedule = Some(encoded);
         self
     }
 

@@ -57,6 +57,7 @@ macro_rules! include_migrations {
             "0037_clusters"
             "0038_turns"
             "0039_rate_limits"
+            "0040_schedules"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

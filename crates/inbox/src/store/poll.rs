@@ -23,6 +23,8 @@ pub enum WorkKind {
     Events,
     /// Timers whose time has come.
     Timers,
+    /// Repeating timers whose time has come, or a schedule that no worker declares any more.
+    Schedules,
 }
 
 /// The result of a poll. Only PostgreSQL has the numbers.
@@ -45,7 +47,8 @@ pub async fn run<DB: Store>(
 ) -> Result<Polled, Failure> {
     let mut guard = shared.keep().await?;
     // SQLite has no round trips to save, so its monitors always run.
-    let facts = sql("SELECT * FROM handstamp.poll($1, $2, $3) UNION ALL SELECT * FROM handstamp.poll_timers($4)").sqlite(concat!(
+    let facts = sql("SELECT * FROM handstamp.poll($1, $2, $3) UNION ALL SELECT * FROM handstamp.poll_timers($4)
+                     UNION ALL SELECT * FROM handstamp.poll_schedules($1, $4)").sqlite(concat!(
             "WITH c AS (SELECT * FROM handstamp.consumers WHERE name {in $1}),
              sinks (name) AS (
                  SELECT min(destination) FROM handstamp.sink_outbox
@@ -62,6 +65,11 @@ pub async fn run<DB: Store>(
                              AND ", turn!("d"), " = -1)
              UNION ALL SELECT value, name, 0 FROM c, json_each(json_array('waiting', 'parked', 'unretried'))
              UNION ALL SELECT 'timers', '', 0 WHERE EXISTS (SELECT 1 FROM handstamp.timers WHERE due_ms <= {unix_ms})
+             UNION ALL SELECT 'schedules', name, 0 FROM c
+             WHERE paused IS NULL AND EXISTS (SELECT 1 FROM handstamp.timers t {indexed timers_repeating}
+                                              WHERE t.consumer = c.id AND t.due_ms = {repeats} AND t.next_ms <= {unix_ms})
+                OR EXISTS (SELECT 1 FROM handstamp.timers t
+                           WHERE t.name = '' AND t.consumer = c.id AND t.declared_until < {unix_ms})
              UNION ALL SELECT 'events', 'kafka', 0 WHERE $2 AND EXISTS (SELECT 1 FROM handstamp.outbox)
              UNION ALL SELECT 'events', name, 0 FROM sinks WHERE $2 AND name IS NOT NULL"))
 .bind_list(consumers).bind(has_outbox).bind_list(recent.map(Vec::from).unwrap_or_default()).bind(recent.map(|_| DueCursor::RECENT_MS))
@@ -89,6 +97,7 @@ impl WorkKind {
             "unretried" => Self::Unretried,
             "events" => Self::Events,
             "timers" => Self::Timers,
+            "schedules" => Self::Schedules,
             _ => return None,
         })
     }

@@ -7,6 +7,7 @@ pub mod outbox_monitor;
 pub mod outcomes;
 pub mod pauses;
 pub mod poller;
+pub mod schedules;
 pub mod sweeper;
 pub mod timers;
 

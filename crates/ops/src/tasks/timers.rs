@@ -18,7 +18,7 @@ use handstamp_inbox::store::timers::admin::OVERDUE_MS;
 use handstamp_inbox::store::timers::{self, DueTimers};
 
 /// Lets the next timers gather. It is also SQLite's longest sleep between a waiting writer's attempts.
-const PAUSE: Duration = Duration::from_millis(100);
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
 
 pub struct TimerTask<DB: Store> {
     pool: Pool<DB>,

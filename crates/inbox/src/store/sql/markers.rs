@@ -9,6 +9,7 @@
 //! | `{unix T}` | A timestamp, or the difference of two, in seconds. |
 //! | `{unix_now}` | The time in whole Unix seconds. |
 //! | `{unix_ms}` | The statement's time in whole Unix milliseconds. |
+//! | `{repeats}` | The `due_ms` of a repeating timer. |
 //! | `{clock}` | The current time, as the columns of external calls store it. |
 //! | `{clock + N}` | That time plus `N` milliseconds. |
 //! | `x {in $N}` | Whether `x` is in a list. |
@@ -26,6 +27,8 @@ pub enum Syntax {
     Sqlite,
 }
 
+/// The `due_ms` of a repeating timer, which no search for due timers reaches.
+pub const REPEATS: i64 = 253_402_300_799_000;
 const SQLITE_CLOCK: &str = "CAST(unixepoch('subsec') * 1000 AS INTEGER)";
 
 /// Replaces the markers in `text`, and leaves other braces as they are.
@@ -66,6 +69,7 @@ fn expand(marker: &str, syntax: Syntax) -> Option<String> {
         ("unix_ms", _) => {
             ("floor(extract(epoch FROM statement_timestamp()) * 1000)::int8".into(), SQLITE_CLOCK.into())
         }
+        ("repeats", _) => (REPEATS.to_string(), REPEATS.to_string()),
         ("clock", None) if argument.is_empty() => ("clock_timestamp()".into(), SQLITE_CLOCK.into()),
         ("clock", Some(n)) => {
             (format!("clock_timestamp() + {n} * interval '1 ms'"), format!("{SQLITE_CLOCK} + {n}"))

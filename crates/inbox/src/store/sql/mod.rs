@@ -11,7 +11,7 @@ mod statement;
 mod timeout;
 mod types;
 
-pub use markers::Syntax;
+pub use markers::{REPEATS, Syntax};
 pub use row::{FromRow, Row};
 pub use session::{Session, SqlxSession, Value};
 pub use statement::{Rendered, Statement, sql};

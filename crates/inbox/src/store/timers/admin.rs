@@ -6,9 +6,11 @@ use serde_json::json;
 use sqlx::Pool;
 
 use crate::failure::Failure;
+use crate::follow_up::Schedule;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, begin_reading};
 use crate::store::{Dialect, Store, audit};
+use handstamp_core::duration;
 
 /// How long after its due time a timer is reported as overdue.
 pub const OVERDUE_MS: i64 = 60_000;
@@ -44,6 +46,18 @@ pub struct TimerEntry {
     pub due_ms: i64,
     /// Negative once it is due, by the database's clock.
     pub remaining_ms: i64,
+    /// A description of its schedule, if it repeats.
+    pub schedule: Option<String>,
+    /// How many of its periods never ran.
+    pub missed: i64,
+    /// Whether a running worker declares it in an attribute. It then cannot be cancelled.
+    pub is_declared: bool,
+}
+
+/// Describes a stored schedule for people.
+#[must_use]
+pub fn describe_schedule(stored: &str) -> String {
+    Schedule::decode(stored).map_or_else(|_| stored.to_owned(), |schedule| schedule.describe(duration::exact))
 }
 
 impl TimerEntry {
@@ -58,13 +72,16 @@ impl FromRow for TimerEntry {
         let route = (row.get("destination")?, row.get("topic")?);
         Ok(Self {
             id: row.get("id")?,
-            name: row.get("name")?,
+            name: row.get::<Option<String>>("name")?.filter(|name| !name.is_empty()),
             consumer: row.get("recipient")?,
             route: (row.get::<i16>("consumer")? == 0).then_some(route),
             event_id: row.get("event_id")?,
             payload_bytes: row.get("payload_bytes")?,
-            due_ms: row.get("due_ms")?,
+            due_ms: row.get("fires_ms")?,
             remaining_ms: row.get("remaining_ms")?,
+            schedule: row.get::<Option<String>>("schedule")?.as_deref().map(describe_schedule),
+            missed: row.get("missed")?,
+            is_declared: row.get("is_declared")?,
         })
     }
 }
@@ -75,6 +92,8 @@ pub struct Cancellation {
     pub count: usize,
     /// The ids of the first 1,000.
     pub ids: Vec<String>,
+    /// How many matching schedules stay, because workers declare them.
+    pub declared: usize,
 }
 
 /// Returns the matching timers that are due first.
@@ -97,7 +116,9 @@ pub async fn cancel<DB: Store>(
     let mut batch = Vec::new();
     loop {
         batch = page(pool, filter, batch.last(), BATCH_SIZE).await?;
-        let mut ids: Vec<_> = batch.iter().map(|timer| timer.id.clone()).collect();
+        let mut ids: Vec<_> =
+            batch.iter().filter(|timer| !timer.is_declared).map(|timer| timer.id.clone()).collect();
+        done.declared += batch.len() - ids.len();
         if !is_preview && !ids.is_empty() {
             ids = delete(pool, ids, filter).await?;
         }
@@ -113,19 +134,37 @@ pub async fn cancel<DB: Store>(
     }
 }
 
+/// Selects a page of the timers that fire once, or of those that repeat.
+macro_rules! select_kind {
+    ($indexed:literal, $kind:literal, $due:literal, $repeating:literal) => {
+        concat!(
+            "SELECT * FROM (
+             SELECT id, name, consumer, destination, topic, event_id, ", $due, " AS fires_ms, ", $due, " - {unix_ms} AS remaining_ms,
+                    coalesce(length(payload), 0)::int8 AS payload_bytes, ", $repeating, ",
+                    declared_until >= {unix_ms} AS is_declared,
+                    (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
+             FROM handstamp.timers t WHERE ", $indexed, " AND ", $kind, "
+              AND ($3::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = $3))
+              AND ($4::text IS NULL OR (topic = $4 AND consumer = 0))
+              AND ", $due, " <= {unix_ms} + $5 AND (", $due, ", id) > ($6, $7)
+             ORDER BY ", $due, ", id LIMIT $8) AS page"
+        )
+    };
+}
+
 /// SQLite uses no index for an optional condition, so each index has its own statement.
 macro_rules! select_where {
     ($indexed:literal) => {
         concat!(
-            "SELECT id, name, consumer, destination, topic, event_id, due_ms, due_ms - {unix_ms} AS remaining_ms,
-                    coalesce(length(payload), 0)::int8 AS payload_bytes,
-                    (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
-             FROM handstamp.timers t WHERE ",
-            $indexed,
-            " AND ($3::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = $3))
-              AND ($4::text IS NULL OR (topic = $4 AND consumer = 0))
-              AND due_ms <= {unix_ms} + $5 AND (due_ms, id) > ($6, $7)
-             ORDER BY due_ms, id LIMIT $8"
+            select_kind!(
+                $indexed,
+                "due_ms < {repeats}",
+                "due_ms",
+                "NULL::text AS schedule, 0::int8 AS missed"
+            ),
+            " UNION ALL ",
+            select_kind!($indexed, "due_ms = {repeats}", "next_ms", "schedule, missed"),
+            " ORDER BY fires_ms, id LIMIT $8"
         )
     };
 }

@@ -20,7 +20,9 @@ pub async fn backdate<DB: Store>(
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     sql("
-        UPDATE handstamp.timers SET due_ms = {greatest due_ms - $1, 0}
+        UPDATE handstamp.timers
+        SET due_ms = CASE WHEN due_ms = {repeats} THEN due_ms ELSE {greatest due_ms - $1, 0} END,
+            next_ms = {greatest next_ms - $1, 0}, ahead_ms = ahead_ms + {least $1, next_ms}
         WHERE $2 OR consumer = $3 OR (consumer = 0 AND publisher = $3)")
     // Rounded as a timer's delay is, so that an equal duration always reaches it.
     .bind(DueTime::after(duration).delay_ms)

@@ -13,8 +13,8 @@ use handstamp_core::message::Headers;
 use handstamp_core::record::NewEvent;
 
 /// The limits of one transaction. A handler that cancels one of its timers waits for it.
-const MAX_TIMERS: i64 = 200;
-const MAX_BYTES: i64 = 4 << 20;
+pub(super) const MAX_TIMERS: i64 = 200;
+pub(super) const MAX_BYTES: i64 = 4 << 20;
 /// Ends a search that keeps meeting the batches of other processes.
 const MAX_HELD_BACK: usize = 2_000;
 const STEP: &str = "firing timers";

@@ -4,7 +4,9 @@
 
 pub mod admin;
 mod backdate;
+pub mod declarations;
 mod fire;
+pub mod schedules;
 mod write;
 
 pub use backdate::backdate;

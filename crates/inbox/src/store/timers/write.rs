@@ -2,67 +2,144 @@
 
 use std::time::Duration;
 
+use sha2::{Digest as _, Sha256};
 use sqlx::Pool;
 use uuid::Uuid;
 
 use crate::failure::Failure;
-use crate::follow_up::{DueTime, Recipient, TimerName};
+use crate::follow_up::{Due, DueTime, Recipient, TimerName, Timing};
 use crate::store::dead_letters::{self, DeadLetter};
 use crate::store::outgoing::EventOrigin;
-use crate::store::sql::{Session, Syntax, Timed as _, Value, sql};
+use crate::store::sql::{REPEATS, Session, Syntax, Timed as _, Value, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::{Store, id_sequences, outgoing, transitions};
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
 
-/// Sets a timer, which replaces one with the same recipient and name.
+/// A timer to write.
+pub(super) struct NewTimer<'a> {
+    pub(super) origin: EventOrigin<'a>,
+    pub(super) recipient: &'a Recipient,
+    pub(super) event: NewEvent,
+    pub(super) timing: &'a Timing,
+    /// For the schedule of an attribute, how long no other may replace it.
+    pub(super) declared_for: Option<Duration>,
+}
+
+/// Sets a timer, which replaces one with the same recipient and name. Returns the id of its next job or event.
 pub(crate) async fn set(
     session: &mut dyn Session,
     origin: EventOrigin<'_>,
     recipient: &Recipient,
-    event: &NewEvent,
-    due: DueTime,
-    name: Option<&str>,
-) -> sqlx::Result<()> {
-    const INSERT: &str = "
-        INSERT INTO handstamp.timers
-            (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster, turn)
-        SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13, $14
-        FROM (SELECT id FROM handstamp.consumers WHERE name = $2 UNION ALL SELECT 0 WHERE $2 IS NULL) AS recipient
-        WHERE true
-        ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE
-        SET id = excluded.id, due_ms = excluded.due_ms, publisher = excluded.publisher, event_id = excluded.event_id,
-            message_key = excluded.message_key, payload = excluded.payload, headers = excluded.headers,
-            cluster = excluded.cluster, turn = excluded.turn
-        RETURNING ''";
-    let [consumer, destination, topic] = columns(recipient);
-    let id = Uuid::now_v7().to_string();
-    let values = [
-        Value::Text(name),
-        consumer,
-        destination,
-        topic,
-        id.as_str().into(),
-        Value::Integer(due.delay_ms),
-        Value::Integer(due.unix_ms),
-        Value::Integer(origin.consumer.0.into()),
-        event.event_id.as_str().into(),
-        Value::Bytes(event.key.as_deref()),
-        Value::Bytes(event.payload.as_deref()),
-        event.headers.as_encoded().into(),
-        Value::Text(origin.cluster),
-        Value::Integer(turn(event.key.as_deref()).into()),
-    ];
-    // The consumer may be registered between the two statements.
-    for _ in 0..2 {
-        if session.has_rows(INSERT, &values).await? {
-            return Ok(());
+    event: NewEvent,
+    timing: &Timing,
+) -> sqlx::Result<String> {
+    NewTimer { origin, recipient, event, timing, declared_for: None }.write(session).await
+}
+
+/// Selects the old value if a repeating timer `t` keeps its next period: its schedule is the same, or that period is due.
+macro_rules! if_period_stays {
+    ($column:literal) => {
+        concat!(
+            $column,
+            " = CASE WHEN t.due_ms = {repeats} AND excluded.due_ms = {repeats}
+                          AND (t.schedule = excluded.schedule OR t.next_ms <= {unix_ms})
+                     THEN t.",
+            $column,
+            " ELSE excluded.",
+            $column,
+            " END, "
+        )
+    };
+}
+
+const UPSERT: &str = concat!(
+    "INSERT INTO handstamp.timers AS t
+         (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster, turn,
+          schedule, next_ms, declared_until)
+     SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17
+     FROM (SELECT id FROM handstamp.consumers WHERE name = $2 UNION ALL SELECT 0 WHERE $2 IS NULL) AS recipient
+     WHERE true
+     ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE SET ",
+    if_period_stays!("id"),
+    if_period_stays!("event_id"),
+    if_period_stays!("next_ms"),
+    if_period_stays!("ahead_ms"),
+    if_period_stays!("missed"),
+    "due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,
+     payload = excluded.payload, headers = excluded.headers, cluster = excluded.cluster, turn = excluded.turn,
+     schedule = excluded.schedule, declared_until = excluded.declared_until
+     WHERE $18 = 0 AND (t.declared_until < {unix_ms} OR t.schedule = excluded.schedule)
+     RETURNING event_id"
+);
+const FIND: &str = "
+    SELECT event_id FROM handstamp.timers WHERE name = $1 AND destination = $3 AND topic = $4
+      AND consumer = CASE WHEN $2 IS NULL THEN 0 ELSE (SELECT id FROM handstamp.consumers WHERE name = $2) END";
+
+impl NewTimer<'_> {
+    pub(super) async fn write(self, session: &mut dyn Session) -> sqlx::Result<String> {
+        let Self { origin, recipient, mut event, timing, declared_for } = self;
+        let name = timing.name.as_deref();
+        let (mut schedule, mut next_ms, mut declared_until) = (None, 0, 0);
+        let (due, turn) = match &timing.due {
+            Due::Once(due) => (*due, turn(event.key.as_deref())),
+            Due::Repeats(repeats) => {
+                let calendar = repeats.calendar().map_err(|error| sqlx::Error::Encode(error.into()))?;
+                let now = now(session).await?;
+                (schedule, next_ms) = (Some(repeats.encode()), calendar.after(now));
+                declared_until = declared_for.map_or(0, |lease| now + DueTime::after(lease).delay_ms);
+                event.event_id = period_id(name.unwrap_or_default(), next_ms);
+                // It takes no turn among the other timers.
+                (DueTime { delay_ms: 0, unix_ms: REPEATS }, -1)
+            }
+        };
+        let [consumer, destination, topic] = columns(recipient);
+        let id = Uuid::now_v7().to_string();
+        let values = [
+            Value::Text(name),
+            consumer,
+            destination,
+            topic,
+            id.as_str().into(),
+            Value::Integer(due.delay_ms),
+            Value::Integer(due.unix_ms),
+            Value::Integer(origin.consumer.0.into()),
+            event.event_id.as_str().into(),
+            Value::Bytes(event.key.as_deref()),
+            Value::Bytes(event.payload.as_deref()),
+            event.headers.as_encoded().into(),
+            Value::Text(origin.cluster),
+            Value::Integer(turn.into()),
+            Value::Text(schedule.as_deref()),
+            Value::Integer(next_ms),
+            Value::Integer(declared_until),
+            Value::Integer(timing.if_absent.into()),
+        ];
+        // The consumer may be registered between the statements.
+        for _ in 0..2 {
+            for (statement, values) in [(UPSERT, &values[..]), (FIND, &values[..4])] {
+                if let Some(event_id) = session.fetch(statement, values).await?.pop() {
+                    return Ok(event_id);
+                }
+            }
+            if let Recipient::Consumer(consumer) = recipient {
+                outgoing::require_consumer(session, consumer).await?;
+            }
         }
-        if let Recipient::Consumer(consumer) = recipient {
-            outgoing::require_consumer(session, consumer).await?;
-        }
+        Err(id_sequences::unwritten("timers"))
     }
-    Err(id_sequences::unwritten("timers"))
+}
+
+/// Reads the database's clock. That reads no table, so SQLite allows a write afterwards.
+async fn now(session: &mut dyn Session) -> sqlx::Result<i64> {
+    let now = session.fetch("SELECT CAST({unix_ms} AS TEXT)", &[]).await?.concat();
+    now.parse().map_err(|error| sqlx::Error::Decode(Box::new(error)))
+}
+
+/// Returns the id of a period's job: a version 7 UUID with its due time. A timer that is set again cannot repeat it.
+pub(super) fn period_id(name: &str, due_ms: i64) -> String {
+    let hash = Sha256::digest(name).first_chunk().copied().unwrap_or_default();
+    uuid::Builder::from_unix_timestamp_millis(due_ms.unsigned_abs(), &hash).into_uuid().to_string()
 }
 
 /// Returns whether the timer was still waiting.

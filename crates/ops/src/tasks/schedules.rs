@@ -1,0 +1,121 @@
+//! Declares and fires the schedules of this worker's consumers.
+//!
+//! No other worker fires them, so the periods of a consumer that is down are missed, and do not pile up as jobs.
+
+use std::time::{Duration, Instant};
+
+use metrics::{Counter, Label};
+use sqlx::Pool;
+use tracing::warn;
+
+use super::poller::{KnownWork, WorkKind};
+use super::timers::PAUSE;
+use super::{ConsumerScope, MaintenanceTask};
+use crate::limiter::Limiter;
+use crate::names;
+use handstamp_core::error::BoxError;
+use handstamp_core::escape::Escaped;
+use handstamp_flow::poll::DueCursor;
+use handstamp_inbox::failure::Failure;
+use handstamp_inbox::store::Store;
+use handstamp_inbox::store::timers::declarations::{self, Declaration};
+use handstamp_inbox::store::timers::schedules::{self, Unreadable};
+
+pub struct ScheduleTask<DB: Store> {
+    pool: Pool<DB>,
+    known: KnownWork,
+    /// The longest time between two declarations.
+    interval: Duration,
+    declarations: Vec<Declaration>,
+    consumers: Vec<ConsumerSchedules>,
+    clock_origin: Instant,
+    fired: Counter,
+}
+
+struct ConsumerSchedules {
+    cursor: DueCursor,
+    unreadable: Unreadable,
+    missed: Counter,
+    log: Limiter,
+}
+
+impl<DB: Store> ScheduleTask<DB> {
+    pub fn new(pool: &Pool<DB>, known: &KnownWork, scopes: &[ConsumerScope], interval: Duration) -> Self {
+        let consumer = |scope: &ConsumerScope| ConsumerSchedules {
+            cursor: DueCursor::default(),
+            unreadable: Unreadable::new(),
+            missed: names::PERIODS_MISSED.counter(&[Label::new("consumer", scope.name)]),
+            log: Limiter::default(),
+        };
+        let declaration = |scope: &ConsumerScope| Declaration {
+            id: scope.id,
+            name: scope.name,
+            schedule: scope.options.schedule,
+        };
+        Self {
+            pool: pool.clone(),
+            known: known.clone(),
+            interval,
+            declarations: scopes.iter().map(declaration).collect(),
+            consumers: scopes.iter().map(consumer).collect(),
+            clock_origin: Instant::now(),
+            fired: names::TIMERS_FIRED.counter(&[]),
+        }
+    }
+
+    /// Fires a batch for one consumer. Returns whether more may be due.
+    async fn fire(&mut self, index: usize) -> Result<bool, Failure> {
+        let Declaration { id, name: consumer, .. } = self.declarations[index];
+        let ConsumerSchedules { cursor, unreadable, missed, log } = &mut self.consumers[index];
+        let started = self.clock_origin.elapsed().into();
+        let from = cursor.start(started);
+        let fired = schedules::fire(&self.pool, id, from, unreadable).await?;
+        if from == 0 {
+            cursor.rest(started, self.known.recent().rest);
+        }
+        fired.oldest.inspect(|oldest| cursor.reached(*oldest));
+        self.fired.increment(fired.jobs as u64);
+        missed.increment(fired.missed);
+        if fired.missed > 0
+            && let Some(repeats) = log.should_log("missed", Instant::now())
+        {
+            warn!(
+                consumer,
+                missed = fired.missed,
+                repeats,
+                "a schedule has missed periods; only its latest runs"
+            );
+        }
+        if let Some(error) = unreadable.values().next()
+            && log.should_log("unreadable", Instant::now()).is_some()
+        {
+            warn!(consumer, "this worker cannot fire a repeating timer: {}", Escaped(error));
+        }
+        Ok(fired.has_more)
+    }
+}
+
+impl<DB: Store> MaintenanceTask for ScheduleTask<DB> {
+    const ACTIVITY: &'static str = "firing schedules";
+
+    async fn pass(&mut self) -> Result<Duration, BoxError> {
+        // This comes first, so that a schedule that was removed during downtime does not fire.
+        declarations::declare(&self.pool, &self.declarations, self.interval).await?;
+        let mut has_more = false;
+        for index in 0..self.declarations.len() {
+            if self.known.has(WorkKind::Schedules, Some(self.declarations[index].name)) {
+                has_more |= self.fire(index).await?;
+            }
+        }
+        Ok(if has_more && DB::WRITERS > 1 { Duration::ZERO } else { PAUSE })
+    }
+
+    async fn wait(&mut self, delay: Duration) {
+        tokio::time::sleep(delay).await;
+        let declares = self.declarations.iter().any(|own| own.schedule.is_some());
+        tokio::select! {
+            () = self.known.until(WorkKind::Schedules, None) => {}
+            () = tokio::time::sleep(self.interval), if declares => {}
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Decides which period of a schedule runs, and which is next.
+
+use crate::{InvalidSchedule, Rule};
+
+const MIN_INTERVAL: i64 = 1_000;
+const MAX_INTERVAL: i64 = 3_653 * 86_400_000;
+
+/// A valid schedule, ready for searches.
+#[derive(Debug)]
+pub struct Calendar(Periods);
+
+#[derive(Debug)]
+enum Periods {
+    Every(i64),
+    #[cfg(feature = "cron")]
+    Cron(Box<crate::cron::ZonedCron>),
+}
+
+/// What a due schedule does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Firing {
+    /// The latest period whose time has come, which runs.
+    pub due: i64,
+    /// How many earlier ones do not.
+    pub missed: i64,
+    pub next: i64,
+}
+
+impl Calendar {
+    pub(crate) fn of(rule: &Rule) -> Result<Self, InvalidSchedule> {
+        match *rule {
+            Rule::Every { milliseconds: interval @ MIN_INTERVAL..=MAX_INTERVAL } => {
+                Ok(Self(Periods::Every(interval)))
+            }
+            Rule::Every { .. } => {
+                Err(InvalidSchedule("a schedule's interval must be between 1 second and 10 years".to_owned()))
+            }
+            #[cfg(feature = "cron")]
+            Rule::Cron { ref expression, ref zone } => {
+                Ok(Self(Periods::Cron(crate::cron::ZonedCron::new(expression, zone)?.into())))
+            }
+            #[cfg(not(feature = "cron"))]
+            Rule::Cron { .. } => {
+                Err(InvalidSchedule("a cron schedule needs handstamp's feature `cron`".to_owned()))
+            }
+        }
+    }
+
+    /// Returns the first period of a schedule that is set at this time.
+    #[must_use]
+    pub fn after(&self, time: i64) -> i64 {
+        match &self.0 {
+            Periods::Every(interval) => time + interval,
+            #[cfg(feature = "cron")]
+            Periods::Cron(cron) => cron.after(time),
+        }
+    }
+
+    /// Fires a schedule whose period at `due` has not run by `now`.
+    #[must_use]
+    pub fn fire(&self, due: i64, now: i64) -> Firing {
+        let (due, missed) = match &self.0 {
+            Periods::Every(interval) => {
+                let missed = (now - due).max(0) / interval;
+                (due + missed * interval, missed)
+            }
+            #[cfg(feature = "cron")]
+            Periods::Cron(cron) => cron.latest(due, now),
+        };
+        Firing { due, missed, next: self.after(due) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::Schedule;
+
+    #[test]
+    fn an_interval_keeps_its_phase_and_runs_only_its_latest_period() {
+        let calendar = Schedule::every(Duration::from_secs(10)).calendar().unwrap();
+        for (now, due, missed) in
+            [(3_000, 3_000, 0), (12_999, 3_000, 0), (13_000, 13_000, 1), (47_000, 43_000, 4)]
+        {
+            assert_eq!(calendar.fire(3_000, now), Firing { due, missed, next: due + 10_000 });
+        }
+    }
+
+    #[test]
+    fn an_interval_must_be_usable() {
+        for interval in [Duration::ZERO, Duration::from_millis(999), Duration::MAX] {
+            assert!(Schedule::every(interval).calendar().is_err());
+        }
+    }
+
+    #[test]
+    fn stored_schedules_stay_readable() {
+        for text in ["every 60000", "cron Europe/Berlin 0 2 * * MON-FRI"] {
+            assert_eq!(Schedule::decode(text).unwrap().encode(), text);
+        }
+        assert!(Schedule::decode("solar dawn").is_err());
+    }
+}
