@@ -16,6 +16,15 @@ enum Periods {
     Cron(Box<crate::cron::ZonedCron>),
 }
 
+/// The time of a period.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Occurrence {
+    pub at: i64,
+    /// For a fixed time of day, the same on its zone's clock, and otherwise 0. A program with newer zone rules may put that
+    /// time at another instant, and must not run it again.
+    pub local: i64,
+}
+
 /// What a due schedule does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Firing {
@@ -23,7 +32,7 @@ pub struct Firing {
     pub due: i64,
     /// How many earlier ones do not.
     pub missed: i64,
-    pub next: i64,
+    pub next: Occurrence,
 }
 
 impl Calendar {
@@ -48,26 +57,30 @@ impl Calendar {
 
     /// Returns the first period of a schedule that is set at this time.
     #[must_use]
-    pub fn after(&self, time: i64) -> i64 {
+    pub fn after(&self, time: i64) -> Occurrence {
+        self.following(Occurrence { at: time, local: 0 })
+    }
+
+    fn following(&self, last: Occurrence) -> Occurrence {
         match &self.0 {
-            Periods::Every(interval) => time + interval,
+            Periods::Every(interval) => Occurrence { at: last.at + interval, local: 0 },
             #[cfg(feature = "cron")]
-            Periods::Cron(cron) => cron.after(time),
+            Periods::Cron(cron) => cron.following(last),
         }
     }
 
     /// Fires a schedule whose period at `due` has not run by `now`.
     #[must_use]
-    pub fn fire(&self, due: i64, now: i64) -> Firing {
+    pub fn fire(&self, due: Occurrence, now: i64) -> Firing {
         let (due, missed) = match &self.0 {
             Periods::Every(interval) => {
-                let missed = (now - due).max(0) / interval;
-                (due + missed * interval, missed)
+                let missed = (now - due.at).max(0) / interval;
+                (Occurrence { at: due.at + missed * interval, local: 0 }, missed)
             }
             #[cfg(feature = "cron")]
             Periods::Cron(cron) => cron.latest(due, now),
         };
-        Firing { due, missed, next: self.after(due) }
+        Firing { due: due.at, missed, next: self.following(due) }
     }
 }
 
@@ -84,7 +97,10 @@ mod tests {
         for (now, due, missed) in
             [(3_000, 3_000, 0), (12_999, 3_000, 0), (13_000, 13_000, 1), (47_000, 43_000, 4)]
         {
-            assert_eq!(calendar.fire(3_000, now), Firing { due, missed, next: due + 10_000 });
+            assert_eq!(
+                calendar.fire(calendar.after(-7_000), now),
+                Firing { due, missed, next: Occurrence { at: due + 10_000, local: 0 } }
+            );
         }
     }
 

@@ -1,16 +1,16 @@
 //! Follows a cron expression in a time zone.
 
-use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use croner::{Cron, JobType};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
 
-use crate::InvalidSchedule;
+use crate::{InvalidSchedule, Occurrence};
 
 /// The most missed periods that are counted, because each takes a search.
 const MAX_MISSED: i64 = 1_000;
 /// Stands for a period that never comes. It is in the year 5000, where searches end.
-const NEVER: i64 = 95_617_584_000_000;
+const NEVER: Occurrence = Occurrence { at: 95_617_584_000_000, local: 0 };
 
 #[derive(Debug)]
 pub(crate) struct ZonedCron {
@@ -38,24 +38,38 @@ impl ZonedCron {
             },
         )?;
         let this = Self { cron, zone };
-        if this.after(0) == NEVER { Err(invalid("matches no date".to_owned())) } else { Ok(this) }
+        let first = this.following(Occurrence::default());
+        if first == NEVER { Err(invalid("matches no date".to_owned())) } else { Ok(this) }
     }
 
-    pub(crate) fn after(&self, time: i64) -> i64 {
-        let next = self.zoned(time).and_then(|time| self.cron.find_next_occurrence(&time, false).ok());
-        next.map_or(NEVER, |next| next.timestamp().as_millisecond())
+    pub(crate) fn following(&self, last: Occurrence) -> Occurrence {
+        let mut next = last;
+        loop {
+            let found =
+                self.zoned(next.at).and_then(|time| self.cron.find_next_occurrence(&time, false).ok());
+            next = found.map_or(NEVER, |found| self.occurrence(&found));
+            if next.local == 0 || next.local > last.local {
+                return next;
+            }
+        }
     }
 
     /// Returns the last period from `due` to `now`, and how many precede it.
-    pub(crate) fn latest(&self, mut due: i64, now: i64) -> (i64, i64) {
+    pub(crate) fn latest(&self, mut due: Occurrence, now: i64) -> (Occurrence, i64) {
         for missed in 0..MAX_MISSED {
-            match self.after(due) {
-                next if next <= now => due = next,
+            match self.following(due) {
+                next if next.at <= now => due = next,
                 _ => return (due, missed),
             }
         }
         let last = self.zoned(now).and_then(|now| self.cron.find_previous_occurrence(&now, true).ok());
-        (last.map_or(due, |last| last.timestamp().as_millisecond().max(due)), MAX_MISSED)
+        (last.map(|last| self.occurrence(&last)).filter(|last| last.at > due.at).unwrap_or(due), MAX_MISSED)
+    }
+
+    fn occurrence(&self, time: &ZonedDateTime) -> Occurrence {
+        let at = time.timestamp().as_millisecond();
+        let is_fixed = self.cron.determine_job_type() == JobType::FixedTime;
+        Occurrence { at, local: if is_fixed { at + 1_000 * i64::from(time.offset().seconds()) } else { 0 } }
     }
 
     fn zoned(&self, time: i64) -> Option<ZonedDateTime> {
@@ -66,7 +80,7 @@ impl ZonedCron {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Firing, Schedule};
+    use crate::Schedule;
 
     fn at(time: &str) -> i64 {
         format!("{time}:00Z").parse::<Timestamp>().unwrap().as_millisecond()
@@ -77,7 +91,7 @@ mod tests {
         let calendar = Schedule::cron(expression, zone).unwrap().calendar().unwrap();
         let mut due = calendar.after(at(start));
         for time in expected {
-            let firing = calendar.fire(due, due + 1_500);
+            let firing = calendar.fire(due, due.at + 1_500);
             assert_eq!((firing.due, firing.missed), (at(time), 0), "{expression}: {time}");
             due = firing.next;
         }
@@ -125,14 +139,23 @@ mod tests {
 
     #[test]
     fn only_the_latest_missed_period_runs() {
-        let fire = |expression, due, now| {
-            Schedule::cron(expression, "UTC").unwrap().calendar().unwrap().fire(at(due), at(now))
-        };
-        let nightly = Firing { due: at("2027-01-04T02:00"), missed: 3, next: at("2027-01-05T02:00") };
-        assert_eq!(fire("0 2 * * *", "2027-01-01T02:00", "2027-01-04T09:00"), nightly);
-        let frequent =
-            Firing { due: at("2028-01-01T00:05"), missed: MAX_MISSED, next: at("2028-01-01T00:10") };
-        assert_eq!(fire("*/5 * * * *", "2027-01-01T00:00", "2028-01-01T00:07"), frequent);
+        for (expression, now, due, missed, next) in [
+            ("0 2 * * *", "2027-01-04T09:00", "2027-01-04T02:00", 3, "2027-01-05T02:00"),
+            ("*/5 * * * *", "2028-01-01T00:07", "2028-01-01T00:05", MAX_MISSED, "2028-01-01T00:10"),
+        ] {
+            let calendar = Schedule::cron(expression, "UTC").unwrap().calendar().unwrap();
+            let firing = calendar.fire(calendar.after(at("2027-01-01T00:00")), at(now));
+            assert_eq!((firing.due, firing.missed, firing.next.at), (at(due), missed, at(next)));
+        }
+    }
+
+    #[test]
+    fn new_zone_rules_do_not_repeat_a_period() {
+        // Almaty moved from UTC+6 to UTC+5.
+        let [old, new] = ["Etc/GMT-6", "Asia/Almaty"]
+            .map(|zone| Schedule::cron("0 9 1 * *", zone).unwrap().calendar().unwrap());
+        let due = old.after(at("2024-03-15T00:00"));
+        assert_eq!(new.fire(due, due.at).next.at, at("2024-05-01T04:00"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ mod cron;
 use std::fmt;
 use std::time::Duration;
 
-pub use calendar::{Calendar, Firing};
+pub use calendar::{Calendar, Firing, Occurrence};
 
 /// The times at which a repeating timer fires.
 #[derive(Clone, Debug, PartialEq, Eq)]

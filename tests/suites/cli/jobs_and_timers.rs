@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use handstamp::{BoxError, Inbox, Job, Message, Outbox, Record, Timer, apply, idempotent, reject};
+use handstamp::{BoxError, Inbox, Job, Message, Outbox, Record, Schedule, Timer, apply, idempotent, reject};
 use serde_json::json;
 
 use crate::both_databases::{Fixture, on_both};
@@ -31,6 +31,27 @@ on_both! {
         }
         transaction.commit().await?;
         Ok(fixture)
+    }
+
+    #[tokio::test]
+    async fn schedules_are_listed_among_timers_and_only_declared_ones_stay() {
+        let fixture = populated().await.unwrap();
+        let (cli, outbox) = (&fixture.cli, Outbox::without_relay());
+        for (name, minutes) in [("digest", 90), ("declared", 180)] {
+            let timer = Timer::repeating(name, Schedule::every(Duration::from_mins(minutes)), Job::untyped("charges", &0));
+            outbox.schedule(&mut *fixture.pool.acquire().await.unwrap(), timer).await.unwrap();
+        }
+        fixture.execute("UPDATE handstamp.timers SET name = '', declared_until = next_ms, missed = 3 WHERE name = 'declared'").await;
+        let all = cli.json(["timers", "list", "--json"]).await;
+        let schedules = all.as_array().unwrap().iter().map(|timer| timer["schedule"].as_str());
+        assert!(schedules.eq([None, Some("every 90 minutes"), None, Some("every 3 hours")]), "{all}");
+        assert!(cli.run(["timers", "list"]).await.done().contains("; 3 missed"));
+
+        fixture.execute("UPDATE handstamp.timers SET next_ms = 1 WHERE name = 'digest'").await;
+        assert!(cli.run(["doctor"]).await.stdout.contains("a schedule of `charges` is overdue"));
+        assert_eq!(cli.json(["timers", "cancel", "--overdue", "--yes", "--json"]).await["count"], 0);
+        let cancelled = cli.json(["timers", "cancel", "--consumer=charges", "--yes", "--json"]).await;
+        assert_eq!([&cancelled["count"], &cancelled["declared"]], [2, 1]);
     }
 
     #[tokio::test]

@@ -2,10 +2,12 @@
 ALTER TABLE handstamp.timers
     ADD COLUMN schedule text,
     ADD COLUMN next_ms int8 NOT NULL DEFAULT 0,
+    ADD COLUMN local_ms int8 NOT NULL DEFAULT 0,
     ADD COLUMN ahead_ms int8 NOT NULL DEFAULT 0,
     ADD COLUMN missed int8 NOT NULL DEFAULT 0,
     ADD COLUMN declared_until int8 NOT NULL DEFAULT 0;
 COMMENT ON COLUMN handstamp.timers.next_ms IS 'When a repeating timer is next due, in Unix milliseconds.';
+COMMENT ON COLUMN handstamp.timers.local_ms IS 'For a fixed time of day, that period on its zone''s clock.';
 COMMENT ON COLUMN handstamp.timers.ahead_ms IS 'How far a test has moved its schedule''s clock ahead of the database''s.';
 COMMENT ON COLUMN handstamp.timers.missed IS 'How many of its periods have not run, because a later one was due too.';
 COMMENT ON COLUMN handstamp.timers.declared_until IS 'For the schedule of an attribute, whose name is empty: until when no other replaces it.';

@@ -2,6 +2,8 @@
 ALTER TABLE handstamp_timers ADD COLUMN schedule TEXT;
 -- When a repeating timer is next due, in Unix milliseconds.
 ALTER TABLE handstamp_timers ADD COLUMN next_ms INTEGER NOT NULL DEFAULT 0;
+-- For a fixed time of day, that period on its zone's clock.
+ALTER TABLE handstamp_timers ADD COLUMN local_ms INTEGER NOT NULL DEFAULT 0;
 -- How far a test has moved its schedule's clock ahead of the database's.
 ALTER TABLE handstamp_timers ADD COLUMN ahead_ms INTEGER NOT NULL DEFAULT 0;
 -- How many of its periods have not run, because a later one was due too.

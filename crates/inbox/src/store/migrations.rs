@@ -58,6 +58,7 @@ macro_rules! include_migrations {
             "0038_turns"
             "0039_rate_limits"
             "0040_schedules"
+            "0041_lookups"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -87,16 +87,28 @@ impl NewJobs {
     }
 }
 
-async fn insert_one(session: &mut dyn Session, consumer: &str, job: &NewJob) -> sqlx::Result<()> {
-    const FIND_OPEN: &str = r#"
-        SELECT '' FROM handstamp.dead_letters
-        WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
-          AND "offset" IS NULL AND closed_at IS NULL"#;
+/// Returns whether each of these digests has an open row. On SQLite, there is only one.
+pub(super) async fn are_open(
+    session: &mut dyn Session,
+    consumer: &str,
+    digests: &[u8],
+) -> sqlx::Result<bool> {
+    let find = match session.syntax() {
+        Syntax::Postgres => "SELECT * FROM handstamp.find_open($1, $2, $3)",
+        Syntax::Sqlite => {
+            r#"SELECT '' FROM handstamp.dead_letters
+               WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
+                 AND "offset" IS NULL AND closed_at IS NULL"#
+        }
+    };
+    session.has_rows(find, &[consumer.into(), DIRECT_SOURCE.into(), digests.into()]).await
+}
 
+async fn insert_one(session: &mut dyn Session, consumer: &str, job: &NewJob) -> sqlx::Result<()> {
     let identity = [consumer.into(), DIRECT_SOURCE.into(), job.digest[..].into()];
     for _ in 0..ATTEMPTS {
         if transitions::insert_job(session, consumer, job).await?
-            || session.has_rows(FIND_OPEN, &identity).await?
+            || are_open(session, consumer, &job.digest).await?
         {
             return Ok(());
         }

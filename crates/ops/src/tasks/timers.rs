@@ -19,6 +19,7 @@ use handstamp_inbox::store::timers::{self, DueTimers};
 
 /// Lets the next timers gather. It is also SQLite's longest sleep between a waiting writer's attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
+const SCHEDULE_CHECK: Duration = Duration::from_mins(1);
 
 pub struct TimerTask<DB: Store> {
     pool: Pool<DB>,
@@ -27,6 +28,8 @@ pub struct TimerTask<DB: Store> {
     clock_origin: Instant,
     /// Whether the last full scan found no due timer.
     is_idle: bool,
+    /// When the schedules were last checked, and their delay then.
+    schedules: (Instant, u64),
     fired: Counter,
     overdue: Gauge,
     health: Health,
@@ -41,11 +44,23 @@ impl<DB: Store> TimerTask<DB> {
             cursor: DueCursor::default(),
             clock_origin: Instant::now(),
             is_idle: false,
+            // This worker is about to fire those that were missed while it was down.
+            schedules: (Instant::now(), 0),
             fired: names::TIMERS_FIRED.counter(&[]),
             overdue: names::TIMERS_OVERDUE.gauge(&[]),
             health: health.clone(),
             log: Limiter::default(),
         }
+    }
+
+    /// Returns how long a schedule has been overdue. No worker that could fire it may be running to say so.
+    async fn schedule_delay(&mut self) -> Result<u64, BoxError> {
+        if self.schedules.0.elapsed() >= SCHEDULE_CHECK {
+            let overdue = timers::schedules::overdue(&self.pool).await?;
+            let longest = overdue.iter().map(|(_, delay_ms)| delay_ms.unsigned_abs()).max();
+            self.schedules = (Instant::now(), longest.unwrap_or(0));
+        }
+        Ok(self.schedules.1)
     }
 
     fn report_delay(&mut self, delay_ms: u64) {
@@ -69,7 +84,8 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
         if from == 0 {
             self.cursor.rest(started, self.known.recent().rest);
             self.is_idle = oldest.is_none();
-            self.report_delay(now.abs_diff(oldest.unwrap_or(now)));
+            let schedules = self.schedule_delay().await?;
+            self.report_delay(now.abs_diff(oldest.unwrap_or(now)).max(schedules));
         }
         let fired = match oldest {
             Some(oldest) => timers::fire(&self.pool, oldest).await?,
@@ -86,7 +102,8 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
     async fn wait(&mut self, delay: Duration) {
         tokio::time::sleep(delay).await;
         if self.is_idle {
-            self.known.until(WorkKind::Timers, None).await;
+            let _overdue =
+                tokio::time::timeout(SCHEDULE_CHECK, self.known.until(WorkKind::Timers, None)).await;
         }
     }
 }

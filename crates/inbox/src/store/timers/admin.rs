@@ -105,20 +105,23 @@ pub async fn list<DB: Store>(
     page(pool, filter, None, limit).await
 }
 
-/// Cancels the matching timers in audited batches, which stay cancelled if a later one fails. It skips a timer that fires
-/// or is replaced meanwhile.
+/// Cancels the matching timers in audited batches, which stay cancelled if a later one fails. It skips a timer that has
+/// been fired for the last time or replaced meanwhile.
 pub async fn cancel<DB: Store>(
     pool: &Pool<DB>,
     filter: &TimerFilter,
     is_preview: bool,
 ) -> Result<Cancellation, Failure> {
+    // A schedule is overdue whenever its consumer is paused or down, which is no reason to end it.
+    let ends_schedules = !filter.ids.is_empty() || filter.name.is_some() || filter.consumer.is_some();
     let mut done = Cancellation::default();
     let mut batch = Vec::new();
     loop {
         batch = page(pool, filter, batch.last(), BATCH_SIZE).await?;
-        let mut ids: Vec<_> =
-            batch.iter().filter(|timer| !timer.is_declared).map(|timer| timer.id.clone()).collect();
-        done.declared += batch.len() - ids.len();
+        let cancelled =
+            batch.iter().filter(|timer| !timer.is_declared && (ends_schedules || timer.schedule.is_none()));
+        let mut ids: Vec<_> = cancelled.map(|timer| timer.id.clone()).collect();
+        done.declared += batch.iter().filter(|timer| timer.is_declared).count();
         if !is_preview && !ids.is_empty() {
             ids = delete(pool, ids, filter).await?;
         }

@@ -47,7 +47,10 @@ pub async fn declare<DB: Store>(
         match DeclarationStep::of(own.schedule, stored, interval.into()) {
             DeclarationStep::Keep => {}
             DeclarationStep::Set { schedule, lease } => set(pool, own, schedule, lease.into()).await?,
-            DeclarationStep::Remove => remove(pool, own.id).await?,
+            DeclarationStep::Remove => {
+                remove(pool, own.id).await?;
+                tracing::info!(consumer = own.name, "removed a schedule that no running worker declares");
+            }
         }
     }
     Ok(())

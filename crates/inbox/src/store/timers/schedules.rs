@@ -16,7 +16,7 @@ use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
 use crate::store::{Dialect, Store};
 use handstamp_core::message::{Headers, Message, Period};
 use handstamp_core::record::NewEvent;
-use handstamp_schedule::Firing;
+use handstamp_schedule::{Firing, Occurrence};
 
 const STEP: &str = "firing schedules";
 /// The request that set a timer is not the parent of every later run.
@@ -56,7 +56,7 @@ async fn fire_on<DB: Store>(
 ) -> sqlx::Result<Fired> {
     DB::prepare_search(connection).await?;
     let due: Vec<DueTimer> = sql("
-        SELECT t.id, t.name, t.schedule, t.next_ms, t.ahead_ms, {unix_ms} AS now_ms,
+        SELECT t.id, t.name, t.schedule, t.next_ms, t.local_ms, t.ahead_ms, {unix_ms} AS now_ms,
                coalesce(length(t.payload), 0)::int8 + length(t.headers) AS bytes
         FROM handstamp.timers t {indexed timers_repeating}
         WHERE t.consumer = $1 AND t.due_ms = {repeats} AND t.next_ms BETWEEN $2 AND {unix_ms} AND NOT t.schedule {in $3}
@@ -96,10 +96,11 @@ async fn fire_on<DB: Store>(
 fn periods<'a>(due: &'a [DueTimer], unreadable: &mut Unreadable) -> Vec<(&'a DueTimer, Firing)> {
     let (mut periods, mut known, mut bytes) = (Vec::new(), HashMap::new(), 0);
     for timer in due {
-        let (due_ms, now_ms) = (timer.next_ms + timer.ahead_ms, timer.now_ms + timer.ahead_ms);
+        let next = Occurrence { at: timer.next_ms + timer.ahead_ms, local: timer.local_ms };
+        let now_ms = timer.now_ms + timer.ahead_ms;
         let firing = known
-            .entry((&timer.schedule, due_ms, now_ms))
-            .or_insert_with(|| Ok(Schedule::decode(&timer.schedule)?.calendar()?.fire(due_ms, now_ms)));
+            .entry((&timer.schedule, next, now_ms))
+            .or_insert_with(|| Ok(Schedule::decode(&timer.schedule)?.calendar()?.fire(next, now_ms)));
         match firing.clone() {
             Ok(firing) if bytes < MAX_BYTES => periods.push((timer, firing)),
             Ok(_) => break,
@@ -107,6 +108,7 @@ fn periods<'a>(due: &'a [DueTimer], unreadable: &mut Unreadable) -> Vec<(&'a Due
         }
         bytes += timer.bytes;
     }
+    periods.sort_by_key(|(_, firing)| firing.due);
     periods
 }
 
@@ -117,19 +119,21 @@ async fn advance<DB: Store>(
 ) -> sqlx::Result<HashMap<String, Contents>> {
     let contents: Vec<Contents> = sql("
         UPDATE handstamp.timers t
-        SET next_ms = ($2::int8[])[array_position($1, t.id)] - ahead_ms,
+        SET next_ms = ($2::int8[])[array_position($1, t.id)] - ahead_ms, local_ms = ($5::int8[])[array_position($1, t.id)],
             missed = missed + ($3::int8[])[array_position($1, t.id)], event_id = ($4::text[])[array_position($1, t.id)]
         WHERE t.id = ANY ($1::text[])
         RETURNING id, message_key, payload, headers, (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient")
     .sqlite(
-        "UPDATE handstamp.timers SET next_ms = ($2 ->> place) - ahead_ms, missed = missed + ($3 ->> place), event_id = $4 ->> place
+        "UPDATE handstamp.timers
+         SET next_ms = ($2 ->> place) - ahead_ms, local_ms = $5 ->> place, missed = missed + ($3 ->> place), event_id = $4 ->> place
          FROM (SELECT key AS place, value AS wanted FROM json_each($1)) WHERE id = wanted
          RETURNING id, message_key, payload, headers, (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient",
     )
     .bind_list(periods.iter().map(|(timer, _)| timer.id.as_str()).collect::<Vec<_>>())
-    .bind_list(periods.iter().map(|(_, firing)| firing.next).collect::<Vec<_>>())
+    .bind_list(periods.iter().map(|(_, firing)| firing.next.at).collect::<Vec<_>>())
     .bind_list(periods.iter().map(|(_, firing)| firing.missed).collect::<Vec<_>>())
-    .bind_list(periods.iter().map(|(timer, firing)| period_id(&timer.name, firing.next)).collect::<Vec<_>>())
+    .bind_list(periods.iter().map(|(timer, firing)| period_id(&timer.name, firing.next.at)).collect::<Vec<_>>())
+    .bind_list(periods.iter().map(|(_, firing)| firing.next.local).collect::<Vec<_>>())
     .fetch_all(connection)
     .await?;
     Ok(contents.into_iter().map(|contents| (contents.id.clone(), contents)).collect())
@@ -162,6 +166,7 @@ struct DueTimer {
     name: String,
     schedule: String,
     next_ms: i64,
+    local_ms: i64,
     ahead_ms: i64,
     now_ms: i64,
     bytes: i64,
@@ -174,6 +179,7 @@ impl FromRow for DueTimer {
             name: row.get("name")?,
             schedule: row.get("schedule")?,
             next_ms: row.get("next_ms")?,
+            local_ms: row.get("local_ms")?,
             ahead_ms: row.get("ahead_ms")?,
             now_ms: row.get("now_ms")?,
             bytes: row.get("bytes")?,

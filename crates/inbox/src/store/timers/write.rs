@@ -15,6 +15,7 @@ use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::{Store, id_sequences, outgoing, transitions};
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
+use handstamp_schedule::Occurrence;
 
 /// A timer to write.
 pub(super) struct NewTimer<'a> {
@@ -37,13 +38,15 @@ pub(crate) async fn set(
     NewTimer { origin, recipient, event, timing, declared_for: None }.write(session).await
 }
 
-/// Selects the old value if a repeating timer `t` keeps its next period: its schedule is the same, or that period is due.
+/// Selects the old value if a repeating timer `t` keeps its next period: its schedule is the same, that period is due, or a
+/// new interval would postpone it.
 macro_rules! if_period_stays {
     ($column:literal) => {
         concat!(
             $column,
             " = CASE WHEN t.due_ms = {repeats} AND excluded.due_ms = {repeats}
-                          AND (t.schedule = excluded.schedule OR t.next_ms <= {unix_ms})
+                          AND (t.schedule = excluded.schedule OR t.next_ms <= {unix_ms}
+                               OR (excluded.schedule LIKE 'every%' AND t.next_ms <= excluded.next_ms))
                      THEN t.",
             $column,
             " ELSE excluded.",
@@ -56,39 +59,37 @@ macro_rules! if_period_stays {
 const UPSERT: &str = concat!(
     "INSERT INTO handstamp.timers AS t
          (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster, turn,
-          schedule, next_ms, declared_until)
-     SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17
+          schedule, next_ms, local_ms, declared_until)
+     SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18
      FROM (SELECT id FROM handstamp.consumers WHERE name = $2 UNION ALL SELECT 0 WHERE $2 IS NULL) AS recipient
      WHERE true
      ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE SET ",
     if_period_stays!("id"),
     if_period_stays!("event_id"),
     if_period_stays!("next_ms"),
+    if_period_stays!("local_ms"),
     if_period_stays!("ahead_ms"),
     if_period_stays!("missed"),
     "due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,
      payload = excluded.payload, headers = excluded.headers, cluster = excluded.cluster, turn = excluded.turn,
      schedule = excluded.schedule, declared_until = excluded.declared_until
-     WHERE $18 = 0 AND (t.declared_until < {unix_ms} OR t.schedule = excluded.schedule)
+     WHERE $19 = 0 AND (t.declared_until < {unix_ms} OR t.schedule = excluded.schedule)
      RETURNING event_id"
 );
-const FIND: &str = "
-    SELECT event_id FROM handstamp.timers WHERE name = $1 AND destination = $3 AND topic = $4
-      AND consumer = CASE WHEN $2 IS NULL THEN 0 ELSE (SELECT id FROM handstamp.consumers WHERE name = $2) END";
 
 impl NewTimer<'_> {
     pub(super) async fn write(self, session: &mut dyn Session) -> sqlx::Result<String> {
         let Self { origin, recipient, mut event, timing, declared_for } = self;
         let name = timing.name.as_deref();
-        let (mut schedule, mut next_ms, mut declared_until) = (None, 0, 0);
+        let (mut schedule, mut next, mut declared_until) = (None, Occurrence::default(), 0);
         let (due, turn) = match &timing.due {
             Due::Once(due) => (*due, turn(event.key.as_deref())),
             Due::Repeats(repeats) => {
                 let calendar = repeats.calendar().map_err(|error| sqlx::Error::Encode(error.into()))?;
                 let now = now(session).await?;
-                (schedule, next_ms) = (Some(repeats.encode()), calendar.after(now));
+                (schedule, next) = (Some(repeats.encode()), calendar.after(now));
                 declared_until = declared_for.map_or(0, |lease| now + DueTime::after(lease).delay_ms);
-                event.event_id = period_id(name.unwrap_or_default(), next_ms);
+                event.event_id = period_id(name.unwrap_or_default(), next.at);
                 // It takes no turn among the other timers.
                 (DueTime { delay_ms: 0, unix_ms: REPEATS }, -1)
             }
@@ -111,13 +112,21 @@ impl NewTimer<'_> {
             Value::Text(origin.cluster),
             Value::Integer(turn.into()),
             Value::Text(schedule.as_deref()),
-            Value::Integer(next_ms),
+            Value::Integer(next.at),
+            Value::Integer(next.local),
             Value::Integer(declared_until),
             Value::Integer(timing.if_absent.into()),
         ];
+        let find = match session.syntax() {
+            Syntax::Postgres => "SELECT * FROM handstamp.find_timer($1, $2, $3, $4)",
+            Syntax::Sqlite => {
+                "SELECT event_id FROM handstamp.timers WHERE name = $1 AND destination = $3 AND topic = $4
+                   AND consumer = iif($2 IS NULL, 0, (SELECT id FROM handstamp.consumers WHERE name = $2))"
+            }
+        };
         // The consumer may be registered between the statements.
         for _ in 0..2 {
-            for (statement, values) in [(UPSERT, &values[..]), (FIND, &values[..4])] {
+            for (statement, values) in [(UPSERT, &values[..]), (find, &values[..4])] {
                 if let Some(event_id) = session.fetch(statement, values).await?.pop() {
                     return Ok(event_id);
                 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::store::dead_letters::{DIRECT_SOURCE, NO_UNIT};
 use crate::store::sql::{Session, Value};
-use crate::store::submit::NewJob;
+use crate::store::submit::{NewJob, are_open};
 
 /// Inserts a job, unless its consumer is unknown or it has a row.
 pub(crate) async fn insert_job(
@@ -65,12 +65,6 @@ pub(crate) async fn insert_jobs(
             ON CONFLICT DO NOTHING RETURNING id
         )
         SELECT CASE WHEN count(*) = $13 THEN '' ELSE coalesce(array_agg(id), '{}')::text END FROM inserted";
-    const ARE_OPEN: &str = r#"
-        SELECT '' FROM generate_series(1, length($3), 32) AS start,
-             LATERAL (SELECT FROM handstamp.dead_letters
-                      WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2
-                        AND payload_digest = substr($3, start, 32) AND "offset" IS NULL AND closed_at IS NULL LIMIT 1) AS open
-        HAVING count(*) * 32 = length($3)"#;
 
     let (mut bytes, mut columns) = (Vec::new(), <[Vec<Option<i64>>; 8]>::default());
     for job in jobs {
@@ -104,7 +98,7 @@ pub(crate) async fn insert_jobs(
         return Ok(true);
     }
     let digests = Vec::from_iter(digests).concat();
-    if session.has_rows(ARE_OPEN, &[values[0], values[1], digests[..].into()]).await? {
+    if are_open(session, consumer, &digests).await? {
         return Ok(true);
     }
     // Ids give the order, so a job that replaces a closed row must be inserted before its successors.

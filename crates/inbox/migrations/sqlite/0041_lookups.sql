@@ -1,0 +1,3 @@
+-- Only PostgreSQL needs functions for these lookups.
+
+INSERT INTO handstamp_migrations (version, name) VALUES (41, 'lookups');

@@ -1,0 +1,291 @@
+//! Each period of a schedule runs once.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::ensure;
+use handstamp::testing::{advance, advance_timers, enqueued, register, run_pending};
+use handstamp::{
+    BoxError, Job, Json, Period, Schedule, Timer, TimerName, Worker, WorkerBuilder, idempotent, reject,
+};
+use handstamp_inbox::store::timers::admin::{self, TimerEntry, TimerFilter};
+use handstamp_ops::Intervals;
+use handstamp_tests::{Running, eventually};
+use sqlx::pool::PoolOptions;
+
+use super::handlers::record;
+use super::timers::{HOUR, OUTBOX, job, note, notes, prepared, skip_an_hour};
+use super::{Connection, Store, effects, execute, new_database, number, until_count};
+use crate::database::{Database, WAIT_TIMEOUT};
+
+const DAY: Duration = Duration::from_hours(24);
+
+async fn record_period(period: Period, conn: &mut Connection) -> sqlx::Result<()> {
+    record(&format!("{} {}", period.due.duration_since(UNIX_EPOCH).unwrap().as_millis(), period.missed), conn)
+        .await
+}
+
+/// Declares one version of the consumer `reports`.
+macro_rules! version {
+    ($name:ident $(, $($schedule:tt)*)?) => {
+        #[idempotent(consumer = "reports", key = header("event_id") $(, schedule = $($schedule)*)?)]
+        async fn $name(period: Period, conn: &mut Connection) -> sqlx::Result<()> {
+            record_period(period, conn).await
+        }
+    };
+}
+
+version!(each_second, every("1 second"));
+version!(hourly, every("1 hour"));
+version!(nightly, cron("30 2 * * *", "Asia/Kolkata"));
+version!(unscheduled);
+
+fn builder(database: &Database<Store>) -> WorkerBuilder<Store, ()> {
+    Worker::builder(
+        PoolOptions::new().max_connections(4).connect_lazy_with((*database.pool.connect_options()).clone()),
+    )
+}
+
+/// Starts a worker whose declarations last two seconds.
+fn start(worker: WorkerBuilder<Store, ()>) -> Running {
+    Running::with_intervals(worker, Intervals { inspect: Duration::from_millis(500), ..Intervals::default() })
+}
+
+/// Returns the due time and the missed periods of each run, and checks that they account for every period once.
+async fn periods(database: &Database<Store>, interval: Duration) -> Vec<(u128, u128)> {
+    let parse = |text: &String| {
+        text.split_once(' ').map(|(due, missed)| (due.parse().unwrap(), missed.parse().unwrap()))
+    };
+    let mut periods: Vec<(u128, u128)> = effects(database).await.iter().filter_map(parse).collect();
+    periods.sort_unstable();
+    assert!(
+        periods.is_sorted_by(|before, (due, missed)| due - before.0 == (missed + 1) * interval.as_millis()),
+        "{periods:?}"
+    );
+    periods
+}
+
+async fn timers(database: &Database<Store>) -> Vec<TimerEntry> {
+    admin::list(&database.pool, &TimerFilter::default(), 100).await.unwrap()
+}
+
+async fn until_schedule(database: &Database<Store>, expected: Option<&str>) {
+    eventually(WAIT_TIMEOUT, async || {
+        let found = timers(database).await.pop().and_then(|timer| timer.schedule);
+        ensure!(found.as_deref() == expected, "{found:?}");
+        Ok(())
+    })
+    .await;
+}
+
+async fn until_runs(database: &Database<Store>, more: usize) {
+    let wanted = effects(database).await.len() + more;
+    eventually(WAIT_TIMEOUT, async || {
+        handstamp_tests::reached(effects(database).await.len().min(wanted), wanted)
+    })
+    .await;
+}
+
+async fn schedule(database: &Database<Store>, timer: Timer) -> sqlx::Result<String> {
+    OUTBOX.schedule(&mut *database.pool.acquire().await?, timer).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_period_runs_once_through_restarts_of_several_workers() {
+    let database = new_database().await;
+    let worker = || start(builder(&database).consume_enqueued::<each_second>());
+    let mut workers = vec![worker(), worker()];
+    for _ in 0..4 {
+        until_runs(&database, 1).await;
+        workers.remove(0).stop().await.unwrap();
+        workers.push(worker());
+    }
+    for worker in workers {
+        worker.stop().await.unwrap();
+    }
+    assert!(periods(&database, Duration::from_secs(1)).await.len() >= 4);
+}
+
+#[tokio::test]
+async fn after_downtime_only_the_latest_period_runs_whoever_else_was_up() {
+    let database = prepared().await;
+    let other = start(builder(&database).consume_enqueued::<note>());
+    run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
+    execute(&database, "UPDATE {timers} SET next_ms = next_ms - 4 * 3600000").await;
+    schedule(&database, Timer::after(Duration::ZERO, job("other"))).await.unwrap();
+    until_count(&database, "effect", 1).await;
+    let due = u128::try_from(timers(&database).await[0].due_ms).unwrap() + 3 * HOUR.as_millis();
+    assert_eq!(
+        admin::list(&database.pool, &TimerFilter { overdue_only: true, ..TimerFilter::default() }, 9)
+            .await
+            .unwrap()
+            .len(),
+        1
+    );
+
+    let worker = start(builder(&database).consume_enqueued::<hourly>());
+    until_count(&database, "effect", 2).await;
+    worker.stop().await.unwrap();
+    other.stop().await.unwrap();
+    assert_eq!((periods(&database, HOUR).await, timers(&database).await[0].missed), (vec![(due, 3)], 3));
+}
+
+#[tokio::test]
+async fn a_paused_consumer_misses_its_periods() {
+    let database = new_database().await;
+    run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
+    execute(&database, "UPDATE {consumers} SET paused = 'by a test'").await;
+    for _ in 0..3 {
+        assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), 0);
+    }
+    execute(&database, "UPDATE {consumers} SET paused = NULL").await;
+    assert_eq!(run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap(), 1);
+    assert_eq!(periods(&database, HOUR).await[0].1, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deploy_changes_or_removes_a_schedule_once_its_last_worker_has_stopped() {
+    let database = new_database().await;
+    let old = start(builder(&database).consume_enqueued::<each_second>());
+    until_runs(&database, 1).await;
+    let new = start(builder(&database).consume_enqueued::<nightly>());
+    until_runs(&database, 3).await;
+    old.stop().await.unwrap();
+    until_schedule(&database, Some("at 30 2 * * * in Asia/Kolkata")).await;
+    periods(&database, Duration::from_secs(1)).await;
+
+    let kept = admin::cancel(&database.pool, &TimerFilter::default(), false).await.unwrap();
+    assert_eq!((kept.count, kept.declared), (0, 1));
+    let last = start(builder(&database).consume_enqueued::<unscheduled>());
+    new.stop().await.unwrap();
+    until_schedule(&database, None).await;
+    last.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_test_advances_a_cron_schedule_period_by_period() {
+    let database = new_database().await;
+    let worker = builder(&database).consume_enqueued::<nightly>();
+    assert_eq!(run_pending(&worker).await.unwrap(), 0);
+    for steps in [&[DAY][..], &[DAY / 2, DAY / 2], &[3 * DAY]] {
+        for step in steps {
+            advance::<nightly>(&database.pool, *step).await.unwrap();
+        }
+        assert_eq!(run_pending(&worker).await.unwrap(), 1);
+    }
+    let runs = periods(&database, DAY).await.into_iter().map(|(due, missed)| (due % DAY.as_millis(), missed));
+    assert!(runs.eq([0, 0, 2].map(|missed| (21 * HOUR.as_millis(), missed))));
+}
+
+#[idempotent(consumer = "digests", key = header("event_id"))]
+async fn digest(Json(is_valid): Json<bool>, period: Period, conn: &mut Connection) -> Result<(), BoxError> {
+    if is_valid { Ok(record_period(period, conn).await?) } else { Err(reject("no such account").into()) }
+}
+
+fn digests(interval: Duration, is_valid: bool) -> Timer {
+    Timer::repeating("account-7", Schedule::every(interval), Job::new::<digest>(&is_valid))
+}
+
+#[tokio::test]
+async fn setting_a_repeating_timer_again_loses_and_repeats_no_period() {
+    let database = new_database().await;
+    let worker = builder(&database).consume_enqueued::<digest>();
+    run_pending(&worker).await.unwrap();
+    let first = schedule(&database, digests(HOUR, false)).await.unwrap();
+    advance_timers(&database.pool, HOUR / 2).await.unwrap();
+    assert_eq!(schedule(&database, digests(HOUR, false)).await.unwrap(), first);
+    advance_timers(&database.pool, HOUR / 2).await.unwrap();
+    let job = enqueued::<digest>(&database.pool).await.unwrap().remove(0);
+    assert!(job.headers().get_all("event_id").eq([Some(first.as_bytes())]));
+    run_pending(&worker).await.unwrap();
+
+    // The parked run ends nothing, and a period that is due survives another schedule.
+    schedule(&database, digests(HOUR, true)).await.unwrap();
+    execute(&database, "UPDATE {timers} SET next_ms = next_ms - 3600000, ahead_ms = ahead_ms + 3600000")
+        .await;
+    schedule(&database, digests(DAY, true)).await.unwrap();
+    assert_eq!(run_pending(&worker).await.unwrap(), 1);
+    assert_eq!(advance_timers(&database.pool, 23 * HOUR).await.unwrap(), 0);
+    assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), 1);
+    run_pending(&worker).await.unwrap();
+    assert_eq!(periods(&database, DAY).await.len(), 2);
+
+    let name = TimerName::job::<digest>("account-7");
+    assert!(OUTBOX.cancel_timer(&mut *database.pool.acquire().await.unwrap(), name).await.unwrap());
+    assert_eq!(advance_timers(&database.pool, 7 * DAY).await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn a_new_interval_does_not_postpone_the_next_run() {
+    let database = new_database().await;
+    register::<digest>(&database.pool).await.unwrap();
+    schedule(&database, digests(30 * DAY, true)).await.unwrap();
+    advance_timers(&database.pool, 29 * DAY).await.unwrap();
+    for days in [31, 30] {
+        schedule(&database, digests(days * DAY, true)).await.unwrap();
+    }
+    assert_eq!(advance_timers(&database.pool, DAY).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn many_accounts_fire_once_each() {
+    let database = prepared().await;
+    let mut transaction = database.pool.begin().await.unwrap();
+    let schedule = Schedule::cron("0 9 * * *", "UTC").unwrap();
+    for account in (0..450).map(|account: u32| account.to_string()) {
+        let timer =
+            Timer::repeating(&account, schedule.clone(), job(&account).key(&*account).header("a", "b"));
+        OUTBOX.schedule(&mut transaction, timer).await.unwrap();
+    }
+    transaction.commit().await.unwrap();
+    assert_eq!(advance_timers(&database.pool, DAY).await.unwrap(), 450);
+    let jobs = enqueued::<note>(&database.pool).await.unwrap();
+    assert!(jobs.iter().all(|job| job.key() == Some(job.json::<String>().unwrap().as_bytes())));
+    assert!(jobs.iter().all(|job| job.headers().get_all("a").count() == 1));
+    assert_eq!(number(&database, "SELECT count(DISTINCT event_key) FROM {dead_letters}").await, 450);
+}
+
+#[tokio::test]
+async fn a_schedule_that_a_worker_cannot_read_blocks_no_other() {
+    let database = prepared().await;
+    for name in ["unreadable", "readable"] {
+        schedule(&database, Timer::repeating(name, Schedule::every(HOUR), job(name))).await.unwrap();
+    }
+    execute(&database, "UPDATE {timers} SET schedule = 'cron Mars/Gale 0 2 * * *' WHERE name = 'unreadable'")
+        .await;
+    let failure = advance_timers(&database.pool, HOUR).await.unwrap_err();
+    assert!(failure.to_string().contains("Mars/Gale"), "{failure}");
+    assert_eq!((notes(&database).await, timers(&database).await.len()), (vec!["readable".to_owned()], 2));
+}
+
+#[tokio::test]
+async fn a_name_is_shared_with_timers_that_fire_once() {
+    let database = prepared().await;
+    let repeating = |text| Timer::repeating("a", Schedule::every(HOUR), job(text));
+    let first = schedule(&database, Timer::after(HOUR, job("kept")).name("a").if_absent()).await.unwrap();
+    for timer in [Timer::after(Duration::ZERO, job("ignored")).name("a"), repeating("ignored")] {
+        assert_eq!(schedule(&database, timer.if_absent()).await.unwrap(), first);
+    }
+    skip_an_hour(&database).await;
+    schedule(&database, repeating("replaced").if_absent()).await.unwrap();
+    schedule(&database, Timer::after(HOUR, job("once")).name("a")).await.unwrap();
+    for _ in 0..2 {
+        advance_timers(&database.pool, HOUR + Duration::from_secs(1)).await.unwrap();
+    }
+    assert_eq!(notes(&database).await, ["kept", "once"]);
+}
+
+#[tokio::test]
+async fn an_invalid_repeating_timer_is_refused() {
+    let database = prepared().await;
+    register::<digest>(&database.pool).await.unwrap();
+    for (timer, expected) in [
+        (digests(Duration::ZERO, true), "between 1 second"),
+        (digests(HOUR, true).name(""), "1 to 512 bytes"),
+        (Timer::repeating("a", Schedule::every(HOUR), job("").id("a")), "remove `Job::id`"),
+        (Timer::after(HOUR, job("")).if_absent(), "needs a name"),
+    ] {
+        let error = schedule(&database, timer).await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+    assert!(timers(&database).await.is_empty());
+}
