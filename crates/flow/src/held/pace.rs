@@ -43,6 +43,8 @@ pub struct LeasePace {
     read_ahead: usize,
     /// How many more messages must succeed with a lease of their own.
     suspects: usize,
+    /// Whether the last share of a rate limit went to retries.
+    shared_with_retries: bool,
 }
 
 impl LeasePace {
@@ -59,6 +61,7 @@ impl LeasePace {
             deferred: BTreeSet::new(),
             read_ahead: 0,
             suspects: 0,
+            shared_with_retries: false,
         }
     }
 
@@ -76,6 +79,12 @@ impl LeasePace {
             Some(at) if at <= now => room.min(self.window - self.leased_retries),
             _ => 0,
         }
+    }
+
+    /// Gives the next turns under a rate limit to either untried messages or retries. Returns how many of each to lease.
+    pub fn share(&mut self, untried: usize, retries: usize) -> (usize, usize) {
+        self.shared_with_retries = retries > 0 && !self.shared_with_retries;
+        if self.shared_with_retries { (0, retries) } else { (untried, 0) }
     }
 
     pub fn set_circuit(&mut self, now: Millis, is_open: bool) {
@@ -179,6 +188,15 @@ impl LeasePace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn untried_messages_and_retries_take_turns_under_a_rate_limit() {
+        let mut pace = LeasePace::new(4, 100);
+        assert_eq!(
+            [1, 1, 1, 0, 0].map(|retries| pace.share(1, retries)),
+            [(0, 1), (1, 0), (0, 1), (1, 0), (1, 0)]
+        );
+    }
 
     #[test]
     fn failing_retries_are_not_prefetched() {

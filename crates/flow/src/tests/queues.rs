@@ -422,8 +422,9 @@ fn a_long_grace_period_keeps_no_unstarted_message() {
     let config = QueueConfig { defer_after: Some(Millis(0)), max_running: 1, ..config(Order::None) };
     let mut scheduler =
         QueueScheduler::new(QueueConfig { drain: Millis(600_000), ..config }, HoldLimits::default());
-    scheduler.step(Millis(0), received(0..1, Arrival::default()));
-    scheduler.step(Millis(0), received(1..2, Arrival::default()));
+    for ticket in [0, 1] {
+        scheduler.step(Millis(0), QueueEvent::Received(vec![(Ticket(ticket), Arrival::default())]));
+    }
     scheduler.step(Millis(1), QueueEvent::Drain);
     assert_eq!(scheduler.step(Millis(1_000), QueueEvent::Tick), [QueueAction::GiveBack(vec![Ticket(1)])]);
 }

@@ -6,9 +6,12 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::maybe_done;
+use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep};
 
-use super::call::{Cancel, caught, limited};
+use super::call::{Cancel, cancelled, caught, limited};
 use super::context::CallPhase;
 use super::execute;
 use super::instance::HandlerInstance;
@@ -24,6 +27,9 @@ use crate::store::{Connections, Store};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_flow::{CallDecision, OnUnknown, outage_delay};
+
+/// How long a cancelled job may still take to record a call that has succeeded.
+const WRITE_GRACE: Duration = Duration::from_secs(1);
 
 /// Runs one message. Returns `None` if the consumer is not registered.
 pub(super) async fn run<DB: Store>(
@@ -135,8 +141,12 @@ impl<DB: Store> CallJob<'_, DB> {
         &self,
         lease: Lease,
         mut effects: DB::Effects,
-        mut cancel: Cancel<'_>,
+        cancel: Cancel<'_>,
     ) -> Result<Option<JobDone>, JobFailure> {
+        let mut cancel = pin!(maybe_done(async {
+            cancel.await;
+            sleep(WRITE_GRACE).await;
+        }));
         let connections = self.connections;
         let output = DB::take_output(&mut effects);
         let mut phase = CallPhase::Made { lease, effects, output };
@@ -177,7 +187,7 @@ impl<DB: Store> CallJob<'_, DB> {
         let messages = [message];
         let execute = execute::execute(handler, connections, &messages, job, cancel, phase);
         let mut since = Instant::now();
-        let lost = handler.renewals.until_lost(connections, lease, duration, &mut since);
+        let lost = handler.renewals.until_lost(connections.pool(), lease, duration, &mut since);
         let (mut execute, mut lost) = (pin!(execute), pin!(lost));
         tokio::select! {
             biased;
@@ -285,6 +295,11 @@ impl<DB: Store> Leased<'_, DB> {
         }
         let mut effects = DB::Effects::default();
         DB::set_call(&mut effects, self.call.clone());
+        // It may have waited for its turn or a connection, and an interrupted call would need an operator.
+        if unconstrained(cancel.as_mut()).now_or_never().is_some() {
+            log_failure(leases::release(self.connections, self.lease, false).await);
+            return Err(cancelled());
+        }
         let mut is_running = false;
         let handler = async {
             is_running = true;
@@ -315,8 +330,12 @@ impl<DB: Store> Leased<'_, DB> {
         cancel: Cancel<'_>,
     ) -> Result<T, Failure> {
         let is_valid = self.since.elapsed() < self.duration;
-        let lost =
-            self.handler.renewals.until_lost(self.connections, self.lease, self.duration, &mut self.since);
+        let lost = self.handler.renewals.until_lost(
+            self.connections.pool(),
+            self.lease,
+            self.duration,
+            &mut self.since,
+        );
         tokio::select! {
             biased;
             // Nothing renews the lease between a check and its call.

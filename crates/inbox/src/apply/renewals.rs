@@ -4,11 +4,14 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use sqlx::Pool;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::store::Store;
 use crate::store::leases::{self, Lease};
-use crate::store::{Connections, Store};
 
 #[derive(Default)]
 pub(super) struct Renewals {
@@ -22,27 +25,36 @@ impl Renewals {
     /// after the last renewal, `since`.
     pub(super) async fn until_lost<DB: Store>(
         self: &Arc<Self>,
-        connections: &Connections<DB>,
+        pool: &Pool<DB>,
         lease: Lease,
         duration: Duration,
         since: &mut Instant,
     ) {
-        let mut due = *since + duration / 3;
+        let (mut due, mut requests) = (*since + duration / 3, FuturesUnordered::new());
         while since.elapsed() < duration {
-            let over = *since + duration;
-            sleep_until(over.min(due)).await;
-            let requested_at = Instant::now();
-            match timeout_at(over, self.request(connections, lease, duration)).await {
-                Ok(Ok(Some(true))) => (*since, due) = (requested_at, requested_at + duration / 3),
-                Ok(Ok(Some(false))) => return,
-                _ => due = requested_at + duration / 10,
+            tokio::select! {
+                biased;
+                Some((requested_at, result)) = requests.next() => match result {
+                    Ok(Some(true)) => {
+                        *since = Instant::max(*since, requested_at);
+                        due = *since + duration / 3;
+                    }
+                    Ok(Some(false)) => return,
+                    Ok(None) | Err(_) => {}
+                },
+                // It asks again while a request is unanswered, whose connection may have gone silent.
+                () = sleep_until(due.min(*since + duration)) => {
+                    let requested_at = Instant::now();
+                    requests.push(self.request(pool, lease, duration).map(move |result| (requested_at, result)));
+                    due = requested_at + duration / 6;
+                }
             }
         }
     }
 
     fn request<DB: Store>(
         self: &Arc<Self>,
-        connections: &Connections<DB>,
+        pool: &Pool<DB>,
         lease: Lease,
         duration: Duration,
     ) -> oneshot::Receiver<Option<bool>> {
@@ -50,17 +62,17 @@ impl Renewals {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         // The statement has its own task, because the call that asked first may end meanwhile.
         if waiting.is_empty() {
-            tokio::spawn(Arc::clone(self).send(connections.unlimited(), duration));
+            tokio::spawn(Arc::clone(self).send(pool.clone(), duration));
         }
         waiting.push((lease, sender));
         result
     }
 
-    async fn send<DB: Store>(self: Arc<Self>, connections: Connections<DB>, duration: Duration) {
-        let _sending = self.sending.lock().await;
+    async fn send<DB: Store>(self: Arc<Self>, pool: Pool<DB>, duration: Duration) {
+        let _sending = timeout(duration / 12, self.sending.lock()).await;
         let waiting = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         let (leases, senders): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
-        if let Ok(Ok(results)) = timeout(duration, leases::renew(&connections, &leases, duration)).await {
+        if let Ok(Ok(results)) = timeout(duration, leases::renew(&pool, &leases, duration)).await {
             for (sender, result) in senders.into_iter().zip(results) {
                 let _ended = sender.send(result);
             }

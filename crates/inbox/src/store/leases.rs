@@ -282,19 +282,23 @@ pub(crate) async fn leave_units<DB: Store>(
         .await
 }
 
-/// Runs statements whose parameters are a lease's id and token.
+/// Runs statements whose parameters are a lease's id and token. They must be safe to repeat.
 async fn update<DB: Store>(
     connections: &Connections<DB>,
     lease: Lease,
     statements: &[&'static str],
 ) -> Result<(), Failure> {
-    let mut connection = connections.acquire().await?;
-    for statement in statements {
-        let statement = sql(statement).bind(lease.effect.as_slice()).bind(lease.token);
-        statement.execute(&mut **connection).timed::<DB>("releasing a lease").await?;
-    }
-    connections.give_back(connection);
-    Ok(())
+    let run = |connections: Connections<DB>| async move {
+        let mut connection = connections.acquire().await?;
+        for statement in statements {
+            let statement = sql(statement).bind(lease.effect.as_slice()).bind(lease.token);
+            statement.execute(&mut **connection).timed::<DB>("releasing a lease").await?;
+        }
+        connections.give_back(connection);
+        Ok::<_, Failure>(())
+    };
+    // A call that stays open although it failed would need an operator.
+    if run(connections.clone()).await.is_ok() { Ok(()) } else { run(connections.uncached()).await }
 }
 
 /// Records the start of a call and returns the new token.
@@ -331,32 +335,32 @@ async fn begin_call<DB: Store>(
 /// # Errors
 /// `Environment`.
 pub async fn renew<DB: Store>(
-    connections: &Connections<DB>,
+    pool: &Pool<DB>,
     leases: &[Lease],
     duration: Duration,
 ) -> Result<Vec<Option<bool>>, Failure> {
-    let mut connection = connections.acquire().await?;
     let held: Vec<(Vec<u8>, i64, bool)> = sql("
         WITH asked AS (
             SELECT decode(effect, 'hex') AS effect, token FROM unnest($1::text[], $2::int8[]) AS asked (effect, token)
         ), renewed AS (
             UPDATE handstamp.leases SET locked_until = {clock + $3}
             WHERE effect = ANY (ARRAY(SELECT effect FROM handstamp.leases l JOIN asked USING (effect, token)
-                                      FOR UPDATE OF l SKIP LOCKED))
+                                      WHERE locked_until IS NOT NULL FOR UPDATE OF l SKIP LOCKED))
             RETURNING effect
         )
-        SELECT effect, token, effect IN (SELECT effect FROM renewed) FROM handstamp.leases JOIN asked USING (effect, token)")
+        SELECT effect, token, effect IN (SELECT effect FROM renewed) FROM handstamp.leases JOIN asked USING (effect, token)
+        WHERE locked_until IS NOT NULL")
     .sqlite(
         "UPDATE handstamp.leases SET locked_until = {clock + $3}
-         WHERE (lower(hex(effect)), token) IN (SELECT value, $2 ->> key FROM json_each($1)) RETURNING effect, token, true",
+         WHERE (lower(hex(effect)), token) IN (SELECT value, $2 ->> key FROM json_each($1)) AND locked_until IS NOT NULL
+         RETURNING effect, token, true",
     )
     .bind_list(leases.iter().map(|lease| hex::encode(lease.effect)).collect::<Vec<_>>())
     .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
     .bind(milliseconds(duration))
-    .fetch_all(&mut **connection)
+    .fetch_all(&mut *acquire(pool).await?)
     .timed::<DB>("renewing a lease")
     .await?;
-    connections.give_back(connection);
     let held: HashMap<_, _> =
         held.iter().map(|(effect, token, is_renewed)| ((&effect[..], *token), *is_renewed)).collect();
     let result = |lease: &Lease| match held.get(&(&lease.effect[..], lease.token)) {
@@ -378,7 +382,8 @@ pub async fn release<DB: Store>(
     let release = if may_have_acted {
         "UPDATE handstamp.leases SET locked_until = NULL WHERE effect = $1 AND token = $2"
     } else {
-        "UPDATE handstamp.leases SET locked_until = NULL, open_calls = open_calls - 1 WHERE effect = $1 AND token = $2"
+        "UPDATE handstamp.leases SET locked_until = NULL, open_calls = open_calls - 1
+         WHERE effect = $1 AND token = $2 AND locked_until IS NOT NULL"
     };
     // Delete the row if it has no open or confirmed call, unless another worker has since taken the lease.
     let delete =

@@ -102,8 +102,11 @@ impl<DB: Store> HeldFeed<DB> {
         let is_failing = self.pace().is_circuit_open();
         let almost_due = self.pace().almost_due(now);
         self.pace().suspect(self.binding.runner.held.suspects.swap(0, Ordering::Relaxed));
-        // A successor would take the turn of another key.
-        let successors = if consumer.rate_gate().is_some() { (0, 0) } else { self.pace().successors() };
+        let ((count, retries), successors) = match consumer.rate_gate() {
+            // A successor would take the turn of another key.
+            Some(_) => (self.pace().share(count, retries), (0, 0)),
+            None => ((count, retries), self.pace().successors()),
+        };
         let request = LeaseRequest {
             consumer: *id,
             count,

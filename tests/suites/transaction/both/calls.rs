@@ -18,7 +18,7 @@ use crate::messages::Assigned;
 const SPAN: Duration = Duration::from_mins(1);
 
 async fn is_renewed(database: &Database<Store>, lease: Lease) -> bool {
-    renew(&Connections::of(&database.pool), &[lease], SPAN).await.unwrap()[0].expect("it is not locked")
+    renew(&database.pool, &[lease], SPAN).await.unwrap()[0].expect("it is not locked")
 }
 
 async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResult {

@@ -28,10 +28,12 @@ mod request_retries;
 pub mod requests;
 mod results;
 mod retention;
+mod schedules;
 mod schema;
 mod sea_orm;
 mod sequence_model;
 mod stats;
+mod submit_all;
 mod testing;
 pub mod timers;
 mod upgrades;
@@ -43,7 +45,7 @@ mod webhooks;
 
 use super::{
     CONCURRENT_WRITERS, Connection, MIGRATIONS, Store, effects, empty_database, execute, in_dialect,
-    insert_keys, keys, new_database, payloads, processed_times, versions,
+    insert_keys, keys, limited_calls, new_database, payloads, processed_times, versions,
 };
 
 /// Ends the scheduled retries, which a worker would run before any later message with their key.

@@ -286,19 +286,9 @@ async fn a_dropped_dead_letter_gets_no_lease() {
         units: handstamp_flow::held::UnitLocks::default(),
         rate_limit: None,
     };
-    assert!(
-        leases::take(&handstamp_inbox::store::Connections::of(&database.pool), &request)
-            .await
-            .unwrap()
-            .is_some()
-    );
+    assert!(leases::take(&Connections::of(&database.pool), &request).await.unwrap().is_some());
     replays::drop_letters(&database.pool, &dead_letters::Selection::default()).await.unwrap();
-    assert!(
-        leases::take(&handstamp_inbox::store::Connections::of(&database.pool), &request)
-            .await
-            .unwrap()
-            .is_none()
-    );
+    assert!(leases::take(&Connections::of(&database.pool), &request).await.unwrap().is_none());
 }
 
 #[tokio::test]

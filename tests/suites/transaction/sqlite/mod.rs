@@ -11,6 +11,17 @@ mod days;
 mod journal;
 mod own_rollbacks;
 
+/// SQLite has no external calls, so the dispatch model makes none.
+mod limited_calls {
+    pub const IS_SUPPORTED: bool = false;
+
+    pub fn add<S>(
+        worker: handstamp::WorkerBuilder<sqlx::Sqlite, S>,
+    ) -> handstamp::WorkerBuilder<sqlx::Sqlite, S> {
+        worker
+    }
+}
+
 type Connection = sqlx::SqliteConnection;
 type Store = sqlx::Sqlite;
 

@@ -64,9 +64,9 @@ impl<DB: Store> Connections<DB> {
         Self { slots: Some([Arc::new(Semaphore::new(1)), Arc::clone(shared)]), ..self.clone() }
     }
 
-    /// Shares the cache with a user that must not wait for a slot.
-    pub(crate) fn unlimited(&self) -> Self {
-        Self { slots: None, ..self.clone() }
+    /// Returns the same slots without the cache, whose connections may have died.
+    pub(crate) fn uncached(&self) -> Self {
+        Self { idle: None, ..self.clone() }
     }
 
     /// Runs inbox transactions as savepoints in `transaction`.

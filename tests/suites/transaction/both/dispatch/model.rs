@@ -1,9 +1,12 @@
 //! Random histories against a naive model: a job runs unless it is held up itself, or follows such a job of its key.
+//!
+//! Meanwhile, each period of a schedule runs or is counted as missed, and external calls stay within their rate limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::ensure;
+use handstamp::{Job, Schedule, Timer, TimerName};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
 use handstamp_inbox::store::{consumers, replays, waiting};
 use handstamp_tests::eventually;
@@ -12,8 +15,8 @@ use proptest::test_runner::{RngAlgorithm, TestRng};
 use sqlx::Transaction;
 
 use super::super::timers::OUTBOX;
-use super::super::{CONCURRENT_WRITERS, Store, execute, number};
-use super::service::{Behaviour, Service, Work};
+use super::super::{CONCURRENT_WRITERS, Store, execute, limited_calls, number, until_count};
+use super::service::{Behaviour, Service, Work, tick};
 use crate::database::WAIT_TIMEOUT;
 
 const STEPS: usize = 30;
@@ -31,6 +34,7 @@ struct Model {
     uncommitted: Option<(Transaction<'static, Store>, Work)>,
     snapshot: Option<Transaction<'static, Store>>,
     kills: u32,
+    limited_calls: i64,
 }
 
 impl Model {
@@ -128,6 +132,32 @@ impl Model {
         }
     }
 
+    /// Sets the schedule, as a service does at each start, and submits more calls than one second allows.
+    async fn add_timed_work(&mut self) {
+        let connection = &mut *self.service.database.pool.acquire().await.unwrap();
+        let timer = Timer::repeating("tick", Schedule::every(Duration::from_secs(1)), Job::new::<tick>(&()));
+        OUTBOX.schedule(connection, timer).await.unwrap();
+        if limited_calls::IS_SUPPORTED {
+            OUTBOX.submit_all(connection, vec![Job::untyped("limited", &()); 15]).await.unwrap();
+            self.limited_calls += 15;
+        }
+    }
+
+    async fn check_timed_work(&self) {
+        let database = &self.service.database;
+        until_count(database, "(SELECT 1 FROM ticks LIMIT 2) AS first", 2).await;
+        let name = TimerName::job::<tick>("tick");
+        assert!(OUTBOX.cancel_timer(&mut *database.pool.acquire().await.unwrap(), name).await.unwrap());
+        until_count(database, "{dead_letters} WHERE consumer > 2", 0).await;
+        let irregular = "SELECT count(*) FROM (SELECT missed, due - lag(due) OVER (ORDER BY due) AS gap FROM ticks) AS gaps
+                         WHERE gap <> 1000 * (missed + 1)";
+        assert_eq!(number(database, irregular).await, 0, "a period was lost or repeated");
+        assert_eq!(number(database, "SELECT count(*) FROM starts").await, self.limited_calls);
+        // A busy machine can delay a start in each process after its turn.
+        let crowded = "SELECT count(*) FROM (SELECT at - lag(at, 12) OVER (ORDER BY at) AS gap FROM starts) AS gaps WHERE gap < 1000";
+        assert_eq!(number(database, crowded).await, 0, "calls exceeded their limit");
+    }
+
     async fn step(&mut self) {
         let (is_ordered, key) = (self.random.random_bool(0.7), self.random.random_range(0..5));
         let key = (key > 0).then_some(key);
@@ -151,6 +181,7 @@ impl Model {
                 self.service.start().await;
             }
             12 => self.settle().await,
+            13 => self.add_timed_work().await,
             _ => {
                 let count = self.random.random_range(1..60);
                 self.submit(count, is_ordered, key, Behaviour::Succeeds).await;
@@ -216,9 +247,11 @@ async fn history(seed: u8, finale: impl AsyncFnOnce(&mut Model)) {
         uncommitted: None,
         snapshot: None,
         kills: 0,
+        limited_calls: 0,
     };
     model.service.start().await;
     model.service.start().await;
+    model.add_timed_work().await;
     for _ in 0..std::env::var("STEPS").map_or(STEPS, |steps| steps.parse().unwrap()) {
         model.step().await;
     }
@@ -227,6 +260,7 @@ async fn history(seed: u8, finale: impl AsyncFnOnce(&mut Model)) {
     }
     model.settle().await;
     model.check_health().await;
+    model.check_timed_work().await;
     model.snapshot = None;
     finale(&mut model).await;
     model.settle().await;

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::ensure;
 use handstamp::testing::register;
-use handstamp::{BoxError, Health, Job, Json, State, Worker, idempotent, postpone, reject};
+use handstamp::{BoxError, Health, Job, Json, Period, State, Worker, idempotent, postpone, reject};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use sqlx::pool::PoolOptions;
 
 use super::super::handlers::record;
 use super::super::timers::{HOUR, OUTBOX};
-use super::super::{Connection, Store, effects, execute, new_database};
+use super::super::{Connection, Store, effects, execute, limited_calls, new_database};
 use crate::database::{Database, WAIT_TIMEOUT};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -108,6 +108,18 @@ async fn unordered(
     run(work, &script, conn).await
 }
 
+#[idempotent(consumer = "ticks", key = header("event_id"))]
+pub async fn tick(period: Period, conn: &mut Connection) -> Result<(), BoxError> {
+    let (due, missed) =
+        (i64::try_from(period.due.duration_since(UNIX_EPOCH)?.as_millis())?, i64::try_from(period.missed)?);
+    Ok(sqlx::query("INSERT INTO ticks VALUES ($1, $2)")
+        .bind(due)
+        .bind(missed)
+        .execute(conn)
+        .await
+        .map(drop)?)
+}
+
 pub struct Service {
     pub database: Database<Store>,
     pub script: Shared,
@@ -121,6 +133,7 @@ impl Service {
         let database = new_database().await;
         register::<ordered>(&database.pool).await.unwrap();
         register::<unordered>(&database.pool).await.unwrap();
+        execute(&database, "CREATE TABLE ticks (due int8, missed int8); CREATE TABLE starts (at int8)").await;
         Self { database, script: Shared::default(), health: Vec::new(), workers: Vec::new(), next: 0 }
     }
 
@@ -130,9 +143,10 @@ impl Service {
 
     pub async fn start_with(&mut self, intervals: Intervals) {
         let options = (*self.database.pool.connect_options()).clone();
-        let pool = PoolOptions::<Store>::new().max_connections(6).connect_lazy_with(options);
+        let pool = PoolOptions::<Store>::new().max_connections(8).connect_lazy_with(options);
         let worker = Worker::builder(pool).state(Arc::clone(&self.script));
         let worker = worker.consume_enqueued::<ordered>().consume_enqueued::<unordered>();
+        let worker = limited_calls::add(worker.consume_enqueued::<tick>());
         let health = worker.health();
         self.workers.push(Running::with_intervals(worker, intervals));
         eventually(WAIT_TIMEOUT, async || {
@@ -182,9 +196,7 @@ impl Service {
     ) -> Vec<Work> {
         let works: Vec<_> = (0..count).map(|_| self.work(is_ordered, key, behaviour)).collect();
         let mut transaction = self.database.pool.begin().await.unwrap();
-        for work in &works {
-            OUTBOX.submit(&mut transaction, work.job()).await.unwrap();
-        }
+        OUTBOX.submit_all(&mut transaction, works.iter().map(|work| work.job())).await.unwrap();
         transaction.commit().await.unwrap();
         works
     }

@@ -1,0 +1,85 @@
+//! A commit wakes the workers of other processes.
+
+use std::time::Duration;
+
+use handstamp::testing::register;
+use handstamp::{Job, Worker, idempotent};
+use handstamp_ops::Intervals;
+use handstamp_tests::Running;
+use sqlx::postgres::{PgListener, PgPoolOptions};
+use sqlx::{PgConnection, Postgres};
+use tokio::time::timeout;
+
+use super::both::handlers::record;
+use super::both::timers::OUTBOX;
+use super::both::until_count;
+use super::{execute, new_database};
+use crate::database::{Database, WAIT_TIMEOUT, direct};
+
+const CHANNEL: &str = "'hs_jobs_' || 'handstamp.consumers'::regclass::oid";
+const LISTENERS: &str =
+    "pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%' AND state = 'idle'";
+
+#[idempotent(consumer = "announced", key = header("event_id"))]
+async fn announced(conn: &mut PgConnection) -> sqlx::Result<()> {
+    record("", conn).await
+}
+
+#[idempotent(consumer = "woken", key = header("event_id"))]
+async fn woken(conn: &mut PgConnection) -> sqlx::Result<()> {
+    record("", conn).await
+}
+
+fn direct_pool(database: &Database<Postgres>) -> sqlx::PgPool {
+    PgPoolOptions::new().max_connections(4).connect_lazy_with(direct().database(database.name()))
+}
+
+#[tokio::test]
+async fn a_commit_notifies_unless_it_could_be_prepared() {
+    let database = new_database().await;
+    register::<announced>(&database.pool).await.unwrap();
+    let select = format!("SELECT {CHANNEL}, current_setting('max_prepared_transactions') = '0'");
+    let (channel, notifies): (String, bool) =
+        sqlx::query_as(sqlx::AssertSqlSafe(select)).fetch_one(&database.pool).await.unwrap();
+    let mut listener = PgListener::connect_with(&direct_pool(&database)).await.unwrap();
+    listener.listen(&channel).await.unwrap();
+    OUTBOX.submit(&mut *database.pool.acquire().await.unwrap(), Job::new::<announced>(&())).await.unwrap();
+    execute(&database, &format!("SELECT pg_notify({CHANNEL}, 'end')")).await;
+    let first = timeout(WAIT_TIMEOUT, listener.recv()).await.unwrap().unwrap();
+    assert_eq!(first.payload(), if notifies { "announced" } else { "end" });
+}
+
+#[tokio::test]
+async fn a_notification_wakes_a_worker_even_after_a_lost_connection() {
+    let database = new_database().await;
+    register::<woken>(&database.pool).await.unwrap();
+    // Submitting would also hint at the jobs within this process, so they are prepared in another table.
+    OUTBOX
+        .submit_all(&mut *database.pool.acquire().await.unwrap(), vec![Job::new::<woken>(&()); 3])
+        .await
+        .unwrap();
+    execute(&database, "CREATE TABLE later AS TABLE {dead_letters}; DELETE FROM {dead_letters} WHERE id > 1")
+        .await;
+    let never = Intervals { stored_poll: Duration::from_hours(1), ..Intervals::default() };
+    let worker =
+        Running::with_intervals(Worker::builder(direct_pool(&database)).consume_enqueued::<woken>(), never);
+    until_count(&database, "effect", 1).await;
+    for id in 2..=3 {
+        until_count(&database, LISTENERS, 1).await;
+        // A worker searches once more after its last job.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        execute(
+            &database,
+            &format!(
+                "INSERT INTO {{dead_letters}} OVERRIDING SYSTEM VALUE SELECT * FROM later WHERE id = {id};
+             SELECT pg_notify({CHANNEL}, 'woken')"
+            ),
+        )
+        .await;
+        until_count(&database, "effect", id).await;
+        execute(&database, &format!("SELECT pg_terminate_backend(pid, 5000) FROM {LISTENERS}")).await;
+    }
+    until_count(&database, LISTENERS, 1).await;
+    worker.stop().await.unwrap();
+    until_count(&database, LISTENERS, 0).await;
+}
