@@ -10,7 +10,7 @@ use super::service::{IDLE_TIMEOUT, POLL_INTERVAL, evaluate};
 
 /// Includes a timer that survived its cancellation, so that the audit sees it fire.
 const PENDING: &str = "
-    SELECT (SELECT count(*) FROM handstamp.timers) + count(*) FROM handstamp.dead_letters
+    SELECT (SELECT count(*) FROM handstamp.timers WHERE schedule IS NULL) + count(*) FROM handstamp.dead_letters
     WHERE closed_at IS NULL AND consumer = (SELECT id FROM handstamp.consumers WHERE name = 'timers')";
 const LEDGER: &str = "
     SELECT number, state, EXISTS (SELECT FROM timer_calls c WHERE c.number = l.number AND c.at < l.due)

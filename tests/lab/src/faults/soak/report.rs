@@ -60,6 +60,8 @@ pub struct SeedReport<P = Plan> {
     pub timers: usize,
     pub timers_cancelled: usize,
     pub timers_replaced: usize,
+    /// The periods of a schedule that ran.
+    pub periods: usize,
     /// Distinct outbox events in Kafka.
     pub relayed: usize,
     /// The greatest age that the long snapshot reached.
@@ -100,6 +102,7 @@ impl<P> SeedReport<P> {
             timers: 0,
             timers_cancelled: 0,
             timers_replaced: 0,
+            periods: 0,
             relayed: 0,
             snapshot_seconds: 0,
             redeliveries: 0,

@@ -11,7 +11,7 @@ use super::clients::{Clients, WorkerSockets};
 use super::report::SeedReport;
 use super::{requests, timers, webhooks};
 use crate::faults::oracle::{
-    ClientReplies, Verdict, audit_jobs, audit_requests, audit_timers, audit_webhooks,
+    ClientReplies, Verdict, audit_jobs, audit_requests, audit_schedules, audit_timers, audit_webhooks,
 };
 use crate::faults::testbed::{Testbed, oracle_options};
 
@@ -44,6 +44,9 @@ impl ServiceTraffic {
         verdict += of_requests;
         let timers = audit_timers(connection).await?;
         verdict += timers.verdict;
+        let (periods, fault) = audit_schedules(connection).await?;
+        report.periods = periods;
+        report.failures.extend(fault);
         (report.jobs, report.webhooks, report.requests) = (jobs, webhooks, requests);
         (report.timers, report.timers_cancelled, report.timers_replaced) =
             (timers.set, timers.cancelled, timers.replaced);

@@ -143,8 +143,8 @@ pub fn work(arguments: &WorkerArguments) -> ExitCode {
 async fn run(arguments: &WorkerArguments) -> Result<()> {
     tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
     Trigger::arm_from_env()?;
-    // The timers' consumer reserves a connection, which the partitions must not lose.
-    let pool = pool(&arguments.database, CONNECTIONS + u32::from(arguments.sockets.is_some()))?;
+    // The consumers of timers, periods and limited calls each reserve a connection, which the partitions must not lose.
+    let pool = pool(&arguments.database, CONNECTIONS + 3 * u32::from(arguments.sockets.is_some()))?;
     if let Some(broken) = arguments.broken {
         return plain::consume(arguments, &pool, broken).await;
     }

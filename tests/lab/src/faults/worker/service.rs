@@ -1,13 +1,15 @@
-//! The handlers that need no broker: jobs, timers, a webhook and an `Idempotency-Key` endpoint.
+//! The handlers that need no broker: jobs, timers, a schedule, limited calls, a webhook and an `Idempotency-Key` endpoint.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use axum::Router;
 use axum::routing::post;
 use handstamp::{
-    BoxError, Inbox, Json, Reply, Scope, Signature, WorkerBuilder, endpoint, idempotent, webhook,
+    BoxError, Effects, Inbox, Job, Json, Period, Reply, Scope, Signature, WorkerBuilder, endpoint,
+    idempotent, webhook,
 };
 use sqlx::{PgConnection, PgPool, Postgres};
 use tokio::net::UnixListener;
@@ -29,6 +31,8 @@ impl Service {
         "CREATE TABLE jobs (number int8 NOT NULL); CREATE TABLE webhooks (number int8 NOT NULL);
          CREATE TABLE requests (number int8 NOT NULL, transaction int8 NOT NULL DEFAULT txid_current());
          CREATE TABLE timer_calls (number int8 NOT NULL, at timestamptz NOT NULL DEFAULT clock_timestamp());
+         CREATE TABLE periods (due int8 NOT NULL, missed int8 NOT NULL, calls int8 NOT NULL);
+         CREATE TABLE limited_calls (due int8 NOT NULL, started int8 NOT NULL);
          CREATE TABLE timer_ledger (number int8 PRIMARY KEY, due timestamptz NOT NULL, state text NOT NULL)";
     /// The key of the webhooks' signatures.
     pub const SECRET: &str = "laboratory";
@@ -56,6 +60,8 @@ impl Service {
             .consume_enqueued::<job>()
             .consume_enqueued::<receive>()
             .consume_enqueued::<on_timer>()
+            .consume_enqueued::<tick>()
+            .consume_enqueued::<limited_call>()
             .prune::<answer>())
     }
 
@@ -81,6 +87,31 @@ async fn receive(Json(number): Json<i64>, connection: &mut PgConnection) -> Resu
 #[idempotent(consumer = "timers", key = header("event_id"))]
 pub async fn on_timer(Json(number): Json<i64>, connection: &mut PgConnection) -> Result<(), BoxError> {
     apply("INSERT INTO timer_calls VALUES ($1)", number, connection).await
+}
+
+/// Every eighth period submits more calls than a second allows.
+#[idempotent(consumer = "periods", key = header("event_id"), schedule = every("1 second"))]
+async fn tick(period: Period, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    let due = unix_ms(period.due)?;
+    let calls: i64 = if due / 1_000 % 8 == 0 { 10 } else { 0 };
+    let insert =
+        sqlx::query("INSERT INTO periods VALUES ($1, $2, $3)").bind(due).bind(i64::try_from(period.missed)?);
+    insert.bind(calls).execute(&mut **inbox).await?;
+    Ok(inbox.submit_all((0..calls).map(|_| Job::new::<limited_call>(&due))).await.map(drop)?)
+}
+
+#[idempotent(
+    consumer = "limited-calls", key = header("event_id"), effect = lease("2 seconds"), on_unknown = retry, workers = 50,
+    rate_limit = "4 per second"
+)]
+async fn limited_call(Json(due): Json<i64>, fx: &mut Effects) -> Result<(), BoxError> {
+    fx.execute("INSERT INTO limited_calls VALUES ($1, $2)", (due, unix_ms(SystemTime::now())?));
+    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    Ok(())
+}
+
+fn unix_ms(time: SystemTime) -> Result<i64, BoxError> {
+    Ok(time.duration_since(UNIX_EPOCH)?.as_millis().try_into()?)
 }
 
 /// Replies with its transaction's id, which no second call could repeat. It sleeps so that copies and kills meet it.
