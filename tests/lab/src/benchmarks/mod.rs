@@ -11,6 +11,7 @@ mod drain;
 mod feed;
 mod group;
 mod inbox;
+mod jobs;
 mod kill;
 mod launch;
 mod output;
@@ -45,6 +46,8 @@ pub enum Experiment {
     Stored(stored::Arguments),
     /// Measure how fast a blocked message key's backlog drains, against its live rate.
     Drain(drain::Arguments),
+    /// Compare jobs with River and graphile-worker.
+    Jobs(jobs::Arguments),
     /// Measure what waiting timers cost, and how promptly due ones fire.
     Timers(timers::Arguments),
     /// Measure storage per key, and claim time by inbox size.
@@ -62,6 +65,9 @@ pub enum Experiment {
     /// One consumer process of an experiment.
     #[command(hide = true)]
     Consume(consumers::Arguments),
+    /// One process of `jobs`.
+    #[command(hide = true)]
+    JobProgram(jobs::program::Arguments),
 }
 
 /// Runs an experiment. Fails if handstamp did, or if the result is inconclusive.
@@ -81,6 +87,10 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Queues(arguments) => queues::run(arguments).await,
             Experiment::Stored(arguments) => stored::run(arguments).await,
             Experiment::Drain(arguments) => drain::run(arguments).await,
+            Experiment::Jobs(arguments) => Box::pin(jobs::run(arguments)).await,
+            Experiment::JobProgram(arguments) => {
+                Box::pin(jobs::program::run(arguments)).await.map(|()| Vec::new())
+            }
             Experiment::Timers(arguments) => Box::pin(timers::run(arguments)).await,
             Experiment::Storage(arguments) => storage::run(arguments).await,
             Experiment::Sweep(arguments) => sweep::run(arguments).await,

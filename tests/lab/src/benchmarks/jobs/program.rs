@@ -1,0 +1,96 @@
+//! handstamp's side of the comparison. Each other queue has a program with the same commands.
+//!
+//! `submit KIND` prints `ready`. For each input line `FIRST COUNT PER_TRANSACTION MARK`, it submits those jobs and prints
+//! `done`. With `MARK` 1, each transaction also writes its first job's number to `sent`. `work` runs jobs on a pool of 20.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use clap::{Args, ValueEnum};
+use handstamp::{BoxError, Effects, Job, Json, Outbox, Worker, idempotent};
+use serde::{Deserialize, Serialize};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Connection as _, PgConnection, PgPool};
+
+const CREDIT: &str = "UPDATE accounts SET balance = balance + $1 WHERE id = $2";
+const RECORD: &str = "INSERT INTO ledger (event_id, account_id, amount) VALUES ($1, $2, $3)";
+
+#[derive(Debug, Args)]
+pub struct Arguments {
+    action: Action,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Action {
+    Submit,
+    Work,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Kind {
+    /// Two statements.
+    Credit,
+    /// The same, after an external call of 100 ms.
+    Call,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Credit {
+    n: i64,
+    account_id: i64,
+}
+
+#[idempotent(consumer = "credits", key = header("event_id"))]
+async fn credit(Json(job): Json<Credit>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query(CREDIT).bind(1_i64).bind(job.account_id).execute(&mut *conn).await?;
+    sqlx::query(RECORD).bind(job.n.to_string()).bind(job.account_id).bind(1_i64).execute(conn).await.map(drop)
+}
+
+#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 500)]
+async fn call(Json(job): Json<Credit>, fx: &mut Effects) -> Result<(), BoxError> {
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    fx.execute(CREDIT, (1_i64, job.account_id));
+    fx.execute(RECORD, (job.n.to_string(), job.account_id, 1_i64));
+    Ok(())
+}
+
+pub async fn run(&Arguments { action, kind }: &Arguments) -> Result<()> {
+    let pool = PgPoolOptions::new().max_connections(20).connect(&std::env::var("DATABASE_URL")?).await?;
+    match (action, kind) {
+        (Action::Submit, _) => submit(&pool, kind).await,
+        (Action::Work, Kind::Credit) => Ok(Worker::builder(pool).consume_enqueued::<credit>().run().await?),
+        (Action::Work, Kind::Call) => Ok(Worker::builder(pool).consume_enqueued::<call>().run().await?),
+    }
+}
+
+async fn submit(pool: &PgPool, kind: Kind) -> Result<()> {
+    handstamp::migrate(pool).await?;
+    handstamp::testing::register::<credit>(pool).await?;
+    handstamp::testing::register::<call>(pool).await?;
+    let job = |n: i64| {
+        let payload = Credit { n, account_id: (n * n * 7_919 + n) % 1_000_003 % 1_000 + 1 };
+        if kind == Kind::Call { Job::new::<call>(&payload) } else { Job::new::<credit>(&payload) }
+    };
+    let mut connection = pool.acquire().await?;
+    println!("ready");
+    loop {
+        let mut line = String::new();
+        if std::io::stdin().read_line(&mut line)? == 0 {
+            return Ok(());
+        }
+        let numbers: Vec<i64> = line.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
+        let [first, count, each, mark] = numbers[..] else { bail!("expected four numbers: {line}") };
+        for start in (first..first + count).step_by(each.try_into()?) {
+            let mut transaction = connection.begin().await?;
+            let jobs = (start..(start + each).min(first + count)).map(job);
+            Outbox::without_relay().submit_all(&mut transaction, jobs).await?;
+            if mark == 1 {
+                let insert = sqlx::query("INSERT INTO sent (event_id) VALUES ($1)").bind(start.to_string());
+                insert.execute(&mut *transaction).await?;
+            }
+            transaction.commit().await?;
+        }
+        println!("done");
+    }
+}

@@ -1,0 +1,175 @@
+//! Measures one job queue on a fresh database.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
+use handstamp_tests::{ChildProcess, TestDatabase};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::time::sleep;
+
+use super::program::Kind;
+
+const TABLES: &str = "
+    CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL DEFAULT 0);
+    INSERT INTO accounts SELECT generate_series(1, 1000);
+    CREATE TABLE ledger (event_id text, account_id int8, amount int8, at timestamptz DEFAULT clock_timestamp());
+    CREATE TABLE sent (event_id text, at timestamptz DEFAULT clock_timestamp())";
+/// Hides the server's `pg_notify` behind one that does nothing.
+const WITHOUT_NOTIFICATIONS: &str = "
+    CREATE FUNCTION public.pg_notify(text, text) RETURNS text LANGUAGE sql AS 'SELECT $1';
+    DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET search_path = public, pg_catalog', current_database()); END $$";
+const AUDIT: &str =
+    "SELECT count(*), count(DISTINCT event_id), (SELECT sum(balance)::int8 FROM accounts) FROM ledger";
+/// Leaves out the first and the last tenth, in which a worker starts and runs dry.
+const RATE: &str = "
+    SELECT (0.8 * count(*) / extract(epoch FROM percentile_disc(0.9) WITHIN GROUP (ORDER BY at)
+                                              - percentile_disc(0.1) WITHIN GROUP (ORDER BY at)))::float8 FROM ledger";
+const DELAY: &str = "
+    SELECT percentile_disc(0.5) WITHIN GROUP (ORDER BY extract(epoch FROM l.at - s.at) * 1000)::float8
+    FROM ledger l JOIN sent s USING (event_id)";
+const MAX_STALL: Duration = Duration::from_mins(1);
+const SUBMITTERS: i64 = 8;
+
+/// A job queue's program.
+#[derive(Clone, Debug)]
+pub struct JobQueue {
+    pub name: &'static str,
+    pub program: PathBuf,
+    pub prefix: Vec<String>,
+    /// The arguments of `work` for each kind.
+    pub work: [&'static str; 2],
+}
+
+pub struct Backlog {
+    pub submitted_per_second: f64,
+    pub applied_per_second: f64,
+    pub peak_mb: f64,
+}
+
+pub struct Trial<'a> {
+    queue: &'a JobQueue,
+    kind: Kind,
+    database: TestDatabase,
+}
+
+impl<'a> Trial<'a> {
+    pub async fn new(queue: &'a JobQueue, kind: Kind) -> Result<Self> {
+        let database = TestDatabase::new().await;
+        sqlx::raw_sql(TABLES).execute(database.pool()).await?;
+        sqlx::raw_sql("CHECKPOINT").execute(database.pool()).await?;
+        Ok(Self { queue, kind, database })
+    }
+
+    /// Submits jobs, 1,000 to a transaction, and then starts a worker.
+    pub async fn backlog(self, jobs: u32) -> Result<Backlog> {
+        let took = self.submitter().await?.submit([0, jobs.into(), 1_000, 0]).await?;
+        let worker = self.worker();
+        self.until_applied(jobs.into(), &worker).await?;
+        Ok(Backlog {
+            submitted_per_second: f64::from(jobs) / took.as_secs_f64(),
+            applied_per_second: sqlx::query_scalar(RATE).fetch_one(self.database.pool()).await?,
+            peak_mb: worker.peak_mb()?,
+        })
+    }
+
+    /// Returns the median time in milliseconds from a submitter's last statement to a job's writes.
+    pub async fn delay(self, samples: u32) -> Result<f64> {
+        let (mut submitter, worker) = (self.submitter().await?, self.worker());
+        submitter.submit([0, 10, 1, 0]).await?;
+        self.until_applied(10, &worker).await?;
+        for number in 10..10 + i64::from(samples) {
+            // An irregular gap meets every phase of a poll.
+            sleep(Duration::from_millis(60 + (number * 37 % 90).unsigned_abs())).await;
+            submitter.submit([number, 1, 1, 1]).await?;
+        }
+        self.until_applied(10 + i64::from(samples), &worker).await?;
+        Ok(sqlx::query_scalar(DELAY).fetch_one(self.database.pool()).await?)
+    }
+
+    /// Returns the jobs per second of several processes that submit one in each transaction.
+    pub async fn concurrent_submissions(self, each: u32, notifies: bool) -> Result<f64> {
+        if !notifies {
+            sqlx::raw_sql(WITHOUT_NOTIFICATIONS).execute(self.database.pool()).await?;
+        }
+        let mut submitters = Vec::new();
+        for _ in 0..SUBMITTERS {
+            submitters.push(self.submitter().await?);
+        }
+        let started = Instant::now();
+        let times =
+            try_join_all(submitters.iter_mut().map(|submitter| submitter.submit([0, each.into(), 1, 0])))
+                .await?;
+        Ok(f64::from(each * u32::try_from(times.len())?) / started.elapsed().as_secs_f64())
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = Command::new(&self.queue.program);
+        command.args(&self.queue.prefix).args(arguments.split(' ')).env("DATABASE_URL", self.database.url());
+        command.kill_on_drop(true);
+        command
+    }
+
+    fn worker(&self) -> ChildProcess {
+        ChildProcess::spawn(
+            self.command(&format!("work {}", self.queue.work[usize::from(self.kind == Kind::Call)])),
+        )
+    }
+
+    async fn submitter(&self) -> Result<Submitter> {
+        let mut command = self.command(if self.kind == Kind::Call { "submit call" } else { "submit credit" });
+        let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut process =
+            process.with_context(|| format!("failed to start {}", self.queue.program.display()))?;
+        let (input, output) = process.stdin.take().zip(process.stdout.take()).context("no pipes")?;
+        let mut submitter = Submitter { input, output: BufReader::new(output).lines(), _process: process };
+        submitter.expect("ready").await.map(|()| submitter)
+    }
+
+    async fn until_applied(&self, jobs: i64, worker: &ChildProcess) -> Result<()> {
+        let (pool, mut applied, mut progressed) = (self.database.pool(), 0, Instant::now());
+        while applied < jobs {
+            sleep(Duration::from_millis(250)).await;
+            let now = sqlx::query_scalar("SELECT sum(balance)::int8 FROM accounts").fetch_one(pool).await?;
+            if now > applied {
+                (applied, progressed) = (now, Instant::now());
+            }
+            ensure!(
+                progressed.elapsed() < MAX_STALL,
+                "{} stalled: {}",
+                self.queue.name,
+                worker.describe_output()
+            );
+        }
+        let counts: (i64, i64, i64) = sqlx::query_as(AUDIT).fetch_one(pool).await?;
+        ensure!(
+            counts == (jobs, jobs, jobs),
+            "{}: {jobs} jobs left rows, ids and balances {counts:?}",
+            self.queue.name
+        );
+        Ok(())
+    }
+}
+
+struct Submitter {
+    input: ChildStdin,
+    output: Lines<BufReader<ChildStdout>>,
+    _process: Child,
+}
+
+impl Submitter {
+    async fn submit(&mut self, [first, count, each, mark]: [i64; 4]) -> Result<Duration> {
+        let started = Instant::now();
+        self.input.write_all(format!("{first} {count} {each} {mark}\n").as_bytes()).await?;
+        self.expect("done").await.map(|()| started.elapsed())
+    }
+
+    async fn expect(&mut self, word: &str) -> Result<()> {
+        let line = self.output.next_line().await?;
+        ensure!(line.as_deref() == Some(word), "expected `{word}` from a submitter, not {line:?}");
+        Ok(())
+    }
+}
