@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use handstamp::{
-    BoxError, Caller, Effects, Inbox, Job, Json, Reply, State, Timer, TimerName, idempotent, may_have_acted,
-    reject,
+    BoxError, Caller, Effects, Inbox, Job, Json, Period, Reply, State, Timer, TimerName, idempotent,
+    may_have_acted, reject,
 };
 use serde_json::{Value, json};
 use sqlx::{PgPool, PgTransaction, Postgres};
@@ -75,6 +75,14 @@ pub async fn expire_order(Json(id): Json<String>, inbox: &mut Inbox<Postgres>) -
         inbox.publish(event.record(&id)?).await?;
     }
     Ok(())
+}
+
+#[idempotent(
+    consumer = "stock-reports", key = header("event_id"), retention = "14d",
+    schedule = cron("30 2 * * *", "Europe/Berlin")
+)]
+pub async fn report_stock(period: Period, tx: &mut PgTransaction<'_>) -> Result<(), Error> {
+    Ok(repository::insert_stock_report(tx, period.due).await?)
 }
 
 /// With `order = key`, an order's later events wait while an earlier one is parked.

@@ -1,7 +1,7 @@
 //! An order service in one process: an HTTP API, a payment webhook and a Kafka consumer.
 //!
 //! `POST /orders` commits an order with its event, a job that charges for it, and a timer that cancels it. The webhook
-//! marks the order as paid. The consumer reserves stock and creates shipments, once per event.
+//! marks the order as paid. The consumer reserves stock and creates shipments, once per event. A nightly job reports the stock.
 
 mod api;
 mod error;
@@ -23,7 +23,9 @@ use sqlx::{PgPool, Postgres};
 use tokio::net::TcpListener;
 use tracing_subscriber::EnvFilter;
 
-use crate::handlers::{Billing, Warehouse, charge, expire_order, fulfil, place_order, record_payment};
+use crate::handlers::{
+    Billing, Warehouse, charge, expire_order, fulfil, place_order, record_payment, report_stock,
+};
 use crate::provider::Provider;
 
 #[tokio::main]
@@ -56,6 +58,7 @@ fn build_worker(pool: &PgPool, warehouse: Warehouse) -> WorkerBuilder<Postgres, 
         // The webhook calls this handler. The worker replays its dead letters and prunes its keys.
         .consume_enqueued::<record_payment>()
         .consume_enqueued::<expire_order>()
+        .consume_enqueued::<report_stock>()
         .state(warehouse)
         .consume::<fulfil>(events::TOPIC)
         .state(Billing { pool: pool.clone(), provider: Provider(pool.clone()) })

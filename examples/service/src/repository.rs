@@ -1,5 +1,7 @@
 //! The service's SQL. Endpoints and handlers share it, and it knows nothing about messages.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use serde::{Deserialize, Serialize};
 use sqlx::{PgExecutor, PgTransaction};
 
@@ -61,4 +63,10 @@ pub async fn insert_shipment(
 ) -> sqlx::Result<()> {
     let insert = sqlx::query("INSERT INTO shipments (order_id, warehouse) VALUES ($1, $2)");
     insert.bind(order_id).bind(warehouse).execute(&mut **tx).await.map(drop)
+}
+
+pub async fn insert_stock_report(tx: &mut PgTransaction<'_>, night: SystemTime) -> sqlx::Result<()> {
+    let insert = sqlx::query("INSERT INTO stock_reports SELECT to_timestamp($1), sku, reserved FROM stock");
+    let seconds = night.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    insert.bind(seconds).execute(&mut **tx).await.map(drop)
 }

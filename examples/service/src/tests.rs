@@ -1,5 +1,7 @@
 //! These tests need PostgreSQL at `DATABASE_URL`, and no Kafka.
 
+use std::time::Duration;
+
 use handstamp::testing::{
     advance, advance_timers, json_message, parked, published, run_pending, torture_with_state,
 };
@@ -10,7 +12,9 @@ use serde_json::{Value, json};
 use sqlx::PgPool;
 
 use crate::build_worker;
-use crate::handlers::{TIME_TO_PAY, Warehouse, expire_order, fulfil, place_order, record_payment};
+use crate::handlers::{
+    TIME_TO_PAY, Warehouse, expire_order, fulfil, place_order, record_payment, report_stock,
+};
 
 async fn run_worker(pool: &PgPool) -> Result<usize, Failure> {
     run_pending(&build_worker(pool, Warehouse("north".into()))).await
@@ -57,6 +61,19 @@ async fn an_unpaid_order_releases_its_stock(pool: PgPool) -> Result<(), BoxError
     run_worker(&pool).await?;
     assert_eq!(number(&pool, "SELECT reserved FROM stock").await?, 0);
     assert_eq!(apply::<record_payment>(&pool, &payment("evt_1", &id)).await?, Disposition::Parked);
+    Ok(())
+}
+
+#[sqlx::test]
+async fn the_stock_is_reported_each_night(pool: PgPool) -> Result<(), BoxError> {
+    place(&pool, "a", 2).await?;
+    run_worker(&pool).await?;
+    for _ in 0..2 {
+        // The longest night has an extra hour.
+        advance::<report_stock>(&pool, Duration::from_hours(25)).await?;
+        run_worker(&pool).await?;
+    }
+    assert_eq!(number(&pool, "SELECT count(DISTINCT night) FROM stock_reports WHERE reserved = 2").await?, 2);
     Ok(())
 }
 
