@@ -85,6 +85,7 @@ macro_rules! page {
         #[doc = "[table_source]: crate::docs::table_source"]
         #[doc = "[tenants]: crate::docs::tenants"]
         #[doc = "[testing]: crate::docs::testing"]
+        #[doc = "[schedules]: crate::docs::schedules"]
         #[doc = "[timers]: crate::docs::timers"]
         #[doc = "[upgrading]: crate::docs::upgrading"]
         #[doc = "[upgrading#change-a-handler]: crate::docs::upgrading#change-a-handler"]
@@ -139,6 +140,7 @@ page!(sources, "sources/sources.md");
 page!(tenants, "guide/tenants.md");
 #[cfg(any(not(doctest), all(feature = "testing", feature = "sqlite")))]
 page!(testing, "reference/testing.md");
+page!(schedules, "reference/schedules.md");
 page!(timers, "reference/timers.md");
 page!(upgrading, "operations/upgrading.md");
 page!(verification, "reference/verification.md");
