@@ -101,9 +101,6 @@ fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
 async fn measure(queue: &JobQueue, jobs: u32, is_ours: bool) -> Result<Results> {
     let credits = Trial::new(queue, Kind::Credit).await?.backlog(jobs).await?;
     let calls = Trial::new(queue, Kind::Call).await?.backlog(jobs / 4).await?;
-    let submissions = async |notifies| {
-        Trial::new(queue, Kind::Credit).await?.concurrent_submissions(jobs / 20, notifies).await
-    };
     Ok(Results {
         queue: queue.name,
         backlog_per_second: credits.applied_per_second,
@@ -111,11 +108,7 @@ async fn measure(queue: &JobQueue, jobs: u32, is_ours: bool) -> Result<Results> 
         calls_peak_mb: calls.peak_mb,
         submitted_per_second: credits.submitted_per_second,
         delay_ms: Trial::new(queue, Kind::Credit).await?.delay(jobs.min(20_000) / 400).await?,
-        notifying_ratio: if is_ours {
-            Some(submissions(true).await? / submissions(false).await?)
-        } else {
-            None
-        },
+        notifying_ratio: if is_ours { Some(Trial::notifying_ratio(queue, jobs / 10).await?) } else { None },
     })
 }
 

@@ -33,6 +33,7 @@ const DELAY: &str = "
     FROM ledger l JOIN sent s USING (event_id)";
 const MAX_STALL: Duration = Duration::from_mins(1);
 const SUBMITTERS: i64 = 8;
+const TURNS: u32 = 10;
 
 /// A job queue's program.
 #[derive(Clone, Debug)]
@@ -90,25 +91,33 @@ impl<'a> Trial<'a> {
         Ok(sqlx::query_scalar(DELAY).fetch_one(self.database.pool()).await?)
     }
 
-    /// Returns the jobs per second of several processes that submit one in each transaction.
-    pub async fn concurrent_submissions(self, each: u32, notifies: bool) -> Result<f64> {
-        if !notifies {
-            sqlx::raw_sql(WITHOUT_NOTIFICATIONS).execute(self.database.pool()).await?;
+    /// Returns the rate of several processes that submit one job in each transaction, against the same without notifications.
+    pub async fn notifying_ratio(queue: &'a JobQueue, each: u32) -> Result<f64> {
+        let trials = [Self::new(queue, Kind::Credit).await?, Self::new(queue, Kind::Credit).await?];
+        sqlx::raw_sql(WITHOUT_NOTIFICATIONS).execute(trials[1].database.pool()).await?;
+        let mut sides = [(Vec::new(), Duration::ZERO), (Vec::new(), Duration::ZERO)];
+        for (trial, (submitters, _)) in trials.iter().zip(&mut sides) {
+            for _ in 0..SUBMITTERS {
+                submitters.push(trial.submitter().await?);
+            }
         }
-        let mut submitters = Vec::new();
-        for _ in 0..SUBMITTERS {
-            submitters.push(self.submitter().await?);
+        // Short turns expose both sides to the same noise.
+        let command = [0, i64::from(each / TURNS), 1, 0];
+        for _ in 0..TURNS {
+            for (submitters, took) in &mut sides {
+                let started = Instant::now();
+                try_join_all(submitters.iter_mut().map(|submitter| submitter.submit(command))).await?;
+                *took += started.elapsed();
+            }
         }
-        let started = Instant::now();
-        let times =
-            try_join_all(submitters.iter_mut().map(|submitter| submitter.submit([0, each.into(), 1, 0])))
-                .await?;
-        Ok(f64::from(each * u32::try_from(times.len())?) / started.elapsed().as_secs_f64())
+        Ok(sides[1].1.div_duration_f64(sides[0].1))
     }
 
     fn command(&self, arguments: &str) -> Command {
+        // The other drivers reject sqlx's parameters.
+        let url = self.database.url().split('?').next().unwrap_or_default().to_owned();
         let mut command = Command::new(&self.queue.program);
-        command.args(&self.queue.prefix).args(arguments.split(' ')).env("DATABASE_URL", self.database.url());
+        command.args(&self.queue.prefix).args(arguments.split(' ')).env("DATABASE_URL", url);
         command.kill_on_drop(true);
         command
     }
