@@ -1,4 +1,4 @@
--- These run in the application's transaction, whose cached plans may date from an empty table.
+-- A cached plan may date from an empty table, so these lookups force their indexes.
 
 -- Returns a row if each of the digests, which have 32 bytes, has an open row.
 CREATE FUNCTION handstamp.find_open(of_consumer text, of_source text, digests bytea)
@@ -23,6 +23,13 @@ BEGIN
                  WHERE name = of_name AND consumer = target AND destination = of_destination AND topic = of_topic;
 END $$;
 
-GRANT EXECUTE ON FUNCTION handstamp.find_open, handstamp.find_timer TO PUBLIC;
+-- Keeps operators from changing a dead letter until the transaction ends.
+CREATE FUNCTION handstamp.lock_letter(letter int8)
+RETURNS TABLE (is_open boolean, stored_key bytea) LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
+BEGIN
+    RETURN QUERY SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = letter FOR SHARE;
+END $$;
+
+GRANT EXECUTE ON FUNCTION handstamp.find_open, handstamp.find_timer, handstamp.lock_letter TO PUBLIC;
 
 INSERT INTO handstamp.migrations (version, name) VALUES (41, 'lookups');

@@ -89,6 +89,7 @@ impl FromRow for AbandonedCall {
 
 /// A locked lease row.
 struct LockedLease {
+    consumer: ConsumerId,
     calls: CallHistory,
     /// The last fencing token.
     token: i64,
@@ -105,7 +106,7 @@ impl FromRow for LockedLease {
             confirmed: row.at(2)?,
             age: Duration::from_secs(age),
         };
-        Ok(Self { calls, token: row.at(3)?, idempotency_key: row.at(5)? })
+        Ok(Self { consumer: ConsumerId(row.at(6)?), calls, token: row.at(3)?, idempotency_key: row.at(5)? })
     }
 }
 
@@ -141,10 +142,10 @@ pub async fn take<DB: Store>(
     let connection = transaction.connection();
     if let Some(letter) = request.letter {
         // An operator's drop either precedes this lock, or sees the call.
-        let row =
-            sql("SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = $1 {FOR SHARE}");
+        let row = sql("SELECT is_open, stored_key FROM handstamp.lock_letter($1)")
+            .sqlite("SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = $1");
         let row: Option<(bool, Option<Vec<u8>>)> =
-            row.persistent(false).bind(letter).fetch_optional(connection).timed::<DB>(step).await?;
+            row.bind(letter).fetch_optional(connection).timed::<DB>(step).await?;
         let Some((true, event_key)) = row else { return transaction.commit().await.map(|()| None) };
         // A drop finds the call by this key, but a job is stored under its id, whatever its handler's `key` reads.
         if event_key.as_deref() != Some(request.key) {
@@ -153,40 +154,34 @@ pub async fn take<DB: Store>(
                 .await?;
         }
     }
-    // Lock the name and key definition, because the idempotency key depends on both.
-    let consumer: Option<i16> = sql("
-        SELECT id FROM handstamp.consumers WHERE name = $1 AND key_definition = $2 {FOR SHARE}")
+    // The upsert locks the row, and the consumer's name and key definition, on which the idempotency key depends.
+    let locked = sql("
+        INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
+        SELECT $1, id, $3, $4 FROM handstamp.consumers WHERE name = $2 AND key_definition = $5 FOR SHARE
+        ON CONFLICT (effect) DO UPDATE SET token = held.token
+        RETURNING open_calls, coalesce(locked_until > clock_timestamp(), false), confirmed, token,
+                  extract(epoch FROM clock_timestamp() - coalesce(first_called_at, called_at))::int8,
+                  idempotency_key, (SELECT id FROM handstamp.consumers WHERE name = $2)")
+    .sqlite(
+        "INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
+         SELECT $1, id, $3, $4 FROM handstamp.consumers WHERE name = $2 AND key_definition = $5
+         ON CONFLICT (effect) DO UPDATE SET token = held.token
+         RETURNING open_calls, coalesce(locked_until > {clock}, 0), confirmed, token,
+                   unixepoch() - coalesce(first_called_at, called_at) / 1000, idempotency_key,
+                   (SELECT id FROM handstamp.consumers WHERE name = $2)",
+    )
+    .bind(effect.as_slice())
     .bind(request.consumer)
+    .bind(request.key)
+    .bind(provider_key(request.idempotency_key))
     .bind(request.key_definition)
     .fetch_optional(connection)
     .timed::<DB>(step)
     .await?;
-    let Some(consumer) = consumer.map(ConsumerId) else {
+    let Some(LockedLease { consumer, calls, token, idempotency_key }) = locked else {
         transaction.rollback().await.map_err(failed)?;
         return Ok(None);
     };
-    // The upsert locks the row, and creates it if necessary.
-    let LockedLease { calls, token, idempotency_key } = sql("
-        INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
-        VALUES ($1, $2, $3, $4)
-        ON CONFLICT (effect) DO UPDATE SET token = held.token
-        RETURNING open_calls, coalesce(locked_until > clock_timestamp(), false), confirmed, token,
-                  extract(epoch FROM clock_timestamp() - coalesce(first_called_at, called_at))::int8,
-                  idempotency_key")
-    .sqlite(
-        "INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
-         VALUES ($1, $2, $3, $4)
-         ON CONFLICT (effect) DO UPDATE SET token = held.token
-         RETURNING open_calls, coalesce(locked_until > {clock}, 0), confirmed, token,
-                   unixepoch() - coalesce(first_called_at, called_at) / 1000, idempotency_key",
-    )
-    .bind(effect.as_slice())
-    .bind(consumer.0)
-    .bind(request.key)
-    .bind(provider_key(request.idempotency_key))
-    .fetch_one(connection)
-    .timed::<DB>(step)
-    .await?;
     // The previous holder may have applied the message since this worker checked. The lease row is then gone and the
     // key is in the inbox.
     let is_applied = if calls.open == 0 && !calls.confirmed {
