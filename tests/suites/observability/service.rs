@@ -126,7 +126,7 @@ impl Service {
                              ELSE ARRAY(SELECT id FROM provider_charges WHERE order_id = o.id) <> ARRAY[charge_id] END
                          OR (SELECT count(*) FROM shipments WHERE order_id = o.id) <> paid::int4
                      UNION SELECT sku FROM stock WHERE sku NOT IN (SELECT sku FROM orders)
-                     UNION SELECT id FROM handstamp.timers
+                     UNION SELECT id FROM handstamp.timers WHERE schedule IS NULL
                      UNION SELECT event_id FROM handstamp.outbox UNION SELECT error FROM handstamp.dead_letters";
         eventually(SOON, async || {
             let wrong = self.column(wrong).await;
