@@ -227,6 +227,24 @@ async fn a_new_interval_does_not_postpone_the_next_run() {
 }
 
 #[tokio::test]
+async fn a_move_to_the_west_skips_no_period() {
+    let database = prepared().await;
+    let set = async |zone| {
+        let schedule = Schedule::cron("0 0,2,4,6,8,10,12,14,16,18,20,22 * * *", zone).unwrap();
+        let timer = Timer::repeating("reminder", schedule, job("a"));
+        OUTBOX.schedule(&mut *database.pool.acquire().await.unwrap(), timer).await.unwrap();
+    };
+    set("Pacific/Kiritimati").await;
+    // Its period is due, and has not been fired.
+    execute(&database, "UPDATE {timers} SET next_ms = next_ms - 7200000, local_ms = local_ms - 7200000")
+        .await;
+    set("Pacific/Honolulu").await;
+    for period in [Duration::ZERO, 2 * HOUR] {
+        assert_eq!(advance_timers(&database.pool, period).await.unwrap(), 1);
+    }
+}
+
+#[tokio::test]
 async fn many_accounts_fire_once_each() {
     let database = prepared().await;
     let mut transaction = database.pool.begin().await.unwrap();

@@ -42,13 +42,16 @@ pub(crate) async fn set(
 /// new interval would postpone it.
 macro_rules! if_period_stays {
     ($column:literal) => {
+        if_period_stays!($column, concat!("t.", $column))
+    };
+    ($column:literal, $kept:expr) => {
         concat!(
             $column,
             " = CASE WHEN t.due_ms = {repeats} AND excluded.due_ms = {repeats}
                           AND (t.schedule = excluded.schedule OR t.next_ms <= {unix_ms}
                                OR (excluded.schedule LIKE 'every%' AND t.next_ms <= excluded.next_ms))
-                     THEN t.",
-            $column,
+                     THEN ",
+            $kept,
             " ELSE excluded.",
             $column,
             " END, "
@@ -67,9 +70,10 @@ const UPSERT: &str = concat!(
     if_period_stays!("id"),
     if_period_stays!("event_id"),
     if_period_stays!("next_ms"),
-    if_period_stays!("local_ms"),
     if_period_stays!("ahead_ms"),
     if_period_stays!("missed"),
+    // Another schedule may be on another zone's clock.
+    if_period_stays!("local_ms", "CASE WHEN t.schedule = excluded.schedule THEN t.local_ms ELSE 0 END"),
     "due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,
      payload = excluded.payload, headers = excluded.headers, cluster = excluded.cluster, turn = excluded.turn,
      schedule = excluded.schedule, declared_until = excluded.declared_until
