@@ -43,8 +43,8 @@ pub struct LeasePace {
     read_ahead: usize,
     /// How many more messages must succeed with a lease of their own.
     suspects: usize,
-    /// Whether the last share of a rate limit went to retries.
-    shared_with_retries: bool,
+    /// Whether the next turns under a rate limit belong to retries.
+    is_turn_of_retries: bool,
 }
 
 impl LeasePace {
@@ -61,7 +61,7 @@ impl LeasePace {
             deferred: BTreeSet::new(),
             read_ahead: 0,
             suspects: 0,
-            shared_with_retries: false,
+            is_turn_of_retries: true,
         }
     }
 
@@ -83,8 +83,14 @@ impl LeasePace {
 
     /// Gives the next turns under a rate limit to either untried messages or retries. Returns how many of each to lease.
     pub fn share(&mut self, untried: usize, retries: usize) -> (usize, usize) {
-        self.shared_with_retries = retries > 0 && !self.shared_with_retries;
-        if self.shared_with_retries { (0, retries) } else { (untried, 0) }
+        self.is_turn_of_retries &= retries > 0;
+        if self.is_turn_of_retries { (0, retries) } else { (untried, 0) }
+    }
+
+    /// Passes the turn to the other side, once this one has leased a message or has no keys left to look at.
+    pub fn searched(&mut self, has_leased: bool, has_untried: bool, has_retries: bool) {
+        let has_keys = if self.is_turn_of_retries { has_retries } else { has_untried };
+        self.is_turn_of_retries ^= has_leased || !has_keys;
     }
 
     pub fn set_circuit(&mut self, now: Millis, is_open: bool) {
@@ -192,10 +198,19 @@ mod tests {
     #[test]
     fn untried_messages_and_retries_take_turns_under_a_rate_limit() {
         let mut pace = LeasePace::new(4, 100);
+        let mut search = |(retries, has_leased, has_keys)| {
+            let share = pace.share(1, retries);
+            pace.searched(has_leased, has_keys, has_keys);
+            share
+        };
         assert_eq!(
-            [1, 1, 1, 0, 0].map(|retries| pace.share(1, retries)),
+            [1, 1, 1, 0, 0].map(|retries| search((retries, true, true))),
             [(0, 1), (1, 0), (0, 1), (1, 0), (1, 0)]
         );
+        // A key whose messages are gone costs its side no turn.
+        let searches =
+            [(1, true, true), (1, false, true), (1, false, false), (1, false, true), (1, true, true)];
+        assert_eq!(searches.map(search), [(0, 1), (1, 0), (1, 0), (0, 1), (0, 1)]);
     }
 
     #[test]

@@ -119,6 +119,7 @@ impl<DB: Store> HeldFeed<DB> {
             now,
         };
         let chains = held::lease(&context.pool, search, request).await?;
+        self.pace().searched(!chains.is_empty(), search.has_backlog(), search.has_retries());
         if chains.iter().any(|chain| chain[0].was_tried()) {
             self.pace().retry_found(now);
         }
