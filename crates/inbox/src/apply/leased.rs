@@ -4,11 +4,11 @@
 //! writes the effects that the handler recorded.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::maybe_done;
-use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep};
 
 use super::call::{Cancel, cancelled, caught, limited};
@@ -30,6 +30,8 @@ use handstamp_flow::{CallDecision, OnUnknown, outage_delay};
 
 /// How long a cancelled job may still take to record a call that has succeeded.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
+/// How long a cancelled job may take in all. Its lease then expires on its own.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs one message. Returns `None` if the consumer is not registered.
 pub(super) async fn run<DB: Store>(
@@ -38,8 +40,28 @@ pub(super) async fn run<DB: Store>(
     message: &Message,
     job: &Job,
     duration: Duration,
+    cancel: Cancel<'_>,
+) -> Result<Option<JobDone>, JobFailure> {
+    let (cancel, is_cancelled) = (cancel.shared(), &AtomicBool::new(false));
+    let own_cancel = pin!(maybe_done(cancel.clone()));
+    let abandoned = async {
+        cancel.await;
+        is_cancelled.store(true, Ordering::Relaxed);
+        sleep(CANCEL_TIMEOUT).await;
+    };
+    let call_job = CallJob { handler, connections, message, job, duration, is_cancelled };
+    tokio::select! {
+        biased;
+        () = abandoned => Err(JobFailure::elsewhere(cancelled())),
+        result = check_and_call(&call_job, own_cancel) => result,
+    }
+}
+
+async fn check_and_call<DB: Store>(
+    call_job: &CallJob<'_, DB>,
     mut cancel: Cancel<'_>,
 ) -> Result<Option<JobDone>, JobFailure> {
+    let CallJob { handler, connections, message, job, .. } = *call_job;
     let (messages, mut phase) = ([message], CallPhase::Before);
     let checked = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
     // Only a new message needs the call. Any other outcome is final.
@@ -51,7 +73,6 @@ pub(super) async fn run<DB: Store>(
     else {
         return checked;
     };
-    let call_job = CallJob { handler, connections, message, job, duration };
     match call_job.call(&key, &stored, cancel.as_mut()).await.map_err(JobFailure::elsewhere)? {
         CallOutcome::Made(lease, effects) => call_job.write_effects(lease, effects, cancel).await,
         CallOutcome::AlreadyApplied => {
@@ -80,6 +101,7 @@ struct CallJob<'a, DB: Store> {
     message: &'a Message,
     job: &'a Job,
     duration: Duration,
+    is_cancelled: &'a AtomicBool,
 }
 
 impl<DB: Store> CallJob<'_, DB> {
@@ -90,7 +112,7 @@ impl<DB: Store> CallJob<'_, DB> {
         stored_key: &[u8],
         cancel: Cancel<'_>,
     ) -> Result<CallOutcome<DB::Effects>, Failure> {
-        let Self { handler, connections, message, job, duration } = *self;
+        let Self { handler, connections, message, job, duration, is_cancelled } = *self;
         let arguments = || {
             let extracted = caught(|| (handler.spec.extract)(message, key));
             extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
@@ -106,6 +128,7 @@ impl<DB: Store> CallJob<'_, DB> {
             letter: job.letter(),
             units: BatchUnits::of(&handler.spec, job, &[message]).locks,
             rate_limit: handler.spec.options.rate_limit,
+            is_cancelled: Some(is_cancelled),
         };
         let taken = match &handler.rate_gate {
             Some(gate) => gate.take(connections, &request).await,
@@ -122,7 +145,7 @@ impl<DB: Store> CallJob<'_, DB> {
             (CallDecision::Skip, Some(lease)) => Ok(CallOutcome::Made(lease, DB::Effects::default())),
             (CallDecision::Make, Some(lease)) => {
                 let call = Call { idempotency_key, attempt: job.attempt, may_have_acted: open > 0 };
-                let leased = Leased { handler, connections, lease, duration, since, call };
+                let leased = Leased { handler, connections, lease, duration, since, call, is_cancelled };
                 match leased.make(arguments, cancel).await {
                     Ok(effects) => Ok(CallOutcome::Made(lease, effects)),
                     Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
@@ -183,7 +206,7 @@ impl<DB: Store> CallJob<'_, DB> {
         phase: &mut CallPhase<DB>,
         cancel: Cancel<'_>,
     ) -> Result<Option<JobDone>, JobFailure> {
-        let Self { handler, connections, message, job, duration } = *self;
+        let Self { handler, connections, message, job, duration, .. } = *self;
         let messages = [message];
         let execute = execute::execute(handler, connections, &messages, job, cancel, phase);
         let mut since = Instant::now();
@@ -259,6 +282,7 @@ struct Leased<'a, DB: Store> {
     /// A lower bound on when the lease was last acquired or renewed.
     since: Instant,
     call: Call,
+    is_cancelled: &'a AtomicBool,
 }
 
 impl<DB: Store> Leased<'_, DB> {
@@ -295,8 +319,8 @@ impl<DB: Store> Leased<'_, DB> {
         }
         let mut effects = DB::Effects::default();
         DB::set_call(&mut effects, self.call.clone());
-        // It may have waited for its turn or a connection, and an interrupted call would need an operator.
-        if unconstrained(cancel.as_mut()).now_or_never().is_some() {
+        // An interrupted call would need an operator.
+        if self.is_cancelled.load(Ordering::Relaxed) {
             log_failure(leases::release(self.connections, self.lease, false).await);
             return Err(cancelled());
         }

@@ -4,6 +4,7 @@
 //! while it is running or may have taken effect. All times use the database's clock.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
@@ -15,8 +16,8 @@ use super::consumers::ConsumerId;
 use super::dialect::Dialect;
 use super::sql::{FromRow, Row, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
-use super::{Connections, Store, keys, rate_limits};
-use crate::failure::Failure;
+use super::{Connections, Store, keys, rate_limits, transitions};
+use crate::failure::{CancelCause, Failure};
 use handstamp_flow::held::UnitLocks;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateDecision, RateLimit};
 
@@ -49,6 +50,8 @@ pub struct CallLeaseRequest<'a> {
     /// The units that the call must have to itself, or must not share with a retry.
     pub units: UnitLocks,
     pub rate_limit: Option<RateLimit>,
+    /// Set once the job has been cancelled.
+    pub is_cancelled: Option<&'a AtomicBool>,
 }
 
 /// The result of a lease request.
@@ -128,7 +131,7 @@ fn provider_key(key: &str) -> String {
 /// definition has changed.
 ///
 /// # Errors
-/// `Environment` or `CommitUnknown`. Nothing was called.
+/// `Environment`, `CommitUnknown` or `Cancelled`. Nothing was called.
 pub async fn take<DB: Store>(
     connections: &Connections<DB>,
     request: &CallLeaseRequest<'_>,
@@ -140,19 +143,10 @@ pub async fn take<DB: Store>(
     let since = Instant::now();
     let mut transaction = Transaction::begin_on(connection, connections, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    if let Some(letter) = request.letter {
-        // An operator's drop either precedes this lock, or sees the call.
-        let row = sql("SELECT is_open, stored_key FROM handstamp.lock_letter($1)")
-            .sqlite("SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = $1");
-        let row: Option<(bool, Option<Vec<u8>>)> =
-            row.bind(letter).fetch_optional(connection).timed::<DB>(step).await?;
-        let Some((true, event_key)) = row else { return transaction.commit().await.map(|()| None) };
-        // A drop finds the call by this key, but a job is stored under its id, whatever its handler's `key` reads.
-        if event_key.as_deref() != Some(request.key) {
-            crate::store::transitions::set_event_key::<DB>(connection, letter, request.key)
-                .timed::<DB>(step)
-                .await?;
-        }
+    if let Some(letter) = request.letter
+        && !lock_letter::<DB>(connection, letter, request.key).timed::<DB>(step).await?
+    {
+        return transaction.commit().await.map(|()| None);
     }
     // The upsert locks the row, and the consumer's name and key definition, on which the idempotency key depends.
     let locked = sql("
@@ -211,6 +205,11 @@ pub async fn take<DB: Store>(
     let decision = calls.evaluate(request.on_unknown, decided);
     let is_unit_busy =
         decision == CallDecision::Make && !enter_units::<DB>(connection, consumer, &effect, request).await?;
+    // A call that will not start must use up neither a turn nor an operator's decision.
+    if request.is_cancelled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+        transaction.rollback().await.map_err(failed)?;
+        return Err(Failure::cancelled(CancelCause::Interrupted, "the job was cancelled before its call"));
+    }
     let mut rate = None;
     if let Some(limit) = request.rate_limit.filter(|_| decision == CallDecision::Make && !is_unit_busy) {
         rate = Some(rate_limits::take_turn::<DB>(connection, consumer, limit).timed::<DB>(step).await?);
@@ -236,6 +235,26 @@ pub async fn take<DB: Store>(
         rate,
         since,
     }))
+}
+
+/// Locks a call's dead letter, and returns whether it is open. An operator's drop either precedes this, or sees the call.
+async fn lock_letter<DB: Store>(
+    connection: &mut DB::Connection,
+    letter: i64,
+    key: &[u8],
+) -> sqlx::Result<bool> {
+    let row: Option<(bool, Option<Vec<u8>>)> =
+        sql("SELECT is_open, stored_key FROM handstamp.lock_letter($1)")
+            .sqlite("SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = $1")
+            .bind(letter)
+            .fetch_optional(connection)
+            .await?;
+    let Some((true, event_key)) = row else { return Ok(false) };
+    // A drop finds the call by this key, but a job is stored under its id, whatever its handler's `key` reads.
+    if event_key.as_deref() != Some(key) {
+        transitions::set_event_key::<DB>(connection, letter, key).await?;
+    }
+    Ok(true)
 }
 
 /// How long a waiting retry keeps live calls out of its unit. It asks again within half of that.
@@ -287,10 +306,14 @@ async fn update<DB: Store>(
         let mut connection = connections.acquire().await?;
         for statement in statements {
             let statement = sql(statement).bind(lease.effect.as_slice()).bind(lease.token);
-            statement.execute(&mut **connection).timed::<DB>("releasing a lease").await?;
+            if let Err(failure) = statement.execute(&mut **connection).timed::<DB>("releasing a lease").await
+            {
+                connections.uncached().give_back(connection);
+                return Err(failure);
+            }
         }
         connections.give_back(connection);
-        Ok::<_, Failure>(())
+        Ok(())
     };
     // A call that stays open although it failed would need an operator.
     if run(connections.clone()).await.is_ok() { Ok(()) } else { run(connections.uncached()).await }
@@ -334,7 +357,9 @@ pub async fn renew<DB: Store>(
     leases: &[Lease],
     duration: Duration,
 ) -> Result<Vec<Option<bool>>, Failure> {
-    let held: Vec<(Vec<u8>, i64, bool)> = sql("
+    let connections = Connections::of(pool);
+    let mut connection = connections.acquire().await?;
+    let held: Result<Vec<(Vec<u8>, i64, bool)>, _> = sql("
         WITH asked AS (
             SELECT decode(effect, 'hex') AS effect, token FROM unnest($1::text[], $2::int8[]) AS asked (effect, token)
         ), renewed AS (
@@ -353,9 +378,12 @@ pub async fn renew<DB: Store>(
     .bind_list(leases.iter().map(|lease| hex::encode(lease.effect)).collect::<Vec<_>>())
     .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
     .bind(milliseconds(duration))
-    .fetch_all(&mut *acquire(pool).await?)
+    .fetch_all(&mut **connection)
     .timed::<DB>("renewing a lease")
-    .await?;
+    .await;
+    // A connection that has gone silent would keep its place in the pool if it were only dropped.
+    connections.give_back(connection);
+    let held = held?;
     let held: HashMap<_, _> =
         held.iter().map(|(effect, token, is_renewed)| ((&effect[..], *token), *is_renewed)).collect();
     let result = |lease: &Lease| match held.get(&(&lease.effect[..], lease.token)) {

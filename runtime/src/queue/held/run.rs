@@ -66,7 +66,9 @@ impl<DB: Store> HeldFeed<DB> {
                 runner.run(job.request(crashes, cancel), slot).await
             };
         runner.held_job_ended(&job, &result);
-        messages.iter().for_each(|held| held.row.leave_place());
+        for held in &messages {
+            held.row.leave_place();
+        }
 
         let mut end = JobEnd::of(&result, messages.len());
         end.report.culprit = end.report.culprit.map(|culprit| indexes[culprit]);

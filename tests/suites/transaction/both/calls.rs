@@ -25,6 +25,7 @@ async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResu
     let asked = CallLeaseRequest {
         units: handstamp_flow::held::UnitLocks::default(),
         rate_limit: None,
+        is_cancelled: None,
         consumer: "Credits",
         key_definition: r#"header("event_id")"#,
         key: b"a",

@@ -285,6 +285,7 @@ async fn a_dropped_dead_letter_gets_no_lease() {
         letter,
         units: handstamp_flow::held::UnitLocks::default(),
         rate_limit: None,
+        is_cancelled: None,
     };
     assert!(leases::take(&Connections::of(&database.pool), &request).await.unwrap().is_some());
     replays::drop_letters(&database.pool, &dead_letters::Selection::default()).await.unwrap();

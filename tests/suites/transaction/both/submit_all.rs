@@ -44,12 +44,12 @@ async fn jobs_submitted_together_equal_those_submitted_alone() {
     for size in [1, 10] {
         let database = prepared().await;
         run_pending(&Worker::builder(database.pool.clone()).consume_enqueued::<other>()).await.unwrap();
-        for jobs in Vec::from_iter(jobs()).chunks(size) {
+        for jobs in jobs().collect::<Vec<_>>().chunks(size) {
             submit_all(&database, jobs.to_vec()).await.unwrap();
         }
         let mut rows = jobs::list(&database.pool, None, 0, 100).await.unwrap();
         rows.sort_by(|one, other| one.consumer.cmp(&other.consumer));
-        stored.push(Vec::from_iter(rows.into_iter().map(|row| {
+        let rows = rows.into_iter().map(|row| {
             (
                 row.consumer,
                 row.event_key,
@@ -60,7 +60,8 @@ async fn jobs_submitted_together_equal_those_submitted_alone() {
                 row.headers,
                 row.payload,
             )
-        })));
+        });
+        stored.push(rows.collect::<Vec<_>>());
     }
     assert!(stored[0].len() == 7 && stored[0] == stored[1]);
 }

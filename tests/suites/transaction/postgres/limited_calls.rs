@@ -188,23 +188,41 @@ async fn a_brokers_messages_must_wait_in_the_database() {
     assert!(error.to_string().contains("`rate_limit` needs `mode = stored`"), "{error}");
 }
 
-#[tokio::test]
-async fn a_job_that_is_cancelled_while_it_waits_makes_no_call() {
+/// Cancels a job that waits for a locked table, and checks that it has made no call.
+async fn cancel_while_locked(table: &str, unlocks: bool) -> (Database<Postgres>, Provider) {
     let (database, provider) = (new_database().await, Provider::default());
     register::<rare>(&database.pool).await.unwrap();
-    // The job asks for its turn, and is cancelled before it gets an answer.
     let mut blocker = database.pool.begin().await.unwrap();
-    sqlx::raw_sql("LOCK handstamp.rate_limits").execute(&mut *blocker).await.unwrap();
+    let lock = sqlx::AssertSqlSafe(format!("LOCK handstamp.{table}"));
+    sqlx::raw_sql(lock).execute(&mut *blocker).await.unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let (consumer, connections) = (Consumer::of::<rare>(&provider), Connections::of(&database.pool));
     let (messages, job) = ([&message("a")], apply::Job::direct());
     let run = consumer.run(&connections, &messages, &job, Box::pin(async { drop(stopped.await) }));
-    let (result, ()) = tokio::join!(run, async {
-        until_count(&database, "pg_locks WHERE relation = '{rate_limits}'::regclass AND NOT granted", 1)
-            .await;
+    let (result, blocker) = tokio::join!(run, async {
+        let waiting = format!("pg_locks WHERE relation = '{{{table}}}'::regclass AND NOT granted");
+        until_count(&database, &waiting, 1).await;
         drop(stop);
-        blocker.rollback().await.unwrap();
+        (!unlocks).then_some(blocker)
     });
+    drop(blocker);
     assert_eq!(result.unwrap_err().failure.kind(), FailureKind::Cancelled);
     assert_eq!((provider.texts().len(), number(&database, "SELECT count(*) FROM {leases}").await), (0, 0));
+    (database, provider)
+}
+
+#[tokio::test]
+async fn a_job_that_is_cancelled_during_its_turn_makes_no_call() {
+    cancel_while_locked("rate_limits", true).await;
+}
+
+#[tokio::test]
+async fn a_job_that_is_cancelled_before_its_turn_leaves_it_to_the_next() {
+    let (database, provider) = cancel_while_locked("leases", true).await;
+    apply_with_state::<rare>(&database.pool, &provider, &message("b")).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cancelled_job_ends_although_the_database_does_not_answer() {
+    cancel_while_locked("leases", false).await;
 }

@@ -31,10 +31,10 @@ async fn receive(own: &PgPool, channel: &str, mut wake: impl FnMut(&str)) -> sql
     loop {
         match timeout(MAX_SILENCE, listener.try_recv()).await {
             Ok(received) => {
-                wake(received?.ok_or(sqlx::Error::Io(std::io::ErrorKind::ConnectionReset.into()))?.payload())
+                wake(received?.ok_or(sqlx::Error::Io(std::io::ErrorKind::ConnectionReset.into()))?.payload());
             }
             Err(_) => {
-                drop(within(Postgres::STATEMENT_TIMEOUT, raw_sql("SELECT").execute(&mut listener)).await?)
+                within(Postgres::STATEMENT_TIMEOUT, raw_sql("SELECT").execute(&mut listener)).await?;
             }
         }
     }
