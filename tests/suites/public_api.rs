@@ -8,11 +8,12 @@ use std::process::Command;
 
 use expect_test::expect_file;
 
-const INNER: [&str; 16] = [
+const INNER: [&str; 17] = [
     "avro",
     "testing",
     "flow",
     "core",
+    "schedule",
     "inbox",
     "kafka",
     "rabbitmq",
