@@ -62,6 +62,6 @@ pub async fn timers() {
                       (id, name, schedule, due_ms, next_ms, consumer, publisher, destination, topic, event_id, headers)
                   SELECT 'b', 'b', 'every 86400000', 253402300799000, 1, min(id), 0, '', '', 'b', '' FROM handstamp.consumers";
     fixture.execute(missed).await;
-    fixture.until_some("handstamp_periods_missed_total", &[]).await;
+    fixture.until_some("handstamp_periods_missed_total", &[("consumer", "observed")]).await;
     running.stop().await.expect("a clean stop");
 }
