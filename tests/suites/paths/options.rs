@@ -1,6 +1,6 @@
 //! Every option on every path: it takes effect, or the compiler, the startup or the log and `doctor` say that it does not.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use handstamp::{BoxError, Effects, Json, Message, Next, State};
@@ -16,9 +16,10 @@ use crate::variant::{Variant, endpoint, variant};
 
 /// The compile errors that list all options, and those that a request refuses.
 const ALL_OPTIONS: &str = include_str!("../../attribute/ui/attribute/unknown_option.stderr");
-const REFUSED_FOR_REQUESTS: [&str; 2] = [
+const REFUSED_FOR_REQUESTS: [&str; 3] = [
     include_str!("../../attribute/ui/attribute/request_with_broker_options.stderr"),
     include_str!("../../attribute/ui/attribute/request_with_effect.stderr"),
+    include_str!("../../attribute/ui/attribute/request_with_job_options.stderr"),
 ];
 
 /// A row has the option, a handler with it, an endpoint with it unless that cannot compile, and a probe of its effect.
@@ -71,6 +72,8 @@ table! {
     effect: "effect", variant!(leased h(effect = lease("60 seconds"), on_unknown = retry)), None, holds_a_lease;
     on_unknown: "on_unknown", variant!(leased h(effect = lease("60 seconds"), on_unknown = park, timeout = "1 second")), None, parks_an_unknown_outcome;
     check: "check", variant!(leased h(effect = lease("2 seconds"), check = has_acted, timeout = "1 second")), None, asks_the_provider;
+    rate_limit: "rate_limit", variant!(leased h(effect = lease("60 seconds"), on_unknown = retry, rate_limit = "1 per second")), None, spaces_its_calls;
+    schedule: "schedule", variant!(scheduled h(key = header("event_id"), schedule = every("1 hour"))), None, sets_a_timer;
 }
 
 #[test]
@@ -121,8 +124,8 @@ async fn report(service: &mut Service, option: &str, variant: Variant) -> Option
         started = service.offer(&if option == "format" { in_envelope(first) } else { first }).await;
     }
     if let Err(refusal) = started {
-        // `on_unknown` and `check` are parts of `effect`.
-        let is_part = ["on_unknown", "check"].contains(&option) && refusal.contains("`effect");
+        // These are parts of `effect`.
+        let is_part = ["on_unknown", "check", "rate_limit"].contains(&option) && refusal.contains("`effect");
         assert!(refusal.contains(&name) || is_part, "{refusal}");
         return Some(refusal);
     }
@@ -408,4 +411,17 @@ async fn asks_the_provider(service: &mut Service) {
     let unanswered = send(service, None, Hang).await;
     service.until_applied(&unanswered).await;
     assert_eq!(service.calls(&unanswered), 1);
+}
+
+async fn spaces_its_calls(service: &mut Service) {
+    let started = Instant::now();
+    for _ in 0..4 {
+        service.apply_next().await;
+    }
+    assert!(started.elapsed() >= Duration::from_secs(3));
+}
+
+async fn sets_a_timer(service: &mut Service) {
+    let schedules = "SELECT count(*) FROM handstamp.timers WHERE schedule IS NOT NULL";
+    eventually(SOON, async || reached(service.fixture.count(schedules).await, 1)).await;
 }

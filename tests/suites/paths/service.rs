@@ -61,6 +61,7 @@ impl Entry {
 pub struct Letter {
     pub event: Event,
     pub payload: Value,
+    pub job_key: Option<String>,
 }
 
 impl Letter {
@@ -172,7 +173,7 @@ impl Service {
         let mut event = self.fixture.event(None, account, None);
         event.key = Some(event.account.clone());
         self.fixture.script.set(&event, behaviour);
-        let letter = Letter { payload: json!(event), event };
+        let letter = Letter { payload: json!(event), event, job_key: account.map(str::to_owned) };
         let id = Uuid::now_v7().to_string();
         let letter = letter.with("payload", json!({ "id": id })).with("id", id);
         letter.with("type", "deposit").with("version", 1).with("at", "2024-06-01T00:00:00Z")
@@ -291,6 +292,7 @@ type Offer = Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Syn
 
 fn offer(service: &Service, letter: &Letter) -> Offer {
     let message = Message::builder().key(&letter.event.account).header("tenant", "north");
+    let message = message.header("event_id", letter.event.number.to_string());
     let message = letter.body().into_iter().fold(message, handstamp::MessageBuilder::payload).build();
     if let Broker::Queue(queue) = &service.fixture.broker {
         let queue = queue.clone();
@@ -314,6 +316,7 @@ fn offer(service: &Service, letter: &Letter) -> Offer {
                 return post(router, &letter).await;
             }
             let job = Job::untyped(variant.consumer, &letter.payload).header("tenant", "north");
+            let job = letter.job_key.iter().fold(job, |job, key| job.key(key.as_str()));
             let (outbox, connection) =
                 (Outbox::without_relay(), &mut *pool.acquire().await.expect("a connection"));
             let written = match entry {
@@ -329,6 +332,7 @@ async fn post(router: Router, letter: &Letter) -> Result<(), String> {
     let body = letter.body().unwrap_or_default();
     let mut request =
         Request::post("/accounts/7").header("Idempotency-Key", letter.event.number).header("tenant", "north");
+    request = request.header("event_id", letter.event.number);
     request.headers_mut().expect("a request").extend(sign_webhook(&Signature::github(SECRET), &body));
     let Ok(response) = router.oneshot(request.body(Body::from(body)).expect("a request")).await;
     if response.status().is_success() { Ok(()) } else { Err(response.status().to_string()) }

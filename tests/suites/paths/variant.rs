@@ -43,22 +43,30 @@ pub async fn under_lease(event: Event, script: Script, fx: &mut Effects) -> Resu
     Ok(())
 }
 
+pub async fn without_payload(_: Message, _: Script, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    inbox.publish(Record::to("audit").via("nowhere")).await?;
+    Ok(())
+}
+
 /// Declares a handler. Those with one name in one function have the same path, as two versions of a handler do.
 macro_rules! variant {
     (leased $name:ident($($options:tt)*)) => {
-        variant!(@ $name, under_lease, handstamp::Effects, $($options)*)
+        variant!(@ $name, under_lease(handstamp::Json<crate::script::Event>, 0), handstamp::Effects, $($options)*)
+    };
+    (scheduled $name:ident($($options:tt)*)) => {
+        variant!(@ $name, without_payload(handstamp::Message), handstamp::Inbox<sqlx::Postgres>, $($options)*)
     };
     ($name:ident($($options:tt)*)) => {
-        variant!(@ $name, in_transaction, handstamp::Inbox<sqlx::Postgres>, $($options)*)
+        variant!(@ $name, in_transaction(handstamp::Json<crate::script::Event>, 0), handstamp::Inbox<sqlx::Postgres>, $($options)*)
     };
-    (@ $name:ident, $body:ident, $access:ty, consumer = $consumer:literal, $($options:tt)*) => {{
-        use crate::script::{Event, Script};
+    (@ $name:ident, $body:ident($event:ty $(, $field:tt)?), $access:ty, consumer = $consumer:literal, $($options:tt)*) => {{
+        use crate::script::Script;
         use crate::worker::Input;
-        use handstamp::{Json, State};
+        use handstamp::State;
 
         #[handstamp::idempotent(consumer = $consumer, $($options)*)]
-        async fn $name(event: Json<Event>, script: State<Script>, access: &mut $access) -> Result<(), handstamp::BoxError> {
-            crate::variant::$body(event.0, script.0, access).await
+        async fn $name(event: $event, script: State<Script>, access: &mut $access) -> Result<(), handstamp::BoxError> {
+            crate::variant::$body(event $(.$field)?, script.0, access).await
         }
 
         crate::variant::Variant {
@@ -85,11 +93,11 @@ macro_rules! variant {
             }),
         }
     }};
-    (@ $name:ident, $body:ident, $access:ty, key $($options:tt)*) => {
-        variant!(@ $name, $body, $access, consumer = "accounts", key $($options)*)
+    (@ $name:ident, $body:ident $input:tt, $access:ty, key $($options:tt)*) => {
+        variant!(@ $name, $body $input, $access, consumer = "accounts", key $($options)*)
     };
-    (@ $name:ident, $body:ident, $access:ty, $($options:tt)*) => {
-        variant!(@ $name, $body, $access, key = uuid(json("/id")), $($options)*)
+    (@ $name:ident, $body:ident $input:tt, $access:ty, $($options:tt)*) => {
+        variant!(@ $name, $body $input, $access, key = uuid(json("/id")), $($options)*)
     };
 }
 pub(crate) use variant;

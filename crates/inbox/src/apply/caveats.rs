@@ -107,6 +107,7 @@ fn on_direct_calls(options: &Options) -> impl Iterator<Item = Caveat> {
         (options.batch.is_some_and(|batch| batch > 1), "batch", AT_ONCE),
         (options.workers.is_some(), "mode = stored", AT_ONCE),
         (options.job_workers.is_some(), "workers", AT_ONCE),
+        (options.schedule.is_some(), "schedule", "only a worker fires it"),
     ];
     let remedy = "Remove it, unless a worker runs this handler too";
     ignored("webhooks and `apply` calls", remedy, without_broker(options).into_iter().chain(own))
