@@ -63,6 +63,7 @@ use proc_macro::TokenStream;
 #[doc = "[keys]: ../handstamp/docs/keys/index.html"]
 #[doc = "[requests]: ../handstamp/docs/requests/index.html"]
 #[doc = "[retention]: ../handstamp/docs/retention/index.html"]
+#[doc = "[schedules]: ../handstamp/docs/schedules/index.html"]
 #[doc = "[services#wrap-each-handler-call]: ../handstamp/docs/services/index.html#wrap-each-handler-call"]
 #[doc = "[timers]: ../handstamp/docs/timers/index.html"]
 #[doc = "[upgrading]: ../handstamp/docs/upgrading/index.html"]
