@@ -20,8 +20,11 @@ const REPAIR: &str = "SELECT handstamp.repair_sequences()";
 
 /// Returns the tables that have an id above their sequence.
 pub async fn lagging<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
-    if DB::SYNTAX == Syntax::Sqlite {
-        return Ok(Vec::new());
+    match DB::SYNTAX {
+        Syntax::Sqlite => {
+            return Ok(Vec::new());
+        }
+        Syntax::Postgres => {}
     }
     sql("SELECT of_table FROM handstamp.lagging_sequences()")
         .fetch_all(&mut *acquire(pool).await?)
@@ -39,13 +42,16 @@ pub(super) async fn repair_on<DB: Store>(connection: &mut DB::Connection) -> sql
 }
 
 pub(super) async fn repair_in(session: &mut dyn Session) -> sqlx::Result<()> {
-    if session.syntax() == Syntax::Postgres {
-        for table in session.fetch(REPAIR, &[]).await? {
-            tracing::warn!(
-                table,
-                "advanced a sequence that was behind its table, as after a move by logical replication"
-            );
+    match session.syntax() {
+        Syntax::Postgres => {
+            for table in session.fetch(REPAIR, &[]).await? {
+                tracing::warn!(
+                    table,
+                    "advanced a sequence that was behind its table, as after a move by logical replication"
+                );
+            }
         }
+        Syntax::Sqlite => {}
     }
     Ok(())
 }

@@ -105,8 +105,11 @@ pub async fn candidates<DB: Store>(
     rereads: &[Reread<'_>],
 ) -> Result<Vec<ParkedIdentity>, Failure> {
     // SQLite's transaction would wait for a running handler.
-    if DB::SYNTAX == Syntax::Sqlite {
-        return select::<DB>(&mut *acquire(pool).await?, consumer, source, rereads).await;
+    match DB::SYNTAX {
+        Syntax::Sqlite => {
+            return select::<DB>(&mut *acquire(pool).await?, consumer, source, rereads).await;
+        }
+        Syntax::Postgres => {}
     }
     // A pooler allows unprepared statements only in a transaction.
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;

@@ -12,7 +12,7 @@ use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
 use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::progress::{RestartUpdate, Save};
-use crate::store::server::{CHECK_THE_ADDRESS, ServerCheck};
+use crate::store::server::ServerCheck;
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
@@ -141,28 +141,19 @@ pub trait MaintenanceStore: Database {
     const BEGIN: &'static str;
 
     /// Returns an error message if the configured location of the tables is invalid.
-    fn schema_error() -> Option<String> {
-        None
-    }
+    fn schema_error() -> Option<String>;
 
     /// Returns the statements of a migration's transaction, for the configured schema.
-    fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
-        Cow::Borrowed(migration.sql)
-    }
+    fn migration_text(migration: &'static Migration) -> Cow<'static, str>;
 
     /// Applies database settings that must be set before migrating and outside a transaction.
-    fn prepare_migrations(
-        _connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
+    fn prepare_migrations(connection: &mut Self::Connection)
+    -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Acquires the migration lock until the transaction ends. Returns `false` if another process holds it.
     fn try_lock_migrations(
-        _connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        async { Ok(true) }
-    }
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
     /// Runs a migration's [text](Self::migration_text).
     fn run_migration(
@@ -177,18 +168,14 @@ pub trait MaintenanceStore: Database {
 
     /// Returns the `GRANT` statements for a role that does not own the tables.
     #[must_use]
-    fn grants(_role: &str) -> String {
-        String::new()
-    }
+    fn grants(role: &str) -> String;
 
     /// See [`server::examine`](crate::store::server::examine).
     fn examine(pool: &Pool<Self>) -> impl Future<Output = Result<ServerCheck, Failure>> + Send;
 
     /// Returns advice for a failed connection attempt.
     #[must_use]
-    fn advice(_refused: &sqlx::Error) -> &'static str {
-        CHECK_THE_ADDRESS
-    }
+    fn advice(refused: &sqlx::Error) -> &'static str;
 
     /// Collects information about the database.
     fn server_info(pool: &Pool<Self>) -> impl Future<Output = Result<ServerInfo, Failure>> + Send;

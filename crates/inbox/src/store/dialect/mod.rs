@@ -1,4 +1,6 @@
 //! The traits that a database implements.
+//!
+//! They have no default methods, because one that does nothing would leave a new database without its locks.
 
 mod maintenance;
 mod postgres_only;

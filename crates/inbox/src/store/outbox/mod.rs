@@ -246,23 +246,26 @@ async fn lock<DB: Store>(
     position: &mut RelayPosition,
     now: Millis,
 ) -> sqlx::Result<Result<Option<Vec<i16>>, NotLocked>> {
-    if DB::SYNTAX == Syntax::Postgres {
-        DB::prepare_search(connection).await?;
-        let Some(floors) = position.locate::<DB>(connection, destination, round, now).await? else {
-            return Ok(Err(NotLocked::Empty));
-        };
-        let shards =
-            DB::hold_shards(connection, destination, round, &floors, position.turns.first_shard(round))
-                .await?;
-        if shards.as_ref().is_some_and(|shards| !shards.is_empty()) {
-            return Ok(Ok(shards));
+    match DB::SYNTAX {
+        Syntax::Postgres => {
+            DB::prepare_search(connection).await?;
+            let Some(floors) = position.locate::<DB>(connection, destination, round, now).await? else {
+                return Ok(Err(NotLocked::Empty));
+            };
+            let shards =
+                DB::hold_shards(connection, destination, round, &floors, position.turns.first_shard(round))
+                    .await?;
+            if shards.as_ref().is_some_and(|shards| !shards.is_empty()) {
+                return Ok(Ok(shards));
+            }
+            if !DB::has_events(connection, destination, round, &floors).await? {
+                return Ok(Err(NotLocked::Empty));
+            }
+            if shards.is_some() {
+                return Ok(Err(NotLocked::Busy));
+            }
         }
-        if !DB::has_events(connection, destination, round, &floors).await? {
-            return Ok(Err(NotLocked::Empty));
-        }
-        if shards.is_some() {
-            return Ok(Err(NotLocked::Busy));
-        }
+        Syntax::Sqlite => {}
     }
     Ok(relay_leases::take::<DB>(connection, destination, holder)
         .await?

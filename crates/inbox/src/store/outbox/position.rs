@@ -30,18 +30,21 @@ impl RelayPosition {
         now: Millis,
     ) -> sqlx::Result<Option<Vec<i64>>> {
         let table = if destination == KAFKA { "outbox" } else { "sink_outbox" };
-        let floors = if DB::SYNTAX == Syntax::Postgres {
-            if !floors::of_outbox::<DB>(connection, destination, &mut self.floors, now).await? {
-                return Ok(None);
+        let floors = match DB::SYNTAX {
+            Syntax::Postgres => {
+                if !floors::of_outbox::<DB>(connection, destination, &mut self.floors, now).await? {
+                    return Ok(None);
+                }
+                let (settled, epoch) = self.floors.settled();
+                self.turns.settle(epoch.to_owned(), settled);
+                self.floors.get()
             }
-            let (settled, epoch) = self.floors.settled();
-            self.turns.settle(epoch.to_owned(), settled);
-            self.floors.get()
-        } else {
-            // With one writer, ids commit in order.
-            let last = sql("SELECT seq FROM sqlite_sequence WHERE name = 'handstamp_' || $1").bind(table);
-            self.turns.settle(String::new(), last.fetch_optional(connection).await?.unwrap_or(0));
-            &[0]
+            Syntax::Sqlite => {
+                // With one writer, ids commit in order.
+                let last = sql("SELECT seq FROM sqlite_sequence WHERE name = 'handstamp_' || $1").bind(table);
+                self.turns.settle(String::new(), last.fetch_optional(connection).await?.unwrap_or(0));
+                &[0]
+            }
         };
         if let Some(read) = self.turns.first_events(round, floors) {
             let events = DB::waiting_events(connection, destination, round, &read, 1).await?;

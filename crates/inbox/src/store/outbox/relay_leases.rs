@@ -25,21 +25,24 @@ pub(crate) async fn take<DB: Store>(
     destination: &str,
     holder: Uuid,
 ) -> sqlx::Result<bool> {
-    if DB::SYNTAX == Syntax::Postgres {
-        // An update that loses a race changes nothing, and the relay tries again.
-        let taken = sql(concat!(
-            "WITH live AS (SELECT ctid AS address ",
-            live_row!(),
-            "), taken AS (
+    match DB::SYNTAX {
+        Syntax::Postgres => {
+            // An update that loses a race changes nothing, and the relay tries again.
+            let taken = sql(concat!(
+                "WITH live AS (SELECT ctid AS address ",
+                live_row!(),
+                "), taken AS (
                  UPDATE handstamp.relay_leases SET holder = $2, expires_at = {now + $3}
                  WHERE ctid = (TABLE live) AND expires_at <= now() AND paused_until <= now() RETURNING 1
              ) SELECT EXISTS (TABLE taken) FROM live"
-        ));
-        if let Some(taken) =
-            taken.bind(destination).bind(holder).bind(LEASE_SECONDS).fetch_optional(connection).await?
-        {
-            return Ok(taken);
+            ));
+            if let Some(taken) =
+                taken.bind(destination).bind(holder).bind(LEASE_SECONDS).fetch_optional(connection).await?
+            {
+                return Ok(taken);
+            }
         }
+        Syntax::Sqlite => {}
     }
     let taken = sql("
         INSERT INTO handstamp.relay_leases AS l (destination, holder, expires_at)

@@ -172,4 +172,8 @@ impl MaintenanceStore for Postgres {
     async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
         server_info::server_info(pool).await
     }
+
+    async fn prepare_migrations(_: &mut PgConnection) -> sqlx::Result<()> {
+        Ok(())
+    }
 }

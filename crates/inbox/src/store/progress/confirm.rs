@@ -10,9 +10,11 @@ use crate::store::{SharedConnection, Store};
 /// # Errors
 /// `Environment`.
 pub async fn confirm<DB: Store>(shared: &SharedConnection<DB>, saves: &[Save]) -> Result<bool, Failure> {
-    if DB::SYNTAX == Syntax::Sqlite
-        || saves.iter().any(|save| save.tracking.watermark > save.tracking.acknowledged)
-    {
+    match DB::SYNTAX {
+        Syntax::Postgres => {}
+        Syntax::Sqlite => return Ok(false),
+    }
+    if saves.iter().any(|save| save.tracking.watermark > save.tracking.acknowledged) {
         return Ok(false);
     }
     let rows: serde_json::Value = saves

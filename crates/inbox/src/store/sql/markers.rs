@@ -20,8 +20,8 @@
 //!
 //! Markers nest. Casts such as `::int8` are dropped on SQLite, so they must not change a value.
 
-/// The SQL that a database understands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// The SQL that a database understands. It has no `==`, so that each choice must name every database.
+#[derive(Clone, Copy, Debug)]
 pub enum Syntax {
     Postgres,
     Sqlite,

@@ -74,6 +74,7 @@ mod orm {
 
     impl Session for &DatabaseTransaction {
         fn syntax(&self) -> Syntax {
+            // SeaORM can name MySQL too, which then refuses the first statement.
             if self.get_database_backend() == DbBackend::Sqlite { Syntax::Sqlite } else { Syntax::Postgres }
         }
 

@@ -1,6 +1,7 @@
 //! Builds and runs a shared statement.
 
 use std::collections::HashMap;
+use std::mem::{Discriminant, discriminant};
 use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 
 use sqlx::error::BoxDynError;
@@ -33,7 +34,10 @@ pub struct Rendered<A> {
 impl<DB: Dialect> Statement<DB> {
     /// Replaces the text on SQLite.
     pub fn sqlite(self, text: &'static str) -> Self {
-        if DB::SYNTAX == Syntax::Sqlite { Self { text, ..self } } else { self }
+        match DB::SYNTAX {
+            Syntax::Sqlite => Self { text, ..self },
+            Syntax::Postgres => self,
+        }
     }
 
     /// With `false`, PostgreSQL plans the statement on every run. A pooler allows that only inside a transaction.
@@ -106,13 +110,18 @@ impl<DB: Dialect> Statement<DB> {
 
 /// Renders a text once per process.
 pub(super) fn cached(text: &'static str, syntax: Syntax, qualify: fn(&str) -> String) -> Arc<str> {
-    type Texts = HashMap<(Syntax, &'static str), Arc<str>>;
+    type Texts = HashMap<(Discriminant<Syntax>, &'static str), Arc<str>>;
     static RENDERED: LazyLock<RwLock<Texts>> = LazyLock::new(RwLock::default);
 
-    if let Some(rendered) = RENDERED.read().unwrap_or_else(PoisonError::into_inner).get(&(syntax, text)) {
+    if let Some(rendered) =
+        RENDERED.read().unwrap_or_else(PoisonError::into_inner).get(&(discriminant(&syntax), text))
+    {
         return Arc::clone(rendered);
     }
     let rendered: Arc<str> = qualify(&render(text, syntax)).into();
-    RENDERED.write().unwrap_or_else(PoisonError::into_inner).insert((syntax, text), Arc::clone(&rendered));
+    RENDERED
+        .write()
+        .unwrap_or_else(PoisonError::into_inner)
+        .insert((discriminant(&syntax), text), Arc::clone(&rendered));
     rendered
 }

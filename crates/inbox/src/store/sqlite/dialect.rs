@@ -3,7 +3,7 @@ use sqlx::query::Query;
 use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{Arguments as _, Row as _, Sqlite, SqliteConnection};
 
-use crate::store::dialect::{Dialect, PostgresOnly};
+use crate::store::dialect::Dialect;
 use crate::store::sql::{Column, List, Parameter, Rendered, Syntax};
 
 impl Dialect for Sqlite {
@@ -49,10 +49,6 @@ impl Dialect for Sqlite {
     ) -> sqlx::Result<Option<SqliteRow>> {
         query(statement).fetch_optional(connection).await
     }
-}
-
-impl PostgresOnly for Sqlite {
-    type Effects = ();
 }
 
 /// Caches every statement, because SQLite's plans do not depend on the size of a table.

@@ -1,3 +1,5 @@
+use std::borrow::Cow;
+
 use sqlx::{Pool, Sqlite, SqliteConnection};
 use uuid::Uuid;
 
@@ -14,7 +16,7 @@ use crate::store::inbox_stats::KeyCount;
 use crate::store::migrations::Migration;
 use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
 use crate::store::progress::{RestartUpdate, Save};
-use crate::store::server::ServerCheck;
+use crate::store::server::{CHECK_THE_ADDRESS, ServerCheck};
 use crate::store::server_info::ServerInfo;
 use crate::store::sweep::{Scope, Swept};
 use crate::store::versions::InSequence;
@@ -164,5 +166,26 @@ impl MaintenanceStore for Sqlite {
 
     async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
         server_info::server_info(pool).await
+    }
+
+    fn schema_error() -> Option<String> {
+        None
+    }
+
+    fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
+        Cow::Borrowed(migration.sql)
+    }
+
+    /// The write lock already excludes every other transaction.
+    async fn try_lock_migrations(_: &mut SqliteConnection) -> sqlx::Result<bool> {
+        Ok(true)
+    }
+
+    fn grants(_: &str) -> String {
+        String::new()
+    }
+
+    fn advice(_: &sqlx::Error) -> &'static str {
+        CHECK_THE_ADDRESS
     }
 }

@@ -13,7 +13,9 @@ mod outbox;
 mod progress;
 
 mod dialect;
+mod isolation;
 mod maintenance;
+mod postgres_only;
 mod server;
 mod server_info;
 mod sweep;

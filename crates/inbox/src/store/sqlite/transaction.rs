@@ -2,19 +2,17 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Executor as _, SqlSafeStr};
-use sqlx::{Sqlite, SqliteConnection};
+use sqlx::{Pool, Sqlite, SqliteConnection};
 use sqlx_core::transaction::TransactionManager;
 use uuid::Uuid;
 
 use crate::store::claim::{
-    Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded, GuardedPartition, Tables,
+    Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Guard, GuardFailure, Guarded,
+    GuardedPartition, Tables,
 };
 use crate::store::consumers::ConsumerId;
-use crate::store::locks::LockStore;
 use crate::store::order_keys;
 use crate::store::progress::{self, TrackedPartition, Tracking};
-use crate::store::role::RoleStore;
-use crate::store::sharing::SharingStore;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets, Place};
 
 /// A uniquely named savepoint that identifies a transaction. Any commit or rollback of the transaction removes it.
@@ -26,12 +24,6 @@ impl Default for Savepoint {
         Self(format!("handstamp_{}", Uuid::now_v7().simple()))
     }
 }
-
-impl SharingStore for Sqlite {}
-
-impl RoleStore for Sqlite {}
-
-impl LockStore for Sqlite {}
 
 impl ClaimStore for Sqlite {
     type Mark = Savepoint;
@@ -243,6 +235,15 @@ impl ClaimStore for Sqlite {
             }
         }
         Ok(GuardFailure::Overtaken)
+    }
+
+    /// An embedded database cannot be unreachable.
+    async fn backend_activity(_: &Pool<Self>, _: &Self::Mark) -> sqlx::Result<Activity> {
+        Ok(Activity::Executing)
+    }
+
+    async fn release(_: &mut SqliteConnection) -> sqlx::Result<()> {
+        Ok(())
     }
 }
 

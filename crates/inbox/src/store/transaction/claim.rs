@@ -303,13 +303,11 @@ pub trait ClaimStore: Database {
     ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
     /// Returns what the server does for this transaction. Asks over a new connection, because the
-    /// transaction's own is not answering. An embedded database cannot be unreachable.
+    /// transaction's own is not answering.
     fn backend_activity(
-        _pool: &Pool<Self>,
-        _mark: &Self::Mark,
-    ) -> impl Future<Output = sqlx::Result<Activity>> + Send {
-        async { Ok(Activity::Executing) }
-    }
+        pool: &Pool<Self>,
+        mark: &Self::Mark,
+    ) -> impl Future<Output = sqlx::Result<Activity>> + Send;
 
     /// Releases claims by deleting their keys.
     fn unclaim(
@@ -323,9 +321,7 @@ pub trait ClaimStore: Database {
     fn clear_statements(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Prepares a connection whose transactions have ended for its return to the pool.
-    fn release(_connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
+    fn release(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Writes the progress if every condition holds. With progress to write, it may also commit.
     fn guard(

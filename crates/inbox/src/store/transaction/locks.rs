@@ -33,51 +33,39 @@ pub struct Watched {
     pub is_batch: bool,
 }
 
-/// The SQL for watching lock waits. The defaults suit a database whose transactions take their only lock at BEGIN.
+/// The SQL for watching lock waits.
 pub trait LockStore: ClaimStore {
     /// Describes a transaction that has claimed.
-    fn watched(_mark: &Self::Mark) -> Option<Watched> {
-        None
-    }
+    fn watched(mark: &Self::Mark) -> Option<Watched>;
 
     /// Removes the server's lock timeout from the transaction, and leaves that limit to the worker.
     fn lift_lock_timeout(
-        _connection: &mut Self::Connection,
-        _mark: &mut Self::Mark,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Looks at another connection's transaction.
     fn probe_locks(
-        _connection: &mut Self::Connection,
-        _transaction: u64,
-    ) -> impl Future<Output = sqlx::Result<LockProbe>> + Send {
-        async { Ok(LockProbe::Free) }
-    }
+        connection: &mut Self::Connection,
+        transaction: u64,
+    ) -> impl Future<Output = sqlx::Result<LockProbe>> + Send;
 
     /// Returns whether a user's trigger can run at COMMIT.
     fn has_deferred_triggers(
-        _connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
-        async { Ok(false) }
-    }
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
 
     /// Cancels the statement of another connection's transaction, if it waits for a lock.
     fn cancel_lock_wait(
-        _connection: &mut Self::Connection,
-        _transaction: u64,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
+        connection: &mut Self::Connection,
+        transaction: u64,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Cancels the statement of another connection's transaction, if it runs one.
     fn cancel_statement(
-        _connection: &mut Self::Connection,
-        _transaction: u64,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
+        connection: &mut Self::Connection,
+        transaction: u64,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }
 
 /// Watches one step of a transaction.

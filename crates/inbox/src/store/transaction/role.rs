@@ -13,22 +13,18 @@ pub enum Role {
     Handler,
 }
 
-/// The SQL for switching roles. The defaults suit a database without roles.
+/// The SQL for switching roles.
 pub trait RoleStore: ClaimStore {
     /// Saves the current role as the worker's.
     fn save_role(
-        _connection: &mut Self::Connection,
-        _mark: &mut Self::Mark,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Switches to a role. Does nothing if no role was saved.
     fn use_role(
-        _connection: &mut Self::Connection,
-        _mark: &mut Self::Mark,
-        _role: Role,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+        role: Role,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }

@@ -31,43 +31,35 @@ pub struct Inspection {
     pub subtransactions: Option<u32>,
 }
 
-/// The SQL for shared transactions. The defaults suit a database with one writer and no transaction-scoped settings.
+/// The SQL for shared transactions.
 pub trait SharingStore: ClaimStore {
     /// Returns the custom settings that row-security policies read. No check can see a handler change them.
     fn policy_settings(
-        _connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send {
-        async { Ok(Vec::new()) }
-    }
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send;
 
     /// Waits for the consumer's turn, which lasts until the transaction ends.
     fn take_turn(
-        _connection: &mut Self::Connection,
-        _consumer: &str,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send {
-        async { Ok(()) }
-    }
+        connection: &mut Self::Connection,
+        consumer: &str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Makes the transaction yield quickly in a lock conflict.
     fn enter_batch(
-        _connection: &mut Self::Connection,
-        _mark: &mut Self::Mark,
-        _consumer: &str,
-    ) -> impl Future<Output = sqlx::Result<BatchStart>> + Send {
-        async { Ok(BatchStart { budget: Duration::MAX, saw_fallback: false, guard_inspects: true }) }
-    }
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+        consumer: &str,
+    ) -> impl Future<Output = sqlx::Result<BatchStart>> + Send;
 
     /// Makes the last inspection, or else the guard, fail if a savepoint is still defined.
-    fn refuse_savepoints(_mark: &mut Self::Mark) {}
+    fn refuse_savepoints(mark: &mut Self::Mark);
 
     /// Compares the transaction with its state at [`Self::enter_batch`]. The last inspection also runs deferred triggers.
     fn inspect_batch(
-        _connection: &mut Self::Connection,
-        _mark: &mut Self::Mark,
-        _is_last: bool,
-    ) -> impl Future<Output = sqlx::Result<Inspection>> + Send {
-        async { Ok(Inspection::default()) }
-    }
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+        is_last: bool,
+    ) -> impl Future<Output = sqlx::Result<Inspection>> + Send;
 }
 
 impl<DB: Store> Inbox<DB> {

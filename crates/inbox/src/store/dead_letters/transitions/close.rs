@@ -20,16 +20,19 @@ pub(crate) async fn close_applied<DB: Store>(
     lease: Duration,
 ) -> Result<bool, Failure> {
     let step = "closing held messages";
-    if DB::SYNTAX == Syntax::Postgres {
-        return sql("SELECT handstamp.close_held($1, $2, $3, $4, $5)")
-            .bind_list(ids)
-            .bind_list(outcomes)
-            .bind_list(kept)
-            .bind(lease.as_secs_f64())
-            .bind(STOPPED)
-            .fetch_one(connection)
-            .timed::<DB>(step)
-            .await;
+    match DB::SYNTAX {
+        Syntax::Postgres => {
+            return sql("SELECT handstamp.close_held($1, $2, $3, $4, $5)")
+                .bind_list(ids)
+                .bind_list(outcomes)
+                .bind_list(kept)
+                .bind(lease.as_secs_f64())
+                .bind(STOPPED)
+                .fetch_one(connection)
+                .timed::<DB>(step)
+                .await;
+        }
+        Syntax::Sqlite => {}
     }
     let mut locked = order_keys::lock_all::<DB>(connection, ids).await?;
     let mut rest = ids;

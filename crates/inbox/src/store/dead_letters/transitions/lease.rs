@@ -48,12 +48,15 @@ pub(crate) async fn lease<DB: Store>(
     .bind_list(ids)
     .fetch_all(connection)
     .await?;
-    if DB::SYNTAX == Syntax::Sqlite {
-        sql("UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = max(taken, 1) WHERE id {in $1}")
+    match DB::SYNTAX {
+        Syntax::Sqlite => {
+            sql("UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = max(taken, 1) WHERE id {in $1}")
             .bind_list(leased.iter().map(|letter| letter.id).collect::<Vec<_>>())
             .bind(seconds(duration))
             .execute(connection)
             .await?;
+        }
+        Syntax::Postgres => {}
     }
     Ok(leased)
 }
