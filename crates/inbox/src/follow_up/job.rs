@@ -26,7 +26,11 @@ use handstamp_core::record::Record;
 /// The message has an `event_id` header and, with the feature `opentelemetry`, the trace context.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a job does nothing until it is passed to `submit` or a `Timer`"]
-pub struct Job(pub(super) FollowUp);
+pub struct Job {
+    pub(super) consumer: String,
+    /// Its contents, or the error of serializing them.
+    pub(super) record: Result<Record, String>,
+}
 
 impl Job {
     /// Creates a job for the handler `H`. The payload is the `T` of its `Json<T>`, or `()` if it reads none. If the payload
@@ -50,7 +54,7 @@ impl Job {
         let record = Record::to("")
             .json(payload)
             .map_err(|error| format!("failed to serialize a job for `{consumer}`: {error}"));
-        Self(FollowUp { recipient: Recipient::Consumer(consumer.to_owned()), record, timing: None })
+        Self { consumer: consumer.to_owned(), record }
     }
 
     /// Sets its id, which becomes its `event_id`. A handler with that key applies it once, however often it is submitted.
@@ -58,7 +62,7 @@ impl Job {
     /// That holds for as long as the consumer retains keys. A later job with the same id and another payload is a
     /// collision, which is parked unless the handler has `on_collision = skip`.
     pub fn id(mut self, id: impl Into<String>) -> Self {
-        self.0.record = self.0.record.map(|record| record.event_id(id));
+        self.record = self.record.map(|record| record.event_id(id));
         self
     }
 
@@ -67,25 +71,26 @@ impl Job {
     /// A key's jobs run one at a time, in the order of their submission, and wait behind one that is failing, postponed or
     /// parked. If the handler has `order = none`, the key only shares turns.
     pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
-        self.0.record = self.0.record.map(|record| record.key(key));
+        self.record = self.record.map(|record| record.key(key));
         self
     }
 
     /// Adds a header. The name `event_id` is reserved.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
-        self.0.record = self.0.record.map(|record| record.header(name, value));
+        self.record = self.record.map(|record| record.header(name, value));
         self
     }
 
-    pub(crate) fn inherit(self, headers: &[(&str, Vec<u8>)]) -> Self {
-        Self(self.0.inherit(headers))
+    pub(crate) fn inherit(mut self, headers: &[(&str, Vec<u8>)]) -> Self {
+        self.record.iter_mut().for_each(|record| record.inherit(headers));
+        self
     }
 }
 
 #[doc(hidden)]
 impl From<Job> for FollowUp {
-    fn from(job: Job) -> Self {
-        job.0
+    fn from(Job { consumer, record }: Job) -> Self {
+        Self { recipient: Recipient::Consumer(consumer), record, timing: None }
     }
 }
 

@@ -104,10 +104,10 @@ pub async fn submit_all(
     jobs: Vec<(Job, Option<Uuid>)>,
 ) -> sqlx::Result<Vec<String>> {
     let (mut rows, mut ids) = (NewJobs::default(), Vec::with_capacity(jobs.len()));
-    for (Job(FollowUp { recipient, record, .. }), derived_id) in jobs {
-        let event = recipient.event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
+    for (Job { consumer, record }, derived_id) in jobs {
+        let event = Recipient::Consumer(consumer.clone())
+            .event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
         ids.push(event.event_id.clone());
-        let Recipient::Consumer(consumer) = recipient else { unreachable!("a job is for a consumer") };
         rows.push(consumer, NewJob::new(event, 0)?);
     }
     rows.insert(session).await.map(|()| ids)
@@ -134,10 +134,13 @@ impl RecordedStep {
     /// Returns its job, if it submits one.
     pub(crate) fn into_job(self) -> Result<Job, Self> {
         match self {
-            Self::Write(job) if job.timing.is_none() && matches!(job.recipient, Recipient::Consumer(_)) => {
-                Ok(Job(*job))
-            }
-            other => Err(other),
+            Self::Write(follow_up) => match *follow_up {
+                FollowUp { recipient: Recipient::Consumer(consumer), record, timing: None } => {
+                    Ok(Job { consumer, record })
+                }
+                other => Err(Self::write(other)),
+            },
+            cancel @ Self::Cancel(_) => Err(cancel),
         }
     }
 }
