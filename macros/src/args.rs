@@ -8,7 +8,7 @@ use syn::parse::{Parse, ParseStream, Parser};
 use syn::{Error, Ident, LitStr, Result, Token, parenthesized, token};
 
 use crate::errors::Errors;
-use crate::spelling::{nearest, suggest};
+use crate::spelling::nearest;
 
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
@@ -51,6 +51,35 @@ const OPTIONS: [&str; 35] = [
     "crate",
 ];
 
+/// What other libraries call our options.
+const SYNONYMS: [(&str, &[&str]); 9] = [
+    ("attempts", &["attempt", "retry", "retries", "tries"]),
+    ("workers", &["concurrency", "parallelism", "threads"]),
+    ("consumer", &["name", "queue", "group"]),
+    ("retention", &["ttl", "window", "expiry"]),
+    ("schedule", &["cron", "every", "interval", "periodic"]),
+    ("rate_limit", &["rate", "throttle"]),
+    ("on_failure", &["error"]),
+    ("when", &["filter"]),
+    ("key", &["id", "unique"]),
+];
+
+/// Returns the options that an unknown name may stand for: a misspelt one, or those that one of its words names.
+fn similar_options(name: &str) -> Vec<&'static str> {
+    if let Some(option) = nearest(name, &OPTIONS) {
+        return vec![option];
+    }
+    let has = |word: &str| name.split('_').any(|part| part == word);
+    let named = OPTIONS
+        .into_iter()
+        .filter(|option| option.split('_').any(|word| word.len() > 3 && has(word)) || has(option));
+    let synonyms = SYNONYMS.into_iter().filter(|(_, words)| words.iter().any(|word| has(word)));
+    let mut options: Vec<_> = synonyms.map(|(option, _)| option).chain(named).collect();
+    options.sort_unstable();
+    options.dedup();
+    options
+}
+
 /// The attribute's arguments. Values remain raw tokens until they are read.
 pub struct Args {
     entries: Vec<Arg>,
@@ -87,9 +116,14 @@ impl Args {
     fn add(&mut self, arg: Arg, errors: &mut Errors) {
         let name = arg.name.to_string();
         if !OPTIONS.contains(&name.as_str()) {
-            let suggestion = suggest(&name, &OPTIONS);
-            errors.report(arg.name, format!("unknown option `{name}`; {suggestion}"));
-            self.misspelt.extend(nearest(&name, &OPTIONS));
+            let meant = similar_options(&name);
+            let hint = if meant.is_empty() {
+                "the documentation of `#[idempotent]` lists the options".to_owned()
+            } else {
+                format!("did you mean `{}`?", meant.join("` or `"))
+            };
+            errors.report(arg.name, format!("unknown option `{name}`; {hint}"));
+            self.misspelt.extend(meant);
         } else if self.entries.iter().any(|other| other.name == name) {
             errors.report(arg.name, format!("duplicate option `{name}`"));
         } else {
@@ -232,4 +266,23 @@ pub fn expression(input: ParseStream) -> Result<TokenStream> {
         tokens.extend([TokenTree::parse(input)?]);
     }
     Ok(tokens)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_unknown_option_suggests_the_nearest_ones() {
+        for (name, options) in [
+            ("atempts", &["attempts"][..]),
+            ("max_attempts", &["attempts"]),
+            ("max_retries", &["attempts"]),
+            ("retry", &["attempts", "retry_for"]),
+            ("batch_size", &["batch"]),
+            ("idempotency_key", &["key"]),
+            ("on_error", &["on_failure"]),
+            ("colour", &[]),
+        ] {
+            assert_eq!(super::similar_options(name), options, "{name}");
+        }
+    }
 }

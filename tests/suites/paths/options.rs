@@ -15,7 +15,7 @@ use crate::service::{Entry, Letter, Service};
 use crate::variant::{Variant, endpoint, variant};
 
 /// The compile errors that list all options, and those that a request refuses.
-const ALL_OPTIONS: &str = include_str!("../../attribute/ui/attribute/unknown_option.stderr");
+const ALL_OPTIONS: &str = include_str!("../../../macros/src/args.rs");
 const REFUSED_FOR_REQUESTS: [&str; 3] = [
     include_str!("../../attribute/ui/attribute/request_with_broker_options.stderr"),
     include_str!("../../attribute/ui/attribute/request_with_effect.stderr"),
@@ -78,8 +78,8 @@ table! {
 
 #[test]
 fn every_option_has_a_row() {
-    let (_, list) = ALL_OPTIONS.lines().next().unwrap().split_once("expected one of").unwrap();
-    let (mut options, mut rows): (Vec<_>, _) = (list.split('`').skip(1).step_by(2).collect(), ROWS.to_vec());
+    let (list, _) = ALL_OPTIONS.split_once("const OPTIONS").unwrap().1.split_once("];").unwrap();
+    let (mut options, mut rows): (Vec<_>, _) = (list.split('"').skip(1).step_by(2).collect(), ROWS.to_vec());
     options.sort_unstable();
     rows.sort_unstable();
     rows.dedup();
