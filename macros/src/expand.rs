@@ -1,17 +1,20 @@
 //! Generates code from a validated model.
 
+mod call;
+
 use proc_macro2::{Ident, TokenStream};
-use quote::{ToTokens, format_ident, quote, quote_spanned};
+use quote::{ToTokens, quote, quote_spanned};
 use syn::spanned::Spanned as _;
 use syn::{Path, Visibility};
 
+use self::call::{call, call_parts};
 use crate::errors::respan;
 use crate::fallback::fallback;
 use crate::function::Function;
-use crate::handler::{Argument, CallKind, Handler};
+use crate::handler::{CallKind, Handler};
 use crate::model::Model;
 use crate::setting::Setting;
-use crate::types::{TypeRole, is_shared_adapter, mentions, type_role, with_static_lifetime};
+use crate::types::mentions;
 
 /// Emits the function unchanged, followed by its handler implementation or by compile errors.
 pub fn idempotent(attribute: TokenStream, item: &TokenStream) -> TokenStream {
@@ -110,11 +113,7 @@ fn implementation(model: &Model) -> TokenStream {
     );
     let (takes, arguments) = (takes(model), arguments(model));
     let job_argument = job_argument(model);
-    let call = if type_role(&handler.access) == Some(TypeRole::Adapter) {
-        adapted_call(root, handler, model.key.is_request())
-    } else {
-        call(handler)
-    };
+    let call = call(root, handler, model.key.is_request());
     let check = model.settings.iter().find_map(|setting| match setting {
         Setting::Check(path) => Some(check(root, handler, path)),
         _ => None,
@@ -225,66 +224,6 @@ fn job_argument(Model { root, handler, .. }: &Model) -> TokenStream {
     }
 }
 
-/// Generates `Handler::call` and its types, spanned so that a non-`Send` future is reported at the function's `async`. The trait
-/// already requires `Send`; repeating the bound here would duplicate the error.
-fn call(handler: &Handler) -> TokenStream {
-    let (pattern, access, invocation) = call_parts(handler, &handler.name);
-    let (span, invocation) = match handler.call_kind {
-        CallKind::Async(span) => (span, invocation),
-        CallKind::Sync(span) => (span, quote!(::core::future::ready(#invocation))),
-    };
-    let call = quote_spanned! {span=>
-        fn call(
-            #pattern: Self::Arguments,
-            #access: &mut Self::Access,
-        ) -> impl ::core::future::Future<Output = Self::Output> {
-            #invocation
-        }
-    };
-    let Handler { access, output, .. } = handler;
-    quote!(type Access = #access; type Output = #output; #call)
-}
-
-/// As [`call`], for a handler whose connection argument is opened before the call and closed after it.
-fn adapted_call(root: &Path, handler: &Handler, is_request: bool) -> TokenStream {
-    let (pattern, access, invocation) = call_parts(handler, &handler.name);
-    let (CallKind::Async(span) | CallKind::Sync(span)) = handler.call_kind;
-    let (borrowed, named) = (&handler.access, with_static_lifetime(&handler.access));
-    let (private, adapter) = (quote!(#root::__private), format_ident!("__adapter"));
-    let (value, convert) =
-        if is_request { (quote!(#root::Reply), quote!(replied)) } else { (quote!(()), quote!(boxed)) };
-    let convert = respan(convert, span);
-    let call = quote_spanned! {span=>
-        async fn call(#pattern: Self::Arguments, #access: &mut Self::Access) -> Self::Output {
-            let mut #adapter = <#borrowed as #private::Adapter<'_>>::open(#access).await?;
-            let #access = &mut #adapter;
-            match #private::#convert(#invocation.await) {
-                ::core::result::Result::Ok(__value) => {
-                    #private::boxed(#private::Adapter::close(#adapter).await).and(::core::result::Result::Ok(__value))
-                }
-                __failed => __failed,
-            }
-        }
-    };
-    let in_savepoint = (!is_request && !is_shared_adapter(borrowed)).then(|| {
-        quote_spanned! {span=>
-            const TAKES_SAVEPOINT: ::core::primitive::bool = true;
-            async fn call_in_savepoint(
-                #pattern: Self::Arguments,
-                #access: &mut #private::Savepoint<'_, Self::Access>,
-            ) -> ::core::option::Option<Self::Output> {
-                ::core::option::Option::Some(#private::#convert(#invocation.await))
-            }
-        }
-    });
-    quote! {
-        type Access = <#named as #private::Adapter<'static>>::Access;
-        type Output = ::core::result::Result<#value, #root::BoxError>;
-        #call
-        #in_savepoint
-    }
-}
-
 /// Generates `Handler::check`. It passes the handler's arguments to the user's function, which determines whether an
 /// external call took effect.
 fn check(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
@@ -313,25 +252,6 @@ fn around(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
         const AROUND: ::core::option::Option<#root::__private::Hook<<Self::Access as #root::Access>::Database>> =
             ::core::option::Option::Some(#hook);
     }
-}
-
-/// Returns the arguments' pattern, the access binding and the call expression.
-fn call_parts(handler: &Handler, function: &impl ToTokens) -> (TokenStream, Ident, TokenStream) {
-    let bindings: Vec<Ident> =
-        (0..handler.extractors().count()).map(|index| format_ident!("__a{index}")).collect();
-    let pattern = bindings.iter().rev().fold(quote!(()), |rest, binding| quote!((#binding, #rest)));
-    let pattern = if handler.hook_state.is_some() { quote!((_, #pattern)) } else { pattern };
-    // Share one identifier between the binding and its use, so that their hygiene matches.
-    let access = format_ident!("__access");
-    let mut remaining = bindings.iter();
-    let passed = handler.arguments.iter().map(|argument| match argument {
-        Argument::Access => Some(access.to_token_stream()),
-        Argument::Extractor { cfg: None, .. } => remaining.next().map(ToTokens::to_token_stream),
-        Argument::Extractor { cfg: Some(cfg), .. } => {
-            remaining.next().map(|binding| quote!(#[cfg(#cfg)] #binding))
-        }
-    });
-    (pattern, access.clone(), quote!(#function(#(#passed),*)))
 }
 
 /// Builds the handler's documentation, which editors show on hover.

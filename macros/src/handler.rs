@@ -46,7 +46,7 @@ pub enum Argument {
 
 impl Handler {
     /// Validates the signature. `leased` means that the handler calls an external service.
-    pub fn check(function: &Function, leased: bool, errors: &mut Errors) -> Option<Self> {
+    pub fn check(function: &Function, leased: bool, is_request: bool, errors: &mut Errors) -> Option<Self> {
         if let Some(second) = function.second_attribute() {
             errors.report(
                 second,
@@ -57,7 +57,7 @@ impl Handler {
         check_qualifiers(function, errors);
         let (arguments, access) = check_arguments(function, errors);
         let call_kind = check_async(function, leased, errors);
-        let output = check_output(function, errors);
+        let output = check_output(function, is_request, errors);
         Some(Self {
             name: function.name().clone(),
             call_kind: call_kind?,
@@ -245,10 +245,13 @@ fn check_misused_connection(ty: &Type, errors: &mut Errors) {
     errors.report(ty, message);
 }
 
-fn check_output(function: &Function, errors: &mut Errors) -> Option<Type> {
+fn check_output(function: &Function, is_request: bool, errors: &mut Errors) -> Option<Type> {
     match &function.sig.output {
         ReturnType::Type(_, ty) => {
-            check_concrete(ty, errors);
+            // Generated code never names what a request's handler returns.
+            if !is_request {
+                check_concrete(ty, errors);
+            }
             Some((**ty).clone())
         }
         ReturnType::Default => {

@@ -55,7 +55,8 @@ impl Model {
         }
         let (options, invalid) = Options::parse(&args);
         rules::check(&options, invalid, &mut errors);
-        let handler = Handler::check(function, options.effect.is_present(), &mut errors);
+        let is_request = options.key.value.as_ref().is_some_and(Key::is_request);
+        let handler = Handler::check(function, options.effect.is_present(), is_request, &mut errors);
         let root = root(&args, &mut errors);
         let model = || {
             Some(Self {

@@ -79,7 +79,7 @@
 //!
 //! # Features
 //!
-//! `kafka` and `postgres` are enabled by default. [`docs::features`] lists the others.
+//! `kafka`, `postgres` and `sqlx-macros` are enabled by default. [`docs::features`] lists the others.
 #![deny(missing_docs)]
 #![cfg_attr(
     not(any(feature = "postgres", feature = "sqlite")),
@@ -243,8 +243,9 @@ pub mod __private {
     pub use crate::worker::List;
     pub use handstamp_inbox::apply::{Hook, hook_state};
     pub use handstamp_inbox::follow_up::JobArgument;
-    pub use handstamp_inbox::handler::adapter::{Adapter, Savepoint, boxed, replied};
+    pub use handstamp_inbox::handler::adapter::{Adapter, Savepoint, boxed};
     pub use handstamp_inbox::handler::generated::{
         Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
     };
+    pub use handstamp_inbox::request::returned;
 }

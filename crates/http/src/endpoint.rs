@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::rejection::RawPathParamsRejection;
-use axum::extract::{FromRequestParts as _, OriginalUri, RawPathParams};
-use axum::http::StatusCode;
+use axum::extract::{FromRequestParts, OriginalUri, RawPathParams};
 use axum::http::request::Parts;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
 use sqlx::Pool;
 
@@ -16,20 +15,33 @@ use crate::receiver::{BODY_LIMIT, is_too_large};
 use crate::target::in_background;
 use handstamp_core::message::Provides;
 use handstamp_inbox::apply::{DatabaseOf, NeedsOf};
-use handstamp_inbox::request::{Reply, Request, RequestHandler, Scope};
+use handstamp_inbox::request::{Reply, Request, RequestHandler, RequestProblem, Scope};
 use handstamp_ops::request::{Responder, count};
 
-type ReadScope = dyn Fn(&Parts) -> Option<Scope> + Send + Sync;
-
-/// A handler for `axum::routing::post`, created by [`endpoint`].
+/// A handler for `axum::routing::post`, created by [`Endpoint::new`] or [`endpoint`].
 #[derive(Clone)]
 #[must_use]
-pub struct Endpoint {
+pub struct Endpoint<F = ScopeFromHead> {
     consumer: &'static str,
-    scope: Arc<ReadScope>,
+    scope: F,
     respond: Arc<dyn Fn(Request) -> BoxFuture<'static, Reply> + Send + Sync>,
     body_limit: usize,
     challenge: &'static str,
+}
+
+type ReadScope = dyn Fn(&Parts) -> Option<Scope> + Send + Sync;
+
+/// The scope function of [`endpoint`].
+#[derive(Clone)]
+pub struct ScopeFromHead(Arc<ReadScope>);
+
+/// The scope function of [`Endpoint::new`].
+pub struct ScopeFromExtractor<A>(Arc<dyn Fn(A) -> Option<Scope> + Send + Sync>);
+
+impl<A> Clone for ScopeFromExtractor<A> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
 }
 
 /// Creates an axum handler that runs `H` once for a caller's `Idempotency-Key`, and repeats its reply to every retry.
@@ -73,18 +85,64 @@ pub fn endpoint_with_state<H: RequestHandler>(
     state: &impl Provides<NeedsOf<H>>,
     scope: impl Fn(&Parts) -> Option<Scope> + Send + Sync + 'static,
 ) -> Endpoint {
-    let responder = Responder::new::<H>(pool, state);
-    in_background(Arc::clone(&responder).announce());
-    Endpoint {
-        consumer: H::CONSUMER,
-        scope: Arc::new(scope),
-        respond: Arc::new(move |request| Box::pin(Arc::clone(&responder).respond(request))),
-        body_limit: BODY_LIMIT,
-        challenge: "Bearer",
+    Endpoint::with_scope::<H>(pool, state, ScopeFromHead(Arc::new(scope)))
+}
+
+impl<A> Endpoint<ScopeFromExtractor<A>> {
+    /// Like [`endpoint`], but takes the scope from one of your axum extractors. Its rejection is the response, and it runs for
+    /// retries too. It gets the router's state, while `state` is for the handler's `State`: pass `&()` if there is none.
+    ///
+    /// ```no_run
+    /// use axum::extract::FromRequestParts;
+    /// use axum::http::{StatusCode, request::Parts};
+    /// use axum::{Router, routing::post};
+    /// use handstamp::{Endpoint, Scope};
+    /// # use sqlx::{PgConnection, PgPool};
+    /// # #[handstamp::idempotent(consumer = "orders", key = idempotency_key)]
+    /// # async fn order(_: &mut PgConnection) -> sqlx::Result<StatusCode> { Ok(StatusCode::CREATED) }
+    /// # async fn look_up_session(_: &Parts, _: &PgPool) -> Option<String> { None }
+    ///
+    /// struct Customer(String);
+    ///
+    /// impl FromRequestParts<PgPool> for Customer {
+    ///     type Rejection = StatusCode;
+    ///
+    ///     async fn from_request_parts(head: &mut Parts, pool: &PgPool) -> Result<Self, StatusCode> {
+    ///         look_up_session(head, pool).await.map(Self).ok_or(StatusCode::UNAUTHORIZED)
+    ///     }
+    /// }
+    ///
+    /// # fn routes(pool: PgPool) -> Router {
+    /// let orders = Endpoint::new::<order>(&pool, &(), |Customer(id)| Some(Scope::new(id)));
+    /// Router::new().route("/orders", post(orders)).with_state(pool)
+    /// # }
+    /// ```
+    pub fn new<H: RequestHandler>(
+        pool: &Pool<DatabaseOf<H>>,
+        state: &impl Provides<NeedsOf<H>>,
+        scope: impl Fn(A) -> Option<Scope> + Send + Sync + 'static,
+    ) -> Self {
+        Self::with_scope::<H>(pool, state, ScopeFromExtractor(Arc::new(scope)))
     }
 }
 
-impl Endpoint {
+impl<F> Endpoint<F> {
+    fn with_scope<H: RequestHandler>(
+        pool: &Pool<DatabaseOf<H>>,
+        state: &impl Provides<NeedsOf<H>>,
+        scope: F,
+    ) -> Self {
+        let responder = Responder::new::<H>(pool, state);
+        in_background(Arc::clone(&responder).announce());
+        Self {
+            consumer: H::CONSUMER,
+            scope,
+            respond: Arc::new(move |request| Box::pin(Arc::clone(&responder).respond(request))),
+            body_limit: BODY_LIMIT,
+            challenge: "Bearer",
+        }
+    }
+
     /// Sets the maximum body size in bytes. The default is 2 MiB.
     pub fn body_limit(self, bytes: usize) -> Self {
         Self { body_limit: bytes, ..self }
@@ -95,10 +153,22 @@ impl Endpoint {
         Self { challenge, ..self }
     }
 
-    async fn read(&self, mut head: Parts, body: Body) -> Result<Request, Reply> {
-        let invalid = |detail| Reply::problem(400, "The request is invalid", detail);
-        let scope = (self.scope)(&head).ok_or_else(|| {
-            Reply::problem(401, "The caller is unknown", "authenticate the request")
+    async fn answer(&self, scope: Option<Scope>, head: Parts, body: Body) -> Response {
+        match self.read(scope, head, body).await {
+            Ok(request) => (self.respond)(request).await.into_response(),
+            Err(problem) => self.refuse(problem),
+        }
+    }
+
+    fn refuse(&self, response: impl IntoResponse) -> Response {
+        count(self.consumer, "invalid");
+        response.into_response()
+    }
+
+    async fn read(&self, scope: Option<Scope>, mut head: Parts, body: Body) -> Result<Request, Reply> {
+        let scope = scope.ok_or_else(|| {
+            RequestProblem::Unauthenticated
+                .reply("authenticate the request")
                 .header("www-authenticate", self.challenge)
         })?;
         // A nested router strips its prefix from `head.uri`.
@@ -110,17 +180,13 @@ impl Endpoint {
                 request = params.iter().fold(request, |request, (name, value)| request.param(name, value));
             }
             Err(RawPathParamsRejection::MissingPathParams(_)) => {}
-            Err(_) => return Err(invalid("the path is not UTF-8")),
+            Err(_) => return Err(RequestProblem::InvalidPath.reply("the path is not UTF-8")),
         }
         let body = to_bytes(body, self.body_limit).await.map_err(|error| {
             if is_too_large(&error) {
-                Reply::problem(
-                    413,
-                    "The body is too large",
-                    &format!("the limit is {} bytes", self.body_limit),
-                )
+                RequestProblem::BodyTooLarge.reply(&format!("the limit is {} bytes", self.body_limit))
             } else {
-                invalid("failed to read the body")
+                RequestProblem::InvalidBody.reply("failed to read the body")
             }
         })?;
         Ok(head.headers.iter().fold(request, |request, (name, value)| request.header(name, value)).body(body))
@@ -131,29 +197,31 @@ impl<S> axum::handler::Handler<(), S> for Endpoint {
     type Future = BoxFuture<'static, Response>;
 
     fn call(self, request: axum::extract::Request, _: S) -> Self::Future {
+        let (head, body) = request.into_parts();
+        Box::pin(async move { self.answer((self.scope.0)(&head), head, body).await })
+    }
+}
+
+impl<A, S> axum::handler::Handler<(), S> for Endpoint<ScopeFromExtractor<A>>
+where
+    A: FromRequestParts<S> + 'static,
+    S: Send + Sync + 'static,
+{
+    type Future = BoxFuture<'static, Response>;
+
+    fn call(self, request: axum::extract::Request, state: S) -> Self::Future {
+        let (mut head, body) = request.into_parts();
         Box::pin(async move {
-            let (head, body) = request.into_parts();
-            let reply = match self.read(head, body).await {
-                Ok(request) => (self.respond)(request).await,
-                Err(refusal) => {
-                    count(self.consumer, "invalid");
-                    refusal
-                }
+            let scope = match A::from_request_parts(&mut head, &state).await {
+                Ok(caller) => (self.scope.0)(caller),
+                Err(rejection) => return self.refuse(rejection),
             };
-            let response = reply
-                .headers
-                .into_iter()
-                .fold(Response::builder().status(reply.status), |response, (name, value)| {
-                    response.header(name, value)
-                });
-            response
-                .body(reply.body.into())
-                .unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+            self.answer(scope, head, body).await
         })
     }
 }
 
-impl fmt::Debug for Endpoint {
+impl<F> fmt::Debug for Endpoint<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Endpoint").field("consumer", &self.consumer).finish_non_exhaustive()
     }

@@ -1,5 +1,7 @@
 //! The open transaction that a handler receives.
 
+#[cfg(all(feature = "sqlx-macros", any(feature = "postgres", feature = "sqlite")))]
+mod executor;
 mod id_seed;
 mod output;
 
@@ -12,7 +14,7 @@ use tokio::time::Instant;
 use self::id_seed::IdSeed;
 use crate::failure::{CancelCause, Class, Condition, Failure, FailureKind, LockConflict, describe};
 use crate::follow_up::RecordedStep;
-use crate::request::Identity;
+use crate::request::{CallerHash, Identity};
 use crate::store::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Guard, GuardFailure};
 use crate::store::consumers::ConsumerId;
 #[cfg(feature = "postgres")]
@@ -42,7 +44,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An open inbox transaction, for handlers that need more than its connection. Dereferences to that connection.
 ///
-/// Pass `&mut **inbox` to an sqlx query. With fewer stars, the compiler reports that `Executor` is not implemented.
+/// Pass it to an sqlx query as you would a connection: `inbox`, or `&mut *inbox` to use it again. Without the default feature
+/// `sqlx-macros`, write `&mut **inbox`.
 ///
 /// Only the runtime can make one, so a handler that takes it can only be called through its inbox.
 #[derive(Debug)]
@@ -67,6 +70,7 @@ pub struct Inbox<DB: Store> {
     id_seed: IdSeed,
     /// The identity of the current request, which is stored with its reply.
     request: Identity,
+    caller: Option<CallerHash>,
     /// The reply that the last call stored.
     pub(crate) reply: Option<crate::request::Reply>,
     /// Whether a statement that the inbox ran on the handler's behalf lacked a privilege.
@@ -115,6 +119,7 @@ impl<DB: Store> Inbox<DB> {
             forwarded: Vec::new(),
             id_seed: IdSeed::None,
             request: Identity::default(),
+            caller: None,
             reply: None,
             was_denied: false,
         })

@@ -75,7 +75,7 @@ fn finish(consumer: &'static str, outcome: Result<RequestOutcome, Failure>) -> R
     if let Err(failure) = &outcome
         && failure.postponed_for().is_none()
     {
-        warn!(consumer, key = failure.key(), "a request failed; the client must retry: {}", Escaped(failure));
+        warn!(consumer, key = failure.key(), "a request failed: {}", Escaped(failure));
     }
     let (result, reply) = RequestOutcome::into_reply(outcome);
     count(consumer, result);

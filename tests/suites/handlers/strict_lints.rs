@@ -23,7 +23,14 @@ async fn everything(
     Ok(())
 }
 
+/// Answers a request.
+#[idempotent(consumer = "strict-request", key = idempotency_key)]
+fn answer(_: Json<u32>, _: &mut handstamp::Effects) -> Result<Json<u32>, axum::http::StatusCode> {
+    Ok(Json(1))
+}
+
 #[test]
 fn a_caller_with_every_lint_on_gets_no_warning() {
     let _ = <everything as handstamp::Handler>::path();
+    let _ = <answer as handstamp::Handler>::path();
 }

@@ -10,8 +10,9 @@ use crate::key::Key;
     label = "not an extractor",
     note = "use `Json<T>` where `T: serde::Deserialize` (`Vec<Json<T>>` for a batch), or implement \
             `handstamp::FromMessage`",
-    note = "`axum::Json` and `axum::extract::State` read HTTP requests: a handler takes `handstamp::Json` and \
-            `handstamp::State`"
+    note = "axum's extractors do not work here: take `handstamp::Json`, `handstamp::State`, `PathParams` for `Path` \
+            and `Query`, and `Caller` for the user",
+    note = "an extractor that authenticates goes in the scope function of `Endpoint::new`"
 )]
 pub trait Argument: Sized + Send {
     /// The state that the argument requires: [`Nothing`] or [`Needs`].
@@ -255,9 +256,9 @@ impl Span {
 #[diagnostic::on_unimplemented(
     message = "the handler requires `State<{Self}>`, which the state `{S}` does not provide",
     label = "requires a state that provides `{Self}`",
-    note = "call `.state(…)` with a `{Self}` before `.consume(…)`, or implement `FromRef<{S}>` for `{Self}`",
-    note = "outside a worker, pass the state to `webhook_with_state`, `apply_with_state`, `apply_in_with_state` or \
-            `torture_with_state`"
+    note = "call `.state(…)` with a `{Self}` before `.consume(…)`, or implement `handstamp::FromRef<{S}>` for \
+            `{Self}`; axum's `FromRef` is another trait",
+    note = "outside a worker, pass the state to `Endpoint::new`, or to a function whose name ends in `_with_state`"
 )]
 pub trait FromRef<S> {
     /// Returns the substate.

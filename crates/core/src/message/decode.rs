@@ -1,7 +1,10 @@
 use std::any;
+use std::error::Error;
 use std::fmt::Display;
+use std::iter;
 use std::str::Utf8Error;
 
+use serde::de::IgnoredAny;
 use serde_json::error::Category;
 
 use super::HeadersIter;
@@ -54,6 +57,32 @@ impl DecodeError {
     }
 }
 
+/// Describes an extractor's error for the sender of `payload`, who knows nothing of the handler's code.
+pub fn describe_for_sender(error: &(dyn Error + 'static), payload: &[u8]) -> String {
+    let cause = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
+    match cause.downcast_ref() {
+        Some(DecodeError::OtherJson { error, .. }) => without_type_names(error),
+        Some(DecodeError::NotText { error, .. }) => format!("the body is not UTF-8: {error}"),
+        Some(_) => match serde_json::from_slice::<IgnoredAny>(payload) {
+            Err(error) => format!("the body is not JSON: {error}"),
+            Ok(_) => "the body cannot be read".to_owned(),
+        },
+        None => cause.downcast_ref().map_or_else(|| cause.to_string(), without_type_names),
+    }
+}
+
+/// Removes the part in which serde's derives name a Rust type, such as ", expected struct Order".
+fn without_type_names(error: &serde_json::Error) -> String {
+    let (text, place) = (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
+    let (text, place) = text.strip_suffix(&place).map_or((&*text, ""), |text| (text, &place));
+    let names_type = |part: &str| part.split(' ').any(|word| matches!(word, "struct" | "enum" | "variant"));
+    match text.rsplit_once(", expected ") {
+        Some((found, expected)) if names_type(expected) => format!("{found}{place}"),
+        None if text.starts_with("data did not match") => format!("a value has no accepted form{place}"),
+        _ => format!("{text}{place}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use crate::error::BoxError;
@@ -75,6 +104,36 @@ mod tests {
 
     fn reason(payload: impl AsRef<[u8]>) -> String {
         read::<Json<Deposit>>(payload).unwrap_err()
+    }
+
+    #[test]
+    fn a_sender_is_told_nothing_about_the_code() {
+        #[derive(Debug, serde::Deserialize)]
+        enum Plan {
+            Free {},
+        }
+        #[derive(Debug, serde::Deserialize)]
+        #[serde(untagged)]
+        enum Either {
+            Empty,
+        }
+        fn told<T: serde::de::DeserializeOwned + Send + std::fmt::Debug>(payload: &[u8]) -> String {
+            let message = Message::builder().payload(payload).build();
+            let error = Json::<T>::from_message(&message, &Key::text("a").unwrap()).unwrap_err();
+            super::describe_for_sender(&*error, payload)
+        }
+        for (text, expected) in [
+            (told::<Deposit>(b"{}"), "missing field `account_id` at line 1 column 2"),
+            (told::<Deposit>(b"7"), "invalid type: integer `7` at line 1 column 1"),
+            (told::<Deposit>(b"[]"), "invalid length 0 at line 1 column 2"),
+            (told::<Deposit>(b""), "the body is not JSON: EOF while parsing a value at line 1 column 0"),
+            (told::<Deposit>(b"\0\0\0\0\x2a\x02"), "the body is not JSON: expected value at line 1 column 1"),
+            (told::<Plan>(br#"{"Free":7}"#), "invalid type: integer `7` at line 1 column 9"),
+            (told::<Plan>(br#""Paid""#), "unknown variant `Paid`, expected `Free` at line 1 column 6"),
+            (told::<Either>(b"7"), "a value has no accepted form"),
+        ] {
+            assert_eq!(text, expected);
+        }
     }
 
     #[test]

@@ -12,6 +12,8 @@ mod period;
 mod position;
 #[cfg(feature = "protobuf")]
 mod protobuf;
+#[cfg(feature = "axum")]
+mod response;
 
 use std::fmt;
 use std::ops::Range;
@@ -24,6 +26,7 @@ use crate::error::BoxError;
 use crate::format::{Decoded, Format, appearance, frame, gzip};
 
 pub(crate) use decode::DecodeError;
+pub use decode::describe_for_sender;
 
 pub use argument::{Argument, Arguments, FromRef, Needs, Nothing, Provides, Span};
 pub use builder::MessageBuilder;

@@ -2,10 +2,12 @@
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::extract::Request;
+use axum::extract::{FromRequestParts, Request};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::Response;
 use axum::routing::post;
-use handstamp::{BoxError, Caller, PathParams, Payload, Reply, Scope, endpoint, idempotent};
+use handstamp::{BoxError, Caller, Endpoint, PathParams, Payload, Reply, Scope, endpoint, idempotent};
 use sqlx::{SqliteConnection, SqlitePool};
 use tower::Service as _;
 
@@ -81,4 +83,35 @@ async fn the_prefix_of_a_nested_router_is_part_of_the_request() {
     let pool = database().await;
     assert_eq!(send(&pool, request("/eu/tea", b"")).await.status(), 201);
     assert_eq!(send(&pool, request("/us/tea", b"")).await.status(), 422);
+}
+
+struct Session(String);
+
+impl FromRequestParts<SqlitePool> for Session {
+    type Rejection = StatusCode;
+
+    async fn from_request_parts(head: &mut Parts, pool: &SqlitePool) -> Result<Self, StatusCode> {
+        let token = head.headers.get("token").and_then(|token| token.to_str().ok());
+        let user = sqlx::query_scalar("SELECT user FROM sessions WHERE token = $1").bind(token);
+        user.fetch_one(pool).await.map(Self).map_err(|_| StatusCode::FORBIDDEN)
+    }
+}
+
+#[tokio::test]
+async fn an_extractor_names_the_caller_and_guards_retries_too() {
+    let pool = database().await;
+    let sessions =
+        "CREATE TABLE sessions (token, user); INSERT INTO sessions VALUES ('1', 'ann'), ('2', 'bob')";
+    sqlx::raw_sql(sessions).execute(&pool).await.unwrap();
+    let orders = Endpoint::new::<order>(&pool, &(), |Session(user)| Some(Scope::new(user)));
+    let mut api: Router = Router::new().route("/{item}", post(orders)).with_state(pool.clone());
+    let mut send = async |token: &str| {
+        let mut request = request("/tea", b"");
+        request.headers_mut().insert("token", token.parse().unwrap());
+        api.call(request).await.unwrap().status().as_u16()
+    };
+    assert_eq!([send("1").await, send("2").await, send("1").await, send("3").await], [201, 201, 201, 403]);
+    sqlx::raw_sql("DELETE FROM sessions").execute(&pool).await.unwrap();
+    assert_eq!(send("1").await, 403);
+    assert_eq!(effects(&pool).await, ["ann tea", "bob tea"]);
 }

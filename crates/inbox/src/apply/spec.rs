@@ -41,7 +41,7 @@ pub struct HandlerSpec {
     pub(super) shares_savepoint: bool,
     pub(crate) publishes: bool,
     /// Extracts the handler's arguments from one message.
-    pub(super) extract: fn(&Message, &Key) -> Result<Extracted, BoxError>,
+    pub(crate) extract: fn(&Message, &Key) -> Result<Extracted, BoxError>,
 }
 
 impl HandlerSpec {
@@ -79,7 +79,7 @@ const fn is_remote<DB: Store>() -> bool {
 }
 
 /// The arguments extracted from one message.
-pub(super) type Extracted = Box<dyn Any + Send>;
+pub(crate) type Extracted = Box<dyn Any + Send>;
 
 /// The arguments of one handler call.
 pub(super) enum Input {

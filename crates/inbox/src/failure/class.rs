@@ -44,6 +44,12 @@ impl Class {
         })
     }
 
+    /// Returns whether an error is neither an outage nor one of the instructions in [`super::marker`].
+    #[cfg(feature = "axum")]
+    pub(crate) fn is_plain(error: &(dyn Error + 'static)) -> bool {
+        Self::of(error).is_none_or(|class| class == Self::HANDLER)
+    }
+
     fn of_link(error: &(dyn Error + 'static)) -> Option<Self> {
         if let Some(marker) = error.downcast_ref::<Marker>() {
             return Some(match marker.instruction {

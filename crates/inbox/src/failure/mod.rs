@@ -232,6 +232,11 @@ impl Failure {
         text::chain(&*self.error).find_map(<dyn Error>::downcast_ref)
     }
 
+    /// Returns the text that the handler passed to [`reject`].
+    pub(crate) fn rejection(&self) -> Option<String> {
+        self.find::<marker::Marker>().map(ToString::to_string)
+    }
+
     /// Returns the underlying error. After a handler has failed, that is the error it returned.
     #[must_use]
     pub fn get_ref(&self) -> &(dyn Error + Send + Sync + 'static) {

@@ -5,7 +5,6 @@ use sqlx::{Connection as _, Database, Transaction};
 use sqlx_core::transaction::TransactionManager as _;
 
 use crate::failure::BoxError;
-use crate::request::Reply;
 use crate::store::Access;
 
 /// The attribute recognises these types by name, and wraps the handler call in `open` and `close`.
@@ -52,11 +51,5 @@ pub(crate) async fn release<DB: Database>(savepoint: Transaction<'_, DB>) -> sql
 /// Converts the result of a handler that takes an adapter.
 #[doc(hidden)]
 pub fn boxed(result: Result<(), impl Into<BoxError>>) -> Result<(), BoxError> {
-    result.map_err(Into::into)
-}
-
-/// As [`boxed`], for a request's handler.
-#[doc(hidden)]
-pub fn replied(result: Result<Reply, impl Into<BoxError>>) -> Result<Reply, BoxError> {
     result.map_err(Into::into)
 }

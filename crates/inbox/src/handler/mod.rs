@@ -90,7 +90,8 @@ pub trait Handler: Send + Sync + 'static {
 /// A valid return type for a handler.
 #[diagnostic::on_unimplemented(
     message = "an idempotent handler cannot return `{Self}`",
-    label = "expected `Result<(), E>` where `E: Into<Box<dyn Error + Send + Sync>>`"
+    label = "expected `Result<(), E>` where `E: Into<Box<dyn Error + Send + Sync>>`",
+    note = "only a handler with `key = idempotency_key` returns a response"
 )]
 pub trait Outcome: Send {
     /// Classifies an error by its concrete type, before boxing hides it.

@@ -6,7 +6,7 @@ use super::{IdSeed, Inbox};
 use crate::apply::HandlerSpec;
 use crate::failure::{Condition, Failure};
 use crate::follow_up::{self, FollowUp, Job, RecordedStep, Timer, TimerName};
-use crate::request::{Identity, Reply};
+use crate::request::{CallerHash, Identity, Reply};
 use crate::store::effects::PendingOutput;
 use crate::store::outbox::EventWriter;
 use crate::store::outgoing::EventOrigin;
@@ -42,7 +42,7 @@ impl<DB: Store> Inbox<DB> {
     ///
     /// #[idempotent(consumer = "orders", key = header("event_id"))]
     /// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
-    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut **inbox).await?;
+    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut *inbox).await?;
     ///     let invoice = serde_json::json!({ "order": order.id });
     ///     inbox.publish(Record::to("invoices").key(order.id.to_string()).json(&invoice)?).await?;
     ///     Ok(())
@@ -140,6 +140,7 @@ impl<DB: Store> Inbox<DB> {
         self.id_seed = IdSeed::of(spec, message);
         if spec.options.is_request {
             self.request = Identity::of(message, spec.options.volatile);
+            self.caller = CallerHash::of(message);
         }
         self.forwarded.clear();
         for &name in spec.options.forward {
@@ -167,7 +168,8 @@ impl<DB: Store> Inbox<DB> {
         };
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
-        let written = results::write::<DB>(self.transaction.connection(), consumer, &key, result).await;
+        let written =
+            results::write::<DB>(self.transaction.connection(), consumer, &key, result, self.caller).await;
         if self.return_to_handler(written).await? {
             return Ok(());
         }
@@ -189,7 +191,7 @@ impl<DB: Store> Inbox<DB> {
             // Box this rare path so that it does not enlarge every message's future.
             Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_result(result)))
                 .await
-                .map_err(output_failed)?;
+                .map_err(|error| self.output_failed(error))?;
         }
         for mut step in
             output.records.iter().cloned().map(RecordedStep::write).chain(output.steps.iter().cloned())
@@ -218,7 +220,9 @@ impl<DB: Store> Inbox<DB> {
         }
         while !jobs.is_empty() {
             let next = jobs.drain(..jobs.len().min(MAX_JOBS)).collect();
-            within(DB::STATEMENT_TIMEOUT, self.write_jobs(next)).await.map_err(output_failed)?;
+            within(DB::STATEMENT_TIMEOUT, self.write_jobs(next))
+                .await
+                .map_err(|error| self.output_failed(error))?;
         }
         Ok(())
     }
@@ -230,7 +234,7 @@ impl<DB: Store> Inbox<DB> {
                 RecordedStep::Cancel(timer) => self.cancel_timer(timer).await.map(drop),
             }
         };
-        within(DB::STATEMENT_TIMEOUT, write).await.map_err(output_failed)
+        within(DB::STATEMENT_TIMEOUT, write).await.map_err(|error| self.output_failed(error))
     }
 
     /// Derives the id of the handler's next event or job. A batch handler has no key to derive it from.
@@ -243,13 +247,15 @@ impl<DB: Store> Inbox<DB> {
         };
         Some(outbox::event_id(self.consumer, &seed, self.published))
     }
-}
 
-fn output_failed(error: sqlx::Error) -> Failure {
-    match &error {
-        sqlx::Error::Configuration(_) | sqlx::Error::Encode(_) => Failure::from_handler(error),
-        // The handler's output cannot be stored, for example text that contains NUL.
-        _ if Condition::of(&error) == Some(Condition::InvalidData) => Failure::from_handler(error),
-        _ => Failure::environment("writing the handler's output", error),
+    fn output_failed(&self, error: sqlx::Error) -> Failure {
+        match (&error, Condition::of(&error)) {
+            // The handler's output cannot be stored, for example text that contains NUL.
+            (sqlx::Error::Configuration(_) | sqlx::Error::Encode(_), _)
+            | (_, Some(Condition::InvalidData)) => Failure::from_handler(error),
+            // These statements run before the guard, and so are the first to notice what the handler did.
+            (_, Some(Condition::TransactionAborted | Condition::IdleTimeout)) => self.guard_failed(error),
+            _ => Failure::environment("writing the handler's output", error),
+        }
     }
 }

@@ -1,6 +1,8 @@
 use std::str::FromStr;
 
-use super::Reply;
+use sha2::{Digest as _, Sha256};
+
+use super::RequestProblem;
 use super::incoming::{CALLER, PARAM_PREFIX};
 use crate::failure::{BoxError, Rejection};
 use handstamp_core::key::Key;
@@ -13,6 +15,21 @@ pub struct Caller(pub String);
 impl FromMessage for Caller {
     fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
         Ok(Self(text(&message.headers(), CALLER).ok_or("only a request has a `Caller`")?.to_owned()))
+    }
+}
+
+/// What a stored reply keeps of its caller's id, so that an operator can erase it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CallerHash(pub(crate) [u8; 16]);
+
+impl CallerHash {
+    #[must_use]
+    pub fn new(caller: &str) -> Self {
+        Self(Sha256::digest(caller).first_chunk().copied().unwrap_or_default())
+    }
+
+    pub(crate) fn of(request: &Message) -> Option<Self> {
+        text(&request.headers(), CALLER).map(Self::new)
     }
 }
 
@@ -33,7 +50,7 @@ impl PathParams {
     /// Returns a rejection with status 400 if it is missing or invalid.
     pub fn parse<T: FromStr>(&self, name: &str) -> Result<T, Rejection> {
         self.get(name).and_then(|value| value.parse().ok()).ok_or_else(|| {
-            Reply::problem(400, "The request is invalid", &format!("the path has no valid `{name}`")).reject()
+            RequestProblem::InvalidPath.reply(&format!("the path has no valid `{name}`")).reject()
         })
     }
 

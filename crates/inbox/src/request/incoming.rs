@@ -8,7 +8,7 @@ use crate::failure::{Failure, FailureKind};
 use handstamp_core::key::request::{head_hash, is_in_path};
 use handstamp_core::message::Message;
 
-pub(super) const CALLER: &str = ":caller";
+pub const CALLER: &str = ":caller";
 pub(super) const PARAM_PREFIX: &str = ":param:";
 const KEY: &str = "idempotency-key";
 /// The client's other headers are dropped, so that none can pose as one that the [`Scope`] vouches for.

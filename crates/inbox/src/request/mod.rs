@@ -7,7 +7,11 @@ mod extract;
 mod identity;
 mod incoming;
 mod outcome;
+mod problem;
 mod reply;
+#[cfg(feature = "axum")]
+mod response;
+pub mod returned;
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,10 +22,11 @@ use tokio::time::timeout;
 
 pub(crate) use exclusion::lock;
 pub use exclusion::until_finished;
-pub use extract::{Caller, PathParams};
+pub use extract::{Caller, CallerHash, PathParams};
 pub(crate) use identity::{Identity, fingerprint};
-pub use incoming::{Request, Scope};
+pub use incoming::{CALLER, Request, Scope};
 pub use outcome::RequestOutcome;
+pub use problem::RequestProblem;
 pub use reply::Reply;
 
 use self::exclusion::{InProgress, RUNNING, RequestId, WAITING};
@@ -37,10 +42,10 @@ const POOL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same while a copy already waits. It need only outlast a burst of retries that read their stored reply.
 const COPY_POOL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A handler with `key = idempotency_key` that returns a [`Reply`].
+/// A handler with `key = idempotency_key`, which returns a [`Reply`] or one of axum's responses.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot answer requests",
-    label = "expected an `#[idempotent]` function with `key = idempotency_key` that returns `Result<Reply, E>`"
+    label = "expected an `#[idempotent]` function with `key = idempotency_key`"
 )]
 pub trait RequestHandler: Handler<Arguments: Arguments> {
     #[doc(hidden)]
@@ -66,10 +71,9 @@ pub async fn run<DB: Store>(
     abandoned: impl Future<Output = ()> + Send,
     committed: impl FnOnce(JobDone),
 ) -> Result<RequestOutcome, Failure> {
-    let key = match consumer.spec().key.read(message) {
-        Ok(key) => key,
-        Err(error) => return Ok(RequestOutcome::Invalid(error.to_string())),
-    };
+    // `Request::into_message` has checked what the client chose.
+    let key =
+        consumer.spec().key.read(message).map_err(|error| Failure::new(FailureKind::Configuration, error))?;
     let id = RequestId::new(pool, consumer.name(), key.stored());
     if RUNNING.contains(&id) {
         return Ok(RequestOutcome::InProgress);
@@ -92,6 +96,10 @@ pub async fn run<DB: Store>(
     match outcome {
         Err(failure) if failure.kind() == FailureKind::Cancelled && abandoned.output_mut().is_some() => {
             Ok(RequestOutcome::Abandoned)
+        }
+        Err(failure) if failure.kind() == FailureKind::Decode => {
+            RequestOutcome::of_unreadable(consumer.spec(), message, &key)
+                .ok_or_else(|| failure.with_key(Some(&key)))
         }
         Err(failure) => RequestOutcome::of_failure(failure.with_key(Some(&key))),
         outcome => outcome,

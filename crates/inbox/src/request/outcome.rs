@@ -1,6 +1,11 @@
-use super::Reply;
-use super::reply::Refusal;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::reply::{ErrorReply, Refusal};
+use super::{Reply, RequestProblem};
+use crate::apply::HandlerSpec;
 use crate::failure::{CancelCause, Failure, FailureKind};
+use handstamp_core::key::Key;
+use handstamp_core::message::{Message, describe_for_sender};
 
 const RETRY: &str = "retry the request with the same key";
 /// A pause lasts minutes rather than seconds.
@@ -16,7 +21,8 @@ pub enum RequestOutcome {
     Mismatch,
     /// It was applied, but its reply is gone.
     Erased,
-    Invalid(String),
+    /// The handler was not called.
+    Invalid(Reply),
     /// The handler refused it, and nothing was stored.
     Rejected(Reply),
     /// Its client left before it held its key.
@@ -28,18 +34,25 @@ pub enum RequestOutcome {
 impl RequestOutcome {
     /// Returns the failure if it is the server's.
     pub fn of_failure(failure: Failure) -> Result<Self, Failure> {
-        match (failure.kind(), failure.find::<Refusal>()) {
-            (FailureKind::Key | FailureKind::Decode, _) => Ok(Self::Invalid(failure.to_string())),
-            (FailureKind::Rejected, Some(Refusal(reply))) => {
-                reply.check().map(|()| Self::Rejected(reply.clone()))
-            }
-            (FailureKind::Rejected, None) => Ok(Self::Rejected(Reply::problem(
-                422,
-                "The request was rejected",
-                &failure.get_ref().to_string(),
-            ))),
+        match failure.kind() {
+            FailureKind::Key => Ok(Self::Invalid(RequestProblem::InvalidKey.reply(&failure.to_string()))),
+            FailureKind::Rejected => refusal(&failure).ok_or(failure)?.map(Self::Rejected),
             _ if failure.cancel_cause() == Some(CancelCause::RequestInProgress) => Ok(Self::InProgress),
             _ => Err(failure),
+        }
+    }
+
+    /// Explains why the handler's arguments cannot be read. It reads them again, because the first error was written for an
+    /// operator. Returns `None` if an extractor panics, which is the server's failure.
+    pub(super) fn of_unreadable(spec: &HandlerSpec, request: &Message, key: &Key) -> Option<Self> {
+        let error = catch_unwind(AssertUnwindSafe(|| (spec.extract)(request, key))).ok()?.err()?;
+        let failure = Failure::from_handler(error);
+        let detail = describe_for_sender(failure.get_ref(), request.payload().unwrap_or_default());
+        match failure.find::<Refusal>() {
+            Some(Refusal(reply)) => reply.check().ok().map(|()| Self::Invalid(reply.clone())),
+            None => {
+                Some(Self::Invalid(RequestProblem::InvalidBody.reply(&failure.rejection().unwrap_or(detail))))
+            }
         }
     }
 
@@ -49,45 +62,50 @@ impl RequestOutcome {
             Ok(Self::Applied(reply)) => ("applied", reply),
             Ok(Self::Repeated(reply)) => ("repeated", reply.header("idempotent-replayed", "true")),
             Ok(Self::Rejected(reply)) => ("rejected", reply),
-            Ok(Self::Invalid(detail)) => ("invalid", Reply::problem(400, "The request is invalid", &detail)),
-            Ok(Self::InProgress) => (
-                "in_progress",
-                Reply::problem(409, "A request with this key is in progress", RETRY)
-                    .header("retry-after", "1"),
-            ),
+            Ok(Self::Invalid(reply)) => ("invalid", reply),
+            Ok(Self::InProgress) => {
+                ("in_progress", RequestProblem::InProgress.reply(RETRY).header("retry-after", "1"))
+            }
             Ok(Self::Mismatch) => (
                 "mismatch",
-                Reply::problem(
-                    422,
-                    "The key belongs to another request",
-                    "an earlier request with this key was applied, and this one differs from it; resend that request \
-                     for its response, and use a new Idempotency-Key only for a new operation",
+                RequestProblem::KeyReused.reply(
+                    "an earlier request with this key was applied, and this one differs from it; use a new \
+                     Idempotency-Key only for a new operation",
                 ),
             ),
-            Ok(Self::Erased) => (
-                "erased",
-                Reply::problem(410, "The response is no longer stored", "the request was already applied"),
-            ),
+            Ok(Self::Erased) => {
+                ("erased", RequestProblem::ResponseErased.reply("the request was already applied"))
+            }
             Ok(Self::Abandoned) => ("abandoned", unavailable(1)),
             Ok(Self::Paused) => ("unavailable", unavailable(PAUSE_RETRY_SECONDS)),
-            Err(failure) => {
-                let is_temporary = matches!(
-                    failure.kind(),
-                    FailureKind::Environment | FailureKind::CommitUnknown | FailureKind::Cancelled
-                );
-                match failure
-                    .retry_after()
-                    .map(|delay| delay.as_millis().div_ceil(1_000))
-                    .or(is_temporary.then_some(1))
-                {
-                    Some(seconds) => ("unavailable", unavailable(seconds)),
-                    None => ("failed", Reply::problem(500, "The request failed", RETRY)),
-                }
-            }
+            Err(failure) => failed(&failure),
+        }
+    }
+}
+
+/// Returns the reply to a handler's rejection, without the context that was added around it.
+fn refusal(failure: &Failure) -> Option<Result<Reply, Failure>> {
+    match failure.find::<Refusal>() {
+        Some(Refusal(reply)) => Some(reply.check().map(|()| reply.clone())),
+        None => failure.rejection().map(|text| Ok(RequestProblem::Rejected.reply(&text))),
+    }
+}
+
+fn failed(failure: &Failure) -> (&'static str, Reply) {
+    let is_temporary = matches!(
+        failure.kind(),
+        FailureKind::Environment | FailureKind::CommitUnknown | FailureKind::Cancelled
+    );
+    let seconds = failure.retry_after().map(|delay| delay.as_millis().div_ceil(1_000));
+    match (seconds.or(is_temporary.then_some(1)), failure.find::<ErrorReply>()) {
+        (Some(seconds), _) => ("unavailable", unavailable(seconds)),
+        (None, Some(own)) => ("failed", own.reply.clone()),
+        (None, None) => {
+            ("failed", RequestProblem::Failed.reply("if you retry the request, use the same key"))
         }
     }
 }
 
 fn unavailable(retry_seconds: u128) -> Reply {
-    Reply::problem(503, "The service is unavailable", RETRY).header("retry-after", retry_seconds.to_string())
+    RequestProblem::Unavailable.reply(RETRY).header("retry-after", retry_seconds.to_string())
 }

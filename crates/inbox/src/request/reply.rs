@@ -4,9 +4,9 @@ use super::Identity;
 use crate::failure::{Failure, FailureKind, Rejection, reject};
 
 /// The most bytes in a reply's headers and body. Every retry reads them, and they stay for the key's retention.
-const MAX_BYTES: usize = 1 << 20;
+pub(super) const MAX_BYTES: usize = 1 << 20;
 /// The server derives these from the body, and a wrong value would break every retry too.
-const FRAMING_HEADERS: [&str; 2] = ["content-length", "transfer-encoding"];
+pub(super) const FRAMING_HEADERS: [&str; 2] = ["content-length", "transfer-encoding"];
 /// Servers refuse to send many more, or names above 64 KiB.
 const MAX_HEADERS: usize = 100;
 const MAX_NAME_BYTES: usize = 1_024;
@@ -57,13 +57,6 @@ impl Reply {
     /// back, and the key stays unused.
     pub fn reject(self) -> Rejection {
         reject(Refusal(self))
-    }
-
-    /// Creates an RFC 9457 problem.
-    #[doc(hidden)]
-    pub fn problem(status: u16, title: &str, detail: &str) -> Self {
-        let problem = serde_json::json!({ "status": status, "title": title, "detail": detail });
-        Self::new(status).body("application/problem+json", problem.to_string())
     }
 
     pub(super) fn check(&self) -> Result<(), Failure> {
@@ -118,6 +111,14 @@ fn is_valid_header(name: &str, value: &str) -> bool {
 #[derive(Debug, thiserror::Error)]
 #[error("the handler refused the request with status {}", .0.status)]
 pub(super) struct Refusal(pub(super) Reply);
+
+/// A handler's failure that brings its own response.
+#[derive(Debug, thiserror::Error)]
+#[error("the handler failed with status {}: {cause}", .reply.status)]
+pub(super) struct ErrorReply {
+    pub(super) reply: Reply,
+    pub(super) cause: String,
+}
 
 /// A reply in the table `results`.
 #[derive(Deserialize, Serialize)]

@@ -59,6 +59,8 @@ macro_rules! include_migrations {
             "0039_rate_limits"
             "0040_schedules"
             "0041_lookups"
+            "0042_callers"
+            "0043_failed_jobs"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -6,6 +6,7 @@ use sqlx::Pool;
 use super::results::{BATCH, delete_batch};
 use super::sweep::ProcessedAt;
 use crate::failure::Failure;
+use crate::request::CallerHash;
 use crate::store::consumers::{Consumer, ConsumerId};
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
@@ -18,6 +19,8 @@ pub enum ResultSelection {
     Key(Vec<u8>),
     /// The results of keys that were processed before this time.
     Before(ProcessedAt),
+    /// The replies to one caller.
+    Caller(CallerHash),
 }
 
 /// Counts the selected results.
@@ -40,15 +43,37 @@ pub async fn count<DB: Store>(
                 .bind(consumer.0)
                 .bind(before.0)
         }
+        ResultSelection::Caller(caller) => {
+            sql::<DB>("SELECT count(*) FROM handstamp.results WHERE consumer = $1 AND caller = $2")
+                .bind(consumer.0)
+                .bind(&caller.0[..])
+        }
     };
     let found: i64 =
         statement.fetch_one(&mut *acquire(pool).await?).timed::<DB>("counting stored results").await?;
     Ok(found.unsigned_abs())
 }
 
+/// Returns when the newest result without a caller was stored.
+///
+/// # Errors
+/// `Environment`.
+pub async fn last_without_caller<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+) -> Result<Option<ProcessedAt>, Failure> {
+    // Ordering by `caller` selects its index.
+    let at = sql("SELECT at FROM handstamp.results WHERE consumer = $1 AND caller IS NULL ORDER BY caller DESC, at DESC LIMIT 1")
+        .bind(consumer.0)
+        .fetch_optional(&mut *acquire(pool).await?)
+        .timed::<DB>("reading stored results")
+        .await?;
+    Ok(at.map(ProcessedAt))
+}
+
 /// Deletes the selected results, and returns their number.
 ///
-/// Each batch commits with an audit entry. That omits the key, which it would outlive.
+/// Each batch commits with an audit entry. That omits the key or the caller, which it would outlive.
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Earlier batches stay deleted, and retrying is safe.
@@ -71,6 +96,16 @@ pub async fn erase<DB: Store>(
                     .await?
             }
             ResultSelection::Before(before) => delete_batch::<DB>(connection, consumer.id, *before).await?,
+            ResultSelection::Caller(caller) => {
+                sql("DELETE FROM handstamp.results WHERE consumer = $1 AND event_key IN (
+                         SELECT event_key FROM handstamp.results WHERE consumer = $1 AND caller = $2 LIMIT $3)")
+                    .bind(consumer.id.0)
+                    .bind(&caller.0[..])
+                    .bind(i64::from(BATCH))
+                    .execute(connection)
+                    .timed::<DB>("deleting stored results")
+                    .await?
+            }
         };
         if deleted > 0 {
             let details = json!({ "results": deleted });

@@ -4,6 +4,7 @@
 use sqlx::Pool;
 
 use crate::failure::Failure;
+use crate::request::CallerHash;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
 use crate::store::sql::{Syntax, Timed as _, sql};
@@ -21,21 +22,23 @@ pub(crate) async fn write<DB: Store>(
     consumer: ConsumerId,
     key: &[u8],
     result: &str,
+    caller: Option<CallerHash>,
 ) -> sqlx::Result<bool> {
     let written = sql("
-        INSERT INTO handstamp.results (at, consumer, event_key, result)
-        SELECT at, consumer, key, $3 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+        INSERT INTO handstamp.results (at, consumer, event_key, result, caller)
+        SELECT at, consumer, key, $3, $4 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
         UNION ALL
-        SELECT at, consumer, key, $3 FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2
-        ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result")
+        SELECT at, consumer, key, $3, $4 FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2
+        ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result, caller = $4")
     .sqlite(
-        "INSERT INTO handstamp.results (at, consumer, event_key, result)
-         SELECT at, consumer, key, $3 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
-         ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result",
+        "INSERT INTO handstamp.results (at, consumer, event_key, result, caller)
+         SELECT at, consumer, key, $3, $4 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+         ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result, caller = $4",
     )
     .bind(consumer.0)
     .bind(key)
     .bind(result)
+    .bind(caller.as_ref().map(|caller| &caller.0[..]))
     .execute(connection)
     .await?;
     Ok(written == 1)
@@ -47,8 +50,11 @@ pub(crate) async fn try_lock<DB: Store>(
     consumer: &str,
     key: &[u8],
 ) -> Result<bool, Failure> {
-    if DB::SYNTAX == Syntax::Sqlite {
-        return Ok(true);
+    match DB::SYNTAX {
+        Syntax::Sqlite => {
+            return Ok(true);
+        }
+        Syntax::Postgres => {}
     }
     sql("SELECT pg_try_advisory_xact_lock(hashtextextended('handstamp.results ' || $1 || sha256($2)::text, 0))").bind(consumer).bind(key).fetch_one(connection).timed::<DB>("locking a request").await
 }
