@@ -29,7 +29,7 @@ pub(super) async fn dry_run<H: Handler<Arguments: Arguments>>(
     messages: &[Message],
 ) -> Result<Option<[Footprint; 2]>, Failure> {
     // With `upsert` every redelivery calls the handler, so the single transactions are no fair comparison.
-    if messages.len() < 2 || H::OPTIONS.upsert || handler.held_batch() == 1 {
+    if messages.len() < 2 || H::OPTIONS.upsert || H::OPTIONS.is_request || handler.held_batch() == 1 {
         return Ok(None);
     }
     let messages: Vec<_> = messages.iter().collect();

@@ -1,9 +1,11 @@
 //! Runs a handler through cancellation, rollback and redelivery.
 
 mod batch;
+mod input;
 mod report;
 
 use std::fmt::Debug;
+use std::future::pending;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
@@ -12,12 +14,14 @@ use futures_util::future::join;
 use sqlx::Pool;
 
 use batch::NO_DEAD_LETTER;
+pub use input::TortureInput;
 pub use report::{Fault, TortureError, Trial};
 
 use handstamp_core::message::{Arguments, Message, Provides};
 use handstamp_inbox::apply::{Consumer, DatabaseOf, Disposition, Job, JobFailure, NeedsOf, Origin};
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::handler::Handler;
+use handstamp_inbox::request::{self, RequestOutcome};
 use handstamp_inbox::store::footprint::Footprint;
 use handstamp_inbox::store::{Connections, consumers};
 
@@ -49,9 +53,11 @@ impl<F: AsyncFn() -> T, T: PartialEq + Debug> Look for F {
 /// provider stub. Other state is not checked. The messages must be valid and have distinct keys. Each ends up applied
 /// once. The inbox tables are created if they are missing.
 ///
+/// For a handler with `key = idempotency_key`, pass `Request`s. Each must get a reply in `Ok`.
+///
 /// Given two or more messages, it also runs them as one batch and compares the rows written with those of single
-/// transactions. It ignores timestamps, and columns that differ between two runs of the batch. Handlers with
-/// `batch = 1` or a `mode` are exempt.
+/// transactions. It ignores timestamps, and columns that differ between two runs of the batch. Requests, and
+/// handlers with `batch = 1` or a `mode`, are exempt.
 ///
 /// A handler with `effect = lease(…)` may repeat its external calls under the same idempotency key. Test it with
 /// `apply` and a failing provider instead.
@@ -64,7 +70,7 @@ impl<F: AsyncFn() -> T, T: PartialEq + Debug> Look for F {
 /// Panics if the inbox cannot be set up in the database, or if the handler has `effect = lease(…)`.
 pub async fn torture<H>(
     pool: &Pool<DatabaseOf<H>>,
-    messages: &[Message],
+    messages: &[impl TortureInput],
     look: impl Look,
 ) -> Result<usize, TortureError>
 where
@@ -84,7 +90,7 @@ where
 pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
     pool: &Pool<DatabaseOf<H>>,
     state: &impl Provides<NeedsOf<H>>,
-    messages: &[Message],
+    messages: &[impl TortureInput],
     look: impl Look,
 ) -> Result<usize, TortureError> {
     assert!(
@@ -92,6 +98,16 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
         "{}: `torture` does not support `effect = lease(…)`, because external calls may be repeated",
         H::path()
     );
+    let read = messages.iter().enumerate().map(|(message, input)| {
+        input.to_message().map_err(|failure| Fault {
+            message,
+            trial: Trial::Applied,
+            why: failure.to_string(),
+        })
+    });
+    let messages: &[_] = &read
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|fault| TortureError { handler: H::path(), faults: vec![fault] })?;
     let mut handler = Consumer::of::<H>(state);
     // A worker cannot detect all transaction-scoped state, so the batch runs without that protection.
     handler.allow_transaction_state();
@@ -249,6 +265,9 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
         cancel_after: usize,
     ) -> Result<Disposition, Failure> {
         self.trials.fetch_add(1, Ordering::Relaxed);
+        if H::OPTIONS.is_request && matches!(origin, Origin::Direct) {
+            return self.respond(message).await;
+        }
         let job = Job { origin, ..Job::direct() };
         let cancel = Box::pin(CancelAfter { polls, after: cancel_after });
         // Acquire the connection first: a cancelled acquire closes it, which would destroy an in-memory database.
@@ -261,6 +280,20 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
         connections.release();
         let done = result.map_err(|JobFailure { failure, .. }| failure)?;
         Ok(done.dispositions.into_iter().next().unwrap_or(Disposition::Skipped))
+    }
+
+    /// Answers a request as an endpoint does.
+    async fn respond(&self, message: &Message) -> Result<Disposition, Failure> {
+        match request::run(&self.handler, self.pool, message, pending(), drop).await? {
+            RequestOutcome::Applied(_) => Ok(Disposition::Applied),
+            RequestOutcome::Repeated(_) | RequestOutcome::InProgress => Ok(Disposition::Duplicate),
+            other => {
+                let (_, reply) = RequestOutcome::into_reply(Ok(other));
+                let text =
+                    format!("the request got {}: {}", reply.status, String::from_utf8_lossy(&reply.body));
+                Err(Failure::new(FailureKind::Rejected, text))
+            }
+        }
     }
 }
 

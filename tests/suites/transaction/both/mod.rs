@@ -26,6 +26,7 @@ mod repositories;
 mod request_clients;
 mod request_retries;
 pub mod requests;
+mod responses;
 mod results;
 mod retention;
 mod schedules;

@@ -1,0 +1,262 @@
+//! Request handlers that return axum's types, and the problems that handstamp writes itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use axum::body::Body;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use handstamp::testing::{Trial, torture, torture_with_state};
+use handstamp::{
+    BoxError, FromMessage, Inbox, Json, Key, Message, PathParams, Reply, Request, RequestHandler, Scope,
+    State, idempotent, reject, respond, retry_after,
+};
+use serde_json::{Value, json};
+use sqlx::Transaction;
+
+use super::handlers::{record, run};
+use super::requests::{repeated, request};
+use super::{CONCURRENT_WRITERS, Connection, Store, effects, execute, keys, new_database};
+
+#[derive(Debug, thiserror::Error)]
+enum AppError {
+    #[error("the seat is taken")]
+    SeatTaken(#[source] sqlx::Error),
+    #[error("the provider is down")]
+    Provider,
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
+    #[error(transparent)]
+    Rejected(#[from] handstamp::Rejection),
+    #[error(transparent)]
+    Busy(#[from] handstamp::RetryAfter),
+}
+
+impl IntoResponse for AppError {
+    fn into_response(self) -> Response {
+        let status = match self {
+            Self::SeatTaken(_) => StatusCode::CONFLICT,
+            Self::Provider => StatusCode::BAD_GATEWAY,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        (status, [("x-own", "1")], self.to_string()).into_response()
+    }
+}
+
+#[idempotent(consumer = "holds", key = idempotency_key)]
+async fn hold(
+    Json(seat): Json<String>,
+    inbox: &mut Inbox<Store>,
+) -> Result<(StatusCode, Json<Value>), AppError> {
+    record(&seat, inbox).await?;
+    match &*seat {
+        "provider" => return Err(AppError::Provider),
+        "outage" => return Err(sqlx::Error::PoolTimedOut.into()),
+        "rejected" => return Err(reject("no such row").into()),
+        "busy" => return Err(retry_after(Duration::from_secs(7), "closing").into()),
+        _ => {}
+    }
+    sqlx::query("INSERT INTO seats VALUES ($1)")
+        .bind(&seat)
+        .execute(inbox)
+        .await
+        .map_err(AppError::SeatTaken)?;
+    Ok((StatusCode::CREATED, Json(json!({ "seat": seat }))))
+}
+
+fn text(reply: &Reply) -> &str {
+    str::from_utf8(&reply.body).unwrap()
+}
+
+/// Returns a problem's status, the end of its type, and its detail.
+fn problem(reply: &Reply) -> (u16, String, String) {
+    let problem: Value = serde_json::from_slice(&reply.body).unwrap_or_else(|_| panic!("{}", text(reply)));
+    let kind = problem["type"].as_str().unwrap().strip_prefix("urn:handstamp:problem:").unwrap();
+    (reply.status, kind.to_owned(), problem["detail"].as_str().unwrap().to_owned())
+}
+
+#[tokio::test]
+async fn an_applications_error_is_the_response_and_rolls_back() {
+    let database = new_database().await;
+    execute(&database, "CREATE TABLE seats (seat text PRIMARY KEY)").await;
+    let send = async |key, seat| respond::<hold>(&database.pool, request(key, seat)).await;
+    let first = send("a", "7A").await;
+    assert_eq!(first, Reply::new(201).json(&json!({ "seat": "7A" })).unwrap());
+    assert_eq!(send("a", "7A").await, repeated(first));
+    for (seat, status, body) in [("7A", 409, "the seat is taken"), ("provider", 502, "the provider is down")]
+    {
+        let reply = send("b", seat).await;
+        assert_eq!((reply.status, text(&reply)), (status, body));
+        assert!(reply.headers.contains(&("x-own".into(), "1".into())), "{reply:?}");
+    }
+    for (seat, status, kind) in
+        [("outage", 503, "unavailable"), ("busy", 503, "unavailable"), ("rejected", 422, "rejected")]
+    {
+        let found = problem(&send("b", seat).await);
+        assert_eq!((found.0, &*found.1), (status, kind));
+    }
+    assert_eq!((effects(&database).await, keys(&database).await), (vec!["7A".to_owned()], 1));
+}
+
+#[idempotent(consumer = "released", key = idempotency_key)]
+async fn with_reply(conn: &mut Connection) -> Result<Reply, AppError> {
+    record("released", conn).await?;
+    Err(AppError::Provider)
+}
+
+#[idempotent(consumer = "statuses", key = idempotency_key)]
+async fn with_status(
+    tx: &mut Transaction<'_, Store>,
+) -> Result<impl IntoResponse, (StatusCode, &'static str)> {
+    record("status", tx).await.map_err(|_| (StatusCode::INTERNAL_SERVER_ERROR, ""))?;
+    Err::<(), _>((StatusCode::PAYMENT_REQUIRED, "no funds"))
+}
+
+#[idempotent(consumer = "strings", key = idempotency_key)]
+async fn with_string(conn: &mut Connection) -> Result<StatusCode, String> {
+    record("string", conn).await.map_err(|error| error.to_string())?;
+    Err("an internal detail".to_owned())
+}
+
+#[idempotent(consumer = "boxed", key = idempotency_key)]
+async fn with_boxed(conn: &mut Connection) -> Result<StatusCode, BoxError> {
+    record("boxed", conn).await?;
+    Err("an internal detail".into())
+}
+
+#[idempotent(consumer = "large", key = idempotency_key)]
+async fn with_large_body(conn: &mut Connection) -> sqlx::Result<Body> {
+    record("large", conn).await?;
+    Ok(Body::from_stream(futures_util::stream::repeat_with(|| Ok::<_, BoxError>(vec![0; 4_096]))))
+}
+
+#[tokio::test]
+async fn only_an_error_that_chose_its_status_reaches_the_client() {
+    async fn send<H>(pool: &sqlx::Pool<Store>) -> Reply
+    where
+        H: RequestHandler<Arguments = (), Access: handstamp::Access<Database = Store>>,
+    {
+        respond::<H>(pool, request("a", "")).await
+    }
+    let database = new_database().await;
+    let pool = &database.pool;
+    let own = send::<with_status>(pool).await;
+    assert_eq!((own.status, text(&own)), (402, "no funds"));
+    for reply in [
+        send::<with_reply>(pool).await,
+        send::<with_string>(pool).await,
+        send::<with_boxed>(pool).await,
+        send::<with_large_body>(pool).await,
+    ] {
+        assert_eq!(
+            problem(&reply),
+            (500, "failed".into(), "if you retry the request, use the same key".into())
+        );
+    }
+    assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
+}
+
+#[derive(serde::Deserialize)]
+struct NewHold {
+    seat: String,
+}
+
+struct Signed;
+
+impl FromMessage for Signed {
+    fn from_message(message: &Message, _: &Key) -> Result<Self, BoxError> {
+        match message.payload() {
+            Some(b"panic") => panic!("an internal detail"),
+            Some(b"unsigned") => Err(anyhow::anyhow!("no signature").context("an internal detail").into()),
+            _ => Ok(Self),
+        }
+    }
+}
+
+#[idempotent(consumer = "problems", key = idempotency_key)]
+async fn problems(
+    _: Signed,
+    Json(new): Json<NewHold>,
+    path: PathParams,
+    conn: &mut Connection,
+) -> anyhow::Result<Reply> {
+    match &*new.seat {
+        "path" => drop(path.parse::<u8>("row")?),
+        "context" => Err(reject("no funds")).context("reading ledger shard 7 as ledger_rw")?,
+        "swallowed" => drop(run("SELECT * FROM missing", conn).await),
+        _ => {}
+    }
+    Ok(Reply::new(409))
+}
+
+#[tokio::test]
+async fn each_problem_has_its_own_type_and_names_nothing_internal() {
+    let database = new_database().await;
+    let send = async |key, body: &str| {
+        respond::<problems>(&database.pool, request(key, "").body(body.to_owned())).await
+    };
+    assert_eq!(send("used", r#"{"seat":"a"}"#).await.status, 409);
+    for (key, body, status, kind, detail) in [
+        ("", "", 400, "invalid-key", "the Idempotency-Key must have"),
+        ("a", "{}", 400, "invalid-body", "missing field `seat`"),
+        ("a", "7", 400, "invalid-body", "invalid type: integer `7` at"),
+        ("a", "{", 400, "invalid-body", "the body is not JSON"),
+        ("a", "unsigned", 400, "invalid-body", "no signature"),
+        ("a", "panic", 500, "failed", "if you retry"),
+        ("a", r#"{"seat":"path"}"#, 400, "invalid-path", "the path has no valid `row`"),
+        ("a", r#"{"seat":"context"}"#, 422, "rejected", "no funds"),
+        ("used", r#"{"seat":"b"}"#, 422, "key-reused", "an earlier request"),
+    ] {
+        let found = problem(&send(key, body).await);
+        assert!((found.0, &*found.1) == (status, kind) && found.2.starts_with(detail), "{body}: {found:?}");
+        assert!(
+            !["::", "NewHold", "internal", "ledger"].iter().any(|word| found.2.contains(word)),
+            "{found:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_swallowed_database_error_is_the_handlers_failure() {
+    let database = new_database().await;
+    let message = request("a", "").body(r#"{"seat":"swallowed"}"#).into_message().unwrap();
+    let consumer = handstamp_inbox::apply::Consumer::of::<problems>(&());
+    let outcome =
+        handstamp_inbox::request::run(&consumer, &database.pool, &message, std::future::pending(), drop)
+            .await;
+    // SQLite continues after a failed statement.
+    assert_eq!(outcome.is_err(), CONCURRENT_WRITERS, "{outcome:?}");
+    if let Err(failure) = &outcome {
+        assert!(failure.to_string().contains("swallowed a database error"), "{failure}");
+    }
+    let (_, reply) = handstamp_inbox::request::RequestOutcome::into_reply(outcome);
+    assert_eq!(reply.status, if CONCURRENT_WRITERS { 500 } else { 409 });
+}
+
+#[idempotent(consumer = "calls-out", key = idempotency_key)]
+async fn calls_out(State(calls): State<Arc<AtomicUsize>>, conn: &mut Connection) -> sqlx::Result<()> {
+    calls.fetch_add(1, Ordering::Relaxed);
+    record("call", conn).await
+}
+
+#[tokio::test]
+async fn torture_takes_requests() {
+    let database = new_database().await;
+    let (pool, look) = (&database.pool, async || effects(&database).await);
+    execute(&database, "CREATE TABLE seats (seat text PRIMARY KEY)").await;
+    torture::<hold>(pool, &[request("a", "7A"), request("b", "7B")], look).await.unwrap();
+    assert_eq!(effects(&database).await, ["7A", "7B"]);
+
+    let keyless = Request::new(Scope::new("ann"), "POST", "/");
+    for (request, why) in [(request("c", "7A"), "got 409: the seat is taken"), (keyless, "Idempotency-Key")] {
+        let error = torture::<hold>(pool, &[request], look).await.unwrap_err();
+        assert!(error.to_string().contains(why), "{error}");
+    }
+
+    let calls = Arc::new(AtomicUsize::new(0));
+    let count = async || calls.load(Ordering::Relaxed);
+    let error = torture_with_state::<calls_out>(pool, &calls, &[request("a", "")], count).await;
+    assert_eq!(error.unwrap_err().faults()[0].trial, Trial::RolledBack);
+}
