@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use handstamp::testing::MemoryQueue;
 use handstamp::{
-    BoxError, Disposition, EventId, Inbox, Message, State, Store, Worker, apply, idempotent, reject,
-    stored_result,
+    BoxError, Disposition, EventId, Inbox, Message, Reply, Request, Scope, State, Store, Worker, apply,
+    idempotent, reject, respond, stored_result,
 };
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::{self, Selection, Uncopied};
@@ -197,7 +197,7 @@ on_both! {
             let response = console.send(&format!("POST /letters/{id}/erase"), headers, "").await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
         }
-        let page = console.wait_for("/letters/1", &["dropped, erased", "were erased at"]).await;
+        let page = console.wait_for("/letters/1", &["dropped, erased", "were erased"]).await;
         assert!(!page.contains("tombstone"), "{page}");
         assert_eq!(with_address(&fixture.pool).await, [2, 3, 4, 5]);
         console.stop().await;
@@ -223,5 +223,45 @@ on_both! {
             }
         }
         assert_eq!(audited(&fixture, "erase-results").await, [r#"{"results":1}"#; 2]);
+    }
+
+    #[idempotent(consumer = "orders", key = idempotency_key)]
+    async fn order(inbox: &mut Inbox<Db>) -> Result<Reply, BoxError> {
+        sqlx::query("SELECT 1").execute(inbox).await?;
+        Ok(Reply::new(201).json(&ADDRESS)?)
+    }
+
+    #[idempotent(consumer = "refunds", key = idempotency_key)]
+    async fn refund(inbox: &mut Inbox<Db>) -> Result<Reply, BoxError> {
+        order(inbox).await
+    }
+
+    #[tokio::test]
+    async fn one_callers_replies_are_erased_from_every_consumer() {
+        let fixture = Fixture::<Db>::new().await;
+        let [ann, bob, old] = [(); 3].map(|()| uuid::Uuid::now_v7().to_string());
+        let send = async |caller: &str, key: usize| {
+            let request = Request::new(Scope::new(caller), "POST", "/").header("Idempotency-Key", format!("{key:036}"));
+            let reply = if key == 0 { respond::<refund>(&fixture.pool, request).await } else { respond::<order>(&fixture.pool, request).await };
+            reply.status
+        };
+        send(&old, 1).await;
+        fixture.execute("UPDATE handstamp.results SET caller = NULL").await;
+        for key in 0..5 {
+            assert_eq!([send(&ann, key).await, send(&bob, key).await], [201; 2]);
+        }
+        let cli = &fixture.cli;
+        assert_eq!(cli.json(["erase-results", "orders", "--caller", &ann, "--json"]).await["results"], 4);
+        let erased = cli.json(["erase-results", "--caller", &ann, "--yes", "--json"]).await;
+        assert_eq!([&erased["results"], &erased["without_callers"]], [&json!(5), &json!(["orders"])]);
+        for key in 0..5 {
+            assert_eq!([send(&ann, key).await, send(&bob, key).await], [410, 201]);
+        }
+        assert!(!audited(&fixture, "erase-results").await.concat().contains(&ann));
+
+        let advice = cli.run(["erase-results", "--caller", &old]).await;
+        cli.paste(advice.done(), "handstamp erase-results", "--yes").await.done();
+        assert_eq!(send(&old, 1).await, 410);
+        assert_eq!(cli.json(["erase-results", "--caller", &old, "--json"]).await["without_callers"], json!([]));
     }
 }

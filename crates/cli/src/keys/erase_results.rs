@@ -8,18 +8,25 @@ use super::{KeyEncoding, parse};
 use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
+use crate::utc::utc;
 use handstamp_core::duration;
+use handstamp_inbox::request::{CALLER, CallerHash};
 use handstamp_inbox::retention;
+use handstamp_inbox::store::consumers::Consumer;
 use handstamp_inbox::store::retention::result_erasure::{self, ResultSelection};
 use handstamp_inbox::store::{Store, consumers};
 
-/// Delete results that a handler stored, and keep their keys
+/// Delete stored results and replies, and keep their keys
 ///
-/// A resubmitted message is still a duplicate, but has no result.
+/// A resubmitted message is still a duplicate, but has no result. A retried request gets 410.
 #[derive(Debug, Args)]
 pub(crate) struct EraseResults {
-    /// Consumer name
-    consumer: String,
+    /// Consumer name. With --caller, the default is every consumer
+    #[arg(required_unless_present = "caller")]
+    consumer: Option<String>,
+    /// The replies to this caller, spelled exactly as in its scope
+    #[arg(long, value_name = "ID", conflicts_with_all = ["event_key", "older_than"])]
+    caller: Option<String>,
     /// The result of this idempotency key, written as for `seen`
     #[arg(long, value_name = "KEY")]
     event_key: Option<String>,
@@ -36,34 +43,65 @@ pub(crate) struct EraseResults {
     format: OutputFormat,
 }
 
-impl database::Command for EraseResults {
-    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { consumer: name, event_key, kind, older_than, yes, format } = self;
-        let consumer = consumers::get(pool, &name).await?;
-        let selection = match (event_key, older_than) {
-            (Some(key), None) => ResultSelection::Key(parse(&consumer, &key, kind)?),
+impl EraseResults {
+    async fn selection<DB: Store>(
+        &self,
+        pool: &Pool<DB>,
+        consumer: &Consumer,
+    ) -> Result<ResultSelection, CliError> {
+        Ok(match (&self.caller, &self.event_key, self.older_than) {
+            (Some(caller), ..) => ResultSelection::Caller(CallerHash::new(caller)),
+            (_, Some(key), None) => ResultSelection::Key(parse(consumer, key, self.kind)?),
             // PostgreSQL rounds a result's time, so one that was just stored may have the next second.
-            (None, Some(age)) if age.is_zero() => {
+            (_, None, Some(age)) if age.is_zero() => {
                 ResultSelection::Before(retention::now(pool).await?.before(-2))
             }
             // The cutoff is exclusive.
-            (None, Some(age)) => {
+            (_, None, Some(age)) => {
                 ResultSelection::Before(retention::now(pool).await?.before(age.as_secs().cast_signed() - 1))
             }
-            _ => return Err(CliError::usage("specify either --event-key or --older-than")),
+            _ => return Err(CliError::usage("specify one of --caller, --event-key and --older-than")),
+        })
+    }
+}
+
+impl database::Command for EraseResults {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let selected = match &self.consumer {
+            Some(name) => vec![consumers::get(pool, name).await?],
+            None => consumers::list(pool).await?,
         };
-        let (results, verb, note) = if yes {
-            (result_erasure::erase(pool, &consumer, &selection).await?, "erased", "their keys stay")
-        } else {
-            (
-                result_erasure::count(pool, consumer.id, &selection).await?,
-                "would erase",
-                "add --yes to confirm",
-            )
-        };
-        format.print(
-            format_args!("{verb} {results} stored result(s) of `{name}`; {note}"),
-            &json!({ "consumer": name, "erased": yes, "results": results }),
-        )
+        let (mut results, mut unsearched) = (0, Vec::new());
+        for consumer in &selected {
+            let selection = self.selection(pool, consumer).await?;
+            results += if self.yes {
+                result_erasure::erase(pool, consumer, &selection).await?
+            } else {
+                result_erasure::count(pool, consumer.id, &selection).await?
+            };
+            if self.caller.is_some()
+                && consumer.key_definition.contains(CALLER)
+                && let Some(last) = result_erasure::last_without_caller(pool, consumer.id).await?
+            {
+                unsearched.push((&consumer.name, last));
+            }
+        }
+        let (verb, note) =
+            if self.yes { ("erased", "their keys stay") } else { ("would erase", "add --yes to confirm") };
+        let whose =
+            self.consumer.as_ref().map_or_else(|| "all consumers".to_owned(), |name| format!("`{name}`"));
+        let mut lines = vec![format!("{verb} {results} stored result(s) of {whose}; {note}")];
+        for (name, last) in &unsearched {
+            let hours = (retention::now(pool).await?.unix() - last.unix()).max(0) / 3_600;
+            let age = if hours == 0 { "0s".to_owned() } else { format!("{hours}h") };
+            lines.push(format!(
+                "`{name}` also has replies from version 0.1.3, which name no caller; the last is from {}. Wait until they are \
+                 pruned, or erase them for all callers with `handstamp erase-results {name} --older-than {age}`",
+                utc(last.unix())
+            ));
+        }
+        let unsearched: Vec<_> = unsearched.into_iter().map(|(name, _)| name).collect();
+        let document = json!({ "consumer": self.consumer, "erased": self.yes, "results": results, "without_callers": unsearched });
+        self.format.print(lines.join("\n"), &document)
     }
 }
