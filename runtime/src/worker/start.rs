@@ -34,6 +34,7 @@ use handstamp_ops::tasks::poller::{KnownWork, Poller};
 use handstamp_ops::tasks::schedules::ScheduleTask;
 use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
 use handstamp_ops::tasks::timers::TimerTask;
+use handstamp_ops::tasks::unattended::UnattendedMonitor;
 use handstamp_ops::{batching, names};
 
 pub(super) async fn start<DB: Store>(
@@ -256,6 +257,7 @@ impl<DB: Store> Startup<'_, DB> {
         tasks.maintain(ScheduleTask::new(pool, known, &registered, intervals.inspect));
         tasks.maintain(BacklogMonitor::new(pool, known, &registered, stores, *intervals));
         tasks.maintain(OutcomeMonitor::new(pool, known, &registered, health, reporters, pauses, *intervals));
+        tasks.maintain(UnattendedMonitor::new(pool, health, intervals.catch_up));
         self.runs_held = true;
         Ok(())
     }

@@ -45,4 +45,5 @@ mod shutdown;
 mod stored;
 mod stored_duplicates;
 mod transaction_state;
+mod unattended;
 mod zombies;

@@ -23,6 +23,11 @@ pub(super) fn send(kind: WorkKind, name: &str) {
     }
 }
 
+/// Returns whether a worker of this process runs a consumer with this name.
+pub(super) fn is_polled_here(consumer: &str) -> bool {
+    lock(&LISTENERS).iter().filter_map(Weak::upgrade).any(|listener| listener.consumers.contains(&consumer))
+}
+
 /// The name of the notification channel. It differs between schemas, and fits whatever their names.
 macro_rules! job_channel {
     () => {
@@ -45,9 +50,11 @@ pub(super) async fn announce_jobs(session: &mut dyn Session, consumer: &str) -> 
 
     send(WorkKind::Due, consumer);
     let (clock_origin, sent) = &*SENT;
-    if session.syntax() == Syntax::Postgres
-        && lock(sent).entry(consumer.to_owned()).or_default().admit(clock_origin.elapsed().into())
-    {
+    let can_notify = match session.syntax() {
+        Syntax::Postgres => true,
+        Syntax::Sqlite => false,
+    };
+    if can_notify && lock(sent).entry(consumer.to_owned()).or_default().admit(clock_origin.elapsed().into()) {
         session.fetch(NOTIFY, &[consumer.into()]).await?;
     }
     Ok(())

@@ -46,7 +46,7 @@ pub(crate) use progress::tracking;
 pub use progress::truncation;
 pub(crate) use retention::layout;
 pub use retention::{days, keys, results, sweep};
-pub use status::{heartbeats, inbox_stats, server, server_info, waiting};
+pub use status::{heartbeats, inbox_stats, server, server_info, unattended, waiting};
 pub(crate) use transaction::{claim, connections, link, locks, sharing};
 pub use transaction::{footprint, role};
 

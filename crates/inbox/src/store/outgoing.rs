@@ -3,7 +3,8 @@
 use super::consumers::{self, ConsumerId};
 use super::poll::WorkKind;
 use super::sql::{Session, Syntax, Value};
-use super::{hints, id_sequences};
+use super::{hints, id_sequences, unattended};
+use crate::failure::{Failure, FailureKind};
 use handstamp_core::record::{KAFKA, NewEvent};
 
 /// The publisher of events that no handler wrote.
@@ -64,5 +65,7 @@ pub(super) async fn require_consumer(session: &mut dyn Session, consumer: &str) 
     if names.iter().any(|name| name == consumer) {
         return Ok(());
     }
-    Err(sqlx::Error::Configuration(consumers::unknown(consumer, &names).into()))
+    let text =
+        format!("{}. To register it, {}", consumers::unknown(consumer, &names), unattended::remedy(consumer));
+    Err(sqlx::Error::Configuration(Failure::new(FailureKind::Configuration, text).into()))
 }

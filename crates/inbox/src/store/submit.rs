@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::dead_letters::{DIRECT_SOURCE, digest, turn};
 use super::outgoing::require_consumer;
 use super::sql::{Session, Syntax};
-use super::{hints, id_sequences, order_keys, transitions};
+use super::{hints, id_sequences, order_keys, transitions, unattended};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
@@ -72,8 +72,11 @@ impl NewJobs {
                     bytes <= MAX_BYTES
                 });
                 let (jobs, later) = rest.split_at(fitting.count().max(1));
-                // SQLite has no round trips to save.
-                let is_bulk = jobs.len() > 1 && session.syntax() == Syntax::Postgres;
+                let is_bulk = match session.syntax() {
+                    Syntax::Postgres => jobs.len() > 1,
+                    // It has no round trips to save.
+                    Syntax::Sqlite => false,
+                };
                 if !(is_bulk && transitions::insert_jobs(session, consumer, jobs).await?) {
                     for job in jobs {
                         insert_one(session, consumer, job).await?;
@@ -82,6 +85,7 @@ impl NewJobs {
                 rest = later;
             }
             hints::announce_jobs(session, consumer).await?;
+            unattended::check(session, consumer).await?;
         }
         Ok(())
     }

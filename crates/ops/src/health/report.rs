@@ -355,6 +355,11 @@ pub enum Warning {
         /// How long the oldest has been due.
         seconds: u64,
     },
+    /// A consumer in this database has had due jobs and no running worker for 30 seconds.
+    NoWorker {
+        /// The consumer.
+        consumer: String,
+    },
 }
 
 /// The health of one assigned partition.
@@ -487,6 +492,11 @@ impl fmt::Display for Warning {
             Self::TimersOverdue { seconds } => {
                 write!(f, "a timer is overdue by {seconds} s; see `handstamp timers list --overdue`")
             }
+            Self::NoWorker { consumer } => write!(
+                f,
+                "jobs wait that no running worker handles; {}, or run `handstamp jobs cancel --consumer {consumer}`",
+                handstamp_inbox::store::unattended::remedy(consumer)
+            ),
             Self::SchemaRegistry { error } => write!(f, "{}", Escaped(error)),
             Self::OpenTransaction { topic, partition, offset } => {
                 write!(f, "{topic}[{partition}] waits for the open Kafka transaction at offset {offset}")

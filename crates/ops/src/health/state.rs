@@ -38,6 +38,7 @@ pub struct State {
     outcome_problems: Vec<Problem>,
     outcome_warnings: Vec<Warning>,
     pub(crate) overdue_timers: Option<Warning>,
+    pub(crate) unattended: Vec<Warning>,
     pub(crate) route_conflict: Option<Problem>,
     /// When a message last waited for a schema registry, and why.
     pub(crate) registry_failure: Option<(Instant, String)>,
@@ -355,7 +356,7 @@ impl State {
         let warnings = warnings
             .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
         let warnings = warnings.chain(self.outbox_delays.iter().chain(&self.outcome_warnings).cloned());
-        let warnings = warnings.chain(self.overdue_timers.clone());
+        let warnings = warnings.chain(self.overdue_timers.clone()).chain(self.unattended.clone());
         let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING_PERIOD);
         let warnings =
             warnings.chain(registry.map(|(_, error)| Warning::SchemaRegistry { error: error.clone() }));

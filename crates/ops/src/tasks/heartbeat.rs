@@ -151,7 +151,7 @@ impl ConsumerScope {
             }
         }
         // The outbox warnings cover the whole database. Readers count each consumer's events in the outbox itself,
-        // and find gaps and overdue timers in the tables too.
+        // and find gaps, overdue timers and missing workers in the tables too.
         let warnings = report.warnings.iter().filter(|warning| {
             !matches!(
                 warning,
@@ -160,6 +160,7 @@ impl ConsumerScope {
                     | Warning::Failing { .. }
                     | Warning::SequenceGap { .. }
                     | Warning::TimersOverdue { .. }
+                    | Warning::NoWorker { .. }
             )
         });
         status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(truncate));

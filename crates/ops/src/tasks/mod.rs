@@ -10,6 +10,7 @@ pub mod poller;
 pub mod schedules;
 pub mod sweeper;
 pub mod timers;
+pub mod unattended;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

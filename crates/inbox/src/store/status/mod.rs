@@ -4,4 +4,5 @@ pub mod heartbeats;
 pub mod inbox_stats;
 pub mod server;
 pub mod server_info;
+pub mod unattended;
 pub mod waiting;

@@ -12,7 +12,7 @@ use crate::store::dead_letters::{self, DeadLetter};
 use crate::store::outgoing::EventOrigin;
 use crate::store::sql::{REPEATS, Session, Syntax, Timed as _, Value, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
-use crate::store::{Store, id_sequences, outgoing, transitions};
+use crate::store::{Store, id_sequences, outgoing, transitions, unattended};
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
 use handstamp_schedule::Occurrence;
@@ -35,7 +35,11 @@ pub(crate) async fn set(
     event: NewEvent,
     timing: &Timing,
 ) -> sqlx::Result<String> {
-    NewTimer { origin, recipient, event, timing, declared_for: None }.write(session).await
+    let id = NewTimer { origin, recipient, event, timing, declared_for: None }.write(session).await?;
+    if let Recipient::Consumer(consumer) = recipient {
+        unattended::check(session, consumer).await?;
+    }
+    Ok(id)
 }
 
 /// Selects the old value if a repeating timer `t` keeps its next period: its schedule is the same, that period is due, or a
