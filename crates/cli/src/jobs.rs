@@ -6,7 +6,7 @@ use sqlx::Pool;
 
 use crate::amounts::count;
 use crate::database::{self, Database};
-use crate::dlq::{LetterStates, event_key, job_page, job_state};
+use crate::dlq::{LetterStates, attempts, event_key, job_page, job_state, last_error};
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, short_error};
@@ -17,9 +17,9 @@ use handstamp_inbox::store::{Store, consumers};
 /// How many jobs `cancel` reads at a time.
 const PAGE_SIZE: u32 = 500;
 
-/// Inspect and cancel jobs that are waiting, running or retrying
+/// Inspect and cancel jobs that are waiting, running, retrying or failed
 ///
-/// A job that is rejected or uses up its attempts moves to `dlq`. A delayed or postponed job is in `timers`.
+/// `dlq replay` runs a failed job again. A delayed or postponed job is in `timers`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Jobs {
     List(ListJobs),
@@ -37,7 +37,7 @@ impl Jobs {
     }
 }
 
-/// List unfinished jobs, oldest first
+/// List waiting, running, retrying and failed jobs, oldest first
 #[derive(Debug, Args)]
 pub(super) struct ListJobs {
     /// Only this consumer
@@ -62,18 +62,18 @@ impl database::Command for ListJobs {
             return output::json(&found.iter().map(document).collect::<Vec<_>>());
         }
         let states = LetterStates::load(pool).await?;
-        let mut table = output::table(["id", "consumer", "enqueued", "attempts", "state", "last error"]);
+        let mut table = output::table(["id", "consumer", "since", "attempts", "state", "last error"]);
         for job in &found {
             table.add_row([
                 job.id.to_string(),
                 job.consumer.clone(),
                 utc(job.parked_at),
-                job.attempts.to_string(),
-                states.describe(job),
-                short_error(&job.error),
+                attempts(job).to_string(),
+                states.describe_job(job).to_string(),
+                short_error(last_error(job)),
             ]);
         }
-        output::table_or(&table, "no unfinished jobs; `handstamp dlq list` shows those that failed")?;
+        output::table_or(&table, "no jobs; `handstamp timers list` shows those that wait for their time")?;
         if more { output::more_rows(self.limit) } else { Ok(()) }
     }
 }
@@ -112,7 +112,7 @@ pub(super) struct CancelJobs {
     /// Job IDs, from `jobs list`
     #[arg(value_name = "ID", required_unless_present = "consumer", conflicts_with = "consumer")]
     ids: Vec<i64>,
-    /// Select all unfinished jobs of this consumer
+    /// Select all jobs of this consumer, except the failed ones
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
     /// Apply the change instead of previewing it
@@ -134,9 +134,11 @@ impl CancelJobs {
             return Ok(ids);
         };
         consumers::get(pool, consumer).await?;
+        let mut after = 0;
         loop {
-            let page = jobs::list(pool, Some(consumer), ids.last().copied().unwrap_or(0), PAGE_SIZE).await?;
-            ids.extend(page.iter().map(|job| job.id));
+            let page = jobs::list(pool, Some(consumer), after, PAGE_SIZE).await?;
+            after = page.last().map_or(after, |job| job.id);
+            ids.extend(page.iter().filter(|job| job.is_job() || !job.needs_operator()).map(|job| job.id));
             if page.len() < PAGE_SIZE as usize {
                 return Ok(ids);
             }
@@ -166,10 +168,10 @@ fn document(job: &DeadLetter) -> Value {
         "consumer": job.consumer,
         "event_id": job.event_key.as_deref().map(event_key),
         "state": job_state(job),
-        "attempts": job.attempts,
-        "error": (!job.error.is_empty()).then_some(&job.error),
+        "attempts": attempts(job),
+        "error": Some(last_error(job)).filter(|error| !error.is_empty()),
         "enqueued_at": utc(job.parked_at),
-        "due_at": job.replay_at.filter(|_| job.state == HeldState::Queued).map(utc),
-        "cancelled_at": job.closed_at.map(utc),
+        "due_at": job.replay_at.filter(|_| !matches!(job.state, HeldState::Leased | HeldState::Closed)).map(utc),
+        "cancelled_at": job.closed_at.filter(|_| job_state(job) == "cancelled").map(utc),
     })
 }

@@ -29,7 +29,7 @@ use handstamp_kafka::Kafka;
 /// The number of pages to sample from a large inbox: 16 MB, which takes less than a second to read from disk.
 const SAMPLE_PAGES: u32 = 2_000;
 
-/// Show key, dead-letter and outbox counts and queues per consumer, and lag with --brokers
+/// Show key, job, dead-letter and outbox counts and queues per consumer, and lag with --brokers
 #[derive(Debug, Args)]
 pub(super) struct Stats {
     /// Only this consumer
@@ -155,6 +155,7 @@ impl database::Command for Stats {
                 "keys",
                 "oldest",
                 "last sweep",
+                "jobs",
                 "stored",
                 "open dead letters",
                 "blocked",
@@ -218,10 +219,10 @@ impl StatsReport {
         self.progress.iter().map(|(row, view)| view.as_ref()?.lag(row)).sum()
     }
 
-    fn cells(&self, outbox: OutboxCounts) -> [String; 10] {
+    fn cells(&self, outbox: OutboxCounts) -> [String; 11] {
         let none = || "-".to_owned();
         let time = |at: Option<ProcessedAt>| at.map_or_else(none, |at| utc(at.unix()));
-        let ConsumerStats { keys, letters, retrying, stored, blocked, .. } = &self.counts;
+        let ConsumerStats { keys, letters, retrying, stored, jobs, blocked, .. } = &self.counts;
         let mut letters: Vec<_> = letters.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
         letters.extend((*retrying > 0).then(|| format!("{retrying} to be retried")));
         [
@@ -230,7 +231,8 @@ impl StatsReport {
             if self.counted { keys.to_string() } else { format!("~{keys}") },
             time(self.oldest()),
             time(self.record.swept_at),
-            stored.to_string(),
+            jobs.to_string(),
+            (stored - jobs).to_string(),
             if letters.is_empty() { "0".to_owned() } else { letters.join(", ") },
             blocked.to_string(),
             match outbox.refused {
@@ -261,6 +263,7 @@ impl StatsReport {
             "forgotten_before": self.record.forgotten_before.map(time),
             "swept_at": self.record.swept_at.map(time),
             "stored_messages": self.counts.stored,
+            "jobs": self.counts.jobs,
             "waiting_messages": self.counts.waiting,
             "waiting_age_seconds": self.waiting.age,
             "open_dead_letters": self.counts.letters,

@@ -6,22 +6,27 @@ use sqlx::Pool;
 
 use crate::amounts::count;
 use crate::database::{self, Database};
+use crate::details::Details;
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
-use crate::printable::one_line;
+use crate::printable::{lossless, lossless_headers, one_line};
 use crate::utc::utc;
 use handstamp_core::duration;
+use handstamp_core::record::NewEvent;
+use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::timers::admin::{self, TimerEntry, TimerFilter};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::store::{Store, consumers, timers};
 
 const CELL_WIDTH: usize = 80;
 pub(super) const DECLARED: &str =
     "a worker declares it; remove `schedule` from the attribute, or pause the consumer";
 
-/// List and cancel schedules, and jobs and events that wait for their time
+/// Inspect, run and cancel schedules, and jobs and events that wait for their time
 #[derive(Debug, Subcommand)]
 pub(super) enum Timers {
     List(ListTimers),
+    Show(ShowTimer),
+    Run(RunTimer),
     Cancel(CancelTimers),
 }
 
@@ -29,6 +34,8 @@ impl Timers {
     pub(super) async fn run(self, database: Database) -> Result<(), CliError> {
         match self {
             Self::List(list) => database.run(list).await,
+            Self::Show(show) => database.run(show).await,
+            Self::Run(run) => database.run(run).await,
             Self::Cancel(cancel) => database.run(cancel).await,
         }
     }
@@ -63,10 +70,7 @@ impl TimerSelection {
             let by_id = TimerFilter { ids: ids.clone(), ..TimerFilter::default() };
             let found = admin::list(pool, &by_id, u32::MAX).await?;
             if let Some(id) = ids.iter().find(|id| found.iter().all(|timer| timer.id != **id)) {
-                return Err(CliError::failed(format!(
-                    "no timer has the ID `{id}`; it may have fired, or been replaced or cancelled. You can also select \
-                     by --name or --consumer"
-                )));
+                return Err(gone(id, ". You can also select by --name or --consumer"));
             }
         }
         Ok(TimerFilter { ids, name, consumer, topic, overdue_only: overdue })
@@ -107,6 +111,70 @@ impl database::Command for ListTimers {
     }
 }
 
+/// Show a timer's state, headers and payload
+#[derive(Debug, Args)]
+pub(super) struct ShowTimer {
+    /// Timer ID, from `timers list`
+    id: String,
+    /// Do not truncate long values
+    #[arg(long)]
+    full: bool,
+    /// Print complete values as JSON, with binary data in hexadecimal
+    #[arg(long)]
+    json: bool,
+}
+
+impl database::Command for ShowTimer {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let (timer, NewEvent { key, headers, payload, .. }) =
+            find(pool, &self.id).await?.ok_or_else(|| gone(&self.id, ""))?;
+        if self.json {
+            let mut document = document(&timer);
+            document["message_key"] = json!(key.as_deref().map(lossless));
+            document["headers"] = lossless_headers(&headers);
+            document["payload"] = json!(payload.as_deref().map(lossless));
+            return output::json(&document);
+        }
+        let mut details = Details::new(format!("timer {}, {}", timer.id, state(&timer)), self.full);
+        details.field("name", timer.name.as_deref().unwrap_or("none"));
+        details.field("sends", target(&timer));
+        details.field("due", due_at(&timer));
+        details.field("event id", &timer.event_id);
+        output::text(details.finish(key.as_deref(), &headers, payload.as_deref()))
+    }
+}
+
+/// Run a timer now, instead of at its time
+///
+/// A repeating timer runs once more, and keeps its schedule.
+#[derive(Debug, Args)]
+pub(super) struct RunTimer {
+    /// Timer ID, from `timers list`
+    id: String,
+    /// Apply the change instead of previewing it
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    format: OutputFormat,
+}
+
+impl database::Command for RunTimer {
+    async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let Self { id, yes, format } = self;
+        let (timer, _) = find(pool, &id).await?.ok_or_else(|| gone(&id, ""))?;
+        if yes && !timers::run_now(pool, &id).await? {
+            return Err(gone(&id, ""));
+        }
+        let how = if timer.schedule.is_some() { "once more" } else { "now" };
+        let text = if yes {
+            format!("timer {id} runs {how}: {}", target(&timer))
+        } else {
+            format!("would run timer {id} {how}: {}; add --yes to confirm", target(&timer))
+        };
+        format.print(text, &json!({ "run": yes, "timer": id }))
+    }
+}
+
 /// Delete timers, so that their jobs never run and their events are never published
 ///
 /// This cannot be undone, and ends a repeating timer. The schedule in a running worker's attribute stays.
@@ -140,6 +208,21 @@ impl database::Command for CancelTimers {
         let document = json!({ "cancelled": self.yes, "count": done.count, "timers": done.ids, "declared": done.declared });
         self.format.print(text, &document)
     }
+}
+
+/// Looks up a timer and its contents.
+pub(super) async fn find<DB: Store>(
+    pool: &Pool<DB>,
+    id: &str,
+) -> Result<Option<(TimerEntry, NewEvent)>, Failure> {
+    let filter = TimerFilter { ids: vec![id.to_owned()], ..TimerFilter::default() };
+    Ok(admin::list(pool, &filter, 1).await?.pop().zip(timers::contents(pool, id).await?))
+}
+
+fn gone(id: &str, advice: &str) -> CliError {
+    CliError::failed(format!(
+        "no timer has the ID `{id}`; it may have fired, or been replaced or cancelled{advice}"
+    ))
 }
 
 pub(super) fn name(timer: &TimerEntry) -> String {

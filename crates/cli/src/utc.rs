@@ -1,4 +1,32 @@
+use std::time::UNIX_EPOCH;
+
+use maud::{Markup, Render, html};
 use time::OffsetDateTime;
+
+use handstamp_core::duration;
+
+/// Returns the current Unix time.
+pub(super) fn now() -> i64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed()
+}
+
+/// Renders Unix seconds as "in 40 s" or "2 min ago", with the exact time on hover.
+pub(super) struct RelativeTime(pub(super) i64);
+
+impl Render for RelativeTime {
+    fn render(&self) -> Markup {
+        let exact = utc(self.0);
+        html! { time datetime=(exact) title=(exact) { (relative(self.0.saturating_sub(now()))) } }
+    }
+}
+
+fn relative(seconds: i64) -> String {
+    match (seconds, duration::approximate(seconds.saturating_abs())) {
+        (0, _) => "now".to_owned(),
+        (1.., time) => format!("in {time}"),
+        (_, time) => format!("{time} ago"),
+    }
+}
 
 /// Formats Unix seconds as an RFC 3339 timestamp.
 pub(super) fn utc(seconds: i64) -> String {
@@ -10,6 +38,11 @@ pub(super) fn utc(seconds: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_relative_time_has_a_direction() {
+        assert_eq!([40, 0, -40].map(relative), ["in 40 s", "now", "40 s ago"]);
+    }
 
     #[test]
     fn unix_seconds_format_as_rfc_3339() {

@@ -5,6 +5,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use handstamp::{Job, Outbox, Record, Timer};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::store::transitions::mark_dead;
 use handstamp_tests::{ChildProcess, Signal, eventually};
 use serde_json::{Value, json};
 use sqlx::PgPool;
@@ -115,10 +117,10 @@ fn port(printed: &str) -> Option<u16> {
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// Adds a waiting, a running and a retrying job with the ids 5 to 7, and two timers, of which one is overdue.
-async fn add_jobs_and_timers(pool: &PgPool) -> sqlx::Result<()> {
+/// Adds a waiting, a running, a retrying and a parked job with the ids 5 to 8, and two timers, of which one is overdue.
+async fn add_jobs_and_timers(pool: &PgPool) -> anyhow::Result<()> {
     let (outbox, mut transaction) = (Outbox::without_relay(), pool.begin().await?);
-    for order in 0..3 {
+    for order in 0..4 {
         outbox.enqueue(&mut transaction, CONSUMER, &json!({ "order": order })).await?;
     }
     for timer in [
@@ -129,12 +131,14 @@ async fn add_jobs_and_timers(pool: &PgPool) -> sqlx::Result<()> {
     }
     transaction.commit().await?;
     for statement in [
-        "UPDATE handstamp.timers SET due_ms = due_ms - 300000",
-        "UPDATE handstamp.dead_letters SET taken = 7 - id, replay_at = now() + interval '5 min' WHERE id > 5",
+        "UPDATE handstamp.timers SET due_ms = due_ms - 300000, id = coalesce(name, id)",
+        "UPDATE handstamp.dead_letters SET taken = 7 - id, replay_at = now() + interval '5 min' WHERE id IN (6, 7)",
         "UPDATE handstamp.dead_letters SET attempts = 2, error = 'charging the card: connection refused' WHERE id = 7",
     ] {
         execute(pool, statement).await;
     }
+    let retry = Some(Duration::from_secs(40));
+    mark_dead(pool, 8, Reason::Failed, "charging the card: 502 Bad Gateway", 5, retry, false).await?;
     Ok(())
 }
 
@@ -153,6 +157,7 @@ async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes(
         ("jobs", "/jobs"),
         ("job", "/jobs/7"),
         ("timers", "/timers"),
+        ("timer", "/timers/expire-order-17"),
         ("outbox", "/outbox"),
         ("keys", "/keys?key=b"),
     ] {

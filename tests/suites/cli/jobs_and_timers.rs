@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
+use handstamp::testing::enqueued;
 use handstamp::{BoxError, Inbox, Job, Message, Outbox, Record, Schedule, Timer, apply, idempotent, reject};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::store::timers::fire;
+use handstamp_inbox::store::transitions::mark_dead;
 use serde_json::json;
 
 use crate::both_databases::{Fixture, on_both};
@@ -119,9 +123,66 @@ on_both! {
             let response = console.send(&format!("POST {path}/cancel"), headers, "id=late").await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
         }
-        console.wait_for("/jobs", &["2 unfinished jobs"]).await;
+        console.wait_for("/jobs", &["2 jobs"]).await;
         console.wait_for("/jobs/2", &["Job 2 of charges", "cancelled"]).await;
         assert!(!fixture.cli.run(["doctor"]).await.stdout.contains("a timer is overdue"));
         console.stop().await;
+    }
+
+    #[tokio::test]
+    async fn a_failed_job_stays_a_job() {
+        let fixture = populated().await.unwrap();
+        let (cli, pool) = (&fixture.cli, &fixture.pool);
+        mark_dead(pool, 2, Reason::Rejected, "declined", 1, None, false).await.unwrap();
+        mark_dead(pool, 3, Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
+        let jobs = cli.json(["jobs", "list", "charges", "--json"]).await;
+        let states = jobs.as_array().unwrap().iter().map(|job| job["state"].as_str().unwrap());
+        assert!(states.eq(["failed", "retrying", "waiting"]), "{jobs}");
+        let letters = cli.json(["dlq", "list", "--json"]).await;
+        assert_eq!([1, 2].map(|index| json!([letters[index]["source"], letters[index]["job"]])), [json!(["apply", true]), json!(["apply", false])]);
+        let table = cli.run(["dlq", "list"]).await;
+        assert_eq!(["job queue", "apply"].map(|source| table.done().matches(source).count()), [2, 1], "{}", table.done());
+        let counts = cli.json(["stats", "--json"]).await;
+        assert_eq!([&counts[0]["jobs"], &counts[0]["stored_messages"]], [1, 1]);
+
+        let console = ConsoleServer::start(&fixture.url, &[]).await;
+        console.wait_for("/jobs", &["3 jobs", "failed", "retrying, runs in "]).await;
+        assert!(console.send("GET /letters", "", "").await.contains("will be retried <time datetime="));
+        console.stop().await;
+
+        for (selector, ids) in [("--consumer=charges", json!([3, 4])), ("2", json!([2]))] {
+            assert_eq!(cli.json(["jobs", "cancel", selector, "--yes", "--json"]).await["jobs"], ids);
+        }
+        assert_eq!(cli.json(["jobs", "show", "2", "--json"]).await["state"], "cancelled");
+    }
+
+    #[tokio::test]
+    async fn an_operator_reads_a_timer_and_runs_it_now() {
+        let fixture = populated().await.unwrap();
+        let (cli, pool) = (&fixture.cli, &fixture.pool);
+        let digest = Timer::repeating("digest", Schedule::every(Duration::from_hours(3)), Job::untyped("charges", &"<b>"));
+        Outbox::without_relay().schedule(&mut *pool.acquire().await.unwrap(), digest).await.unwrap();
+        let all = cli.json(["timers", "list", "--json"]).await;
+        let [expire, _, digest] = [0, 1, 2].map(|index| all[index]["id"].as_str().unwrap());
+        assert_eq!(cli.json(["timers", "show", expire, "--json"]).await["payload"]["text"], "40");
+        assert!(cli.run(["timers", "show", expire]).await.done().contains("\n  40"));
+
+        assert!(cli.run(["timers", "run", expire]).await.done().contains("would run"));
+        assert!(fire(pool, 0).await.unwrap().is_empty());
+        cli.run(["timers", "run", expire, "--yes"]).await.done();
+        assert_eq!(fire(pool, 0).await.unwrap().len(), 1);
+        assert!(cli.run(["timers", "run", expire, "--yes"]).await.refused().contains("it may have fired"));
+
+        let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
+        console.wait_for(&format!("/timers/{digest}"), &["Timer digest", "&lt;b&gt;"]).await;
+        let cookie = console.unlock("sesame").await;
+        for (id, headers, status) in [(digest, "", 403), (digest, &*cookie, 200), (expire, &*cookie, 409)] {
+            let response = console.send("POST /timers/run", headers, &format!("id={id}")).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        }
+        console.stop().await;
+        assert_eq!(cli.json(["timers", "list", "--json"]).await, json!([all[1], all[2]]));
+        let jobs = enqueued::<charge>(pool).await.unwrap();
+        assert_eq!(jobs[3..].iter().map(|job| job.json().unwrap()).collect::<Vec<serde_json::Value>>(), [json!(40), json!("<b>")]);
     }
 }

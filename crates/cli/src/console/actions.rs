@@ -1,4 +1,4 @@
-//! Requests that change state: unlock, replay, drop, erase, cancel, pause and resume.
+//! Requests that change state: unlock, replay, drop, erase, run, cancel, pause and resume.
 
 use axum::extract::{Form, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -11,10 +11,11 @@ use super::context::{ConsoleContext, SharedContext};
 use super::format::count;
 use super::layout::Page;
 use super::letter;
+use super::timers::GONE;
 use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::store::dead_letters::{Selection, erasure, jobs};
 use handstamp_inbox::store::timers::admin::{self, TimerFilter};
-use handstamp_inbox::store::{Store, bulk_replay, pauses, replays};
+use handstamp_inbox::store::{Store, bulk_replay, pauses, replays, timers};
 
 #[derive(Deserialize)]
 pub(super) struct UnlockForm {
@@ -97,10 +98,29 @@ pub(super) async fn cancel_timer<DB: Store>(
     authorize(&context, &headers)?;
     let filter = TimerFilter { ids: vec![form.id], ..TimerFilter::default() };
     if admin::cancel(&context.pool, &filter, false).await?.count == 0 {
-        let message = "This timer has already fired, or was replaced or cancelled.";
-        return Err(Page::error(StatusCode::CONFLICT, message));
+        return Err(Page::error(StatusCode::CONFLICT, GONE));
     }
     Ok(Redirect::to(&list_url("/timers", &form.search)))
+}
+
+pub(super) async fn run_timer<DB: Store>(
+    State(context): SharedContext<DB>,
+    headers: HeaderMap,
+    Form(form): Form<TimerForm>,
+) -> Result<Page, Page> {
+    authorize(&context, &headers)?;
+    if !timers::run_now(&context.pool, &form.id).await? {
+        return Err(Page::error(StatusCode::CONFLICT, GONE));
+    }
+    // A schedule's row does not change, so a redirect would look as if nothing had happened.
+    let body = html! {
+        h1 { "The timer runs now" }
+        p {
+            "A running worker picks it up. A repeating timer also keeps its schedule. "
+            a href=(list_url("/timers", &form.search)) { "Back to timers" }
+        }
+    };
+    Ok(Page::new("/timers", "The timer runs now", body))
 }
 
 pub(super) async fn cancel_job<DB: Store>(

@@ -6,7 +6,7 @@ use super::format::{count, prose, url};
 use crate::checks::{Evidence, Finding, Severity};
 use crate::printable::one_line;
 use crate::queues::TEXT_WIDTH;
-use crate::utc::utc;
+use crate::utc::RelativeTime;
 
 /// Returns a list item for each problem, errors first. The halted partitions of one consumer share an item.
 pub(super) fn render(mut findings: Vec<Finding>) -> Vec<Markup> {
@@ -38,7 +38,7 @@ fn alert(finding: &Finding, more_halts: &[Finding]) -> Markup {
                     }
                     Some(Evidence::AbandonedCalls(calls)) => details {
                         summary { "Idempotency keys" }
-                        @for call in calls { p { code { (one_line(&call.idempotency_key, 300)) } " at " (utc(call.called_at)) } }
+                        @for call in calls { p { code { (one_line(&call.idempotency_key, 300)) } " " (RelativeTime(call.called_at)) } }
                     },
                     Some(Evidence::Halt { .. }) if !more_halts.is_empty() => details {
                         summary { (count(more_halts.len(), "more halted partition")) }

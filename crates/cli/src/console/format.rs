@@ -1,20 +1,14 @@
 //! Formats values for pages.
 
-use std::time::UNIX_EPOCH;
-
 use maud::{Markup, html};
 
 pub(super) use crate::amounts::{count, number};
 use crate::dlq::event_key;
 use crate::printable::{one_line, printable};
+pub(super) use crate::utc::{RelativeTime, now};
 
 /// The most characters of a key in a table.
 const KEY_WIDTH: usize = 48;
-
-/// Returns the current Unix time.
-pub(super) fn now() -> i64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed()
-}
 
 /// Renders a diagnostic, with the parts in backticks as code.
 pub(super) fn prose(text: &str) -> Markup {

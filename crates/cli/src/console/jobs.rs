@@ -1,16 +1,15 @@
-//! The list of unfinished jobs.
+//! The list of jobs.
 
 use axum::extract::{Query, State};
 use maud::html;
 use serde::Deserialize;
 
 use super::context::SharedContext;
-use super::format::{count, now, url};
+use super::format::{RelativeTime, count, url};
 use super::layout::Page;
 use super::letters::consumer_select;
-use crate::dlq::LetterStates;
+use crate::dlq::{LetterStates, attempts, last_error};
 use crate::printable::short_error;
-use handstamp_core::duration;
 use handstamp_inbox::store::dead_letters::jobs;
 use handstamp_inbox::store::{Store, consumers};
 
@@ -35,22 +34,21 @@ pub(super) async fn list<DB: Store>(
         h1 { "Jobs" }
         form.card { (consumer_select(&consumers, selected)) button { "Filter" } }
         div.heading {
-            h2 { @if found.len() == usize::from(MAX_JOBS) { "The oldest " } (count(found.len(), "unfinished job")) }
+            h2 { @if found.len() == usize::from(MAX_JOBS) { "The oldest " } (count(found.len(), "job")) }
             span.muted.end {
-                "Delayed jobs are " a href=(url("/timers", &[("consumer", selected)])) { "timers" }
-                ", and failed ones are " a href=(url("/letters", &[("consumer", selected)])) { "dead letters" } "."
+                "Delayed jobs are " a href=(url("/timers", &[("consumer", selected)])) { "timers" } "."
             }
         }
         @if !found.is_empty() {
             div.card.scroll { table.stacked {
-                thead { tr { @for name in ["ID", "Consumer", "State", "Age", "Attempts", "Last error"] { th { (name) } } } }
+                thead { tr { @for name in ["ID", "Consumer", "State", "Since", "Attempts", "Last error"] { th { (name) } } } }
                 tbody { @for job in &found { tr {
                     td data-label="ID" { a href={ "/jobs/" (job.id) } { (job.id) } }
                     td data-label="Consumer" { (job.consumer) }
-                    td data-label="State" { (states.describe(job)) }
-                    td data-label="Age" { (duration::approximate(now() - job.parked_at)) }
-                    td data-label="Attempts" { (job.attempts) }
-                    td.wrap data-label="Last error" { (short_error(&job.error)) }
+                    td data-label="State" { span.error[job.needs_operator()] { (states.describe_job(job)) } }
+                    td data-label="Since" { (RelativeTime(job.parked_at)) }
+                    td data-label="Attempts" { (attempts(job)) }
+                    td.wrap data-label="Last error" { (short_error(last_error(job))) }
                 } } }
             } }
         }

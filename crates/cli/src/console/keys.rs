@@ -11,7 +11,7 @@ use super::layout::Page;
 use super::letters::consumer_select;
 use crate::dlq::LetterStates;
 use crate::keys::{KeyEncoding, stored};
-use crate::utc::utc;
+use crate::utc::RelativeTime;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention;
 use handstamp_inbox::store::consumers::{self, Consumer};
@@ -89,12 +89,12 @@ async fn look_up<DB: Store>(
         retention::record(pool, consumer.id).await?.and_then(|record| record.forgotten_before);
     Ok(html! {
         @if let Some(at) = known.processed_at {
-            span.badge.ok { "Processed" } " at " (utc(at.unix())) ". A redelivery is skipped."
+            span.badge.ok { "Processed" } " " (RelativeTime(at.unix())) ". A redelivery is skipped."
         } @else if let Some(letter) = known.open().next() {
             span.badge.warning { @if letter.has_reason(Reason::Stored) { "Queued" } @else { "Parked" } }
         } @else {
             span.badge.muted { "Not found" }
-            @if let Some(at) = pruned_before { " Keys from before " (utc(at.unix())) " have been pruned." }
+            @if let Some(at) = pruned_before { " Keys stored earlier than " (RelativeTime(at.unix())) " have been pruned." }
         }
         @for letter in &known.letters {
             div { a href={ "/letters/" (letter.id) } { "Dead letter " (letter.id) } ": " (letter.reason) ", " (states.describe(letter)) }

@@ -2,23 +2,20 @@
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use maud::{Markup, html};
+use maud::html;
 use sqlx::Pool;
 
 use super::access::Permission;
 use super::actions::unlock_form;
+use super::contents::{excerpt, header_rows, payload_view};
 use super::context::SharedContext;
-use super::format::{count, url};
+use super::format::url;
 use super::layout::Page;
 use crate::dlq::{LetterStates, event_key, origin};
-use crate::printable::printable;
-use crate::utc::utc;
+use crate::utc::RelativeTime;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, jobs};
-
-/// The most bytes shown of one value.
-const MAX_BYTES: usize = 64 * 1024;
 
 pub(super) async fn show<DB: Store>(
     State(context): SharedContext<DB>,
@@ -42,7 +39,7 @@ pub(super) async fn show_job<DB: Store>(
 
 fn page(letter: &DeadLetter, states: &LetterStates, permission: Permission) -> Page {
     let (id, is_job) = (letter.id, letter.is_job());
-    let (section, noun) = if is_job { ("/jobs", "Job") } else { ("/letters", "Dead letter") };
+    let (section, noun) = if letter.began_as_job() { ("/jobs", "Job") } else { ("/letters", "Dead letter") };
     let title = format!("{noun} {id} of {}", letter.consumer);
     let body = html! {
         div.heading {
@@ -60,12 +57,12 @@ fn page(letter: &DeadLetter, states: &LetterStates, permission: Permission) -> P
             }
         }
         dl.card {
-            dt { "State" } dd { (states.describe(letter)) }
+            dt { "State" } dd { @if letter.began_as_job() && letter.closed_at.is_none() { (states.describe_job(letter)) } @else { (states.describe(letter)) } }
             @if !is_job {
                 dt { "Source" } dd { (origin(letter)) }
                 dt { "Reason" } dd { (letter.reason) }
             }
-            dt { @if is_job { "Enqueued" } @else { "Parked" } } dd { (utc(letter.parked_at)) }
+            dt { @if is_job { "Submitted" } @else { "Parked" } } dd { (RelativeTime(letter.parked_at)) }
             dt { "Attempts" } dd { (letter.attempts) }
             @if !letter.error.is_empty() { dt { "Error" } dd { (excerpt(letter.error.as_bytes())) } }
             @if let Some(error) = &letter.replay_error { dt { "Last replay" } dd { (excerpt(error.as_bytes())) } }
@@ -80,20 +77,13 @@ fn page(letter: &DeadLetter, states: &LetterStates, permission: Permission) -> P
             @if letter.erased_at.is_none() && !is_job {
                 dt { "Message key" } dd { (excerpt(letter.message_key.as_deref().unwrap_or(b"none"))) }
             }
-            @for (name, value) in &letter.headers {
-                dt { "Header" } dd { (excerpt(name)) ": " (excerpt(value.unwrap_or(b"null"))) }
-            }
+            (header_rows(&letter.headers))
         }
         section.card {
             @if let Some(payload) = &letter.payload {
-                h2 { "Payload, " (count(payload.len(), "byte")) }
-                pre { (excerpt(payload)) }
-                // Parsing reorders keys and rounds long numbers, so the original comes first.
-                @if let Ok(json) = serde_json::from_slice::<serde_json::Value>(payload) {
-                    details { summary { "Formatted as JSON" } pre { (excerpt(format!("{json:#}").as_bytes())) } }
-                }
+                (payload_view(payload))
             } @else if let Some(erased_at) = letter.erased_at {
-                "The payload, headers, message key and errors were erased at " (utc(erased_at)) "."
+                "The payload, headers, message key and errors were erased " (RelativeTime(erased_at)) "."
             } @else { "No payload (a tombstone)." }
         }
     };
@@ -109,15 +99,5 @@ fn lookup_error(failure: Failure) -> Page {
     match failure.kind() {
         FailureKind::Configuration => Page::error(StatusCode::NOT_FOUND, &failure.to_string()),
         _ => failure.into(),
-    }
-}
-
-fn excerpt(bytes: &[u8]) -> Markup {
-    let (shown, rest) = bytes.split_at(bytes.len().min(MAX_BYTES));
-    html! {
-        (printable(shown))
-        @if !rest.is_empty() {
-            span.muted { " … " (count(rest.len(), "more byte")) "; see " code { "handstamp dlq show ID --json" } }
-        }
     }
 }

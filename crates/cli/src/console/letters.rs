@@ -12,7 +12,7 @@ use super::format::{count, number, short_event_key, short_key};
 use super::grouping::group;
 use super::layout::Page;
 use crate::dlq::{LetterStates, event_key, origin};
-use crate::utc::utc;
+use crate::utc::RelativeTime;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::{self, Consumer};
 use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
@@ -149,7 +149,7 @@ fn table(letters: &[&DeadLetter], states: &LetterStates) -> Markup {
                 td data-label="Event key" { (short_event_key(letter.event_key.as_deref())) }
                 td data-label="Message key" { (short_key(letter.message_key.as_deref())) }
                 td data-label="Source" { (origin(letter)) }
-                td data-label="Parked" { (utc(letter.parked_at)) }
+                td data-label="Parked" { (RelativeTime(letter.parked_at)) }
                 td data-label="State" { (states.describe(letter)) }
             } } }
         } }

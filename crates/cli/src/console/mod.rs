@@ -5,6 +5,7 @@ mod actions;
 mod alerts;
 mod chart;
 mod consumer_card;
+mod contents;
 mod context;
 mod format;
 mod grouping;
@@ -97,6 +98,8 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
         .route("/jobs/{id}", get(letter::show_job::<DB>))
         .route("/jobs/{id}/cancel", post(actions::cancel_job::<DB>))
         .route("/timers", get(timers::show::<DB>))
+        .route("/timers/{id}", get(timers::show_one::<DB>))
+        .route("/timers/run", post(actions::run_timer::<DB>))
         .route("/timers/cancel", post(actions::cancel_timer::<DB>))
         .route("/outbox", get(outbox::show::<DB>))
         .route("/keys", get(keys::show::<DB>))

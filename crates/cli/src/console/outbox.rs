@@ -5,11 +5,10 @@ use maud::html;
 use serde::Deserialize;
 
 use super::context::SharedContext;
-use super::format::{count, now, prose, short_key};
+use super::format::{RelativeTime, count, prose, short_key};
 use super::layout::Page;
 use super::letters::consumer_select;
 use crate::printable::one_line;
-use handstamp_core::duration;
 use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
 use handstamp_inbox::store::{Store, consumers};
 
@@ -53,14 +52,14 @@ pub(super) async fn show<DB: Store>(
         }
         @if !events.is_empty() {
             div.card.scroll { table.stacked {
-                thead { tr { @for name in ["ID", "Consumer", "Via", "Topic", "Key", "Age", "State"] { th { (name) } } } }
+                thead { tr { @for name in ["ID", "Consumer", "Via", "Topic", "Key", "Written", "State"] { th { (name) } } } }
                 tbody { @for event in &events { tr {
                     td data-label="ID" { (event.id) }
                     td data-label="Consumer" { (event.consumer) }
                     td data-label="Via" { (event.destination) }
                     td data-label="Topic" { (one_line(&event.topic, TEXT_WIDTH)) }
                     td data-label="Key" { (short_key(event.key.as_deref())) }
-                    td data-label="Age" { (duration::approximate(now() - event.written_at)) }
+                    td data-label="Written" { (RelativeTime(event.written_at)) }
                     td.wrap data-label="State" {
                         span.error[event.retry_at.is_some()] { (event.state()) }
                         @if let Some(error) = &event.error { ": " (prose(&one_line(error, TEXT_WIDTH))) }

@@ -1,21 +1,23 @@
-//! The list of waiting timers.
+//! The list of waiting timers, and the page of one.
 
-use axum::extract::{Query, RawQuery, State};
-use axum::http::HeaderMap;
-use maud::html;
+use axum::extract::{Path, Query, RawQuery, State};
+use axum::http::{HeaderMap, StatusCode};
+use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::access::Permission;
 use super::actions::unlock_form;
+use super::contents::{excerpt, header_rows, payload_view};
 use super::context::SharedContext;
 use super::format::count;
 use super::layout::Page;
 use super::letters::consumer_select;
 use crate::timers;
-use handstamp_inbox::store::timers::admin::{self, TimerFilter};
+use handstamp_inbox::store::timers::admin::{self, TimerEntry, TimerFilter};
 use handstamp_inbox::store::{Store, consumers};
 
 const MAX_TIMERS: u16 = 200;
+pub(super) const GONE: &str = "This timer has already fired, or was replaced or cancelled.";
 
 /// The search form. An empty field matches everything.
 #[derive(Default, Deserialize)]
@@ -65,25 +67,63 @@ pub(super) async fn show<DB: Store>(
         @if !found.is_empty() {
             div.card.scroll { table.stacked {
                 thead { tr {
-                    @for name in ["Name or ID", "Sends", "Due", "State"] { th { (name) } }
+                    @for name in ["Name or ID", "Sends", "State"] { th { (name) } }
                     @if permission == Permission::Write { th { "Action" } }
                 } }
                 tbody { @for timer in &found { tr {
-                    td.wrap { @if timer.name.is_some() { (timers::name(timer)) } @else { span.muted { (timer.id) } } }
+                    td.wrap { a href={ "/timers/" (timer.id) } { @if timer.name.is_some() { (timers::name(timer)) } @else { (timer.id) } } }
                     td.wrap data-label="Sends" { (timers::target(timer)) }
-                    td data-label="Due" { (timers::due_at(timer)) }
-                    td data-label="State" { span.warning[timer.is_overdue()] { (timers::state(timer)) } }
-                    @if permission == Permission::Write && timer.is_declared {
-                        td { span.muted title=(timers::DECLARED) { "Declared in code" } }
-                    } @else if permission == Permission::Write {
-                        td { form method="post" action="/timers/cancel" {
-                            input type="hidden" name="search" value=(search);
-                            button.error name="id" value=(timer.id) { "Cancel permanently" }
-                        } }
-                    }
+                    td data-label="State" { (state(timer)) }
+                    @if permission == Permission::Write { td { (action_form(timer, &search)) } }
                 } } }
             } }
         }
     };
     Ok(Page::new("/timers", "Timers", body))
+}
+
+pub(super) async fn show_one<DB: Store>(
+    State(context): SharedContext<DB>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> Result<Page, Page> {
+    let found = timers::find(&context.pool, &id).await?;
+    let (timer, contents) = found.ok_or_else(|| Page::error(StatusCode::NOT_FOUND, GONE))?;
+    let permission = context.permission(&headers);
+    let body = html! {
+        div.heading {
+            h1.grow { "Timer " @if timer.name.is_some() { (timers::name(&timer)) } @else { (timer.id) } }
+            (unlock_form(permission, "timers", ""))
+            @if permission == Permission::Write { (action_form(&timer, "")) }
+        }
+        dl.card {
+            dt { "State" } dd { (state(&timer)) }
+            dt { "Sends" } dd { (timers::target(&timer)) }
+            dt { "Event id" } dd { (excerpt(timer.event_id.as_bytes())) }
+            @if let Some(key) = &contents.key { dt { "Message key" } dd { (excerpt(key)) } }
+            (header_rows(&contents.headers))
+        }
+        section.card { @if let Some(payload) = &contents.payload { (payload_view(payload)) } @else { "No payload (a tombstone)." } }
+    };
+    Ok(Page::new("/timers", "Timer", body))
+}
+
+fn state(timer: &TimerEntry) -> Markup {
+    let due = timers::due_at(timer);
+    html! { time.warning[timer.is_overdue()] datetime=(due) title=(due) { (timers::state(timer)) } }
+}
+
+/// `search` is the query string of the list to return to.
+fn action_form(timer: &TimerEntry, search: &str) -> Markup {
+    html! {
+        form method="post" action="/timers/cancel" {
+            input type="hidden" name="search" value=(search);
+            button name="id" value=(timer.id) formaction="/timers/run" { "Run now" }
+            @if timer.is_declared {
+                span.muted title=(timers::DECLARED) { "Declared in code" }
+            } @else {
+                button.error name="id" value=(timer.id) { "Cancel permanently" }
+            }
+        }
+    }
 }

@@ -17,11 +17,20 @@ pub(crate) fn origin(letter: &DeadLetter) -> String {
     if let (Some(topic), Some(partition), Some(offset)) = (&letter.topic, letter.partition, letter.offset) {
         return format!("{topic}[{partition}]@{offset}");
     }
-    if letter.is_job() {
+    if letter.began_as_job() {
         return "job queue".to_owned();
     }
     let parts = [&letter.source, &letter.message_id].into_iter().flatten();
     parts.map(|part| one_line(part, ORIGIN_WIDTH)).collect::<Vec<_>>().join("@")
+}
+
+/// Counts a job's attempts, before and after it was parked.
+pub(crate) fn attempts(job: &DeadLetter) -> i32 {
+    job.attempts.saturating_add(job.replays)
+}
+
+pub(crate) fn last_error(job: &DeadLetter) -> &str {
+    job.replay_error.as_deref().unwrap_or(&job.error)
 }
 
 /// Formats a stored key like the `processed_messages` view: UUIDs and text as they are, other keys in hexadecimal.
@@ -48,6 +57,7 @@ pub(crate) fn document(letter: &DeadLetter, states: &LetterStates) -> Value {
         "partition": letter.partition,
         "offset": letter.offset,
         "source": letter.source,
+        "job": letter.began_as_job(),
         "message_id": letter.message_id,
         "parked_at": utc(letter.parked_at),
         "closed_at": letter.closed_at.map(utc),

@@ -64,7 +64,7 @@ impl database::Command for List {
                 origin(letter),
                 letter.attempts.to_string(),
                 utc(letter.parked_at),
-                states.describe(letter),
+                states.describe(letter).to_string(),
                 short_error(&letter.error),
             ]);
         }

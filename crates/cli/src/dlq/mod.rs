@@ -11,7 +11,7 @@ mod state;
 
 use clap::Subcommand;
 
-pub(super) use self::format::{document, event_key, origin};
+pub(super) use self::format::{attempts, document, event_key, last_error, origin};
 pub(super) use self::show::job_page;
 pub(super) use self::state::{LetterStates, job_state};
 

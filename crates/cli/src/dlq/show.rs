@@ -2,8 +2,8 @@ use clap::Args;
 use serde_json::{Value, json};
 use sqlx::Pool;
 
-use super::LetterStates;
-use super::format::{document, event_key, origin};
+use super::format::{attempts, document, event_key, last_error, origin};
+use super::{LetterStates, job_state};
 use crate::details::Details;
 use crate::error::CliError;
 use crate::printable::{lossless, lossless_headers};
@@ -41,15 +41,15 @@ impl database::Command for Show {
 }
 
 pub(crate) fn job_page(job: &DeadLetter, states: &LetterStates, full: bool) -> String {
-    let title = format!("job {} of `{}`, {}", job.id, job.consumer, states.describe(job));
+    let title = format!("job {} of `{}`, {}", job.id, job.consumer, states.describe_job(job));
     let mut details = Details::new(title, full);
-    details.field("enqueued", utc(job.parked_at));
-    details.field("attempts", job.attempts.to_string());
-    if !job.error.is_empty() {
-        details.field("last error", &job.error);
+    details.field(if job.is_job() { "submitted" } else { "parked" }, utc(job.parked_at));
+    details.field("attempts", attempts(job).to_string());
+    if !last_error(job).is_empty() {
+        details.field("last error", last_error(job));
     }
     if let Some(closed_at) = job.closed_at {
-        details.field("cancelled", utc(closed_at));
+        details.field(job_state(job), utc(closed_at));
     }
     details.finish(job.message_key.as_deref(), &job.headers, job.payload.as_deref())
 }

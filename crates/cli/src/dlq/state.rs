@@ -1,25 +1,52 @@
 //! Tells what a dead letter waits for. Whether that needs an operator also depends on the time and on the workers.
 
 use std::collections::BTreeSet;
-use std::time::UNIX_EPOCH;
+use std::fmt::{self, Display, Formatter};
 
+use maud::{Markup, Render, html};
 use sqlx::Pool;
 
-use crate::utc::utc;
+use crate::utc::{RelativeTime, now, utc};
 use handstamp_flow::health::{is_long_gap, is_overdue};
 use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::store::dead_letters::{DeadLetter, HeldState};
+use handstamp_inbox::store::replays::DROPPED;
 use handstamp_inbox::store::{Store, consumers, heartbeats};
 
 /// Returns a job's state in one word, which is also its value in JSON.
 pub(crate) fn job_state(job: &DeadLetter) -> &'static str {
     match job.state {
-        // A job that finishes is deleted.
-        HeldState::Closed => "cancelled",
+        // A job that finishes is deleted, unless it had been parked.
+        HeldState::Closed if job.is_job() || job.outcome.as_deref() == Some(DROPPED) => "cancelled",
+        HeldState::Closed => "finished",
         HeldState::Leased => "running",
+        _ if job.needs_operator() && job.has_failed() => "failed",
         _ if job.needs_operator() => "stopped",
-        _ if job.was_tried() => "retrying",
+        _ if job.was_tried() || job.has_failed() => "retrying",
         _ => "waiting",
+    }
+}
+
+fn is_delayed(job: &DeadLetter) -> bool {
+    !job.is_due && !matches!(job.state, HeldState::Leased | HeldState::Closed)
+}
+
+/// A state for people, which may end with a time.
+pub(crate) struct StateText {
+    text: String,
+    at: Option<i64>,
+}
+
+impl Display for StateText {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)?;
+        self.at.map_or(Ok(()), |at| write!(f, " at {}", utc(at)))
+    }
+}
+
+impl Render for StateText {
+    fn render(&self) -> Markup {
+        html! { (self.text) @if let Some(at) = self.at { " " (RelativeTime(at)) } }
     }
 }
 
@@ -39,10 +66,7 @@ impl LetterStates {
                 .as_ref()
                 .is_ok_and(|all| !all.iter().any(|it| it.consumer == consumer.id && it.is_live()))
         });
-        Ok(Self {
-            now: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed(),
-            unattended: consumers.into_iter().map(|consumer| consumer.name).collect(),
-        })
+        Ok(Self { now: now(), unattended: consumers.into_iter().map(|consumer| consumer.name).collect() })
     }
 
     pub(crate) fn needs_operator(&self, letter: &DeadLetter) -> bool {
@@ -51,26 +75,30 @@ impl LetterStates {
     }
 
     /// Returns a dead letter's state for display.
-    pub(crate) fn describe(&self, letter: &DeadLetter) -> String {
-        if let Some(cause) = self.endless_wait(letter) {
-            return format!("needs you: {cause}");
-        }
-        if letter.is_job() {
-            let state = job_state(letter);
-            return match letter.replay_at.filter(|_| letter.state == HeldState::Queued && !letter.is_due) {
-                Some(at) => format!("{state}, runs at {}", utc(at)),
-                None => state.to_owned(),
-            };
-        }
-        match (letter.closed_at, letter.retry_at()) {
-            (Some(_), _) => {
+    pub(crate) fn describe(&self, letter: &DeadLetter) -> StateText {
+        let (text, at) = match (self.endless_wait(letter), letter.closed_at, letter.retry_at()) {
+            (Some(cause), ..) => (format!("needs you: {cause}"), None),
+            _ if letter.is_job() => return self.describe_job(letter),
+            (_, Some(_), _) => {
                 let erased = if letter.erased_at.is_some() { ", erased" } else { "" };
-                format!("{}{erased}", letter.outcome.as_deref().unwrap_or("closed"))
+                (format!("{}{erased}", letter.outcome.as_deref().unwrap_or("closed")), None)
             }
-            (None, Some(at)) => format!("will be retried at {}", utc(at)),
-            (None, None) if letter.replay_at.is_some() => "to be replayed".to_owned(),
-            (None, None) if letter.needs_operator() => "needs you".to_owned(),
-            (None, None) => "waits for an earlier message".to_owned(),
+            (.., Some(at)) => ("will be retried".to_owned(), Some(at)),
+            _ if letter.replay_at.is_some() => ("to be replayed".to_owned(), None),
+            _ if letter.needs_operator() => ("needs you".to_owned(), None),
+            _ => ("waits for an earlier message".to_owned(), None),
+        };
+        StateText { text, at }
+    }
+
+    /// Returns a job's state for display, in the same words before and after it was parked.
+    pub(crate) fn describe_job(&self, job: &DeadLetter) -> StateText {
+        let state = job_state(job);
+        let at = job.replay_at.filter(|_| is_delayed(job));
+        match (self.endless_wait(job), at) {
+            (Some(cause), _) => StateText { text: format!("needs you: {cause}"), at: None },
+            (None, Some(_)) => StateText { text: format!("{state}, runs"), at },
+            (None, None) => StateText { text: state.to_owned(), at },
         }
     }
 

@@ -1,14 +1,14 @@
-//! Lists and cancels jobs for operators. See [`DeadLetter::is_job`].
+//! Lists and cancels jobs for operators. See [`DeadLetter::began_as_job`].
 
 use sqlx::Pool;
 
-use super::{DIRECT_SOURCE, DeadLetter, Reason, Selection, replays};
+use super::{DIRECT_SOURCE, DeadLetter, Selection, replays};
 use crate::failure::{Failure, FailureKind};
 use crate::store::Store;
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::acquire;
 
-/// Returns the oldest unfinished jobs with ids above `after`.
+/// Returns the oldest jobs, including failed ones, with ids above `after`.
 pub async fn list<DB: Store>(
     pool: &Pool<DB>,
     consumer: Option<&str>,
@@ -20,7 +20,7 @@ pub async fn list<DB: Store>(
     while jobs.len() < limit as usize {
         let page: Vec<DeadLetter> = sql(concat!(
             letters!(),
-            "WHERE d.reason = 'stored' AND d.source = $1 AND d.closed_at IS NULL
+            "WHERE (d.reason = 'stored' OR d.was_stored) AND d.source = $1 AND d.closed_at IS NULL
                AND ($2::text IS NULL OR c.name = $2) AND d.id > $3
              ORDER BY d.id LIMIT $4"
         ))
@@ -33,16 +33,16 @@ pub async fn list<DB: Store>(
         .await?;
         let Some(last) = page.last() else { break };
         after = last.id;
-        jobs.extend(page.into_iter().filter(DeadLetter::is_job));
+        jobs.extend(page.into_iter().filter(DeadLetter::began_as_job));
     }
     jobs.truncate(limit as usize);
     Ok(jobs)
 }
 
-/// Looks up an unfinished or cancelled job. Fails with `Configuration` if there is none.
+/// Looks up a job. Fails with `Configuration` if there is none.
 pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
     let text = match super::show(pool, id).await {
-        Ok(row) if row.is_job() => return Ok(row),
+        Ok(row) if row.began_as_job() => return Ok(row),
         Ok(_) => format!("{id} is a dead letter or stored message; see `handstamp dlq show {id}`"),
         Err(failure) if failure.kind() == FailureKind::Configuration => {
             format!("there is no job {id}; it may have finished, or been postponed to a timer")
@@ -52,12 +52,11 @@ pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Fai
     Err(Failure::new(FailureKind::Configuration, text))
 }
 
-/// Drops those of these jobs that have neither finished nor been parked, and returns their ids.
+/// Drops those of these jobs that have not finished, and returns their ids.
 pub async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<Vec<i64>, Failure> {
     // A selection without ids matches every row.
     if ids.is_empty() {
         return Ok(ids);
     }
-    let reason = Some(Reason::Stored.as_str().to_owned());
-    replays::drop_letters(pool, &Selection { letters: ids, reason, ..Selection::default() }).await
+    replays::drop_letters(pool, &Selection { letters: ids, ..Selection::default() }).await
 }

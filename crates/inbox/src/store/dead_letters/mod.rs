@@ -13,7 +13,7 @@ macro_rules! letters {
                   {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
                   {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
                   {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
-                  coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version
+                  coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
            FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
            "#
     };
@@ -135,6 +135,8 @@ pub struct DeadLetter {
     pub sequence: Option<(Vec<u8>, i64)>,
     /// The error of the last failed attempt to forward it to Kafka.
     pub relay_error: Option<String>,
+    /// Whether its reason was once [`Reason::Stored`]. Version 0.1.3 does not record that.
+    was_stored: bool,
 }
 
 impl DeadLetter {
@@ -146,9 +148,16 @@ impl DeadLetter {
     /// Returns whether it was enqueued, and has not been parked.
     #[must_use]
     pub fn is_job(&self) -> bool {
-        self.has_reason(Reason::Stored)
+        self.has_reason(Reason::Stored) && self.began_as_job()
+    }
+
+    /// Returns whether it was enqueued, even if it has since been parked.
+    #[must_use]
+    pub fn began_as_job(&self) -> bool {
+        (self.has_reason(Reason::Stored) || self.was_stored)
             && self.source.as_deref() == Some(DIRECT_SOURCE)
-            && self.headers.get_all(handstamp_core::record::EVENT_ID).count() == 1
+            && (self.headers.get_all(handstamp_core::record::EVENT_ID).count() == 1
+                || self.erased_at.is_some())
     }
 
     /// Returns whether it was parked for a failure of its own, and not merely to wait.
@@ -272,6 +281,7 @@ impl FromRow for DeadLetter {
             rank: Rank { id, level: row.get("overtaken")? },
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,
+            was_stored: row.get("was_stored")?,
         })
     }
 }

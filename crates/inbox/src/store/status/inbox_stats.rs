@@ -7,11 +7,14 @@ use sqlx::Pool;
 use crate::failure::Failure;
 use crate::store::Store;
 use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::Reason;
+use crate::store::dead_letters::{DIRECT_SOURCE, Reason};
 use crate::store::dialect::Dialect;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
 use crate::store::sweep::ProcessedAt;
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+
+/// The encoded name of a job's first header.
+const JOB_HEADER: &[u8] = b"\0\0\0\x08event_id";
 
 /// Row counts of the inbox tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,8 +36,10 @@ pub struct ConsumerStats {
     pub letters: BTreeMap<String, u64>,
     /// How many of those will be retried automatically.
     pub retrying: u64,
-    /// The number of messages stored for background processing (`mode = stored`).
+    /// The number of jobs, and of messages stored for background processing (`mode = stored`).
     pub stored: u64,
+    /// How many of those are jobs.
+    pub jobs: u64,
     /// The number of stored, enqueued, blocked and scheduled messages.
     pub waiting: u64,
     /// The number of order keys blocked by a dead letter.
@@ -62,6 +67,8 @@ struct LetterCount {
     retrying: u64,
     /// How many of them are scheduled or blocked.
     waiting: u64,
+    /// How many of them start with the header of a job.
+    jobs: u64,
 }
 
 impl FromRow for LetterCount {
@@ -73,6 +80,7 @@ impl FromRow for LetterCount {
             open: count(2)?,
             retrying: count(3)?,
             waiting: count(4)?,
+            jobs: count(5)?,
         })
     }
 }
@@ -88,9 +96,12 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
     let letters: Vec<LetterCount> = sql("
         SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL
                                                               AND replay_at IS NOT NULL),
-               count(*) FILTER (WHERE replay_at IS NOT NULL OR reason = 'blocked')
+               count(*) FILTER (WHERE replay_at IS NOT NULL OR reason = 'blocked'),
+               count(*) FILTER (WHERE source = $1 AND substr(headers, 1, length($2::bytea)) = $2)
         FROM handstamp.dead_letters WHERE closed_at IS NULL
         GROUP BY consumer, reason")
+    .bind(DIRECT_SOURCE)
+    .bind(JOB_HEADER)
     .fetch_all(&mut *connection)
     .timed::<DB>(step)
     .await?;
@@ -103,12 +114,12 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
         let stats = consumers.entry(consumer).or_default();
         (stats.keys, stats.oldest) = (keys, oldest.filter(|_| counted));
     }
-    for LetterCount { consumer, reason, open: count, retrying, waiting } in letters {
+    for LetterCount { consumer, reason, open: count, retrying, waiting, jobs } in letters {
         let stats = consumers.entry(consumer).or_default();
         stats.waiting += waiting;
         stats.retrying += retrying;
         if reason == Reason::Stored.as_str() {
-            stats.stored = count;
+            (stats.stored, stats.jobs) = (count, jobs);
         } else {
             stats.letters.insert(reason, count);
         }

@@ -221,13 +221,17 @@ impl FromRow for TimerRow {
             publisher: ConsumerId(row.get("publisher")?),
             cluster: row.get("cluster")?,
             attempts: row.get("attempts")?,
-            event: NewEvent {
-                event_id: row.get("event_id")?,
-                topic: row.get("topic")?,
-                key: row.get("message_key")?,
-                payload: row.get("payload")?,
-                headers: Headers::from_encoded(row.get::<Vec<u8>>("headers")?.into()),
-            },
+            event: read_event(row)?,
         })
     }
+}
+
+pub(super) fn read_event<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<NewEvent> {
+    Ok(NewEvent {
+        event_id: row.get("event_id")?,
+        topic: row.get("topic")?,
+        key: row.get("message_key")?,
+        payload: row.get("payload")?,
+        headers: Headers::from_encoded(row.get::<Vec<u8>>("headers")?.into()),
+    })
 }

@@ -83,7 +83,8 @@ async fn fire_on<DB: Store>(
     for (timer, firing) in &periods {
         let Contents { recipient, key, payload, headers, .. } =
             contents.remove(&timer.id).ok_or(sqlx::Error::RowNotFound)?;
-        let (event_id, headers) = (period_id(&timer.name, firing.due), with_period(&headers, firing));
+        let (event_id, headers) =
+            (period_id(&timer.name, firing.due), with_period(&headers, firing.due, firing.missed));
         jobs.push(
             recipient,
             NewJob::new(NewEvent { event_id, topic: String::new(), key, payload, headers }, 0)?,
@@ -139,11 +140,11 @@ async fn advance<DB: Store>(
     Ok(contents.into_iter().map(|contents| (contents.id.clone(), contents)).collect())
 }
 
-fn with_period(headers: &Headers, firing: &Firing) -> Headers {
+pub(super) fn with_period(headers: &Headers, due: i64, missed: i64) -> Headers {
     let own =
         headers.iter().filter(|(name, _)| DROPPED_HEADERS.iter().all(|dropped| dropped.as_bytes() != *name));
-    let period = Message::builder().header(Period::DUE, firing.due.to_string());
-    let period = period.header(Period::MISSED, firing.missed.to_string());
+    let period = Message::builder().header(Period::DUE, due.to_string());
+    let period = period.header(Period::MISSED, missed.to_string());
     own.fold(period, |all, (name, value)| all.header(name, value.unwrap_or_default())).build().headers()
 }
 

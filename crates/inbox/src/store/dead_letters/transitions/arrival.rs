@@ -127,7 +127,8 @@ pub(crate) async fn put_in_doubt<DB: Store>(
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<()> {
     sql("
-                UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL
+                UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL,
+                    was_stored = was_stored OR reason = 'stored'
                 WHERE id = $1").persistent(false).bind(id).bind(letter.reason.as_str()).bind(letter.error).execute(connection).await
     .map(drop)
 }

@@ -63,7 +63,7 @@ pub async fn mark_dead<DB: Store>(
     let locked = order_keys::lock::<DB>(connection, id).await?;
     sql("
         UPDATE handstamp.dead_letters
-        SET reason = $2, error = $3, attempts = $4, parked_at = {now}, taken = 0,
+        SET reason = $2, error = $3, attempts = $4, parked_at = {now}, taken = 0, was_stored = true,
             replay_at = {now + $5::int4}, retrying_since = CASE WHEN $5 IS NOT NULL THEN {now} END,
             order_key = CASE WHEN $6 THEN order_key END
         WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL")
@@ -176,8 +176,7 @@ pub(crate) async fn await_versions<DB: Store>(
     sql("
             UPDATE handstamp.dead_letters
             SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL,
-                taken = 0,
-                retrying_since = NULL
+                taken = 0, was_stored = was_stored OR reason = 'stored', retrying_since = NULL
             WHERE id = $1 AND closed_at IS NULL")
     .persistent(false)
     .bind(letter)
