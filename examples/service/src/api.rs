@@ -1,10 +1,10 @@
 //! The HTTP endpoints.
 
-use axum::extract::{Path, State};
-use axum::http::HeaderMap;
+use axum::extract::{FromRequestParts, Path, State};
+use axum::http::request::Parts;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use handstamp::{Scope, Signature, endpoint, webhook};
+use handstamp::{Endpoint, Scope, Signature, webhook};
 use sqlx::PgPool;
 
 use crate::error::Error;
@@ -12,7 +12,7 @@ use crate::handlers::{place_order, record_payment};
 use crate::repository::{self, Order};
 
 pub fn routes(pool: PgPool, signature: Signature) -> Router {
-    let orders = endpoint::<place_order>(&pool, |request| customer(&request.headers).map(Scope::new));
+    let orders = Endpoint::new::<place_order>(&pool, &(), |Customer(id)| Some(Scope::new(id)));
     Router::new()
         .route("/orders", post(orders))
         .route("/orders/{id}", get(show_order))
@@ -20,16 +20,22 @@ pub fn routes(pool: PgPool, signature: Signature) -> Router {
         .with_state(pool)
 }
 
-/// Trusts a gateway to authenticate the client and overwrite this header. Without one, authenticate here.
-fn customer(headers: &HeaderMap) -> Option<&str> {
-    headers.get("x-customer")?.to_str().ok().filter(|customer| !customer.is_empty())
+/// Trusts a gateway to authenticate the client and overwrite `X-Customer`. Without one, authenticate here.
+struct Customer(String);
+
+impl<S: Sync> FromRequestParts<S> for Customer {
+    type Rejection = Error;
+
+    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Error> {
+        let id = head.headers.get("x-customer").and_then(|id| id.to_str().ok()).filter(|id| !id.is_empty());
+        id.map(|id| Self(id.to_owned())).ok_or(Error::Unauthenticated)
+    }
 }
 
 async fn show_order(
+    Customer(customer): Customer,
     State(pool): State<PgPool>,
     Path(id): Path<String>,
-    headers: HeaderMap,
 ) -> Result<Json<Order>, Error> {
-    let customer = customer(&headers).ok_or(Error::Unauthenticated)?;
-    repository::find_order(&pool, customer, &id).await?.map(Json).ok_or(Error::UnknownOrder(id))
+    repository::find_order(&pool, &customer, &id).await?.map(Json).ok_or(Error::UnknownOrder(id))
 }

@@ -13,7 +13,9 @@ pub enum Error {
     Unauthenticated,
     #[error("there is no order {0}")]
     UnknownOrder(String),
-    /// Parks a message without retrying it, or refuses a request.
+    #[error("{0}")]
+    InvalidOrder(&'static str),
+    /// Parks a message without retrying it.
     #[error(transparent)]
     Rejected(#[from] handstamp::Rejection),
 }
@@ -23,6 +25,7 @@ impl IntoResponse for Error {
         let status = match self {
             Self::Unauthenticated => StatusCode::UNAUTHORIZED,
             Self::UnknownOrder(_) => StatusCode::NOT_FOUND,
+            Self::InvalidOrder(_) => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Database(_) | Self::Encode(_) | Self::Rejected(_) => {
                 tracing::error!(error = &self as &dyn std::error::Error, "a request failed");
                 StatusCode::INTERNAL_SERVER_ERROR

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use handstamp::{
-    BoxError, Caller, Effects, Inbox, Job, Json, Period, Reply, State, Timer, TimerName, idempotent,
-    may_have_acted, reject,
+    BoxError, Caller, Effects, Inbox, Job, Json, Period, State, Timer, TimerName, idempotent, may_have_acted,
+    reject,
 };
 use serde_json::{Value, json};
 use sqlx::{PgPool, PgTransaction, Postgres};
@@ -32,19 +33,19 @@ pub async fn place_order(
     Caller(customer): Caller,
     Json(order): Json<NewOrder>,
     inbox: &mut Inbox<Postgres>,
-) -> Result<Reply, Error> {
+) -> Result<(StatusCode, Json<Value>), Error> {
     if order.quantity <= 0 {
-        return Err(reject("the quantity must be positive").into());
+        return Err(Error::InvalidOrder("the quantity must be positive"));
     }
     if !(1..=100).contains(&order.sku.len()) || order.sku.contains('\0') {
-        return Err(reject("the SKU must have 1 to 100 bytes, and no NUL").into());
+        return Err(Error::InvalidOrder("the SKU must have 1 to 100 bytes, and no NUL"));
     }
-    let id = repository::insert_order(&mut **inbox, &customer, &order).await?;
+    let id = repository::insert_order(&mut *inbox, &customer, &order).await?;
     let event = OrderEvent::Placed { order_id: id.clone(), sku: order.sku, quantity: order.quantity };
     inbox.publish(event.record(&id)?).await?;
     inbox.submit(Job::new::<charge>(&id)).await?;
     inbox.schedule(Timer::after(TIME_TO_PAY, Job::new::<expire_order>(&id)).name(&id)).await?;
-    Ok(Reply::new(201).json(&json!({ "id": id }))?)
+    Ok((StatusCode::CREATED, Json(json!({ "id": id }))))
 }
 
 /// Starts the charge. The provider reports its success to `record_payment`.
@@ -70,7 +71,7 @@ pub async fn charge(
 #[idempotent(consumer = "expiries", key = header("event_id"), retention = "14d")]
 pub async fn expire_order(Json(id): Json<String>, inbox: &mut Inbox<Postgres>) -> Result<(), Error> {
     // A payment can arrive after the timer has fired.
-    if let Some(order) = repository::cancel_unpaid(&mut **inbox, &id).await? {
+    if let Some(order) = repository::cancel_unpaid(&mut *inbox, &id).await? {
         let event = OrderEvent::Cancelled { order_id: order.id, sku: order.sku, quantity: order.quantity };
         inbox.publish(event.record(&id)?).await?;
     }
@@ -111,7 +112,7 @@ pub async fn fulfil(
 pub async fn record_payment(Json(event): Json<Value>, inbox: &mut Inbox<Postgres>) -> Result<(), Error> {
     let order_id = event["data"]["object"]["metadata"]["order_id"].as_str();
     let order_id = order_id.ok_or_else(|| reject("the payment has no `order_id` in its metadata"))?;
-    if !repository::mark_paid(&mut **inbox, order_id).await? {
+    if !repository::mark_paid(&mut *inbox, order_id).await? {
         // An operator must refund or assign this payment.
         return Err(reject(format!("order {order_id} is unknown, cancelled or already paid")).into());
     }

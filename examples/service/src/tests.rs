@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use handstamp::testing::{
-    advance, advance_timers, json_message, parked, published, run_pending, torture_with_state,
+    advance, advance_timers, json_message, parked, published, run_pending, torture, torture_with_state,
 };
 use handstamp::{
     BoxError, Disposition, Failure, Message, Reply, Request, Scope, Worker, apply, apply_with_state, respond,
@@ -20,10 +20,13 @@ async fn run_worker(pool: &PgPool) -> Result<usize, Failure> {
     run_pending(&build_worker(pool, Warehouse("north".into()))).await
 }
 
-async fn post(pool: &PgPool, key: &str, quantity: i32) -> Reply {
+fn order(key: &str, quantity: i32) -> Request {
     let request = Request::new(Scope::new("ada"), "POST", "/orders").header("Idempotency-Key", key);
-    let body = json!({ "sku": "tea", "quantity": quantity }).to_string();
-    respond::<place_order>(pool, request.body(body)).await
+    request.body(json!({ "sku": "tea", "quantity": quantity }).to_string())
+}
+
+async fn post(pool: &PgPool, key: &str, quantity: i32) -> Reply {
+    respond::<place_order>(pool, order(key, quantity)).await
 }
 
 /// Registers the handlers, places an order and returns its id.
@@ -51,6 +54,15 @@ async fn a_repeated_request_is_charged_once(pool: PgPool) -> Result<(), BoxError
     run_worker(&pool).await?;
     assert_eq!(number(&pool, "SELECT count(*) FROM provider_charges").await?, 1);
     assert_eq!(number(&pool, "SELECT reserved FROM stock").await?, 2);
+    Ok(())
+}
+
+#[sqlx::test]
+async fn an_interrupted_request_places_one_order(pool: PgPool) -> Result<(), BoxError> {
+    run_worker(&pool).await?;
+    let orders = async || number(&pool, "SELECT count(*) FROM orders").await.expect("the orders");
+    torture::<place_order>(&pool, &[order("a", 2), order("b", 1)], orders).await?;
+    assert_eq!(orders().await, 2);
     Ok(())
 }
 
