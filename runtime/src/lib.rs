@@ -140,8 +140,8 @@ pub use handstamp_core::source::{self, Source};
 #[cfg(feature = "http")]
 #[doc(inline)]
 pub use handstamp_http::{
-    Endpoint, InvalidSecret, Signature, Verifier, VerifyError, Webhook, endpoint, endpoint_with_state,
-    webhook, webhook_with_state,
+    Endpoint, InvalidSecret, ScopeFromExtractor, Signature, Verifier, VerifyError, Webhook, endpoint,
+    endpoint_with_state, webhook, webhook_with_state,
 };
 #[doc(inline)]
 pub use handstamp_inbox::apply::{Disposition, Next, stored_result};

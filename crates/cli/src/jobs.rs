@@ -19,7 +19,7 @@ const PAGE_SIZE: u32 = 500;
 
 /// Inspect and cancel jobs that are waiting, running, retrying or failed
 ///
-/// `dlq replay` runs a failed job again. A delayed or postponed job is in `timers`.
+/// `dlq replay` runs a failed job again, and `dlq drop` ends it. A delayed or postponed job is in `timers`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Jobs {
     List(ListJobs),
@@ -127,7 +127,13 @@ impl CancelJobs {
         let mut ids = Vec::new();
         let Some(consumer) = self.consumer.as_deref() else {
             for id in &self.ids {
-                if jobs::show(pool, *id).await?.closed_at.is_none() && !ids.contains(id) {
+                let job = jobs::show(pool, *id).await?;
+                if job.closed_at.is_none() && !jobs::can_cancel(&job) {
+                    return Err(CliError::failed(format!(
+                        "job {id} has failed, and is a dead letter; see `handstamp dlq show {id}`, then replay or drop it"
+                    )));
+                }
+                if job.closed_at.is_none() && !ids.contains(id) {
                     ids.push(*id);
                 }
             }
@@ -138,7 +144,7 @@ impl CancelJobs {
         loop {
             let page = jobs::list(pool, Some(consumer), after, PAGE_SIZE).await?;
             after = page.last().map_or(after, |job| job.id);
-            ids.extend(page.iter().filter(|job| job.is_job() || !job.needs_operator()).map(|job| job.id));
+            ids.extend(page.iter().filter(|job| jobs::can_cancel(job)).map(|job| job.id));
             if page.len() < PAGE_SIZE as usize {
                 return Ok(ids);
             }

@@ -222,7 +222,7 @@ impl StatsReport {
     fn cells(&self, outbox: OutboxCounts) -> [String; 11] {
         let none = || "-".to_owned();
         let time = |at: Option<ProcessedAt>| at.map_or_else(none, |at| utc(at.unix()));
-        let ConsumerStats { keys, letters, retrying, stored, jobs, blocked, .. } = &self.counts;
+        let ConsumerStats { keys, letters, retrying, stored, stored_jobs, jobs, blocked, .. } = &self.counts;
         let mut letters: Vec<_> = letters.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
         letters.extend((*retrying > 0).then(|| format!("{retrying} to be retried")));
         [
@@ -232,7 +232,7 @@ impl StatsReport {
             time(self.oldest()),
             time(self.record.swept_at),
             jobs.to_string(),
-            (stored - jobs).to_string(),
+            (stored - stored_jobs).to_string(),
             if letters.is_empty() { "0".to_owned() } else { letters.join(", ") },
             blocked.to_string(),
             match outbox.refused {

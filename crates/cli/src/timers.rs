@@ -3,6 +3,7 @@
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
 use sqlx::Pool;
+use uuid::Uuid;
 
 use crate::amounts::count;
 use crate::database::{self, Database};
@@ -162,7 +163,7 @@ impl database::Command for RunTimer {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { id, yes, format } = self;
         let (timer, _) = find(pool, &id).await?.ok_or_else(|| gone(&id, ""))?;
-        if yes && !timers::run_now(pool, &id).await? {
+        if yes && !timers::run_now(pool, &id, Uuid::now_v7()).await? {
             return Err(gone(&id, ""));
         }
         let how = if timer.schedule.is_some() { "once more" } else { "now" };

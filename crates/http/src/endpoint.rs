@@ -6,6 +6,8 @@ use std::sync::Arc;
 use axum::body::{Body, to_bytes};
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{FromRequestParts, OriginalUri, RawPathParams};
+use axum::http::StatusCode;
+use axum::http::header::WWW_AUTHENTICATE;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
@@ -35,8 +37,14 @@ type ReadScope = dyn Fn(&Parts) -> Option<Scope> + Send + Sync;
 #[derive(Clone)]
 pub struct ScopeFromHead(Arc<ReadScope>);
 
-/// The scope function of [`Endpoint::new`].
+/// The scope function of [`Endpoint::new`], which takes the extractor `A`.
 pub struct ScopeFromExtractor<A>(Arc<dyn Fn(A) -> Option<Scope> + Send + Sync>);
+
+impl<A> fmt::Debug for ScopeFromExtractor<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScopeFromExtractor").finish_non_exhaustive()
+    }
+}
 
 impl<A> Clone for ScopeFromExtractor<A> {
     fn clone(&self) -> Self {
@@ -161,16 +169,16 @@ impl<F> Endpoint<F> {
     }
 
     fn refuse(&self, response: impl IntoResponse) -> Response {
-        count(self.consumer, "invalid");
-        response.into_response()
+        let mut response = response.into_response();
+        count(self.consumer, if response.status().is_server_error() { "failed" } else { "invalid" });
+        if let (StatusCode::UNAUTHORIZED, Ok(challenge)) = (response.status(), self.challenge.parse()) {
+            response.headers_mut().entry(WWW_AUTHENTICATE).or_insert(challenge);
+        }
+        response
     }
 
     async fn read(&self, scope: Option<Scope>, mut head: Parts, body: Body) -> Result<Request, Reply> {
-        let scope = scope.ok_or_else(|| {
-            RequestProblem::Unauthenticated
-                .reply("authenticate the request")
-                .header("www-authenticate", self.challenge)
-        })?;
+        let scope = scope.ok_or_else(|| RequestProblem::Unauthenticated.reply("authenticate the request"))?;
         // A nested router strips its prefix from `head.uri`.
         let uri = head.extensions.get().map_or(&head.uri, |OriginalUri(uri)| uri);
         let mut request =

@@ -14,7 +14,7 @@ mod target;
 mod verifier;
 mod webhook;
 
-pub use endpoint::{Endpoint, endpoint, endpoint_with_state};
+pub use endpoint::{Endpoint, ScopeFromExtractor, endpoint, endpoint_with_state};
 pub use scheme::InvalidSecret;
 pub use signature::{Signature, sign_webhook};
 pub use verifier::{Verifier, VerifyError};

@@ -129,7 +129,7 @@ impl<DB: Store> WorkerConfig<DB> {
             if self.enqueued.contains(&name) {
                 return refuse(format!(
                     "consumer `{name}` is added twice: remove `.consume_enqueued::<…>()`, because every handler also \
-                     processes enqueued messages"
+                     runs its jobs"
                 ));
             }
         }

@@ -143,17 +143,16 @@ on_both! {
         let table = cli.run(["dlq", "list"]).await;
         assert_eq!(["job queue", "apply"].map(|source| table.done().matches(source).count()), [2, 1], "{}", table.done());
         let counts = cli.json(["stats", "--json"]).await;
-        assert_eq!([&counts[0]["jobs"], &counts[0]["stored_messages"]], [1, 1]);
+        assert_eq!([&counts[0]["jobs"], &counts[0]["stored_messages"]], [3, 1]);
 
         let console = ConsoleServer::start(&fixture.url, &[]).await;
         console.wait_for("/jobs", &["3 jobs", "failed", "retrying, runs in "]).await;
         assert!(console.send("GET /letters", "", "").await.contains("will be retried <time datetime="));
         console.stop().await;
 
-        for (selector, ids) in [("--consumer=charges", json!([3, 4])), ("2", json!([2]))] {
-            assert_eq!(cli.json(["jobs", "cancel", selector, "--yes", "--json"]).await["jobs"], ids);
-        }
-        assert_eq!(cli.json(["jobs", "show", "2", "--json"]).await["state"], "cancelled");
+        assert!(cli.run(["jobs", "cancel", "2", "--yes"]).await.refused().contains("has failed"));
+        assert_eq!(cli.json(["jobs", "cancel", "--consumer=charges", "--yes", "--json"]).await["jobs"], json!([3, 4]));
+        assert_eq!(cli.json(["jobs", "show", "3", "--json"]).await["state"], "cancelled");
     }
 
     #[tokio::test]
@@ -176,8 +175,8 @@ on_both! {
         let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
         console.wait_for(&format!("/timers/{digest}"), &["Timer digest", "&lt;b&gt;"]).await;
         let cookie = console.unlock("sesame").await;
-        for (id, headers, status) in [(digest, "", 403), (digest, &*cookie, 200), (expire, &*cookie, 409)] {
-            let response = console.send("POST /timers/run", headers, &format!("id={id}")).await;
+        for (id, headers, status) in [(digest, "", 403), (digest, &*cookie, 200), (digest, &*cookie, 200), (expire, &*cookie, 409)] {
+            let response = console.send("POST /timers/run", headers, &format!("id={id}&run={}", uuid::Uuid::max())).await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
         }
         console.stop().await;

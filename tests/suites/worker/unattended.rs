@@ -58,8 +58,8 @@ async fn a_submitter_warns_once_unless_a_worker_reports() {
     execute(
         pool,
         "INSERT INTO handstamp.heartbeats (consumer, worker, seen_at, status, applied, duplicates)
-                   SELECT id, gen_random_uuid(), extract(epoch FROM now()) + 3600, '{}', 0, 0
-                   FROM handstamp.consumers WHERE name = 'runs-elsewhere'",
+                   SELECT id, gen_random_uuid(), extract(epoch FROM now()) + 3600, format('{\"exited\":%s}', (name = 'forgotten')::text), 0, 0
+                   FROM handstamp.consumers WHERE name IN ('runs-elsewhere', 'forgotten')",
     )
     .await;
     for consumer in ["forgotten", "forgotten", "runs-elsewhere"] {

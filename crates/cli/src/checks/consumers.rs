@@ -150,7 +150,7 @@ fn abandoned_calls(StatsReport { consumer, calls, .. }: &StatsReport) -> Option<
             "abandoned_calls",
             format!("consumer `{consumer}` has {}", count(calls.len(), "unanswered external call")),
             "the outcome is unknown",
-            format!("List the keys with `handstamp stats {consumer}`, and check with the provider before you replay"),
+            format!("List the idempotency keys with `handstamp stats {consumer}`, and check with the provider before you replay"),
         ).with_evidence(Evidence::AbandonedCalls(calls.clone()))
     })
 }

@@ -37,6 +37,9 @@ pub(super) struct TimerForm {
     /// The query string of the list to return to.
     #[serde(default)]
     search: String,
+    /// The id of a repeating timer's extra job. The page chooses it, so that a double click or a reload submits no other.
+    #[serde(default)]
+    run: String,
 }
 
 #[derive(Deserialize)]
@@ -109,7 +112,8 @@ pub(super) async fn run_timer<DB: Store>(
     Form(form): Form<TimerForm>,
 ) -> Result<Page, Page> {
     authorize(&context, &headers)?;
-    if !timers::run_now(&context.pool, &form.id).await? {
+    let run = form.run.parse().map_err(|_| Page::error(StatusCode::BAD_REQUEST, "`run` must be a UUID."))?;
+    if !timers::run_now(&context.pool, &form.id, run).await? {
         return Err(Page::error(StatusCode::CONFLICT, GONE));
     }
     // A schedule's row does not change, so a redirect would look as if nothing had happened.

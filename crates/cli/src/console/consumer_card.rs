@@ -41,7 +41,7 @@ pub(super) fn render(
                     @if let Some(window) = stats.window() { "for " (duration::exact(window.span())) } @else { "indefinitely" }
                     @if let Some(oldest) = stats.oldest() { ", oldest " (duration::approximate(now - oldest.unix())) }
                     @if stats.counts.jobs > 0 { " · " (count(stats.counts.jobs, "job")) }
-                    @if stats.counts.stored > stats.counts.jobs { " · " (count(stats.counts.stored - stats.counts.jobs, "stored message")) }
+                    @if stats.counts.stored > stats.counts.stored_jobs { " · " (count(stats.counts.stored - stats.counts.stored_jobs, "stored message")) }
                 }
                 @if permission == Permission::Write {
                     @let (action, label) = if snapshot.paused.is_some() { ("resume", "Resume") } else { ("pause", "Pause") };

@@ -94,7 +94,7 @@ async fn look_up<DB: Store>(
             span.badge.warning { @if letter.has_reason(Reason::Stored) { "Queued" } @else { "Parked" } }
         } @else {
             span.badge.muted { "Not found" }
-            @if let Some(at) = pruned_before { " Keys stored earlier than " (RelativeTime(at.unix())) " have been pruned." }
+            @if let Some(at) = pruned_before { " Event keys processed earlier than " (RelativeTime(at.unix())) " have been pruned." }
         }
         @for letter in &known.letters {
             div { a href={ "/letters/" (letter.id) } { "Dead letter " (letter.id) } ": " (letter.reason) ", " (states.describe(letter)) }

@@ -52,13 +52,13 @@ pub(super) async fn show<DB: Store>(
         }
         @if !events.is_empty() {
             div.card.scroll { table.stacked {
-                thead { tr { @for name in ["ID", "Consumer", "Via", "Topic", "Key", "Written", "State"] { th { (name) } } } }
+                thead { tr { @for name in ["ID", "Consumer", "Via", "Topic", "Message key", "Written", "State"] { th { (name) } } } }
                 tbody { @for event in &events { tr {
                     td data-label="ID" { (event.id) }
                     td data-label="Consumer" { (event.consumer) }
                     td data-label="Via" { (event.destination) }
                     td data-label="Topic" { (one_line(&event.topic, TEXT_WIDTH)) }
-                    td data-label="Key" { (short_key(event.key.as_deref())) }
+                    td data-label="Message key" { (short_key(event.key.as_deref())) }
                     td data-label="Written" { (RelativeTime(event.written_at)) }
                     td.wrap data-label="State" {
                         span.error[event.retry_at.is_some()] { (event.state()) }

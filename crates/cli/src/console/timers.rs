@@ -4,6 +4,7 @@ use axum::extract::{Path, Query, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use maud::{Markup, html};
 use serde::Deserialize;
+use uuid::Uuid;
 
 use super::access::Permission;
 use super::actions::unlock_form;
@@ -118,6 +119,7 @@ fn action_form(timer: &TimerEntry, search: &str) -> Markup {
     html! {
         form method="post" action="/timers/cancel" {
             input type="hidden" name="search" value=(search);
+            input type="hidden" name="run" value=(Uuid::now_v7());
             button name="id" value=(timer.id) formaction="/timers/run" { "Run now" }
             @if timer.is_declared {
                 span.muted title=(timers::DECLARED) { "Declared in code" }

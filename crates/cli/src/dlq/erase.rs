@@ -20,7 +20,7 @@ use handstamp_inbox::store::{Store, consumers};
 pub(crate) struct Erase {
     #[command(flatten)]
     args: SelectionArgs,
-    /// Only this idempotency key, written as for `seen`. Needs a consumer
+    /// Only this event key, written as for `seen`. Needs a consumer
     #[arg(long, value_name = "KEY")]
     event_key: Option<String>,
     /// Type of --event-key, overriding the consumer's key definition

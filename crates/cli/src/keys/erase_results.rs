@@ -16,7 +16,7 @@ use handstamp_inbox::store::consumers::Consumer;
 use handstamp_inbox::store::retention::result_erasure::{self, ResultSelection};
 use handstamp_inbox::store::{Store, consumers};
 
-/// Delete stored results and replies, and keep their keys
+/// Delete saved results and replies, and keep their event keys
 ///
 /// A resubmitted message is still a duplicate, but has no result. A retried request gets 410.
 #[derive(Debug, Args)]
@@ -27,13 +27,13 @@ pub(crate) struct EraseResults {
     /// The replies to this caller, spelled exactly as in its scope
     #[arg(long, value_name = "ID", conflicts_with_all = ["event_key", "older_than"])]
     caller: Option<String>,
-    /// The result of this idempotency key, written as for `seen`
+    /// The result of this event key, written as for `seen`
     #[arg(long, value_name = "KEY")]
     event_key: Option<String>,
     /// Type of --event-key, overriding the consumer's key definition
     #[arg(long = "as", value_enum, value_name = "KIND", requires = "event_key")]
     kind: Option<KeyEncoding>,
-    /// The results stored at least this long ago, such as 30d
+    /// The results saved at least this long ago, such as 30d
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     older_than: Option<Duration>,
     /// Apply the change instead of previewing it
@@ -90,13 +90,12 @@ impl database::Command for EraseResults {
             if self.yes { ("erased", "their keys stay") } else { ("would erase", "add --yes to confirm") };
         let whose =
             self.consumer.as_ref().map_or_else(|| "all consumers".to_owned(), |name| format!("`{name}`"));
-        let mut lines = vec![format!("{verb} {results} stored result(s) of {whose}; {note}")];
+        let mut lines = vec![format!("{verb} {results} saved result(s) of {whose}; {note}")];
         for (name, last) in &unsearched {
             let hours = (retention::now(pool).await?.unix() - last.unix()).max(0) / 3_600;
-            let age = if hours == 0 { "0s".to_owned() } else { format!("{hours}h") };
             lines.push(format!(
                 "`{name}` also has replies from version 0.1.3, which name no caller; the last is from {}. Wait until they are \
-                 pruned, or erase them for all callers with `handstamp erase-results {name} --older-than {age}`",
+                 pruned, or erase them for all callers with `handstamp erase-results {name} --older-than {hours}h`",
                 utc(last.unix())
             ));
         }

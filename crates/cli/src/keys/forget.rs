@@ -11,7 +11,7 @@ use crate::{database, output};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::keys::{forget, look_up};
 
-/// Delete a key from the inbox so that its event can be applied again
+/// Delete an event key from the inbox so that its event can be applied again
 ///
 /// This does not undo the handler's writes.
 #[derive(Debug, Args)]

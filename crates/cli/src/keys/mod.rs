@@ -24,7 +24,7 @@ use handstamp_inbox::store::keys::NamedKey;
 struct KeyArgs {
     /// Consumer name
     consumer: String,
-    /// Idempotency key: text, a UUID or h1:HASH. Join composite parts with /, writing ~ as ~0 and / as ~1
+    /// Event key: text, a UUID or h1:HASH. Join composite parts with /, writing ~ as ~0 and / as ~1
     key: String,
     /// Key type, overriding the consumer's key definition
     #[arg(long = "as", value_enum, value_name = "KIND")]
@@ -40,7 +40,7 @@ pub(super) enum KeyEncoding {
     Uuid,
     /// Bytes in hexadecimal
     Bytes,
-    /// The stored form in hexadecimal, as `dlq show` prints keys that are not text or UUIDs
+    /// The encoded form in hexadecimal, as `dlq show` prints keys that are not text or UUIDs
     Stored,
 }
 

@@ -13,7 +13,7 @@ use handstamp_inbox::store::dead_letters::DeadLetter;
 use handstamp_inbox::store::keys::{KeyStatus, look_up};
 use handstamp_inbox::store::sweep::ProcessedAt;
 
-/// Check whether a consumer has processed a key, and list the key's dead letters
+/// Check whether a consumer has processed an event key, and list the key's dead letters
 ///
 /// Exits with 0 if the key is in the inbox and 1 if it is not. With --json, the result is printed in both
 /// cases; nothing is printed if the query fails.

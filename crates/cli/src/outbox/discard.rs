@@ -9,7 +9,7 @@ use crate::{database, output};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
 
-/// Delete events without publishing them, which unblocks later events with the same key
+/// Delete events without publishing them, which unblocks later events with the same message key
 ///
 /// This cannot be undone. Use `outbox show --json` to save an event first.
 #[derive(Debug, Args)]

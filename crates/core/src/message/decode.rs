@@ -22,6 +22,8 @@ pub(crate) enum DecodeError {
     NotJson(String),
     #[error("failed to deserialize JSON as `{wanted}`: {error}")]
     OtherJson { wanted: &'static str, error: serde_json::Error },
+    #[error("{0}{1}")]
+    WithAdvice(Box<Self>, String),
     #[error("not UTF-8 text: {error} (first bytes {first_bytes})")]
     NotText { first_bytes: String, error: Utf8Error },
 }
@@ -60,14 +62,22 @@ impl DecodeError {
 /// Describes an extractor's error for the sender of `payload`, who knows nothing of the handler's code.
 pub fn describe_for_sender(error: &(dyn Error + 'static), payload: &[u8]) -> String {
     let cause = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
-    match cause.downcast_ref() {
-        Some(DecodeError::OtherJson { error, .. }) => without_type_names(error),
-        Some(DecodeError::NotText { error, .. }) => format!("the body is not UTF-8: {error}"),
-        Some(_) => match serde_json::from_slice::<IgnoredAny>(payload) {
-            Err(error) => format!("the body is not JSON: {error}"),
-            Ok(_) => "the body cannot be read".to_owned(),
-        },
-        None => cause.downcast_ref().map_or_else(|| cause.to_string(), without_type_names),
+    match (cause.downcast_ref::<DecodeError>(), cause.downcast_ref()) {
+        (Some(error), _) => error.for_sender(payload),
+        (None, Some(error)) => without_type_names(error),
+        (None, None) => cause.to_string(),
+    }
+}
+
+impl DecodeError {
+    fn for_sender(&self, payload: &[u8]) -> String {
+        match (self, serde_json::from_slice::<IgnoredAny>(payload)) {
+            (Self::WithAdvice(error, _), _) => error.for_sender(payload),
+            (Self::OtherJson { error, .. }, _) => without_type_names(error),
+            (Self::NotText { error, .. }, _) => format!("the body is not UTF-8: {error}"),
+            (Self::NotJson(_), Err(error)) => format!("the body is not JSON: {error}"),
+            _ => "the body has the wrong format".to_owned(),
+        }
     }
 }
 
@@ -78,7 +88,7 @@ fn without_type_names(error: &serde_json::Error) -> String {
     let names_type = |part: &str| part.split(' ').any(|word| matches!(word, "struct" | "enum" | "variant"));
     match text.rsplit_once(", expected ") {
         Some((found, expected)) if names_type(expected) => format!("{found}{place}"),
-        None if text.starts_with("data did not match") => format!("a value has no accepted form{place}"),
+        None if text.contains(" enum ") => format!("a value has no accepted form{place}"),
         _ => format!("{text}{place}"),
     }
 }
@@ -117,6 +127,11 @@ mod tests {
         enum Either {
             Empty,
         }
+        #[derive(Debug, serde::Deserialize)]
+        struct Flat {
+            #[serde(flatten, rename = "plan")]
+            _plan: Plan,
+        }
         fn told<T: serde::de::DeserializeOwned + Send + std::fmt::Debug>(payload: &[u8]) -> String {
             let message = Message::builder().payload(payload).build();
             let error = Json::<T>::from_message(&message, &Key::text("a").unwrap()).unwrap_err();
@@ -130,6 +145,7 @@ mod tests {
             (told::<Deposit>(b"\0\0\0\0\x2a\x02"), "the body is not JSON: expected value at line 1 column 1"),
             (told::<Plan>(br#"{"Free":7}"#), "invalid type: integer `7` at line 1 column 9"),
             (told::<Plan>(br#""Paid""#), "unknown variant `Paid`, expected `Free` at line 1 column 6"),
+            (told::<Flat>(b"{}"), "a value has no accepted form at line 1 column 2"),
             (told::<Either>(b"7"), "a value has no accepted form"),
         ] {
             assert_eq!(text, expected);

@@ -27,6 +27,8 @@ use crate::format::{Decoded, Format, appearance, frame, gzip};
 
 pub(crate) use decode::DecodeError;
 pub use decode::describe_for_sender;
+#[cfg(feature = "axum")]
+pub use response::UnwrittenBody;
 
 pub use argument::{Argument, Arguments, FromRef, Needs, Nothing, Provides, Span};
 pub use builder::MessageBuilder;
@@ -108,7 +110,7 @@ impl Message {
         let json = self.json_bytes()?;
         serde_json::from_slice(json).map_err(|error| {
             let error = DecodeError::json::<T>(json, self.iter_headers(), error);
-            format!("{error}{}", self.format_advice()).into()
+            DecodeError::WithAdvice(Box::new(error), self.format_advice()).into()
         })
     }
 

@@ -1,4 +1,4 @@
-use super::{FromMessage, Message};
+use super::{DecodeError, FromMessage, Message};
 use crate::error::BoxError;
 use crate::excerpt::Excerpt;
 use crate::format::{Decoded, frame};
@@ -40,7 +40,7 @@ impl<T: prost::Message + Default> FromMessage for Protobuf<T> {
         };
         let invalid = |error| {
             let (first_bytes, advice) = (Excerpt::hex(payload), message.encoding_advice());
-            format!("not Protocol Buffers: {error} (first bytes {first_bytes}){advice}")
+            DecodeError::Format(format!("not Protocol Buffers: {error} (first bytes {first_bytes}){advice}"))
         };
         Ok(Self(T::decode(body).map_err(invalid)?))
     }

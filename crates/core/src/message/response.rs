@@ -9,9 +9,16 @@ impl<T: Serialize> IntoResponse for Json<T> {
         match serde_json::to_vec(&self.0) {
             Ok(body) => ([("content-type", "application/json")], body).into_response(),
             Err(error) => {
-                tracing::error!("failed to serialize a response: {error}");
-                Response::<()>::builder().status(500).body(()).unwrap_or_default().map(Into::into)
+                let mut response =
+                    Response::<()>::builder().status(500).body(()).unwrap_or_default().map(Into::into);
+                response.extensions_mut().insert(UnwrittenBody(error.to_string()));
+                response
             }
         }
     }
 }
+
+/// The extension of a response whose body failed to serialize. Its status does not show that, because `(StatusCode, _)`
+/// replaces it.
+#[derive(Clone, Debug)]
+pub struct UnwrittenBody(pub String);

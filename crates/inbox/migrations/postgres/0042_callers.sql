@@ -11,7 +11,7 @@ BEGIN
         RETURN QUERY SELECT ''::text WHERE NOT EXISTS (
             SELECT FROM handstamp.heartbeats
             WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = of_consumer)
-              AND seen_at > extract(epoch FROM now()) - seconds AND status NOT LIKE '%"direct":true%');
+              AND seen_at > extract(epoch FROM now()) - seconds AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%');
     END IF;
 END $$;
 

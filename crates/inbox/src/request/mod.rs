@@ -30,10 +30,12 @@ pub use problem::RequestProblem;
 pub use reply::Reply;
 
 use self::exclusion::{InProgress, RUNNING, RequestId, WAITING};
+use self::reply::ErrorReply;
 use crate::apply::{Consumer, Disposition, JobDone};
 use crate::failure::{CancelCause, Failure, FailureKind};
 use crate::handler::Handler;
 use crate::store::results::{self, StoredResult};
+use crate::store::sql::within;
 use crate::store::{Connections, Store};
 use handstamp_core::message::{Arguments, Message};
 
@@ -144,7 +146,10 @@ impl<DB: Store> ConnectedRequest<'_, DB> {
         let Some(running) = RUNNING.enter(self.id) else { return Ok(RequestOutcome::InProgress) };
         let applied = self.consumer.apply_until(self.connections, self.message, abandoned).await;
         drop(running);
-        let mut done = applied.map_err(|failed| failed.failure)?;
+        let mut done = match applied {
+            Ok(done) => done,
+            Err(failed) => return Err(self.recover(failed.failure).await),
+        };
         let is_collision = done.dispositions == [Disposition::Collision];
         let outcome = match done.reply.take() {
             Some(reply) => RequestOutcome::Applied(reply),
@@ -158,6 +163,20 @@ impl<DB: Store> ConnectedRequest<'_, DB> {
             committed(done);
         }
         Ok(outcome)
+    }
+
+    /// An error that shows only its response may hide a statement that a schema change has invalidated. That would fail every
+    /// later request on this connection.
+    async fn recover(&self, failure: Failure) -> Failure {
+        if failure.find::<ErrorReply>().is_some_and(|error| error.is_opaque)
+            && let Ok(mut connection) = self.connections.acquire().await
+        {
+            match within(DB::STATEMENT_TIMEOUT, DB::clear_statements(&mut connection)).await {
+                Ok(()) => self.connections.give_back(connection),
+                Err(_) => connection.close_on_drop(),
+            }
+        }
+        failure
     }
 
     async fn look_up(&self) -> Result<StoredResult, Failure> {

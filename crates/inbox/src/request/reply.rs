@@ -118,6 +118,8 @@ pub(super) struct Refusal(pub(super) Reply);
 pub(super) struct ErrorReply {
     pub(super) reply: Reply,
     pub(super) cause: String,
+    /// Whether the error showed only its response.
+    pub(super) is_opaque: bool,
 }
 
 /// A reply in the table `results`.

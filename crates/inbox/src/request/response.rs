@@ -10,6 +10,7 @@ use super::reply::{ErrorReply, FRAMING_HEADERS, MAX_BYTES};
 use super::returned::{Converting, RequestOutput, Returned};
 use super::{Reply, RequestProblem};
 use crate::failure::{BoxError, Class, report};
+use handstamp_core::message::UnwrittenBody;
 
 impl IntoResponse for Reply {
     fn into_response(self) -> Response {
@@ -32,7 +33,7 @@ where
 {
     fn convert(&self, output: Result<T, E>) -> Converting {
         match output {
-            Ok(value) => Box::pin(read(value.into_response())),
+            Ok(value) => Box::pin(succeed(value.into_response())),
             Err(error) if Class::is_plain(&error) => {
                 let cause = report(&error);
                 Box::pin(fail(error.into_response(), Some(cause)))
@@ -53,7 +54,7 @@ where
 {
     fn convert(&self, output: Result<T, E>) -> Converting {
         if output.is_ok() {
-            Box::pin(read(output.into_response()))
+            Box::pin(succeed(output.into_response()))
         } else {
             Box::pin(fail(output.into_response(), None))
         }
@@ -64,16 +65,30 @@ where
 impl<T: IntoResponse, E: Into<BoxError>> RequestOutput for Result<T, E> {
     fn into_reply(self) -> Converting {
         match self {
-            Ok(value) => Box::pin(read(value.into_response())),
+            Ok(value) => Box::pin(succeed(value.into_response())),
             Err(error) => Box::pin(ready(Err(error.into()))),
         }
     }
+}
+
+async fn succeed(response: Response) -> Result<Reply, BoxError> {
+    let reply = read(response).await?;
+    // That is how axum reports a value that it could not convert, such as an invalid header.
+    if reply.status == 500 {
+        return Err(format!(
+            "the handler's response has the status 500: {}",
+            String::from_utf8_lossy(&reply.body)
+        )
+        .into());
+    }
+    Ok(reply)
 }
 
 /// Turns an error's response into the error that rolls the request back.
 async fn fail(response: Response, cause: Option<String>) -> Result<Reply, BoxError> {
     let reply = read(response).await?;
     reply.check()?;
+    let is_opaque = cause.is_none();
     let cause = cause.unwrap_or_else(|| String::from_utf8_lossy(&reply.body).into_owned());
     Err(match reply.status {
         // A `String` responds with 200, which would tell the client that its request was applied.
@@ -82,12 +97,15 @@ async fn fail(response: Response, cause: Option<String>) -> Result<Reply, BoxErr
                 .into()
         }
         300..500 => reply.reject().into(),
-        _ => ErrorReply { reply, cause }.into(),
+        _ => ErrorReply { reply, cause, is_opaque }.into(),
     })
 }
 
 async fn read(response: Response) -> Result<Reply, BoxError> {
     let (head, body) = response.into_parts();
+    if let Some(UnwrittenBody(error)) = head.extensions.get() {
+        return Err(format!("failed to serialize the handler's response: {error}").into());
+    }
     let mut reply = Reply::new(head.status.as_u16());
     for (name, value) in head.headers.iter().filter(|(name, _)| !FRAMING_HEADERS.contains(&name.as_str())) {
         let value = str::from_utf8(value.as_bytes())

@@ -355,7 +355,7 @@ pub enum Warning {
         /// How long the oldest has been due.
         seconds: u64,
     },
-    /// A consumer in this database has had due jobs and no running worker for 30 seconds.
+    /// A consumer in this database has no running worker, and a job that has been due for 30 seconds.
     NoWorker {
         /// The consumer.
         consumer: String,

@@ -132,6 +132,18 @@ async fn with_large_body(conn: &mut Connection) -> sqlx::Result<Body> {
     Ok(Body::from_stream(futures_util::stream::repeat_with(|| Ok::<_, BoxError>(vec![0; 4_096]))))
 }
 
+#[idempotent(consumer = "unwritten", key = idempotency_key)]
+async fn with_tuple_keys(conn: &mut Connection) -> sqlx::Result<impl IntoResponse + use<>> {
+    record("unwritten", conn).await?;
+    Ok((StatusCode::CREATED, Json(std::collections::BTreeMap::from([((1, 2), 3)]))))
+}
+
+#[idempotent(consumer = "bad-header", key = idempotency_key)]
+async fn with_bad_header(conn: &mut Connection) -> sqlx::Result<impl IntoResponse> {
+    record("header", conn).await?;
+    Ok((StatusCode::CREATED, [("location", "a\nb")], ""))
+}
+
 #[tokio::test]
 async fn only_an_error_that_chose_its_status_reaches_the_client() {
     async fn send<H>(pool: &sqlx::Pool<Store>) -> Reply
@@ -149,6 +161,8 @@ async fn only_an_error_that_chose_its_status_reaches_the_client() {
         send::<with_string>(pool).await,
         send::<with_boxed>(pool).await,
         send::<with_large_body>(pool).await,
+        send::<with_tuple_keys>(pool).await,
+        send::<with_bad_header>(pool).await,
     ] {
         assert_eq!(
             problem(&reply),
@@ -156,6 +170,27 @@ async fn only_an_error_that_chose_its_status_reaches_the_client() {
         );
     }
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
+}
+
+#[idempotent(consumer = "opaque", key = idempotency_key)]
+async fn with_opaque_error(conn: &mut Connection) -> Result<(), StatusCode> {
+    sqlx::query("SELECT * FROM effect")
+        .execute(conn)
+        .await
+        .map(drop)
+        .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+#[tokio::test]
+async fn a_schema_change_fails_an_opaque_handler_once_per_connection() {
+    let database = new_database().await;
+    let options = database.pool.connect_options().as_ref().clone();
+    let pool =
+        sqlx::pool::PoolOptions::<Store>::new().max_connections(1).connect_with(options).await.unwrap();
+    let send = async |key| respond::<with_opaque_error>(&pool, request(key, "")).await.status;
+    assert_eq!(send("a").await, 200);
+    execute(&database, "ALTER TABLE effect ADD COLUMN note text").await;
+    assert_eq!([send("b").await, send("b").await], [if CONCURRENT_WRITERS { 500 } else { 200 }, 200]);
 }
 
 #[derive(serde::Deserialize)]

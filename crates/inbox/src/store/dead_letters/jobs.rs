@@ -2,7 +2,7 @@
 
 use sqlx::Pool;
 
-use super::{DIRECT_SOURCE, DeadLetter, Selection, replays};
+use super::{DIRECT_SOURCE, DeadLetter, Reason, Selection, replays};
 use crate::failure::{Failure, FailureKind};
 use crate::store::Store;
 use crate::store::sql::{Timed as _, sql};
@@ -52,11 +52,26 @@ pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Fai
     Err(Failure::new(FailureKind::Configuration, text))
 }
 
-/// Drops those of these jobs that have not finished, and returns their ids.
+/// Drops those of these jobs that are waiting, running or retrying, and returns their ids.
+///
+/// A job may be parked meanwhile. It then stays if an operator must decide, as after a call with an unknown outcome.
 pub async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<Vec<i64>, Failure> {
+    let mut cancelled = Vec::new();
     // A selection without ids matches every row.
-    if ids.is_empty() {
-        return Ok(ids);
+    for reason in [Reason::Stored, Reason::Failed].into_iter().filter(|_| !ids.is_empty()) {
+        let selection = Selection {
+            letters: ids.clone(),
+            reason: Some(reason.as_str().to_owned()),
+            ..Selection::default()
+        };
+        cancelled.extend(replays::drop_letters(pool, &selection).await?);
     }
-    replays::drop_letters(pool, &Selection { letters: ids, ..Selection::default() }).await
+    cancelled.sort_unstable();
+    Ok(cancelled)
+}
+
+/// Returns whether [`cancel`] is the way to end a job. Otherwise it has ended, or has failed and is dropped as a dead letter.
+#[must_use]
+pub fn can_cancel(job: &DeadLetter) -> bool {
+    job.closed_at.is_none() && (job.is_job() || (job.has_reason(Reason::Failed) && !job.needs_operator()))
 }

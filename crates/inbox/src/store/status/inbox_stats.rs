@@ -39,6 +39,8 @@ pub struct ConsumerStats {
     /// The number of jobs, and of messages stored for background processing (`mode = stored`).
     pub stored: u64,
     /// How many of those are jobs.
+    pub stored_jobs: u64,
+    /// The number of jobs, including those that are dead letters too.
     pub jobs: u64,
     /// The number of stored, enqueued, blocked and scheduled messages.
     pub waiting: u64,
@@ -67,7 +69,7 @@ struct LetterCount {
     retrying: u64,
     /// How many of them are scheduled or blocked.
     waiting: u64,
-    /// How many of them start with the header of a job.
+    /// How many of them began as jobs.
     jobs: u64,
 }
 
@@ -97,7 +99,8 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
         SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL
                                                               AND replay_at IS NOT NULL),
                count(*) FILTER (WHERE replay_at IS NOT NULL OR reason = 'blocked'),
-               count(*) FILTER (WHERE source = $1 AND substr(headers, 1, length($2::bytea)) = $2)
+               count(*) FILTER (WHERE (reason = 'stored' OR was_stored) AND source = $1
+                                  AND substr(headers, 1, length($2::bytea)) = $2)
         FROM handstamp.dead_letters WHERE closed_at IS NULL
         GROUP BY consumer, reason")
     .bind(DIRECT_SOURCE)
@@ -116,10 +119,11 @@ pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<Inbox
     }
     for LetterCount { consumer, reason, open: count, retrying, waiting, jobs } in letters {
         let stats = consumers.entry(consumer).or_default();
+        stats.jobs += jobs;
         stats.waiting += waiting;
         stats.retrying += retrying;
         if reason == Reason::Stored.as_str() {
-            (stats.stored, stats.jobs) = (count, jobs);
+            (stats.stored, stats.stored_jobs) = (count, jobs);
         } else {
             stats.letters.insert(reason, count);
         }

@@ -33,7 +33,7 @@ pub(crate) async fn check(session: &mut dyn Session, consumer: &str) -> sqlx::Re
         Syntax::Sqlite => {
             r#"SELECT '' WHERE NOT EXISTS (
                    SELECT 1 FROM handstamp.heartbeats WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1)
-                     AND seen_at > {unix_now} - $2 AND status NOT LIKE '%"direct":true%')"#
+                     AND seen_at > {unix_now} - $2 AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%')"#
         }
     };
     if session.has_rows(lacks_worker, &[consumer.into(), Value::Integer(HEARTBEAT_TIMEOUT)]).await? {
@@ -52,7 +52,7 @@ fn is_check_due(consumer: &str) -> bool {
     is_due
 }
 
-/// Returns the consumers that have had a due job and no worker for [`HEARTBEAT_TIMEOUT`].
+/// Returns the consumers that have no running worker, and a job that has been due for [`HEARTBEAT_TIMEOUT`].
 ///
 /// # Errors
 /// `Environment`.
@@ -64,7 +64,7 @@ pub async fn consumers<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failur
         let names = sql(r#"
             SELECT name FROM handstamp.consumers c
             WHERE CASE WHEN NOT EXISTS (SELECT 1 FROM handstamp.heartbeats WHERE consumer = c.id
-                                          AND seen_at > {unix_now} - $1 AND status NOT LIKE '%"direct":true%')
+                                          AND seen_at > {unix_now} - $1 AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%')
                   THEN (SELECT {unix {now} - min(replay_at)} >= $1
                         FROM (SELECT replay_at, source FROM handstamp.dead_letters
                               WHERE consumer = c.id AND replay_at IS NOT NULL AND closed_at IS NULL

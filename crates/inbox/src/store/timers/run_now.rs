@@ -2,13 +2,13 @@
 
 use serde_json::json;
 use sqlx::Pool;
+use uuid::Uuid;
 
 use super::schedules::with_period;
-use super::write::period_id;
 use crate::failure::Failure;
 use crate::store::sql::{FromRow, REPEATS, Row, SqlxSession, Timed as _, sql};
 use crate::store::submit::{NewJob, NewJobs};
-use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, begin_reading};
 use crate::store::{Dialect, Store, audit};
 use handstamp_core::record::NewEvent;
 
@@ -16,14 +16,13 @@ const STEP: &str = "running a timer";
 
 macro_rules! select_timer {
     () => {
-        "SELECT name, due_ms, {unix_ms} AS now_ms, event_id, topic, message_key, payload, headers,
+        "SELECT due_ms, {unix_ms} AS now_ms, event_id, topic, message_key, payload, headers,
                 (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
          FROM handstamp.timers t WHERE id = $1"
     };
 }
 
 struct StoredTimer {
-    name: Option<String>,
     repeats: bool,
     now_ms: i64,
     consumer: Option<String>,
@@ -33,7 +32,6 @@ struct StoredTimer {
 impl FromRow for StoredTimer {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         Ok(Self {
-            name: row.get("name")?,
             repeats: row.get::<i64>("due_ms")? == REPEATS,
             now_ms: row.get("now_ms")?,
             consumer: row.get("recipient")?,
@@ -44,27 +42,28 @@ impl FromRow for StoredTimer {
 
 /// Returns the job or event of a waiting timer.
 pub async fn contents<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<Option<NewEvent>, Failure> {
-    let timer: Option<StoredTimer> = sql(select_timer!())
-        .persistent(false)
-        .bind(id)
-        .fetch_optional(&mut *acquire(pool).await?)
-        .timed::<DB>("reading timers")
-        .await?;
+    let read = async {
+        let mut transaction = begin_reading(pool).await?;
+        let timer: Option<StoredTimer> =
+            sql(select_timer!()).persistent(false).bind(id).fetch_optional(&mut *transaction).await?;
+        transaction.commit().await.map(|()| timer)
+    };
+    let timer = read.timed_by(HOUSEKEEPING, "reading timers").await?;
     Ok(timer.map(|timer| timer.event))
 }
 
-/// Makes a timer due. A repeating timer keeps its schedule, and submits one more job. Returns `false` if the timer is gone.
-pub async fn run_now<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<bool, Failure> {
+/// Makes a timer due. A repeating timer keeps its schedule, and submits one more job with the id `run`, so repeating the
+/// call repeats no work. Returns `false` if the timer is gone.
+pub async fn run_now<DB: Store>(pool: &Pool<DB>, id: &str, run: Uuid) -> Result<bool, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let select = sql(concat!(select_timer!(), " {FOR UPDATE}")).persistent(false).bind(id);
     let timer: Option<StoredTimer> = select.fetch_optional(connection).timed::<DB>(STEP).await?;
-    let Some(StoredTimer { name, repeats, now_ms, consumer, mut event }) = timer else {
+    let Some(StoredTimer { repeats, now_ms, consumer, mut event }) = timer else {
         return transaction.commit().await.map(|()| false);
     };
     let event_id = if let (true, Some(consumer)) = (repeats, &consumer) {
-        // The suffix keeps the id apart from that of a period with the same time.
-        let event_id = period_id(&format!("{}\0now", name.unwrap_or_default()), now_ms);
+        let event_id = run.to_string();
         (event.event_id, event.headers) = (event_id.clone(), with_period(&event.headers, now_ms, 0));
         let mut jobs = NewJobs::default();
         jobs.push(
