@@ -81,6 +81,11 @@ impl PrivatePostgres {
         Self::with(flags).await
     }
 
+    /// Starts one through a command that follows child processes, such as a profiler.
+    pub async fn under(launcher: &str) -> Self {
+        Self::node(vec![("POSTGRES_LAUNCHER", launcher.to_owned())]).await
+    }
+
     /// Starts a server that accepts replicas.
     pub async fn primary() -> Self {
         Self::node(Vec::new()).await

@@ -110,7 +110,7 @@ postgres_ready() { wait_until_not 30 not_listening postgres || die_with "$(postg
 not_listening() { ! listening "$(port "$1")"; }
 
 postgres_start() {
-    local home bin
+    local home bin launcher
     bin=$(postgres_bin)
     postgres_make_home
     home=$(postgres_home)
@@ -125,7 +125,8 @@ postgres_start() {
             die_with "$STATE/postgres/initdb.log" "PostgreSQL: initdb failed in $home"
     fi
     [[ -z ${secured-} ]] || secured_postgres "$home/data" "$bin"
-    as_owner "$bin/pg_ctl" --pgdata "$home/data" --log "$home/server.log" --wait --timeout 60 --silent \
+    read -ra launcher <<<"${POSTGRES_LAUNCHER-}"
+    as_owner "${launcher[@]}" "$bin/pg_ctl" --pgdata "$home/data" --log "$home/server.log" --wait --timeout 60 --silent \
         --options "-p $(port postgres) -c listen_addresses=127.0.0.1 -c unix_socket_directories= -c max_connections=200 ${POSTGRES_FLAGS-}" \
         start 8>&- || die_with "$home/server.log" "PostgreSQL does not start; its log is $home/server.log"
 }

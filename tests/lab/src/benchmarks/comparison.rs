@@ -62,10 +62,9 @@ impl Comparison<'_> {
         self.rounds(variant).map(|sample| sample.peak_mb).fold(0.0, f64::max)
     }
 
-    /// Returns the ratio's name and the median of its values per round.
+    /// Returns the ratio's name and the quotient of the median rates.
     fn ratio(&self, (variant, baseline, _): &Target) -> (String, f64) {
-        let ratios = self.rates(variant).zip(self.rates(baseline)).map(|(rate, baseline)| rate / baseline);
-        (format!("{variant}_vs_{baseline}"), median(ratios))
+        (format!("{variant}_vs_{baseline}"), median(self.rates(variant)) / median(self.rates(baseline)))
     }
 }
 

@@ -34,7 +34,15 @@ impl BenchDatabase {
 
     /// Creates a database with this many accounts.
     pub async fn of(accounts: i64) -> Result<Self> {
-        let database = TestDatabase::new().await;
+        Self::create(TestDatabase::new().await, accounts).await
+    }
+
+    /// Creates a database on a private server.
+    pub async fn on(server: &str) -> Result<Self> {
+        Self::create(TestDatabase::on(server).await, ACCOUNTS).await
+    }
+
+    async fn create(database: TestDatabase, accounts: i64) -> Result<Self> {
         let mut auditor = PgConnection::connect_with(&database.options())
             .await
             .context("failed to connect to the run's database")?;
@@ -45,6 +53,14 @@ impl BenchDatabase {
         sqlx::query(insert).bind(accounts).execute(&mut auditor).await?;
         handstamp::migrate(database.pool()).await?;
         Ok(Self { database, auditor })
+    }
+
+    /// Removes what earlier consumers have written, including their old row versions.
+    pub async fn reset(&mut self) -> Result<()> {
+        let truncate = "TRUNCATE accounts, effects, processed_messages, handstamp.inbox, handstamp.progress";
+        sqlx::raw_sql(truncate).execute(&mut self.auditor).await?;
+        let [.., insert] = SCHEMA;
+        Ok(sqlx::query(insert).bind(ACCOUNTS).execute(&mut self.auditor).await.map(drop)?)
     }
 
     pub fn url(&self) -> String {

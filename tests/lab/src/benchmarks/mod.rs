@@ -6,6 +6,7 @@ mod comparison;
 mod completion;
 mod concurrent;
 mod consumers;
+mod costs;
 mod database;
 mod drain;
 mod feed;
@@ -40,6 +41,8 @@ pub enum Experiment {
     Zombie(zombie::Arguments),
     /// Measure throughput and latency on Kafka.
     Throughput(throughput::Arguments),
+    /// Count the instructions and round trips of a small transaction, with Valgrind.
+    Costs(costs::Arguments),
     /// Measure throughput and memory on RabbitMQ, Redis, NATS and share groups.
     Queues(queues::Arguments),
     /// Measure how fast `mode = stored` applies messages while it ingests a backlog.
@@ -65,6 +68,9 @@ pub enum Experiment {
     /// One consumer process of an experiment.
     #[command(hide = true)]
     Consume(consumers::Arguments),
+    /// One process of `costs`.
+    #[command(hide = true)]
+    CostProgram(costs::program::Arguments),
     /// One process of `jobs`.
     #[command(hide = true)]
     JobProgram(jobs::program::Arguments),
@@ -84,6 +90,10 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Kill(arguments) => kill::run(arguments).await,
             Experiment::Zombie(arguments) => zombie::run(arguments).await,
             Experiment::Throughput(arguments) => throughput::run(arguments).await,
+            Experiment::Costs(arguments) => Box::pin(costs::run(arguments)).await,
+            Experiment::CostProgram(arguments) => {
+                Box::pin(costs::program::run(arguments)).await.map(|()| Vec::new())
+            }
             Experiment::Queues(arguments) => queues::run(arguments).await,
             Experiment::Stored(arguments) => stored::run(arguments).await,
             Experiment::Drain(arguments) => drain::run(arguments).await,

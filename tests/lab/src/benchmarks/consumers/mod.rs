@@ -22,7 +22,7 @@ use shipped::{Handling, OnCall, Source, Stall, Work};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
 
-pub use self::loops::{Loop, table};
+pub use self::loops::{Claims, Credit, Loop, table};
 pub use self::measurements::Measurements;
 pub use self::meter::Meter;
 use self::reporter::Reporter;

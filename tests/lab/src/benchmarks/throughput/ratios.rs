@@ -4,7 +4,7 @@ use super::super::output::Table;
 use super::super::statistics::median;
 use super::summary::Summary;
 
-/// A target for the ratio of two variants' rates in the same round.
+/// A target for the ratio of two variants' rates in the same rounds.
 struct Claim {
     name: &'static str,
     of: &'static str,
@@ -93,19 +93,19 @@ impl Ratios {
     }
 }
 
-/// The median of the rounds that both have.
+/// The quotient of two variants' median rates, over the rounds that both have.
 pub fn ratio(summaries: &[Summary], of: &str, to: &str) -> Option<f64> {
     let find = |name: &str| summaries.iter().find(|summary| summary.variant.name == name);
     let (of, to) = (find(of)?, find(to)?);
-    let ratios: Vec<_> = of
+    let (rates, bases): (Vec<_>, Vec<_>) = of
         .trials
         .iter()
         .filter_map(|trial| {
             let base = to.trials.iter().find(|base| base.round == trial.round)?;
-            Some(trial.messages_per_second() / base.messages_per_second())
+            Some((trial.messages_per_second(), base.messages_per_second()))
         })
-        .collect();
-    (!ratios.is_empty()).then(|| median(ratios))
+        .unzip();
+    (!rates.is_empty()).then(|| median(rates) / median(bases))
 }
 
 fn met(met: Option<bool>) -> String {

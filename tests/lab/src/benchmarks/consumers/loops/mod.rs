@@ -16,8 +16,9 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use futures_util::future::try_join_all;
 
-use self::claims::Claims;
+pub use self::claims::Claims;
 use self::lane::Lane;
+pub use self::message_source::Credit;
 use self::pipeline::Pipeline;
 use self::session::{Database, Session, WriteMode};
 use super::Task;

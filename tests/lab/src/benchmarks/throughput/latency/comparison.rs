@@ -32,11 +32,10 @@ struct Runs {
 }
 
 impl Runs {
-    /// Returns the median of the rounds' ratios.
+    /// Returns the quotient of a side's median and the hand-written consumer's.
     fn ratio(&self, side: &[Latency], measure: Measure) -> Option<f64> {
-        let rounds = side.iter().zip(&self.handwritten);
-        let ratios = rounds.map(|(ours, theirs)| Some(measure(ours)? / measure(theirs)?));
-        ratios.collect::<Option<Vec<_>>>().map(median)
+        let middle = |rounds: &[Latency]| rounds.iter().map(measure).collect::<Option<Vec<_>>>().map(median);
+        Some(middle(side)? / middle(&self.handwritten)?)
     }
 
     fn sides(&self) -> [(&'static str, &[Latency]); 3] {

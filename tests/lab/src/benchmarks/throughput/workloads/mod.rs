@@ -33,6 +33,8 @@ struct Rates {
     default: f64,
     /// `None` in a `--record` file that lacks it.
     guide: Option<f64>,
+    /// Likewise.
+    order_key: Option<f64>,
     /// `None` if the handler sleeps, which one that takes `Effects` cannot.
     effects: Option<f64>,
 }
@@ -53,6 +55,7 @@ impl Workloads {
                         batch1: backlog.consume(Consumer::Batch1, limit).await?,
                         default: backlog.consume(Consumer::C, limit).await?,
                         guide: Some(backlog.consume(Consumer::Guide, limit).await?),
+                        order_key: Some(backlog.consume(Consumer::OrderKey, limit).await?),
                         effects: match workload.pause_ms {
                             0 => Some(backlog.consume(Consumer::WriteOnly, limit).await?),
                             _ => None,
@@ -71,7 +74,7 @@ impl Workloads {
     }
 
     /// Returns the name, value and target of each ratio.
-    pub fn ratios(&self) -> [(&'static str, Option<f64>, f64); 4] {
+    pub fn ratios(&self) -> [(&'static str, Option<f64>, f64); 5] {
         let find = |name| self.0.iter().find(|result| result.name == name);
         let rate = |name| find(name)?.median(|rates| Some(rates.default));
         [
@@ -82,6 +85,7 @@ impl Workloads {
             ),
             ("transfers_default_vs_batch1", find("transfers").and_then(WorkloadResult::default_ratio), 1.5),
             ("transfers_effects_vs_batch1", find("transfers").and_then(WorkloadResult::effects_ratio), 6.0),
+            ("wallet_order_key_vs_default", find("wallet").and_then(WorkloadResult::order_key_ratio), 0.85),
             (
                 "rejects_vs_wallet",
                 rate("rejects").zip(rate("wallet")).map(|(rejects, wallet)| rejects / wallet),
@@ -95,9 +99,11 @@ impl Workloads {
             "workload",
             "batch = 1",
             "default",
+            "order = key",
             "guide",
             "Effects",
             "default / batch = 1",
+            "order = key / default",
             "guide / default",
             "Effects / batch = 1",
         ]);
@@ -109,10 +115,12 @@ impl Workloads {
                 result.name.to_owned(),
                 cell(result.median(|rates| Some(rates.batch1)), 0),
                 cell(result.median(|rates| Some(rates.default)), 0),
+                cell(result.median(|rates| rates.order_key), 0),
                 cell(result.median(|rates| rates.guide), 0),
                 cell(result.median(|rates| rates.effects), 0),
                 cell(result.default_ratio(), 2),
-                cell(result.median(|rates| Some(rates.guide? / rates.default)), 2),
+                cell(result.order_key_ratio(), 2),
+                cell(result.ratio(|rates| rates.guide, |rates| rates.default), 2),
                 cell(result.effects_ratio(), 2),
             ]);
         }
@@ -125,11 +133,19 @@ impl WorkloadResult {
         self.rounds.iter().map(value).collect::<Option<Vec<_>>>().map(median)
     }
 
+    fn ratio(&self, rate: fn(&Rates) -> Option<f64>, baseline: fn(&Rates) -> f64) -> Option<f64> {
+        Some(self.median(rate)? / median(self.rounds.iter().map(baseline)))
+    }
+
+    fn order_key_ratio(&self) -> Option<f64> {
+        self.ratio(|rates| rates.order_key, |rates| rates.default)
+    }
+
     fn default_ratio(&self) -> Option<f64> {
-        self.median(|rates| Some(rates.default / rates.batch1))
+        self.ratio(|rates| Some(rates.default), |rates| rates.batch1)
     }
 
     fn effects_ratio(&self) -> Option<f64> {
-        self.median(|rates| Some(rates.effects? / rates.batch1))
+        self.ratio(|rates| rates.effects, |rates| rates.batch1)
     }
 }

@@ -57,7 +57,7 @@ impl Backlog {
 
     /// Consumes for `limit` or to the end, checks the results, and returns the messages per second.
     ///
-    /// The clock starts when every process has finished its first message.
+    /// The first tenth of that time, from when every process has finished a message, is a warm-up.
     pub async fn consume(&self, consumer: Consumer, limit: Duration) -> Result<f64> {
         let Workload { accounts, processes, is_remote, pause_ms, .. } = self.workload;
         let mut bench_db = BenchDatabase::of(accounts).await?;
@@ -78,11 +78,13 @@ impl Backlog {
         for member in &members {
             until_working(member, Duration::from_mins(1)).await?;
         }
-        let (is_by_key, effects) = (consumer == Consumer::Guide, bench_db.effects().await?);
+        sleep(limit / 10).await;
+        let (is_by_key, effects) =
+            (matches!(consumer, Consumer::Guide | Consumer::OrderKey), bench_db.effects().await?);
         let (first, started) = (bench_db.progress().await?, Instant::now());
         ensure!(first < self.records, "the backlog is too small to measure: raise --messages");
         let mut last = first;
-        while last < self.records && started.elapsed() < limit {
+        while last < self.records && started.elapsed() < limit - limit / 10 {
             sleep(POLL_INTERVAL).await;
             last = bench_db.progress().await?;
         }

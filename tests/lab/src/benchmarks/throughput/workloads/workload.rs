@@ -25,7 +25,7 @@ pub struct Workload {
 /// The accounts that a message updates.
 #[derive(Clone, Copy, PartialEq)]
 enum Rows {
-    /// One that no other partition updates.
+    /// A random one that no other partition updates.
     Own,
     OneRandom,
     TwoRandom,
@@ -67,9 +67,14 @@ impl Workload {
         if offset > 0 && draw(number, "duplicate") % 100 < self.duplicates_percent {
             return self.event(partition, below(draw(number, "original"), offset));
         }
+        let (account, partitions) = (below(draw(number, "to"), self.accounts), i64::from(self.partitions));
         Deposit {
             number,
-            account: below(if self.rows == Rows::Own { number } else { draw(number, "to") }, self.accounts),
+            account: if self.rows == Rows::Own {
+                account - account % partitions + i64::from(partition)
+            } else {
+                account
+            },
             amount: if draw(number, "reject") % 100 < self.rejects_percent { -AMOUNT } else { AMOUNT },
             from: (self.rows == Rows::TwoRandom).then(|| below(draw(number, "from"), self.accounts)),
         }
