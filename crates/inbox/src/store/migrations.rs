@@ -61,6 +61,7 @@ macro_rules! include_migrations {
             "0041_lookups"
             "0042_callers"
             "0043_failed_jobs"
+            "0044_small_guard"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

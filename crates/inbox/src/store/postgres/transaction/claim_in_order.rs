@@ -4,12 +4,13 @@
 
 use std::collections::HashSet;
 
+use sha2::{Digest as _, Sha256};
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{Arguments as _, Encode, PgConnection, Postgres, Row as _, Type};
 
 use super::claim::{Claimed, IS_CITUS, NOW, Scans, TRANSACTION, columns, progress_row, table, uses_snapshot};
 use super::sharing::{BatchBaseline, entry_columns, fallback_lock};
-use crate::store::claim::{Claim, ClaimRequest};
+use crate::store::claim::{Claim, ClaimRequest, UnitEntry};
 use crate::store::consumers::ConsumerId;
 use crate::store::progress::Tracking;
 use crate::store::schema::in_schema;
@@ -143,19 +144,39 @@ fn conditions(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Paramet
             parameters.add(units.level)?,
         ];
         let enter = format!("handstamp.enter_units(id, {})", arguments.join(", "));
-        let [locks, _, keys, ..] = &arguments;
-        // A PL/pgSQL call doubles the cost of claiming one message, so its usual case is repeated here.
-        let is_single =
-            scans == Scans::OffForClaim && units.locks.numbers().count() == 1 && units.keys.len() == 1;
-        conditions.push(if is_single { format!(
-                "CASE WHEN pg_try_advisory_xact_lock_shared({locks}[1]) AND NOT EXISTS (
-                     SELECT FROM handstamp.dead_letters
-                     WHERE consumer = consumers.id AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
-                       AND (overtaken = 0 OR replay_at IS NOT NULL)
-                       AND sha256(coalesce(message_key, '')) = sha256({keys}[1]) OFFSET 0)
-                 THEN true ELSE {enter} END") } else { enter });
+        // A PL/pgSQL call costs more than the rest of a small claim, so its usual case is repeated here.
+        conditions.push(if scans == Scans::OffForClaim {
+            format!("CASE WHEN {} THEN true ELSE {enter} END", are_free(units, &arguments[0], parameters)?)
+        } else {
+            enter
+        });
     }
     Ok(conditions.join(" AND "))
+}
+
+/// Returns the condition that takes the units' `locks`, and holds if no failed message can precede their keys.
+fn are_free(units: &UnitEntry<'_>, locks: &str, parameters: &mut Parameters) -> sqlx::Result<String> {
+    // The subquery hides the array's size, which could make PostgreSQL plan each execution again.
+    let locked = match units.locks.numbers().count() {
+        1 => format!("pg_try_advisory_xact_lock_shared({locks}[1])"),
+        _ => format!("true = ALL (SELECT pg_try_advisory_xact_lock_shared(unnest((SELECT {locks}))))"),
+    };
+    let none_failed = |condition: &str| {
+        format!(
+            " AND NOT EXISTS (SELECT FROM handstamp.dead_letters
+                              WHERE consumer = consumers.id AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+                                AND (overtaken = 0 OR replay_at IS NOT NULL) {condition} OFFSET 0)"
+        )
+    };
+    // As in `enter_units`, a few keys are cheaper to look up than the rows that an old snapshot keeps in the index.
+    if units.keys.len() > 4 {
+        return Ok(locked + &none_failed(""));
+    }
+    // Before PostgreSQL 17, `= ANY` on this column of the index could read all of the consumer's entries.
+    units.keys.iter().try_fold(locked, |all, key| {
+        let digest = parameters.add(&Sha256::digest(key)[..])?;
+        Ok(all + &none_failed(&format!("AND sha256(coalesce(message_key, '')) = {digest}")))
+    })
 }
 
 /// Returns the condition on the progress rows, if there are any.

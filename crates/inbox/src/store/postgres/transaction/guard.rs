@@ -14,7 +14,7 @@ use super::role::USE_HANDLER_ROLE;
 use super::sharing::{REFUSE_SAVEPOINTS, TEMPORARY_TABLE};
 use crate::failure::sqlstate;
 use crate::store::claim::{Guard, GuardFailure, Guarded, GuardedPartition};
-use crate::store::progress::{TrackedPartition, encode_anchor, multirange};
+use crate::store::progress::{TrackedPartition, Tracking, encode_anchor, multirange};
 use crate::store::schema::{here, query_as, raw_sql};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_flow::{ClaimedRow, Millis, NextOffset, OutOfOrderOffsets};
@@ -122,20 +122,40 @@ fn calls(state: &TransactionState, guard: &Guard<'_>) -> Vec<String> {
         // Sub-lanes of one partition queue for the progress row, so the guard needs the normal timeout.
         let has_another = index > 0 || state.batch.is_some() || state.locks.timeout != state.lock_timeout;
         let lock_timeout = state.lock_timeout.filter(|_| has_another);
-        let lock_timeout = lock_timeout.map_or_else(|| NULL.to_owned(), |Millis(timeout)| format!("'{timeout}'"));
+        let lock_timeout =
+            lock_timeout.map_or_else(|| NULL.to_owned(), |Millis(timeout)| format!("'{timeout}'"));
         let TrackedPartition { topic, cluster, topic_id, .. } = &*partitions[0].tracking.partition;
         let (topic, cluster) = (text(topic), text(cluster));
-        let mut call = format!(
-            "CALL {procedure}('{xid}', {settings}, {lock_timeout}, '{consumer}', {topic}, {cluster}, '{topic_id}'"
-        );
+        let is_ordered = partitions.iter().all(|it| it.tracking.ahead == OutOfOrderOffsets::default());
+        let source = format!("'{consumer}', {topic}, {cluster}, '{topic_id}'");
+        if let ([partition], true, NULL, NULL) = (partitions, is_ordered, &*settings, &*lock_timeout) {
+            return call_for_one(xid, &source, partition);
+        }
+        let mut call = format!("CALL {procedure}('{xid}', {settings}, {lock_timeout}, {source}");
         for element in ARRAYS {
             let _ = write!(call, ", E'{{{}}}'", partitions.iter().map(element).collect::<Vec<_>>().join(","));
         }
-        let is_ordered = partitions.iter().all(|it| it.tracking.ahead == OutOfOrderOffsets::default());
         let _ = write!(call, ", {is_ordered}); ");
         call
     });
     calls.collect()
+}
+
+/// Returns the cheaper call for one partition in order, if the guard has no settings to check or restore.
+fn call_for_one(
+    xid: &str,
+    source: &str,
+    GuardedPartition { tracking, ceiling, applied }: &GuardedPartition,
+) -> String {
+    let Tracking { partition, watermark, acknowledged, anchor, .. } = tracking;
+    let TrackedPartition { partition, incarnation, .. } = &**partition;
+    let anchor = anchor
+        .map_or_else(|| NULL.to_owned(), |anchor| format!(r"E'\\x{}'", hex::encode(encode_anchor(anchor))));
+    format!(
+        "CALL {}('{xid}', {source}, '{partition}', '{incarnation}', '{watermark}', '{acknowledged}', '{ceiling}', {anchor}, '{}'); ",
+        here("handstamp.guard_message"),
+        multirange(applied)
+    )
 }
 
 /// The procedure's array arguments, as the element that each has for a partition.

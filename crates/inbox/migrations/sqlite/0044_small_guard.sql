@@ -1,0 +1,3 @@
+-- Only PostgreSQL has a guard procedure.
+
+INSERT INTO handstamp_migrations (version, name) VALUES (44, 'small_guard');
