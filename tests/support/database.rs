@@ -6,9 +6,9 @@ use std::thread;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, ConnectOptions, Connection, PgConnection, PgPool};
 
-use crate::{postgres_direct_url, postgres_url, unique};
+use crate::{inbox_template, postgres_direct_url, postgres_url, unique};
 
-/// An empty PostgreSQL database for one test. Dropped with this value, even if clients are still connected.
+/// A PostgreSQL database for one test. Dropped with this value, even if clients are still connected.
 #[derive(Debug)]
 pub struct TestDatabase {
     name: String,
@@ -26,31 +26,37 @@ impl TestDatabase {
 
     /// Creates a database on the shared server, accessed through a pooler.
     pub async fn behind(pooler: &str) -> Self {
-        Self::make(pooler, &postgres_direct_url()).await
+        Self::make(pooler, &postgres_direct_url(), "template1").await
     }
 
     /// Creates a database on a given server, such as a [`PrivatePostgres`](crate::PrivatePostgres).
     pub async fn on(url: &str) -> Self {
-        // There may be no shared server.
-        let is_shared = std::env::var("DATABASE_URL").is_ok_and(|shared| shared == url);
-        if is_shared { Self::new().await } else { Self::make(url, url).await }
+        if is_shared(url) { Self::new().await } else { Self::make(url, url, "template1").await }
     }
 
-    async fn make(url: &str, direct: &str) -> Self {
+    /// Creates a database with the inbox's tables, on the shared server.
+    pub async fn with_inbox() -> Self {
+        Self::make(&postgres_url(), &postgres_direct_url(), &inbox_template().await).await
+    }
+
+    /// Creates a database with the inbox's tables, on a given server.
+    pub async fn with_inbox_on(url: &str) -> Self {
+        if is_shared(url) {
+            return Self::with_inbox().await;
+        }
+        let database = Self::on(url).await;
+        handstamp::migrate(&database.pool).await.expect("failed to create the inbox");
+        database
+    }
+
+    async fn make(url: &str, direct: &str, template: &str) -> Self {
         let options = |url| PgConnectOptions::from_str(url).expect("the server's URL is a PostgreSQL URL");
         let (server, direct) = (options(url), options(direct));
         let name = unique("test");
-        let create = format!("CREATE DATABASE {name}");
+        let create = format!("CREATE DATABASE {name} TEMPLATE {template}");
         execute(&direct, create).await.unwrap_or_else(|error| panic!("no database at {url}: {error}"));
         let pool = PgPoolOptions::new().max_connections(10).connect_lazy_with(server.clone().database(&name));
         Self { name, server, direct, pool }
-    }
-
-    /// Creates a database on the shared server, and runs the closure to create its schema.
-    pub async fn migrated<E: std::fmt::Debug>(migrate: impl AsyncFnOnce(&PgPool) -> Result<(), E>) -> Self {
-        let database = Self::new().await;
-        migrate(&database.pool).await.expect("failed to create the schema");
-        database
     }
 
     /// A pool of up to ten connections.
@@ -102,6 +108,11 @@ impl Drop for TestDatabase {
     }
 }
 
+/// There may be no shared server.
+fn is_shared(url: &str) -> bool {
+    std::env::var("DATABASE_URL").is_ok_and(|shared| shared == url)
+}
+
 async fn execute(server: &PgConnectOptions, statement: String) -> sqlx::Result<()> {
     let mut connection = PgConnection::connect_with(server).await?;
     sqlx::query(AssertSqlSafe(statement)).execute(&mut connection).await?;
@@ -128,15 +139,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_migrated_database_has_the_schema_before_the_test_starts() {
-        let database = TestDatabase::migrated(async |pool: &PgPool| {
-            sqlx::query("CREATE TABLE account (balance int8)").execute(pool).await.map(drop)
-        })
-        .await;
-        let rows: i64 = sqlx::query_scalar("SELECT count(*) FROM account")
-            .fetch_one(database.pool())
-            .await
-            .expect("the table is there");
-        assert_eq!(rows, 0);
+    async fn each_copy_of_the_template_is_migrated_and_separate() {
+        let (one, other) = tokio::join!(TestDatabase::with_inbox(), TestDatabase::with_inbox());
+        sqlx::raw_sql("DROP SCHEMA handstamp CASCADE").execute(one.pool()).await.expect("it has the schema");
+        handstamp::require_migrated(other.pool()).await.expect("it has every migration");
     }
 }

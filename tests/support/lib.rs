@@ -18,6 +18,7 @@ mod raw_producer;
 mod record;
 mod replay;
 mod services;
+mod template;
 mod topic;
 mod worker;
 
@@ -36,6 +37,7 @@ pub use proxy::{AfterSilence, Cut, Proxy};
 pub use record::Record;
 pub use replay::replay_all;
 pub use services::{kafka_brokers, postgres_direct_url, postgres_url};
+pub use template::inbox_template;
 pub use topic::TestTopic;
 pub use worker::Running;
 

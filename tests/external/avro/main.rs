@@ -59,7 +59,7 @@ fn message(payload: impl AsRef<[u8]>) -> Message {
 }
 
 async fn database() -> TestDatabase {
-    TestDatabase::migrated(async |pool| handstamp::migrate(pool).await).await
+    TestDatabase::with_inbox().await
 }
 
 fn worker(pool: &PgPool) -> WorkerBuilder<Postgres, ()> {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::LazyLock;
 
-use handstamp::{Failure, idempotent, migrate};
+use handstamp::{Failure, idempotent};
 use handstamp_inbox::store::consumers::{self, Registration};
 use handstamp_tests::{TestDatabase, binary, kafka_brokers};
 use serde_json::Value;
@@ -130,7 +130,7 @@ impl Run {
 
 /// A database with the tables.
 pub async fn migrated() -> TestDatabase {
-    TestDatabase::migrated(async |pool: &PgPool| migrate(pool).await).await
+    TestDatabase::with_inbox().await
 }
 
 /// Registers [`CONSUMER`] as a worker of `group` on `topic` would.

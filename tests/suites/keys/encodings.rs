@@ -67,7 +67,7 @@ fn message(id: &str, payload: impl AsRef<[u8]>) -> Message {
 }
 
 pub async fn database() -> TestDatabase {
-    TestDatabase::migrated(async |pool| handstamp::migrate(pool).await).await
+    TestDatabase::with_inbox().await
 }
 
 pub async fn last_dead_letter(pool: &PgPool) -> (String, Vec<u8>) {

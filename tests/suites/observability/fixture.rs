@@ -147,11 +147,10 @@ impl MetricsFixture {
     pub async fn on(postgres: &str) -> Self {
         recorder();
         listen();
-        let database = TestDatabase::on(postgres).await;
+        let database = TestDatabase::with_inbox_on(postgres).await;
         // An outage is met soon.
         let pool = PgPoolOptions::new().max_connections(10).acquire_timeout(Duration::from_secs(2));
         let pool = pool.connect_lazy_with(database.options());
-        handstamp::migrate(database.pool()).await.expect("the inbox can be made");
         let effects = sqlx::query("CREATE TABLE effects (event text NOT NULL)");
         effects.execute(database.pool()).await.expect("a table can be made");
         let (gate, _) = watch::channel(true);

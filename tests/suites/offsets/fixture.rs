@@ -28,7 +28,7 @@ pub struct OffsetsFixture {
 impl OffsetsFixture {
     /// On the servers that the tests share.
     pub async fn new(partitions: i32) -> Self {
-        Self::with(TestTopic::create(partitions).await, TestDatabase::new().await).await
+        Self::with(TestTopic::create(partitions).await, TestDatabase::with_inbox().await).await
     }
 
     pub async fn with(topic: TestTopic, database: TestDatabase) -> Self {

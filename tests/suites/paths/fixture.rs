@@ -55,7 +55,7 @@ impl Fixture {
     }
 
     pub async fn new(broker: Broker) -> Self {
-        let database = TestDatabase::migrated(async |pool| handstamp::migrate(pool).await).await;
+        let database = TestDatabase::with_inbox().await;
         let this = Self { database, broker, script: Script::default(), events: Vec::new() };
         this.execute(SCHEMA).await;
         this

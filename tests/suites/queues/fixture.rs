@@ -16,7 +16,7 @@ pub struct QueueFixture {
 
 impl QueueFixture {
     pub async fn new() -> Self {
-        let database = TestDatabase::migrated(async |pool| handstamp::migrate(pool).await).await;
+        let database = TestDatabase::with_inbox().await;
         let this = Self { database, queue: MemoryQueue::new("events") };
         this.execute("CREATE TABLE effects (id bigserial, event text); CREATE TABLE fixed ()").await;
         this

@@ -46,15 +46,19 @@ pub fn direct() -> PgConnectOptions {
 impl Database<Postgres> {
     /// An empty one.
     pub async fn empty() -> Self {
+        Self::copy_of("template1").await
+    }
+
+    async fn copy_of(template: &str) -> Self {
         let name = format!("transaction_{}", Uuid::now_v7().simple());
-        administer(format!("CREATE DATABASE {name}")).await;
+        administer(format!("CREATE DATABASE {name} TEMPLATE {template}")).await;
         let pool = PgPoolOptions::new().max_connections(POOL);
         let pool = pool.connect_with(server().database(&name)).await.expect("the new database answers");
         Self { pool, name, roles: Vec::new(), _directory: None }
     }
 
     pub async fn new() -> Self {
-        let database = Self::empty().await;
+        let database = Self::copy_of(&handstamp_tests::inbox_template().await).await;
         prepare(&database.pool).await;
         database
             .pool

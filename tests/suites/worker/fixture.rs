@@ -26,8 +26,7 @@ impl WorkerFixture {
 
     /// On servers that may be stopped.
     pub async fn on(postgres: &str, brokers: &str, partitions: i32) -> Self {
-        let database = TestDatabase::on(postgres).await;
-        handstamp::migrate(database.pool()).await.expect("the inbox can be made");
+        let database = TestDatabase::with_inbox_on(postgres).await;
         sqlx::query("CREATE TABLE effects (id bigserial, event text NOT NULL, attempt int8 NOT NULL)")
             .execute(database.pool())
             .await

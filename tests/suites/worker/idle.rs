@@ -22,7 +22,7 @@ handlers!(a "a" b "b" c "c" d "d" e "e" f "f" g "g" h "h" i "i" j "j");
 
 #[tokio::test]
 async fn ten_handlers_and_an_outbox_make_at_most_ten_round_trips_a_second() {
-    let database = TestDatabase::migrated(handstamp::migrate).await;
+    let database = TestDatabase::with_inbox().await;
     let (topic, events) = (TestTopic::create(2).await, TestTopic::create(1).await);
     let proxy = Proxy::to(&database.options()).await;
     let pool: PgPool =

@@ -3,7 +3,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use handstamp_tests::TestDatabase;
 use indicatif::ProgressBar;
-use sqlx::{Connection, PgConnection, PgPool};
+use sqlx::{Connection, PgConnection};
 
 use super::super::inbox::CLAIM;
 use super::super::statistics::median;
@@ -28,7 +28,7 @@ pub struct ClaimCost {
 impl ClaimCost {
     /// Fills a table to each of the two sizes, and times claims at each.
     pub async fn measure(ids: Ids, rows: [u64; 2], progress: &ProgressBar) -> Result<Self> {
-        let database = TestDatabase::migrated(async |pool: &PgPool| handstamp::migrate(pool).await).await;
+        let database = TestDatabase::with_inbox().await;
         let mut connection = PgConnection::connect_with(&database.options()).await?;
         let (mut filled, mut micros) = (0, [0.0; 2]);
         for (rows, micros) in rows.into_iter().zip(&mut micros) {

@@ -33,7 +33,7 @@ pub async fn plain(ids: Ids, rows: u64, progress: &ProgressBar) -> Result<f64> {
 
 /// Bytes per id in handstamp's inbox.
 pub async fn handstamp(ids: Ids, rows: u64, progress: &ProgressBar) -> Result<f64> {
-    let database = TestDatabase::migrated(async |pool: &PgPool| handstamp::migrate(pool).await).await;
+    let database = TestDatabase::with_inbox().await;
     fill_inbox(database.pool(), ids, rows, progress).await?;
     bytes_per_id(database.pool(), "handstamp.inbox", rows).await
 }

@@ -35,7 +35,7 @@ pub struct Progress {
 
 impl Ledger {
     pub async fn create() -> Result<Self> {
-        let database = TestDatabase::migrated(async |pool| handstamp::migrate(pool).await.map(drop)).await;
+        let database = TestDatabase::with_inbox().await;
         sqlx::raw_sql(SCHEMA).execute(database.pool()).await?;
         Ok(Self { database })
     }
