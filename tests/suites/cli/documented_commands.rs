@@ -65,6 +65,7 @@ fn commands(text: &str) -> Vec<String> {
         let open = |word: &str| word.contains('{');
         // Other options are tested where they are made.
         let command = command.replace("{option}", "--by-day").replace(r#"\"{time}\""#, "3d");
+        let command = command.replace("{hours}", "0");
         let words = command.split_whitespace().map(|word| if open(word) { "1" } else { word });
         words.collect::<Vec<_>>().join(" ")
     };
