@@ -4,6 +4,10 @@ use sqlx::{PgConnection, PgTransaction};
 use crate::{CREDIT, Deposit, RECORD, Work};
 
 /// Uses the default options.
+///
+/// # Errors
+///
+/// Fails if a write fails, or if the workload rejects the deposit.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"))]
 pub async fn credit(
     EventId(event): EventId,
@@ -41,6 +45,10 @@ pub async fn credit_by_key(
 }
 
 /// Has the order and the transaction argument of the service example.
+///
+/// # Errors
+///
+/// Fails as [`credit`] does.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
 pub async fn credit_as_guide(
     event: EventId,

@@ -113,7 +113,12 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
 }
 
 /// Runs a client, and returns the instructions of its backend and its own, and its round trips.
-async fn count(database: &mut BenchDatabase, valgrind: &[String], folder: &Path, arguments: [String; 3]) -> Result<[u64; 3]> {
+async fn count(
+    database: &mut BenchDatabase,
+    valgrind: &[String],
+    folder: &Path,
+    arguments: [String; 3],
+) -> Result<[u64; 3]> {
     database.reset().await?;
     let proxy = Proxy::to(&database.options()).await;
     let output = Command::new("valgrind")

@@ -85,7 +85,7 @@ impl Workloads {
             ),
             ("transfers_default_vs_batch1", find("transfers").and_then(WorkloadResult::default_ratio), 1.5),
             ("transfers_effects_vs_batch1", find("transfers").and_then(WorkloadResult::effects_ratio), 6.0),
-            ("wallet_order_key_vs_default", find("wallet").and_then(WorkloadResult::order_key_ratio), 0.85),
+            ("order_key_vs_default", find("default_pool").and_then(WorkloadResult::order_key_ratio), 0.85),
             (
                 "rejects_vs_wallet",
                 rate("rejects").zip(rate("wallet")).map(|(rejects, wallet)| rejects / wallet),

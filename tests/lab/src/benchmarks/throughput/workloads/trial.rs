@@ -15,8 +15,6 @@ use crate::benchmarks::database::BenchDatabase;
 use crate::benchmarks::launch::{Launch, until_working};
 use crate::benchmarks::throughput::delay::database_url;
 
-/// Handler connections, over all processes.
-const CONNECTIONS: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A topic that holds a workload's backlog.
@@ -59,7 +57,7 @@ impl Backlog {
     ///
     /// The first tenth of that time, from when every process has finished a message, is a warm-up.
     pub async fn consume(&self, consumer: Consumer, limit: Duration) -> Result<f64> {
-        let Workload { accounts, processes, is_remote, pause_ms, .. } = self.workload;
+        let Workload { accounts, processes, connections, is_remote, pause_ms, .. } = self.workload;
         let mut bench_db = BenchDatabase::of(accounts).await?;
         bench_db.require_durability().await?;
         bench_db.checkpoint().await?;
@@ -69,7 +67,7 @@ impl Backlog {
             group: unique("group"),
             database: database_url(bench_db.options(), is_remote)?,
             options: vec![
-                format!("--lanes={}", CONNECTIONS / processes),
+                format!("--lanes={}", connections / processes),
                 format!("--pause-ms={pause_ms}"),
                 "--property=heartbeat.interval.ms=200".to_owned(),
             ],
@@ -84,7 +82,7 @@ impl Backlog {
         let (first, started) = (bench_db.progress().await?, Instant::now());
         ensure!(first < self.records, "the backlog is too small to measure: raise --messages");
         let mut last = first;
-        while last < self.records && started.elapsed() < limit - limit / 10 {
+        while last < self.records && started.elapsed() < limit * 9 / 10 {
             sleep(POLL_INTERVAL).await;
             last = bench_db.progress().await?;
         }

@@ -13,6 +13,8 @@ pub struct Workload {
     pub accounts: i64,
     pub partitions: i32,
     pub processes: usize,
+    /// Handler connections, over all processes.
+    pub connections: usize,
     /// Whether a proxy adds a millisecond to each database round trip.
     pub is_remote: bool,
     /// How long the handler sleeps for each message.
@@ -36,6 +38,7 @@ const WALLET: Workload = Workload {
     accounts: ACCOUNTS,
     partitions: PARTITIONS,
     processes: 1,
+    connections: 6,
     is_remote: false,
     pause_ms: 0,
     rows: Rows::Own,
@@ -46,8 +49,10 @@ const TRANSFERS: Workload = Workload { name: "transfers", accounts: 1_000, rows:
 const HOT_ROWS: Workload = Workload { name: "hot_rows", accounts: 4, rows: Rows::OneRandom, ..WALLET };
 const SLOW: Workload = Workload { name: "slow_transfers", accounts: 200, pause_ms: 2, ..TRANSFERS };
 
-pub const WORKLOADS: [Workload; 11] = [
+pub const WORKLOADS: [Workload; 12] = [
     WALLET,
+    // With the worker's own two, that is the size of sqlx's default pool.
+    Workload { name: "default_pool", connections: 8, ..WALLET },
     TRANSFERS,
     HOT_ROWS,
     SLOW,
