@@ -51,8 +51,7 @@ const SLOW: Workload = Workload { name: "slow_transfers", accounts: 200, pause_m
 
 pub const WORKLOADS: [Workload; 12] = [
     WALLET,
-    // With the worker's own two, that is the size of sqlx's default pool.
-    Workload { name: "default_pool", connections: 8, ..WALLET },
+    Workload { name: "spare_connections", connections: 12, ..WALLET },
     TRANSFERS,
     HOT_ROWS,
     SLOW,
