@@ -53,7 +53,7 @@ async fn scheduled_retries_are_distinguished_from_dead_letters() {
     assert!(listed.done().contains("will be retried at 2100-01-02"), "{listed:?}");
     assert_eq!(cli.json(["dlq", "show", "1", "--json"]).await["needs_operator"], json!(false));
     let console = crate::console_server::ConsoleServer::start(&database.url(), &[]).await;
-    console.wait_for("/letters/1", &["will be retried at 2100-01-02"]).await;
+    console.wait_for("/letters/1", &["will be retried in "]).await;
     console.stop().await;
 }
 

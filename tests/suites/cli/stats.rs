@@ -41,6 +41,7 @@ async fn key_and_dead_letter_counts_are_shown_per_consumer() {
         "oldest": "2020-01-01T00:01:00Z",
         "forgotten_before": "2020-01-01T00:00:30Z",
         "swept_at": "2020-01-01T00:02:00Z",
+        "jobs": 0,
         "stored_messages": 2,
         "waiting_messages": 0,
         "waiting_age_seconds": null,

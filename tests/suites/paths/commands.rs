@@ -9,8 +9,8 @@ use crate::script::Behaviour::{Reject, Succeed};
 use crate::service::{Entry, Letter, Service};
 use crate::variant::{endpoint, variant};
 
-/// Commands that only read, or that act on the schema or the outbox, whichever path wrote an event.
-const INDEPENDENT: [&str; 21] = [
+/// Commands that only read, or that act on the schema, the outbox or one timer, whichever path wrote an event.
+const INDEPENDENT: [&str; 23] = [
     "completions",
     "console",
     "consumers list",
@@ -31,6 +31,8 @@ const INDEPENDENT: [&str; 21] = [
     "seen",
     "stats",
     "timers list",
+    "timers run",
+    "timers show",
     "window",
 ];
 
