@@ -44,6 +44,11 @@ pub fn direct() -> PgConnectOptions {
 }
 
 impl Database<Postgres> {
+    /// Returns options that bypass any pooler.
+    pub fn direct_options(&self) -> PgConnectOptions {
+        direct().database(self.name())
+    }
+
     /// An empty one.
     pub async fn empty() -> Self {
         Self::copy_of("template1").await
@@ -95,6 +100,10 @@ impl Database<Postgres> {
 }
 
 impl Database<Sqlite> {
+    pub fn direct_options(&self) -> SqliteConnectOptions {
+        self.pool.connect_options().as_ref().clone()
+    }
+
     pub async fn empty() -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let options = SqliteConnectOptions::new()

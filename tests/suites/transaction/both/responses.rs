@@ -184,7 +184,8 @@ async fn with_opaque_error(conn: &mut Connection) -> Result<(), StatusCode> {
 #[tokio::test]
 async fn a_schema_change_fails_an_opaque_handler_once_per_connection() {
     let database = new_database().await;
-    let options = database.pool.connect_options().as_ref().clone();
+    // A pooler keeps its prepared statements until `RECONNECT`.
+    let options = database.direct_options();
     let pool =
         sqlx::pool::PoolOptions::<Store>::new().max_connections(1).connect_with(options).await.unwrap();
     let send = async |key| respond::<with_opaque_error>(&pool, request(key, "")).await.status;
