@@ -28,7 +28,7 @@ async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<
     sqlx::query("INSERT INTO pipeline_orders VALUES ($1, $2)")
         .bind(order.id)
         .bind(order.cents)
-        .execute(&mut *inbox)
+        .execute(&mut **inbox)
         .await?;
     inbox.publish(Record::to(INVOICES).key(order.id.to_string()).json(&order)?).await?;
     Ok(())

@@ -79,7 +79,7 @@
 //!
 //! # Features
 //!
-//! `kafka`, `postgres` and `sqlx-macros` are enabled by default. [`docs::features`] lists the others.
+//! `kafka` and `postgres` are enabled by default. [`docs::features`] lists the others.
 #![deny(missing_docs)]
 #![cfg_attr(
     not(any(feature = "postgres", feature = "sqlite")),

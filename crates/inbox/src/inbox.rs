@@ -44,8 +44,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An open inbox transaction, for handlers that need more than its connection. Dereferences to that connection.
 ///
-/// Pass it to an sqlx query as you would a connection: `inbox`, or `&mut *inbox` to use it again. Without the default feature
-/// `sqlx-macros`, write `&mut **inbox`.
+/// Pass `&mut **inbox` to an sqlx query. With the feature `sqlx-macros`, pass it as you would a connection: `inbox`, or
+/// `&mut *inbox` to use it again.
 ///
 /// Only the runtime can make one, so a handler that takes it can only be called through its inbox.
 #[derive(Debug)]

@@ -1,4 +1,7 @@
 //! Lets sqlx queries take an inbox in place of its connection.
+//!
+//! sqlx's `macros` adds the required method `describe` to `Executor`, and no `cfg` can see another crate's features. So this
+//! module has to enable `macros`. That would break a program's own executors, which is why it is not a default.
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;

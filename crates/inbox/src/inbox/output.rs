@@ -42,7 +42,7 @@ impl<DB: Store> Inbox<DB> {
     ///
     /// #[idempotent(consumer = "orders", key = header("event_id"))]
     /// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
-    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut *inbox).await?;
+    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut **inbox).await?;
     ///     let invoice = serde_json::json!({ "order": order.id });
     ///     inbox.publish(Record::to("invoices").key(order.id.to_string()).json(&invoice)?).await?;
     ///     Ok(())
