@@ -13,4 +13,4 @@ pub use advance::{advance, advance_timers};
 pub use inspect::{Parked, Published, enqueued, json_message, parked, published, register};
 pub use memory::{MemoryQueue, MemorySource};
 pub use pending::{Subscriber, run_until_idle};
-pub use torture::{Fault, Look, TortureError, TortureInput, Trial, torture, torture_with_state};
+pub use torture::{Fault, Look, TortureError, Trial, torture, torture_with_state};

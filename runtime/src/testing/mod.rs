@@ -52,6 +52,6 @@ pub use handstamp_http::sign_webhook;
 pub use handstamp_kafka::MockBroker;
 #[doc(inline)]
 pub use handstamp_testing::{
-    Fault, Look, MemoryQueue, MemorySource, Parked, Published, TortureError, TortureInput, Trial, advance,
-    advance_timers, enqueued, json_message, parked, published, register, torture, torture_with_state,
+    Fault, Look, MemoryQueue, MemorySource, Parked, Published, TortureError, Trial, advance, advance_timers,
+    enqueued, json_message, parked, published, register, torture, torture_with_state,
 };

@@ -6,5 +6,7 @@
 mod api;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod attribute;
+#[cfg(all(feature = "postgres", feature = "testing"))]
+mod inference;
 mod queues;
 mod traits;

@@ -87,8 +87,10 @@ impl Request {
         self
     }
 
-    /// Fails with `Key` if the client is at fault.
-    #[doc(hidden)]
+    /// Returns the message that the handler receives, for `testing::torture`.
+    ///
+    /// # Errors
+    /// `Key` if the client is at fault, and `Configuration` if the scope is invalid.
     pub fn into_message(self) -> Result<Message, Failure> {
         let Scope { caller, headers: mut own } = self.scope;
         if !(1..=MAX_CALLER_BYTES).contains(&caller.len()) {

@@ -1,7 +1,6 @@
 //! Runs a handler through cancellation, rollback and redelivery.
 
 mod batch;
-mod input;
 mod report;
 
 use std::fmt::Debug;
@@ -14,7 +13,6 @@ use futures_util::future::join;
 use sqlx::Pool;
 
 use batch::NO_DEAD_LETTER;
-pub use input::TortureInput;
 pub use report::{Fault, TortureError, Trial};
 
 use handstamp_core::message::{Arguments, Message, Provides};
@@ -53,7 +51,7 @@ impl<F: AsyncFn() -> T, T: PartialEq + Debug> Look for F {
 /// provider stub. Other state is not checked. The messages must be valid and have distinct keys. Each ends up applied
 /// once. The inbox tables are created if they are missing.
 ///
-/// For a handler with `key = idempotency_key`, pass `Request`s. Each must get a reply in `Ok`.
+/// For a handler with `key = idempotency_key`, convert `Request`s with `into_message`. Each must get a reply in `Ok`.
 ///
 /// Given two or more messages, it also runs them as one batch and compares the rows written with those of single
 /// transactions. It ignores timestamps, and columns that differ between two runs of the batch. Requests, and
@@ -70,7 +68,7 @@ impl<F: AsyncFn() -> T, T: PartialEq + Debug> Look for F {
 /// Panics if the inbox cannot be set up in the database, or if the handler has `effect = lease(…)`.
 pub async fn torture<H>(
     pool: &Pool<DatabaseOf<H>>,
-    messages: &[impl TortureInput],
+    messages: &[Message],
     look: impl Look,
 ) -> Result<usize, TortureError>
 where
@@ -90,7 +88,7 @@ where
 pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
     pool: &Pool<DatabaseOf<H>>,
     state: &impl Provides<NeedsOf<H>>,
-    messages: &[impl TortureInput],
+    messages: &[Message],
     look: impl Look,
 ) -> Result<usize, TortureError> {
     assert!(
@@ -98,16 +96,6 @@ pub async fn torture_with_state<H: Handler<Arguments: Arguments>>(
         "{}: `torture` does not support `effect = lease(…)`, because external calls may be repeated",
         H::path()
     );
-    let read = messages.iter().enumerate().map(|(message, input)| {
-        input.to_message().map_err(|failure| Fault {
-            message,
-            trial: Trial::Applied,
-            why: failure.to_string(),
-        })
-    });
-    let messages: &[_] = &read
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|fault| TortureError { handler: H::path(), faults: vec![fault] })?;
     let mut handler = Consumer::of::<H>(state);
     // A worker cannot detect all transaction-scoped state, so the batch runs without that protection.
     handler.allow_transaction_state();

@@ -282,14 +282,12 @@ async fn torture_takes_requests() {
     let database = new_database().await;
     let (pool, look) = (&database.pool, async || effects(&database).await);
     execute(&database, "CREATE TABLE seats (seat text PRIMARY KEY)").await;
+    let request = |key, seat| request(key, seat).into_message().unwrap();
     torture::<hold>(pool, &[request("a", "7A"), request("b", "7B")], look).await.unwrap();
     assert_eq!(effects(&database).await, ["7A", "7B"]);
 
-    let keyless = Request::new(Scope::new("ann"), "POST", "/");
-    for (request, why) in [(request("c", "7A"), "got 409: the seat is taken"), (keyless, "Idempotency-Key")] {
-        let error = torture::<hold>(pool, &[request], look).await.unwrap_err();
-        assert!(error.to_string().contains(why), "{error}");
-    }
+    let error = torture::<hold>(pool, &[request("c", "7A")], look).await.unwrap_err();
+    assert!(error.to_string().contains("got 409: the seat is taken"), "{error}");
 
     let calls = Arc::new(AtomicUsize::new(0));
     let count = async || calls.load(Ordering::Relaxed);
