@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use handstamp::testing::{Trial, torture, torture_with_state};
 use handstamp::{
-    BoxError, FromMessage, Inbox, Json, Key, Message, PathParams, Reply, Request, RequestHandler, Scope,
+    BoxError, FromMessage, Inbox, Json, Key, Message, PathParams, Reply, RequestHandler,
     State, idempotent, reject, respond, retry_after,
 };
 use serde_json::{Value, json};
