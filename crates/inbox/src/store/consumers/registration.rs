@@ -56,8 +56,9 @@ impl Registration<'_> {
 
     /// Returns whether `known` has the same handler and overlapping topics. A new name would then bypass its inbox.
     fn is_renamed(&self, known: &Consumer) -> bool {
-        // A consumer that moved to a queue has no topics now, but is still registered with its old ones.
-        known.has_had(self.handler) && (self.topics.is_empty() || self.shares_topic_with(known))
+        // A consumer that moves between Kafka and another source has topics on one side only.
+        let may_overlap = self.topics.is_empty() || known.topics.is_empty() || self.shares_topic_with(known);
+        known.has_had(self.handler) && may_overlap
     }
 
     /// Returns whether a different handler owns the name. A deploy may move the handler or change its topics or group,
@@ -216,6 +217,13 @@ mod tests {
     fn a_rename_is_refused_after_a_move_to_a_queue() {
         let renamed = Registration { name: "credits", group: None, topics: &[], ..SAME };
         assert!(refusal(&renamed).contains("`handstamp consumers rename wallet-credits credits`"));
+    }
+
+    #[test]
+    fn a_rename_is_refused_with_the_first_topic() {
+        let known = Consumer { group: None, topics: vec![], ..registered() };
+        let refusal = Registration { name: "credits", ..SAME }.evaluate(&[known]).unwrap_err();
+        assert!(refusal.to_string().contains("`handstamp consumers rename wallet-credits credits`"));
     }
 
     #[test]
