@@ -11,6 +11,7 @@ use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, short_error};
 use crate::utc::utc;
+use handstamp_inbox::store::dead_letters::jobs::CancelledJobs;
 use handstamp_inbox::store::dead_letters::{DeadLetter, HeldState, jobs};
 use handstamp_inbox::store::{Store, consumers};
 
@@ -154,17 +155,22 @@ impl CancelJobs {
 
 impl database::Command for CancelJobs {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let mut ids = self.resolve(pool).await?;
-        if self.yes {
-            ids = jobs::cancel(pool, ids).await?;
-        }
+        let ids = self.resolve(pool).await?;
+        let CancelledJobs { ids, may_have_acted } = if self.yes {
+            jobs::cancel(pool, ids).await?
+        } else {
+            CancelledJobs { ids, ..CancelledJobs::default() }
+        };
         let selected = format!("{}: {}", count(ids.len(), "job"), output::ids(&ids));
         let text = match ids.len() {
             0 => "no jobs to cancel".to_owned(),
+            _ if !may_have_acted.is_empty() => format!(
+                "cancelled {selected}\nthe external calls of these jobs may have taken effect; check with the provider: {may_have_acted:?}"
+            ),
             _ if self.yes => format!("cancelled {selected}"),
             _ => format!("would cancel {selected}. This cannot be undone; add --yes to confirm"),
         };
-        self.format.print(text, &json!({ "cancelled": self.yes, "jobs": ids }))
+        self.format.print(text, &json!({ "cancelled": self.yes, "jobs": ids, "may_have_acted": self.yes.then_some(may_have_acted) }))
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use handstamp::testing::enqueued;
 use handstamp::{BoxError, Inbox, Job, Message, Outbox, Record, Schedule, Timer, apply, idempotent, reject};
 use handstamp_inbox::failure::Reason;
+use handstamp_inbox::store::dead_letters::{Selection, replays};
 use handstamp_inbox::store::timers::fire;
 use handstamp_inbox::store::transitions::mark_dead;
 use serde_json::json;
@@ -153,6 +154,29 @@ on_both! {
         assert!(cli.run(["jobs", "cancel", "2", "--yes"]).await.refused().contains("has failed"));
         assert_eq!(cli.json(["jobs", "cancel", "--consumer=charges", "--yes", "--json"]).await["jobs"], json!([3, 4]));
         assert_eq!(cli.json(["jobs", "show", "3", "--json"]).await["state"], "cancelled");
+    }
+
+    #[tokio::test]
+    async fn cancelling_is_atomic_and_names_calls_that_may_have_acted() {
+        let fixture = populated().await.unwrap();
+        let (cli, pool) = (&fixture.cli, &fixture.pool);
+        mark_dead(pool, 3, Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
+        mark_dead(pool, 4, Reason::Rejected, "declined", 1, None, false).await.unwrap();
+        let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
+        let response = console.send("POST /jobs/4/cancel", &console.unlock("sesame").await, "").await;
+        assert!(response.starts_with("HTTP/1.1 409"), "{response}");
+        console.stop().await;
+
+        replays::request(pool, &Selection { letters: vec![4], ..Selection::default() }).await.unwrap();
+        let later = if fixture.url.starts_with("sqlite") { "4102444800000" } else { "'2100-01-01'" };
+        fixture.execute(&format!("
+            INSERT INTO handstamp.leases (effect, consumer, open_calls, locked_until, event_key, idempotency_key)
+            SELECT event_key, consumer, 1, {later}, event_key, 'k' FROM handstamp.dead_letters WHERE id = 3")).await;
+        let cancel = ["jobs", "cancel", "--consumer=charges", "--yes", "--json"];
+        assert!(cli.run(cancel).await.refused().contains("nothing was dropped"));
+
+        fixture.execute("UPDATE handstamp.leases SET locked_until = NULL").await;
+        assert_eq!(cli.json(cancel).await, json!({ "cancelled": true, "jobs": [2, 3, 4], "may_have_acted": [3] }));
     }
 
     #[tokio::test]

@@ -131,11 +131,25 @@ pub(super) async fn cancel_job<DB: Store>(
     State(context): SharedContext<DB>,
     Path(id): Path<i64>,
     headers: HeaderMap,
-) -> Result<Redirect, Page> {
+) -> Result<Response, Page> {
     authorize(&context, &headers)?;
     let job = jobs::show(&context.pool, id).await?;
-    jobs::cancel(&context.pool, vec![job.id]).await?;
-    Ok(Redirect::to(&format!("/jobs/{id}")))
+    let cancelled = jobs::cancel(&context.pool, vec![job.id]).await?;
+    if cancelled.ids.is_empty() && job.closed_at.is_none() {
+        return Err(Page::error(
+            StatusCode::CONFLICT,
+            "The job has failed or finished, so it was not cancelled.",
+        ));
+    }
+    let url = format!("/jobs/{id}");
+    if cancelled.may_have_acted.is_empty() {
+        return Ok(Redirect::to(&url).into_response());
+    }
+    let body = html! {
+        h1 { "The job is cancelled" }
+        p { "Its external call may have taken effect. Check with the provider. " a href=(url) { "Back to the job" } }
+    };
+    Ok(Page::new("/jobs", "The job is cancelled", body).into_response())
 }
 
 pub(super) async fn change_letter<DB: Store>(

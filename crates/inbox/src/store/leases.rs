@@ -527,6 +527,21 @@ pub(crate) async fn first_in_progress<DB: Store>(
     .await
 }
 
+/// Returns those of these dead letters that have a call which may have taken effect.
+pub(crate) async fn with_open_calls<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    sql("
+        SELECT DISTINCT d.id FROM handstamp.dead_letters d
+        JOIN handstamp.leases l ON l.consumer = d.consumer AND l.event_key = d.event_key
+        WHERE d.id {in $1} AND l.open_calls > 0 ORDER BY d.id")
+    .bind_list(letters)
+    .fetch_all(connection)
+    .timed::<DB>("reading leases")
+    .await
+}
+
 /// Marks the calls of these dead letters as dropped.
 pub(crate) async fn drop_calls<DB: Store>(
     connection: &mut DB::Connection,

@@ -2,11 +2,14 @@
 
 use sqlx::Pool;
 
-use super::{DIRECT_SOURCE, DeadLetter, Reason, Selection, replays};
+use super::{DIRECT_SOURCE, DeadLetter, Selection, replays};
 use crate::failure::{Failure, FailureKind};
-use crate::store::Store;
 use crate::store::sql::{Timed as _, sql};
-use crate::store::transaction::acquire;
+use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::{Store, leases, transitions};
+
+/// How many jobs, with their payloads, a cancellation holds in memory.
+const PAGE_SIZE: usize = 500;
 
 /// Returns the oldest jobs, including failed ones, with ids above `after`.
 pub async fn list<DB: Store>(
@@ -52,26 +55,40 @@ pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Fai
     Err(Failure::new(FailureKind::Configuration, text))
 }
 
-/// Drops those of these jobs that are waiting, running or retrying, and returns their ids.
-///
-/// A job may be parked meanwhile. It then stays if an operator must decide, as after a call with an unknown outcome.
-pub async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<Vec<i64>, Failure> {
-    let mut cancelled = Vec::new();
-    // A selection without ids matches every row.
-    for reason in [Reason::Stored, Reason::Failed].into_iter().filter(|_| !ids.is_empty()) {
-        let selection = Selection {
-            letters: ids.clone(),
-            reason: Some(reason.as_str().to_owned()),
-            ..Selection::default()
-        };
-        cancelled.extend(replays::drop_letters(pool, &selection).await?);
+/// The result of [`cancel`].
+#[derive(Debug, Default)]
+pub struct CancelledJobs {
+    pub ids: Vec<i64>,
+    /// Those with an external call whose outcome is unknown. No other report lists such a call afterwards.
+    pub may_have_acted: Vec<i64>,
+}
+
+/// Drops those of these jobs that pass [`can_cancel`], in one transaction.
+pub async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJobs, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    // A worker could otherwise park a job between the check and the drop.
+    transitions::lock_for_closing::<DB>(connection, &ids).await?;
+    let mut selection = Selection::default();
+    for page in ids.chunks(PAGE_SIZE) {
+        let jobs: Vec<DeadLetter> = sql(concat!(letters!(), "WHERE d.id {in $1}"))
+            .bind_list(page)
+            .fetch_all(connection)
+            .timed::<DB>("reading jobs")
+            .await?;
+        selection.letters.extend(jobs.iter().filter(|job| can_cancel(job)).map(|job| job.id));
     }
-    cancelled.sort_unstable();
-    Ok(cancelled)
+    let mut cancelled = CancelledJobs::default();
+    // A selection without ids matches every row.
+    if !selection.letters.is_empty() {
+        cancelled.ids = replays::drop_in::<DB>(connection, &selection).await?;
+        cancelled.may_have_acted = leases::with_open_calls::<DB>(connection, &cancelled.ids).await?;
+    }
+    transaction.commit().await.map(|()| cancelled)
 }
 
 /// Returns whether [`cancel`] is the way to end a job. Otherwise it has ended, or has failed and is dropped as a dead letter.
 #[must_use]
 pub fn can_cancel(job: &DeadLetter) -> bool {
-    job.closed_at.is_none() && (job.is_job() || (job.has_reason(Reason::Failed) && !job.needs_operator()))
+    job.closed_at.is_none() && (job.is_job() || !job.needs_operator())
 }

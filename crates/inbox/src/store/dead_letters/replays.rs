@@ -352,7 +352,15 @@ pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
 /// Otherwise `Environment` or `CommitUnknown`.
 pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
+    let dropped = drop_in::<DB>(transaction.connection(), selection).await?;
+    transaction.commit().await.map(|()| dropped)
+}
+
+/// Like [`drop_letters`], in the caller's transaction.
+pub(super) async fn drop_in<DB: Store>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+) -> Result<Vec<i64>, Failure> {
     let selected = open_ids::<DB>(connection, selection).await?;
     let mut dropped = Vec::new();
     for id in selected {
@@ -372,7 +380,6 @@ pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> 
     }
     leases::drop_calls::<DB>(connection, &dropped).await?;
     record::<DB>(connection, "dlq drop", selection, &dropped).await?;
-    transaction.commit().await?;
     Ok(dropped)
 }
 
