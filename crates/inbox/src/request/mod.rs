@@ -169,7 +169,7 @@ impl<DB: Store> ConnectedRequest<'_, DB> {
     /// later request on this connection.
     async fn recover(&self, failure: Failure) -> Failure {
         if failure.find::<ErrorReply>().is_some_and(|error| error.is_opaque)
-            && let Ok(mut connection) = self.connections.acquire().await
+            && let Some(mut connection) = self.connections.take_cached()
         {
             match within(DB::STATEMENT_TIMEOUT, DB::clear_statements(&mut connection)).await {
                 Ok(()) => self.connections.give_back(connection),

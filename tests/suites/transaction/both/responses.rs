@@ -10,11 +10,13 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use handstamp::testing::{Trial, torture, torture_with_state};
 use handstamp::{
-    BoxError, FromMessage, Inbox, Json, Key, Message, PathParams, Reply, RequestHandler,
-    State, idempotent, reject, respond, retry_after,
+    BoxError, FromMessage, Inbox, Json, Key, Message, PathParams, Reply, RequestHandler, State, idempotent,
+    reject, respond, retry_after,
 };
 use serde_json::{Value, json};
 use sqlx::Transaction;
+use sqlx::pool::PoolOptions;
+use tokio::sync::Notify;
 
 use super::handlers::{record, run};
 use super::requests::{repeated, request};
@@ -269,6 +271,31 @@ async fn a_swallowed_database_error_is_the_handlers_failure() {
     }
     let (_, reply) = handstamp_inbox::request::RequestOutcome::into_reply(outcome);
     assert_eq!(reply.status, if CONCURRENT_WRITERS { 500 } else { 409 });
+}
+
+#[idempotent(consumer = "slow", key = idempotency_key)]
+async fn fails_slowly(
+    State(started): State<Arc<Notify>>,
+    _: &mut Connection,
+) -> Result<StatusCode, StatusCode> {
+    started.notify_one();
+    // After ten seconds, a request returns its connection to the pool instead of caching it.
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    Err(StatusCode::BAD_GATEWAY)
+}
+
+#[tokio::test]
+async fn a_slow_failure_needs_no_second_connection() {
+    let database = new_database().await;
+    let options = PoolOptions::<Store>::new().max_connections(1).acquire_timeout(Duration::from_hours(1));
+    let pool = options.connect_lazy_with((*database.pool.connect_options()).clone());
+    let started = Arc::new(Notify::new());
+    let reply = handstamp::respond_with_state::<fails_slowly>(&pool, &started, request("a", ""));
+    let (reply, _held) = tokio::join!(tokio::time::timeout(Duration::from_mins(1), reply), async {
+        started.notified().await;
+        pool.acquire().await.unwrap()
+    });
+    assert_eq!(reply.unwrap().status, 502);
 }
 
 #[idempotent(consumer = "calls-out", key = idempotency_key)]

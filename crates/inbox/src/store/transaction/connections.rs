@@ -139,15 +139,20 @@ impl<DB: Store> Connections<DB> {
     }
 
     async fn take(&self) -> Result<CheckedOutConnection<DB>, Failure> {
-        if let Some(idle) = &self.idle {
-            let last = idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
-            match last {
-                Some((checkout, used)) if used.elapsed() < MAX_IDLE => return Ok(checkout),
-                Some((checkout, _)) => return_to_pool(checkout.into_inner()),
-                None => {}
-            }
+        match self.take_cached() {
+            Some(checkout) => Ok(checkout),
+            None => acquire(&self.pool).await.map(CheckedOutConnection::of),
         }
-        Ok(CheckedOutConnection::of(acquire(&self.pool).await?))
+    }
+
+    /// Takes the connection that was used last, unless it has been idle for too long.
+    pub(crate) fn take_cached(&self) -> Option<CheckedOutConnection<DB>> {
+        let (checkout, used) = self.idle.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
+        if used.elapsed() < MAX_IDLE {
+            return Some(checkout);
+        }
+        return_to_pool(checkout.into_inner());
+        None
     }
 
     /// Returns a healthy connection to the cache or the pool.
