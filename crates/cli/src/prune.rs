@@ -20,7 +20,7 @@ use handstamp_inbox::store::queues::NO_PARTITION;
 use handstamp_inbox::store::{Store, sweep::ProcessedAt};
 use handstamp_kafka::{self as kafka, Kafka};
 
-/// Delete expired keys and erase expired dead letters now, without throttling
+/// Delete expired event keys and erase expired dead letters now, without throttling
 ///
 /// Workers prune automatically. With --brokers, end offsets are fetched from Kafka; otherwise the last ones
 /// that a worker recorded are used. A consumer without `retention` keeps its keys unless it is named.
@@ -28,7 +28,7 @@ use handstamp_kafka::{self as kafka, Kafka};
 pub(super) struct Prune {
     /// Only this consumer
     consumer: Option<String>,
-    /// Prune keys older than this, such as 30d or 48h; must be at least the consumer's `retention`
+    /// Prune event keys older than this, such as 30d or 48h; must be at least the consumer's `retention`
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     older_than: Option<Duration>,
     #[command(flatten)]

@@ -29,7 +29,7 @@ use handstamp_kafka::Kafka;
 /// The number of pages to sample from a large inbox: 16 MB, which takes less than a second to read from disk.
 const SAMPLE_PAGES: u32 = 2_000;
 
-/// Show key, job, dead-letter and outbox counts and queues per consumer, and lag with --brokers
+/// Show each consumer's queues and counts of event keys, jobs, dead letters and outbox events, and lag with --brokers
 #[derive(Debug, Args)]
 pub(super) struct Stats {
     /// Only this consumer

@@ -7,7 +7,7 @@ use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, consumers};
 
-/// Accept a consumer's new key definition
+/// Accept a consumer's new event key definition
 ///
 /// A message that was applied under the old definition can be applied again if it is redelivered.
 #[derive(Debug, Args)]

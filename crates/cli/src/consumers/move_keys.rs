@@ -7,7 +7,7 @@ use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, days};
 
-/// Move a consumer's keys between the single inbox table and daily tables
+/// Move a consumer's event keys between the single inbox table and daily tables
 ///
 /// Stop the consumer's workers first. If the move is interrupted, run it again to finish.
 #[derive(Debug, Args)]

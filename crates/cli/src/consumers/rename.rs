@@ -7,7 +7,7 @@ use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_inbox::store::{Store, consumers};
 
-/// Rename a consumer, keeping its keys and offsets
+/// Rename a consumer, keeping its event keys and offsets
 #[derive(Debug, Args)]
 pub(crate) struct Rename {
     /// Current name

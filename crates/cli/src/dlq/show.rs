@@ -13,7 +13,7 @@ use handstamp_inbox::store::Store;
 use handstamp_inbox::store::dead_letters::{self, DeadLetter};
 use handstamp_inbox::store::replays::STOPPED;
 
-/// Show a dead letter's error, origin, keys, headers and payload
+/// Show a dead letter's error, origin, event key, message key, headers and payload
 #[derive(Debug, Args)]
 pub(crate) struct Show {
     /// Dead letter ID, from `dlq list`

@@ -12,7 +12,7 @@ use handstamp_inbox::store::outbox::{KAFKA, route};
 /// Send the outbox's events with another partitioner, or to another Kafka cluster
 ///
 /// This includes every service's waiting events and timers. Relays with other settings stop sending, and events that their
-/// workers write afterwards wait until you repeat the command. A key's new events can overtake those that consumers have not read yet.
+/// workers write afterwards wait until you repeat the command. A message key's new events can overtake those that consumers have not read yet.
 #[derive(Debug, Args)]
 pub(crate) struct Reroute {
     /// The new route, as the refused relay prints it

@@ -11,7 +11,7 @@ use crate::{database, output};
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
 
-/// Show an event's state, error, key, headers and payload
+/// Show an event's state, error, message key, headers and payload
 #[derive(Debug, Args)]
 pub(crate) struct ShowEvent {
     /// Row ID, from `outbox list`
