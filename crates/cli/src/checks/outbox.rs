@@ -27,7 +27,7 @@ fn backlog(Backlog { consumer, destination, counts }: &Backlog, now: i64) -> Fin
         let finding = Finding::warning(
             CHECK,
             subject,
-            "each event that the broker refuses blocks later events with the same topic and key",
+            "each event that the broker refuses blocks later events with the same topic and message key",
             "Find the cause with `handstamp outbox list --refused`, then fix the topic or use `handstamp outbox drop`. \
              The relay retries automatically",
         );

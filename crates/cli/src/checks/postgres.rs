@@ -155,7 +155,7 @@ fn evaluate_table(table: &TableInfo, facts: &PostgresInfo) -> Vec<Finding> {
         findings.push(Finding::danger(
             "row_security",
             format!("row-level security hides rows of {name} from role {}", quoted(&facts.role)),
-            "workers can miss processed keys or fail to write rows",
+            "workers can miss processed event keys or fail to write rows",
             format!("Run `ALTER TABLE {name} DISABLE ROW LEVEL SECURITY`"),
         ));
     }

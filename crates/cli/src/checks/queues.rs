@@ -107,7 +107,7 @@ fn catch_up(subject: &str, queue: &Queue, keys: Option<Window>, now: i64) -> Fin
 
 fn retention(subject: &str, queue: &Queue, keys: Option<Window>) -> Finding {
     const CHECK: &str = "queue_window";
-    let Some(keys) = keys else { return Finding::ok(CHECK, subject, "keys are retained indefinitely") };
+    let Some(keys) = keys else { return Finding::ok(CHECK, subject, "event keys are retained indefinitely") };
     let subject = format!(
         "{subject} (key retention: {}, broker retention: {})",
         duration::exact(keys.span()),
@@ -117,10 +117,10 @@ fn retention(subject: &str, queue: &Queue, keys: Option<Window>) -> Finding {
         Some(messages) if messages > keys.seconds() => Finding::danger(
             CHECK,
             subject,
-            "the broker can redeliver a message after its key is pruned",
+            "the broker can redeliver a message after its event key is pruned",
             "Raise the handler's `retention` or lower the broker's; workers refuse to read the queue until then",
         ),
-        Some(_) => Finding::ok(CHECK, subject, "keys are retained at least as long as messages"),
+        Some(_) => Finding::ok(CHECK, subject, "event keys are retained at least as long as messages"),
         None => Finding::ok(CHECK, subject, "pruning waits until the queue has caught up"),
     }
 }

@@ -37,7 +37,7 @@ fn evaluate_setting(facts: &PostgresInfo, setting: &Setting) -> Option<Finding> 
         "zero_damaged_pages" => switch(
             "off",
             false,
-            "damaged pages are read as empty, so keys can be lost and their messages applied twice",
+            "damaged pages are read as empty, so event keys can be lost and their messages applied twice",
             "damaged pages raise an error",
         ),
         "synchronous_commit" => Some(synchronous_commit(facts, setting)),

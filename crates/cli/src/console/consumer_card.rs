@@ -37,7 +37,7 @@ pub(super) fn render(
                 span.muted.end {
                     @if let Some(group) = &consumer.group { "group " (group) " · " }
                     @if !stats.counted { "about " }
-                    (count(stats.counts.keys, "key")) ", retained "
+                    (count(stats.counts.keys, "event key")) ", retained "
                     @if let Some(window) = stats.window() { "for " (duration::exact(window.span())) } @else { "indefinitely" }
                     @if let Some(oldest) = stats.oldest() { ", oldest " (duration::approximate(now - oldest.unix())) }
                     @if stats.counts.jobs > 0 { " · " (count(stats.counts.jobs, "job")) }

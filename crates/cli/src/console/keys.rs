@@ -52,7 +52,7 @@ pub(super) async fn show<DB: Store>(
         h1 { "Key lookup" }
         p.muted { "Find out whether an event was applied. Join the parts of a composite key with " code { "/" } "." }
         form.card {
-            label { "Key " input name="key" value=(query.key) size="38" required; }
+            label { "Event key " input name="key" value=(query.key) size="38" required; }
             (consumer_select(&consumers, &query.consumer))
             label {
                 "Format "

@@ -46,7 +46,7 @@ pub(super) async fn show<DB: Store>(
         }
         @if events.iter().any(|event| event.retry_at.is_some()) {
             p {
-                "A refused event blocks later events with the same topic and key. Fix the cause and run "
+                "A refused event blocks later events with the same topic and message key. Fix the cause and run "
                 code { "handstamp outbox retry ID" } ", or discard it with " code { "handstamp outbox drop ID" } "."
             }
         }

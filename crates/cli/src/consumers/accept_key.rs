@@ -25,7 +25,7 @@ impl database::Command for AcceptKey {
         let Self { name, definition, format } = self;
         consumers::accept_key(pool, &name, &definition).await?;
         let sentence = format!(
-            "changed the key of consumer `{name}` to {definition}; workers that use the old key will stop"
+            "changed the event key of consumer `{name}` to {definition}; workers that use the old key will stop"
         );
         format.print(sentence, &json!({ "consumer": name, "key_definition": definition }))
     }

@@ -21,7 +21,7 @@ impl database::Command for Release {
         let Self { name, format } = self;
         consumers::release(pool, &name).await?;
         let sentence = format!(
-            "released consumer `{name}`; the next worker to register this name inherits its keys and \
+            "released consumer `{name}`; the next worker to register this name inherits its event keys and \
              offsets"
         );
         format.print(sentence, &json!({ "consumer": name }))

@@ -230,7 +230,7 @@ fn describe_skipped(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     });
     let waiting = plan.waiting.first().map(|(waiting, before)| {
         format!(
-            "\nskipped {} to keep key order: {waiting} is blocked by dead letter {before}; replay or drop \
+            "\nskipped {} to keep message key order: {waiting} is blocked by dead letter {before}; replay or drop \
              that one first",
             plan.waiting.len()
         )

@@ -49,7 +49,7 @@ impl database::Command for Forget {
         }
         output::text(format_args!(
             "would delete key {name} of `{consumer_name}`, processed at {at}. The handler's writes remain. \
-             A new record with this key would be applied a second time; a record that was already consumed \
+             A new record with this event key would be applied a second time; a record that was already consumed \
              is still skipped as a late duplicate"
         ))?;
         output::text("no changes made; add --yes to confirm")

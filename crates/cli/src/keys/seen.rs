@@ -39,7 +39,7 @@ impl database::Command for Seen {
         } else {
             if let Some(at) = status.processed_at {
                 output::text(format_args!(
-                    "`{}` processed key {name} at {}; later messages with this key are skipped",
+                    "`{}` processed key {name} at {}; later messages with this event key are skipped",
                     consumer.name,
                     utc(at.unix())
                 ))?;

@@ -47,7 +47,8 @@ impl database::Command for ListEvents {
         if json {
             return output::json(&entries.iter().map(document).collect::<Vec<_>>());
         }
-        let mut table = output::table(["id", "consumer", "via", "topic", "key", "written", "state", "cause"]);
+        let mut table =
+            output::table(["id", "consumer", "via", "topic", "message key", "written", "state", "cause"]);
         for entry in &entries {
             let cause = entry.error.clone().or_else(|| entry.blocked_by.map(|id| format!("event {id}")));
             table.add_row([

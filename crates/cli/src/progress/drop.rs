@@ -36,7 +36,7 @@ impl database::Command for Drop {
             } else {
                 format!(
                     "would remove queue `{topic}` from `{consumer}`. Pruning would no longer wait for it. If the \
-                     consumer reads it again, messages whose keys were pruned are applied a second time\n\
+                     consumer reads it again, messages whose event keys were pruned are applied a second time\n\
                      no changes made; add --yes to confirm"
                 )
             };
@@ -54,7 +54,7 @@ impl database::Command for Drop {
         }
         output::text(format_args!(
             "would delete the offsets of `{consumer}` for {rows} partition(s) of topic `{topic}`. Pruning \
-             would no longer wait for this topic. If the consumer reads it again, records whose keys were \
+             would no longer wait for this topic. If the consumer reads it again, records whose event keys were \
              pruned are applied a second time"
         ))?;
         // A worker that reads only queues leaves the registered topics unchanged.

@@ -59,7 +59,7 @@ impl Topic<'_> {
             let redelivery_note = if self.policy("delete") {
                 ""
             } else {
-                ", and each key's latest record can be redelivered indefinitely"
+                ", and each message key's latest record can be redelivered indefinitely"
             };
             Finding::warning(
                 "cleanup_policy",
@@ -85,7 +85,7 @@ impl Topic<'_> {
         };
         let time = duration::exact(Duration::from_millis(long));
         let redelivery = format!(
-            "records can be redelivered for {time}, so keys must be retained for longer (see `handstamp \
+            "records can be redelivered for {time}, so event keys must be retained for longer (see `handstamp \
              window --redelivery \"{time}\"`)"
         );
         Some(if milliseconds < HOUR_MS {

@@ -55,7 +55,7 @@ fn copies(facts: &TopicFacts, size: Size) -> Finding {
         Some(copies) if copies.partitions < partitions => Finding::warning(
             CHECK,
             format!("topic `{name}` has {} partitions, `{}` has {partitions}", copies.partitions, facts.name),
-            "a tool that replays copies by partition number would send keys to the wrong partitions",
+            "a tool that replays copies by partition number would send message keys to the wrong partitions",
             format!("Run `kafka-topics.sh --alter --topic {name} --partitions {partitions}`"),
         ),
         Some(_) => Finding::ok(CHECK, format!("topic `{name}` exists"), "dead letters can be copied there"),

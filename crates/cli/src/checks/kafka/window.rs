@@ -11,11 +11,13 @@ pub(super) fn evaluate(facts: &WindowFacts, topics: &[TopicFacts]) -> Option<Fin
     let found = topics.iter().find(|found| found.name == *topic && found.size.is_some())?;
     let subject = format!("key retention of `{consumer}` compared with topic `{topic}`");
     let Some(window) = *window else {
-        return Some(Finding::ok(CHECK, subject, "keys are retained indefinitely"));
+        return Some(Finding::ok(CHECK, subject, "event keys are retained indefinitely"));
     };
     let retention = found.settings.as_ref().map_err(Clone::clone).and_then(TopicRetention::from_settings);
     Some(match evaluate_window(consumer, topic, window, handstamp_kafka::source_retention(&retention)) {
-        RetentionCheck::Fine => Finding::ok(CHECK, subject, "keys are retained at least as long as records"),
+        RetentionCheck::Fine => {
+            Finding::ok(CHECK, subject, "event keys are retained at least as long as records")
+        }
         RetentionCheck::Warning(text) => Finding::warning(
             CHECK,
             subject,
