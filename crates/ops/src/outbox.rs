@@ -256,7 +256,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 event,
                 destination = self.destination,
                 repeats,
-                "an event was refused, which blocks its key: {}",
+                "an event was refused, which blocks its message key: {}",
                 Escaped(error)
             );
         }

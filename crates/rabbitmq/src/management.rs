@@ -156,9 +156,9 @@ pub(crate) fn assumed_terms(demand: &Demand, cause: &str) -> Terms {
          `dead-letter-exchange`{order}"
     ));
     if demand.prunes {
-        terms
-            .warnings
-            .push("keys are pruned only while the queue has one consumer; use `RabbitMq::management`".into());
+        terms.warnings.push(
+            "event keys are pruned only while the queue has one consumer; use `RabbitMq::management`".into(),
+        );
     }
     terms
 }

@@ -77,7 +77,7 @@ impl Connection {
             && !peeks_oldest(&admin, settings, topic.as_deref()).await
         {
             terms.warnings.push(
-                "the entity may be partitioned, so keys are pruned only when it is empty; use an unpartitioned entity, and grant the Manage right on a subscription's topic".into(),
+                "the entity may be partitioned, so event keys are pruned only when it is empty; use an unpartitioned entity, and grant the Manage right on a subscription's topic".into(),
             );
         }
 
@@ -143,7 +143,7 @@ impl Connection {
         let settings = Settings::read(&self.admin, &client.path).await.map_err(SourceError::Unavailable)?;
         if settings.has_dead_letters() {
             return Err(SourceError::Misconfigured(
-                "no key is pruned while the entity's dead-letter queue has messages; resubmit or delete them"
+                "no event key is pruned while the entity's dead-letter queue has messages; resubmit or delete them"
                     .into(),
             ));
         }

@@ -102,7 +102,7 @@ pub(crate) fn assumed_terms(cause: &str) -> Terms {
     let mut terms = Terms::default();
     (terms.hold, terms.delivery_limit) = (Some(ASSUMED_LOCK), Some(ASSUMED_DELIVERY_LIMIT));
     terms.warnings.push(format!(
-        "cannot read the settings ({cause}), so the source assumes a maximum delivery count of {ASSUMED_DELIVERY_LIMIT}, reports no backlog and lets no key be pruned; grant the Manage right and allow HTTPS to the namespace"
+        "cannot read the settings ({cause}), so the source assumes a maximum delivery count of {ASSUMED_DELIVERY_LIMIT}, reports no backlog and lets no event key be pruned; grant the Manage right and allow HTTPS to the namespace"
     ));
     terms
 }

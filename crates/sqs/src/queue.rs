@@ -71,7 +71,7 @@ impl QueueState {
         if let Some(arn) = policy["deadLetterTargetArn"].as_str() {
             queues.push(Box::pin(Attributes::read_by_arn(client, arn)).await.unwrap_or_else(|error| {
                 warnings.push(format!(
-                    "cannot read the dead-letter queue, so keys are kept 14 days longer: {error}"
+                    "cannot read the dead-letter queue, so event keys are kept 14 days longer: {error}"
                 ));
                 Attributes::default()
             }));

@@ -168,13 +168,15 @@ impl Drop for LogCheck {
 fn explain(hazard: Hazard) -> &'static str {
     match hazard {
         Hazard::PositionKey => {
-            "its key has `position`, so new records would pass for duplicates. A reset releases the keys of the lost records \
+            "its event key has `position`, so new records would pass for duplicates. A reset releases the keys of the lost records \
              if the key is `position` alone; release composite keys with `handstamp forget`"
         }
         Hazard::Upsert => {
             "`mode = upsert` stores no keys, so events that were sent again would be applied again"
         }
-        Hazard::PrunedKeys => "some of its keys have been pruned, so older records could be applied twice",
+        Hazard::PrunedKeys => {
+            "some of its event keys have been pruned, so older records could be applied twice"
+        }
         Hazard::DroppedLetters => "that would apply records whose dead letters were dropped",
         Hazard::Unexplained => {
             "it has no record of the lost offsets to confirm this; check that this is the right topic"

@@ -83,7 +83,7 @@ pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
     }
     match (options.retention, terms.window) {
         (Some(retention), Some(window)) if retention < window => Err(format!(
-            "the broker keeps messages for {window}, which is longer than the handler retains keys; set \
+            "the broker keeps messages for {window}, which is longer than the handler retains event keys; set \
              `retention = \"{window}\"` or more",
             window = duration::whole_days(window)
         )),

@@ -22,7 +22,7 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
     let options =
         &if topics.is_empty() { options.order(Order::None).on_failure(OnFailure::Park) } else { *options };
     let order = if topics.is_empty() {
-        "none, except among one key's jobs, unless `order = none`"
+        "none, except among one job key's jobs, unless `order = none`"
     } else {
         options.order.describe()
     };

@@ -21,7 +21,7 @@ pub(super) fn collision(source: &KeySource, key: Option<&Key>, attempts: u32) ->
         "If these are different rows, they share a message key: remove `message.key.columns` or the transform that \
          sets the key"
     } else {
-        "If these are different events, fix the producer to give each its own key; if they are the same event, name \
+        "If these are different events, fix the producer to give each its own event key; if they are the same event, name \
          the members that vary in `volatile`, which applies to keys stored from then on, or set `on_collision = skip`"
     };
     let error = format!("key{key} was already applied with another payload. {advice}");

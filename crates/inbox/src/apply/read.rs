@@ -217,17 +217,17 @@ const FIRST_DAY: i64 = 1_577_836_800_000;
 fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
     let Some(time) = uuid_timestamp(key) else {
         return Err(format!(
-            "key {} is not a version 7 UUID, which `inbox = by_day` requires",
+            "event key {} is not a version 7 UUID, which `inbox = by_day` requires",
             key.readable()
         ));
     };
     let latest = now.duration_since(UNIX_EPOCH).unwrap_or_default() + Duration::from_hours(24);
     if time < FIRST_DAY {
-        return Err(format!("key {key} has a timestamp before 2020; check the producer's clock"));
+        return Err(format!("event key {key} has a timestamp before 2020; check the producer's clock"));
     }
     if i128::from(time) > i128::try_from(latest.as_millis()).unwrap_or(i128::MAX) {
         return Err(format!(
-            "key {key} has a timestamp more than a day from now; check the clocks of the producer and this worker"
+            "event key {key} has a timestamp more than a day from now; check the clocks of the producer and this worker"
         ));
     }
     Ok(())

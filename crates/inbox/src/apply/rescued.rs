@@ -86,7 +86,7 @@ pub(super) async fn first_waiting<DB: Store>(
     if heads.len() > 1 {
         for key in heads.keys() {
             order_keys::is_blocked::<DB>(connection, consumer, key)
-                .timed::<DB>("locking an order key")
+                .timed::<DB>("locking a message key")
                 .await?;
         }
     }

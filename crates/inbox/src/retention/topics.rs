@@ -19,9 +19,9 @@ pub enum RetentionCheck {
 #[must_use]
 pub fn evaluate(consumer: &str, topic: &str, window: Window, kept: SourceRetention<'_>) -> RetentionCheck {
     let prefix =
-        format!("consumer `{consumer}` prunes keys after {}", duration::days_or_hours(window.span()));
+        format!("consumer `{consumer}` prunes event keys after {}", duration::days_or_hours(window.span()));
     let limits = "Redelivered records are still skipped by offset, as late duplicates, but an event that is \
-         republished after its key was pruned is applied a second time";
+         republished after its event key was pruned is applied a second time";
     match kept {
         SourceRetention::For(span) if window.span() < span => RetentionCheck::Refusal(format!(
             "{prefix}, but topic `{topic}` keeps records for {kept} (retention.ms = {milliseconds}): set \
@@ -34,7 +34,7 @@ pub fn evaluate(consumer: &str, topic: &str, window: Window, kept: SourceRetenti
             "{prefix}, but topic `{topic}` keeps records indefinitely. {limits}"
         )),
         SourceRetention::Compacted => RetentionCheck::Warning(format!(
-            "{prefix}, but topic `{topic}` is compacted and keeps the last record of each key \
+            "{prefix}, but topic `{topic}` is compacted and keeps the last record of each message key \
              indefinitely. {limits}"
         )),
         SourceRetention::Unknown(why) => RetentionCheck::Warning(format!(

@@ -68,7 +68,7 @@ impl JobLog {
                 group,
                 consumer,
                 repeats,
-                "keys begin and end with a quote, so the same id without quotes would be applied again; wrap the key in \
+                "event keys begin and end with a quote, so the same id without quotes would be applied again; wrap the key in \
                  `unquoted(…)`"
             );
         }
@@ -146,11 +146,11 @@ impl LogState {
                  JSON pointers against this message"
             }
             Disposition::LateDuplicate => {
-                "skipped a late duplicate: its offset was processed, but its key is no longer stored"
+                "skipped a late duplicate: its offset was processed, but its event key is no longer stored"
             }
             Disposition::Expired => "skipped an event that is older than pruned keys (`on_late = skip`)",
             Disposition::Collision => {
-                "skipped a message whose key was applied with another payload (`on_collision = skip`)"
+                "skipped a message whose event key was applied with another payload (`on_collision = skip`)"
             }
             _ => return None,
         })

@@ -181,7 +181,7 @@ impl ConsumerWatch {
                     "new messages only queue up behind failed ones, or postponed ones; see `handstamp dlq list`"
                 }
                 BacklogFault::Outpaced => {
-                    "blocked keys receive messages faster than the handler applies them"
+                    "blocked message keys receive messages faster than the handler applies them"
                 }
             }
             .to_owned(),

@@ -198,7 +198,9 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
                 failure.to_string()
             }
             Ok(disposition) => {
-                format!("the handler was not called: {disposition:?}. Each message needs a key of its own")
+                format!(
+                    "the handler was not called: {disposition:?}. Each message needs an event key of its own"
+                )
             }
         };
         self.faults.push(Fault { message: index, trial, why });
@@ -221,7 +223,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
             (Ok(one), Ok(other)) if ![one, other].contains(&Disposition::Applied) => {
                 format!(
                     "the message was not applied: {one:?}, {other:?}. Each message must be valid and needs \
-                     a key of its own"
+                     an event key of its own"
                 )
             }
             _ if before == after => changed(&before, &after, NO_CHANGE),

@@ -74,7 +74,7 @@ const RULES: [(&str, &str, &str); 27] = [
     ),
     (
         "a_blocked_unit_blocks_no_other",
-        "Later messages arrive while an earlier one with another key is unacknowledged.",
+        "Later messages arrive while an earlier one with another message key is unacknowledged.",
         "Set each message's key, and allow `Demand::max_messages` unacknowledged messages.",
     ),
     (

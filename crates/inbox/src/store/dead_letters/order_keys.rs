@@ -62,7 +62,7 @@ pub(crate) async fn unblock_if_unused<DB: Store>(
     .bind(consumer.0)
     .bind(order_key)
     .execute(connection)
-    .timed::<DB>("unblocking an order key")
+    .timed::<DB>("unblocking a message key")
     .await
     .map(drop)
 }
@@ -110,7 +110,7 @@ pub(crate) async fn lock_all<DB: Store>(
     connection: &mut DB::Connection,
     ids: &[i64],
 ) -> Result<Vec<LockedKey>, Failure> {
-    let step = "locking an order key";
+    let step = "locking a message key";
     let keys: Vec<(i16, Vec<u8>)> = sql("
         SELECT DISTINCT consumer, order_key FROM handstamp.dead_letters
         WHERE id {in $1} AND (order_key IS NOT NULL AND closed_at IS NULL) IS TRUE ORDER BY order_key")

@@ -162,7 +162,7 @@ async fn every_session_is_read_when_there_are_more_than_the_limit() -> Result<()
 async fn on_the_fake_an_empty_peek_alone_allows_no_pruning() -> Result<()> {
     let queue = ServiceBusQueue::create().await?;
     let (listener, manager) = (listener(&queue)?, opened(&queue).await?);
-    assert!(listener.open(&demand()).await?.warnings.concat().contains("no key be pruned"));
+    assert!(listener.open(&demand()).await?.warnings.concat().contains("no event key be pruned"));
     assert_eq!(listener.done_until().await?, None);
     assert!(manager.done_until().await?.is_some());
     queue.delete().await

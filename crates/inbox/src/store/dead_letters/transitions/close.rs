@@ -132,7 +132,7 @@ pub(crate) async fn queue_blocked<DB: Store>(
     .bind(order_key)
     .bind(STOPPED)
     .execute(connection)
-    .timed::<DB>("unblocking an order key")
+    .timed::<DB>("unblocking a message key")
     .await
     .map(drop)
 }
