@@ -67,8 +67,7 @@ pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, co
     } else {
         format!("{on_failure} (but a job is parked)")
     };
-    let sources =
-        if topics.is_empty() { "enqueued messages and replays".to_owned() } else { topics.join(", ") };
+    let sources = if topics.is_empty() { "jobs and replays".to_owned() } else { topics.join(", ") };
     let schedule = options.schedule.map(|schedule| format!(", and a job {}", describe_schedule(schedule)));
     let sources = sources + &schedule.unwrap_or_default();
     let group = consumer

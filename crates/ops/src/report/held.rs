@@ -25,7 +25,7 @@ impl JobReporter {
         self.metrics.parked(reason);
         self.consumer.held.failed.increment(1);
         self.count([Ok(Disposition::Parked)]);
-        warn!(consumer = self.consumer(), key, letter, "a stored message was parked: {}", Escaped(error));
+        warn!(consumer = self.consumer(), key, letter, "a waiting message was parked: {}", Escaped(error));
     }
 
     /// Reports that a dead letter's retry or replay failed.

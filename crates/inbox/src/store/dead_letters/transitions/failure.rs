@@ -39,7 +39,7 @@ pub async fn retry_later<DB: Store>(
     .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
     .bind(storable(error))
     .execute(connection)
-    .timed::<DB>("rescheduling a stored message")
+    .timed::<DB>("rescheduling a waiting message")
     .await?;
     transaction.commit().await
 }
@@ -75,7 +75,7 @@ pub async fn mark_dead<DB: Store>(
     .bind(retry_in.map(seconds))
     .bind(blocks)
     .execute(connection)
-    .timed::<DB>("parking a stored message")
+    .timed::<DB>("parking a waiting message")
     .await?;
     order_keys::release::<DB>(connection, locked).await?;
     transaction.commit().await
