@@ -149,7 +149,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, consumer: c, topic: t }
             exp_annotations:
-              summary: "c reread processed records of t whose keys are missing from the inbox"
+              summary: "c reread processed records of t whose event keys are missing from the inbox"
               description: >-
                 The records were skipped by offset, but republished copies could be applied twice. Check for an offset
                 reset past the retention window, or deletes from handstamp.inbox.
@@ -198,13 +198,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, consumer: c, topic: t }
             exp_annotations:
-              summary: "c received one key with two payloads on t"
+              summary: "c received one event key with two payloads on t"
               description: >-
                 Two events share a key, or a producer serialises one event in two ways. Run `handstamp dlq list c`.
               runbook: docs/operations/runbook.md#handstampcollision
           - exp_labels: { severity: warning, consumer: skips, topic: t }
             exp_annotations:
-              summary: "skips received one key with two payloads on t"
+              summary: "skips received one event key with two payloads on t"
               description: >-
                 Two events share a key, or a producer serialises one event in two ways. Run `handstamp dlq list skips`.
               runbook: docs/operations/runbook.md#handstampcollision
@@ -380,7 +380,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, consumer: c }
             exp_annotations:
-              summary: "Unexpired keys of c are missing from the inbox"
+              summary: "Unexpired event keys of c are missing from the inbox"
               description: >-
                 Their events can be applied again if republished. Find and stop whatever deletes from handstamp.inbox.
               runbook: docs/operations/runbook.md#handstampwindowsqueezed
@@ -434,7 +434,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, consumer: c }
             exp_annotations:
-              summary: "Expired keys of c are not being pruned"
+              summary: "Expired event keys of c are not being pruned"
               description: >-
                 Processing continues, but the inbox is growing. The worker's log shows why sweeps fail.
               runbook: docs/operations/runbook.md#handstampnothingforgotten

@@ -58,7 +58,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.consumer }} reread processed records of {{ $labels.topic }} whose keys are missing from the inbox"
+          summary: "{{ $labels.consumer }} reread processed records of {{ $labels.topic }} whose event keys are missing from the inbox"
           description: >-
             The records were skipped by offset, but republished copies could be applied twice. Check for an offset reset
             past the retention window, or deletes from handstamp.inbox.
@@ -73,7 +73,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.consumer }} received one key with two payloads on {{ $labels.topic }}"
+          summary: "{{ $labels.consumer }} received one event key with two payloads on {{ $labels.topic }}"
           description: >-
             Two events share a key, or a producer serialises one event in two ways. Run
             `handstamp dlq list {{ $labels.consumer }}`.
@@ -215,7 +215,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Unexpired keys of {{ $labels.consumer }} are missing from the inbox"
+          summary: "Unexpired event keys of {{ $labels.consumer }} are missing from the inbox"
           description: >-
             Their events can be applied again if republished. Find and stop whatever deletes from handstamp.inbox.
           runbook: docs/operations/runbook.md#handstampwindowsqueezed
@@ -242,7 +242,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Expired keys of {{ $labels.consumer }} are not being pruned"
+          summary: "Expired event keys of {{ $labels.consumer }} are not being pruned"
           description: >-
             Processing continues, but the inbox is growing. The worker's log shows why sweeps fail.
           runbook: docs/operations/runbook.md#handstampnothingforgotten

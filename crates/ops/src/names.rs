@@ -40,7 +40,7 @@ pub(super) const MESSAGES: Metric = define_counter(
 pub(super) const DUPLICATES: Metric = define_counter(
     "handstamp_duplicates_total",
     &["consumer", "cause"],
-    "Messages whose key was already applied, by cause: `redelivery` of a processed record, `republish` \
+    "Messages whose event key was already applied, by cause: `redelivery` of a processed record, `republish` \
      of the event in another record, or `replay` of a dead letter.",
 );
 pub(super) const DUPLICATE_AGE: Metric = Metric {
@@ -48,14 +48,14 @@ pub(super) const DUPLICATE_AGE: Metric = Metric {
     ..define_histogram(
         "handstamp_duplicate_age_seconds",
         Unit::Seconds,
-        "Time since a duplicate's key was applied, excluding duplicates within one transaction. Values near \
+        "Time since a duplicate's event key was applied, excluding duplicates within one transaction. Values near \
          the retention window mean that later duplicates could be missed.",
     )
 };
 pub(super) const QUOTED_KEYS: Metric = define_counter(
     "handstamp_quoted_keys_total",
     BY_CONSUMER,
-    "Keys enclosed in double quotes, typically by a producer that encodes text as JSON. The same id \
+    "Event keys enclosed in double quotes, typically by a producer that encodes text as JSON. The same id \
      without quotes is a different key unless the handler uses `unquoted(…)`.",
 );
 pub(super) const PARKED: Metric = define_counter(
@@ -93,7 +93,7 @@ pub(super) const TRANSACTION_SECONDS: Metric = define_histogram(
 pub(super) const CLAIM_SECONDS: Metric = define_histogram(
     "handstamp_claim_duration_seconds",
     Unit::Seconds,
-    "Time spent claiming keys per successful transaction, including waiting for concurrent claims.",
+    "Time spent claiming event keys per successful transaction, including waiting for concurrent claims.",
 );
 pub(super) const HANDLER_SECONDS: Metric = define_histogram(
     "handstamp_handler_duration_seconds",
@@ -235,7 +235,7 @@ pub(super) const OVERTAKEN: Metric = define_counter(
 pub(super) const SWEEPS: Metric = define_counter(
     "handstamp_sweeps_total",
     &["consumer", "result"],
-    "Sweeps that this process ran to prune expired keys, by result: `complete` or `failed` (retried).",
+    "Sweeps that this process ran to prune expired event keys, by result: `complete` or `failed` (retried).",
 );
 pub(super) const LAST_SWEEP: Metric = define_gauge(
     "handstamp_last_sweep_timestamp_seconds",
@@ -245,25 +245,25 @@ pub(super) const LAST_SWEEP: Metric = define_gauge(
      processes.",
 );
 pub(super) const FORGOTTEN_KEYS: Metric =
-    define_counter("handstamp_forgotten_keys_total", BY_CONSUMER, "Expired keys pruned.");
+    define_counter("handstamp_forgotten_keys_total", BY_CONSUMER, "Expired event keys pruned.");
 pub(super) const SQUEEZED_SWEEPS: Metric = define_counter(
     "handstamp_squeezed_sweeps_total",
     BY_CONSUMER,
-    "Sweeps that found unexpired keys missing. Something else is deleting from the inbox, which \
+    "Sweeps that found unexpired event keys missing. Something else is deleting from the inbox, which \
      shortens the effective retention.",
 );
 pub(super) const OLDEST_KEY: Metric = define_gauge(
     "handstamp_oldest_key_timestamp_seconds",
     BY_CONSUMER,
     Unit::Seconds,
-    "Unix time when the oldest retained key was stored, as of this process's last sweep; 0 before the \
+    "Unix time when the oldest retained event key was claimed, as of this process's last sweep; 0 before the \
      first sweep or if there are no keys. Take the maximum across processes.",
 );
 pub(super) const WINDOW: Metric = define_gauge(
     "handstamp_window_seconds",
     BY_CONSUMER,
     Unit::Seconds,
-    "Minimum key retention, or 0 before this process's first sweep.",
+    "Minimum event key retention, or 0 before this process's first sweep.",
 );
 
 pub(super) const DAYS_UNTIL: Metric = define_gauge(
