@@ -495,7 +495,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, consumer: c }
             exp_annotations:
-              summary: "A stored message of c has waited for 1h 20m 0s"
+              summary: "A job or stored message of c has waited for 1h 20m 0s"
               description: >-
                 Add processes, or raise `workers` and the pool size. If no messages complete, check the worker's log.
               runbook: docs/operations/runbook.md#handstampstoredmessageswait

@@ -265,7 +265,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A stored message of {{ $labels.consumer }} has waited for {{ $value | humanizeDuration }}"
+          summary: "A job or stored message of {{ $labels.consumer }} has waited for {{ $value | humanizeDuration }}"
           description: >-
             Add processes, or raise `workers` and the pool size. If no messages complete, check the worker's log.
           runbook: docs/operations/runbook.md#handstampstoredmessageswait

@@ -224,7 +224,7 @@ pub(super) const COPIES: Metric = define_counter(
 pub(super) const REPLAYS: Metric = define_counter(
     "handstamp_replays_total",
     &["consumer", "result"],
-    "Dead letters replayed on request or after a republish, and stored messages run, by result: \
+    "Dead letters replayed on request or after a republish, and jobs and stored messages run, by result: \
      `closed` (processed) or `failed` (still open).",
 );
 pub(super) const OVERTAKEN: Metric = define_counter(
@@ -418,13 +418,13 @@ pub(super) const STORED_MESSAGES: Metric = define_gauge(
     "handstamp_stored_messages",
     &["consumer"],
     Unit::Count,
-    "Stored messages waiting for their handler, capped at 100,000.",
+    "Jobs, stored messages and rescued messages waiting for their handler, capped at 100,000.",
 );
 pub(super) const STORED_OLDEST: Metric = define_gauge(
     "handstamp_stored_oldest_timestamp_seconds",
     &["consumer"],
     Unit::Seconds,
-    "Unix time when the oldest waiting message was stored, or 0 if there is none.",
+    "Unix time when the oldest job, stored message or rescued message was written, or 0 if there is none.",
 );
 
 pub(super) const UNUSABLE_VALUES: Metric = define_counter(
@@ -482,7 +482,7 @@ pub(super) const WAITING_MESSAGES: Metric = define_gauge(
     "handstamp_waiting_messages",
     &["consumer"],
     Unit::Count,
-    "The lag in the database: stored, enqueued, blocked and retrying messages. Exact up to 20,000. Take \
+    "The lag in the database: jobs, and stored, rescued, blocked and retrying messages. Exact up to 20,000. Take \
      the maximum across processes.",
 );
 pub(super) const WAITING_AGE: Metric = define_gauge(
