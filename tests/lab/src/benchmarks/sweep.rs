@@ -156,7 +156,8 @@ async fn retained(pool: &PgPool) -> Result<u64> {
 }
 
 fn report(arguments: &Arguments, alone: &[Latency], beside: &[Latency], swept: &[Pruned]) -> Result<()> {
-    let ratio = median(beside.iter().zip(alone).map(|(beside, alone)| beside.p99_ms / alone.p99_ms));
+    let p99 = |rounds: &[Latency]| median(rounds.iter().map(|round| round.p99_ms));
+    let ratio = p99(beside) / p99(alone);
     let forgotten: u64 = swept.iter().map(|swept| swept.keys).sum();
     let batches: u64 = swept.iter().map(|swept| swept.batches).sum();
     let mut table = Table::with_head(["", "p50 ms", "p99 ms", "p99.9 ms"]);

@@ -26,15 +26,15 @@ pub fn print(output: &Output, empty: &TimerResults, full: &TimerResults) -> Resu
     let mut table = Table::with_head(["waiting timers", "0", &full.waiting.to_string(), "ratio"]);
     let mut ratios = Map::new();
     let cell = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.2}"));
-    let middle = |rounds: &[f64]| cell(median(rounds.iter().copied().map(Some)));
+    let middle = |rounds: &[f64]| median(rounds.iter().copied().map(Some));
     for (key, label, without, with) in [
         ("idle_cpu", "idle CPU ms/s", &empty.idle_cpu_ms_per_second, &full.idle_cpu_ms_per_second),
         ("idle_pages", "idle pages/s", &empty.idle_pages_per_second, &full.idle_pages_per_second),
         ("jobs", "jobs/s", &empty.jobs_per_second, &full.jobs_per_second),
     ] {
-        let ratio = median(with.iter().zip(without).map(|(value, baseline)| Some(value / baseline)));
+        let ratio = middle(with).zip(middle(without)).map(|(value, baseline)| value / baseline);
         ratios.insert(key.to_owned(), json!(ratio));
-        table.add([label.to_owned(), middle(without), middle(with), cell(ratio)]);
+        table.add([label.to_owned(), cell(middle(without)), cell(middle(with)), cell(ratio)]);
     }
     for (label, without, with) in [
         ("late ms, min", empty.late_min_ms, full.late_min_ms),
