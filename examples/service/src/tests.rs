@@ -61,7 +61,8 @@ async fn a_repeated_request_is_charged_once(pool: PgPool) -> Result<(), BoxError
 async fn an_interrupted_request_places_one_order(pool: PgPool) -> Result<(), BoxError> {
     run_worker(&pool).await?;
     let orders = async || number(&pool, "SELECT count(*) FROM orders").await.expect("the orders");
-    torture::<place_order>(&pool, &[order("a", 2), order("b", 1)], orders).await?;
+    let requests = [order("a", 2).into_message()?, order("b", 1).into_message()?];
+    torture::<place_order>(&pool, &requests, orders).await?;
     assert_eq!(orders().await, 2);
     Ok(())
 }

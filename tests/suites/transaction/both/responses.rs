@@ -188,8 +188,7 @@ async fn a_schema_change_fails_an_opaque_handler_once_per_connection() {
     let database = new_database().await;
     // A pooler keeps its prepared statements until `RECONNECT`.
     let options = database.direct_options();
-    let pool =
-        sqlx::pool::PoolOptions::<Store>::new().max_connections(1).connect_with(options).await.unwrap();
+    let pool = PoolOptions::<Store>::new().max_connections(1).connect_with(options).await.unwrap();
     let send = async |key| respond::<with_opaque_error>(&pool, request(key, "")).await.status;
     assert_eq!(send("a").await, 200);
     execute(&database, "ALTER TABLE effect ADD COLUMN note text").await;
