@@ -77,7 +77,11 @@ async fn a_window_below_topic_retention_is_a_danger() {
     let id = consumers::get(fixture.database.pool(), CONSUMER).await.expect("it is registered").id;
     let days = |days: u64| Window::new(Duration::from_hours(24 * days)).expect("it is long");
     declare(fixture.database.pool(), id, Some(days(9))).await.expect("it is recorded");
-    fixture.findings().await.assert("window", "danger", &["prunes event keys after 9 days", r#"\"10 days\""#]);
+    fixture.findings().await.assert(
+        "window",
+        "danger",
+        &["prunes event keys after 9 days", r#"\"10 days\""#],
+    );
     declare(fixture.database.pool(), id, Some(days(10))).await.expect("it is recorded");
     fixture.findings().await.assert("window", "ok", &[]);
 }

@@ -4,7 +4,8 @@ use crate::store::schema::raw_sql;
 
 pub(super) async fn prepare_search(connection: &mut PgConnection) -> sqlx::Result<()> {
     // A table grows from empty faster than its statistics are updated, so only an index that has a statement's order is
-    // left to the planner. It then has no reason to plan again.
+    // left to the planner. It then has no reason to plan again. To read one consumer's rows by id, write `consumer BETWEEN` and
+    // order by both columns. With `=`, the primary key has that order too, and reads every other consumer's rows.
     let settings =
         "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off;
                     SET LOCAL enable_incremental_sort = off; SET LOCAL jit = off;

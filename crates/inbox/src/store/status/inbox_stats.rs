@@ -154,8 +154,8 @@ pub async fn stored<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<
     let (messages, oldest) = sql("
         SELECT count(*), {unix min(parked_at)}
         FROM (SELECT parked_at FROM handstamp.dead_letters
-              WHERE consumer = $1 AND reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL
-              ORDER BY id LIMIT 100000) AS stored")
+              WHERE consumer BETWEEN $1 AND $1 AND reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL
+              ORDER BY consumer, id LIMIT 100000) AS stored")
     .bind(consumer.0)
     .fetch_one(connection)
     .timed::<DB>(step)

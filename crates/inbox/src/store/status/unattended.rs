@@ -67,8 +67,8 @@ pub async fn consumers<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failur
                                           AND seen_at > {unix_now} - $1 AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%')
                   THEN (SELECT {unix {now} - min(replay_at)} >= $1
                         FROM (SELECT replay_at, source FROM handstamp.dead_letters
-                              WHERE consumer = c.id AND replay_at IS NOT NULL AND closed_at IS NULL
-                              ORDER BY id LIMIT 1000) AS scheduled
+                              WHERE consumer BETWEEN c.id AND c.id AND replay_at IS NOT NULL AND closed_at IS NULL
+                              ORDER BY consumer, id LIMIT 1000) AS scheduled
                         WHERE source = $2) END
             ORDER BY name"#)
         .bind(HEARTBEAT_TIMEOUT)

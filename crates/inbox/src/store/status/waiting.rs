@@ -70,7 +70,8 @@ async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waitin
     let sample = sql(concat!(
         "WITH waiting AS (
             SELECT * FROM (SELECT ", columns!(), " FROM handstamp.dead_letters
-                           WHERE consumer = $1 AND replay_at IS NOT NULL AND closed_at IS NULL ORDER BY id LIMIT $2) AS scheduled
+                           WHERE consumer BETWEEN $1 AND $1 AND replay_at IS NOT NULL AND closed_at IS NULL
+                           ORDER BY consumer, id LIMIT $2) AS scheduled
             UNION ALL
             SELECT * FROM (SELECT ", columns!(), " FROM handstamp.dead_letters
                            WHERE consumer = $1 AND order_key IS NOT NULL AND closed_at IS NULL

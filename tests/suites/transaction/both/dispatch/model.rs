@@ -221,17 +221,19 @@ impl Model {
     /// Idle workers read few of the messages that are postponed.
     async fn idle_beside_postponed(&mut self) {
         let database = &self.service.database;
+        let before = number(database, ROWS_READ).await;
+        // Without the lock, each poll would step over the uncommitted rows. The statistics make the primary key look like a
+        // good way to the other consumers' rows.
         execute(database, &format!(
-            "INSERT INTO {{dead_letters}} (consumer, reason, error, attempts, source, payload_digest, headers, replay_at)
+            "LOCK {{dead_letters}};
+             INSERT INTO {{dead_letters}} (consumer, reason, error, attempts, source, payload_digest, headers, replay_at)
              SELECT 2, 'stored', '', 0, 'queue', int4send(n), '', now() + interval '1 day'
-             FROM generate_series(1, {POSTPONED}) AS n"
+             FROM generate_series(1, {POSTPONED}) AS n;
+             ANALYZE {{dead_letters}}"
         ))
         .await;
-        // The server reports what polls read during the insert a second later.
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        let before = number(database, ROWS_READ).await;
-        tokio::time::sleep(Duration::from_secs(12)).await;
-        // Each worker's metrics count them once.
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        // Two monitors in each of the two workers count them once.
         let read = number(database, ROWS_READ).await - before;
         assert!(read < 6 * POSTPONED, "idle workers read {read} rows");
     }
