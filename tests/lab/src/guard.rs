@@ -1,6 +1,8 @@
 //! One message on a real PostgreSQL, whose handler rolls back by itself: its progress must stay where it was.
 
+use std::fs;
 use std::future::pending;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
@@ -9,6 +11,7 @@ use handstamp_flow::OutOfOrderOffsets;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::store::progress::{self, TrackedPartition, Tracking};
 use handstamp_inbox::store::{Connections, consumers};
+use handstamp_sim::mutants::{MIGRATIONS, ROOT};
 use handstamp_tests::TestDatabase;
 use sqlx::{PgConnection, PgPool};
 use uuid::Uuid;
@@ -21,17 +24,33 @@ async fn rolls_back(conn: &mut PgConnection) -> sqlx::Result<()> {
     Ok(())
 }
 
-/// Whether the progress moves past a message that was not applied, with the guard function of this migration.
-pub fn moves_past_what_was_rolled_back(migration: &str) -> Result<bool> {
+/// Whether the progress moves past a message that was not applied, with the guard of this workspace.
+pub fn moves_past_what_was_rolled_back(workspace: &Path) -> Result<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let database = TestDatabase::new().await;
         handstamp::migrate(database.pool()).await?;
-        let undo = "DROP ROUTINE handstamp.guard_partitions, handstamp.guard_ahead;
-                    DELETE FROM handstamp.migrations WHERE name = 'partitions'";
-        sqlx::raw_sql(sqlx::AssertSqlSafe(format!("{undo};\n{migration}"))).execute(database.pool()).await?;
+        install_guard(database.pool(), workspace).await?;
         run_once(database.pool()).await
     })
+}
+
+/// Gives each guard procedure the body that it has in a copy of the workspace. A patch to a procedure that a later migration
+/// replaces changes nothing, so its mutant survives.
+async fn install_guard(pool: &PgPool, workspace: &Path) -> Result<()> {
+    let installed = "SELECT pg_get_functiondef(oid), prosrc FROM pg_proc WHERE proname LIKE 'guard%'";
+    let procedures: Vec<(String, String)> = sqlx::query_as(installed).fetch_all(pool).await?;
+    for file in fs::read_dir(Path::new(ROOT).join(MIGRATIONS))? {
+        let file = file?;
+        let original = fs::read_to_string(file.path())?;
+        let copy = fs::read_to_string(workspace.join(MIGRATIONS).join(file.file_name()))?;
+        for (body, patched) in original.split("$$").zip(copy.split("$$")) {
+            if let Some((definition, _)) = procedures.iter().find(|(_, installed)| installed == body) {
+                sqlx::raw_sql(sqlx::AssertSqlSafe(definition.replace(body, patched))).execute(pool).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn run_once(pool: &PgPool) -> Result<bool> {

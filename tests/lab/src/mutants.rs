@@ -1,12 +1,11 @@
-//! Runs the simulation's mutants, and the one that needs a real database.
+//! Runs the simulation's mutants, and those that need a real database.
 
-use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use handstamp_sim::mutants::{self, GUARD, ROOT};
+use handstamp_sim::mutants::{self, ROOT};
 
 use crate::{guard, services};
 
@@ -47,6 +46,6 @@ fn run_all(arguments: &Arguments) -> Result<()> {
 /// The patched guard must do harm that the real one does not.
 fn guard_does_harm(scratch: &Path) -> Result<bool> {
     services::require()?;
-    let moves = |root: &Path| guard::moves_past_what_was_rolled_back(&fs::read_to_string(root.join(GUARD))?);
+    let moves = guard::moves_past_what_was_rolled_back;
     Ok(!moves(Path::new(ROOT))? && moves(scratch)?)
 }

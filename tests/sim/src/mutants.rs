@@ -14,10 +14,10 @@ use crate::seeds::Search;
 
 /// The workspace's folder.
 pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-/// A patch to this file needs a real database. All others patch `crates/flow`.
-pub const GUARD: &str = "crates/inbox/migrations/postgres/0028_partitions.sql";
+/// A patch in this folder needs a real database. All others patch `crates/flow`.
+pub const MIGRATIONS: &str = "crates/inbox/migrations/postgres";
 
-/// Returns whether the [`GUARD`] of a patched workspace does harm that the real one does not.
+/// Returns whether the guard of a patched workspace does harm that the real one does not.
 pub type GuardCheck = fn(&Path) -> Result<bool>;
 
 /// What became of one mutant.
@@ -121,7 +121,7 @@ pub fn run(names: &[String], seeds: u64, guard: Option<GuardCheck>) -> Result<Su
     let mut results = Vec::new();
     for (mutant, patch) in patches {
         let verdict = with_patch(scratch, &patch, || {
-            Ok(match (fs::read_to_string(&patch)?.contains(GUARD), guard) {
+            Ok(match (fs::read_to_string(&patch)?.contains(MIGRATIONS), guard) {
                 (false, _) => Verdict::Searched(simulate(scratch, &mutant, seeds)?),
                 (true, Some(does_harm)) => {
                     let caught_by = does_harm(scratch)?.then_some(Invariant::OffsetsBehind);
