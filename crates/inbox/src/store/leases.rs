@@ -512,31 +512,27 @@ pub(crate) async fn has_open_calls<DB: Store>(
     .await
 }
 
-/// Returns the first of these dead letters that has a call in progress.
-pub(crate) async fn first_in_progress<DB: Store>(
-    connection: &mut DB::Connection,
-    letters: &[i64],
-) -> Result<Option<i64>, Failure> {
-    sql("
-        SELECT min(d.id) FROM handstamp.dead_letters d
-        JOIN handstamp.leases l ON l.consumer = d.consumer AND l.event_key = d.event_key
-        WHERE d.id {in $1} AND l.open_calls > 0 AND l.locked_until > {clock}")
-    .bind_list(letters)
-    .fetch_one(connection)
-    .timed::<DB>("reading leases")
-    .await
+/// Selects among the calls that may have taken effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OpenCalls {
+    All,
+    InProgress,
 }
 
-/// Returns those of these dead letters that have a call which may have taken effect.
-pub(crate) async fn with_open_calls<DB: Store>(
+/// Returns those of these dead letters that have such a call.
+pub(crate) async fn with_calls<DB: Store>(
     connection: &mut DB::Connection,
     letters: &[i64],
+    calls: OpenCalls,
 ) -> Result<Vec<i64>, Failure> {
+    // With a join, SQLite would read every lease for each dead letter.
     sql("
-        SELECT DISTINCT d.id FROM handstamp.dead_letters d
-        JOIN handstamp.leases l ON l.consumer = d.consumer AND l.event_key = d.event_key
-        WHERE d.id {in $1} AND l.open_calls > 0 ORDER BY d.id")
+        SELECT id FROM handstamp.dead_letters
+        WHERE id {in $1} AND (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases
+                                                       WHERE open_calls > 0 AND ($2 OR locked_until > {clock}))
+        ORDER BY id")
     .bind_list(letters)
+    .bind(calls == OpenCalls::All)
     .fetch_all(connection)
     .timed::<DB>("reading leases")
     .await
@@ -548,8 +544,8 @@ pub(crate) async fn drop_calls<DB: Store>(
     letters: &[i64],
 ) -> Result<(), Failure> {
     sql("
-        UPDATE handstamp.leases AS l SET dropped = true FROM handstamp.dead_letters d
-        WHERE d.id {in $1} AND l.consumer = d.consumer AND l.event_key = d.event_key")
+        UPDATE handstamp.leases SET dropped = true
+        WHERE (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.dead_letters WHERE id {in $1})")
     .bind_list(letters)
     .execute(connection)
     .timed::<DB>("resolving the external calls of dead letters")

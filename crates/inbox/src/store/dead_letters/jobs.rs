@@ -82,7 +82,8 @@ pub async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<Cancell
     // A selection without ids matches every row.
     if !selection.letters.is_empty() {
         cancelled.ids = replays::drop_in::<DB>(connection, &selection).await?;
-        cancelled.may_have_acted = leases::with_open_calls::<DB>(connection, &cancelled.ids).await?;
+        cancelled.may_have_acted =
+            leases::with_calls::<DB>(connection, &cancelled.ids, leases::OpenCalls::All).await?;
     }
     transaction.commit().await.map(|()| cancelled)
 }

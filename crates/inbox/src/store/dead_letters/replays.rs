@@ -370,8 +370,8 @@ pub(super) async fn drop_in<DB: Store>(
         }
     }
     // The rows are locked now, so no further call can begin.
-    let called = leases::first_in_progress::<DB>(connection, &dropped).await?;
-    if let Some(letter) = called {
+    let called = leases::with_calls::<DB>(connection, &dropped, leases::OpenCalls::InProgress).await?;
+    if let Some(letter) = called.first() {
         let text = format!(
             "dead letter {letter} has an external call in progress, so nothing was dropped; retry when its \
              lease expires"
