@@ -124,7 +124,12 @@ impl Setup {
     /// event is resent, because it would count as new once its key is pruned.
     pub fn with_retention(self, replayable: u64) -> Self {
         let keyed = self.keyed();
-        Self { mix: Mix { replayable, repeated: 0, ..keyed.mix }, handler: Handler::Kept, ..keyed }
+        // Lag holds back pruning by design. A short backlog keeps the load within what the machine can apply.
+        Self {
+            mix: Mix { replayable, repeated: 0, backlog: 25, ..keyed.mix },
+            handler: Handler::Kept,
+            ..keyed
+        }
     }
 
     /// Uses `mode = stored`. No event is parked permanently, because it would block its key.

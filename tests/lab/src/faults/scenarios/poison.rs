@@ -59,6 +59,8 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
             };
             reasons.insert((*partition, offset), (*fault, reason.to_owned()));
         }
+        // Otherwise the injections run out before slow workers have parked any. `close` reports workers that are stuck.
+        testbed.until_caught_up().await;
     }
 }
 
