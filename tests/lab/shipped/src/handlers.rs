@@ -48,7 +48,7 @@ pub async fn credit_by_key(
 ///
 /// # Errors
 ///
-/// Fails as [`credit`] does.
+/// Fails as [`credit()`] does.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
 pub async fn credit_as_guide(
     event: EventId,
