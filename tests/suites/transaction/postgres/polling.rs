@@ -216,7 +216,7 @@ async fn plans_for_empty_tables_suit_a_burst() {
                 fixture.reads(async { replays::count_unretried(pool, id).await.unwrap() }).await,
             ),
             ("stored", 2 * ROWS, fixture.reads(async { inbox_stats::stored(pool, id).await.unwrap() }).await),
-            ("sample", 3 * ROWS, fixture.reads(async { waiting::sample(pool, id).await.unwrap() }).await),
+            ("sample", 2 * ROWS, fixture.reads(async { waiting::sample(pool, id).await.unwrap() }).await),
             ("depths", 3 * ROWS, fixture.reads(async { outbox::depths(pool).await.unwrap() }).await),
             ("kafka", 5 * ROWS, fixture.reads(relay("kafka")).await),
             ("sink", 5 * ROWS, fixture.reads(relay("billing")).await),

@@ -62,9 +62,9 @@ pub async fn depths<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, Depth
     // The recursion finds the destinations without scanning their backlogs.
     let sinks: Vec<SinkDepth> = sql("
         WITH RECURSIVE sinks (name) AS (
-            SELECT min(destination) FROM handstamp.sink_outbox
+            (SELECT destination FROM handstamp.sink_outbox ORDER BY destination LIMIT 1)
             UNION ALL
-            SELECT (SELECT min(destination) FROM handstamp.sink_outbox WHERE destination > name)
+            SELECT (SELECT destination FROM handstamp.sink_outbox WHERE destination > name ORDER BY destination LIMIT 1)
             FROM sinks WHERE name IS NOT NULL
         )
         SELECT name, count(*), count(retry_at), extract(epoch FROM min(written_at))::int8

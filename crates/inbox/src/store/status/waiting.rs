@@ -95,7 +95,7 @@ async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waitin
                    id <> first_id AND NOT is_flowing AS is_obstructed
             FROM placed d
         )
-        SELECT count(*) AS waiting, (SELECT max(id) FROM handstamp.dead_letters) AS newest,
+        SELECT count(*) AS waiting, (SELECT id FROM handstamp.dead_letters ORDER BY id DESC LIMIT 1) AS newest,
                count(*) FILTER (WHERE is_obstructed) AS obstructed,
                (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed ORDER BY id DESC LIMIT 1 OFFSET $3)
                    AS obstructed_within,
