@@ -321,11 +321,31 @@ impl Position<'_> {
 
     /// Returns what is left of a floor from this time. A stream that was restored from an older backup gives processed sequences to new messages.
     async fn surviving_floor(&self, floor: u64, time: &str) -> Result<u64, SourceError> {
-        let later = self.message(json!({ "start_time": time, "next_by_subj": ">", "no_hdr": true })).await?;
+        let mut later =
+            self.message(json!({ "start_time": time, "next_by_subj": ">", "no_hdr": true })).await?;
         // A server that does not know `start_time` returns its first message.
-        let later = later.filter(|message| !precedes(&message.time, time));
+        if let Some(first) = later.take_if(|message| precedes(&message.time, time)) {
+            later = self.first_since(time, first.seq + 1..floor + 1).await?;
+        }
         let kept = later.map_or(self.stream.state.last_seq, |message| message.seq.saturating_sub(1));
         Ok(floor.min(kept))
+    }
+
+    /// Bisects `sequences` for the first message that is not older than `time`. It may return one that follows them.
+    async fn first_since(
+        &self,
+        time: &str,
+        mut sequences: Range<u64>,
+    ) -> Result<Option<StoredMessage>, SourceError> {
+        let mut found = None;
+        while !sequences.is_empty() {
+            let middle = sequences.start.midpoint(sequences.end);
+            match self.message(json!({ "seq": middle, "next_by_subj": ">" })).await? {
+                Some(message) if precedes(&message.time, time) => sequences.start = message.seq + 1,
+                message => (found, sequences.end) = (message.or(found), middle),
+            }
+        }
+        Ok(found)
     }
 
     /// Returns whether the stream has a matching message in `from..to`.

@@ -123,11 +123,31 @@ async fn a_restored_stream_reuses_the_sequences_that_start_at_latest_skipped() -
     };
     resumed.bookmark = resumed.bookmark.map(ahead);
     queue.call_consumer("DELETE", None).await?;
-    queue.publish(&numbered(2..3)).await?;
+    queue.publish(&numbered(2..6)).await?;
     let source = queue.source()?;
     source.open(&resumed).await?;
-    let taken = take(&source, 1).await?;
-    assert_eq!((numbers(&taken), taken[0].processed), (vec![2], false));
+    let taken = take(&source, 4).await?;
+    assert_eq!(numbers(&taken), [2, 3, 4, 5]);
+    assert!(taken.iter().all(|delivery| !delivery.processed));
+    queue.delete().await
+}
+
+#[tokio::test]
+async fn a_restored_stream_resumes_after_its_surviving_messages() -> Result<()> {
+    let queue = NatsQueue::unordered().await?;
+    queue.publish(&numbered(10..20)).await?;
+    let mut resumed = process(&queue).await?;
+    resumed.bookmark = resumed.bookmark.map(|bookmark| bookmark.replacen('1', "1000", 1));
+    queue.call_consumer("DELETE", None).await?;
+    queue.publish(&numbered(2..6)).await?;
+    // Leave gaps among the old messages, and on both sides of the restore.
+    for sequence in [8, 11, 12] {
+        let delete = format!("STREAM.MSG.DELETE.{}", queue.name());
+        call(&queue.client, &delete, Some(json!({ "seq": sequence }))).await?;
+    }
+    let source = queue.source()?;
+    source.open(&resumed).await?;
+    assert_eq!(numbers(&take(&source, 3).await?), [3, 4, 5]);
     queue.delete().await
 }
 
