@@ -1,9 +1,10 @@
 //! Every CLI command, with the service's own minimal ACLs and grants.
 
 use std::net::TcpListener;
+use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::{Kafka, Message, apply};
+use handstamp::{Job, Kafka, Message, Outbox, Timer, apply};
 use handstamp_tests::{ChildProcess, eventually};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -34,6 +35,33 @@ impl Coverage<'_> {
             let names: Vec<_> = lines.map_while(|line| line.split_whitespace().next()).collect();
             assert!(!names.is_empty() || !path.is_empty(), "no commands in: {help}");
             pending.extend(names.iter().map(|name| format!("{path}{name} ")));
+        }
+    }
+
+    /// Returns the id of the first row that `list` prints.
+    async fn first_id(&mut self, list: &str) -> i64 {
+        let rows: serde_json::Value =
+            serde_json::from_str(&self.run(&format!("{list} --json")).await).unwrap();
+        rows[0]["id"].as_i64().unwrap_or_else(|| panic!("`{list}` has no id: {rows}"))
+    }
+
+    async fn jobs_and_timers(&mut self, fixture: &Fixture) {
+        let (outbox, job) = (Outbox::without_relay(), || Job::new::<forward>(&fixture.output));
+        let mut transaction = fixture.pool.begin().await.unwrap();
+        outbox.submit(&mut transaction, job()).await.unwrap();
+        for _ in 0..2 {
+            outbox.schedule(&mut transaction, Timer::after(Duration::from_hours(1), job())).await.unwrap();
+        }
+        transaction.commit().await.unwrap();
+        let (job, timer) = (self.first_id("jobs list").await, self.first_id("timers list").await);
+        for command in [
+            &format!("jobs show {job}"),
+            &format!("timers show {timer}"),
+            &format!("timers run {timer} --yes"),
+            "timers cancel --consumer forward --yes",
+            "jobs cancel --consumer forward --yes",
+        ] {
+            self.run(command).await;
         }
     }
 
@@ -84,9 +112,10 @@ async fn every_command_works() {
     cli.run("relay --once").await;
     fill_outbox(&fixture, "refused", input).await;
     fixture.cli.fails("relay --once", "left in the outbox").await;
-    let events: serde_json::Value = serde_json::from_str(&cli.run("outbox list --json").await).unwrap();
-    let event = cli.run(&format!("outbox show {}", events[0]["id"])).await;
+    let event = cli.first_id("outbox list").await;
+    let event = cli.run(&format!("outbox show {event}")).await;
     assert!(event.contains("WRITE"), "{event}");
+    cli.jobs_and_timers(&fixture).await;
     for command in [
         "migrate",
         &format!("publish {output} x"),
@@ -95,11 +124,15 @@ async fn every_command_works() {
         "prune",
         "outbox retry --consumer forward",
         "outbox drop --consumer forward --all --yes",
+        "outbox reroute murmur2@other",
         "dlq list",
         "dlq show 1",
         "dlq replay --consumer forward --no-wait",
         "dlq cancel 1",
         "dlq drop 1 --yes",
+        "dlq erase 1 --yes",
+        "dlq expire forward --after 30d --yes",
+        "erase-results forward --older-than 1s --yes",
         &format!("seen forward {id}"),
         &format!("forget forward {id} --reason test --yes"),
         "set-version forward account --as text --to 1 --reason test --yes",
