@@ -41,6 +41,12 @@ fn the_snapshot_matches_the_code() {
     let _absent = fs::remove_dir_all(root.join("target/doc"));
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["doc", "--locked", "--quiet", "--workspace", "--no-deps", "--lib", "--all-features"]);
+    // The test runner sets these. ring's build script reruns when they change, and the workspace is then rebuilt.
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            cargo.env_remove(name);
+        }
+    }
     let output = cargo.env("RUSTDOC", &wrapper).current_dir(root).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let items = |name: &str| {
