@@ -106,7 +106,13 @@ async fn a_batchs_statements_are_sent_together() {
     execute(&database, "ALTER TABLE effect ADD sent timestamptz DEFAULT statement_timestamp()").await;
     let assigned = Assigned::new(&database.pool, &recording()).await;
     let messages = (0..100).map(|offset| message_at(&format!("evt-{offset}"), offset));
-    assigned.run_batch(&recording(), messages, 100).await.unwrap();
+    // On a busy machine the batch can outlast its lock timeout before a probe connects. A worker retries it too.
+    let retries = tokio::time::timeout(crate::database::WAIT_TIMEOUT, async {
+        while let Err(failed) = assigned.run_batch(&recording(), messages.clone(), 100).await {
+            assert!(failed.failure.to_string().contains("no second connection"), "{failed:?}");
+        }
+    });
+    retries.await.unwrap();
     let sent = sqlx::query("SELECT count(*), count(DISTINCT sent) FROM effect");
     let sent = sent.fetch_one(&database.pool).await.unwrap();
     assert_eq!((sent.get::<i64, _>(0), sent.get::<i64, _>(1)), (200, 1));

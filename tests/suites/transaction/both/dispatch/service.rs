@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use handstamp::testing::register;
 use handstamp::{BoxError, Health, Job, Json, Period, State, Worker, idempotent, postpone, reject};
 use handstamp_ops::Intervals;
-use handstamp_tests::{Running, eventually};
+use handstamp_tests::{Running, eventually, reached};
 use serde::{Deserialize, Serialize};
 use sqlx::pool::PoolOptions;
 
@@ -212,8 +212,7 @@ impl Service {
 
     pub async fn until_called(&self, works: &[Work], calls: u32) {
         eventually(WAIT_TIMEOUT, async || {
-            ensure!(self.calls(works) >= calls, "{} of {calls} calls", self.calls(works));
-            Ok(())
+            reached(self.calls(works).min(calls), calls).context("too few calls")
         })
         .await;
     }
@@ -227,8 +226,7 @@ impl Service {
         eventually(WAIT_TIMEOUT, async || {
             let applied: BTreeSet<_> = self.applied().await.into_iter().collect();
             let waiting: Vec<_> = works.iter().filter(|work| !applied.contains(&work.number)).collect();
-            ensure!(waiting.is_empty(), "{} of {} wait, first {:?}", waiting.len(), works.len(), waiting[0]);
-            Ok(())
+            reached(waiting.len(), 0).with_context(|| format!("{:?} and others wait", waiting[0]))
         })
         .await;
     }
