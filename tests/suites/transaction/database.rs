@@ -1,6 +1,9 @@
 //! A database per test, with the inbox tables and one table of effects that has no unique key, so that
 //! an effect applied twice is seen.
 
+use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -11,6 +14,8 @@ use sqlx::{AssertSqlSafe, ConnectOptions, Connection, Executor, PgConnection, Po
 use uuid::Uuid;
 
 pub const POOL: u32 = 4;
+
+const SQLITE_FILE: &str = "inbox.db";
 
 /// How long a test waits for what must happen before it fails.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -105,9 +110,12 @@ impl Database<Sqlite> {
     }
 
     pub async fn empty() -> Self {
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        Self::open(tempfile::tempdir().expect("a temporary directory")).await
+    }
+
+    async fn open(directory: tempfile::TempDir) -> Self {
         let options = SqliteConnectOptions::new()
-            .filename(directory.path().join("inbox.db"))
+            .filename(directory.path().join(SQLITE_FILE))
             .create_if_missing(true)
             .disable_statement_logging();
         let pool = SqlitePoolOptions::new().max_connections(POOL);
@@ -116,10 +124,30 @@ impl Database<Sqlite> {
     }
 
     pub async fn new() -> Self {
-        let database = Self::empty().await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        fs::copy(sqlite_template().await, directory.path().join(SQLITE_FILE))
+            .expect("the template is copied");
+        let database = Self::open(directory).await;
         prepare(&database.pool).await;
         database
     }
+}
+
+/// Returns a migrated file, because running the migrations takes longer than most tests.
+async fn sqlite_template() -> PathBuf {
+    let mut hasher = DefaultHasher::new();
+    handstamp::migration_sql::<Sqlite>("", 0).hash(&mut hasher);
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let template = folder.join(format!("inbox-{:x}.db", hasher.finish()));
+    if !template.exists() {
+        let draft = Database::open(tempfile::tempdir_in(folder).expect("a temporary directory")).await;
+        migrate(&draft.pool).await.expect("the inbox tables are made");
+        draft.pool.execute("PRAGMA wal_checkpoint(TRUNCATE)").await.expect("the log is moved into the file");
+        draft.pool.close().await;
+        // Renaming is atomic, so concurrent tests never copy an incomplete file.
+        fs::rename(draft.direct_options().get_filename(), &template).expect("the template is saved");
+    }
+    template
 }
 
 async fn prepare<DB: handstamp::Store>(pool: &Pool<DB>)
