@@ -61,6 +61,7 @@ async fn receive(source: &ShareGroup) -> Result<Received> {
 /// payloads that arrived.
 async fn drain(source: &ShareGroup, expected: Range<u32>) -> Result<BTreeSet<u32>> {
     let (mut seen, started) = (BTreeSet::new(), Instant::now());
+    let mut has_reconnected = false;
     loop {
         let deliveries = source.receive(100, WAIT).await?;
         calls::settle(source, &deliveries, Settle::Ack).await;
@@ -74,6 +75,18 @@ async fn drain(source: &ShareGroup, expected: Range<u32>) -> Result<BTreeSet<u32
         let missing = expected.clone().filter(|number| !seen.contains(number)).count();
         if missing == 0 && matches!(waiting, Ok(Some(0))) {
             return Ok(seen);
+        }
+        // After a late write, Kafka can report a lag that it does not have. An idle worker then reconnects.
+        if missing == 0
+            && !has_reconnected
+            && started.elapsed() > Duration::from_mins(1)
+            && let Ok(backlog) = source.backlog().await
+        {
+            eprintln!("reconnecting, because {:?} wait", backlog.messages);
+            let mut demand = Demand::new("test");
+            (demand.bookmark, has_reconnected) = (backlog.bookmark, true);
+            source.close().await;
+            source.open(&demand).await?;
         }
         ensure!(started.elapsed() < Duration::from_mins(2), "{missing} are missing, and {waiting:?} wait");
     }
