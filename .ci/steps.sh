@@ -23,6 +23,6 @@ run_steps() {
 
 # Builds a workspace binary with the features of the test build, so that the two share all artifacts, and runs it.
 run_binary() {
-    cargo build --locked --quiet --workspace --bin "$1" --example torture
-    tests/services run "${CARGO_TARGET_DIR:-target}/debug/$1" "${@:2}"
+    cargo build --locked --quiet --workspace --bin "$1" --example torture &&
+        tests/services run "${CARGO_TARGET_DIR:-target}/debug/$1" "${@:2}"
 }
