@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use crate::{JobId, JobReport, Millis, Outcome};
 
-/// Due retries run before untried messages. While they fail, they get half the slots, or half the time of a single one.
-/// Handlers that share slots share this too, or two failing ones could take them all.
+/// While retries fail, they get half the slots, or half the time of a single one. Handlers that share slots share this too,
+/// or two failing ones could take them all.
+///
+/// A queue's due retries run before its untried messages. A log's first wait for their turn in the ready queue.
 #[derive(Debug)]
 pub(crate) struct RetrySlots {
     slots: usize,
@@ -49,6 +51,11 @@ impl RetrySlots {
     /// Returns how many retries are running.
     pub(crate) fn running(&self) -> usize {
         self.running.len()
+    }
+
+    /// Returns whether a running job is a retry.
+    pub(crate) fn has(&self, job: JobId) -> bool {
+        self.running.contains(&job)
     }
 
     pub(crate) fn started(&mut self, retry: JobId) {

@@ -238,3 +238,33 @@ fn an_outage_before_the_handler_makes_no_record_stuck() {
         driver.finish(job.id, Outcome::Environment);
     }
 }
+
+#[test]
+fn a_retry_and_untried_records_share_a_snapshot_lane_while_other_retries_keep_failing() {
+    let mut driver = TestDriver::new(Config { max_running: 4, ..Config::default() });
+    (driver.order, driver.on_failure) = (Order::Key, OnFailure::Block);
+    for partition in 0..6 {
+        driver.assign(tp(partition), EPOCH, Some(0), 0);
+    }
+    // Partition 0 has three failing keys and the backlog of a good one. The others only fail.
+    for offset in 0..2_000 {
+        driver.keyed_record_of(tp(0), EPOCH, offset, Some(offset.min(3).unsigned_abs()));
+    }
+    (1..6).for_each(|partition| driver.keyed_record_of(tp(partition), EPOCH, 0, Some(0)));
+    let report = JobReport { uses_snapshot: true, retry_after: Some(Millis(1)), ..JobReport::default() };
+    let (mut running, mut late_calls) = (Vec::new(), [0; 4]);
+    for now in 0..10_000 {
+        for job in driver.started() {
+            let is_backlogged = job.lane.tp == tp(0);
+            let key = usize::try_from(job.offsets()[0].min(3)).unwrap();
+            late_calls[key] += u32::from(is_backlogged && now >= 5_000);
+            let (outcome, took) = if key == 3 { (Outcome::Done, 10) } else { (Outcome::Failed, 37) };
+            running.push((now + took, job.id, outcome));
+        }
+        driver.after(1);
+        for (_, job, outcome) in running.extract_if(.., |(end, ..)| *end <= now).collect::<Vec<_>>() {
+            driver.finish_as(job, outcome, report);
+        }
+    }
+    assert!(late_calls.iter().all(|calls| *calls >= 10), "calls per key: {late_calls:?}");
+}

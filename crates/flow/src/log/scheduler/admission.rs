@@ -28,6 +28,16 @@ impl<R: Clone> LogScheduler<R> {
         is_admitted
     }
 
+    /// Returns whether untried records occupy a lane that runs one job at a time. Its retry then keeps its place until they
+    /// end. Otherwise it might never find both the lane and a slot free.
+    pub(crate) fn is_taken_by_untried(&self, lane: LaneId) -> bool {
+        self.handlers.get(&lane.handler_id()).is_some_and(|handler| handler.uses_snapshot)
+            && self
+                .jobs
+                .iter()
+                .any(|(id, job)| !self.retry_slots.has(*id) && job.lanes().any(|other| other == lane))
+    }
+
     pub(crate) fn has_rerouted_job(&self, lane: LaneId) -> bool {
         self.jobs.values().filter(|job| job.is_rerouted).flat_map(Running::lanes).any(|other| other == lane)
     }

@@ -81,8 +81,10 @@ impl<R: Clone> LogScheduler<R> {
     /// Removes the sub-lane that gets the next slot, and returns it with the failures of its first record.
     fn next_ready(&mut self, may_run: impl Fn(LaneId) -> bool) -> Option<(SubLaneId, RetryState)> {
         loop {
-            let admitted =
-                self.retries.pop_front_if(|_| self.retry_slots.admit(self.now, !self.ready.is_empty()));
+            let waits = self.retries.front().is_some_and(|retry| self.is_taken_by_untried(retry.lane));
+            let admitted = self
+                .retries
+                .pop_front_if(|_| !waits && self.retry_slots.admit(self.now, !self.ready.is_empty()));
             let sub_lane @ SubLaneId { lane, number } = admitted.or_else(|| self.ready.pop(&may_run))?;
             let retry = self
                 .partitions
