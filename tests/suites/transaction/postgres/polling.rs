@@ -257,6 +257,49 @@ async fn polls_skip_the_rows_that_a_snapshot_keeps() {
 }
 
 #[tokio::test]
+async fn releasing_a_key_reads_no_backlog() {
+    for is_analysed in [false, true] {
+        let fixture = Fixture::new().await;
+        fixture.fill(2 * ROWS).await;
+        fixture
+            .execute(format!(
+                "UPDATE handstamp.dead_letters SET order_key = 'later', reason = 'blocked', replay_at = NULL
+                 WHERE id > {ROWS} + 1;
+                 UPDATE handstamp.dead_letters SET order_key = 'later' WHERE id = {ROWS} + 1;
+                 INSERT INTO handstamp.blocked (consumer, order_key) VALUES ({}, 'later')",
+                fixture.assigned.id.0
+            ))
+            .await;
+        if is_analysed {
+            fixture.execute("VACUUM ANALYZE handstamp.dead_letters".to_owned()).await;
+        }
+        let fail = transitions::mark_dead(&fixture.pool, ROWS + 1, Reason::Rejected, "", 1, None, false);
+        let read = fixture.reads(async { fail.await.unwrap() }).await;
+        assert!(read < 100, "analysed: {is_analysed}, read: {read}");
+        let queued = "SELECT count(*) FROM {dead_letters} WHERE reason = 'blocked' AND replay_at IS NOT NULL";
+        assert_eq!(number(&fixture.database, queued).await, 1);
+    }
+}
+
+#[tokio::test]
+async fn the_check_for_overdue_schedules_reads_one_per_consumer() {
+    let fixture = Fixture::new().await;
+    fixture.execute("ALTER TABLE handstamp.timers SET (autovacuum_enabled = off)".to_owned()).await;
+    fixture.execute("VACUUM ANALYZE handstamp.timers".to_owned()).await;
+    assert_eq!(timers::schedules::overdue(&fixture.pool).await.unwrap(), []);
+    fixture
+        .execute(format!(
+            "INSERT INTO handstamp.timers (due_ms, next_ms, id, name, consumer, publisher, destination, topic, event_id, headers)
+             SELECT 253402300799000, n, n, n, {}, 0, '', '', n, '' FROM generate_series(1, {ROWS}) AS n",
+            fixture.assigned.id.0
+        ))
+        .await;
+    let check = async { assert_eq!(timers::schedules::overdue(&fixture.pool).await.unwrap().len(), 1) };
+    let read = fixture.reads(check).await;
+    assert!(read < 100, "{read}");
+}
+
+#[tokio::test]
 async fn a_relay_passes_a_keys_backlog_once() {
     let fixture = Fixture::new().await;
     let _snapshot = fixture.snapshot().await;

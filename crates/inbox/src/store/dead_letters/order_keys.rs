@@ -7,6 +7,16 @@ use crate::store::consumers::ConsumerId;
 use crate::store::sql::{Timed as _, sql};
 use crate::store::{Store, transitions};
 
+/// The id of the first open row of consumer `$1` and order key `$2`. With `=`, `min` or `EXISTS`, the planner may walk the
+/// table, and read other keys' backlogs.
+macro_rules! first_open {
+    () => {
+        "(SELECT id FROM handstamp.dead_letters
+          WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL ORDER BY order_key, id LIMIT 1)"
+    };
+}
+pub(crate) use first_open;
+
 /// A blocked order key that this transaction has locked.
 pub(crate) struct LockedKey {
     consumer: ConsumerId,
@@ -55,10 +65,11 @@ pub(crate) async fn unblock_if_unused<DB: Store>(
     consumer: ConsumerId,
     order_key: &[u8],
 ) -> Result<(), Failure> {
-    sql("
-        DELETE FROM handstamp.blocked WHERE consumer = $1 AND order_key = $2
-          AND NOT EXISTS (SELECT 1 FROM handstamp.dead_letters
-                          WHERE consumer = $1 AND order_key = $2 AND closed_at IS NULL)")
+    sql(concat!(
+        "DELETE FROM handstamp.blocked WHERE consumer = $1 AND order_key = $2 AND ",
+        first_open!(),
+        " IS NULL"
+    ))
     .bind(consumer.0)
     .bind(order_key)
     .execute(connection)

@@ -12,7 +12,7 @@ use crate::follow_up::{InvalidSchedule, Schedule};
 use crate::store::consumers::ConsumerId;
 use crate::store::sql::{FromRow, Row, SqlxSession, Timed as _, sql};
 use crate::store::submit::{NewJob, NewJobs};
-use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::store::transaction::{HOUSEKEEPING, Transaction, begin_reading};
 use crate::store::{Dialect, Store};
 use handstamp_core::message::{Headers, Message, Period};
 use handstamp_core::record::NewEvent;
@@ -150,16 +150,19 @@ pub(super) fn with_period(headers: &Headers, due: i64, missed: i64) -> Headers {
 
 /// Returns the consumers that are not paused and have an overdue schedule, each with the delay in milliseconds.
 pub async fn overdue<DB: Store>(pool: &Pool<DB>) -> Result<Vec<(String, i64)>, Failure> {
-    sql("
+    let statement = sql("
         SELECT name, delay FROM (
-            SELECT c.name, {unix_ms} - (SELECT min(t.next_ms) FROM handstamp.timers t {indexed timers_repeating}
-                                        WHERE t.consumer = c.id AND t.due_ms = {repeats}) AS delay
+            SELECT c.name, {unix_ms} - (SELECT t.next_ms FROM handstamp.timers t {indexed timers_repeating}
+                                        WHERE t.consumer = c.id AND t.due_ms = {repeats} ORDER BY t.next_ms LIMIT 1) AS delay
             FROM handstamp.consumers c WHERE c.paused IS NULL
-        ) AS delays WHERE delay >= $1 ORDER BY name")
-    .bind(OVERDUE_MS)
-    .fetch_all(&mut *acquire(pool).await?)
-    .timed::<DB>("reading schedules")
-    .await
+        ) AS delays WHERE delay >= $1 ORDER BY name");
+    let read = async {
+        let mut transaction = begin_reading(pool).await?;
+        DB::prepare_search(&mut transaction).await?;
+        let delays = statement.bind(OVERDUE_MS).fetch_all(&mut *transaction).await?;
+        transaction.commit().await.map(|()| delays)
+    };
+    read.timed_by(HOUSEKEEPING, "reading schedules").await
 }
 
 struct DueTimer {

@@ -123,11 +123,11 @@ pub(crate) async fn queue_blocked<DB: Store>(
     consumer: ConsumerId,
     order_key: &[u8],
 ) -> Result<(), Failure> {
-    sql("
-        UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
-        WHERE id = (SELECT min(id) FROM handstamp.dead_letters
-                    WHERE consumer = $1 AND order_key = $2 AND closed_at IS NULL)
-          AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3")
+    sql(concat!(
+        "UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0 WHERE id = ",
+        order_keys::first_open!(),
+        " AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3"
+    ))
     .bind(consumer.0)
     .bind(order_key)
     .bind(STOPPED)
