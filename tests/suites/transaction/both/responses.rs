@@ -183,16 +183,26 @@ async fn with_opaque_error(conn: &mut Connection) -> Result<(), StatusCode> {
         .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
+#[idempotent(consumer = "opaque", key = idempotency_key)]
+async fn with_opaque_refusal(conn: &mut Connection) -> Result<(), StatusCode> {
+    sqlx::query("SELECT * FROM effect").execute(conn).await.map(drop).map_err(|_| StatusCode::NOT_FOUND)
+}
+
 #[tokio::test]
 async fn a_schema_change_fails_an_opaque_handler_once_per_connection() {
-    let database = new_database().await;
-    // A pooler keeps its prepared statements until `RECONNECT`.
-    let options = database.direct_options();
-    let pool = PoolOptions::<Store>::new().max_connections(1).connect_with(options).await.unwrap();
-    let send = async |key| respond::<with_opaque_error>(&pool, request(key, "")).await.status;
-    assert_eq!(send("a").await, 200);
-    execute(&database, "ALTER TABLE effect ADD COLUMN note text").await;
-    assert_eq!([send("b").await, send("b").await], [if CONCURRENT_WRITERS { 500 } else { 200 }, 200]);
+    for status in [500, 404] {
+        let database = new_database().await;
+        // A pooler keeps its prepared statements until `RECONNECT`.
+        let options = database.direct_options();
+        let pool = PoolOptions::<Store>::new().max_connections(1).connect_with(options).await.unwrap();
+        let send = async |key| match status {
+            500 => respond::<with_opaque_error>(&pool, request(key, "")).await.status,
+            _ => respond::<with_opaque_refusal>(&pool, request(key, "")).await.status,
+        };
+        assert_eq!(send("a").await, 200);
+        execute(&database, "ALTER TABLE effect ADD COLUMN note text").await;
+        assert_eq!([send("b").await, send("b").await], [if CONCURRENT_WRITERS { status } else { 200 }, 200]);
+    }
 }
 
 #[derive(serde::Deserialize)]
