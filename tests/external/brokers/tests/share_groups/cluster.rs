@@ -11,7 +11,7 @@ use krafka::auth::AuthConfig;
 
 use crate::calls::{eventually, numbered, numbers, settle, take};
 use crate::server::Server;
-use crate::{LIMIT, drain, open, publish_in_one_batch};
+use crate::{LIMIT, drain, drain_reconnecting, open, publish_in_one_batch};
 
 const ROUND: u32 = 300;
 
@@ -46,7 +46,7 @@ async fn reading_continues_while_any_one_broker_is_down() -> Result<()> {
         // These are never acknowledged, so they must come again.
         take(&source, 30).await?;
         broker.run(&["kill"])?;
-        drain(&source, first..first + ROUND).await?;
+        drain_reconnecting(&source, first..first + ROUND, true).await?;
         broker.run(&["up"])?;
         topic.until_in_sync().await?;
     }
@@ -61,7 +61,8 @@ async fn reading_continues_while_any_one_broker_is_down() -> Result<()> {
     assert!((1..ROUND).contains(&online.len().try_into()?) && source.done_until().await?.is_none());
     brokers[2].run(&["up"])?;
     let missing = (0..ROUND).find(|number| !online.contains(number)).unwrap_or_default();
-    assert_eq!(drain(&source, missing..missing + 1).await?.union(&online).count(), usize::try_from(ROUND)?);
+    let rest = drain_reconnecting(&source, missing..missing + 1, true).await?;
+    assert_eq!(rest.union(&online).count(), usize::try_from(ROUND)?);
     Ok(())
 }
 

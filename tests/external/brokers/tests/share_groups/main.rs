@@ -60,8 +60,16 @@ async fn receive(source: &ShareGroup) -> Result<Received> {
 /// Probes, receives and acknowledges like a worker, until these payloads have arrived and nothing waits. Returns all
 /// payloads that arrived.
 async fn drain(source: &ShareGroup, expected: Range<u32>) -> Result<BTreeSet<u32>> {
+    drain_reconnecting(source, expected, false).await
+}
+
+/// After a change of leader, Kafka can report a lag that it does not have. An idle worker then reconnects.
+async fn drain_reconnecting(
+    source: &ShareGroup,
+    expected: Range<u32>,
+    mut may_reconnect: bool,
+) -> Result<BTreeSet<u32>> {
     let (mut seen, started) = (BTreeSet::new(), Instant::now());
-    let mut has_reconnected = false;
     loop {
         let deliveries = source.receive(100, WAIT).await?;
         calls::settle(source, &deliveries, Settle::Ack).await;
@@ -76,15 +84,14 @@ async fn drain(source: &ShareGroup, expected: Range<u32>) -> Result<BTreeSet<u32
         if missing == 0 && matches!(waiting, Ok(Some(0))) {
             return Ok(seen);
         }
-        // After a late write, Kafka can report a lag that it does not have. An idle worker then reconnects.
         if missing == 0
-            && !has_reconnected
+            && may_reconnect
             && started.elapsed() > Duration::from_mins(1)
             && let Ok(backlog) = source.backlog().await
         {
             eprintln!("reconnecting, because {:?} wait", backlog.messages);
             let mut demand = Demand::new("test");
-            (demand.bookmark, has_reconnected) = (backlog.bookmark, true);
+            (demand.bookmark, may_reconnect) = (backlog.bookmark, false);
             source.close().await;
             source.open(&demand).await?;
         }
