@@ -33,6 +33,11 @@ impl RetrySlots {
         }
     }
 
+    /// Returns whether a retry may start and still leave room for another.
+    pub(crate) fn has_two_free(&self) -> bool {
+        self.running.len() + 1 < self.limit
+    }
+
     /// Returns whether untried messages go first where only one job can run.
     pub(crate) fn yields(&self, now: Millis) -> bool {
         now < self.yields_until

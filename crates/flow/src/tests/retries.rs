@@ -239,25 +239,22 @@ fn an_outage_before_the_handler_makes_no_record_stuck() {
     }
 }
 
-#[test]
-fn a_retry_and_untried_records_share_a_snapshot_lane_while_other_retries_keep_failing() {
-    let mut driver = TestDriver::new(Config { max_running: 4, ..Config::default() });
+/// Returns each key's calls in the second half of a run. Partition 0 has three failing keys and the backlog of a good one.
+/// The other partitions only fail.
+fn calls_in_a_snapshot_lane(max_running: usize, partitions: i32) -> [u32; 4] {
+    let mut driver = TestDriver::new(Config { max_running, ..Config::default() });
     (driver.order, driver.on_failure) = (Order::Key, OnFailure::Block);
-    for partition in 0..6 {
-        driver.assign(tp(partition), EPOCH, Some(0), 0);
-    }
-    // Partition 0 has three failing keys and the backlog of a good one. The others only fail.
+    (0..partitions).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
     for offset in 0..2_000 {
         driver.keyed_record_of(tp(0), EPOCH, offset, Some(offset.min(3).unsigned_abs()));
     }
-    (1..6).for_each(|partition| driver.keyed_record_of(tp(partition), EPOCH, 0, Some(0)));
+    (1..partitions).for_each(|partition| driver.keyed_record_of(tp(partition), EPOCH, 0, Some(0)));
     let report = JobReport { uses_snapshot: true, retry_after: Some(Millis(1)), ..JobReport::default() };
-    let (mut running, mut late_calls) = (Vec::new(), [0; 4]);
+    let (mut running, mut calls) = (Vec::new(), [0; 4]);
     for now in 0..10_000 {
         for job in driver.started() {
-            let is_backlogged = job.lane.tp == tp(0);
             let key = usize::try_from(job.offsets()[0].min(3)).unwrap();
-            late_calls[key] += u32::from(is_backlogged && now >= 5_000);
+            calls[key] += u32::from(job.lane.tp == tp(0) && now >= 5_000);
             let (outcome, took) = if key == 3 { (Outcome::Done, 10) } else { (Outcome::Failed, 37) };
             running.push((now + took, job.id, outcome));
         }
@@ -266,5 +263,36 @@ fn a_retry_and_untried_records_share_a_snapshot_lane_while_other_retries_keep_fa
             driver.finish_as(job, outcome, report);
         }
     }
-    assert!(late_calls.iter().all(|calls| *calls >= 10), "calls per key: {late_calls:?}");
+    calls
+}
+
+#[test]
+fn neither_retries_nor_untried_records_starve_in_a_snapshot_lane() {
+    let cases = [1, 2, 3, 4, 8].into_iter().flat_map(|slots| [1, 2, 6].map(|partitions| (slots, partitions)));
+    let calls =
+        cases.map(|(slots, partitions)| (slots, partitions, calls_in_a_snapshot_lane(slots, partitions)));
+    let starved: Vec<_> = calls.filter(|(.., calls)| calls.iter().any(|calls| *calls < 5)).collect();
+    assert_eq!(starved, []);
+}
+
+#[test]
+fn a_retry_that_waits_for_its_snapshot_lane_lets_others_pass() {
+    let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(Config::default()) };
+    let report =
+        |delay| JobReport { uses_snapshot: true, retry_after: Some(Millis(delay)), ..JobReport::default() };
+    for (partition, delay) in [(0, 10), (1, 20)] {
+        driver.assign(tp(partition), EPOCH, Some(0), 0);
+        driver.keyed_record_of(tp(partition), EPOCH, 0, Some(0));
+        let job = driver.start();
+        driver.finish_as(job.id, Outcome::Failed, report(delay));
+    }
+    driver.keyed_record_of(tp(0), EPOCH, 1, Some(1));
+    let slow = driver.start();
+    driver.after(10);
+    assert!(driver.started().is_empty());
+    driver.after(10);
+    assert_eq!(driver.start().lane.tp, tp(1));
+    driver.finish(slow.id, Outcome::Done);
+    let retry = driver.start();
+    assert_eq!((retry.lane.tp, retry.attempt), (tp(0), 2));
 }

@@ -78,20 +78,31 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
+    /// Removes the retry that may take a free slot. One whose snapshot lane runs untried records keeps its place and a slot
+    /// until they end, or it might never find both its lane and a slot free.
+    fn next_retry(&mut self) -> Option<SubLaneId> {
+        let may_start =
+            |retry: &SubLaneId| self.snapshot_job(retry.lane).is_none_or(|job| self.retry_slots.has(job));
+        let index = self.retries.iter().position(may_start)?;
+        let slots = &self.retry_slots;
+        let is_admitted =
+            if index == 0 { slots.admit(self.now, !self.ready.is_empty()) } else { slots.has_two_free() };
+        is_admitted.then(|| self.retries.remove(index))?
+    }
+
     /// Removes the sub-lane that gets the next slot, and returns it with the failures of its first record.
     fn next_ready(&mut self, may_run: impl Fn(LaneId) -> bool) -> Option<(SubLaneId, RetryState)> {
         loop {
-            let waits = self.retries.front().is_some_and(|retry| self.is_taken_by_untried(retry.lane));
-            let admitted = self
-                .retries
-                .pop_front_if(|_| !waits && self.retry_slots.admit(self.now, !self.ready.is_empty()));
+            let admitted = self.next_retry();
             let sub_lane @ SubLaneId { lane, number } = admitted.or_else(|| self.ready.pop(&may_run))?;
             let retry = self
                 .partitions
                 .get(&lane.tp)
                 .and_then(|partition| partition.lane_ref(lane)?.retry(number))
                 .unwrap_or_default();
-            if admitted.is_some() || !retry.is_retry() {
+            // A retry that follows another in a snapshot lane is deferred, so that untried records get their turn.
+            let follows_retry = || self.snapshot_job(lane).is_some_and(|job| self.retry_slots.has(job));
+            if admitted.is_some() || !retry.is_retry() || follows_retry() {
                 return Some((sub_lane, retry));
             }
             self.retries.push_back(sub_lane);
