@@ -282,6 +282,28 @@ async fn releasing_a_key_reads_no_backlog() {
 }
 
 #[tokio::test]
+async fn a_failed_replay_reads_no_other_keys_backlog() {
+    for order_key in ["NULL", "'other'"] {
+        let fixture = Fixture::new().await;
+        fixture.fill(ROWS).await;
+        fixture
+            .execute(format!(
+                "UPDATE handstamp.dead_letters
+                 SET reason = 'blocked', order_key = CASE WHEN id > 2 THEN order_key ELSE {order_key} END"
+            ))
+            .await;
+        fixture.execute("VACUUM ANALYZE handstamp.dead_letters".to_owned()).await;
+        // The statement is not cached, so in production it is planned for its values.
+        fixture.execute("SET plan_cache_mode = auto".to_owned()).await;
+        let fail = transitions::replay_failed(&fixture.pool, 1, Reason::Rejected, "", None);
+        let read = fixture.reads(async { fail.await.unwrap() }).await;
+        assert!(read < 100, "{order_key}: {read}");
+        let cancelled = "SELECT count(*) FROM {dead_letters} WHERE replay_error LIKE 'not tried%'";
+        assert_eq!(number(&fixture.database, cancelled).await, i64::from(order_key != "NULL"));
+    }
+}
+
+#[tokio::test]
 async fn the_check_for_overdue_schedules_reads_one_per_consumer() {
     let fixture = Fixture::new().await;
     fixture.execute("ALTER TABLE handstamp.timers SET (autovacuum_enabled = off)".to_owned()).await;

@@ -70,6 +70,7 @@ pub(crate) async fn unblock_if_unused<DB: Store>(
         first_open!(),
         " IS NULL"
     ))
+    .persistent(false)
     .bind(consumer.0)
     .bind(order_key)
     .execute(connection)

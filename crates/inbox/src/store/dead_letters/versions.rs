@@ -64,9 +64,11 @@ pub(crate) async fn is_crowded<DB: Store>(
     let early: i64 = sql("
         SELECT count(*) FROM (SELECT 1 FROM handstamp.dead_letters
         WHERE consumer = $1 AND reason = 'early' AND closed_at IS NULL
-          AND NOT EXISTS (SELECT 1 FROM handstamp.dead_letters
-                          WHERE consumer = $1 AND replay_at IS NOT NULL AND closed_at IS NULL)
+          AND (SELECT id FROM handstamp.dead_letters
+               WHERE consumer BETWEEN $1 AND $1 AND replay_at IS NOT NULL AND closed_at IS NULL
+               ORDER BY consumer, id LIMIT 1) IS NULL
         LIMIT $2) AS early")
+    .persistent(false)
     .bind(consumer.0)
     .bind(i64::from(MAX_EARLY + 1))
     .fetch_one(connection)

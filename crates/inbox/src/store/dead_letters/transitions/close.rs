@@ -128,6 +128,7 @@ pub(crate) async fn queue_blocked<DB: Store>(
         order_keys::first_open!(),
         " AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3"
     ))
+    .persistent(false)
     .bind(consumer.0)
     .bind(order_key)
     .bind(STOPPED)

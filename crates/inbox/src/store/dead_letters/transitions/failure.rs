@@ -96,7 +96,7 @@ pub async fn replay_failed<DB: Store>(
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    sql("
+    let failed: Option<(i16, Option<Vec<u8>>)> = sql("
         UPDATE handstamp.dead_letters SET taken = 0, replays = replays + 1, replay_error = $2,
             replay_at = CASE WHEN replay_at IS NOT NULL THEN {now + $4::int4} END,
             retrying_since = CASE WHEN $3 = 'failed' AND replay_at IS NOT NULL
@@ -105,29 +105,31 @@ pub async fn replay_failed<DB: Store>(
             reason = CASE WHEN reason IN ('early', 'blocked')
               OR $3 IN ('unknown', 'transaction_ended_by_handler')
                           THEN $3 ELSE reason END
-        WHERE id = $1 AND closed_at IS NULL")
+        WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key")
     .persistent(false)
     .bind(id)
     .bind(storable(error))
     .bind(reason.as_str())
     .bind(retry_in.map(seconds))
-    .execute(connection)
+    .fetch_optional(connection)
     .timed::<DB>("recording a failed replay")
     .await?;
-    sql("
-        UPDATE handstamp.dead_letters AS behind
-        SET replay_at = CASE WHEN behind.retrying_since IS NOT NULL THEN behind.replay_at END,
-            replay_error = $2
-        FROM handstamp.dead_letters failed
-        WHERE failed.id = $1 AND behind.consumer = failed.consumer AND behind.order_key = failed.order_key
-          AND behind.id > $1 AND behind.closed_at IS NULL AND behind.replay_at IS NOT NULL
-          AND behind.reason <> 'stored'")
-    .persistent(false)
-    .bind(id)
-    .bind(format!("not tried: the replay of the earlier dead letter {id} failed"))
-    .execute(connection)
-    .timed::<DB>("recording a failed replay")
-    .await?;
+    if let Some((consumer, Some(order_key))) = failed {
+        // `IS TRUE` keeps the planner from walking the primary key, through other keys' backlogs.
+        sql("
+            UPDATE handstamp.dead_letters
+            SET replay_at = CASE WHEN retrying_since IS NOT NULL THEN replay_at END, replay_error = $2
+            WHERE consumer = $3 AND order_key = $4 AND closed_at IS NULL
+              AND (id > $1 AND replay_at IS NOT NULL AND reason <> 'stored') IS TRUE")
+        .persistent(false)
+        .bind(id)
+        .bind(format!("not tried: the replay of the earlier dead letter {id} failed"))
+        .bind(consumer)
+        .bind(&order_key[..])
+        .execute(connection)
+        .timed::<DB>("recording a failed replay")
+        .await?;
+    }
     transaction.commit().await
 }
 
