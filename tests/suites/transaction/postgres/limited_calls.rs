@@ -200,7 +200,10 @@ async fn cancel_while_locked(table: &str, unlocks: bool) -> (Database<Postgres>,
     let (messages, job) = ([&message("a")], apply::Job::direct());
     let run = consumer.run(&connections, &messages, &job, Box::pin(async { drop(stopped.await) }));
     let (result, blocker) = tokio::join!(run, async {
-        let waiting = format!("pg_locks WHERE relation = '{{{table}}}'::regclass AND NOT granted");
+        let waiting = format!(
+            "pg_locks JOIN pg_database ON pg_database.oid = database
+             WHERE relation = '{{{table}}}'::regclass AND NOT granted AND datname = current_database()"
+        );
         until_count(&database, &waiting, 1).await;
         drop(stop);
         (!unlocks).then_some(blocker)

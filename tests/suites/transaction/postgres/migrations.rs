@@ -102,7 +102,8 @@ async fn a_request_that_autovacuum_yields_to_does_not_block_claims() {
     let mut worker = session(&database, "SET lock_timeout = 1").await;
     let migration = start_migrate(&database.pool);
     eventually(WAIT_TIMEOUT, async || {
-        let waited = "SELECT FROM pg_locks WHERE relation = 'handstamp.inbox'::regclass
+        let waited = "SELECT FROM pg_locks JOIN pg_database ON pg_database.oid = database
+                      WHERE relation = 'handstamp.inbox'::regclass AND datname = current_database()
                       AND waitstart < clock_timestamp() - current_setting('deadlock_timeout')::interval";
         ensure!(sqlx::query(waited).fetch_optional(&mut worker).await?.is_some());
         Ok(())
