@@ -157,8 +157,10 @@ fn the_bookmark_of_another_topic_vouches_for_nothing() {
 #[test]
 fn a_group_that_cannot_be_moved_to_the_bookmark_is_reread_from_there() {
     let mut scene = Scene::new(Some(&Scene::with_backlog().audit.bookmark()));
+    scene.observe_ahead(0, 40..50, 0);
+    assert!(scene.audit.suspects().is_empty());
     scene.audit.distrust_group();
-    scene.observe(0, 11, 40..50);
+    scene.observe_ahead(0, 40..50, 0);
     assert_eq!(scene.audit.suspects(), [(0, 0..40)]);
 }
 
