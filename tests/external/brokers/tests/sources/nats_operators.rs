@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use handstamp::source::{Demand, Settle, SourceError};
 use handstamp::{Message, Source, Worker};
 use handstamp_brokers::Queue;
@@ -250,13 +250,14 @@ async fn messages_that_expire_during_a_database_outage_are_reported() -> Result<
     let running = tokio::spawn(worker.run());
     eventually(async || Ok(health.is_ready())).await?;
     let outage =
-        "CREATE TRIGGER claims BEFORE INSERT ON handstamp_inbox BEGIN SELECT RAISE(ABORT, 'outage'); END;
-                  ALTER TABLE handstamp_queues RENAME TO hidden";
+        "CREATE TRIGGER claims BEFORE INSERT ON handstamp_inbox BEGIN SELECT RAISE(ABORT, 'outage'); END";
     sqlx::raw_sql(outage).execute(&pool).await?;
     let event = |number: u64| Message::builder().header("event_id", number.to_string()).payload("1").build();
     queue.publish(&(0..COUNT).map(event).collect::<Vec<_>>()).await?;
     let held = || health.report().queues[0].held;
-    eventually(async || Ok(held() > 0)).await?;
+    eventually(async || Ok(held() > 0)).await.context("the worker receives nothing")?;
+    // A worker that noticed this part of the outage first would have received nothing.
+    sqlx::raw_sql("ALTER TABLE handstamp_queues RENAME TO hidden").execute(&pool).await?;
     // The worker returns them, so that one with a database can take over.
     eventually(async || Ok(held() == 0)).await?;
     expire(&queue).await?;
