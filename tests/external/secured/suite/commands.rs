@@ -39,10 +39,14 @@ impl Coverage<'_> {
     }
 
     /// Returns the id of the first row that `list` prints.
-    async fn first_id(&mut self, list: &str) -> i64 {
+    async fn first_id(&mut self, list: &str) -> String {
         let rows: serde_json::Value =
             serde_json::from_str(&self.run(&format!("{list} --json")).await).unwrap();
-        rows[0]["id"].as_i64().unwrap_or_else(|| panic!("`{list}` has no id: {rows}"))
+        match &rows[0]["id"] {
+            serde_json::Value::Number(id) => id.to_string(),
+            serde_json::Value::String(id) => id.clone(),
+            _ => panic!("`{list}` has no id: {rows}"),
+        }
     }
 
     async fn jobs_and_timers(&mut self, fixture: &Fixture) {
