@@ -239,39 +239,63 @@ fn an_outage_before_the_handler_makes_no_record_stuck() {
     }
 }
 
-/// Returns each key's calls in the second half of a run. Partition 0 has three failing keys and the backlog of a good one.
-/// The other partitions only fail.
-fn calls_in_a_snapshot_lane(max_running: usize, partitions: i32) -> [u32; 4] {
+/// A partition's number of failing keys, and whether it also has the backlog of a good key.
+type KeyMix = (i64, bool);
+
+/// Returns the fewest calls that any key gets in the second half of a run under snapshot isolation.
+fn fewest_calls(max_running: usize, partitions: &[KeyMix], failure_ms: u64, retry_ms: u64) -> u32 {
     let mut driver = TestDriver::new(Config { max_running, ..Config::default() });
     (driver.order, driver.on_failure) = (Order::Key, OnFailure::Block);
-    (0..partitions).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
-    for offset in 0..2_000 {
-        driver.keyed_record_of(tp(0), EPOCH, offset, Some(offset.min(3).unsigned_abs()));
+    let mut calls = std::collections::BTreeMap::new();
+    for (partition, &(failing, has_backlog)) in (0..).zip(partitions) {
+        driver.assign(tp(partition), EPOCH, Some(0), 0);
+        for offset in 0..failing + 1_000 * i64::from(has_backlog) {
+            let key = offset.min(failing);
+            driver.keyed_record_of(tp(partition), EPOCH, offset, Some(key.unsigned_abs()));
+            calls.insert((partition, key), 0);
+        }
     }
-    (1..partitions).for_each(|partition| driver.keyed_record_of(tp(partition), EPOCH, 0, Some(0)));
-    let report = JobReport { uses_snapshot: true, retry_after: Some(Millis(1)), ..JobReport::default() };
-    let (mut running, mut calls) = (Vec::new(), [0; 4]);
+    let report =
+        JobReport { uses_snapshot: true, retry_after: Some(Millis(retry_ms)), ..JobReport::default() };
+    let mut running = Vec::new();
     for now in 0..10_000 {
         for job in driver.started() {
-            let key = usize::try_from(job.offsets()[0].min(3)).unwrap();
-            calls[key] += u32::from(job.lane.tp == tp(0) && now >= 5_000);
-            let (outcome, took) = if key == 3 { (Outcome::Done, 10) } else { (Outcome::Failed, 37) };
+            let partition = job.lane.tp.partition;
+            let (failing, _) = partitions[usize::try_from(partition).unwrap()];
+            let key = job.offsets()[0].min(failing);
+            *calls.get_mut(&(partition, key)).unwrap() += u32::from(now >= 5_000);
+            let (outcome, took) =
+                if key == failing { (Outcome::Done, 10) } else { (Outcome::Failed, failure_ms) };
             running.push((now + took, job.id, outcome));
         }
+        driver.actions.clear();
         driver.after(1);
         for (_, job, outcome) in running.extract_if(.., |(end, ..)| *end <= now).collect::<Vec<_>>() {
             driver.finish_as(job, outcome, report);
         }
     }
-    calls
+    calls.into_values().min().unwrap()
 }
 
 #[test]
 fn neither_retries_nor_untried_records_starve_in_a_snapshot_lane() {
-    let cases = [1, 2, 3, 4, 8].into_iter().flat_map(|slots| [1, 2, 6].map(|partitions| (slots, partitions)));
-    let calls =
-        cases.map(|(slots, partitions)| (slots, partitions, calls_in_a_snapshot_lane(slots, partitions)));
-    let starved: Vec<_> = calls.filter(|(.., calls)| calls.iter().any(|calls| *calls < 5)).collect();
+    let (good, failing) = ((0, true), (1, false));
+    let topics: [&[KeyMix]; 5] = [
+        &[(3, true)],
+        &[(3, true), failing],
+        &[(3, true), failing, failing, failing, failing, failing],
+        &[good, good, good, (2, true)],
+        &[(2, true), good, (2, true), (3, true)],
+    ];
+    let mut starved = Vec::new();
+    for partitions in topics {
+        for slots in [1, 2, 3, 4, 8] {
+            for (failure_ms, retry_ms) in [(37, 1), (37, 20), (10, 20)] {
+                let calls = fewest_calls(slots, partitions, failure_ms, retry_ms);
+                starved.extend((calls < 5).then_some((calls, slots, partitions, failure_ms, retry_ms)));
+            }
+        }
+    }
     assert_eq!(starved, []);
 }
 

@@ -6,7 +6,7 @@ use super::running::Running;
 use crate::handler::retry::RetryState;
 use crate::log::lane::Lane;
 use crate::log::partition::Partition;
-use crate::{Action, JobId, LaneId, SubLaneId};
+use crate::{Action, LaneId, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn handler(&mut self, id: (u16, u16)) -> &mut TopicHandler {
@@ -16,7 +16,7 @@ impl<R: Clone> LogScheduler<R> {
     /// Returns whether a sub-lane may run now, and otherwise defers it.
     pub(crate) fn admit(&mut self, sub_lane: SubLaneId, retry: RetryState) -> bool {
         let id = sub_lane.lane.handler_id();
-        let is_excluded = self.snapshot_job(sub_lane.lane).is_some() || self.has_rerouted_job(sub_lane.lane);
+        let is_excluded = self.has_rerouted_job(sub_lane.lane);
         let now = self.now;
         let handler = self.handler(id);
         let is_admitted = !is_excluded && handler.policy.admit(now, retry);
@@ -26,10 +26,11 @@ impl<R: Clone> LogScheduler<R> {
         is_admitted
     }
 
-    /// Returns the running job of a lane whose handler uses snapshot isolation. Such a lane runs one job at a time.
-    pub(crate) fn snapshot_job(&self, lane: LaneId) -> Option<JobId> {
-        self.handlers.get(&lane.handler_id()).filter(|handler| handler.uses_snapshot)?;
-        self.jobs.iter().find(|(_, job)| job.lanes().any(|other| other == lane)).map(|(id, _)| *id)
+    /// Returns whether a lane runs the one job that snapshot isolation allows. Its other sub-lanes stay queued meanwhile,
+    /// because one that went to the back could miss every turn.
+    pub(crate) fn is_occupied(&self, lane: LaneId) -> bool {
+        self.handlers.get(&lane.handler_id()).is_some_and(|handler| handler.uses_snapshot)
+            && self.jobs.values().flat_map(Running::lanes).any(|other| other == lane)
     }
 
     pub(crate) fn has_rerouted_job(&self, lane: LaneId) -> bool {

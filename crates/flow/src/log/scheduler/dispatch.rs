@@ -78,12 +78,10 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    /// Removes the retry that may take a free slot. One whose snapshot lane runs untried records keeps its place and a slot
-    /// until they end, or it might never find both its lane and a slot free.
+    /// Removes the retry that may take a free slot. One whose lane is occupied keeps its place and a slot, or it might
+    /// never find both free.
     fn next_retry(&mut self) -> Option<SubLaneId> {
-        let may_start =
-            |retry: &SubLaneId| self.snapshot_job(retry.lane).is_none_or(|job| self.retry_slots.has(job));
-        let index = self.retries.iter().position(may_start)?;
+        let index = self.retries.iter().position(|retry| !self.is_occupied(retry.lane))?;
         let slots = &self.retry_slots;
         let is_admitted =
             if index == 0 { slots.admit(self.now, !self.ready.is_empty()) } else { slots.has_two_free() };
@@ -94,15 +92,16 @@ impl<R: Clone> LogScheduler<R> {
     fn next_ready(&mut self, may_run: impl Fn(LaneId) -> bool) -> Option<(SubLaneId, RetryState)> {
         loop {
             let admitted = self.next_retry();
-            let sub_lane @ SubLaneId { lane, number } = admitted.or_else(|| self.ready.pop(&may_run))?;
+            let sub_lane @ SubLaneId { lane, number } = admitted.or_else(|| {
+                let lane = self.ready.lanes().find(|lane| may_run(*lane) && !self.is_occupied(*lane))?;
+                self.ready.remove_head(lane)
+            })?;
             let retry = self
                 .partitions
                 .get(&lane.tp)
                 .and_then(|partition| partition.lane_ref(lane)?.retry(number))
                 .unwrap_or_default();
-            // A retry that follows another in a snapshot lane is deferred, so that untried records get their turn.
-            let follows_retry = || self.snapshot_job(lane).is_some_and(|job| self.retry_slots.has(job));
-            if admitted.is_some() || !retry.is_retry() || follows_retry() {
+            if admitted.is_some() || !retry.is_retry() {
                 return Some((sub_lane, retry));
             }
             self.retries.push_back(sub_lane);

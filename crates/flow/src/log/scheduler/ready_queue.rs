@@ -50,9 +50,9 @@ impl ReadyQueue {
         }
     }
 
-    /// Removes the longest-waiting sub-lane of the next lane that may run.
-    pub(crate) fn pop(&mut self, may_run: impl Fn(LaneId) -> bool) -> Option<SubLaneId> {
-        self.remove_head(self.lanes.iter().copied().find(|lane| may_run(*lane))?)
+    /// Returns the queued lanes, in the order in which they are served.
+    pub(crate) fn lanes(&self) -> impl Iterator<Item = LaneId> {
+        self.lanes.iter().copied()
     }
 
     /// Removes a lane's longest-waiting sub-lane.
