@@ -85,7 +85,11 @@ impl Workloads {
             ),
             ("transfers_default_vs_batch1", find("transfers").and_then(WorkloadResult::default_ratio), 1.5),
             ("transfers_effects_vs_batch1", find("transfers").and_then(WorkloadResult::effects_ratio), 6.0),
-            ("order_key_vs_default", find("default_pool").and_then(WorkloadResult::order_key_ratio), 0.85),
+            (
+                "order_key_vs_default",
+                find("spare_connections").and_then(WorkloadResult::order_key_ratio),
+                0.85,
+            ),
             (
                 "rejects_vs_wallet",
                 rate("rejects").zip(rate("wallet")).map(|(rejects, wallet)| rejects / wallet),
@@ -147,5 +151,24 @@ impl WorkloadResult {
 
     fn effects_ratio(&self) -> Option<f64> {
         self.ratio(|rates| rates.effects, |rates| rates.batch1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_of_every_workload_has_every_ratio() {
+        let rates = || Rates {
+            batch1: 1.0,
+            default: 4.0,
+            guide: Some(2.0),
+            order_key: Some(3.0),
+            effects: Some(8.0),
+        };
+        let results = WORKLOADS.map(|workload| WorkloadResult { name: workload.name, rounds: vec![rates()] });
+        let ratios = Workloads(results.into()).ratios().map(|(_, ratio, _)| ratio);
+        assert_eq!(ratios, [4.0, 4.0, 8.0, 0.75, 1.0].map(Some));
     }
 }
