@@ -58,6 +58,11 @@ impl RetrySlots {
         self.running.len()
     }
 
+    /// Returns whether a running job is a retry.
+    pub(crate) fn has(&self, job: JobId) -> bool {
+        self.running.contains(&job)
+    }
+
     pub(crate) fn started(&mut self, retry: JobId) {
         self.running.insert(retry);
     }

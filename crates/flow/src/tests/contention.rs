@@ -9,6 +9,7 @@ struct Bench {
     /// Whether a batch fails if another job is running.
     shares_rows: bool,
     peer_fell_back: bool,
+    uses_snapshot: bool,
     mode: BatchMode,
 }
 
@@ -23,7 +24,11 @@ struct RunningJob {
 
 impl Bench {
     fn new(call_ms: u64, shares_rows: bool) -> Self {
-        let mut driver = TestDriver { batch: 100, ..TestDriver::new(Config::default()) };
+        Self::ordered_by(Order::Partition, call_ms, shares_rows)
+    }
+
+    fn ordered_by(order: Order, call_ms: u64, shares_rows: bool) -> Self {
+        let mut driver = TestDriver { batch: 100, order, ..TestDriver::new(Config::default()) };
         (0..6).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
         let mut bench = Self {
             driver,
@@ -32,6 +37,7 @@ impl Bench {
             call_ms,
             shares_rows,
             peer_fell_back: false,
+            uses_snapshot: false,
             mode: BatchMode::Parallel,
         };
         (0..6).for_each(|partition| bench.produce(tp(partition), 200));
@@ -41,7 +47,7 @@ impl Bench {
     fn produce(&mut self, tp: TopicPartition, records: usize) {
         let next = &mut self.next[usize::try_from(tp.partition).expect("not negative")];
         for _ in 0..records {
-            self.driver.record_of(tp, EPOCH, *next);
+            self.driver.keyed_record_of(tp, EPOCH, *next, Some(next.unsigned_abs() % 2));
             *next += 1;
         }
     }
@@ -77,6 +83,7 @@ impl Bench {
         let report = JobReport {
             handlers: Millis(handlers),
             conflict,
+            uses_snapshot: self.uses_snapshot,
             turn_wait: (job.coordination == Coordination::TakeTurn).then_some(Millis(0)),
             saw_fallback: is_batch && self.peer_fell_back,
             ..JobReport::default()
@@ -87,10 +94,12 @@ impl Bench {
 
 #[test]
 fn fast_batches_that_conflict_take_turns_and_share_them_fairly() {
-    let mut bench = Bench::new(1, true);
-    assert!(bench.run_until(30_000) > 150);
-    assert_eq!(bench.mode, BatchMode::Turns);
-    assert!(bench.next.iter().all(|next| (next - bench.next[0]).abs() < 300), "{:?}", bench.next);
+    for (order, uses_snapshot) in [(Order::Partition, false), (Order::Partition, true), (Order::Key, true)] {
+        let mut bench = Bench { uses_snapshot, ..Bench::ordered_by(order, 1, true) };
+        assert!(bench.run_until(30_000) > 150);
+        assert_eq!(bench.mode, BatchMode::Turns);
+        assert!(bench.next.iter().all(|next| (next - bench.next[0]).abs() < 300), "{:?}", bench.next);
+    }
 }
 
 #[test]

@@ -320,3 +320,42 @@ fn a_retry_that_waits_for_its_snapshot_lane_lets_others_pass() {
     let retry = driver.start();
     assert_eq!((retry.lane.tp, retry.attempt), (tp(0), 2));
 }
+
+#[test]
+fn a_snapshot_lanes_retries_hold_only_one_slot() {
+    let config = Config { max_running: 4, ..Config::default() };
+    let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(config) };
+    (0..4).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
+    // The first two retries take both retry slots, and the others queue in this order.
+    for (delay, (partition, key)) in (1..).zip([(0, 0), (1, 0), (2, 0), (2, 1), (3, 0)]) {
+        driver.keyed_record_of(tp(partition), EPOCH, key, Some(key.unsigned_abs()));
+        let report =
+            JobReport { uses_snapshot: true, retry_after: Some(Millis(delay)), ..JobReport::default() };
+        let job = driver.start();
+        driver.finish_as(job.id, Outcome::Failed, report);
+    }
+    (0..5).for_each(|_| driver.after(1));
+    for job in driver.started() {
+        driver.finish(job.id, Outcome::Environment);
+    }
+    let started: Vec<_> = driver.started().iter().map(|job| job.lane.tp).collect();
+    assert_eq!(started, [tp(2), tp(3)]);
+}
+
+#[test]
+fn a_job_of_an_earlier_epoch_gives_its_key_no_extra_turns() {
+    let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(Config::default()) };
+    driver.assign(TP, EPOCH, Some(0), 0);
+    (0..2).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(0)));
+    let first = driver.start();
+    driver.finish_as(first.id, Outcome::Done, JobReport { uses_snapshot: true, ..JobReport::default() });
+    let mut job = driver.start();
+    driver.feed(Event::Lost { tps: vec![TP] });
+    driver.assign(TP, Epoch(2), Some(2), 2);
+    (2..10).for_each(|offset| driver.keyed_record_of(TP, Epoch(2), offset, Some(offset.unsigned_abs() % 2)));
+    for offset in 2..10 {
+        driver.finish(job.id, Outcome::Done);
+        job = driver.start();
+        assert_eq!(job.offsets(), [offset]);
+    }
+}

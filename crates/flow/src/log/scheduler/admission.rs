@@ -6,7 +6,7 @@ use super::running::Running;
 use crate::handler::retry::RetryState;
 use crate::log::lane::Lane;
 use crate::log::partition::Partition;
-use crate::{Action, LaneId, SubLaneId};
+use crate::{Action, JobId, LaneId, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn handler(&mut self, id: (u16, u16)) -> &mut TopicHandler {
@@ -26,11 +26,11 @@ impl<R: Clone> LogScheduler<R> {
         is_admitted
     }
 
-    /// Returns whether a lane runs the one job that snapshot isolation allows. Its other sub-lanes stay queued meanwhile,
-    /// because one that went to the back could miss every turn.
-    pub(crate) fn is_occupied(&self, lane: LaneId) -> bool {
-        self.handlers.get(&lane.handler_id()).is_some_and(|handler| handler.uses_snapshot)
-            && self.jobs.values().flat_map(Running::lanes).any(|other| other == lane)
+    /// Returns the running job of a lane whose handler uses snapshot isolation. Such a lane runs one job at a time. Its
+    /// other sub-lanes stay queued meanwhile, because one that went to the back could miss every turn.
+    pub(crate) fn snapshot_job(&self, lane: LaneId) -> Option<JobId> {
+        self.handlers.get(&lane.handler_id()).filter(|handler| handler.uses_snapshot)?;
+        self.jobs.iter().find(|(_, job)| job.lanes().any(|other| other == lane)).map(|(id, _)| *id)
     }
 
     pub(crate) fn has_rerouted_job(&self, lane: LaneId) -> bool {

@@ -38,7 +38,9 @@ impl<R: Clone> LogScheduler<R> {
     pub(crate) fn requeue(&mut self, sub_lane: SubLaneId) {
         let SubLaneId { lane, number } = sub_lane;
         let partition = self.partitions.get_mut(&lane.tp);
-        if partition.and_then(|partition| partition.lane(lane)).is_some_and(|lane| lane.is_ready(number)) {
+        if partition.and_then(|partition| partition.lane(lane)).is_some_and(|lane| lane.is_ready(number))
+            && !self.ready.of(lane).any(|queued| queued == sub_lane)
+        {
             self.ready.push(sub_lane);
         }
     }
@@ -78,13 +80,16 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    /// Removes the retry that may take a free slot. One whose lane is occupied keeps its place and a slot, or it might
-    /// never find both free.
+    /// Removes the retry that may take a free slot. One whose snapshot lane is busy keeps its place and a slot, or it
+    /// might never find both free.
     fn next_retry(&mut self) -> Option<SubLaneId> {
-        let index = self.retries.iter().position(|retry| !self.is_occupied(retry.lane))?;
+        let occupants = self.retries.iter().map(|retry| self.snapshot_job(retry.lane));
+        let index = occupants.clone().position(|job| job.is_none())?;
         let slots = &self.retry_slots;
+        // One that waits for another retry inherits its slot.
+        let is_reserved = occupants.take(index).flatten().any(|job| !slots.has(job));
         let is_admitted =
-            if index == 0 { slots.admit(self.now, !self.ready.is_empty()) } else { slots.has_two_free() };
+            if is_reserved { slots.has_two_free() } else { slots.admit(self.now, !self.ready.is_empty()) };
         is_admitted.then(|| self.retries.remove(index))?
     }
 
@@ -93,7 +98,8 @@ impl<R: Clone> LogScheduler<R> {
         loop {
             let admitted = self.next_retry();
             let sub_lane @ SubLaneId { lane, number } = admitted.or_else(|| {
-                let lane = self.ready.lanes().find(|lane| may_run(*lane) && !self.is_occupied(*lane))?;
+                let lane =
+                    self.ready.lanes().find(|lane| may_run(*lane) && self.snapshot_job(*lane).is_none())?;
                 self.ready.remove_head(lane)
             })?;
             let retry = self

@@ -32,6 +32,10 @@ impl<R: Clone> LogScheduler<R> {
         let handler = self.handler(lane.handler_id());
         let took = handler.policy.stopped(now, id, report);
         handler.uses_snapshot |= report.uses_snapshot;
+        if handler.uses_snapshot {
+            // The lane stayed queued while it ran, so it is ahead of those that waited for it.
+            self.ready.move_to_back(lane);
+        }
         self.retry_slots.finished(now, id, took.all, outcome, report);
 
         let stop = match outcome {

@@ -68,6 +68,14 @@ impl ReadyQueue {
         Some(SubLaneId { lane, number })
     }
 
+    /// Moves a lane behind all others, if it is queued.
+    pub(crate) fn move_to_back(&mut self, lane: LaneId) {
+        if self.sub_lanes.contains_key(&lane) {
+            self.lanes.retain(|queued| *queued != lane);
+            self.lanes.push_back(lane);
+        }
+    }
+
     /// Removes a partition's sub-lanes.
     pub(crate) fn remove(&mut self, tp: TopicPartition) {
         self.lanes.retain(|lane| lane.tp != tp);
