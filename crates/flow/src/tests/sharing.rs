@@ -301,3 +301,19 @@ fn several_keys_of_one_partition_wait_for_one_job() {
     driver.finish(running.id, Outcome::Done);
     assert_eq!(driver.start().offsets(), [2, 3]);
 }
+
+#[test]
+fn busy_snapshot_lanes_do_not_make_other_partitions_share() {
+    let mut driver = TestDriver { order: Order::Key, ..wide(6, 2, 100) };
+    for partition in 0..4 {
+        let tp = TopicPartition { topic: 1, partition };
+        driver.assign(tp, EPOCH, Some(0), 0);
+        driver.keyed_record_of(tp, EPOCH, 0, Some(0));
+        let job = driver.start();
+        driver.finish_as(job.id, Outcome::Done, JobReport { uses_snapshot: true, ..JobReport::default() });
+        (1..3).for_each(|offset| driver.keyed_record_of(tp, EPOCH, offset, Some(offset.unsigned_abs())));
+        assert_eq!(driver.started().len(), 1);
+    }
+    fetch(&mut driver, 2, &[1]);
+    assert_eq!(driver.started().len(), 2);
+}

@@ -38,6 +38,15 @@ impl<R: Clone> LogScheduler<R> {
         lane.is_some_and(|lane| lane.can_join(sub_lane.number)) && self.shared_limit(sub_lane).is_some()
     }
 
+    /// Returns how many queued lanes could use a free connection, which a busy snapshot lane cannot.
+    fn waiting_lanes(&self) -> usize {
+        let busy = self
+            .jobs
+            .iter()
+            .filter_map(|(id, job)| job.lanes().next().filter(|lane| self.snapshot_job(*lane) == Some(*id)));
+        self.ready.len() - busy.filter(|lane| self.ready.of(*lane).next().is_some()).count()
+    }
+
     /// Dequeues the sub-lanes that join `first`: all of its lane, unless connections would stay free while records wait.
     ///
     /// A lane that runs as a whole keeps to offset order, which makes its claim and its guard cheaper.
@@ -49,7 +58,7 @@ impl<R: Clone> LogScheduler<R> {
             self.ready.of(first.lane).filter(|other| *other != first && self.can_join(*other)).collect();
         let waiting: usize =
             others.iter().chain([&first]).map(|sub_lane| self.waiting_records(*sub_lane)).sum();
-        let jobs = free.div_ceil(self.ready.len().max(1)).min(waiting.div_ceil(limit.brief.max(1)));
+        let jobs = free.div_ceil(self.waiting_lanes().max(1)).min(waiting.div_ceil(limit.brief.max(1)));
         let joined: Vec<_> =
             others.iter().take(others.len() / jobs.max(1)).map(|other| other.number).collect();
         self.ready.remove_of(first.lane, &joined);
@@ -66,7 +75,7 @@ impl<R: Clone> LogScheduler<R> {
         free: usize,
     ) {
         let Some(first) = job.parts.first().map(|part| part.lane) else { return };
-        let (mut records, share) = (job.records().count(), self.ready.len() / free);
+        let (mut records, share) = (job.records().count(), self.waiting_lanes() / free);
         let others = self
             .ready
             .heads()
