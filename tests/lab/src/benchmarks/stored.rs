@@ -49,8 +49,9 @@ pub struct Arguments {
     /// The size of each worker's connection pool.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u32).range(7..))]
     connections: u32,
-    /// How long to measure each variant in each round, unless it reaches the end of the topic sooner.
-    #[arg(long, default_value_t = 4, value_parser = value_parser!(u64).range(1..))]
+    /// How long to measure each variant in each round, unless it reaches the end of the topic sooner. A short round
+    /// measures only the worker's first scan of the large table.
+    #[arg(long, default_value_t = 30, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// The number of interleaved rounds.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..))]
