@@ -68,9 +68,19 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             self.throttled_until = Some(self.throttled_until.map_or(until, |other| other.min(until)));
             return false;
         }
-        let turn_started = self.running.values().next().filter(|_| self.mode() == BatchMode::Turns);
-        self.turn_deadline = turn_started.map(|started| *started + TURN_TIMEOUT);
-        self.turn_deadline.is_none()
+        self.limit_turn();
+        self.turn().is_none()
+    }
+
+    /// Returns the running job that has the turn, if jobs take turns.
+    pub(crate) fn turn(&self) -> Option<JobId> {
+        self.running.keys().next().copied().filter(|_| self.mode() == BatchMode::Turns)
+    }
+
+    /// Records that another job waits for the turn, which must then end within [`TURN_TIMEOUT`].
+    pub(crate) fn limit_turn(&mut self) {
+        let started = self.turn().and_then(|job| self.running.get(&job));
+        self.turn_deadline = started.map(|started| *started + TURN_TIMEOUT);
     }
 
     fn throttle(&mut self, retry: RetryState) -> &mut Throttle {

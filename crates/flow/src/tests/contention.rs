@@ -94,7 +94,9 @@ impl Bench {
 
 #[test]
 fn fast_batches_that_conflict_take_turns_and_share_them_fairly() {
-    for (order, uses_snapshot) in [(Order::Partition, false), (Order::Partition, true), (Order::Key, true)] {
+    for (order, uses_snapshot) in
+        [(Order::Partition, false), (Order::Partition, true), (Order::Key, false), (Order::Key, true)]
+    {
         let mut bench = Bench { uses_snapshot, ..Bench::ordered_by(order, 1, true) };
         assert!(bench.run_until(30_000) > 150);
         assert_eq!(bench.mode, BatchMode::Turns);
@@ -137,4 +139,68 @@ fn a_turn_that_hangs_does_not_stall_other_partitions() {
     assert_eq!(bench.driver.started().len(), 1);
     bench.driver.after(2_000);
     assert_eq!(bench.driver.started().len(), 5);
+}
+
+const OTHER_TOPIC: TopicPartition = TopicPartition { topic: 1, partition: 0 };
+
+/// Returns a worker with two connections, and the first job of key 0's backlog that takes a turn.
+fn taking_turns() -> (TestDriver, Job<i64>) {
+    let mut driver = TestDriver::new(Config { max_running: 2, ..Config::default() });
+    (driver.order, driver.on_failure) = (Order::Key, OnFailure::Block);
+    for tp in [TP, OTHER_TOPIC] {
+        driver.assign(tp, EPOCH, Some(0), 0);
+    }
+    (0..2_000).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(0)));
+    loop {
+        let job = driver.start();
+        if job.coordination == Coordination::TakeTurn {
+            return (driver, job);
+        }
+        driver.after(100);
+        driver.finish_as(job.id, Outcome::Done, JobReport { saw_fallback: true, ..JobReport::default() });
+    }
+}
+
+/// Ends the other topic's jobs and the turn alternately, and counts the turns before that of offset 2,000.
+fn turns_ahead(
+    mut driver: TestDriver,
+    mut turn: Job<i64>,
+    other: Outcome,
+    report: JobReport,
+) -> Option<usize> {
+    let mut others = driver.started();
+    (0..100).position(|_| {
+        driver.after(25);
+        for job in &others {
+            driver.finish_as(job.id, other, report);
+        }
+        others = driver.started();
+        driver.after(25);
+        driver.finish(turn.id, Outcome::Done);
+        turn = driver.start();
+        assert_eq!(turn.coordination, Coordination::TakeTurn);
+        turn.offsets() == [2_000]
+    })
+}
+
+#[test]
+fn a_key_that_waits_for_the_turn_keeps_its_place() {
+    let (mut driver, turn) = taking_turns();
+    (0..2_000).for_each(|offset| driver.keyed_record_of(OTHER_TOPIC, EPOCH, offset, Some(0)));
+    driver.keyed_record_of(TP, EPOCH, 2_000, Some(1));
+    (2_001..4_000).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(2)));
+    assert_eq!(turns_ahead(driver, turn, Outcome::Done, JobReport::default()), Some(0));
+}
+
+#[test]
+fn a_retry_gets_a_turn_while_another_handler_fills_the_retry_slots() {
+    let (mut driver, first) = taking_turns();
+    let retry_after = |delay| JobReport { retry_after: Some(Millis(delay)), ..JobReport::default() };
+    driver.keyed_record_of(TP, EPOCH, 2_000, Some(1));
+    driver.finish(first.id, Outcome::Done);
+    let failing = driver.start();
+    driver.finish_as(failing.id, Outcome::Failed, retry_after(30));
+    let turn = driver.start();
+    driver.keyed_record_of(OTHER_TOPIC, EPOCH, 0, Some(0));
+    assert_eq!(turns_ahead(driver, turn, Outcome::Failed, retry_after(0)), Some(1));
 }

@@ -343,6 +343,31 @@ fn a_snapshot_lanes_retries_hold_only_one_slot() {
 }
 
 #[test]
+fn a_retry_behind_a_slow_snapshot_job_reserves_one_slot() {
+    let config = Config { max_running: 4, ..Config::default() };
+    let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(config) };
+    // The first two retries take both retry slots, and the others queue.
+    for (delay, partition) in (1..).zip(0..4) {
+        driver.assign(tp(partition), EPOCH, Some(0), 0);
+        driver.keyed_record_of(tp(partition), EPOCH, 0, Some(0));
+        let report =
+            JobReport { uses_snapshot: true, retry_after: Some(Millis(delay)), ..JobReport::default() };
+        let job = driver.start();
+        driver.finish_as(job.id, Outcome::Failed, report);
+    }
+    (0..4).for_each(|_| driver.after(1));
+    let retries = driver.started();
+    driver.keyed_record_of(tp(2), EPOCH, 1, Some(1));
+    let slow = driver.start();
+    driver.finish(retries[0].id, Outcome::Environment);
+    assert!(driver.started().is_empty());
+    driver.finish(retries[1].id, Outcome::Environment);
+    assert_eq!(driver.start().lane.tp, tp(3));
+    driver.finish(slow.id, Outcome::Done);
+    assert_eq!(driver.start().lane.tp, tp(2));
+}
+
+#[test]
 fn a_job_of_an_earlier_epoch_gives_its_key_no_extra_turns() {
     let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(Config::default()) };
     driver.assign(TP, EPOCH, Some(0), 0);
@@ -357,5 +382,31 @@ fn a_job_of_an_earlier_epoch_gives_its_key_no_extra_turns() {
         driver.finish(job.id, Outcome::Done);
         job = driver.start();
         assert_eq!(job.offsets(), [offset]);
+    }
+}
+
+#[test]
+fn a_healthy_snapshot_lane_runs_while_failing_ones_are_throttled() {
+    for delay in 0..4 {
+        let mut driver = TestDriver::new(Config { max_running: 2, ..Config::default() });
+        (driver.order, driver.on_failure, driver.circuit_breaker) = (Order::Key, OnFailure::Block, true);
+        (0..3).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
+        for (offset, partition) in (0..500).flat_map(|offset| [(offset, 0), (offset, 1)]) {
+            driver.keyed_record_of(tp(partition), EPOCH, offset, Some(offset.unsigned_abs()));
+        }
+        let report =
+            JobReport { uses_snapshot: true, retry_after: Some(Millis(600_000)), ..JobReport::default() };
+        let mut running = driver.started();
+        let mut fail_oldest = |driver: &mut TestDriver| {
+            driver.finish_as(running.remove(0).id, Outcome::Failed, report);
+            driver.after(50);
+            running.extend(driver.started());
+            running.iter().any(|job| job.lane.tp == tp(2))
+        };
+        for _ in 0..30 + delay {
+            fail_oldest(&mut driver);
+        }
+        driver.keyed_record_of(tp(2), EPOCH, 0, Some(0));
+        assert!((0..4).any(|_| fail_oldest(&mut driver)), "delay {delay}");
     }
 }

@@ -26,11 +26,22 @@ impl<R: Clone> LogScheduler<R> {
         is_admitted
     }
 
-    /// Returns the running job of a lane whose handler uses snapshot isolation. Such a lane runs one job at a time. Its
-    /// other sub-lanes stay queued meanwhile, because one that went to the back could miss every turn.
-    pub(crate) fn snapshot_job(&self, lane: LaneId) -> Option<JobId> {
-        self.handlers.get(&lane.handler_id()).filter(|handler| handler.uses_snapshot)?;
-        self.jobs.iter().find(|(_, job)| job.lanes().any(|other| other == lane)).map(|(id, _)| *id)
+    /// Returns the running job that a lane must wait for: the one that has its handler's turn, or its own under snapshot
+    /// isolation. Its sub-lanes stay queued meanwhile, because one that went to the back could miss every turn.
+    pub(crate) fn blocking_job(&self, lane: LaneId) -> Option<JobId> {
+        let handler = self.handlers.get(&lane.handler_id())?;
+        let own = || self.jobs.iter().find(|(_, job)| job.lanes().any(|other| other == lane));
+        handler.policy.turn().or_else(|| handler.uses_snapshot.then(own)?.map(|(id, _)| *id))
+    }
+
+    /// Puts a time limit on each turn that a queued sub-lane waits for.
+    pub(crate) fn limit_turns(&mut self) {
+        for (&id, TopicHandler { policy, .. }) in &mut self.handlers {
+            let mut queued = self.ready.lanes().chain(self.retries.iter().map(|retry| retry.lane));
+            if policy.turn().is_some() && queued.any(|lane| lane.handler_id() == id) {
+                policy.limit_turn();
+            }
+        }
     }
 
     pub(crate) fn has_rerouted_job(&self, lane: LaneId) -> bool {

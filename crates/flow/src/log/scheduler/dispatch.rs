@@ -80,10 +80,10 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    /// Removes the retry that may take a free slot. One whose snapshot lane is busy keeps its place and a slot, or it
+    /// Removes the retry that may take a free slot. One that waits for a running job keeps its place and a slot, or it
     /// might never find both free.
     fn next_retry(&mut self) -> Option<SubLaneId> {
-        let occupants = self.retries.iter().map(|retry| self.snapshot_job(retry.lane));
+        let occupants = self.retries.iter().map(|retry| self.blocking_job(retry.lane));
         let index = occupants.clone().position(|job| job.is_none())?;
         let slots = &self.retry_slots;
         // One that waits for another retry inherits its slot.
@@ -99,7 +99,7 @@ impl<R: Clone> LogScheduler<R> {
             let admitted = self.next_retry();
             let sub_lane @ SubLaneId { lane, number } = admitted.or_else(|| {
                 let lane =
-                    self.ready.lanes().find(|lane| may_run(*lane) && self.snapshot_job(*lane).is_none())?;
+                    self.ready.lanes().find(|lane| may_run(*lane) && self.blocking_job(*lane).is_none())?;
                 self.ready.remove_head(lane)
             })?;
             let retry = self
@@ -167,6 +167,9 @@ impl<R: Clone> LogScheduler<R> {
             self.handler(sub_lane.lane.handler_id()).policy.started(now, id);
             actions.push(Action::Start(job));
             paced = None;
+        }
+        if max_jobs > 1 {
+            self.limit_turns();
         }
     }
 }

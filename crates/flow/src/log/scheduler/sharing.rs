@@ -38,13 +38,13 @@ impl<R: Clone> LogScheduler<R> {
         lane.is_some_and(|lane| lane.can_join(sub_lane.number)) && self.shared_limit(sub_lane).is_some()
     }
 
-    /// Returns how many queued lanes could use a free connection, which a busy snapshot lane cannot.
+    /// Returns how many queued lanes could use a free connection.
     fn waiting_lanes(&self) -> usize {
-        let busy = self
-            .jobs
-            .iter()
-            .filter_map(|(id, job)| job.lanes().next().filter(|lane| self.snapshot_job(*lane) == Some(*id)));
-        self.ready.len() - busy.filter(|lane| self.ready.of(*lane).next().is_some()).count()
+        // A shared job asks once per lane, so the usual case must not walk the queue.
+        if self.handlers.values().all(|handler| !handler.uses_snapshot && handler.policy.turn().is_none()) {
+            return self.ready.len();
+        }
+        self.ready.lanes().filter(|lane| self.blocking_job(*lane).is_none()).count()
     }
 
     /// Dequeues the sub-lanes that join `first`: all of its lane, unless connections would stay free while records wait.
