@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use handstamp::{Disposition, Message, Position};
 use handstamp_flow::{Offset, OutOfOrderOffsets};
@@ -17,6 +17,7 @@ use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 use uuid::Uuid;
 
+use super::WARM_UP;
 use crate::benchmarks::consumers::{Claims, Credit};
 use crate::benchmarks::feed::{ACCOUNTS, deposit};
 
@@ -129,7 +130,7 @@ async fn consume(
     };
     let partition = Arc::new(progress::create(pool, id, &partition, 0).await?.partition);
     let (connections, mut acknowledged) = (Connections::keeping(pool), 0);
-    for batch in batches {
+    for (number, batch) in (0..).zip(batches) {
         let mut ahead = OutOfOrderOffsets::default();
         if !is_ordered {
             ahead.added.insert(Offset(batch.start), Offset(batch.end - 1).next());
@@ -145,13 +146,13 @@ async fn consume(
             batch.map(|offset| Ok(message(offset)?.position(Position::new(TOPIC, 0, offset)).build()));
         let messages = messages.collect::<Result<Vec<_>>>()?;
         let messages: Vec<_> = messages.iter().collect();
-        // Under Valgrind, a batch's first statements are slow enough to be interrupted.
+        // Valgrind translates code when it first runs, so any batch of the warm-up can be slow enough to be interrupted.
         let mut tries = 1;
         let done = loop {
             match consumer.run(&connections, &messages, &job, Box::pin(pending())).await {
                 Ok(done) => break done,
-                Err(failed) if tries == 3 || acknowledged > 0 => return Err(failed.failure.into()),
-                Err(_) => tries += 1,
+                Err(_) if number < WARM_UP && tries < 10 => tries += 1,
+                Err(failed) => bail!("transaction {number} failed on try {tries}: {}", failed.failure),
             }
         };
         ensure!(
