@@ -22,7 +22,8 @@ async fn a_move_that_misses_the_sequences_loses_nothing() {
     let fixture = Fixture::<Postgres>::new().await;
     let (pool, outbox) = (&fixture.pool, Outbox::without_relay());
     let restart = async || {
-        for table in ["dead_letters", "outbox", "sink_outbox", "audit"] {
+        // A worker notices a move by the last three, so `audit` must be behind by then.
+        for table in ["audit", "dead_letters", "outbox", "sink_outbox"] {
             fixture.execute(&format!("ALTER SEQUENCE handstamp.{table}_id_seq RESTART")).await;
         }
     };

@@ -166,6 +166,7 @@ async fn one_success_after_a_long_outage_brings_the_other_retries_forward() {
 async fn a_schedule_that_an_older_worker_dropped_is_resumed() {
     let (fixture, is_up, worker) = outage::<calls>().await;
     failed_dead_letter(&fixture, |letter| letter.retry_at().is_some()).await;
+    eventually(SOON, async || reached(fixture.effects().await.len(), 1)).await;
     worker.stop().await.expect("a clean stop");
     let failed = "UPDATE handstamp.dead_letters SET replay_at = NULL, replays = 1, replay_error = '503'";
     sqlx::query(failed).execute(fixture.database.pool()).await.unwrap();
