@@ -191,7 +191,7 @@ pub async fn lag() {
     fixture.gate.send_replace(false);
     // More than the worker holds: the rest is known from the end of the log alone.
     fixture.topic.produce_all((0..12_000).map(|number| event(&number.to_string(), "wait"))).await;
-    let running = Running::start(fixture.worker());
+    let mut running = Running::start(fixture.worker());
     let partition = [("partition", "0")];
     fixture
         .until(&[
@@ -205,6 +205,7 @@ pub async fn lag() {
     fixture.until_some("handstamp_held_messages", &[]).await;
     fixture.until_some("handstamp_held_bytes", &[]).await;
     fixture.gate.send_replace(true);
+    running.until_done(12_000).await;
     fixture
         .until(&[
             ("handstamp_lag_offsets", &partition, 0.0),
