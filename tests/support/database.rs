@@ -6,7 +6,7 @@ use std::thread;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, ConnectOptions, Connection, PgConnection, PgPool};
 
-use crate::{inbox_template, postgres_direct_url, postgres_url, unique};
+use crate::{create_with_inbox, postgres_direct_url, postgres_url, unique};
 
 /// A PostgreSQL database for one test. Dropped with this value, even if clients are still connected.
 #[derive(Debug)]
@@ -26,17 +26,19 @@ impl TestDatabase {
 
     /// Creates a database on the shared server, accessed through a pooler.
     pub async fn behind(pooler: &str) -> Self {
-        Self::make(pooler, &postgres_direct_url(), "template1").await
+        Self::make(pooler, &postgres_direct_url()).await
     }
 
     /// Creates a database on a given server, such as a [`PrivatePostgres`](crate::PrivatePostgres).
     pub async fn on(url: &str) -> Self {
-        if is_shared(url) { Self::new().await } else { Self::make(url, url, "template1").await }
+        if is_shared(url) { Self::new().await } else { Self::make(url, url).await }
     }
 
     /// Creates a database with the inbox's tables, on the shared server.
     pub async fn with_inbox() -> Self {
-        Self::make(&postgres_url(), &postgres_direct_url(), &inbox_template().await).await
+        let name = unique("test");
+        create_with_inbox(&name).await;
+        Self::open(&postgres_url(), &postgres_direct_url(), name)
     }
 
     /// Creates a database with the inbox's tables, on a given server.
@@ -49,12 +51,15 @@ impl TestDatabase {
         database
     }
 
-    async fn make(url: &str, direct: &str, template: &str) -> Self {
-        let options = |url| PgConnectOptions::from_str(url).expect("the server's URL is a PostgreSQL URL");
-        let (server, direct) = (options(url), options(direct));
+    async fn make(url: &str, direct: &str) -> Self {
         let name = unique("test");
-        let create = format!("CREATE DATABASE {name} TEMPLATE {template}");
-        execute(&direct, create).await.unwrap_or_else(|error| panic!("no database at {url}: {error}"));
+        let create = format!("CREATE DATABASE {name}");
+        execute(&parse(direct), create).await.unwrap_or_else(|error| panic!("no database at {url}: {error}"));
+        Self::open(url, direct, name)
+    }
+
+    fn open(url: &str, direct: &str, name: String) -> Self {
+        let (server, direct) = (parse(url), parse(direct));
         let pool = PgPoolOptions::new().max_connections(10).connect_lazy_with(server.clone().database(&name));
         Self { name, server, direct, pool }
     }
@@ -106,6 +111,10 @@ impl Drop for TestDatabase {
             Err(_) => eprintln!("{} is left behind", self.name),
         }
     }
+}
+
+fn parse(url: &str) -> PgConnectOptions {
+    PgConnectOptions::from_str(url).expect("the server's URL is a PostgreSQL URL")
 }
 
 /// There may be no shared server.

@@ -37,7 +37,7 @@ pub use proxy::{AfterSilence, Cut, Proxy};
 pub use record::Record;
 pub use replay::replay_all;
 pub use services::{kafka_brokers, postgres_direct_url, postgres_url};
-pub use template::inbox_template;
+pub use template::create_with_inbox;
 pub use topic::TestTopic;
 pub use worker::Running;
 

@@ -56,19 +56,19 @@ impl Database<Postgres> {
 
     /// An empty one.
     pub async fn empty() -> Self {
-        Self::copy_of("template1").await
+        Self::created_by(async |name| administer(format!("CREATE DATABASE {name}")).await).await
     }
 
-    async fn copy_of(template: &str) -> Self {
+    async fn created_by(create: impl AsyncFnOnce(&str)) -> Self {
         let name = format!("transaction_{}", Uuid::now_v7().simple());
-        administer(format!("CREATE DATABASE {name} TEMPLATE {template}")).await;
+        create(&name).await;
         let pool = PgPoolOptions::new().max_connections(POOL);
         let pool = pool.connect_with(server().database(&name)).await.expect("the new database answers");
         Self { pool, name, roles: Vec::new(), _directory: None }
     }
 
     pub async fn new() -> Self {
-        let database = Self::copy_of(&handstamp_tests::inbox_template().await).await;
+        let database = Self::created_by(handstamp_tests::create_with_inbox).await;
         prepare(&database.pool).await;
         database
             .pool
