@@ -5,7 +5,11 @@ source tests/scripts/provision/openssl.sh
 require_openssl
 
 # CI builds each target once, and neither debugs nor measures it.
-export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=0 CFLAGS="-O0 -g0"
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=0 CFLAGS="-O1 -g0"
+# anyhow would capture a backtrace each time that a test polls in vain. Panics keep theirs.
+export RUST_LIB_BACKTRACE=0
+# nextest would start a second process for each test, only to make Ctrl-Z safe.
+export NEXTEST_DOUBLE_SPAWN=0
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
 
 # Runs the function step_NAME for each NAME, and exits at the first failure.
@@ -19,10 +23,4 @@ run_steps() {
         echo "==> $step: $((SECONDS - start)) s"
     done
     echo "==> total: $SECONDS s"
-}
-
-# Builds a workspace binary with the features of the test build, so that the two share all artifacts, and runs it.
-run_binary() {
-    cargo build --locked --quiet --workspace --bin "$1" --example torture &&
-        tests/services run "${CARGO_TARGET_DIR:-target}/debug/$1" "${@:2}"
 }
