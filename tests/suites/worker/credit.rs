@@ -1,5 +1,5 @@
 use handstamp::{BoxError, EventId, Inbox, Json, idempotent};
-use sqlx::{PgConnection, Postgres};
+use sqlx::{AssertSqlSafe, PgConnection, Postgres};
 
 /// What a message asks of `credit`.
 #[derive(Debug, serde::Deserialize)]
@@ -50,9 +50,13 @@ pub async fn write_effect(connection: &mut PgConnection, event: &str, attempt: u
     Ok(())
 }
 
-/// Waits until nobody holds the gate, for as long as that takes.
-async fn pass(connection: &mut PgConnection, gate: i64) -> sqlx::Result<()> {
-    sqlx::query("SELECT set_config('lock_timeout', '0', true)").execute(&mut *connection).await?;
-    sqlx::query("SELECT pg_advisory_xact_lock_shared($1)").bind(gate).execute(connection).await?;
-    Ok(())
+/// Waits until nobody holds the gate. It polls, because the worker rolls back a call whose lock wait ends near
+/// `deadlock_timeout` or `lock_timeout`, and a test cannot choose when its gate opens.
+pub async fn pass(connection: &mut PgConnection, gate: i64) -> sqlx::Result<()> {
+    let wait = format!(
+        "DO $gate$ BEGIN
+             WHILE NOT pg_try_advisory_xact_lock_shared({gate}) LOOP PERFORM pg_sleep(0.02); END LOOP;
+         END $gate$"
+    );
+    sqlx::query(AssertSqlSafe(wait)).execute(connection).await.map(drop)
 }

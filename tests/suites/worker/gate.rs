@@ -6,7 +6,7 @@ use sqlx::{Connection, PgConnection};
 
 use crate::fixture::WorkerFixture;
 
-const GATE: i64 = 7;
+pub const GATE: i64 = 7;
 
 /// A lock in the database that holds handlers inside their transactions, in whatever process they run.
 pub struct Gate(PgConnection);
@@ -23,8 +23,8 @@ impl Gate {
     pub async fn wait_for_handlers(&mut self, count: i64) {
         eventually(Duration::from_secs(30), async || {
             let waiting: i64 = sqlx::query_scalar(
-                "SELECT count(*) FROM pg_locks JOIN pg_database ON pg_database.oid = database
-                 WHERE locktype = 'advisory' AND NOT granted AND datname = current_database()",
+                "SELECT count(*) FROM pg_stat_activity
+                 WHERE datname = current_database() AND state = 'active' AND query LIKE 'DO $gate$%'",
             )
             .fetch_one(&mut self.0)
             .await?;

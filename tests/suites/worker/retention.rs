@@ -12,7 +12,7 @@ use handstamp_tests::{Record, Running, TestTopic, eventually};
 use sqlx::{Connection as _, PgConnection, Postgres};
 use uuid::{NoContext, Timestamp, Uuid};
 
-use crate::credit::write_effect;
+use crate::credit::{pass, write_effect};
 use crate::fixture::{SOON, WorkerFixture, count, event, event_id, events};
 use crate::logs::Logs;
 
@@ -31,8 +31,7 @@ async fn forgetful(
     conn: &mut PgConnection,
 ) -> Result<(), BoxError> {
     if let Some(gate) = asked.gate {
-        sqlx::query("SELECT set_config('lock_timeout', '0', true)").execute(&mut *conn).await?;
-        sqlx::query("SELECT pg_advisory_xact_lock_shared($1)").bind(gate).execute(&mut *conn).await?;
+        pass(conn, gate).await?;
     }
     Ok(write_effect(conn, &id, 1).await?)
 }

@@ -4,9 +4,9 @@ use handstamp::{EventId, Position, idempotent};
 use handstamp_tests::{Record, Running};
 use sqlx::PgConnection;
 
-use crate::credit::write_effect;
+use crate::credit::{pass, write_effect};
 use crate::fixture::{WorkerFixture, event};
-use crate::gate::Gate;
+use crate::gate::{GATE, Gate};
 
 const PARTITIONS: i32 = 24;
 
@@ -25,7 +25,7 @@ async fn writer(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Resul
 
 #[idempotent(consumer = "later", key = header("event_id"), mode = stored, workers = 1, timeout = "10 minutes")]
 async fn later(conn: &mut PgConnection) -> sqlx::Result<()> {
-    sqlx::query("SELECT pg_advisory_xact_lock_shared(7)").execute(conn).await.map(drop)
+    pass(conn, GATE).await
 }
 
 #[idempotent(consumer = "whole", key = header("event_id"))]

@@ -14,9 +14,9 @@ use handstamp_tests::{Record, Running, eventually, reached};
 use sqlx::Postgres;
 use tokio::sync::Notify;
 
-use crate::credit::write_effect;
+use crate::credit::{pass, write_effect};
 use crate::fixture::{SOON, WorkerFixture, count, event, events};
-use crate::gate::{Gate, gated};
+use crate::gate::{GATE, Gate, gated};
 
 /// Waits at the gate, if it is closed.
 #[idempotent(
@@ -24,7 +24,7 @@ use crate::gate::{Gate, gated};
 )]
 pub async fn report(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     if event.starts_with("slow") {
-        sqlx::query("SELECT pg_advisory_xact_lock_shared(7)").execute(&mut **inbox).await?;
+        pass(inbox, GATE).await?;
     }
     if event.starts_with("late") {
         let open: bool =

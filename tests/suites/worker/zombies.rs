@@ -47,7 +47,7 @@ async fn a_frozen_process_that_lost_its_transaction_applies_nothing_after_the_ne
     // What idle_in_transaction_session_timeout does, without the wait.
     sqlx::query(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-         WHERE datname = current_database() AND wait_event = 'advisory'",
+         WHERE datname = current_database() AND query LIKE 'DO $gate$%'",
     )
     .execute(&mut fixture.connect().await)
     .await
