@@ -5,6 +5,7 @@ use std::time::Duration;
 use handstamp::Disposition::Stored;
 use handstamp_inbox::store::dead_letters::Selection;
 use handstamp_inbox::store::replays;
+use handstamp_ops::Intervals;
 use handstamp_tests::{Record, Running, Signal, eventually};
 
 use crate::fixture::{SOON, WorkerFixture, event};
@@ -54,15 +55,16 @@ async fn a_stored_message_is_parked_after_three_crashes() {
     let fixture = WorkerFixture::new(1).await;
     let mut gate = Gate::close(&fixture).await;
     fixture.topic.produce(gated("slow-1")).await;
-    let start = || Running::start(fixture.worker().consume::<report>(fixture.topic.name()));
-    let mut worker = start();
+    let builder = || fixture.worker().consume::<report>(fixture.topic.name());
+    let short_drain = Intervals { drain: Duration::from_secs(1), ..Intervals::default() };
+    let mut worker = Running::with_intervals(builder(), short_drain);
     assert_eq!(worker.until_done(1).await[0].1, Stored);
     gate.wait_for_handlers(1).await;
     worker.stop().await.expect("a clean stop");
     // As three processes leave it that ended with it.
     let taken = "UPDATE handstamp.dead_letters SET taken = 3, replay_at = now()";
     assert_eq!(sqlx::query(taken).execute(&mut fixture.connect().await).await.unwrap().rows_affected(), 1);
-    let worker = start();
+    let worker = Running::start(builder());
     eventually(SOON, async || {
         let reason = fixture.dead_letters().await.pop().map(|letter| letter.reason);
         anyhow::ensure!(reason.as_deref() == Some("crashed"), "it is {reason:?}");

@@ -71,8 +71,7 @@ async fn the_loser_of_a_race_waits_and_skips() {
     let done = [one.until_done(1).await.remove(0).1, two.until_done(1).await.remove(0).1];
     one.stop().await.expect("a clean stop");
     two.stop().await.expect("a clean stop");
-    // The first is rolled back if its wait at the gate ends near the server's deadlock check.
-    assert!(matches!(done, [Applied, Duplicate] | [Duplicate, Applied]), "{done:?}");
+    assert_eq!(done, [Applied, Duplicate]);
     assert_eq!(fixture.effects().await, ["evt-1"]);
 }
 

@@ -148,7 +148,8 @@ async fn a_handler_that_cannot_be_watched_is_rerun_once_per_process() {
 async fn a_deadlock_loses_no_write(trigger: &str) {
     let (database, event) = (with_trigger(trigger).await, message("evt-1"));
     let mut holder = holding(&database, LOCK).await;
-    // The holder has passed its only deadlock check when the handler closes the cycle.
+    // Only the handler's deadlock check may find the cycle.
+    sqlx::raw_sql("SET LOCAL deadlock_timeout = '1 h'").execute(&mut holder).await.unwrap();
     let (applied, locked) = tokio::join!(apply::<locks_first>(&database.pool, &event), async {
         while sqlx::query_scalar("SELECT pg_try_advisory_xact_lock(1)")
             .fetch_one(&database.pool)
