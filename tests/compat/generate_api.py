@@ -22,6 +22,7 @@ use core::marker::PhantomData;
 NAMESAKES = (
     r"handstamp_(flow|inbox::apply)::Job\b"
     r"|handstamp_inbox::store::[\w:]*(sweep::Scope|timers::postpone)\b"
+    r"|handstamp_inbox::store::[\w:]*(transitions::postpone|unattended::consumers)\b"
 )
 
 # Listed items that a user's program cannot name, or that are hidden from the docs.
@@ -38,6 +39,8 @@ EXEMPT = {
     r"::drop\(&mut self\)$": "a destructor cannot be called",
     r"::Receipt = handstamp_": "the type has no public name",
     r"::JobHandler for H$": "hidden trait; src/attribute.rs checks typed jobs",
+    r"::request::returned::": "hidden trait; src/attribute.rs checks what requests return",
+    r"^pub fn &'c mut handstamp::Inbox<": "sqlx defines the methods of its Executor",
     NAMESAKES: "internal item",
 }
 
@@ -84,6 +87,12 @@ FEATURES["2620d379"] = FEATURES["66e19139"] | {
     "redis": r"handstamp::Redis",
     "sns": r"handstamp::(Sns|aws_sdk_sns)",
     "sea-orm": r"handstamp::SeaOrmConnection|sea_orm::",
+}
+
+FEATURES["67942deb"] = FEATURES["2620d379"] | {
+    "http": FEATURES["2620d379"]["http"] + r"|handstamp::ScopeFromExtractor",
+    "cron": r"handstamp::Schedule>::cron",
+    "sqlx-macros": r"sqlx::Executor",
 }
 
 # Public items whose re-export the list omits. src/queues.rs checks their members.
@@ -140,6 +149,7 @@ REWRITES = [
     (r"aws_config::loader::", "handstamp::aws_config::"),
     (r"(?<=[< ])handstamp_sqs::\w+::SqsReceipt(?=[]>])", "Self::Receipt"),
     (r"axum_core::", "axum::"),
+    (r"axum::response::into_response::", "axum::response::"),
     (r"sea_orm::(?:[a-z_]+::)+", "sea_orm::"),
     (r"tokio::sync::mutex::MutexGuard<'_", "tokio::sync::MutexGuard<'s"),
     (r"core::task::[a-z_]+::", "core::task::"),
@@ -155,6 +165,7 @@ REWRITES = [
         r"impl \1sqlx::Postgres>",
     ),
     (r"(::Transaction = )handstamp::SeaOrmConnection.*", r"\1Self"),
+    (r"impl<A, S> (axum::handler::Handler.*) where (.*)", r"impl<\2> \1"),
 ]
 
 

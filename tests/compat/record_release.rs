@@ -37,6 +37,9 @@ async fn record_release() {
             answer_requests(release, &database).await;
             postpone_job(release, &database).await;
         }
+        if release >= Release::R67942deb {
+            schedule_jobs(release, &database).await;
+        }
         if release >= Release::R66e19139 {
             run(Released(release).cli_on(&database, "consumers pause audits")).await;
             run(Released(release).service(&database, &["announce"])).await;
@@ -46,6 +49,9 @@ async fn record_release() {
         apply_events(release, &database, dialect).await;
         if dialect == Dialect::Postgres {
             interrupt_calls(release, &database).await;
+            if release >= Release::R67942deb {
+                take_permit(release, &database).await;
+            }
         }
         database.save_as_fixture(release).await;
     }
@@ -203,6 +209,29 @@ async fn postpone_job(release: Release, database: &Database) {
         Server::start(during_outage(release, database, &["job-worker", broker.path(), "west"])).await;
     database.wait_for_count("handstamp.timers WHERE attempts = 1", 1).await;
     worker.stop().await;
+}
+
+/// Leaves an attribute's schedule, a repeating timer, and the jobs of two keys. The first job of `a` has failed once.
+async fn schedule_jobs(release: Release, database: &Database) {
+    let build = Released(release);
+    let worker = Server::start(during_outage(release, database, &["schedule-worker"])).await;
+    database.wait_for_count("handstamp.timers WHERE schedule IS NOT NULL", 1).await;
+    run(build.service(database, &["submit", "a-1 a-2"])).await;
+    let jobs = "consumer = (SELECT id FROM handstamp.consumers WHERE name = 'statements')";
+    database.wait_for_count(&format!("handstamp.dead_letters WHERE {jobs} AND attempts = 1"), 1).await;
+    worker.stop().await;
+    run(build.service(database, &["submit", "b-1 a-3 b-2 b-3"])).await;
+    run(build.service(database, &["repeat"])).await;
+    assert_eq!(
+        database.count(&format!("handstamp.dead_letters WHERE {jobs} AND order_key IS NOT NULL")).await,
+        6
+    );
+}
+
+async fn take_permit(release: Release, database: &Database) {
+    let message = Event::new("mails", "first").message();
+    assert_eq!(Released(release).apply(database, "mails", &message).await, "applied");
+    assert_eq!(database.count("handstamp.rate_limits").await, 1);
 }
 
 async fn operate_on_dead_letters(release: Release, database: &Database) {

@@ -83,6 +83,10 @@ impl Build {
     pub async fn job_worker(self, database: &Database, broker: &Broker, group: &str) -> Server {
         Server::start(self.service(database, &["job-worker", broker.path(), group])).await
     }
+
+    pub async fn schedule_worker(self, database: &Database) -> Server {
+        Server::start(self.service(database, &["schedule-worker"])).await
+    }
 }
 
 /// Runs a command that must succeed and returns its trimmed standard output.

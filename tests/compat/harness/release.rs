@@ -13,6 +13,8 @@ pub enum Release {
     R66e19139,
     /// Schema 34. Adds timers, typed jobs, requests, a bookmark per group, erasure and the outbox's route.
     R2620d379,
+    /// Schema 44. Adds job keys, schedules, rate limits and the callers of replies.
+    R67942deb,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
@@ -32,6 +34,10 @@ macro_rules! release_tests {
     };
     (since R2620d379: $($call:tt)*) => {
         release_tests!(r2620d379 = R2620d379: $($call)*);
+        release_tests!(since R67942deb: $($call)*);
+    };
+    (since R67942deb: $($call:tt)*) => {
+        release_tests!(r67942deb = R67942deb: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -42,7 +48,8 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 4] = [Self::Ac3c584, Self::E0707f4, Self::R66e19139, Self::R2620d379];
+    pub const ALL: [Self; 5] =
+        [Self::Ac3c584, Self::E0707f4, Self::R66e19139, Self::R2620d379, Self::R67942deb];
 
     pub fn commit(self) -> String {
         self.module().trim_start_matches('r').to_owned()

@@ -78,6 +78,10 @@ impl Request {
         Self::new("ada", key, "POST /v1/bookings", &[], BODIES[0])
     }
 
+    pub fn is_from(&self, caller: &str) -> bool {
+        self.headers.contains(&format!("X-Caller: {caller}"))
+    }
+
     pub fn with_other_body(&self) -> Self {
         Self { body: self.other_body, ..self.clone() }
     }

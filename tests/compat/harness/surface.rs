@@ -25,6 +25,8 @@ const SIGNATURE: &str =
 
 const JOBS: &str =
     "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE name = 'reminders'";
+const KEYED_JOBS: &str =
+    "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE name = 'statements'";
 const ROUTES: &str = "handstamp.relay_leases WHERE route IS NOT NULL";
 
 /// Lists commands, flags, their accepted values and their environment variables, from the help output.
@@ -124,6 +126,15 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
         invoke("dlq expire", "orders --after 60d --yes").await;
         invoke("erase-results", "bookings --older-than 1s --yes").await;
         invoke("outbox reroute", &database.column("route", ROUTES).await[0]).await;
+    }
+    if release >= Release::R67942deb {
+        let timer = &database.column("min(id)", "handstamp.timers WHERE destination = 'alerts'").await[0];
+        let repeating = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
+        invoke("jobs show", &database.column("min(d.id)", KEYED_JOBS).await[0]).await;
+        invoke("timers show", timer).await;
+        invoke("timers run", &format!("{repeating} --yes")).await;
+        invoke("erase-results", "--caller ada --yes").await;
+        invoke("outbox reroute", &format!("{} --from old", database.column("route", ROUTES).await[0])).await;
     }
     invoke("relay", &format!("--once {brokers}")).await;
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
@@ -254,6 +265,14 @@ async fn console_routes(release: Release, build: Build) -> Surface {
             ("GET /timers", job, ""),
             ("POST /timers/cancel", job, &timer),
         ] {
+            let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;
+            surface.insert(format!("console {route} {}", response.status));
+        }
+    }
+    if release >= Release::R67942deb {
+        let id = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
+        let form = format!("id={id}&run=0194aaaa-0000-7000-8000-000000000001");
+        for (route, form) in [("GET /timers/ID", ""), ("POST /timers/run", &*form)] {
             let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;
             surface.insert(format!("console {route} {}", response.status));
         }

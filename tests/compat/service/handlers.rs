@@ -83,6 +83,8 @@ macro_rules! shared_handlers {
         crate::jobs::job_handlers!($db);
         #[cfg(feature = "since-2620d379")]
         crate::requests::request_handlers!($db);
+        #[cfg(feature = "since-67942deb")]
+        crate::schedules::schedule_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
             order = key, attempts = 1, retention = "30 days")]
@@ -155,6 +157,12 @@ macro_rules! shared_handlers {
                 }
                 #[cfg(feature = "since-2620d379")]
                 ["remind", command] => remind(pool, command).await?,
+                #[cfg(feature = "since-67942deb")]
+                ["schedule-worker"] => Box::pin(crate::serve(pool, schedule_worker(pool), webhook)).await?,
+                #[cfg(feature = "since-67942deb")]
+                ["submit", ids] => submit_statements(pool, ids).await?,
+                #[cfg(feature = "since-67942deb")]
+                ["repeat"] => repeat_renewal(pool).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }
             Ok(())

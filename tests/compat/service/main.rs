@@ -11,6 +11,9 @@
 //! compat-service announce                 publishes and enqueues in the application's own transaction
 //! compat-service job-worker FOLDER GROUP  runs jobs and timers, reads as GROUP, and answers requests
 //! compat-service remind COMMAND           `early` submits a job, `later` sets a timer, `cancel` cancels the named ones
+//! compat-service schedule-worker          runs keyed jobs and schedules
+//! compat-service submit IDS               submits a job for each word, whose key is the part before `-`
+//! compat-service repeat                   sets a repeating timer
 //! ```
 //!
 //! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
@@ -31,6 +34,8 @@ mod postgres;
 mod queues;
 #[cfg(feature = "since-2620d379")]
 mod requests;
+#[cfg(feature = "since-67942deb")]
+mod schedules;
 mod sqlite;
 #[cfg(feature = "since-66e19139")]
 mod stream;

@@ -1,4 +1,4 @@
-//! The service on PostgreSQL, which adds leases and daily inbox tables.
+//! The service on PostgreSQL, which adds leases, rate limits and daily inbox tables.
 
 use handstamp::Effects;
 use sqlx::Postgres;
@@ -19,6 +19,14 @@ async fn charges(Json(event): Json<Event>, effects: &mut Effects) -> Result<(), 
 
 #[idempotent(consumer = "refunds", key = header("event_id"), effect = lease("10 seconds"), on_unknown = park)]
 async fn refunds(Json(event): Json<Event>, effects: &mut Effects) -> Result<(), BoxError> {
+    call_provider(&event, effects).await;
+    Ok(())
+}
+
+#[cfg(feature = "since-67942deb")]
+#[idempotent(consumer = "mails", key = header("event_id"), effect = lease("10 seconds"), on_unknown = retry,
+    rate_limit = "1 per hour")]
+async fn mails(Json(event): Json<Event>, effects: &mut Effects) -> Result<(), BoxError> {
     call_provider(&event, effects).await;
     Ok(())
 }
@@ -46,6 +54,8 @@ async fn apply_other(
         "key-daily" => Box::pin(apply::<daily>(pool, message)).await?,
         "charges" => Box::pin(apply::<charges>(pool, message)).await?,
         "refunds" => Box::pin(apply::<refunds>(pool, message)).await?,
+        #[cfg(feature = "since-67942deb")]
+        "mails" => Box::pin(apply::<mails>(pool, message)).await?,
         _ => apply_recording(pool, consumer, message).await?,
     })
 }

@@ -3,7 +3,7 @@
 
 use handstamp::{
     BoxError, Caller, CloudEvent, EventId, Headers, Inbox, Job, Json, Key, KeyError, Message, MessageKey,
-    Next, PathParams, Payload, Position, Reply, State, Text, idempotent,
+    Next, PathParams, Payload, Period, Position, Reply, State, Text, idempotent,
 };
 
 use crate::traits::Custom;
@@ -179,6 +179,65 @@ fn typed_jobs() -> [Job; 3] {
     [Job::new::<single>(&1_u8), Job::new::<bulk>(&1_u8), Job::new::<without_payload>(&())]
 }
 
+// Since 67942deb.
+handlers! { (_: &mut Inbox<Db>): [key = header("event_id"), schedule = every("1 second")] }
+handlers! { (_: Period, _: &mut Inbox<Db>): [key = header("event_id"), schedule = every("5 minutes")] }
+
+#[cfg(feature = "cron")]
+handlers! { (_: Period, _: &mut Inbox<Db>):
+    [key = header("event_id"), schedule = cron("30 2 * * MON-FRI", "Europe/Berlin")]
+    [key = header("event_id"), schedule = cron("*/15 0,12 1-7 * *", "UTC")]
+}
+
+/// Since 67942deb, a request's handler can return axum's responses, with each kind of error.
+#[cfg(feature = "http")]
+mod responses {
+    use std::fmt;
+
+    use axum::http::{Method, StatusCode};
+    use axum::response::{IntoResponse, Response};
+    use handstamp::{Endpoint, Inbox, Json, Scope, idempotent};
+
+    use super::Db;
+
+    #[derive(Debug)]
+    struct SoldOut;
+
+    impl fmt::Display for SoldOut {
+        fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+            formatter.write_str("sold out")
+        }
+    }
+
+    impl std::error::Error for SoldOut {}
+
+    impl IntoResponse for SoldOut {
+        fn into_response(self) -> Response {
+            StatusCode::CONFLICT.into_response()
+        }
+    }
+
+    #[idempotent(consumer = "error", key = idempotency_key)]
+    async fn with_error(_: &mut Inbox<Db>) -> sqlx::Result<Response> {
+        Ok(StatusCode::OK.into_response())
+    }
+
+    #[idempotent(consumer = "response", key = idempotency_key)]
+    async fn with_response(_: &mut Inbox<Db>) -> Result<String, StatusCode> {
+        Err(StatusCode::NOT_FOUND)
+    }
+
+    #[idempotent(consumer = "both", key = idempotency_key)]
+    async fn with_both(_: &mut Inbox<Db>) -> Result<(StatusCode, Json<u8>), SoldOut> {
+        Err(SoldOut)
+    }
+
+    fn scope_from_extractor(pool: &sqlx::Pool<Db>) -> axum::Router {
+        let endpoint = Endpoint::new::<with_both>(pool, &(), |_: Method| Some(Scope::new("caller")));
+        axum::Router::new().route("/", axum::routing::post(endpoint))
+    }
+}
+
 #[cfg(feature = "sea-orm")]
 handlers! { (_: &handstamp::SeaOrmConnection<'_, Db>): [key = position] }
 
@@ -272,6 +331,13 @@ mod postgres {
         [key = message_key, effect = lease("1 day"), on_unknown = retry]
         [key = message_key, effect = lease("60 seconds"), on_unknown = park, mode = stored]
         [key = message_key, effect = lease("60 seconds"), check = has_acted]
+    }
+
+    // Since 67942deb.
+    handlers! { (_: &mut Effects):
+        [key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, rate_limit = "5 per second", workers = 20]
+        [key = message_key, effect = lease("60 seconds"), on_unknown = park, rate_limit = "100 per 15 minutes", mode = stored]
+        [key = message_key, effect = lease("60 seconds"), check = has_acted, rate_limit = "1 per day"]
     }
 
     #[idempotent(consumer = "write-only", key = message_key)]

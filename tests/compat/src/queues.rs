@@ -1,7 +1,7 @@
 //! The modules `source`, `sink` and `testing::conformance`, whose types the lists of the API omit.
 
 use std::fmt::Debug;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use handstamp::sink::{NewEvent, RefusalScope, Sent};
@@ -100,6 +100,15 @@ fn group_terms(terms: Terms) -> ([bool; 2], Vec<String>) {
 
 fn is_reread(delivery: &Delivery<u8>) -> bool {
     delivery.reread
+}
+
+// Since 67942deb.
+fn pruned_before(demand: &Demand) -> Option<SystemTime> {
+    demand.pruned_before
+}
+
+fn is_processed(delivery: &Delivery<u8>) -> bool {
+    delivery.processed
 }
 
 #[cfg(all(feature = "testing", feature = "sqlite"))]

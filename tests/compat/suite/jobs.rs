@@ -27,8 +27,14 @@ on_both_databases! { since R2620d379:
     outbox_keeps_its_route,
 }
 
+on_both_databases! { since R67942deb:
+    replies_can_be_erased_by_caller,
+}
+
 const SUBMITTED: &str = "reminders:submitted tenant=north priority=high";
 const TIMERS: usize = 8;
+/// The timers that do not repeat.
+const SINGLE_TIMERS: &str = "handstamp.timers WHERE schedule IS NULL";
 const OPEN_JOBS: &str = "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
     WHERE closed_at IS NULL AND name = 'reminders'";
 
@@ -69,7 +75,7 @@ impl Upgraded {
     }
 
     async fn timer_ids(&self, filter: &str) -> BTreeSet<String> {
-        let from = format!("handstamp.timers WHERE {filter}");
+        let from = format!("{SINGLE_TIMERS} AND {filter}");
         self.database.column("event_id", &from).await.into_iter().collect()
     }
 
@@ -85,7 +91,7 @@ async fn jobs_run_once_and_timers_wait(release: Release, dialect: Dialect) {
     upgraded.run_pending("new-1").await;
     upgraded.run_pending("new-2").await;
     assert_eq!(upgraded.reminders().await, ["reminders:new-1", "reminders:new-2", SUBMITTED]);
-    assert_eq!(upgraded.database.count("handstamp.timers").await, TIMERS);
+    assert_eq!(upgraded.database.count(SINGLE_TIMERS).await, TIMERS);
 }
 
 async fn timers_fire_once(release: Release, dialect: Dialect) {
@@ -93,7 +99,7 @@ async fn timers_fire_once(release: Release, dialect: Dialect) {
     let Upgraded { database, output, broker } = &upgraded;
     let (topic, for_kafka) = (output.name(), "consumer = 0 AND destination <> 'alerts'");
     database.execute(&format!("UPDATE handstamp.timers SET topic = '{topic}' WHERE {for_kafka}")).await;
-    database.execute("UPDATE handstamp.timers SET due_ms = due_ms - 86400000").await;
+    database.execute("UPDATE handstamp.timers SET due_ms = due_ms - 86400000 WHERE schedule IS NULL").await;
     let mut ids = Vec::new();
     for (payload, name) in [("named", "name IS NOT NULL"), ("unnamed", "name IS NULL")] {
         let kafka_id = upgraded.timer_ids(&format!("{name} AND {for_kafka}")).await.pop_first();
@@ -103,7 +109,7 @@ async fn timers_fire_once(release: Release, dialect: Dialect) {
     upgraded.run_pending("new-1").await;
     upgraded.run_pending("new-2").await;
 
-    assert_eq!(database.count("handstamp.timers").await, 0);
+    assert_eq!(database.count(SINGLE_TIMERS).await, 0);
     let expected = [
         "reminders:application",
         "reminders:named tenant=north priority=low",
@@ -204,6 +210,22 @@ async fn erased_reply_stays_gone(release: Release, dialect: Dialect) {
     let (worker, request) = (upgraded.worker().await, Request::with_key("erased"));
     assert_eq!(request.send(&worker).await.status, 410);
     request.assert_key_is_taken(&worker).await;
+    upgraded.assert_no_request_ran().await;
+}
+
+/// Holds only while this build derives the same hash of a caller as the release.
+async fn replies_can_be_erased_by_caller(release: Release, dialect: Dialect) {
+    let upgraded = Upgraded::new(release, dialect).await;
+    let erased = Current.cli_json(&upgraded.database, "erase-results --caller grace --yes").await;
+    assert_eq!([&erased["results"], &erased["without_callers"]], [&json!(1), &json!([])], "{erased}");
+    let worker = upgraded.worker().await;
+    for request in request_samples("stored") {
+        if request.is_from("grace") {
+            assert_eq!(request.send(&worker).await.status, 410);
+        } else {
+            request.assert_replayed(&worker, Released(release)).await;
+        }
+    }
     upgraded.assert_no_request_ran().await;
 }
 

@@ -33,3 +33,4 @@ mod held;
 mod interfaces;
 mod jobs;
 mod queues;
+mod schedules;
