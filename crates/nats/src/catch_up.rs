@@ -1,7 +1,6 @@
 //! Takes a durable consumer that is behind the bookmarks past the processed messages.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::SystemTime;
 
 use handstamp_core::source::SourceError;
 
@@ -11,23 +10,15 @@ use crate::delivery::StreamMessage;
 
 pub(crate) struct CatchUp {
     processed: Vec<Span>,
-    keys: Keys,
     /// Whether an operator has reset the consumer, which overrules the bookmarks.
     is_reset: AtomicBool,
     /// The highest floor that the consumer has reported.
     reached: AtomicU64,
 }
 
-/// The processed messages whose keys the inbox has. They are reread like any duplicate, which also recovers what a restored
-/// database has lost.
-pub(crate) struct Keys {
-    pub first_sequence: u64,
-    pub since: Option<SystemTime>,
-}
-
 impl CatchUp {
-    pub fn new(processed: Vec<Span>, keys: Keys, consumer: &ConsumerInfo) -> Self {
-        Self { processed, keys, is_reset: false.into(), reached: consumer.floor().into() }
+    pub fn new(processed: Vec<Span>, consumer: &ConsumerInfo) -> Self {
+        Self { processed, is_reset: false.into(), reached: consumer.floor().into() }
     }
 
     /// Records the consumer's state, and returns whether it has passed the bookmarks.
@@ -43,12 +34,11 @@ impl CatchUp {
         message: &StreamMessage,
         info: impl Future<Output = Result<ConsumerInfo, SourceError>>,
     ) -> Result<bool, SourceError> {
-        let (sequence, Keys { first_sequence, since }) = (message.stream_sequence, &self.keys);
-        let has_key = sequence >= *first_sequence && since.is_none_or(|since| message.stored_at() >= since);
+        let sequence = message.stream_sequence;
         let is_processed = |span: &Span| {
             span.after < sequence && sequence <= span.floor && span.filter.matches(message.subject())
         };
-        if has_key || self.is_reset.load(Relaxed) || !self.processed.iter().any(is_processed) {
+        if self.is_reset.load(Relaxed) || !self.processed.iter().any(is_processed) {
             return Ok(false);
         }
         // Either this copy has waited in the socket, or an operator has reset the consumer to have it applied.

@@ -1,7 +1,5 @@
 //! Converts JetStream's messages to deliveries.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
 use async_nats::Subject;
 use handstamp_core::message::MessageBuilder;
 use handstamp_core::round::KEY_HEADER;
@@ -46,10 +44,6 @@ impl StreamMessage {
 
     pub fn subject(&self) -> &[u8] {
         &self.message.subject
-    }
-
-    pub fn stored_at(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_nanos(self.stored_at.unsigned_abs())
     }
 
     /// Returns a delivery whose receipt is the acknowledgement subject.

@@ -1,7 +1,7 @@
 //! Compares the bookmarks with the server, to decide where a durable consumer may start.
 //!
 //! The bookmarks say what is processed, whichever durable consumer delivers it. One that is behind them repeats nothing,
-//! because the worker skips each processed message whose key the inbox may lack, and a new one that is ahead is refused.
+//! because the worker skips each processed message, and a new one that is ahead is refused.
 
 use std::ops::Range;
 use std::ptr;
@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use crate::api::{ApiError, ConsumerInfo, MessageResponse, StoredMessage, StreamInfo};
 use crate::bookmark::{Bookmark, Scope, Span, was_read};
-use crate::catch_up::{CatchUp, Keys};
+use crate::catch_up::CatchUp;
 use crate::connection::Connection;
 use crate::consumer::ConsumerSpec;
 use crate::filter::Filter;
@@ -56,11 +56,7 @@ impl Position<'_> {
         let filter = self.new_filter()?;
         let Some(bookmark) = self.log_bookmark() else { return Ok(None) };
         if self.is_restored(bookmark) {
-            return Err(SourceError::Misconfigured(format!(
-                "the stream was restored without its durable consumer, which had processed the messages up to sequence \
-                 {} at {}; create it with the `opt_start_seq` of the first unprocessed message",
-                bookmark.floor, bookmark.time
-            )));
+            return Err(self.other_stream("does not exist", bookmark));
         }
         if !self.is_current(bookmark) {
             return Ok(None);
@@ -93,14 +89,23 @@ impl Position<'_> {
         let mut spans = self.processed(later, &filter).await?;
         if own.is_none() {
             self.check_start(consumer, &spans).await?;
+            self.check_moved(consumer, &filter).await?;
             self.check_assumed(consumer, &spans, &filter).await?;
             spans.push(Span { filter, after: 0, floor: self.skipped_to, time: String::new() });
         }
-        let keys = Keys {
-            first_sequence: self.first_read().max(self.skipped_to + 1),
-            since: self.demand.pruned_before,
-        };
-        Ok(CatchUp::new(spans, keys, consumer))
+        Ok(CatchUp::new(spans, consumer))
+    }
+
+    /// Refuses an unused consumer that passes over messages of another stream, unless its creator chose the sequence.
+    async fn check_moved(&self, consumer: &ConsumerInfo, filter: &Filter) -> Result<(), SourceError> {
+        let is_unchosen = consumer.delivered.consumer_seq == 0 && !consumer.config.starts_at_sequence();
+        if let Some(bookmark) =
+            self.log_bookmark().filter(|bookmark| is_unchosen && self.is_restored(bookmark))
+            && self.has_message(filter, 1, consumer.start()).await?
+        {
+            return Err(self.other_stream("would skip messages", bookmark));
+        }
+        Ok(())
     }
 
     /// Refuses a new consumer that is behind a bookmark without subjects, which cannot say what to skip.
@@ -120,11 +125,9 @@ impl Position<'_> {
         Ok(())
     }
 
-    /// Returns whether the consumer has gone back behind its own bookmark, to messages whose keys the inbox may lack.
+    /// Returns whether the consumer has gone back behind its own bookmark.
     pub fn is_rewound(&self, consumer: &ConsumerInfo) -> bool {
-        let may_lack_keys = self.demand.pruned_before.is_some() || consumer.floor() + 1 < self.first_read();
-        may_lack_keys
-            && self.own_index(consumer).is_some_and(|own| consumer.floor() < self.bookmarks[own].floor)
+        self.own_index(consumer).is_some_and(|own| consumer.floor() < self.bookmarks[own].floor)
     }
 
     async fn check_start(&self, consumer: &ConsumerInfo, spans: &[Span]) -> Result<(), SourceError> {
@@ -369,6 +372,15 @@ impl Position<'_> {
             Err(error) if error.err_code == ApiError::MESSAGE_NOT_FOUND => Ok(None),
             Err(error) => Err(error.classify()),
         }
+    }
+
+    fn other_stream(&self, problem: &str, bookmark: &Bookmark) -> SourceError {
+        self.refusal(&format!(
+            "{problem}, and its bookmark (sequence {} at {}) is from another stream, although this one has earlier \
+             messages. If all of them are unprocessed, as after a move to another server, create it with \
+             `opt_start_seq: 1`. If the stream is a restored copy, use the first unprocessed sequence",
+            bookmark.floor, bookmark.time
+        ))
     }
 
     fn refusal(&self, reason: &str) -> SourceError {

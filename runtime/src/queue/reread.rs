@@ -11,6 +11,7 @@ use super::feed::Binding;
 use handstamp_core::message::Message;
 use handstamp_core::source::{Delivery, Settle};
 use handstamp_inbox::store::Store;
+use handstamp_inbox::store::consumers::in_shell;
 use handstamp_inbox::store::dead_letters::rereads::{self, Reread};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -31,8 +32,11 @@ impl<DB: Store> BrokerFeed<DB> {
             tracing::warn!(
                 consumer = consumer.name(),
                 source = &**name,
-                "skipping messages that the bookmark shows as processed, and whose keys the inbox may lack; to apply \
-                 such messages, discard the bookmark with `handstamp progress drop`"
+                "skipping messages that the bookmark shows as processed. To apply them again, as after a database \
+                 restore, stop the workers for five minutes, run `handstamp progress drop {} --topic {} --yes`, and then \
+                 move the broker's position back",
+                in_shell(consumer.name()),
+                in_shell(name)
             );
         }
         let (processed, others): (Vec<_>, Vec<_>) =

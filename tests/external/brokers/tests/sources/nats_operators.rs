@@ -1,7 +1,5 @@
 //! An operator changes a stream or its durable consumer.
 
-use std::time::{Duration, SystemTime};
-
 use anyhow::{Context as _, Result};
 use handstamp::source::{Demand, Settle, SourceError};
 use handstamp::{Message, Source, Worker};
@@ -93,7 +91,6 @@ async fn a_bookmark_does_not_vouch_for_what_an_edit_passed_over() -> Result<()> 
     }
     queue.call_consumer("DELETE", None).await?;
     configure(&queue, all).await?;
-    resumed.pruned_before = Some(SystemTime::now());
     let source = queue.source()?;
     source.open(&resumed).await?;
     let skipped: Vec<_> = take(&source, 3).await?.iter().map(|delivery| delivery.processed).collect();
@@ -152,23 +149,17 @@ async fn a_restored_stream_resumes_after_its_surviving_messages() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_recreated_consumer_resumes_rereads_skips_or_halts() -> Result<()> {
+async fn a_recreated_consumer_resumes_skips_or_halts() -> Result<()> {
     let queue = NatsQueue::unordered().await?;
-    let mut resumed = process(&queue).await?;
+    let resumed = process(&queue).await?;
     queue.publish(&numbered(2..3)).await?;
-    let (pruned, last_week) =
-        (Some(SystemTime::now()), Some(SystemTime::now() - Duration::from_hours(7 * 24)));
-    for (config, pruned_before, expected) in [
-        (json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 }), pruned, Ok((2, false))),
-        (json!({}), None, Ok((1, false))),
-        // This is how an operator recovers what a database has lost.
-        (json!({}), last_week, Ok((1, false))),
-        (json!({}), pruned, Ok((1, true))),
-        (json!({ "deliver_policy": "new" }), None, Err("would skip")),
+    for (config, expected) in [
+        (json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 }), Ok((2, false))),
+        (json!({}), Ok((1, true))),
+        (json!({ "deliver_policy": "new" }), Err("would skip")),
     ] {
         queue.call_consumer("DELETE", None).await?;
         configure(&queue, config).await?;
-        resumed.pruned_before = pruned_before;
         let source = queue.source()?;
         match expected {
             Ok((first, is_skipped)) => {
@@ -346,7 +337,6 @@ async fn a_durable_stores_no_bookmark_until_it_has_passed_the_stored_ones() -> R
     settle(&successor, &take(&successor, 1).await?, Settle::Ack).await;
     let both = successor.backlog().await?.bookmark.zip(resumed.bookmark.take());
     resumed.bookmark = both.map(|(new, old)| format!("{new}\t1\t1\tnew\n{old}\t{DURABLE}"));
-    resumed.pruned_before = Some(SystemTime::now());
     let source = queue.source()?;
     source.open(&resumed).await?;
     let taken = take(&source, 1).await?;
@@ -360,7 +350,6 @@ async fn a_durable_stores_no_bookmark_until_it_has_passed_the_stored_ones() -> R
 async fn a_reset_overrules_the_bookmark() -> Result<()> {
     let queue = NatsQueue::unordered().await?;
     let (mut resumed, source) = (process(&queue).await?, queue.source()?);
-    resumed.pruned_before = Some(SystemTime::now());
     queue.call_consumer("DELETE", None).await?;
     configure(&queue, json!({})).await?;
     source.open(&resumed).await?;
