@@ -24,6 +24,11 @@ end
 
 local function entry_at(id) return redis.call('XRANGE', stream, id, id)[1] end
 
+local function first_id()
+  local entry = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
+  return entry and entry[1]
+end
+
 -- Compares ids as text, because Lua's numbers lack the precision.
 local function precedes(id, other)
   local function pad(text)
@@ -107,7 +112,12 @@ local function locate(resume, anchor, anchor_fingerprint, passed)
   if #redis.call('XRANGE', stream, '-', anchor, 'COUNT', 1) == 0 then return START end
   local found = fingerprint(anchor)
   if found then return found == anchor_fingerprint and resume or START end
-  -- XDEL and trimming with ACKED can remove the entry and leave earlier ones.
+  -- XDEL and trimming with ACKED can remove the entry and leave earlier ones. But another stream lacks it too, so this
+  -- server must show that it gave the bookmark. Earlier versions record only the position.
+  local issued, position, oldest = unpack(redis.call('HMGET', former_state, 'bookmark', 'position', 'oldest'))
+  if precedes(issued or START, resume) and precedes(position or START, resume) then return START end
+  -- A stream never gains older entries, so one that has was renamed or copied to this key.
+  if oldest and precedes(first_id(), oldest) then return START end
   local log = to_map(redis.call('XINFO', 'STREAM', stream))
   local may_be_deleted = anchor_fingerprint == '' or log['entries-added'] > log.length
   -- A recreated stream counts its entries from zero.
@@ -125,7 +135,7 @@ end
 local function move(start, passed)
   redis.call('XGROUP', 'SETID', stream, group, start)
   local log = to_map(redis.call('XINFO', 'STREAM', stream))
-  redis.call('HSET', state, 'reread', log['last-generated-id'])
+  redis.call('HSET', state, 'reread', log['last-generated-id'], 'bookmark', start)
   if passed and start == START and log['entries-added'] - log.length > tonumber(passed) then
     -- The first read reports the difference.
     redis.call('HSET', state, 'position', START, 'passed', passed)
@@ -149,13 +159,14 @@ function operations.open()
   local passed = redis.call('HGET', former_state, 'passed')
   -- Version 0.1.2 adds no marker.
   if not info or (marked or not known) and not has_own_consumer() then
-    redis.call('DEL', state, lease)
     -- If the group has existed before, every entry may be new.
     if not info then redis.call('XGROUP', 'CREATE', stream, group, known and START or start, 'MKSTREAM') end
+    local bookmark = anchor and locate(resume, anchor, anchor_fingerprint, passed)
+    redis.call('DEL', state, lease)
     if anchor then
       -- Those after the bookmark are read again.
       acknowledge_up_to('+')
-      move(locate(resume, anchor, anchor_fingerprint, passed), passed)
+      move(bookmark, passed)
     end
   elseif anchor and former_state ~= state then
     local bookmark = locate(resume, anchor, anchor_fingerprint, passed)
@@ -273,6 +284,7 @@ function operations.backlog()
   end
   local pending = redis.call('XPENDING', stream, group, '-', '+', 1)[1]
   local anchor = pending and pending[1] or position
+  redis.call('HSET', state, 'bookmark', anchor, 'oldest', first_id() or anchor)
   return { unread, anchor, pending and 1 or 0, fingerprint(anchor) or '' }
 end
 

@@ -79,6 +79,14 @@ impl NatsQueue {
         Ok(queue)
     }
 
+    /// Creates an empty stream with this one's name and settings on other servers.
+    pub async fn declare_at(&self, url: &str) -> Result<Self> {
+        let (name, stream, consumer) = (self.name.clone(), self.stream.clone(), self.consumer.clone());
+        let queue = Self { client: connect(url).await?, url: url.to_owned(), name, stream, consumer };
+        queue.declare().await?;
+        Ok(queue)
+    }
+
     pub async fn declare(&self) -> Result<()> {
         let name = &self.name;
         let stream = merge(json!({ "name": name, "subjects": [format!("{name}.>")] }), &self.stream);

@@ -17,6 +17,7 @@ pub const HOLD: Duration = Duration::from_secs(2);
 
 pub struct RedisQueue {
     pub connection: MultiplexedConnection,
+    url: String,
     name: String,
 }
 
@@ -32,12 +33,14 @@ impl RedisQueue {
 
     /// Creates a stream on another server than the one that [`source`] reads.
     pub async fn create_at(url: &str) -> Result<Self> {
+        Self::create_named(url, unique_name()).await
+    }
+
+    pub async fn create_named(url: &str, name: String) -> Result<Self> {
         let config = AsyncConnectionConfig::new().set_response_timeout(Some(Duration::from_secs(30)));
         let client = redis::Client::open(url)?;
-        let queue = Self {
-            connection: client.get_multiplexed_async_connection_with_config(&config).await?,
-            name: unique_name(),
-        };
+        let connection = client.get_multiplexed_async_connection_with_config(&config).await?;
+        let queue = Self { connection, url: url.to_owned(), name };
         queue.declare().await?;
         Ok(queue)
     }
@@ -60,7 +63,7 @@ impl Queue for RedisQueue {
     }
 
     fn source(&self) -> Result<RedisStream> {
-        source(&self.name)
+        Ok(RedisStream::new(&self.url, &self.name).group(GROUP).hold(HOLD))
     }
 
     async fn publish(&self, messages: &[Message]) -> Result<()> {

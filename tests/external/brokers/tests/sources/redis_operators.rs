@@ -78,3 +78,22 @@ async fn an_acknowledgement_fails_while_its_permission_is_revoked() -> Result<()
     }
     queue.delete().await
 }
+
+#[tokio::test]
+async fn a_stream_that_is_renamed_to_the_key_is_read_from_its_start() -> Result<()> {
+    let (queue, other) = (RedisQueue::create().await?, RedisQueue::create().await?);
+    let add =
+        async |queue: &RedisQueue, id: u32| queue.run::<()>(("XADD", queue.name(), id, "payload", id)).await;
+    add(&other, 1).await?;
+    add(&queue, 2).await?;
+    add(&other, 3).await?;
+    let (source, mut resumed) = (opened(&queue).await?, demand());
+    settle(&source, &take(&source, 1).await?, Settle::Ack).await;
+    queue.run::<()>(("XTRIM", queue.name(), "MAXLEN", 0)).await?;
+    resumed.bookmark = source.backlog().await?.bookmark;
+    source.close().await;
+    queue.run::<()>(("RENAME", other.name(), queue.name())).await?;
+    source.open(&resumed).await?;
+    assert_eq!(numbers(&take(&source, 2).await?), [1, 3]);
+    queue.delete().await
+}

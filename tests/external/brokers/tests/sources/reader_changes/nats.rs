@@ -1,4 +1,5 @@
-//! A worker halts if a durable consumer starts too late, or if nothing says who has processed a new subject.
+//! A worker halts if a durable consumer starts too late, or if nothing says who has processed a new subject or the older
+//! messages of another stream.
 
 use anyhow::Result;
 use futures_util::StreamExt;
@@ -7,8 +8,9 @@ use handstamp_brokers::Queue;
 use handstamp_brokers::nats::{HOLD, NatsQueue, call, pinned};
 use serde_json::{Value, json};
 
-use super::table::{Broker, History, Reader, rows};
+use super::table::{Broker, History, Namesake, Reader, rows};
 use crate::calls::eventually;
+use crate::nats_node::Node;
 
 const ALWAYS: &[History] = NatsQueue::HISTORIES;
 const AFTER_A_TAKEOVER: &[History] = &[History::TakenOver, History::Unknown];
@@ -32,15 +34,41 @@ rows! {
     renamed_with_fewer_subjects,
     recreated_with_more_subjects,
     narrowed_and_widened,
+    rekeyed_and_recreated,
+    rekeyed_and_renamed_with_more_subjects => AFTER_A_TAKEOVER,
+    upserted_and_recreated,
+    no_longer_upserted_and_recreated,
+    no_longer_filtered_and_recreated,
+    moved => ALWAYS,
+    moved_to_one_at_the_start,
+    moved_to_one_for_new_events => ALWAYS,
 }
 
 async fn command(queue: &NatsQueue, verb: &str, reader: Reader, body: Option<Value>) -> Result<Value> {
     call(&queue.client, &format!("CONSUMER.{verb}.{}.{}", queue.name(), reader.name), body).await
 }
 
+async fn create(queue: &NatsQueue, reader: Reader, mut config: Value) -> Result<()> {
+    config["durable_name"] = json!(reader.name);
+    config["ack_policy"] = json!("explicit");
+    config["ack_wait"] = json!(HOLD.as_nanos());
+    config["filter_subjects"] = reader.subjects.iter().map(|token| queue.subject(token)).collect();
+    let request = json!({ "stream_name": queue.name(), "config": config, "action": "create" });
+    eventually(async || {
+        let _missing = queue.delete_reader(reader).await;
+        Ok(command(queue, "CREATE", reader, Some(request.clone())).await.is_ok())
+    })
+    .await
+}
+
 impl Broker for NatsQueue {
     async fn stream() -> Result<Self> {
         Self::with_settings(json!({}), None).await
+    }
+
+    async fn namesake(&self) -> Result<Namesake<Self>> {
+        let server = Node::start("NATS_SETTINGS", "")?;
+        Ok(Namesake { broker: self.declare_at(&server.url()).await?, server: Box::new(server) })
     }
 
     fn read(&self, reader: Reader) -> Result<NatsStream> {
@@ -54,20 +82,17 @@ impl Broker for NatsQueue {
 
     async fn create_reader(&self, reader: Reader, skipped: u32) -> Result<()> {
         let mut config = pinned();
-        config["durable_name"] = json!(reader.name);
-        config["ack_policy"] = json!("explicit");
-        config["ack_wait"] = json!(HOLD.as_nanos());
-        config["filter_subjects"] = reader.subjects.iter().map(|token| self.subject(token)).collect();
         if skipped > 0 {
             config["deliver_policy"] = json!("by_start_sequence");
             config["opt_start_seq"] = json!(skipped + 1);
         }
-        let request = json!({ "stream_name": self.name(), "config": config, "action": "create" });
-        eventually(async || {
-            let _missing = self.delete_reader(reader).await;
-            Ok(command(self, "CREATE", reader, Some(request.clone())).await.is_ok())
-        })
-        .await
+        create(self, reader, config).await
+    }
+
+    async fn create_reader_for_new(&self, reader: Reader) -> Result<()> {
+        let mut config = pinned();
+        config["deliver_policy"] = json!("new");
+        create(self, reader, config).await
     }
 
     async fn delete_reader(&self, reader: Reader) -> Result<()> {

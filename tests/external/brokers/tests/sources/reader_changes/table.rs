@@ -1,4 +1,5 @@
-//! Each change of a broker's reader, which is a group or a durable consumer, after each history of the inbox.
+//! Each change of a broker's reader, which is a group or a durable consumer, after each history of the inbox. Some rows
+//! change the handler first, and some move the stream to another server.
 //!
 //! A cell passes if every event has exactly one effect. A row that may halt the worker must name a remedy, which the cell
 //! then follows.
@@ -8,13 +9,17 @@ use std::ops::Range;
 use anyhow::{Context, Result, bail, ensure};
 use handstamp::{Json, Message, Source, Worker, WorkerError, idempotent};
 use handstamp_brokers::Queue;
+use handstamp_inbox::store::consumers::accept_key;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{SqliteConnection, SqlitePool};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use self::Step::{Consume, Create, Delete, DeleteNewest, Name, Subjects, Trim, Work};
+use self::Code::{Filtered, Plain, Rekeyed, Upsert};
+use self::Step::{
+    Consume, Create, Delete, DeleteEarly, DeleteNewest, Deploy, Move, Name, Split, Subjects, Trim, Work,
+};
 use crate::calls::eventually;
 
 /// What the code says about the reader.
@@ -34,12 +39,19 @@ pub trait Broker: Queue + Sized {
 
     /// Creates a stream without a reader.
     async fn stream() -> Result<Self>;
+    /// Creates a stream with this one's name on another server.
+    async fn namesake(&self) -> Result<Namesake<Self>> {
+        bail!("the broker has no second server")
+    }
     fn read(&self, reader: Reader) -> Result<Self::Source>;
     async fn send(&self, _subject: &str, message: Message) -> Result<()> {
         self.publish(&[message]).await
     }
     /// Creates the reader, which is to skip `skipped` events. Replaces one that a running worker has just created.
     async fn create_reader(&self, reader: Reader, skipped: u32) -> Result<()>;
+    async fn create_reader_for_new(&self, _reader: Reader) -> Result<()> {
+        bail!("the broker's readers need a position")
+    }
     async fn delete_reader(&self, reader: Reader) -> Result<()>;
     /// Reads and acknowledges every event, as another service would.
     async fn consume(&self, reader: Reader) -> Result<()>;
@@ -48,6 +60,23 @@ pub trait Broker: Queue + Sized {
     async fn delete_event(&self, _number: u32) -> Result<()> {
         bail!("the broker cannot delete one event")
     }
+}
+
+/// A stream on another server.
+pub struct Namesake<B> {
+    pub broker: B,
+    /// Stops that server when it is dropped.
+    pub server: Box<dyn Send + Sync>,
+}
+
+/// A version of the handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Code {
+    Plain,
+    Rekeyed,
+    Upsert,
+    /// It takes only the subject `eu`.
+    Filtered,
 }
 
 /// What has happened before the change.
@@ -67,6 +96,8 @@ pub enum History {
 pub enum Start {
     First,
     End,
+    /// At the end too, but without naming a position.
+    New,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +116,14 @@ pub enum Step {
     DeleteNewest,
     /// A worker processes the waiting events, and more arrive.
     Work,
+    /// The next workers run this version of the handler.
+    Deploy(Code),
+    /// One producer sends to another server. The others then send to the former, which a worker drains.
+    Split,
+    /// The workers and all producers use the other server.
+    Move,
+    /// The other server loses its first event, whose subject no reader wants.
+    DeleteEarly,
 }
 
 const FIRST: Reader = Reader { name: "first", subjects: &["eu", "us"] };
@@ -114,6 +153,18 @@ pub fn steps(row: &str) -> &'static [Step] {
         "renamed_with_fewer_subjects" => &[RENAME, FEWER],
         "recreated_with_more_subjects" => &[Delete, MORE, AT_START],
         "narrowed_and_widened" => &[Delete, FEWER, Work, RENAME, Subjects(FIRST.subjects)],
+        "rekeyed_and_recreated" => &[Deploy(Rekeyed), Work, Delete, AT_START],
+        "rekeyed_and_renamed_with_more_subjects" => &[Deploy(Rekeyed), Work, RENAME, MORE],
+        "upserted_and_recreated" => &[Deploy(Upsert), Work, Delete, AT_START],
+        "no_longer_upserted_and_recreated" => &[Deploy(Upsert), Work, Deploy(Plain), Work, Delete, AT_START],
+        "no_longer_filtered_and_recreated" => {
+            &[Deploy(Filtered), Work, Deploy(Plain), Work, Delete, AT_START]
+        }
+        "moved" => &[Split, Move],
+        "moved_to_one_at_the_start" => &[Split, Move, AT_START],
+        "moved_to_one_for_new_events" => &[Split, Move, Create(Start::New)],
+        "trimmed_and_moved" => &[Split, Trim, Move],
+        "moved_to_one_with_a_deleted_event" => &[Split, Move, DeleteEarly, AT_START],
         _ => panic!("the table has no row `{row}`"),
     }
 }
@@ -132,7 +183,8 @@ pub(crate) use rows;
 
 /// Makes the change after each history: between two workers and, if it is one deploy, while the former worker runs.
 pub async fn run<B: Broker>(steps: &[Step], halts: &[History]) -> Result<()> {
-    let can_roll = !steps.contains(&Work) && (B::DELETES_ACTIVE_READERS || !steps.contains(&Delete));
+    let is_one_deploy = !steps.contains(&Work) && !steps.contains(&Split);
+    let can_roll = is_one_deploy && (B::DELETES_ACTIVE_READERS || !steps.contains(&Delete));
     // The cells copy one database, to save its migrations.
     let (folder, pool) = database(None).await?;
     pool.close().await;
@@ -164,6 +216,21 @@ pub async fn record(Json(number): Json<u32>, conn: &mut SqliteConnection) -> sql
     sqlx::query("INSERT INTO effects VALUES (?)").bind(number).execute(conn).await.map(drop)
 }
 
+#[idempotent(consumer = "changes", key = message_id)]
+async fn rekeyed(number: Json<u32>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    record(number, conn).await
+}
+
+#[idempotent(consumer = "changes", key = header("event_id"), mode = upsert("a repeat fails the test"))]
+async fn upsert(number: Json<u32>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    record(number, conn).await
+}
+
+#[idempotent(consumer = "changes", key = header("event_id"), when = header("subject") == "eu")]
+async fn filtered(number: Json<u32>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
+    record(number, conn).await
+}
+
 struct Running {
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<(), WorkerError>>,
@@ -171,10 +238,15 @@ struct Running {
 }
 
 impl Running {
-    fn start(pool: &SqlitePool, source: impl Source) -> Self {
+    fn start(pool: &SqlitePool, code: Code, source: impl Source) -> Self {
         let (stop, stopped) = oneshot::channel();
         let pool = SqlitePool::connect_lazy_with((*pool.connect_options()).clone());
-        let worker = Worker::builder(pool).consume_from::<record>(source);
+        let worker = match code {
+            Plain => Worker::builder(pool).consume_from::<record>(source),
+            Rekeyed => Worker::builder(pool).consume_from::<rekeyed>(source),
+            Upsert => Worker::builder(pool).consume_from::<upsert>(source),
+            Filtered => Worker::builder(pool).consume_from::<filtered>(source),
+        };
         let worker = worker.with_graceful_shutdown(async { stopped.await.unwrap_or_default() });
         Self { stop, health: worker.health(), task: tokio::spawn(worker.run()) }
     }
@@ -192,6 +264,13 @@ struct Cell<B> {
     pool: SqlitePool,
     history: History,
     reader: Reader,
+    code: Code,
+    /// The stream on the server that the workers do not use.
+    other: Option<Namesake<B>>,
+    /// The events that were sent to the other server before the move.
+    early: Range<u32>,
+    /// The events that must have no effect, because they were filtered or wait on the other server.
+    excluded: Vec<u32>,
     /// The subject of each event.
     sent: Vec<&'static str>,
     /// How many events the last worker had before it.
@@ -207,8 +286,18 @@ impl<B: Broker> Cell<B> {
         may_halt: bool,
     ) -> Result<()> {
         let (_folder, pool) = database(Some(empty)).await?;
-        let mut cell =
-            Self { broker: B::stream().await?, pool, history, reader: FIRST, sent: Vec::new(), processed: 0 };
+        let mut cell = Self {
+            broker: B::stream().await?,
+            pool,
+            history,
+            reader: FIRST,
+            code: Plain,
+            other: None,
+            early: 0..0,
+            excluded: Vec::new(),
+            sent: Vec::new(),
+            processed: 0,
+        };
         cell.begin().await?;
         let former = if is_rolling { Some(cell.start().await?) } else { None };
         for &step in steps {
@@ -228,7 +317,12 @@ impl<B: Broker> Cell<B> {
         }
         let effects = cell.effects().await?;
         ensure!(effects.is_sorted_by(|one, next| one < next), "events were repeated: {effects:?}");
-        cell.broker.delete().await
+        ensure!(!effects.iter().any(|number| cell.excluded.contains(number)), "filtered events were applied");
+        cell.broker.delete().await?;
+        if let Some(Namesake { broker, server: _running }) = cell.other {
+            broker.delete().await?;
+        }
+        Ok(())
     }
 
     async fn begin(&mut self) -> Result<()> {
@@ -250,20 +344,59 @@ impl<B: Broker> Cell<B> {
             Subjects(subjects) => self.reader.subjects = subjects,
             Create(Start::First) => self.broker.create_reader(self.reader, 0).await?,
             Create(Start::End) => self.broker.create_reader(self.reader, self.numbers().end).await?,
+            Create(Start::New) => self.broker.create_reader_for_new(self.reader).await?,
             Delete => self.broker.delete_reader(self.reader).await?,
             Consume => self.broker.consume(self.reader).await?,
             Trim => self.broker.trim(self.processed).await?,
             DeleteNewest => self.broker.delete_event(self.processed - 1).await?,
             Work => self.work().await?,
+            Deploy(code) => {
+                if code == Rekeyed {
+                    accept_key(&self.pool, "changes", "message_id").await?;
+                }
+                self.code = code;
+            }
+            Split => self.split().await?,
+            Move => {
+                self.store_bookmark().await?;
+                self.switch_servers();
+                self.excluded.clear();
+            }
+            DeleteEarly => self.broker.delete_event(self.early.start).await?,
         }
         Ok(())
     }
 
+    async fn split(&mut self) -> Result<()> {
+        self.other = Some(self.broker.namesake().await?);
+        self.early.start = self.numbers().end;
+        self.switch_servers();
+        self.send().await?;
+        self.switch_servers();
+        self.early.end = self.numbers().end;
+        self.excluded.extend(self.early.clone());
+        self.send().await?;
+        self.processed = self.numbers().end;
+        self.catch_up().await
+    }
+
+    fn switch_servers(&mut self) {
+        std::mem::swap(&mut self.broker, &mut self.other.as_mut().expect("a split").broker);
+    }
+
+    /// A worker stores a bookmark when it starts, and then only every ten seconds.
+    async fn store_bookmark(&self) -> Result<()> {
+        self.start().await?.until(async || Ok(true)).await
+    }
+
     /// Processes every event, lets the history take its course, and sends more.
     async fn work(&mut self) -> Result<()> {
+        if self.code == Filtered {
+            let waiting = self.processed..self.numbers().end;
+            self.excluded.extend(waiting.filter(|&number| self.sent[number as usize] != "eu"));
+        }
         self.catch_up().await?;
-        // A worker stores a bookmark when it starts, and then only every ten seconds.
-        self.start().await?.until(async || Ok(true)).await?;
+        self.store_bookmark().await?;
         self.processed = self.numbers().end;
         let statements = match self.history {
             History::Own | History::TakenOver => "",
@@ -281,7 +414,7 @@ impl<B: Broker> Cell<B> {
     /// Starts a worker, and waits until it has started and recorded the queue.
     async fn start(&self) -> Result<Running> {
         sqlx::raw_sql("UPDATE handstamp_queues SET warnings = 'stale'").execute(&self.pool).await?;
-        let running = Running::start(&self.pool, self.broker.read(self.reader)?);
+        let running = Running::start(&self.pool, self.code, self.broker.read(self.reader)?);
         let recorded = "SELECT 1 FROM handstamp_queues WHERE warnings <> 'stale'";
         eventually(async || {
             Ok(running.task.is_finished()
@@ -318,7 +451,11 @@ impl<B: Broker> Cell<B> {
     async fn send(&mut self) -> Result<()> {
         for subject in ["ch", "us", "eu"] {
             let number = self.numbers().end.to_string();
-            let message = Message::builder().header("event_id", &number).payload(&number).build();
+            let message = Message::builder()
+                .header("event_id", &number)
+                .header("subject", subject)
+                .payload(&number)
+                .build();
             self.broker.send(subject, message).await?;
             self.sent.push(subject);
         }
@@ -330,7 +467,8 @@ impl<B: Broker> Cell<B> {
     }
 
     fn wanted(&self) -> impl Iterator<Item = u32> {
-        self.numbers().filter(|&number| self.reader.subjects.contains(&self.sent[number as usize]))
+        let is_read = |number: &u32| self.reader.subjects.contains(&self.sent[*number as usize]);
+        self.numbers().filter(is_read).filter(|number| !self.excluded.contains(number))
     }
 
     async fn effects(&self) -> Result<Vec<u32>> {
