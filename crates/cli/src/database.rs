@@ -117,7 +117,8 @@ where
         Ok(()) => command.run(&pool).await,
         Err(failure) => Err(failure.into()),
     };
-    pool.close().await;
+    // The pool would wait indefinitely for a connection that has gone silent.
+    let _abandoned = timeout(Duration::from_secs(1), pool.close()).await;
     done
 }
 

@@ -2,6 +2,7 @@ use clap::Args;
 use serde_json::json;
 use sqlx::Pool;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::brokers::Brokers;
 use super::database;
@@ -11,7 +12,7 @@ use handstamp_inbox::store::{SharedConnection, Store, outbox, timers};
 use handstamp_kafka::check_login;
 use handstamp_ops::health::Health;
 use handstamp_ops::outbox::OutboxRelay;
-use handstamp_ops::signal::termination_signal;
+use handstamp_ops::signal::{CLOSING_TIME, termination_signal};
 use handstamp_ops::tasks::poller::{KnownWork, Poller};
 use handstamp_ops::tasks::timers::TimerTask;
 
@@ -35,9 +36,10 @@ impl database::Command for Relay {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let kafka = self.brokers.required()?;
         let relay = OutboxRelay::to_kafka(pool, kafka.brokers(), handstamp_kafka::Sender::new(&kafka));
-        if self.once {
+        let mut depths = if self.once {
             while !timers::fire(pool, 0).await?.is_empty() {}
             relay.drain().await.map_err(CliError::failed)?;
+            outbox::depths(pool).await?
         } else {
             check_login(&kafka).map_err(CliError::failed)?;
             eprintln!("relaying to {}", kafka.summary());
@@ -56,9 +58,13 @@ impl database::Command for Relay {
                 ended = &mut relay => return ended.map_err(|panic| CliError::failed(panic.to_string())),
             }
             stop.send_replace(true);
-            relay.await.map_err(|panic| CliError::failed(panic.to_string()))?;
-        }
-        let mut depths = outbox::depths(pool).await?;
+            let stopped = async {
+                relay.await.map_err(|panic| CliError::failed(panic.to_string()))?;
+                Ok::<_, CliError>(outbox::depths(pool).await?)
+            };
+            let silent = "the database or Kafka did not answer in time; the next relay sends what is left";
+            timeout(CLOSING_TIME, stopped).await.map_err(|_| CliError::failed(silent))??
+        };
         let left = depths.remove(outbox::KAFKA).unwrap_or_default().events;
         for (destination, depth) in depths {
             eprintln!("{} event(s) for {destination:?} wait for a worker with that sink", depth.events);

@@ -110,7 +110,7 @@ impl Broker {
     ) -> Result<T, LookupError> {
         let consumer = lock(&self.slot).clone().ok_or(LookupError::NoClient)?;
         let topics = self.topics.clone();
-        let result = tokio::task::spawn_blocking(move || request(&consumer, &topics)).await;
+        let result = crate::spawn_detached(move || request(&consumer, &topics)).await;
         result.unwrap_or_else(|panic| {
             Err(LookupError::Other { what: "query the broker", text: panic.to_string() })
         })

@@ -38,7 +38,7 @@ pub async fn topic_retention(kafka: &Kafka, topics: &[&str]) -> Vec<Result<Topic
 /// Returns how long Kafka retains an empty group's offsets, or `None` if the setting cannot be read.
 pub async fn offsets_retention(kafka: &Kafka) -> Option<Duration> {
     let kafka = kafka.clone();
-    let lookup = tokio::task::spawn_blocking(move || {
+    let lookup = crate::spawn_detached(move || {
         let client = Client::admin(&kafka).ok()?;
         let broker = client.inner().fetch_metadata(None, REQUEST_TIMEOUT).ok()?.brokers().first()?.id();
         Some((client, broker))

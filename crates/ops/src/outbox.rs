@@ -57,7 +57,8 @@ pub struct OutboxRelay<DB: Store, S> {
 
 impl<DB: Store, S: Sink> MaintenanceTask for OutboxRelay<DB, S> {
     const ACTIVITY: &'static str = "sending outbox events";
-    const DRAIN: Option<Duration> = Some(Duration::from_secs(5));
+    /// Leaves the last round time to finish before a shutdown's deadline.
+    const DRAIN: Option<Duration> = Some(Duration::from_secs(2));
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
         Ok(self.next_round().await.map_err(|error| format!("{}: {error}", self.destination))?)

@@ -44,8 +44,7 @@ pub(super) async fn check_topics(kafka: Kafka, topics: BTreeSet<Arc<str>>) {
         let found = match dlq_topic(&topic) {
             Ok(copies) => {
                 let kafka = kafka.clone();
-                let checked =
-                    tokio::task::spawn_blocking(move || kafka::check(&kafka, &[copies.into()])).await;
+                let checked = kafka::spawn_detached(move || kafka::check(&kafka, &[copies.into()])).await;
                 checked.unwrap_or(Ok(())).map_err(|not_ready| match not_ready {
                     NotReady::Misconfigured(text) | NotReady::Unavailable(text) => text,
                 })

@@ -11,7 +11,7 @@ use handstamp_flow::{Check, TopicPartition};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::progress::{Progress, TrackedPartition};
 use handstamp_inbox::store::{Store, truncation};
-use handstamp_kafka::{Broker, LogRanges, Sampler};
+use handstamp_kafka::{Broker, LogRanges, Sampler, spawn_detached};
 
 /// One round of checks, which share a Kafka client.
 pub(super) struct LogCheck(Arc<Mutex<Option<Sampler>>>);
@@ -119,7 +119,7 @@ impl LogCheck {
         read: impl FnOnce(&mut Sampler) -> Result<T, E> + Send + 'static,
     ) -> Result<T, StartError> {
         let sampler = Arc::clone(&self.0);
-        let task = tokio::task::spawn_blocking(move || {
+        let task = spawn_detached(move || {
             let mut sampler = sampler.lock().unwrap_or_else(PoisonError::into_inner);
             read(sampler.as_mut().ok_or("cancelled")?).map_err(|error| error.to_string())
         });
@@ -158,9 +158,9 @@ impl<'a> FreshRanges<'a> {
 impl Drop for LogCheck {
     fn drop(&mut self) {
         // Closing a client blocks.
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        if tokio::runtime::Handle::try_current().is_ok() {
             let sampler = std::mem::take(&mut self.0);
-            runtime.spawn_blocking(move || drop(sampler));
+            spawn_detached(move || drop(sampler));
         }
     }
 }

@@ -113,7 +113,7 @@ impl<DB: Store> LogSupervisor<DB> {
 
     async fn is_denied(&self) -> bool {
         let (kafka, topics) = (self.kafka.clone(), Vec::from_iter(topics(&self.reading)));
-        tokio::task::spawn_blocking(move || kafka::is_denied(&kafka, &topics)).await.unwrap_or(true)
+        kafka::spawn_detached(move || kafka::is_denied(&kafka, &topics)).await.unwrap_or(true)
     }
 
     async fn subscribe_first(&mut self) -> Result<(), WorkerError> {
@@ -150,7 +150,7 @@ impl<DB: Store> LogSupervisor<DB> {
                 NotReady::Unavailable(text) => WorkerError::Kafka(text),
             })
         };
-        WorkerError::joined(tokio::task::spawn_blocking(check).await)?;
+        WorkerError::joined(kafka::spawn_detached(check).await)?;
         self.excluded = retention::check(&mut self.reading, &self.kafka).await?;
         Ok(())
     }

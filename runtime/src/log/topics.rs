@@ -82,7 +82,7 @@ impl<'a, DB: Store> Patterns<'a, DB> {
             return Ok(BTreeSet::new());
         }
         let kafka = kafka.clone();
-        let names = tokio::task::spawn_blocking(move || kafka::topic_names(&kafka))
+        let names = kafka::spawn_detached(move || kafka::topic_names(&kafka))
             .await
             .map_err(|panic| WorkerError::Internal(panic.to_string()))?;
         let names = names.map_err(|not_ready| match not_ready {

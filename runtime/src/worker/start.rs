@@ -155,7 +155,10 @@ fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks
 #[cfg(feature = "kafka")]
 fn fetch_ends<DB: Store>(config: &WorkerConfig<DB>) -> Option<FetchEnds> {
     let kafka = config.log.kafka.clone()?;
-    Some(Arc::new(move |partitions, topics| handstamp_kafka::ends(&kafka, partitions, topics)))
+    Some(Arc::new(move |partitions, topics| {
+        let kafka = kafka.clone();
+        handstamp_kafka::spawn_detached(move || handstamp_kafka::ends(&kafka, &partitions, &topics))
+    }))
 }
 
 #[cfg(not(feature = "kafka"))]

@@ -49,12 +49,16 @@ impl Tasks {
         self.maintenance.extend(self.unstarted.drain(..).map(tokio::spawn));
     }
 
-    pub(super) async fn stop_maintenance(self) {
+    pub(super) async fn stop_maintenance(&mut self) {
         self.stop_maintenance.send();
-        for task in self.maintenance {
+        for task in &mut self.maintenance {
             if let Err(panic) = task.await {
                 error!("a maintenance task failed, and resumes at the next start: {panic}");
             }
         }
+    }
+
+    pub(super) fn abort_maintenance(&self) {
+        self.maintenance.iter().for_each(JoinHandle::abort);
     }
 }

@@ -3,6 +3,7 @@
 mod credit;
 
 use std::thread;
+use std::time::Duration;
 
 use clap::Parser;
 use handstamp::{Kafka, Notice, Worker};
@@ -25,6 +26,9 @@ struct Arguments {
     /// Keeps the order of message keys alone.
     #[arg(long)]
     by_key: bool,
+    /// The grace period, in seconds.
+    #[arg(long, default_value_t = 10)]
+    grace: u64,
 }
 
 #[tokio::main]
@@ -37,6 +41,7 @@ async fn main() -> anyhow::Result<()> {
         .property("heartbeat.interval.ms", "200");
     let pool = PgPool::connect(&arguments.database).await?;
     let worker = Worker::builder(pool).kafka(kafka).group(arguments.group);
+    let worker = worker.grace_period(Duration::from_secs(arguments.grace));
     let worker = if arguments.by_key {
         worker.consume::<credit::credit_by_key>(arguments.topic)
     } else {

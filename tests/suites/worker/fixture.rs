@@ -49,9 +49,14 @@ impl WorkerFixture {
 
     /// A worker in a process of its own, with the handler `credit`.
     pub fn process(&self, arguments: &[&str]) -> ChildProcess {
+        self.process_on(&self.database.url(), arguments)
+    }
+
+    /// The same, with another address for its database.
+    pub fn process_on(&self, database: &str, arguments: &[&str]) -> ChildProcess {
         let mut command = Command::new(Path::new(env!("CARGO_BIN_EXE_credits")));
         command
-            .args(["--database", &self.database.url(), "--brokers", &self.brokers])
+            .args(["--database", database, "--brokers", &self.brokers])
             .args(["--topic", self.topic.name(), "--group", &self.group])
             .args(arguments);
         ChildProcess::spawn(command)

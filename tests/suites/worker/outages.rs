@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use crate::credit::credit;
 use crate::fixture::{SOON, WorkerFixture, event, event_id, events};
 use crate::gate::{Gate, gated};
+use crate::shutdown::assert_exits_at_the_deadline;
 
 /// How many messages are applied while a server stops.
 const LOAD: usize = 1_000;
@@ -115,4 +116,24 @@ async fn a_failed_offset_commit_is_not_fatal_and_the_next_one_replaces_it() {
     worker.until_committed(0, 2).await;
     worker.stop().await.expect("a clean stop");
     assert_eq!(fixture.committed(0).await, Some(2));
+}
+
+#[tokio::test]
+async fn a_silent_broker_does_not_delay_the_exit() {
+    let kafka = PrivateKafka::launch().await;
+    let fixture = WorkerFixture::on(&postgres_url(), kafka.brokers(), 1).await;
+    let mut gate = Gate::close(&fixture).await;
+    fixture.topic.produce(gated(&event_id(0))).await;
+    let process = fixture.process(&["--grace", "1"]);
+    gate.wait_for_handlers(1).await;
+    kafka.pause().await;
+    gate.open().await;
+    until_applied(&fixture, 1).await;
+    assert_exits_at_the_deadline(process).await;
+    kafka.resume().await;
+    let mut second = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
+    fixture.topic.produce(event(&event_id(1))).await;
+    second.until_committed(0, 2).await;
+    second.stop().await.expect("a clean stop");
+    assert_applied_once(&fixture, 2).await;
 }

@@ -1,10 +1,12 @@
 //! Graceful shutdown.
 
+use std::time::Duration;
+
 use handstamp::Disposition::Applied;
-use handstamp_tests::{Running, Signal};
+use handstamp_tests::{ChildProcess, Proxy, Running, Signal};
 
 use crate::credit::credit;
-use crate::fixture::{SOON, WorkerFixture, count, event_id, events};
+use crate::fixture::{SOON, WorkerFixture, count, event, event_id, events};
 use crate::gate::{Gate, gated};
 use crate::logs::Logs;
 
@@ -104,4 +106,30 @@ async fn sigterm_logs_no_warning() {
         !output.lines().skip(startup).any(|line| line.contains("WARN") || line.contains("ERROR")),
         "{output}"
     );
+}
+
+/// Stops a process that has a grace period of one second and gets no answers.
+pub async fn assert_exits_at_the_deadline(mut process: ChildProcess) {
+    process.signal(Signal::Terminate);
+    // Twice the deadline, and less than any of the timeouts that it cuts short.
+    assert!(process.wait(Duration::from_secs(12)).await.success(), "{}", process.output());
+    assert!(process.output().contains("the shutdown has reached its deadline"), "{}", process.output());
+}
+
+#[tokio::test]
+async fn a_silent_database_does_not_delay_the_exit() {
+    let fixture = WorkerFixture::new(1).await;
+    let proxy = Proxy::to(&fixture.database.options()).await;
+    let mut gate = Gate::close(&fixture).await;
+    fixture.topic.produce_all([gated("evt-1"), event("evt-2")]).await;
+    let process = fixture.process_on(&proxy.url(fixture.database.options()), &["--grace", "1"]);
+    gate.wait_for_handlers(1).await;
+    proxy.silence();
+    assert_exits_at_the_deadline(process).await;
+    drop(proxy);
+    gate.open().await;
+    let mut second = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
+    second.until_committed(0, 2).await;
+    second.stop().await.expect("a clean stop");
+    assert_eq!(fixture.effects().await, ["evt-1", "evt-2"]);
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sqlx::Pool;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 use uuid::Uuid;
@@ -30,7 +31,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches the end offsets of partitions, and finds the other partitions of topics. It may block.
-pub type FetchEnds = Arc<dyn Fn(&[TrackedPartition], &[String]) -> EndOffsets + Send + Sync>;
+pub type FetchEnds = Arc<dyn Fn(Vec<TrackedPartition>, Vec<String>) -> JoinHandle<EndOffsets> + Send + Sync>;
 /// Receives the result of each sweep, with the consumer's name.
 pub type SweepObserver = Box<dyn Fn(&'static str, SweepEvent<'_>) + Send + Sync>;
 
@@ -192,7 +193,7 @@ impl<DB: Store> Sweeper<DB> {
         let Some(ends) = self.config.ends.clone() else { return Ok(()) };
         let (consumer, partitions) = (scope.name, lease.partitions().await?);
         let topics: Vec<_> = scope.topics.iter().map(ToString::to_string).collect();
-        let found = tokio::task::spawn_blocking(move || ends(&partitions, &topics)).await;
+        let found = ends(partitions, topics).await;
         let found = found
             .unwrap_or_else(|panic| EndOffsets { error: Some(panic.to_string()), ..EndOffsets::default() });
         lease.mark(&found.tracked).await?;
