@@ -1,73 +1,68 @@
-use std::collections::BTreeSet;
+mod rounds;
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rdkafka::ClientConfig;
 use rdkafka::admin::ResourceSpecifier;
-use rdkafka::error::KafkaError;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::FutureRecord;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use self::rounds::{ProducerKind, Rounds};
 use super::client::Client;
 use super::dlq::{SendError, header_name};
 use super::producer::Producer;
 use super::settings::settings;
-use super::{Kafka, KafkaConfigError, dlq};
+use super::{Kafka, KafkaConfigError, dlq, spawn_detached};
 use handstamp_core::error::BoxError;
 use handstamp_core::record::EVENT_ID;
 use handstamp_core::record::NewEvent;
-use handstamp_core::sink::{Sent, Sink};
+use handstamp_core::sink::{RefusalScope, Sent, Sink};
 
 /// The default `batch.size` of the Java client, which nearly every topic accepts.
 const BATCH_BYTES: usize = 16 << 10;
-/// An upper bound on the framing of a batch that holds one record.
-const FRAMING_BYTES: usize = 128;
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends outbox events, keeping those of one topic and key in order.
 ///
-/// A topic's `max.message.bytes` limits a whole batch, and librdkafka neither splits a refused batch nor holds back the
-/// batches after it. So batches stay below the limit of every topic, and an event too large to share a batch must be
-/// acknowledged before the next event of its key is sent.
+/// Kafka refuses a whole batch for one bad record, so an event counts as refused only if it fails in a batch of its own.
 pub struct Sender {
     kafka: Kafka,
-    config: ClientConfig,
+    /// A topic's `max.message.bytes` limits a whole batch, so this stays below that of every topic.
     batch_bytes: usize,
     /// Topics whose limit has been requested.
     described: BTreeSet<String>,
-    /// Created on the first event, because many handlers that can publish never do.
-    producer: Option<Producer>,
+    /// Each is created for its first event, because many handlers that can publish never do.
+    producers: BTreeMap<ProducerKind, Producer>,
 }
 
 impl Sink for Sender {
     async fn outbox_route(&mut self) -> Result<Option<String>, BoxError> {
         let kafka = self.kafka.clone();
-        let (answer, route) = tokio::sync::oneshot::channel();
-        // A runtime's shutdown would wait for a blocking task.
-        std::thread::Builder::new().spawn(move || answer.send(super::metadata::route(&kafka)))?;
-        Ok(Some(route.await??))
+        Ok(Some(spawn_detached(move || super::metadata::route(&kafka)).await??))
     }
 
     async fn send(&mut self, events: &[&NewEvent], limit: Duration) -> Result<Vec<Sent>, BoxError> {
         let _unanswered = timeout(DESCRIBE_TIMEOUT, self.describe_new_topics(events)).await;
         let started = Instant::now();
-        let mut results: Vec<_> = events.iter().map(|_| Sent::Pending).collect();
+        let (mut rounds, mut too_large) = (Rounds::new(events), Vec::new());
         // A round that starts late would time out, and its events would be sent twice.
-        while self.send_round(events, &mut results, started + limit).await? && started.elapsed() < limit / 2 {
+        while self.send_round(events, &mut rounds, &mut too_large, started + limit).await?
+            && started.elapsed() < limit / 2
+        {}
+        // Such an event was too large only together with others.
+        if too_large.into_iter().any(|index| matches!(rounds.results[index], Sent::Acknowledged)) {
+            self.limit_batches(self.batch_bytes / 2);
         }
-        Ok(results)
+        Ok(rounds.results)
     }
 }
 
 impl Sender {
     pub fn new(kafka: &Kafka) -> Self {
         let batch_bytes = kafka.get("batch.size").and_then(|size| size.parse().ok()).unwrap_or(BATCH_BYTES);
-        let mut config = dlq::config(kafka);
-        // A round queues all its events at once, so the default of 5 ms would wait for nothing.
-        if config.get("linger.ms").is_none() {
-            config.set("linger.ms", "1");
-        }
-        Self { kafka: kafka.clone(), config, batch_bytes, described: BTreeSet::new(), producer: None }
+        Self { kafka: kafka.clone(), batch_bytes, described: BTreeSet::new(), producers: BTreeMap::new() }
     }
 
     /// Lowers the batch size to the limits of topics. Without the `DescribeConfigs` privilege, refusals lower it
@@ -88,99 +83,100 @@ impl Sender {
                 self.limit_batches(limit);
             }
         }
-        tokio::task::spawn_blocking(move || drop(admin));
+        spawn_detached(move || drop(admin));
     }
 
-    /// Sends every pending event that can go now. Returns whether another round may send more.
+    /// Sends a round, and notes its events that were refused for size. Returns whether another round may send more.
     async fn send_round(
         &mut self,
         events: &[&NewEvent],
-        results: &mut [Sent],
+        rounds: &mut Rounds<'_>,
+        too_large: &mut Vec<usize>,
         deadline: Instant,
     ) -> Result<bool, KafkaConfigError> {
-        let producer = match self.producer.take() {
-            Some(producer) => producer,
-            None => Producer::new(&self.kafka, self.config.set("batch.size", self.batch_bytes.to_string()))?,
-        };
-        let (mut held_keys, mut deliveries) = (BTreeSet::new(), Vec::new());
-        for (event, result) in events.iter().zip(results) {
-            let key = event.key.as_deref().map(|key| (&*event.topic, key));
-            match result {
-                Sent::Acknowledged => {}
-                Sent::Pending if key.is_none_or(|key| !held_keys.contains(&key)) => {
-                    let queued = producer.enqueue(record(event));
-                    if queued.is_err() || payload_bytes(event) + FRAMING_BYTES > self.batch_bytes {
-                        held_keys.extend(key);
-                    }
-                    deliveries.push((event, result, queued));
+        let mut deliveries = Vec::new();
+        rounds.start(|index, kind| {
+            let queued = self.producer(kind)?.enqueue(record(events[index]));
+            let is_queued = queued.is_ok();
+            deliveries.push((index, kind, queued));
+            Ok::<_, KafkaConfigError>(is_queued)
+        })?;
+        let (any_sent, mut timed_out) = (!deliveries.is_empty(), false);
+        for (index, kind, queued) in deliveries {
+            let (producer, result) = (&self.producers[&kind], &mut rounds.results[index]);
+            let error = match timeout_at(deadline, async { producer.delivered(queued?).await }).await {
+                Ok(Ok(())) => {
+                    *result = Sent::Acknowledged;
+                    continue;
                 }
-                _ => held_keys.extend(key),
+                Ok(Err(error)) => SendError::of(error, events[index].topic.clone()),
+                Err(_) => {
+                    (*result, timed_out) =
+                        (Sent::Unknown(producer.with_cause("no broker acknowledged it in time")), true);
+                    continue;
+                }
+            };
+            too_large.extend(matches!(error, SendError::TooLarge(_)).then_some(index));
+            match (kind, error.refused()) {
+                (ProducerKind::Gapless, _) => rounds.has_gap = true,
+                (ProducerKind::Ordinary, None | Some(RefusalScope::Record))
+                    if !producer.has_fatal_error() =>
+                {
+                    rounds.producers[index] = ProducerKind::Isolating;
+                }
+                (_, Some(refused)) => *result = Sent::Refused { error: error.to_string(), refused },
+                (_, None) => *result = Sent::Unknown(producer.with_cause(&error.to_string())),
             }
         }
-        let any_sent = !deliveries.is_empty();
-        let (mut timed_out, mut batch_refused) = (false, false);
-        for (event, result, queued) in deliveries {
-            *result = match queued {
-                Err(error) => failed(&producer, event, error),
-                Ok(delivery) => match timeout_at(deadline, delivery).await {
-                    Ok(Ok(Ok(_))) => Sent::Acknowledged,
-                    Ok(Ok(Err((error, _)))) if self.is_batch_refusal(event, &error) => {
-                        batch_refused = true;
-                        Sent::Pending
-                    }
-                    Ok(Ok(Err((error, _)))) => failed(&producer, event, error),
-                    Ok(Err(_)) | Err(_) => {
-                        timed_out = true;
-                        Sent::Unknown(producer.with_cause("no broker acknowledged it in time"))
-                    }
-                },
-            };
+        if rounds.has_gap {
+            close(self.producers.remove(&ProducerKind::Gapless));
         }
-        let broken = timed_out || producer.has_fatal_error();
-        self.producer = Some(producer);
-        if batch_refused {
-            self.limit_batches(self.batch_bytes / 2);
+        let is_broken = timed_out || self.producers.values().any(Producer::has_fatal_error);
+        if is_broken {
+            // Events still in a queue would arrive after the ones sent next.
+            close(std::mem::take(&mut self.producers).into_values());
         }
-        if broken {
-            // Events still in its queue would arrive after the ones sent next.
-            self.drop_producer();
-        }
-        Ok(any_sent && !broken)
+        Ok(any_sent && !is_broken)
     }
 
-    /// Returns whether an event was refused for size in a batch that it may have shared.
-    fn is_batch_refusal(&self, event: &NewEvent, error: &KafkaError) -> bool {
-        payload_bytes(event) < self.batch_bytes
-            && matches!(SendError::of(error.clone(), event.topic.clone()), SendError::TooLarge(_))
+    fn producer(&mut self, kind: ProducerKind) -> Result<&Producer, KafkaConfigError> {
+        let entry = match self.producers.entry(kind) {
+            Entry::Occupied(known) => return Ok(known.into_mut()),
+            Entry::Vacant(entry) => entry,
+        };
+        let mut config = dlq::config(&self.kafka);
+        // A round queues all its events at once, so the default of 5 ms would wait for nothing.
+        if config.get("linger.ms").is_none() {
+            config.set("linger.ms", "1");
+        }
+        config.set("batch.size", self.batch_bytes.to_string()).remove("enable.gapless.guarantee");
+        match kind {
+            ProducerKind::Ordinary => &mut config,
+            // The guarantee does not cover a message that times out.
+            ProducerKind::Gapless => {
+                config.set("enable.gapless.guarantee", "true").set("message.timeout.ms", "0")
+            }
+            // An idempotent producer would pause after each refusal. Any other could repeat an event by retrying.
+            ProducerKind::Isolating => {
+                config.set("batch.num.messages", "1").set("enable.idempotence", "false").set("retries", "0")
+            }
+        };
+        Ok(entry.insert(Producer::new(&self.kafka, &config)?))
     }
 
     fn limit_batches(&mut self, bytes: usize) {
         if bytes < self.batch_bytes {
             self.batch_bytes = bytes.max(1);
-            self.drop_producer();
-        }
-    }
-
-    fn drop_producer(&mut self) {
-        if let Some(producer) = self.producer.take() {
-            // Dropping it joins its threads.
-            tokio::task::spawn_blocking(move || drop(producer));
+            close(std::mem::take(&mut self.producers).into_values());
         }
     }
 }
 
-fn failed(producer: &Producer, event: &NewEvent, error: KafkaError) -> Sent {
-    let error = SendError::of(error, event.topic.clone());
-    match error.refused() {
-        Some(refused) => Sent::Refused { error: error.to_string(), refused },
-        None => Sent::Unknown(producer.with_cause(&error.to_string())),
+/// Drops producers in the background, because each joins its threads.
+fn close(producers: impl IntoIterator<Item = Producer>) {
+    for producer in producers {
+        spawn_detached(move || drop(producer));
     }
-}
-
-/// Returns the size of an event's key, value and headers.
-fn payload_bytes(event: &NewEvent) -> usize {
-    let parts = [event.key.as_deref(), event.payload.as_deref(), Some(event.headers.as_encoded())];
-    event.event_id.len() + parts.into_iter().flatten().map(<[u8]>::len).sum::<usize>()
 }
 
 fn record(event: &NewEvent) -> FutureRecord<'_, [u8], [u8]> {

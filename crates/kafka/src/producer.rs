@@ -6,7 +6,7 @@ use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::ToBytes;
 use rdkafka::producer::future_producer::{DeliveryFuture, OwnedDeliveryResult};
-use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _};
+use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _, PurgeConfig};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::diagnostics::Diagnostics;
@@ -16,6 +16,8 @@ use super::{Kafka, KafkaConfigError, client, ffi};
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a send waits for space in a full queue before it fails.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a wait for a delivery checks for a fatal error.
+const FATAL_ERROR_POLL: Duration = Duration::from_millis(50);
 
 /// A producer that reconnects after losing all brokers and recreates its client after a fatal error.
 pub(super) struct Producer {
@@ -94,6 +96,22 @@ impl Producer {
         P: ToBytes + ?Sized,
     {
         lock(&self.client).send_result(record).map_err(|(error, _)| error)
+    }
+
+    /// Waits for the outcome of an [enqueued](Self::enqueue) record.
+    pub(super) async fn delivered(&self, mut delivery: DeliveryFuture) -> Result<(), KafkaError> {
+        loop {
+            match timeout(FATAL_ERROR_POLL, &mut delivery).await {
+                Ok(outcome) => {
+                    return outcome.or(Err(KafkaError::Canceled))?.map(drop).map_err(|(error, _)| error);
+                }
+                // A request that fails after a fatal error returns to the queue, which is never sent again.
+                Err(_) if self.has_fatal_error() => {
+                    lock(&self.client).purge(PurgeConfig::default().queue().non_blocking());
+                }
+                Err(_) => {}
+            }
+        }
     }
 
     pub(super) fn flush(&self, limit: Duration) -> Result<(), KafkaError> {

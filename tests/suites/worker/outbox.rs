@@ -229,3 +229,48 @@ async fn an_oversized_event_blocks_only_its_key_until_the_topic_accepts_it() {
     assert_eq!(indexes(&topic, 5).await, [1, 3, 0, 2, 4]);
     running.stop().await.expect("a clean stop");
 }
+
+#[tokio::test]
+async fn a_keyless_event_for_a_compacted_topic_blocks_and_reorders_no_other() {
+    const KEYS: usize = 50;
+    let (fixture, topic) =
+        (WorkerFixture::new(1).await, TestTopic::with(1, &[("cleanup.policy", "compact")]).await);
+    let running = warm_relay(&fixture, &topic).await;
+    // The events fill several batches, and the first and a later one have an event without a key.
+    let write =
+        "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
+                 SELECT 7, id, 'e' || n, $1, CASE WHEN n NOT IN (10, 120) THEN (n % 50)::text::bytea END,
+                        rpad(n::text, 500)::bytea, ''
+                 FROM handstamp.consumers, generate_series(0, 201) AS n ORDER BY n";
+    sqlx::query(write).bind(topic.name()).execute(fixture.database.pool()).await.expect("they are written");
+    let mut delivered = indexes(&topic, 200).await;
+    delivered.sort_by_key(|index| index % KEYS);
+    assert!(delivered.is_sorted_by_key(|index| (index % KEYS, *index)), "{delivered:?}");
+    eventually(SOON, async || {
+        let left = "SELECT event_id, error IS NOT NULL FROM handstamp.outbox ORDER BY id";
+        let left: Vec<(String, bool)> = sqlx::query_as(left).fetch_all(fixture.database.pool()).await?;
+        anyhow::ensure!(left == [("e10".to_owned(), true), ("e120".to_owned(), true)], "{left:?}");
+        Ok(())
+    })
+    .await;
+    running.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
+async fn no_event_passes_one_of_its_key_that_the_topic_has_begun_to_refuse() {
+    let (fixture, topic) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
+    let running = warm_relay(&fixture, &topic).await;
+    topic.configure("max.message.bytes", "13000").await;
+    // The relay still has the former limit. The refused event is in the middle of its key, with several batches behind it.
+    let mut sizes = [4_000; 30];
+    sizes[12] = 14_000;
+    write_events(&fixture, &topic, 2, &sizes).await;
+    let of_key =
+        |indexes: &[usize], key| indexes.iter().copied().filter(|index| index % 2 == key).collect::<Vec<_>>();
+    let all: Vec<_> = (0..30).collect();
+    let delivered = indexes(&topic, 21).await;
+    assert_eq!([of_key(&delivered, 0), of_key(&delivered, 1)], [of_key(&all[..12], 0), of_key(&all, 1)]);
+    topic.configure("max.message.bytes", "100000").await;
+    assert_eq!(of_key(&indexes(&topic, 30).await, 0), of_key(&all, 0));
+    running.stop().await.expect("a clean stop");
+}
