@@ -153,6 +153,7 @@ fn classify(error: &PublishError, entries: usize, topic: &str, throttle: &Thrott
     let text = format!("Pub/Sub request failed: {}", report(error));
     let PublishError::Rpc(error) = error else { return Sent::Unknown(text) };
     let remedy = match error.status().map(|status| status.code) {
+        Some(Code::InvalidArgument) if text.contains("Invalid resource name") => "check the topic's name",
         Some(Code::InvalidArgument) => return invalid_batch(entries, text),
         Some(Code::ResourceExhausted) => return throttle.pause(topic, Throttle::PAUSE, text),
         Some(Code::NotFound) => "check the topic's name, or create it",

@@ -90,15 +90,22 @@ pub(crate) fn classify<E: ProvideErrorMetadata + Error + 'static>(
     let Some(code) = error.code() else {
         return SourceError::unavailable(format!("SQS request for `{queue}` failed: {}", report(error)));
     };
+    classify_code(queue, code, error.message().unwrap_or_default())
+}
+
+/// Classifies the error code of a request, or of one entry in it.
+pub(crate) fn classify_code(queue: &str, code: &str, message: &str) -> SourceError {
+    let queue = queue_name(queue);
     let is = |parts: &[&str]| parts.iter().any(|part| code.contains(part));
-    let message = error.message().unwrap_or_default();
     let remedy = if is(&["NonExistentQueue", "QueueDoesNotExist", "InvalidAddress"]) {
         "check the queue's name and region, or create it".to_owned()
-    } else if is(&["Signature", "Token", "UnrecognizedClient", "InvalidSecurity"]) {
+    } else if is(&["Signature", "Token", "UnrecognizedClient", "InvalidSecurity", "RequestExpired"]) {
         // The message can quote the signed request, with its session token.
         "check the AWS credentials and the clock".to_owned()
     } else if is(&["AccessDenied"]) {
         format!("grant the missing permission: {message}")
+    } else if is(&["KMS", "Kms"]) && !is_throttling(code) {
+        format!("check the queue's encryption key: {message}")
     } else {
         return SourceError::unavailable(format!("SQS request for `{queue}` failed: {code}: {message}"));
     };

@@ -17,7 +17,9 @@ use handstamp_core::sink::{Sent, Sink};
 use handstamp_core::source::{SourceError, async_trait};
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::client::{MAX_BATCH, classify, from_environment, is_fifo, is_throttling, queue_url};
+use crate::client::{
+    MAX_BATCH, classify, classify_code, from_environment, is_fifo, is_throttling, queue_url,
+};
 
 const MAX_ATTRIBUTES: usize = 10;
 const MAX_ID_BYTES: usize = 128;
@@ -103,20 +105,11 @@ impl BatchSender for Queues {
             }
         };
         let results = ids.iter().map(|id| match output.failed.iter().find(|failed| failed.id == *id) {
-            Some(failed) => {
-                let error = format!(
-                    "SQS rejected the message: {}: {}",
-                    failed.code,
-                    failed.message().unwrap_or_default()
-                );
-                if is_throttling(&failed.code) {
-                    self.throttle.pause(queue, Throttle::PAUSE, error)
-                } else if failed.sender_fault {
-                    refused(error)
-                } else {
-                    Sent::Unknown(error)
-                }
-            }
+            Some(entry) => match classify_code(queue, &entry.code, entry.message().unwrap_or_default()) {
+                error if is_throttling(&entry.code) => self.throttle.pause(queue, Throttle::PAUSE, error),
+                SourceError::Unavailable(error) if entry.sender_fault => refused(error),
+                error => batches::failed(&error),
+            },
             None if output.successful.iter().any(|sent| sent.id == *id) => Sent::Acknowledged,
             None => Sent::Unknown("SQS returned no result for the message".into()),
         });

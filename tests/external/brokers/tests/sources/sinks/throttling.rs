@@ -35,8 +35,8 @@ type Socket = BufReader<TcpStream>;
 enum Reply {
     /// An HTTP status and body.
     Http(u16, &'static str),
-    /// A gRPC status.
-    Grpc(u8),
+    /// A gRPC status and message.
+    Grpc(u8, &'static str),
     /// The JSON of a JetStream error.
     Nats(&'static str),
     /// A Redis error.
@@ -62,7 +62,7 @@ impl Stub {
                 tokio::spawn(async move {
                     match reply {
                         Reply::Http(status, body) => stub.serve_http(socket, status, body).await,
-                        Reply::Grpc(status) => stub.serve_grpc(socket, status).await,
+                        Reply::Grpc(status, message) => stub.serve_grpc(socket, status, message).await,
                         Reply::Nats(error) => stub.serve_nats(socket, error).await,
                         Reply::Redis(error) => stub.serve_redis(socket, error).await,
                     }
@@ -91,14 +91,19 @@ impl Stub {
         }
     }
 
-    async fn serve_grpc(&self, mut socket: Socket, status: u8) -> Result<()> {
+    async fn serve_grpc(&self, mut socket: Socket, status: u8, message: &str) -> Result<()> {
         const PREFACE_BYTES: usize = 24;
         const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
         const SETTINGS_ACK: [u8; 9] = [0, 0, 0, 4, 1, 0, 0, 0, 0];
-        // `:status: 200` and two literals, in HPACK.
-        let fields =
-            [&b"\x88\0\x0ccontent-type\x10application/grpc\0\x0bgrpc-status\x01"[..], &[b'0' + status]]
-                .concat();
+        // `:status: 200` and three literals, in HPACK.
+        let fields = [
+            &b"\x88\0\x0ccontent-type\x10application/grpc\0\x0bgrpc-status\x01"[..],
+            &[b'0' + status],
+            b"\0\x0cgrpc-message",
+            &[u8::try_from(message.len())?],
+            message.as_bytes(),
+        ]
+        .concat();
         socket.read_exact(&mut [0; PREFACE_BYTES]).await?;
         socket.write_all(&SETTINGS).await?;
         loop {
@@ -192,7 +197,7 @@ async fn redis_waits_while_it_is_busy_loading_or_full() -> Result<()> {
 
 #[tokio::test]
 async fn pubsub_waits_after_resource_exhausted() -> Result<()> {
-    let stub = Stub::start(Reply::Grpc(8)).await?;
+    let stub = Stub::start(Reply::Grpc(8, "Quota exceeded")).await?;
     Box::pin(stub.check(PubSubSink::new().emulator(&stub.address.to_string()), "projects/p/topics/t")).await
 }
 
@@ -214,6 +219,34 @@ async fn sqs_waits_after_a_throttled_entry_or_request() -> Result<()> {
         let sink = SqsSink::new().client(aws_sdk_sqs::Client::from_conf(config.build()));
         Box::pin(stub.check(sink, &format!("{url}/0/t.fifo"))).await?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_error_of_the_whole_queue_or_topic_is_no_records_fault() -> Result<()> {
+    for reply in [
+        Reply::Http(400, r#"{"__type":"com.amazonaws.sqs#KmsDisabled"}"#),
+        Reply::Http(400, r#"{"__type":"KMS.NotFoundException"}"#),
+        Reply::Http(400, r#"{"__type":"RequestExpired"}"#),
+        Reply::Http(
+            200,
+            r#"{"Successful":[],"Failed":[{"Id":"0","SenderFault":true,"Code":"KMS.DisabledException"}]}"#,
+        ),
+    ] {
+        let url = format!("http://{}", Stub::start(reply).await?.address);
+        let config = sqs::client(&url).config().to_builder().retry_config(RetryConfig::disabled());
+        let mut sink = SqsSink::new().client(aws_sdk_sqs::Client::from_conf(config.build()));
+        assert_eq!(
+            Box::pin(send(&mut sink, [Record::to(format!("{url}/0/t")).payload("0")])).await?,
+            "Topic"
+        );
+    }
+    let mut sink = PubSubSink::new()
+        .emulator(&Stub::start(Reply::Grpc(3, "Invalid resource name given")).await?.address.to_string());
+    assert_eq!(
+        Box::pin(send(&mut sink, [Record::to("projects/p/topics/2024").payload("0")])).await?,
+        "Topic"
+    );
     Ok(())
 }
 
