@@ -69,6 +69,11 @@ pub trait Source: Send + Sync + 'static {
     /// take effect later, and must not return any message to the broker.
     async fn set_prefetch(&self, _messages: usize) {}
 
+    /// Stops a broker that [sends unasked](Terms::prefetches) from sending more, until the next call of `receive`. The
+    /// deliveries so far must stay valid. A worker that has lost its database calls this repeatedly, because each message
+    /// that it took would use up a delivery.
+    async fn pause(&self) {}
+
     /// Disconnects and stops prefetching. The broker redelivers what was not acknowledged.
     async fn close(&self) {}
 }
@@ -86,7 +91,7 @@ pub struct Demand {
     /// Whether the handler has `retention`. A source that can never answer [`Source::done_until`] should warn.
     pub prunes: bool,
     /// The keys of messages that were sent before this time may be pruned, now or soon, whatever the handler's options
-    /// are today. Rereading those could repeat effects.
+    /// are today. The inbox can lack later keys too, so do not reread anything that the bookmark covers.
     pub pruned_before: Option<SystemTime>,
     /// The most unacknowledged messages that the worker holds. A client that prefetches needs no more.
     pub max_messages: usize,
@@ -185,8 +190,7 @@ pub struct Delivery<R> {
     /// Whether the message may have been acknowledged before, because the source went back in a log. If it has an id
     /// and a dead letter, open or dropped, the worker only acknowledges it. This costs a query per receive.
     pub reread: bool,
-    /// Whether a bookmark shows that the message was processed, although the inbox may lack its key. The worker only
-    /// acknowledges it.
+    /// Whether a bookmark shows that the message was processed. The worker only acknowledges it.
     pub processed: bool,
     /// How many deliveries count towards the broker's limit, including this one. The worker moves a message to the
     /// database once half of the limit is spent. Without a count, it moves every redelivered message.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use google_cloud_pubsub::client::Subscriber;
 use google_cloud_pubsub::model;
 use google_cloud_pubsub::subscriber::handler::Handler;
@@ -12,6 +12,7 @@ use google_cloud_pubsub::subscriber::{ShutdownBehavior, ShutdownToken};
 use handstamp_core::message::MessageBuilder;
 use handstamp_core::source::{Delivery, Demand, Settled, SourceError};
 use tokio::sync::{Mutex, mpsc};
+use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use crate::subscription::{CALL_TIMEOUT, DEFAULT_ATTEMPTS, classify};
@@ -25,7 +26,9 @@ type Pulled = Result<(model::Message, Handler, Usage), SourceError>;
 
 struct Stream {
     shutdown: ShutdownToken,
-    /// Its limit of unacknowledged messages, or 0 once it may be dead.
+    /// The task that owns the stream.
+    reader: AbortHandle,
+    /// Its limit of unacknowledged messages, or 0 once it is paused or may be dead.
     limit: usize,
     usage: Usage,
 }
@@ -76,12 +79,18 @@ impl Pull {
     /// Closes the replaced streams that hold no message. They would otherwise keep pulling beyond the prefetch.
     pub async fn close_replaced(&self) {
         let is_unused = |stream: &mut Stream| stream.limit == 0 && Arc::strong_count(&stream.usage) == 1;
-        for Stream { shutdown, .. } in self.streams.lock().await.extract_if(.., is_unused) {
-            tokio::spawn(async move { timeout(CLOSE_TIMEOUT, shutdown.shutdown()).await });
+        self.streams.lock().await.extract_if(.., is_unused).for_each(|stream| stream.reader.abort());
+    }
+
+    /// Ends every stream. The client still extends and acknowledges the messages that they have delivered.
+    pub async fn pause(&self) {
+        for stream in self.streams.lock().await.iter_mut() {
+            stream.reader.abort();
+            stream.limit = 0;
         }
     }
 
-    /// Adds a stream if the others allow fewer messages. A stream's limit is fixed, and closing it returns its messages.
+    /// Adds a stream if the others allow fewer messages. A stream's limit is fixed.
     pub async fn allow(&self, messages: usize) {
         let mut streams = self.streams.lock().await;
         let missing @ 1.. = messages.saturating_sub(streams.iter().map(|stream| stream.limit).sum()) else {
@@ -100,13 +109,13 @@ impl Pull {
             .set_max_lease_extension(self.hold)
             // A message can wait in the buffer before the worker starts counting.
             .set_max_lease(2 * MAX_HOLD)
-            .set_shutdown_behavior(ShutdownBehavior::NackImmediately)
+            .set_shutdown_behavior(ShutdownBehavior::WaitForProcessing)
             .build();
         let usage = Usage::default();
         let (sender, name, used) = (self.sender.clone(), self.name.clone(), Arc::downgrade(&usage));
-        streams.push(Stream { shutdown: stream.shutdown_token(), limit: missing, usage });
+        let shutdown = stream.shutdown_token();
         // The client extends only the messages that were read from the stream, so keep reading while the worker pauses.
-        tokio::spawn(async move {
+        let reader = tokio::spawn(async move {
             loop {
                 let next = tokio::select! {
                     next = stream.next() => next,
@@ -124,6 +133,7 @@ impl Pull {
                 }
             }
         });
+        streams.push(Stream { shutdown, reader: reader.abort_handle(), limit: missing, usage });
     }
 
     /// Returns deliveries whose receipts are message ids.
@@ -167,8 +177,15 @@ impl Pull {
     /// Sends the buffered acks, and nacks every other message.
     pub async fn close(&self) {
         let streams = self.streams.lock().await;
-        let _unreachable =
-            timeout(CLOSE_TIMEOUT, join_all(streams.iter().map(|stream| stream.shutdown.shutdown()))).await;
+        let ended = join_all(streams.iter().map(|stream| stream.shutdown.shutdown()));
+        // A shutdown waits for its stream's handlers. It begins first, or the stream would receive them again.
+        let nacked = async {
+            let mut pulled = self.pulled.lock().await;
+            pulled.close();
+            while pulled.try_recv().is_ok() {}
+            self.held.lock().await.clear();
+        };
+        let _unreachable = timeout(CLOSE_TIMEOUT, join(ended, nacked)).await;
     }
 }
 

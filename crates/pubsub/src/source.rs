@@ -206,6 +206,12 @@ impl Source for PubSub {
         }
     }
 
+    async fn pause(&self) {
+        if let Ok(session) = self.session().await {
+            session.pull.pause().await;
+        }
+    }
+
     async fn close(&self) {
         let session = self.session.lock().await.take();
         if let Some(session) = session {

@@ -14,7 +14,7 @@ use lapin::options::{
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Queue};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, sleep_until};
 
 use crate::endpoint::{call, classify};
@@ -40,6 +40,7 @@ pub(crate) struct Consumer {
     waiting_since: WaitingSince,
     tags: Mutex<Tags>,
     tags_changed: Notify,
+    is_paused: watch::Sender<bool>,
     /// Held while acknowledging: a single ack that arrives after a multiple one covering it closes the channel.
     pub acknowledging: tokio::sync::Mutex<()>,
     pub is_consuming: AtomicBool,
@@ -65,6 +66,7 @@ impl Consumer {
             waiting_since,
             tags: Mutex::new(Tags::new(prefetch)),
             tags_changed: Notify::new(),
+            is_paused: watch::Sender::default(),
             acknowledging: tokio::sync::Mutex::default(),
             is_consuming: AtomicBool::default(),
             started_first: AtomicBool::default(),
@@ -84,6 +86,20 @@ impl Consumer {
     pub fn set_prefetch(&self, count: u16) {
         self.tags().wanted = count;
         self.tags_changed.notify_one();
+    }
+
+    /// Cancels the consumer, which keeps its deliveries. One that keeps the queue's order stays, because another would take
+    /// over and pass them. It is the only one that gets messages, so it takes none that another has returned.
+    pub async fn pause(&self) {
+        let has_peers = async || self.inspect().await.is_ok_and(|queue| queue.consumer_count() > 1);
+        if !self.is_ordered || (self.single_active == Some(false) && has_peers().await) {
+            self.is_paused.send_replace(true);
+            self.tags_changed.notify_one();
+        }
+    }
+
+    pub fn resume(&self) {
+        self.is_paused.send_if_modified(std::mem::take);
     }
 
     /// Returns whether the deliveries are acknowledged, or will be unless the channel closes.
@@ -110,10 +126,12 @@ impl Consumer {
         loop {
             let count = self.tags().start_consumer();
             self.acknowledge(Vec::new()).await;
+            drop(self.is_paused.subscribe().wait_for(|is_paused| !is_paused).await);
             let stream = stream.insert(self.consume(count).await?);
             self.is_consuming.store(true, Ordering::Relaxed);
             try_join(self.prevent_recovery(), self.forward(stream, to)).await?;
             self.started_first.store(false, Ordering::Relaxed);
+            self.is_consuming.store(false, Ordering::Relaxed);
             call(self.channel.basic_cancel(stream.tag(), BasicCancelOptions::default())).await?;
             // A later acknowledgement would cover any delivery that was skipped here.
             while let Some(delivery) = stream.next().await {
@@ -165,14 +183,14 @@ impl Consumer {
             .map_err(|error| classify(&error))
     }
 
-    /// Returns when the consumer is to be replaced.
+    /// Returns when the consumer is to be replaced or paused.
     async fn forward(&self, stream: &mut lapin::Consumer, to: &Deliveries) -> Result<(), SourceError> {
         let cancelled =
             || SourceError::unavailable("RabbitMQ cancelled the consumer; the queue may have been deleted");
-        loop {
+        while !*self.is_paused.borrow() {
             let step = self.tags().next_step(self.is_ordered);
             match step {
-                Step::Replace => return Ok(()),
+                Step::Replace => break,
                 Step::SendAcks => drop(self.acknowledge(Vec::new()).await),
                 Step::Wait(until) => tokio::select! {
                     biased;
@@ -182,6 +200,7 @@ impl Consumer {
                 },
             }
         }
+        Ok(())
     }
 
     fn deliver(&self, delivery: lapin::Result<Delivery>, to: &Deliveries) -> Result<(), SourceError> {

@@ -74,6 +74,7 @@ impl Session {
         room: usize,
         wait: Duration,
     ) -> Result<Vec<(Delivery, Removed)>, SourceError> {
+        self.consumer.resume();
         let mut deliveries = self.received.get_or_init(|| self.start()).lock().await;
         let (mut received, mut bytes) = (Vec::new(), 0);
         let mut next = timeout(wait, deliveries.recv()).await.ok().flatten();

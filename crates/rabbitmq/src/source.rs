@@ -202,6 +202,12 @@ impl Source for RabbitMq {
         }
     }
 
+    async fn pause(&self) {
+        if let Ok(session) = self.session().await {
+            session.consumer.pause().await;
+        }
+    }
+
     async fn close(&self) {
         let session = self.session.lock().await.take();
         if let Some(session) = session {

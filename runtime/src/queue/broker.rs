@@ -45,7 +45,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most deliveries that must be settled within one timeout.
 const MAX_SETTLED: usize = 500;
-/// The timeout for releasing, and for closing.
+/// The timeout for pausing, releasing and closing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) struct BrokerFeed<DB: Store> {
@@ -470,6 +470,10 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             Settled::Failed(_) => Settlement::Failed,
         };
         results.into_iter().map(settlement).collect()
+    }
+
+    async fn pause(&self) {
+        let _repeated_soon = timeout(CLOSE_TIMEOUT, self.source.pause()).await;
     }
 
     async fn close(&self) {

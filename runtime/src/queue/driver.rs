@@ -240,6 +240,7 @@ impl<F: Feed> QueueDriver<F> {
                     feed.set_prefetch(messages).await;
                 }));
             }
+            QueueAction::Pause => drop(self.writes.spawn(async move { feed.pause().await })),
             QueueAction::CancelReceive => std::mem::take(&mut self.cancel_receive).send(),
             QueueAction::Start(job) => self.start(job),
             QueueAction::CancelJobs => self.cancel_jobs.send(),

@@ -52,6 +52,10 @@ impl<S: Source> Source for Erased<S> {
         self.0.set_prefetch(messages).await;
     }
 
+    async fn pause(&self) {
+        self.0.pause().await;
+    }
+
     async fn close(&self) {
         self.0.close().await;
     }

@@ -142,6 +142,8 @@ pub(crate) trait Feed: Send + Sync + 'static {
 
     async fn set_prefetch(&self, _messages: usize) {}
 
+    async fn pause(&self) {}
+
     async fn close(&self) {}
 
     /// Called once: when the first messages have arrived and none is left to rescue, or else at the end.

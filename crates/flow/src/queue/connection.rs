@@ -100,6 +100,8 @@ impl QueueScheduler {
         let since = *self.outage_since.get_or_insert(self.now);
         if self.should_hand_over(since) {
             self.drain();
+        } else if self.should_pause() {
+            self.actions.push(QueueAction::Pause);
         }
     }
 

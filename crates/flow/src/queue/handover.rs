@@ -3,7 +3,7 @@
 //! The worker cannot tell whether the others have a database. If none has, each in turn receives what the last one
 //! returned, so a handover must stop well before the delivery limit. A closed source stays closed until a write succeeds.
 
-use super::scheduler::{QueueScheduler, Request};
+use super::scheduler::{QueueScheduler, Request, SourceState};
 use crate::Millis;
 
 /// Outlasts a database restart, which would otherwise cost every held message a delivery.
@@ -20,6 +20,11 @@ impl QueueScheduler {
             Some(limit) if !self.limits.closes_for_free => is_due && self.has_spare_deliveries(limit),
             _ => is_due,
         }
+    }
+
+    /// A worker that keeps its messages must not also take those that others return at the end of their holds.
+    pub(super) fn should_pause(&self) -> bool {
+        self.source == SourceState::Open && self.limits.prefetch.is_some() && self.limits.deliveries.is_some()
     }
 
     fn has_spare_deliveries(&self, limit: u32) -> bool {

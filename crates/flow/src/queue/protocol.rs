@@ -146,6 +146,8 @@ pub enum QueueAction {
     Receive(usize),
     /// Let the broker send this many unacknowledged messages from now on.
     Prefetch(usize),
+    /// Stop the broker from sending unasked, until the next `Receive`.
+    Pause,
     /// End the pending `Receive` early.
     CancelReceive,
     /// Run a job, and answer with `Finished` or `Suspected`.

@@ -156,6 +156,10 @@ impl Source for Tap {
         self.0.set_prefetch(messages).await;
     }
 
+    async fn pause(&self) {
+        self.0.pause().await;
+    }
+
     async fn close(&self) {
         self.0.close().await;
     }

@@ -1,6 +1,6 @@
 //! One worker process. It executes actions as the runtime's queue driver does, and checks each of them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use handstamp_flow::queue::{Arrival, QueueAction, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket};
 use handstamp_flow::{JobId, JobReport, Millis, Outcome};
@@ -28,8 +28,6 @@ pub(super) struct Environment {
     pub(super) rows: Vec<Row>,
     pub(super) trace: bool,
     pub(super) holds_lost: u64,
-    /// For each message, the workers that could not avoid its redelivery. See [`Driver::cannot_refuse`].
-    pub(super) forced_on: Vec<BTreeSet<u64>>,
 }
 
 impl Environment {
@@ -54,6 +52,7 @@ enum Connection {
     Closed,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(super) struct Driver {
     pub(super) id: u64,
     scheduler: QueueScheduler,
@@ -75,6 +74,8 @@ pub(super) struct Driver {
     /// When its shutdown must be complete.
     exit_by: Option<u64>,
     knows_outage: bool,
+    /// Whether the broker sends nothing until the next receive.
+    is_paused: bool,
     is_cancelled: bool,
     pub(super) has_exited: bool,
 }
@@ -97,6 +98,7 @@ impl Driver {
             running: BTreeMap::new(),
             exit_by: None,
             knows_outage: false,
+            is_paused: false,
             is_cancelled: false,
             has_exited: false,
         }
@@ -275,6 +277,7 @@ impl Driver {
                 ensure(is_valid, Invariant::Bounded, || format!("a prefetch of {messages}"))?;
                 self.prefetch = Some(messages);
             }
+            QueueAction::Pause => self.is_paused = true,
             QueueAction::ParkLimitReached => unreachable!("this handler stops at its park limit"),
             QueueAction::BatchMode(_) | QueueAction::Circuit { .. } | QueueAction::RetryParked => {}
         }
@@ -291,6 +294,7 @@ impl Driver {
         ensure(bytes < env.scenario.config.max_bytes, Invariant::Bounded, || {
             format!("received at {bytes} bytes")
         })?;
+        self.is_paused = false;
         self.prefetch = self.prefetch.or(env.scenario.limits.prefetch);
         self.receive = Some((room, env.time.now + LONG_POLL));
         self.reply(env, Input::Poll);
@@ -298,23 +302,12 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns whether a database outage has lasted for so long that other workers must return their messages, while
-    /// this one still holds its own. It could stop a broker that pushes only by returning those too.
-    fn cannot_refuse(&self, env: &Environment) -> bool {
-        let Scenario { limits, database_outage, .. } = &env.scenario;
-        let holds_end = |Millis(max)| database_outage.start + max / 4 * 3 <= env.time.now;
-        !env.has_database() && limits.max_hold.is_some_and(holds_end) && !self.items.is_empty()
-    }
-
     fn poll(&mut self, env: &mut Environment) -> Checked {
-        if let Some(prefetch) = self.prefetch.filter(|_| self.connection == Connection::Open) {
+        if let Some(prefetch) =
+            self.prefetch.filter(|_| self.connection == Connection::Open && !self.is_paused)
+        {
             let credit = prefetch.saturating_sub(env.broker.outstanding(env.time.now, self.id));
-            for (receipt, arrival) in env.broker.receive(&env.scenario, env.time.now, self.id, credit) {
-                if arrival.redelivered && self.cannot_refuse(env) {
-                    env.forced_on[receipt.message].insert(self.id);
-                }
-                self.buffer.push_back((receipt, arrival));
-            }
+            self.buffer.extend(env.broker.receive(&env.scenario, env.time.now, self.id, credit));
         }
         let Some((room, deadline)) = self.receive.take() else { return Ok(()) };
         if self.connection == Connection::Broken {

@@ -1,7 +1,5 @@
 //! Runs one scenario: faults, then quiet until the queue is empty, then a graceful shutdown.
 
-use std::collections::BTreeSet;
-
 use handstamp_flow::queue::QueueEvent;
 
 use super::broker::Broker;
@@ -53,8 +51,7 @@ impl QueueWorld {
         }
         let messages = scenario.messages.len();
         let (broker, rows) = (Broker::new(messages), vec![Row::default(); messages]);
-        let forced_on = vec![BTreeSet::new(); messages];
-        let env = Environment { scenario, random, time, broker, rows, trace, holds_lost: 0, forced_on };
+        let env = Environment { scenario, random, time, broker, rows, trace, holds_lost: 0 };
         Self { env, drivers: Vec::new(), steps: 0, second: (0, 0) }
     }
 
@@ -72,13 +69,10 @@ impl QueueWorld {
         while !self.drivers.is_empty() {
             self.step()?;
         }
-        let Environment { scenario, broker, rows, forced_on, .. } = &self.env;
+        let Environment { scenario, broker, rows, .. } = &self.env;
         let is_excused = |message: usize| {
             let Some(limit) = scenario.limits.deliveries else { return false };
-            // Each delivery after the first went to a different worker that could not refuse it.
-            let was_passed_on = forced_on[message].len() + 1 >= limit as usize;
-            broker.dropped.contains(&message)
-                && (was_passed_on || (scenario.faults == Faults::All && limit < SAFE_LIMIT))
+            broker.dropped.contains(&message) && scenario.faults == Faults::All && limit < SAFE_LIMIT
         };
         let lost = (0..rows.len()).find(|&message| !rows[message].is_processed && !is_excused(message));
         ensure(lost.is_none(), Invariant::NoneLost, || format!("{:?} lost message {lost:?}", scenario.faults))
@@ -150,15 +144,15 @@ mod tests {
 
     /// Six workers prefetch through a database outage that outlasts the longest hold.
     #[test]
-    fn a_long_outage_drops_messages_only_if_the_limit_does_not_exceed_the_workers() {
+    fn a_long_outage_drops_no_message_although_the_workers_outnumber_the_deliveries() {
         for seed in [34_305, 36_799] {
-            for (limit, drops) in [(4, true), (7, false)] {
+            for limit in [4, 7] {
                 let mut world = QueueWorld::new(seed, false);
                 let scenario = &mut world.env.scenario;
                 assert_eq!((scenario.faults, scenario.workers), (Faults::DatabaseOutage, 6), "seed {seed}");
                 scenario.limits.deliveries = Some(limit);
                 assert_eq!(world.run(), Ok(()), "seed {seed}, limit {limit}");
-                assert_eq!(!world.env.broker.dropped.is_empty(), drops, "seed {seed}, limit {limit}");
+                assert!(world.env.broker.dropped.is_empty(), "seed {seed}, limit {limit}");
             }
         }
     }

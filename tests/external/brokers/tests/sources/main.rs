@@ -10,6 +10,7 @@ mod nats_node;
 mod nats_operators;
 mod nats_sink;
 mod operators;
+mod outages;
 mod outbox;
 mod permissions;
 mod pubsub;

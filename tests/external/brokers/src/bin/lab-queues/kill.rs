@@ -108,6 +108,10 @@ impl<S: Source> Source for Observed<S> {
         self.source.set_prefetch(messages).await;
     }
 
+    async fn pause(&self) {
+        self.source.pause().await;
+    }
+
     async fn close(&self) {
         self.source.close().await;
     }
