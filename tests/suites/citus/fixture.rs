@@ -2,9 +2,11 @@
 
 use std::env;
 use std::process::Output;
+use std::time::Duration;
 
+use anyhow::Context as _;
 use handstamp::{BoxError, EventId, Inbox, Kafka, Message, Worker, idempotent};
-use handstamp_tests::{Running, TestTopic, binary, kafka_brokers, unique};
+use handstamp_tests::{Record, Running, TestTopic, binary, eventually, kafka_brokers, reached, unique};
 use serde_json::Value;
 use sqlx::{AssertSqlSafe, PgPool, Postgres};
 use tokio::process::Command;
@@ -15,6 +17,7 @@ pub const CONSUMER: &str = "credits";
 /// The statements that choose a layout.
 pub const LOCAL: &str = "SELECT citus_add_local_table_to_metadata('citus_suite.inbox')";
 pub const BY_KEY: &str = "SELECT create_distributed_table('citus_suite.inbox', 'key', shard_count => 4)";
+pub const LAYOUTS: [&str; 2] = [LOCAL, BY_KEY];
 
 const DROP: &str = "DROP SCHEMA IF EXISTS citus_suite CASCADE; DROP SCHEMA IF EXISTS citus_suite_app CASCADE";
 
@@ -31,6 +34,10 @@ pub async fn credit(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Res
 
 pub fn message(event: &str) -> Message {
     Message::builder().header("event_id", event).payload("{}").build()
+}
+
+pub fn record(event: &str) -> Record {
+    Record::new("{}").header("event_id", event)
 }
 
 pub fn start_worker(pool: &PgPool, topic: &TestTopic) -> Running {
@@ -80,6 +87,12 @@ impl CitusFixture {
 
     pub async fn number(&self, sql: &'static str) -> i64 {
         sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap_or_else(|error| panic!("{sql}: {error}"))
+    }
+
+    /// Waits until `sql` returns `wanted`.
+    pub async fn until(&self, sql: &'static str, wanted: i64) {
+        eventually(Duration::from_secs(30), async || reached(self.number(sql).await, wanted).context(sql))
+            .await;
     }
 
     pub async fn effects(&self) -> i64 {

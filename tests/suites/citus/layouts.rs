@@ -4,16 +4,11 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::{Disposition, apply, stored_result};
-use handstamp_tests::{Record, TestTopic, eventually};
+use handstamp_tests::{TestTopic, eventually};
 
-use crate::fixture::{BY_KEY, CONSUMER, CitusFixture, LOCAL, citus_finding, credit, message, start_worker};
+use crate::fixture::{CONSUMER, CitusFixture, LAYOUTS, citus_finding, credit, message, record, start_worker};
 
-const LAYOUTS: [&str; 2] = [LOCAL, BY_KEY];
 const ACCEPT_BAD: &str = "ALTER TABLE citus_suite_app.effects DROP CONSTRAINT is_good";
-
-fn record(event: &str) -> Record {
-    Record::new("{}").header("event_id", event)
-}
 
 #[tokio::test]
 async fn a_worker_applies_duplicates_once() {

@@ -17,7 +17,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::store::consumers::ConsumerId;
 use crate::store::dead_letters::{Reason, Selection, selected};
 
-use crate::store::sql::{Statement, Timed as _, sql};
+use crate::store::sql::{Statement, Syntax, Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire, begin_reading};
 use crate::store::{Store, audit, leases, transitions, versions};
 
@@ -256,6 +256,16 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
     let connection = transaction.connection();
     let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
     DB::prepare_search(connection).timed::<DB>("reading the dead letters").await?;
+    match DB::SYNTAX {
+        // `prepare_search` forces generic plans, and Citus cannot make one for a search of a distributed inbox.
+        Syntax::Postgres => {
+            sql("SET LOCAL plan_cache_mode = force_custom_plan")
+                .execute(connection)
+                .timed::<DB>("reading the dead letters")
+                .await?;
+        }
+        Syntax::Sqlite => {}
+    }
     // Finds dead letters that were never replayed or only retried automatically, and whose key was claimed in the last
     // hour. Keys are retained for at least a day, so the replay still finds the key. Citus cannot join a distributed
     // inbox with the dead letters, but it can send a materialized result to its nodes.

@@ -1,0 +1,141 @@
+//! Jobs, timers, external calls, schedules and the outbox in both supported layouts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use handstamp::testing::register;
+use handstamp::{
+    BoxError, Effects, EventId, Inbox, Job, Kafka, Outbox, Period, Record, State, Timer, Worker, apply,
+    idempotent, may_have_acted,
+};
+use handstamp_tests::{Running, TestTopic, kafka_brokers, unique};
+use sqlx::{PgConnection, Postgres};
+
+use crate::fixture::{CitusFixture, LAYOUTS, credit, message, record};
+
+const INSERT: &str = "INSERT INTO citus_suite_app.effects VALUES ($1)";
+const EVENTS: &str = "SELECT count(DISTINCT event) FROM citus_suite_app.effects";
+const WAITING: &str = "SELECT count(*) FROM citus_suite.dead_letters WHERE closed_at IS NULL";
+
+/// Returns more events than the five executions after which PostgreSQL may change a prepared statement's plan.
+fn events() -> impl Iterator<Item = String> {
+    (0..20).map(|number| format!("e-{number}"))
+}
+
+/// Submits one job twice, and sets a timer. Fails after that for the event `bad`.
+#[idempotent(consumer = "orders", key = header("event_id"))]
+async fn order(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    for _ in 0..2 {
+        inbox.submit(Job::new::<credit>(&()).id(format!("job of {event}"))).await?;
+    }
+    inbox.schedule(Timer::after(Duration::ZERO, Job::new::<credit>(&()))).await?;
+    sqlx::query(INSERT).bind(event).execute(&mut **inbox).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn committed_jobs_and_timers_run_once() {
+    for layout in LAYOUTS {
+        let fixture = CitusFixture::new(layout).await;
+        register::<credit>(&fixture.pool).await.unwrap();
+        apply::<order>(&fixture.pool, &message("bad")).await.expect_err("the constraint refuses it");
+        for event in events() {
+            apply::<order>(&fixture.pool, &message(&event)).await.unwrap();
+        }
+        let worker = Running::start(Worker::builder(fixture.pool.clone()).consume_enqueued::<credit>());
+        fixture.until("SELECT count(*) FROM citus_suite.timers", 0).await;
+        fixture.until(WAITING, 0).await;
+        worker.stop().await.expect("a graceful shutdown");
+        let counts = (fixture.number(EVENTS).await, fixture.effects().await, fixture.keys().await);
+        assert_eq!(counts, (60, 60, 60), "{layout}");
+        fixture.finish().await;
+    }
+}
+
+/// The first call has an unknown outcome.
+#[idempotent(consumer = "charges", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 4)]
+async fn charge(
+    EventId(event): EventId,
+    State(calls): State<Arc<AtomicUsize>>,
+    fx: &mut Effects,
+) -> Result<(), BoxError> {
+    tokio::task::yield_now().await;
+    if calls.fetch_add(1, Ordering::Relaxed) == 0 {
+        return Err(may_have_acted("no response").into());
+    }
+    fx.execute(INSERT, (event,));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_call_is_repeated_only_if_its_outcome_is_unknown() {
+    for layout in LAYOUTS {
+        let (fixture, calls) = (CitusFixture::new(layout).await, Arc::new(AtomicUsize::new(0)));
+        register::<charge>(&fixture.pool).await.unwrap();
+        let builder = Worker::builder(fixture.pool.clone()).state(Arc::clone(&calls));
+        let worker = Running::start(builder.consume_enqueued::<charge>());
+        // The second round has only duplicates.
+        for _ in 0..2 {
+            let jobs: Vec<_> = events().map(|event| Job::new::<charge>(&()).id(event)).collect();
+            let mut transaction = fixture.pool.begin().await.unwrap();
+            Outbox::without_relay().submit_all(&mut transaction, jobs).await.unwrap();
+            transaction.commit().await.unwrap();
+            fixture.until(WAITING, 0).await;
+        }
+        worker.stop().await.expect("a graceful shutdown");
+        let counts = (calls.load(Ordering::Relaxed), fixture.effects().await, fixture.keys().await);
+        assert_eq!(counts, (21, 20, 20), "{layout}");
+        assert_eq!(fixture.number("SELECT count(*) FROM citus_suite.leases").await, 0, "{layout}");
+        fixture.finish().await;
+    }
+}
+
+#[idempotent(consumer = "reports", key = header("event_id"), schedule = every("1 second"))]
+async fn report(period: Period, conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query(INSERT).bind(format!("{:?}", period.due)).execute(conn).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_schedule_runs_each_period_once() {
+    for layout in LAYOUTS {
+        let fixture = CitusFixture::new(layout).await;
+        let worker = Running::start(Worker::builder(fixture.pool.clone()).consume_enqueued::<report>());
+        fixture.until("SELECT least(count(*), 3) FROM citus_suite_app.effects", 3).await;
+        worker.stop().await.expect("a graceful shutdown");
+        let periods = fixture.number(EVENTS).await;
+        assert_eq!((fixture.effects().await, fixture.keys().await), (periods, periods), "{layout}");
+        fixture.finish().await;
+    }
+}
+
+/// Publishes the event's id. Fails after that for the event `bad`.
+#[idempotent(consumer = "invoices", key = header("event_id"), attempts = 1)]
+async fn invoice(
+    EventId(event): EventId,
+    State(topic): State<Arc<str>>,
+    inbox: &mut Inbox<Postgres>,
+) -> Result<(), BoxError> {
+    inbox.publish(Record::to(&*topic).key("customer-7").payload(event.as_bytes())).await?;
+    sqlx::query(INSERT).bind(event).execute(&mut **inbox).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn committed_events_are_relayed_in_order() {
+    for layout in LAYOUTS {
+        let fixture = CitusFixture::new(layout).await;
+        let (orders, invoices) = (TestTopic::create(1).await, TestTopic::create(1).await);
+        orders.produce_all(events().map(|event| record(&event)).chain(["bad", "e-0"].map(record))).await;
+        let builder = Worker::builder(fixture.pool.clone()).kafka(Kafka::new(kafka_brokers()));
+        let builder = builder.group(unique("group")).state(Arc::<str>::from(invoices.name()));
+        let mut worker = Running::start(builder.consume::<invoice>(orders.name()));
+        worker.until_done(22).await;
+        fixture.until("SELECT count(*) FROM citus_suite.outbox", 0).await;
+        worker.stop().await.expect("a graceful shutdown");
+        let relayed: Vec<_> = invoices.read_all().await.into_iter().filter_map(|sent| sent.payload).collect();
+        assert_eq!(relayed, events().map(String::into_bytes).collect::<Vec<_>>(), "{layout}");
+        assert_eq!(fixture.effects().await, 20, "{layout}");
+        fixture.finish().await;
+    }
+}
