@@ -261,7 +261,7 @@ on_both! {
 
         let advice = cli.run(["erase-results", "--caller", &old]).await;
         cli.paste(advice.done(), "handstamp erase-results", "--yes").await.done();
-        assert_eq!(send(&old, 1).await, 410);
+        assert_eq!([send(&old, 1).await, send(&bob, 1).await], [410, 201]);
         assert_eq!(cli.json(["erase-results", "--caller", &old, "--json"]).await["without_callers"], json!([]));
     }
 }

@@ -12,7 +12,7 @@ use crate::utc::utc;
 use handstamp_core::duration;
 use handstamp_inbox::request::{CALLER, CallerHash};
 use handstamp_inbox::retention;
-use handstamp_inbox::store::consumers::Consumer;
+use handstamp_inbox::store::consumers::{Consumer, in_shell};
 use handstamp_inbox::store::retention::result_erasure::{self, ResultSelection};
 use handstamp_inbox::store::{Store, consumers};
 
@@ -27,6 +27,9 @@ pub(crate) struct EraseResults {
     /// The replies to this caller, spelled exactly as in its scope
     #[arg(long, value_name = "ID", conflicts_with_all = ["event_key", "older_than"])]
     caller: Option<String>,
+    /// The replies that were saved without their caller, which --caller cannot find
+    #[arg(long, conflicts_with_all = ["caller", "event_key", "older_than"])]
+    without_caller: bool,
     /// The result of this event key, written as for `seen`
     #[arg(long, value_name = "KEY")]
     event_key: Option<String>,
@@ -50,6 +53,12 @@ impl EraseResults {
         consumer: &Consumer,
     ) -> Result<ResultSelection, CliError> {
         Ok(match (&self.caller, &self.event_key, self.older_than) {
+            _ if self.without_caller && consumer.key_definition.contains(CALLER) => {
+                ResultSelection::WithoutCaller
+            }
+            _ if self.without_caller => {
+                return Err(CliError::usage("--without-caller needs a consumer that answers requests"));
+            }
             (Some(caller), ..) => ResultSelection::Caller(CallerHash::new(caller)),
             (_, Some(key), None) => ResultSelection::Key(parse(consumer, key, self.kind)?),
             // PostgreSQL rounds a result's time, so one that was just stored may have the next second.
@@ -60,7 +69,11 @@ impl EraseResults {
             (_, None, Some(age)) => {
                 ResultSelection::Before(retention::now(pool).await?.before(age.as_secs().cast_signed() - 1))
             }
-            _ => return Err(CliError::usage("specify one of --caller, --event-key and --older-than")),
+            _ => {
+                return Err(CliError::usage(
+                    "specify one of --caller, --without-caller, --event-key and --older-than",
+                ));
+            }
         })
     }
 }
@@ -92,11 +105,11 @@ impl database::Command for EraseResults {
             self.consumer.as_ref().map_or_else(|| "all consumers".to_owned(), |name| format!("`{name}`"));
         let mut lines = vec![format!("{verb} {results} saved result(s) of {whose}; {note}")];
         for (name, last) in &unsearched {
-            let hours = (retention::now(pool).await?.unix() - last.unix()).max(0) / 3_600;
             lines.push(format!(
                 "`{name}` also has replies from version 0.1.3, which name no caller; the last is from {}. Wait until they are \
-                 pruned, or erase them for all callers with `handstamp erase-results {name} --older-than {hours}h`",
-                utc(last.unix())
+                 pruned, or erase all of those with `handstamp erase-results {} --without-caller`",
+                utc(last.unix()),
+                in_shell(name)
             ));
         }
         let unsearched: Vec<_> = unsearched.into_iter().map(|(name, _)| name).collect();

@@ -21,6 +21,8 @@ pub enum ResultSelection {
     Before(ProcessedAt),
     /// The replies to one caller.
     Caller(CallerHash),
+    /// The results that name no caller.
+    WithoutCaller,
 }
 
 /// Counts the selected results.
@@ -47,6 +49,10 @@ pub async fn count<DB: Store>(
             sql::<DB>("SELECT count(*) FROM handstamp.results WHERE consumer = $1 AND caller = $2")
                 .bind(consumer.0)
                 .bind(&caller.0[..])
+        }
+        ResultSelection::WithoutCaller => {
+            sql::<DB>("SELECT count(*) FROM handstamp.results WHERE consumer = $1 AND caller IS NULL")
+                .bind(consumer.0)
         }
     };
     let found: i64 =
@@ -101,6 +107,15 @@ pub async fn erase<DB: Store>(
                          SELECT event_key FROM handstamp.results WHERE consumer = $1 AND caller = $2 LIMIT $3)")
                     .bind(consumer.id.0)
                     .bind(&caller.0[..])
+                    .bind(i64::from(BATCH))
+                    .execute(connection)
+                    .timed::<DB>("deleting stored results")
+                    .await?
+            }
+            ResultSelection::WithoutCaller => {
+                sql("DELETE FROM handstamp.results WHERE consumer = $1 AND event_key IN (
+                         SELECT event_key FROM handstamp.results WHERE consumer = $1 AND caller IS NULL LIMIT $2)")
+                    .bind(consumer.id.0)
                     .bind(i64::from(BATCH))
                     .execute(connection)
                     .timed::<DB>("deleting stored results")
