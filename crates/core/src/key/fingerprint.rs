@@ -82,12 +82,18 @@ fn cloud_event_form(message: &Message) -> Option<Vec<u8>> {
             }
         }
     }
-    // Structured mode quotes text, and so does Python's SDK in binary mode.
-    if fields.iter().any(|(name, value)| name == CONTENT_TYPE && !is_json(value))
-        && let Some((_, data)) = fields.iter_mut().find(|(name, _)| name == b"data")
-        && let Ok(text) = serde_json::from_slice::<String>(data)
-    {
-        *data = bytes_form(text.into());
+    let is_json = fields.iter().find(|(name, _)| name == CONTENT_TYPE).map(|(_, value)| is_json(value));
+    if let Some((is_json, (_, data))) = is_json.zip(fields.iter_mut().find(|(name, _)| name == b"data")) {
+        let form = if is_json {
+            // Only the content type shows that a string or a number is JSON.
+            (!frame::is_structured(data)).then(|| json_form(data)).flatten()
+        } else {
+            // Structured mode quotes text, and so does Python's SDK in binary mode.
+            serde_json::from_slice::<String>(data).ok().map(|text| bytes_form(text.into()))
+        };
+        if let Some(form) = form {
+            *data = form;
+        }
     }
     fields.retain(|(name, value)| name != CONTENT_TYPE && !(name == b"data" && value.is_empty()));
     fields.sort_unstable();
@@ -144,6 +150,28 @@ mod tests {
         for other in [&text.replace("note", "memo"), empty] {
             assert!(read(other).iter().all(|other| other.collides_with(read(text)[1])));
         }
+    }
+
+    #[test]
+    fn a_cloud_event_with_a_json_scalar_is_the_same_in_both_modes() {
+        let event = |content_type| Message::builder().header("content-type", content_type);
+        let read = |event: MessageBuilder| fingerprint(&KeySource::CloudEvents, &event.build());
+        let binary = |content_type, data: &str| {
+            read(event(content_type).header("ce_id", "1").header("ce_source", "/a").payload(data))
+        };
+        for (data, body) in [(r#""é""#, "\"\\u00e9\"\n"), ("1.5", "1.50\r\n"), ("true", " true")] {
+            let json =
+                format!(r#"{{"id":"1","source":"/a","datacontenttype":"application/json","data":{data}}}"#);
+            let structured = read(event("application/cloudevents+json").payload(json));
+            assert!(!binary("application/json", body).collides_with(structured), "{data}");
+            let encoded = format!(
+                r#"{{"id":"1","source":"/a","datacontenttype":"application/json","data_base64":"{}"}}"#,
+                BASE64_STANDARD.encode(body)
+            );
+            assert!(!read(event("application/cloudevents+json").payload(encoded)).collides_with(structured));
+            assert!(binary("application/json", r#""other""#).collides_with(structured), "{data}");
+        }
+        assert!(binary("text/plain", "1.5").collides_with(binary("text/plain", "1.50")));
     }
 
     #[test]
