@@ -27,6 +27,11 @@ impl KeySource {
             Self::Header(name) | Self::HttpHeader(name) if self.with_header(message, |_| ()) == Ok(None) => {
                 similar_header(name, message)
             }
+            Self::Header(_) | Self::HttpHeader(_)
+                if self.read(message).is_err() && self.with_header(message, <[u8]>::len) == Ok(Some(16)) =>
+            {
+                return Some(format!("if these 16 bytes are a UUID, `uuid({self})` reads it"));
+            }
             Self::Json(pointer) if is_missing(pointer, message) => wrapped_value(pointer, message),
             _ => return None,
         };
@@ -85,6 +90,8 @@ mod tests {
             (EVENT_ID, message().header("Event_Id", "1"), r#"`http_header("event_id")`"#),
             (EVENT_ID, message().header("eventId", "1"), r#"`header("eventId")`"#),
             (EVENT_ID, message().payload(r#"{"event_id":1}"#), r#"`json("/event_id")`"#),
+            (KeySource::Header("id"), message().header("id", [0xff; 16]), r#"`uuid(header("id"))`"#),
+            (KeySource::HttpHeader("id"), message().header("Id", [0; 16]), r#"`uuid(http_header("id"))`"#),
             (KeySource::Header("message-id"), message(), "`message_id`"),
             (EVENT_ID, cloud_event.clone(), "`key = cloudevents`"),
             (PAIR, cloud_event.payload("{}"), "`key = cloudevents`"),
