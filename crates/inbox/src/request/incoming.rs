@@ -10,6 +10,8 @@ use handstamp_core::message::Message;
 
 pub const CALLER: &str = ":caller";
 pub(super) const PARAM_PREFIX: &str = ":param:";
+/// The client's `Content-Encoding`. Under its own name, the body would be decompressed beyond the endpoint's limit.
+pub(super) const ENCODING: &str = ":content-encoding";
 const KEY: &str = "idempotency-key";
 /// The client's other headers are dropped, so that none can pose as one that the [`Scope`] vouches for.
 const KEPT_HEADERS: [&str; 3] = ["content-type", "traceparent", "tracestate"];
@@ -69,6 +71,8 @@ impl Request {
         let (name, value) = (name.as_ref(), value.as_ref());
         if name.eq_ignore_ascii_case(KEY) {
             self.keys.push(value.to_vec());
+        } else if name.eq_ignore_ascii_case("content-encoding") && !value.eq_ignore_ascii_case(b"identity") {
+            self.headers.push((ENCODING, value.to_vec()));
         } else if let Some(kept) = KEPT_HEADERS.into_iter().find(|kept| name.eq_ignore_ascii_case(kept)) {
             self.headers.push((kept, value.to_vec()));
         }

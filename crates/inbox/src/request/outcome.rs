@@ -1,5 +1,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use super::incoming::ENCODING;
 use super::reply::{ErrorReply, Refusal};
 use super::{Reply, RequestProblem};
 use crate::apply::HandlerSpec;
@@ -50,6 +51,11 @@ impl RequestOutcome {
         let detail = describe_for_sender(failure.get_ref(), request.payload().unwrap_or_default());
         match failure.find::<Refusal>() {
             Some(Refusal(reply)) => reply.check().ok().map(|()| Self::Invalid(reply.clone())),
+            None if is_compressed(request) => {
+                let reply =
+                    RequestProblem::UnsupportedEncoding.reply("send the body without a Content-Encoding");
+                Some(Self::Invalid(reply.header("accept-encoding", "identity")))
+            }
             None => {
                 Some(Self::Invalid(RequestProblem::InvalidBody.reply(&failure.rejection().unwrap_or(detail))))
             }
@@ -81,6 +87,12 @@ impl RequestOutcome {
             Err(failure) => failed(&failure),
         }
     }
+}
+
+/// Looks at the body too, because a proxy may decompress it and keep the header.
+fn is_compressed(request: &Message) -> bool {
+    request.headers().iter().any(|(name, _)| name == ENCODING.as_bytes())
+        && str::from_utf8(request.payload().unwrap_or_default()).is_err()
 }
 
 /// Returns the reply to a handler's rejection, without the context that was added around it.

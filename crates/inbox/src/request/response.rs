@@ -73,15 +73,16 @@ impl<T: IntoResponse, E: Into<BoxError>> RequestOutput for Result<T, E> {
 
 async fn succeed(response: Response) -> Result<Reply, BoxError> {
     let reply = read(response).await?;
-    // That is how axum reports a value that it could not convert, such as an invalid header.
-    if reply.status == 500 {
-        return Err(format!(
-            "the handler's response has the status 500: {}",
-            String::from_utf8_lossy(&reply.body)
-        )
-        .into());
+    let cause = || String::from_utf8_lossy(&reply.body).into_owned();
+    match reply.status {
+        ..500 => Ok(reply),
+        // That is how axum reports a value that it could not convert, such as an invalid header.
+        500 => Err(format!("the handler's response has the status 500: {}", cause()).into()),
+        _ => {
+            reply.check()?;
+            Err(ErrorReply { cause: cause(), reply, is_opaque: true }.into())
+        }
     }
-    Ok(reply)
 }
 
 /// Turns an error's response into the error that rolls the request back.

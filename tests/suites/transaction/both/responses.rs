@@ -102,6 +102,25 @@ async fn an_applications_error_is_the_response_and_rolls_back() {
     assert_eq!((effects(&database).await, keys(&database).await), (vec!["7A".to_owned()], 1));
 }
 
+#[idempotent(consumer = "relayed", key = idempotency_key)]
+async fn relay_status(Json(status): Json<String>, conn: &mut Connection) -> Result<Response, BoxError> {
+    record(&status, conn).await?;
+    Ok((status.parse::<StatusCode>()?, "from the provider").into_response())
+}
+
+#[tokio::test]
+async fn a_server_error_in_ok_rolls_back_and_a_refusal_commits() {
+    let database = new_database().await;
+    let send = async |status: &str| respond::<relay_status>(&database.pool, request("a", status)).await;
+    for status in [501, 502, 503, 504, 599] {
+        let reply = send(&status.to_string()).await;
+        assert_eq!((reply.status, text(&reply)), (status, "from the provider"));
+    }
+    let refusal = send("402").await;
+    assert_eq!(send("402").await, repeated(refusal));
+    assert_eq!(effects(&database).await, ["402"]);
+}
+
 #[idempotent(consumer = "released", key = idempotency_key)]
 async fn with_reply(conn: &mut Connection) -> Result<Reply, AppError> {
     record("released", conn).await?;
@@ -263,6 +282,31 @@ async fn each_problem_has_its_own_type_and_names_nothing_internal() {
             "{found:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_problem_is_short_whatever_the_body() {
+    let database = new_database().await;
+    let body = json!("é".repeat(1_000_000)).to_string();
+    let reply = respond::<problems>(&database.pool, request("a", "").body(body)).await;
+    assert!(reply.body.len() < 5_000, "{} bytes", reply.body.len());
+    let (status, _, detail) = problem(&reply);
+    assert!(status == 400 && detail.starts_with("invalid type: string"), "{detail}");
+    assert!(detail.ends_with("at line 1 column 2000002"), "{detail}");
+}
+
+#[tokio::test]
+async fn a_compressed_body_is_refused_for_its_encoding() {
+    let database = new_database().await;
+    let send = async |body: &'static [u8]| {
+        let request = request("a", "").header("Content-Encoding", "gzip").body(body);
+        respond::<problems>(&database.pool, request).await
+    };
+    let refused = send(include_bytes!("../../../external/producers/samples/gzip_array.bin")).await;
+    assert_eq!((refused.status, &*problem(&refused).1), (415, "unsupported-encoding"));
+    assert!(refused.headers.contains(&("accept-encoding".into(), "identity".into())), "{refused:?}");
+    // A proxy may decompress a body and keep the header.
+    assert_eq!([send(b"{}").await.status, send(br#"{"seat":"a"}"#).await.status], [400, 409]);
 }
 
 #[tokio::test]
