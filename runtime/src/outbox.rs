@@ -1,5 +1,6 @@
 //! Publishing from application code.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -8,6 +9,7 @@ use handstamp_core::record::Record;
 use handstamp_inbox::follow_up::{self, AsTransaction, FollowUp, Job, Timer, TimerName};
 use handstamp_inbox::store::outbox::EventWriter;
 use handstamp_inbox::store::outgoing::{APPLICATION, EventOrigin};
+use handstamp_inbox::store::{SharedPool, Store};
 
 /// Publishes events, enqueues jobs and sets timers inside the application's own transactions.
 ///
@@ -29,6 +31,7 @@ use handstamp_inbox::store::outgoing::{APPLICATION, EventOrigin};
 #[non_exhaustive]
 pub struct Outbox {
     writer: Option<Arc<EventWriter>>,
+    pool: Option<Arc<SharedPool>>,
 }
 
 impl Outbox {
@@ -36,11 +39,18 @@ impl Outbox {
     /// publishing worker in another process sends them.
     #[must_use]
     pub const fn without_relay() -> Self {
-        Self { writer: None }
+        Self { writer: None, pool: None }
     }
 
-    pub(crate) fn of_worker(writer: &Arc<EventWriter>) -> Self {
-        Self { writer: Some(Arc::clone(writer)) }
+    /// Wakes idle workers through `pool` once a job has committed, so that it starts in a few milliseconds instead of up to
+    /// 200. A worker's outbox does so anyway. It has no effect on SQLite.
+    #[must_use]
+    pub fn wake_workers<DB: Store>(self, pool: &sqlx::Pool<DB>) -> Self {
+        Self { pool: Some(SharedPool::of(pool)), ..self }
+    }
+
+    pub(crate) fn of_worker<DB: Store>(writer: &Arc<EventWriter>, pool: &sqlx::Pool<DB>) -> Self {
+        Self { writer: Some(Arc::clone(writer)), pool: Some(SharedPool::of(pool)) }
     }
 
     /// Publishes an event if and only if `transaction` commits. Returns the event's id, by default a version 7 UUID.
@@ -51,7 +61,7 @@ impl Outbox {
     /// Of two events with the same topic and key, the first is sent first if it was published earlier in the same
     /// transaction, or its transaction had committed when the second was published. So publish *after* the statement that
     /// locks the entity's row, and its events follow the order of its changes. Otherwise, concurrent transactions have no
-    /// order. If the broker refuses an event, later ones that were already in flight can also pass it.
+    /// order.
     ///
     /// # Errors
     /// Fails if the record is invalid or the database fails.
@@ -81,7 +91,7 @@ impl Outbox {
         jobs: impl IntoIterator<Item = Job>,
     ) -> sqlx::Result<Vec<String>> {
         let jobs = jobs.into_iter().map(|job| (job, None)).collect();
-        follow_up::submit_all(&mut *transaction.session(), jobs).await
+        self.on_pool(pin!(follow_up::submit_all(&mut *transaction.session(), jobs))).await
     }
 
     /// Submits a [`Job::untyped`]. Prefer [`submit`](Self::submit), where the compiler checks the handler and the payload.
@@ -126,6 +136,13 @@ impl Outbox {
         let cluster =
             self.writer.as_deref().filter(|_| follow_up.is_for_kafka()).and_then(EventWriter::publish);
         let origin = EventOrigin { consumer: APPLICATION, cluster: cluster.as_deref() };
-        follow_up.write(&mut *transaction.session(), origin, None).await
+        self.on_pool(pin!(follow_up.write(&mut *transaction.session(), origin, None))).await
+    }
+
+    async fn on_pool<T>(&self, write: impl Future<Output = T>) -> T {
+        match &self.pool {
+            Some(pool) => Arc::clone(pool).scope(write).await,
+            None => write.await,
+        }
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::writer::SingleWriter;
 use crate::context::lock;
-use handstamp_inbox::store::{Connections, Store};
+use handstamp_inbox::store::{Connections, SharedPool, Store};
 use handstamp_ops::report::{JobReporter, JobSource, Reporters};
 
 /// Whose connection a job uses.
@@ -29,6 +29,8 @@ pub(crate) enum Slot<'a> {
 pub(crate) struct JobResources<DB: Store> {
     /// One cache for all sources, so that held messages can use what an idle source does not.
     pub(crate) connections: Connections<DB>,
+    /// Keeps the cache known to the pool's other users.
+    _pool: Arc<SharedPool>,
     pub(super) slots: Arc<Semaphore>,
     failing_slots: Semaphore,
     pub(super) writer: SingleWriter,
@@ -50,8 +52,11 @@ pub(crate) struct HeldWork {
 
 impl<DB: Store> JobResources<DB> {
     pub(crate) fn new(pool: &Pool<DB>, slots: usize) -> Self {
+        let (connections, shared) = (Connections::keeping(pool), SharedPool::of(pool));
+        shared.add_cache(&connections);
         Self {
-            connections: Connections::keeping(pool),
+            connections,
+            _pool: shared,
             slots: Arc::new(Semaphore::new(slots)),
             writer: SingleWriter::new(),
             failing_slots: Semaphore::new((slots / 2).max(1)),

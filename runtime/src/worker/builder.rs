@@ -166,7 +166,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// `.kafka(…)`, and to its sinks. Such a worker needs no handler.
     pub fn outbox(&mut self) -> Outbox {
         self.config.has_outbox = true;
-        Outbox::of_worker(&self.config.writer)
+        Outbox::of_worker(&self.config.writer, &self.config.pool)
     }
 
     /// Makes the worker plan with this many of the pool's connections, and leave the rest to the application.

@@ -1,7 +1,6 @@
 //! Limits the notifications of new jobs that a process sends, and those that it acts on.
 //!
-//! Commits that notify wait for each other, and every notification makes every idle worker search. A job without one is
-//! found after the next, or by the regular poll.
+//! Every notification makes every idle worker search. A job without one is found after the next, or by the regular poll.
 
 use crate::Millis;
 
@@ -17,6 +16,10 @@ pub struct Wakeups {
 }
 
 impl Wakeups {
+    /// The delays between the checks for a job's commit. After the last, the regular poll comes about as soon.
+    pub const COMMIT_CHECKS: [Millis; 7] =
+        [Millis(1), Millis(2), Millis(4), Millis(8), Millis(16), Millis(32), Millis(64)];
+
     /// Returns whether there may be another now, and counts it if so.
     pub fn admit(&mut self, now: Millis) -> bool {
         let is_admitted = self.busy_until <= now + BURST;

@@ -10,7 +10,7 @@ use super::spec::{Input, Target};
 use super::{HandlerSpec, hook};
 use crate::failure::{BoxError, CancelCause, Failure, FailureKind, report};
 
-use crate::store::{Inbox, Store};
+use crate::store::{Inbox, SharedPool, Store};
 use handstamp_core::message::Message;
 
 /// Completes when the job is cancelled.
@@ -105,10 +105,13 @@ pub(super) async fn limited<T>(
         }
         () = cancel => Err(cancelled()),
         () = sleep(limit) => {
-            let text = format!(
-                "the handler {} timed out after {limit:?}; make it faster or raise its `timeout`",
-                spec.path
-            );
+            let advice = if SharedPool::current().is_some_and(|pool| pool.is_full()) {
+                ", while the pool had no free connection; if it waited for one, use the handler's own connection or \
+                 raise `max_connections`, and otherwise make it faster or raise its `timeout`"
+            } else {
+                "; make it faster or raise its `timeout`"
+            };
+            let text = format!("the handler {} timed out after {limit:?}{advice}", spec.path);
             Err(Failure::new(FailureKind::Handler, text))
         }
     }

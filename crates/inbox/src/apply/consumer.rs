@@ -10,7 +10,7 @@ use super::learned::HAD_RETENTION;
 use super::rate_gate::RateGate;
 use super::read::DecodedMessage;
 use super::spec::Bound;
-use super::{HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, execute, format, leased, startup};
+use super::{HandlerSpec, Job, JobDone, JobFailure, NeedsOf, Origin, Task, format, leased, slot, startup};
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::handler::{BULK, Handler, Options};
 use crate::precompiled;
@@ -345,7 +345,7 @@ impl<DB: Store> Consumer<DB> {
                 Box::pin(leased::run(&self.0, connections, message, job, span, cancel.as_mut())).await
             }
             _ => {
-                execute::execute(&self.0, connections, messages, job, cancel.as_mut(), &mut CallPhase::None)
+                slot::execute(&self.0, connections, messages, job, cancel.as_mut(), &mut CallPhase::None)
                     .await
             }
         }

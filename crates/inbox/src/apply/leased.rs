@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use super::call::{Cancel, cancelled, caught, limited};
 use super::context::CallPhase;
-use super::execute;
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
+use super::slot;
 use super::spec::{Input, Target};
 use super::units::BatchUnits;
 use super::{Disposition, HeldRow, Job, JobDone, JobFailure, Task};
@@ -63,7 +63,7 @@ async fn check_and_call<DB: Store>(
 ) -> Result<Option<JobDone>, JobFailure> {
     let CallJob { handler, connections, message, job, .. } = *call_job;
     let (messages, mut phase) = ([message], CallPhase::Before);
-    let checked = execute::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
+    let checked = slot::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
     // Only a new message needs the call. Any other outcome is final.
     if !matches!(phase, CallPhase::Due) {
         return checked;
@@ -76,7 +76,7 @@ async fn check_and_call<DB: Store>(
     match call_job.call(&key, &stored, cancel.as_mut()).await.map_err(JobFailure::elsewhere)? {
         CallOutcome::Made(lease, effects) => call_job.write_effects(lease, effects, cancel).await,
         CallOutcome::AlreadyApplied => {
-            execute::execute(handler, connections, &messages, job, cancel, &mut CallPhase::Before).await
+            slot::execute(handler, connections, &messages, job, cancel, &mut CallPhase::Before).await
         }
         CallOutcome::UnitBusy => Err(JobFailure::waiting()),
         CallOutcome::Park(failure) => park(handler, connections, message, job, &failure).await,
@@ -208,7 +208,7 @@ impl<DB: Store> CallJob<'_, DB> {
     ) -> Result<Option<JobDone>, JobFailure> {
         let Self { handler, connections, message, job, duration, .. } = *self;
         let messages = [message];
-        let execute = execute::execute(handler, connections, &messages, job, cancel, phase);
+        let execute = slot::execute(handler, connections, &messages, job, cancel, phase);
         let mut since = Instant::now();
         let lost = handler.renewals.until_lost(connections.pool(), lease, duration, &mut since);
         let (mut execute, mut lost) = (pin!(execute), pin!(lost));
@@ -263,7 +263,7 @@ async fn park<DB: Store>(
     }
     let job = Job { task: Task::Park { reason, error, attempts: job.attempt }, ..job.clone() };
     let never = pin!(std::future::pending());
-    execute::execute(handler, connections, &[message], &job, never, &mut CallPhase::None).await
+    slot::execute(handler, connections, &[message], &job, never, &mut CallPhase::None).await
 }
 
 /// Logs a failed lease update. No retry is needed, because the lease expires.

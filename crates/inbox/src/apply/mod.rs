@@ -23,6 +23,7 @@ mod read;
 mod renewals;
 mod rescued;
 mod sharing;
+mod slot;
 mod spec;
 mod startup;
 mod units;

@@ -36,7 +36,7 @@ use crate::failure::{CancelCause, Failure, FailureKind};
 use crate::handler::Handler;
 use crate::store::results::{self, StoredResult};
 use crate::store::sql::within;
-use crate::store::{Connections, Store};
+use crate::store::{Connections, HandlerSlot, Store};
 use handstamp_core::message::{Arguments, Message};
 
 /// How long a request waits for a connection. A proxy may hide that the client has left, and few wait less than this.
@@ -87,9 +87,9 @@ pub async fn run<DB: Store>(
         connected = connect(pool, &id) => connected,
     };
     let outcome = match connections {
-        Ok(connections) => {
+        Ok((slot, connections)) => {
             let request = ConnectedRequest { consumer, connections: &connections, message, id: &id };
-            let outcome = request.answer(Box::pin(abandoned.as_mut()), committed).await;
+            let outcome = slot.scope(request.answer(Box::pin(abandoned.as_mut()), committed)).await;
             connections.release();
             outcome
         }
@@ -109,10 +109,17 @@ pub async fn run<DB: Store>(
 }
 
 /// Waits for the one connection that a request uses.
-async fn connect<DB: Store>(pool: &Pool<DB>, id: &RequestId) -> Result<Connections<DB>, Failure> {
+async fn connect<DB: Store>(
+    pool: &Pool<DB>,
+    id: &RequestId,
+) -> Result<(HandlerSlot, Connections<DB>), Failure> {
     let first = WAITING.enter(id);
     let limit = if first.is_some() { POOL_TIMEOUT } else { COPY_POOL_TIMEOUT };
-    timeout(limit, Connections::prepare(pool)).await.unwrap_or_else(|_| {
+    let connecting = async {
+        let slot = HandlerSlot::acquire(&Connections::of(pool), true).await?;
+        Ok((slot, Connections::prepare(pool).await?))
+    };
+    timeout(limit, connecting).await.unwrap_or_else(|_| {
         Err(match first {
             Some(_) => {
                 Failure::environment("acquiring a connection from the pool", sqlx::Error::PoolTimedOut)

@@ -1,6 +1,9 @@
 //! Tells this process's pollers that an event or a job may soon commit, and other processes that a job has.
 //!
 //! A caller's transaction does not reveal its pool, so a hint reaches the pollers of every database.
+//!
+//! `NOTIFY` takes a server-wide lock until its transaction has committed, and fails that transaction if the server's queue is
+//! full. So another connection sends it, once it can see the job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
@@ -9,8 +12,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::SharedPool;
 use super::poll::WorkKind;
-use super::sql::{Session, Syntax};
+use super::sql::Syntax;
 use handstamp_flow::Millis;
 use handstamp_flow::poll::{EarlyPolls, Wakeups};
 
@@ -28,36 +32,35 @@ pub(super) fn is_polled_here(consumer: &str) -> bool {
     lock(&LISTENERS).iter().filter_map(Weak::upgrade).any(|listener| listener.consumers.contains(&consumer))
 }
 
-/// The name of the notification channel. It differs between schemas, and fits whatever their names.
-macro_rules! job_channel {
-    () => {
-        "'hs_jobs_' || 'handstamp.consumers'::regclass::oid"
-    };
-}
-#[cfg(feature = "postgres")]
-pub(super) use job_channel;
-
-/// Announces a consumer's new jobs, and on PostgreSQL notifies other processes at the commit.
-pub(super) async fn announce_jobs(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
-    // A transaction that has notified cannot be prepared for a two-phase commit.
-    const NOTIFY: &str = concat!(
-        "SELECT pg_notify(",
-        job_channel!(),
-        ", $1)::text WHERE current_setting('max_prepared_transactions') = '0'"
-    );
+/// Announces a consumer's new jobs, given the digest of one of them. It does no I/O.
+pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digest: [u8; 32]) {
     static SENT: LazyLock<(Instant, Mutex<BTreeMap<String, Wakeups>>)> =
         LazyLock::new(|| (Instant::now(), Mutex::default()));
 
     send(WorkKind::Due, consumer);
     let (clock_origin, sent) = &*SENT;
-    let can_notify = match session.syntax() {
+    let can_notify = match syntax {
         Syntax::Postgres => true,
         Syntax::Sqlite => false,
     };
-    if can_notify && lock(sent).entry(consumer.to_owned()).or_default().admit(clock_origin.elapsed().into()) {
-        session.fetch(NOTIFY, &[consumer.into()]).await?;
+    if let Some(pool) = SharedPool::current().filter(|_| can_notify)
+        && lock(sent).entry(consumer.to_owned()).or_default().admit(clock_origin.elapsed().into())
+    {
+        tokio::spawn(notify_after_commit(pool, consumer.to_owned(), digest));
     }
-    Ok(())
+}
+
+async fn notify_after_commit(pool: Arc<SharedPool>, consumer: String, digest: [u8; 32]) {
+    for delay in Wakeups::COMMIT_CHECKS {
+        sleep(delay.into()).await;
+        match pool.notify_of_job(&consumer, &digest).await {
+            Ok(false) => {}
+            Ok(true) => return,
+            Err(error) => {
+                return tracing::debug!(%error, "failed to wake other workers; polling finds the job");
+            }
+        }
+    }
 }
 
 /// Receives the hints for one poller.

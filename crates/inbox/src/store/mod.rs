@@ -59,4 +59,6 @@ pub use connections::Connections;
 pub use dialect::{Dialect, MaintenanceStore, PostgresOnly, Store};
 #[cfg(feature = "postgres")]
 pub use postgres::effects::{Effect, EffectArguments, Effects};
+pub(crate) use transaction::pools::HandlerSlot;
+pub use transaction::pools::SharedPool;
 pub use transaction::shared::SharedConnection;

@@ -84,7 +84,9 @@ impl NewJobs {
                 }
                 rest = later;
             }
-            hints::announce_jobs(session, consumer).await?;
+            if let Some(last) = jobs.last() {
+                hints::announce_jobs(session.syntax(), consumer, last.digest);
+            }
             unattended::check(session, consumer).await?;
         }
         Ok(())

@@ -13,9 +13,9 @@ use crate::limiter::Limiter;
 use crate::names;
 use handstamp_core::error::BoxError;
 use handstamp_flow::poll::DueCursor;
-use handstamp_inbox::store::Store;
 use handstamp_inbox::store::timers::admin::OVERDUE_MS;
 use handstamp_inbox::store::timers::{self, DueTimers};
+use handstamp_inbox::store::{SharedPool, Store};
 
 /// Lets the next timers gather. It is also SQLite's longest sleep between a waiting writer's attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
@@ -88,7 +88,7 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
             self.report_delay(now.abs_diff(oldest.unwrap_or(now)).max(schedules));
         }
         let fired = match oldest {
-            Some(oldest) => timers::fire(&self.pool, oldest).await?,
+            Some(oldest) => SharedPool::of(&self.pool).scope(timers::fire(&self.pool, oldest)).await?,
             None => Vec::new(),
         };
         self.fired.increment(fired.len() as u64);

@@ -28,6 +28,7 @@ mod migrations;
 mod notifications;
 mod out_of_order;
 mod polling;
+mod pool_limits;
 mod postponed;
 mod privileges;
 mod replay_locks;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use handstamp::testing::register;
-use handstamp::{Job, Worker, idempotent};
+use handstamp::{Job, Outbox, Worker, idempotent};
 use handstamp_ops::Intervals;
-use handstamp_tests::Running;
+use handstamp_tests::{Running, eventually};
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{PgConnection, Postgres};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::both::handlers::record;
 use super::both::timers::OUTBOX;
@@ -35,18 +35,53 @@ fn direct_pool(database: &Database<Postgres>) -> sqlx::PgPool {
 }
 
 #[tokio::test]
-async fn a_commit_notifies_unless_it_could_be_prepared() {
+async fn a_submission_commits_although_the_server_refuses_notifications() {
     let database = new_database().await;
     register::<announced>(&database.pool).await.unwrap();
-    let select = format!("SELECT {CHANNEL}, current_setting('max_prepared_transactions') = '0'");
-    let (channel, notifies): (String, bool) =
-        sqlx::query_as(sqlx::AssertSqlSafe(select)).fetch_one(&database.pool).await.unwrap();
+    // That is how a full notification queue fails.
+    let refuse =
+        "CREATE FUNCTION public.pg_notify(text, text) RETURNS text LANGUAGE sql AS 'SELECT (1 / 0)::text'";
+    execute(&database, refuse).await;
+    execute(&database, &format!("ALTER DATABASE {} SET search_path = public, pg_catalog", database.name()))
+        .await;
+    let pool = direct_pool(&database);
+    let worker = Running::start(Worker::builder(pool.clone()).consume_enqueued::<announced>());
+    let mut transaction = pool.begin().await.unwrap();
+    OUTBOX.submit(&mut transaction, Job::new::<announced>(&())).await.unwrap();
+    transaction.commit().await.unwrap();
+    until_count(&database, "effect", 1).await;
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_commit_is_announced_and_a_rollback_is_not() {
+    let database = new_database().await;
+    register::<announced>(&database.pool).await.unwrap();
+    let channel =
+        sqlx::query_scalar(sqlx::AssertSqlSafe(format!("SELECT {CHANNEL}"))).fetch_one(&database.pool);
+    let channel: String = channel.await.unwrap();
     let mut listener = PgListener::connect_with(&direct_pool(&database)).await.unwrap();
     listener.listen(&channel).await.unwrap();
-    OUTBOX.submit(&mut *database.pool.acquire().await.unwrap(), Job::new::<announced>(&())).await.unwrap();
+    let outbox = Outbox::without_relay().wake_workers(&database.pool);
+    let submit = async || {
+        let mut transaction = database.pool.begin().await.unwrap();
+        outbox.submit(&mut transaction, Job::new::<announced>(&())).await.unwrap();
+        transaction
+    };
+
+    submit().await.rollback().await.unwrap();
+    sleep(Duration::from_millis(500)).await;
     execute(&database, &format!("SELECT pg_notify({CHANNEL}, 'end')")).await;
-    let first = timeout(WAIT_TIMEOUT, listener.recv()).await.unwrap().unwrap();
-    assert_eq!(first.payload(), if notifies { "announced" } else { "end" });
+    assert_eq!(timeout(WAIT_TIMEOUT, listener.recv()).await.unwrap().unwrap().payload(), "end");
+
+    // A commit that takes as long as a poll gets no notification.
+    let listener = tokio::sync::Mutex::new(listener);
+    let consumer = eventually(WAIT_TIMEOUT, async || {
+        submit().await.commit().await?;
+        Ok(timeout(Duration::from_secs(2), listener.lock().await.recv()).await??.payload().to_owned())
+    })
+    .await;
+    assert_eq!(consumer, "announced");
 }
 
 #[tokio::test]
@@ -67,7 +102,7 @@ async fn a_notification_wakes_a_worker_even_after_a_lost_connection() {
     for id in 2..=3 {
         until_count(&database, LISTENERS, 1).await;
         // A worker searches once more after its last job.
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        sleep(Duration::from_millis(500)).await;
         execute(
             &database,
             &format!(

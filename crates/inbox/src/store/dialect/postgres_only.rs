@@ -44,6 +44,13 @@ pub trait PostgresOnly: Dialect + LockStore + RoleStore + SharingStore {
         effects: &Self::Effects,
     ) -> impl Future<Output = Result<(), Failure>> + Send;
 
+    /// Notifies the listeners if the job with this digest is committed and unfinished. Returns false if it may yet be.
+    fn notify_of_job(
+        pool: &Pool<Self>,
+        consumer: &str,
+        digest: &[u8],
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
     /// Calls `wake` with the consumer of each notification of new jobs, until it loses its connection, which is not one
     /// of the pool's.
     fn listen_for_jobs(

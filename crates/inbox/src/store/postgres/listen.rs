@@ -1,4 +1,4 @@
-//! Receives the notifications of new jobs.
+//! Sends and receives the notifications of new jobs.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -7,16 +7,44 @@ use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{PgPool, Postgres};
 use tokio::time::timeout;
 
+use crate::store::Connections;
 use crate::store::claim::ClaimStore as _;
-use crate::store::hints::job_channel;
-use crate::store::schema::{query_scalar, raw_sql};
+use crate::store::dead_letters::DIRECT_SOURCE;
+use crate::store::schema::{in_schema, raw_sql};
 use crate::store::sql::within;
+use crate::store::transaction::CheckedOutConnection;
 
 /// How long the connection may be silent before it is tested.
 const MAX_SILENCE: Duration = Duration::from_mins(1);
 
+/// How long a notification may keep a connection from the application.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The name of the notification channel. It differs between schemas, and fits whatever their names.
+const CHANNEL: &str = "'hs_jobs_' || 'handstamp.consumers'::regclass::oid";
+
+pub(super) async fn notify_of_job(pool: &PgPool, consumer: &str, digest: &[u8]) -> sqlx::Result<bool> {
+    // One implicit transaction, which cannot conflict with a serializable one and waits for no disk. Such a query has no
+    // parameters, so the values are written in hexadecimal.
+    let statements = format!(
+        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL synchronous_commit = off;
+         SELECT pg_notify({CHANNEL}, consumer)::text
+         FROM convert_from(decode('{}', 'hex'), 'UTF8') AS consumer,
+              handstamp.find_open(consumer, '{DIRECT_SOURCE}', decode('{}', 'hex'))",
+        hex::encode(consumer),
+        hex::encode(digest)
+    );
+    let mut connection = match pool.try_acquire() {
+        Some(idle) => idle,
+        None => within(NOTIFY_TIMEOUT, pool.acquire()).await?,
+    };
+    let rows = within(NOTIFY_TIMEOUT, sqlx::raw_sql(in_schema(statements)).fetch_all(&mut *connection)).await;
+    // This limits the wait for a connection that has gone silent.
+    Connections::of(pool).give_back(CheckedOutConnection::of(connection));
+    Ok(!rows?.is_empty())
+}
+
 pub(super) async fn for_jobs(pool: &PgPool, wake: impl FnMut(&str) + Send) -> sqlx::Result<Infallible> {
-    let channel = query_scalar(concat!("SELECT ", job_channel!())).fetch_one(pool);
+    let channel = sqlx::query_scalar(in_schema(format!("SELECT {CHANNEL}"))).fetch_one(pool);
     let channel: String = within(Postgres::STATEMENT_TIMEOUT, channel).await?;
     // sqlx keeps a listener's pool slot until its connection answers, which a dead one never does.
     let own = PgPoolOptions::new().max_connections(1).idle_timeout(None).max_lifetime(None);

@@ -111,6 +111,10 @@ impl PostgresOnly for Postgres {
         crate::store::transitions::store_all(connection, letters).await
     }
 
+    async fn notify_of_job(pool: &sqlx::PgPool, consumer: &str, digest: &[u8]) -> sqlx::Result<bool> {
+        super::listen::notify_of_job(pool, consumer, digest).await
+    }
+
     async fn listen_for_jobs(
         pool: &sqlx::PgPool,
         wake: impl FnMut(&str) + Send,

@@ -38,6 +38,10 @@ impl PostgresOnly for Sqlite {
         Ok(())
     }
 
+    async fn notify_of_job(_: &Pool<Self>, _: &str, _: &[u8]) -> sqlx::Result<bool> {
+        Ok(true)
+    }
+
     /// Other processes find new jobs by polling.
     async fn listen_for_jobs(_: &Pool<Self>, _: impl FnMut(&str) + Send) -> sqlx::Result<Infallible> {
         std::future::pending().await

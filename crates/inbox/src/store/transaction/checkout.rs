@@ -54,3 +54,8 @@ impl<DB: Store> DerefMut for CheckedOutConnection<DB> {
 pub async fn acquire<DB: Database>(pool: &Pool<DB>) -> Result<PoolConnection<DB>, Failure> {
     pool.acquire().await.map_err(|error| Failure::environment("acquiring a connection from the pool", error))
 }
+
+/// Returns whether the pool has no idle connection, and may open none.
+pub(super) fn is_full<DB: Database>(pool: &Pool<DB>) -> bool {
+    pool.num_idle() == 0 && pool.size() >= pool.options().get_max_connections()
+}

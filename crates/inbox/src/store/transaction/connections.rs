@@ -1,4 +1,4 @@
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use sqlx::Pool;
@@ -7,6 +7,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::checkout::{CheckedOutConnection, acquire};
+use super::pools::ConnectionCache;
 use crate::failure::{Failure, FailureKind};
 use crate::store::link::{InboxConnection, JoinedTransaction};
 use crate::store::transaction::HOUSEKEEPING;
@@ -35,6 +36,17 @@ pub struct Connections<DB: Store> {
 
 /// The cached connections, least recently used first.
 type IdleConnections<DB> = Arc<Mutex<Vec<(CheckedOutConnection<DB>, Instant)>>>;
+
+impl<DB: Store> ConnectionCache for Mutex<Vec<(CheckedOutConnection<DB>, Instant)>> {
+    fn trim(&self, most: usize) -> usize {
+        let mut idle = self.lock().unwrap_or_else(PoisonError::into_inner);
+        let excess = idle.len().saturating_sub(most);
+        for (checkout, _) in idle.drain(..excess) {
+            return_to_pool(checkout.into_inner());
+        }
+        idle.len()
+    }
+}
 
 impl<DB: Store> Clone for Connections<DB> {
     fn clone(&self) -> Self {
@@ -177,10 +189,13 @@ impl<DB: Store> Connections<DB> {
 
     /// Returns all cached connections to the pool.
     pub fn release(&self) {
-        let Some(idle) = &self.idle else { return };
-        for (checkout, _) in idle.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
-            return_to_pool(checkout.into_inner());
+        if let Some(idle) = &self.idle {
+            idle.trim(0);
         }
+    }
+
+    pub(super) fn cache(&self) -> Option<Weak<dyn ConnectionCache>> {
+        self.idle.as_ref().map(|idle| Arc::downgrade(idle) as _)
     }
 
     /// Returns the cached connections that were not used recently to the pool.

@@ -4,6 +4,7 @@ pub(crate) mod connections;
 pub mod footprint;
 pub(crate) mod link;
 pub(crate) mod locks;
+pub(crate) mod pools;
 pub mod role;
 pub(crate) mod shared;
 pub(crate) mod sharing;
@@ -13,6 +14,8 @@ use std::time::Duration;
 use sqlx::{Connection, Pool};
 use sqlx_core::transaction::TransactionManager;
 
+#[cfg(feature = "postgres")]
+pub(crate) use self::checkout::CheckedOutConnection;
 pub use self::checkout::acquire;
 use self::claim::{Begin, Guard, Guarded};
 use self::link::InboxConnection;

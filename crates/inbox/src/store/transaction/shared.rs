@@ -7,7 +7,7 @@ use sqlx::Pool;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
-use super::checkout::CheckedOutConnection;
+use super::checkout::{CheckedOutConnection, is_full};
 use super::connections::MAX_CHECKOUT;
 use crate::failure::Failure;
 use crate::store::{Connections, Store};
@@ -89,9 +89,8 @@ impl<DB: Store> SharedGuard<'_, DB> {
     /// Ends the use, and passes on its result. Unlike a drop, this frees the pool slot of a connection that has gone silent.
     pub(crate) fn finish<T>(self, result: Result<T, Failure>) -> Result<T, Failure> {
         let pool = self.home.pool();
-        let is_spare = pool.num_idle() > 0 || pool.size() < pool.options().get_max_connections();
         match self.slot {
-            Some(mut slot) if result.is_ok() && is_spare && !pool.is_closed() => {
+            Some(mut slot) if result.is_ok() && !is_full(pool) && !pool.is_closed() => {
                 *slot = Some(self.connection);
             }
             _ => self.home.give_back(self.connection),

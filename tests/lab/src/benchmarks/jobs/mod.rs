@@ -46,6 +46,9 @@ struct Results {
     /// The rate of concurrent submitters, against the same without notifications.
     #[serde(skip_serializing_if = "Option::is_none")]
     notifying_ratio: Option<f64>,
+    /// The same, with commits of 10 ms.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    slow_notifying_ratio: Option<f64>,
 }
 
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
@@ -68,6 +71,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         "submitted/s",
         "delay ms",
         "notifying ÷ not",
+        "with slow commits",
     ]);
     for results in &medians {
         table.add([
@@ -78,6 +82,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
             format!("{:.0}", results.submitted_per_second),
             format!("{:.1}", results.delay_ms),
             results.notifying_ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}")),
+            results.slow_notifying_ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}")),
         ]);
     }
     arguments.output.print(&medians, &table).map(|()| Vec::new())
@@ -108,7 +113,16 @@ async fn measure(queue: &JobQueue, jobs: u32, is_ours: bool) -> Result<Results> 
         calls_peak_mb: calls.peak_mb,
         submitted_per_second: credits.submitted_per_second,
         delay_ms: Trial::new(queue, Kind::Credit).await?.delay(jobs.min(20_000) / 400).await?,
-        notifying_ratio: if is_ours { Some(Trial::notifying_ratio(queue, jobs / 10).await?) } else { None },
+        notifying_ratio: if is_ours {
+            Some(Trial::notifying_ratio(queue, jobs / 10, false).await?)
+        } else {
+            None
+        },
+        slow_notifying_ratio: if is_ours {
+            Some(Trial::notifying_ratio(queue, jobs / 40, true).await?)
+        } else {
+            None
+        },
     })
 }
 
@@ -122,5 +136,6 @@ fn medians(queue: &'static str, rounds: &[Results]) -> Results {
         submitted_per_second: median(own().map(|results| results.submitted_per_second)),
         delay_ms: median(own().map(|results| results.delay_ms)),
         notifying_ratio: median(own().map(|results| results.notifying_ratio)),
+        slow_notifying_ratio: median(own().map(|results| results.slow_notifying_ratio)),
     }
 }

@@ -19,6 +19,9 @@ const RECORD: &str = "INSERT INTO ledger (event_id, account_id, amount) VALUES (
 pub struct Arguments {
     action: Action,
     kind: Kind,
+    /// Submits without waking the workers.
+    #[arg(long)]
+    silent: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -33,6 +36,8 @@ pub enum Kind {
     Credit,
     /// The same, after an external call of 100 ms.
     Call,
+    /// One job of each consumer in turn.
+    Both,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -55,23 +60,29 @@ async fn call(Json(job): Json<Credit>, fx: &mut Effects) -> Result<(), BoxError>
     Ok(())
 }
 
-pub async fn run(&Arguments { action, kind }: &Arguments) -> Result<()> {
+pub async fn run(&Arguments { action, kind, silent }: &Arguments) -> Result<()> {
     let pool = PgPoolOptions::new().max_connections(20).connect(&std::env::var("DATABASE_URL")?).await?;
     match (action, kind) {
-        (Action::Submit, _) => submit(&pool, kind).await,
+        (Action::Submit, _) => submit(&pool, kind, silent).await,
         (Action::Work, Kind::Credit) => Ok(Worker::builder(pool).consume_enqueued::<credit>().run().await?),
         (Action::Work, Kind::Call) => Ok(Worker::builder(pool).consume_enqueued::<call>().run().await?),
+        (Action::Work, Kind::Both) => bail!("a worker runs one kind"),
     }
 }
 
-async fn submit(pool: &PgPool, kind: Kind) -> Result<()> {
+async fn submit(pool: &PgPool, kind: Kind, is_silent: bool) -> Result<()> {
     handstamp::migrate(pool).await?;
     handstamp::testing::register::<credit>(pool).await?;
     handstamp::testing::register::<call>(pool).await?;
     let job = |n: i64| {
         let payload = Credit { n, account_id: (n * n * 7_919 + n) % 1_000_003 % 1_000 + 1 };
-        if kind == Kind::Call { Job::new::<call>(&payload) } else { Job::new::<credit>(&payload) }
+        if kind == Kind::Call || (kind == Kind::Both && n % 2 == 0) {
+            Job::new::<call>(&payload)
+        } else {
+            Job::new::<credit>(&payload)
+        }
     };
+    let outbox = if is_silent { Outbox::without_relay() } else { Outbox::without_relay().wake_workers(pool) };
     let mut connection = pool.acquire().await?;
     println!("ready");
     loop {
@@ -84,7 +95,7 @@ async fn submit(pool: &PgPool, kind: Kind) -> Result<()> {
         for start in (first..first + count).step_by(each.try_into()?) {
             let mut transaction = connection.begin().await?;
             let jobs = (start..(start + each).min(first + count)).map(job);
-            Outbox::without_relay().submit_all(&mut transaction, jobs).await?;
+            outbox.submit_all(&mut transaction, jobs).await?;
             if mark == 1 {
                 let insert = sqlx::query("INSERT INTO sent (event_id) VALUES ($1)").bind(start.to_string());
                 insert.execute(&mut *transaction).await?;

@@ -18,10 +18,12 @@ const TABLES: &str = "
     INSERT INTO accounts SELECT generate_series(1, 1000);
     CREATE TABLE ledger (event_id text, account_id int8, amount int8, at timestamptz DEFAULT clock_timestamp());
     CREATE TABLE sent (event_id text, at timestamptz DEFAULT clock_timestamp())";
-/// Hides the server's `pg_notify` behind one that does nothing.
-const WITHOUT_NOTIFICATIONS: &str = "
-    CREATE FUNCTION public.pg_notify(text, text) RETURNS text LANGUAGE sql AS 'SELECT $1';
-    DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET search_path = public, pg_catalog', current_database()); END $$";
+/// Makes each flush of the write-ahead log take 10 ms, as a distant standby would. It has no effect with `fsync = off`.
+const SLOW_COMMITS: &str = "
+    DO $$ BEGIN
+        EXECUTE format('ALTER DATABASE %I SET commit_delay = 10000', current_database());
+        EXECUTE format('ALTER DATABASE %I SET commit_siblings = 0', current_database());
+    END $$";
 const AUDIT: &str =
     "SELECT count(*), count(DISTINCT event_id), (SELECT sum(balance)::int8 FROM accounts) FROM ledger";
 /// Leaves out the first and the last tenth, in which a worker starts and runs dry.
@@ -92,13 +94,17 @@ impl<'a> Trial<'a> {
     }
 
     /// Returns the rate of several processes that submit one job in each transaction, against the same without notifications.
-    pub async fn notifying_ratio(queue: &'a JobQueue, each: u32) -> Result<f64> {
-        let trials = [Self::new(queue, Kind::Credit).await?, Self::new(queue, Kind::Credit).await?];
-        sqlx::raw_sql(WITHOUT_NOTIFICATIONS).execute(trials[1].database.pool()).await?;
+    pub async fn notifying_ratio(queue: &'a JobQueue, each: u32, has_slow_commits: bool) -> Result<f64> {
+        let trials = [Self::new(queue, Kind::Both).await?, Self::new(queue, Kind::Both).await?];
         let mut sides = [(Vec::new(), Duration::ZERO), (Vec::new(), Duration::ZERO)];
-        for (trial, (submitters, _)) in trials.iter().zip(&mut sides) {
+        for ((trial, (submitters, _)), arguments) in
+            trials.iter().zip(&mut sides).zip(["submit both", "submit both --silent"])
+        {
+            if has_slow_commits {
+                sqlx::raw_sql(SLOW_COMMITS).execute(trial.database.pool()).await?;
+            }
             for _ in 0..SUBMITTERS {
-                submitters.push(trial.submitter().await?);
+                submitters.push(trial.start_submitter(arguments).await?);
             }
         }
         // Short turns expose both sides to the same noise.
@@ -129,7 +135,11 @@ impl<'a> Trial<'a> {
     }
 
     async fn submitter(&self) -> Result<Submitter> {
-        let mut command = self.command(if self.kind == Kind::Call { "submit call" } else { "submit credit" });
+        self.start_submitter(if self.kind == Kind::Call { "submit call" } else { "submit credit" }).await
+    }
+
+    async fn start_submitter(&self, arguments: &str) -> Result<Submitter> {
+        let mut command = self.command(arguments);
         let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut process =
             process.with_context(|| format!("failed to start {}", self.queue.program.display()))?;

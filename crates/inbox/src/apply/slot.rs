@@ -1,0 +1,34 @@
+//! Admits a transaction to the pool.
+
+use std::pin::pin;
+
+use super::call::{Cancel, cancelled};
+use super::context::CallPhase;
+use super::instance::HandlerInstance;
+use super::{Job, JobDone, JobFailure, Origin, Task, execute};
+use crate::store::{Connections, HandlerSlot, SharedPool, Store};
+use handstamp_core::message::Message;
+
+/// Waits for one of the pool's slots, and runs a job's messages. Returns `None` if the consumer is not registered.
+pub(super) async fn execute<DB: Store>(
+    handler: &HandlerInstance<DB>,
+    connections: &Connections<DB>,
+    messages: &[&Message],
+    job: &Job,
+    mut cancel: Cancel<'_>,
+    phase: &mut CallPhase<DB>,
+) -> Result<Option<JobDone>, JobFailure> {
+    let is_direct = matches!(job.origin, Origin::Direct);
+    // Storing must not wait for handlers, and a worker's external calls wait for connections of its own.
+    if !is_direct && (matches!(job.task, Task::Store { .. }) || handler.spec.options.lease.is_some()) {
+        let running = pin!(execute::execute(handler, connections, messages, job, cancel, phase));
+        return SharedPool::of(connections.pool()).scope(running).await;
+    }
+    let slot = tokio::select! {
+        biased;
+        slot = HandlerSlot::acquire(connections, is_direct) => slot,
+        () = cancel.as_mut() => Err(cancelled()),
+    };
+    let slot = slot.map_err(JobFailure::elsewhere)?;
+    slot.scope(pin!(execute::execute(handler, connections, messages, job, cancel, phase))).await
+}
