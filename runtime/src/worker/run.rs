@@ -56,7 +56,8 @@ async fn supervise<DB: Store>(
         None => drivers.spawn(stopping.map(Ok)),
     };
     // The application's own signal lets startup finish, except beside a server, where that may wait for a broker indefinitely.
-    let startup_patience = if signal.is_some() && !has_server { grace } else { Duration::ZERO };
+    let startup_patience =
+        if signal.is_some() && !has_server { grace + CLOSING_TIME } else { Duration::ZERO };
     let (mut signal, mut signalled_at) = (pin!(shutdown::wait(signal)), None);
     let mut result = {
         let mut startup = Box::pin(start(config, &mut tasks, gate));

@@ -85,7 +85,7 @@ pub async fn a_database_outage_loses_nothing(queue: &impl TestQueue) {
     let restarted = scene.start(Fault::None);
     let controls = Arc::clone(&restarted.controls);
     assert!(
-        matches!(restarted.stop().await, Err(WorkerError::Database(_))),
+        matches!(restarted.ended().await, Some(Err(WorkerError::Database(_)))),
         "a worker started during the outage"
     );
     assert_eq!(

@@ -93,6 +93,11 @@ impl Process {
             .expect("the worker failed before it was killed");
     }
 
+    /// Waits for a worker that is expected to end by itself. Returns `None` if it keeps running.
+    pub(super) async fn ended(self) -> Option<Result<(), WorkerError>> {
+        tokio::time::timeout(PATIENCE, self.ended).await.ok()?.ok()
+    }
+
     pub(super) async fn stop(self) -> Result<(), WorkerError> {
         drop(self.stop);
         let ended = tokio::time::timeout(Duration::from_secs(30), self.ended).await;
