@@ -259,7 +259,7 @@ async fn a_restored_stream_is_not_read_from_its_start() -> Result<()> {
     // Like a restored stream, this one has another creation time, and a message that is older than the bookmark.
     let (restored, original) = (bare_stream().await?, bare_stream().await?);
     restored.publish(&numbered(0..1)).await?;
-    refuses(restored.source()?, &bookmarked(&original).await?, "`opt_start_seq`").await?;
+    refuses(restored.source()?, &bookmarked(&original).await?, "the first unprocessed sequence").await?;
     restored.delete().await.and(original.delete().await)
 }
 

@@ -90,9 +90,8 @@ impl Broker for NatsQueue {
     }
 
     async fn create_reader_for_new(&self, reader: Reader) -> Result<()> {
-        let mut config = pinned();
-        config["deliver_policy"] = json!("new");
-        create(self, reader, config).await
+        // The source refuses this policy for a pinned consumer anyway.
+        create(self, reader, json!({ "deliver_policy": "new" })).await
     }
 
     async fn delete_reader(&self, reader: Reader) -> Result<()> {
