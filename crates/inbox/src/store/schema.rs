@@ -73,6 +73,11 @@ pub(super) fn assembled<'q>(statement: String) -> Query<'q, Postgres, PgArgument
     sqlx::query(in_schema(statement))
 }
 
+/// Like [`raw_sql`], for statements that were assembled from constants and hexadecimal digits.
+pub(super) fn assembled_raw(statements: String) -> RawSql {
+    sqlx::raw_sql(in_schema(statements))
+}
+
 /// Like [`sqlx::query`], in the configured schema.
 pub(super) fn query<'q>(statement: &'static str) -> Query<'q, Postgres, PgArguments> {
     sqlx::query(sql(statement))

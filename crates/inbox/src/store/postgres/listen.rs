@@ -4,13 +4,13 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use sqlx::postgres::{PgListener, PgPoolOptions};
-use sqlx::{PgPool, Postgres};
+use sqlx::{PgPool, Postgres, Row as _};
 use tokio::time::timeout;
 
 use crate::store::Connections;
 use crate::store::claim::ClaimStore as _;
 use crate::store::dead_letters::DIRECT_SOURCE;
-use crate::store::schema::{in_schema, raw_sql};
+use crate::store::schema::{assembled, assembled_raw, raw_sql};
 use crate::store::sql::within;
 use crate::store::transaction::CheckedOutConnection;
 
@@ -37,15 +37,15 @@ pub(super) async fn notify_of_job(pool: &PgPool, consumer: &str, digest: &[u8]) 
         Some(idle) => idle,
         None => within(NOTIFY_TIMEOUT, pool.acquire()).await?,
     };
-    let rows = within(NOTIFY_TIMEOUT, sqlx::raw_sql(in_schema(statements)).fetch_all(&mut *connection)).await;
+    let rows = within(NOTIFY_TIMEOUT, assembled_raw(statements).fetch_all(&mut *connection)).await;
     // This limits the wait for a connection that has gone silent.
     Connections::of(pool).give_back(CheckedOutConnection::of(connection));
     Ok(!rows?.is_empty())
 }
 
 pub(super) async fn for_jobs(pool: &PgPool, wake: impl FnMut(&str) + Send) -> sqlx::Result<Infallible> {
-    let channel = sqlx::query_scalar(in_schema(format!("SELECT {CHANNEL}"))).fetch_one(pool);
-    let channel: String = within(Postgres::STATEMENT_TIMEOUT, channel).await?;
+    let channel = assembled(format!("SELECT {CHANNEL}")).fetch_one(pool);
+    let channel: String = within(Postgres::STATEMENT_TIMEOUT, channel).await?.try_get(0)?;
     // sqlx keeps a listener's pool slot until its connection answers, which a dead one never does.
     let own = PgPoolOptions::new().max_connections(1).idle_timeout(None).max_lifetime(None);
     let own = own.connect_lazy_with(pool.connect_options().as_ref().clone());
