@@ -14,7 +14,11 @@ use crate::variant::{Variant, endpoint, variant};
 
 const PAGE: &str = include_str!("../../../docs/operations/upgrading.md");
 /// Rows whose tests need a server that this suite lacks.
-const EXTERNAL: [&str; 2] = ["Add `tagged` to `avro`", "A queue's group or durable consumer"];
+const EXTERNAL: [&str; 3] = [
+    "Add `tagged` to `avro`",
+    "A queue's group or durable consumer",
+    "A stream on another Redis or NATS server",
+];
 
 macro_rules! table {
     ($($name:ident: $title:literal;)*) => {
