@@ -262,7 +262,7 @@ async fn no_event_passes_one_of_its_key_that_the_topic_has_begun_to_refuse() {
     let running = warm_relay(&fixture, &topic).await;
     topic.configure("max.message.bytes", "13000").await;
     // The relay still has the former limit. The refused event is in the middle of its key, with several batches behind it.
-    let mut sizes = [4_000; 30];
+    let mut sizes = [6_000; 30];
     sizes[12] = 14_000;
     write_events(&fixture, &topic, 2, &sizes).await;
     let of_key =
