@@ -11,4 +11,4 @@ pub use self::cursor::DueCursor;
 pub use self::early::EarlyPolls;
 pub use self::floors::{IdFloors, IdStatus};
 pub use self::pace::{RecentRows, ScanPace};
-pub use self::wakeups::Wakeups;
+pub use self::wakeups::{Announcements, Wakeups};

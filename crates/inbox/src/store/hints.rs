@@ -16,7 +16,7 @@ use super::SharedPool;
 use super::poll::WorkKind;
 use super::sql::Syntax;
 use handstamp_flow::Millis;
-use handstamp_flow::poll::{EarlyPolls, Wakeups};
+use handstamp_flow::poll::{Announcements, EarlyPolls};
 
 static LISTENERS: Mutex<Vec<Weak<HintListener>>> = Mutex::new(Vec::new());
 
@@ -34,7 +34,7 @@ pub(super) fn is_polled_here(consumer: &str) -> bool {
 
 /// Announces a consumer's new jobs, given the digest of one of them. It does no I/O.
 pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digest: [u8; 32]) {
-    static SENT: LazyLock<(Instant, Mutex<BTreeMap<String, Wakeups>>)> =
+    static SENT: LazyLock<(Instant, Mutex<Announcements>)> =
         LazyLock::new(|| (Instant::now(), Mutex::default()));
 
     send(WorkKind::Due, consumer);
@@ -44,14 +44,14 @@ pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digest: [u8; 32]) {
         Syntax::Sqlite => false,
     };
     if let Some(pool) = SharedPool::current().filter(|_| can_notify)
-        && lock(sent).entry(consumer.to_owned()).or_default().admit(clock_origin.elapsed().into())
+        && lock(sent).submitted(consumer, clock_origin.elapsed().into())
     {
         tokio::spawn(notify_after_commit(pool, consumer.to_owned(), digest));
     }
 }
 
 async fn notify_after_commit(pool: Arc<SharedPool>, consumer: String, digest: [u8; 32]) {
-    for delay in Wakeups::COMMIT_CHECKS {
+    for delay in Announcements::COMMIT_CHECKS {
         sleep(delay.into()).await;
         match pool.notify_of_job(&consumer, &digest).await {
             Ok(false) => {}
