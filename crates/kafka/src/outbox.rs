@@ -1,4 +1,6 @@
 mod rounds;
+#[cfg(test)]
+mod tests;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +14,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use self::rounds::{ProducerKind, Rounds};
 use super::client::Client;
 use super::dlq::{SendError, header_name};
-use super::producer::Producer;
+use super::producer::{Producer, is_inferred};
 use super::settings::settings;
 use super::{Kafka, KafkaConfigError, dlq, spawn_detached};
 use handstamp_core::error::BoxError;
@@ -105,7 +107,11 @@ impl Sender {
         for (index, kind, queued) in deliveries {
             let (producer, result) = (&self.producers[&kind], &mut rounds.results[index]);
             let error = match timeout_at(deadline, async { producer.delivered(queued?).await }).await {
-                Ok(Ok(())) => {
+                Ok(Ok(delivery)) if is_inferred(&delivery) && !rounds.is_pipelined[index] => {
+                    rounds.producers[index] = ProducerKind::Isolating;
+                    continue;
+                }
+                Ok(Ok(_)) => {
                     *result = Sent::Acknowledged;
                     continue;
                 }
@@ -152,10 +158,11 @@ impl Sender {
         config.set("batch.size", self.batch_bytes.to_string()).remove("enable.gapless.guarantee");
         match kind {
             ProducerKind::Ordinary => &mut config,
-            // The guarantee does not cover a message that times out.
-            ProducerKind::Gapless => {
-                config.set("enable.gapless.guarantee", "true").set("message.timeout.ms", "0")
-            }
+            // The guarantee does not cover a message that times out or uses up its retries.
+            ProducerKind::Gapless => config
+                .set("enable.gapless.guarantee", "true")
+                .set("message.timeout.ms", "0")
+                .remove("retries"),
             // An idempotent producer would pause after each refusal. Any other could repeat an event by retrying.
             ProducerKind::Isolating => {
                 config.set("batch.num.messages", "1").set("enable.idempotence", "false").set("retries", "0")

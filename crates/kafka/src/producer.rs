@@ -2,11 +2,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::ToBytes;
-use rdkafka::producer::future_producer::{DeliveryFuture, OwnedDeliveryResult};
+use rdkafka::message::{OwnedMessage, ToBytes};
+use rdkafka::producer::future_producer::{Delivery, DeliveryFuture, OwnedDeliveryResult};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _, PurgeConfig};
+use rdkafka::{ClientConfig, Offset};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::diagnostics::Diagnostics;
@@ -81,6 +81,14 @@ impl Producer {
         let mut sending = std::pin::pin!(client.send(record, QUEUE_TIMEOUT));
         loop {
             match timeout(ACK_TIMEOUT, &mut sending).await {
+                Ok(Ok(delivery)) if is_inferred(&delivery) => {
+                    let Delivery { partition, offset, timestamp } = delivery;
+                    let error = KafkaError::MessageProduction(RDKafkaErrorCode::OutOfOrderSequenceNumber);
+                    return Err((
+                        error,
+                        OwnedMessage::new(None, None, String::new(), timestamp, partition, offset, None),
+                    ));
+                }
                 Ok(delivered) => {
                     return delivered.inspect(|_| self.has_delivered.store(true, Ordering::Relaxed));
                 }
@@ -99,11 +107,11 @@ impl Producer {
     }
 
     /// Waits for the outcome of an [enqueued](Self::enqueue) record.
-    pub(super) async fn delivered(&self, mut delivery: DeliveryFuture) -> Result<(), KafkaError> {
+    pub(super) async fn delivered(&self, mut delivery: DeliveryFuture) -> Result<Delivery, KafkaError> {
         loop {
             match timeout(FATAL_ERROR_POLL, &mut delivery).await {
                 Ok(outcome) => {
-                    return outcome.or(Err(KafkaError::Canceled))?.map(drop).map_err(|(error, _)| error);
+                    return outcome.or(Err(KafkaError::Canceled))?.map_err(|(error, _)| error);
                 }
                 // A request that fails after a fatal error returns to the queue, which is never sent again.
                 Err(_) if self.has_fatal_error() => {
@@ -150,6 +158,12 @@ impl Producer {
             ffi::add_brokers(lock(&self.client).client(), brokers);
         }
     }
+}
+
+/// Returns whether librdkafka reports a success only because a later batch succeeded. That proves nothing until the
+/// partition has a batch of this producer, because the broker accepts any first sequence number.
+pub(super) fn is_inferred(delivery: &Delivery) -> bool {
+    Offset::from_raw(delivery.offset) == Offset::Invalid
 }
 
 fn create_client(

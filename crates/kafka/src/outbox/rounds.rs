@@ -35,6 +35,8 @@ pub(super) struct Rounds<'a> {
     pub results: Vec<Sent>,
     /// The producer of each event's last attempt, or `Isolating` if its next needs that.
     pub producers: Vec<ProducerKind>,
+    /// Whether each event's last attempt followed an acknowledged one of its key on the same producer.
+    pub is_pipelined: Vec<bool>,
     /// Whether the gapless producer has stopped. The remaining events then go one per key.
     pub has_gap: bool,
 }
@@ -42,7 +44,13 @@ pub(super) struct Rounds<'a> {
 impl<'a> Rounds<'a> {
     pub fn new(events: &'a [&'a NewEvent]) -> Self {
         let results = events.iter().map(|_| Sent::Pending).collect();
-        Self { events, results, producers: vec![ProducerKind::Ordinary; events.len()], has_gap: false }
+        Self {
+            events,
+            results,
+            producers: vec![ProducerKind::Ordinary; events.len()],
+            is_pipelined: vec![false; events.len()],
+            has_gap: false,
+        }
     }
 
     /// Passes the next round's events to `enqueue`, which returns whether the producer took the event.
@@ -59,6 +67,7 @@ impl<'a> Rounds<'a> {
                 None => &mut keyless,
             };
             let producer = &mut self.producers[index];
+            self.is_pipelined[index] = matches!(next, Next::SendAll);
             *next = match (*next, &self.results[index]) {
                 (Next::Wait, _) | (_, Sent::Refused { .. } | Sent::Unknown(_)) => Next::Wait,
                 (_, Sent::Acknowledged) if self.has_gap => Next::SendOne(Ordinary),
