@@ -156,6 +156,9 @@ impl Sender {
             config.set("linger.ms", "1");
         }
         config.set("batch.size", self.batch_bytes.to_string()).remove("enable.gapless.guarantee");
+        // Until all producers know of new partitions, a key alternates between two.
+        config
+            .set("topic.metadata.refresh.interval.ms", self.kafka.refresh_interval().as_millis().to_string());
         match kind {
             ProducerKind::Ordinary => &mut config,
             // The guarantee does not cover a message that times out or uses up its retries.

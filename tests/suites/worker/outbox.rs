@@ -207,6 +207,20 @@ async fn a_burst_of_small_events_reaches_a_topic_with_a_low_size_limit_in_order(
 }
 
 #[tokio::test]
+async fn every_producer_of_a_relay_soon_uses_new_partitions() {
+    let (fixture, topic) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
+    let running = warm_relay(&fixture, &topic).await;
+    topic.create_partitions(2).await;
+    // Longer than the refresh interval.
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    write_events(&fixture, &topic, 20, &[10; 100]).await;
+    read(&topic, 102).await;
+    let moved: HashSet<_> = topic.read(1).await.into_iter().map(|record| record.key).collect();
+    assert!(!moved.is_empty() && topic.read(0).await.iter().all(|record| !moved.contains(&record.key)));
+    running.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
 async fn events_are_delivered_after_the_size_limit_is_lowered() {
     let (fixture, topic) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
     let running = warm_relay(&fixture, &topic).await;
