@@ -110,9 +110,11 @@ impl SharedPool {
         caches.extend(connections.cache());
     }
 
-    fn trim_caches(&self, mut most: usize) {
+    /// Leaves `most` cached connections, and one more in `own`.
+    fn trim_caches(&self, mut most: usize, own: Option<&Weak<dyn ConnectionCache>>) {
         for cache in lock(&self.caches).iter().filter_map(Weak::upgrade) {
-            most -= cache.trim(most);
+            let extra = usize::from(own.is_some_and(|own| own.ptr_eq(&Arc::downgrade(&cache))));
+            most -= cache.trim(most + extra).saturating_sub(extra);
         }
     }
 
@@ -159,7 +161,7 @@ impl HandlerSlot {
             Failure::environment(step, sqlx::Error::PoolTimedOut)
         })?;
         // A worker's transaction is about to take its connection from the cache.
-        pool.trim_caches(pool.handlers.available_permits() + usize::from(!is_direct));
+        pool.trim_caches(pool.handlers.available_permits(), connections.cache().as_ref());
         Ok(Self { pool, _permits: permits })
     }
 
