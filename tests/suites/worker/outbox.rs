@@ -275,16 +275,20 @@ async fn no_event_passes_one_of_its_key_that_the_topic_has_begun_to_refuse() {
     let (fixture, topic) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
     let running = warm_relay(&fixture, &topic).await;
     topic.configure("max.message.bytes", "13000").await;
-    // The relay still has the former limit. The refused event is in the middle of its key, with several batches behind it.
-    let mut sizes = [6_000; 30];
-    sizes[12] = 14_000;
-    write_events(&fixture, &topic, 2, &sizes).await;
-    let of_key =
-        |indexes: &[usize], key| indexes.iter().copied().filter(|index| index % 2 == key).collect::<Vec<_>>();
-    let all: Vec<_> = (0..30).collect();
-    let delivered = indexes(&topic, 21).await;
-    assert_eq!([of_key(&delivered, 0), of_key(&delivered, 1)], [of_key(&all[..12], 0), of_key(&all, 1)]);
+    // The relay still has the former limit. A key's first two events of a turn go alone, and the turns depend on timing. So
+    // each key has its refused event at another depth.
+    let (mut sizes, refused) = ([6_000; 48], [24, 31, 38]);
+    for index in refused {
+        sizes[index] = 14_000;
+    }
+    write_events(&fixture, &topic, 3, &sizes).await;
+    let by_key = |mut indexes: Vec<usize>| {
+        indexes.sort_by_key(|index| index % 3);
+        indexes
+    };
+    let before: Vec<usize> = (0..48_usize).filter(|&index| index < refused[index % 3]).collect();
+    assert_eq!(by_key(indexes(&topic, before.len()).await), by_key(before));
     topic.configure("max.message.bytes", "100000").await;
-    assert_eq!(of_key(&indexes(&topic, 30).await, 0), of_key(&all, 0));
+    assert_eq!(by_key(indexes(&topic, 48).await), by_key((0..48).collect()));
     running.stop().await.expect("a clean stop");
 }
