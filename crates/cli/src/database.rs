@@ -118,7 +118,7 @@ where
         Err(failure) => Err(failure.into()),
     };
     // The pool would wait indefinitely for a connection that has gone silent.
-    let _abandoned = timeout(Duration::from_secs(1), pool.close()).await;
+    let _abandoned = timeout(Duration::from_millis(500), pool.close()).await;
     done
 }
 
