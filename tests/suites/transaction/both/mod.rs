@@ -31,6 +31,7 @@ mod results;
 mod retention;
 mod schedules;
 mod schema;
+mod schema_file;
 mod sea_orm;
 mod sequence_model;
 mod stats;
@@ -45,8 +46,8 @@ mod volatile;
 mod webhooks;
 
 use super::{
-    CONCURRENT_WRITERS, Connection, MIGRATIONS, Store, effects, empty_database, execute, in_dialect,
-    insert_keys, keys, limited_calls, new_database, payloads, processed_times, versions,
+    CATALOG_QUERY, CONCURRENT_WRITERS, Connection, MIGRATIONS, SCHEMA_FILE, Store, effects, empty_database,
+    execute, in_dialect, insert_keys, keys, limited_calls, new_database, payloads, processed_times, versions,
 };
 
 /// Ends the scheduled retries, which a worker would run before any later message with their key.

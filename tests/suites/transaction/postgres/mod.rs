@@ -59,6 +59,8 @@ async fn empty_database() -> Database<Store> {
 
 const CONCURRENT_WRITERS: bool = true;
 const MIGRATIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../migrations/postgres");
+const SCHEMA_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/inbox/schema/postgres.sql");
+const CATALOG_QUERY: &str = include_str!("catalog.sql");
 
 /// What the statements of earlier versions leave open.
 fn in_dialect(sql: &str, event: &str) -> String {

@@ -1,0 +1,1637 @@
+-- The current PostgreSQL schema, for reading. To create it, run `handstamp migrate`.
+--
+-- The definitions are generated from a migrated database. Edit only this header and the comments above objects and
+-- columns, which are kept when you regenerate the file:
+--
+--     UPDATE_EXPECT=1 tests/run --package handstamp-tests --test transaction schema_file
+--
+-- Tables are in alphabetical order, each with its indexes. The view and the routines follow. Privileges are omitted.
+--
+--     Deduplication                 consumers, inbox, inbox_by_day, results, versions
+--     Sources                       progress, queues, crashes
+--     Dead letters, jobs, timers    dead_letters, blocked, timers
+--     Outbox                        outbox, outbox_shards, sink_outbox, relay_leases
+--     External calls                leases, rate_limits
+--     Retention                     sweeps, caught_up
+--     Operations                    activity, audit, heartbeats, migrations
+--
+-- Two optional layouts are not shown. With daily tables, workers create partitions of `inbox_by_day` at run time. On
+-- Citus, `inbox` is a Citus local table or is distributed by `key`, and the other tables stay on the coordinator.
+--
+-- "Inbox time" is seconds since 2020-01-01 00:00 UTC, by the database's clock. An index's comment names the Rust
+-- functions and SQL routines (`handstamp.…`) that need it.
+--
+-- Many routines disable sequential scans, because a plan cached while a table was empty would scan a whole backlog. An
+-- expression such as `id + 0` lets a statement choose an index by ordering on it. The routines that change daily tables
+-- are SECURITY DEFINER, so workers need no DDL privileges, and are not granted to PUBLIC.
+
+-- Message counts in ten-second buckets, for the console. Processing never reads them.
+CREATE TABLE handstamp.activity (
+    consumer smallint NOT NULL,
+    -- The bucket, in Unix seconds.
+    at bigint NOT NULL,
+    applied bigint NOT NULL,
+    duplicates bigint NOT NULL,
+    -- Failed attempts.
+    failed bigint NOT NULL DEFAULT 0,
+    parked bigint NOT NULL DEFAULT 0,
+    PRIMARY KEY (consumer, at)
+);
+
+-- One row for each change that an operator made.
+CREATE TABLE handstamp.audit (
+    id bigint NOT NULL GENERATED ALWAYS AS IDENTITY,
+    at timestamptz NOT NULL DEFAULT now(),
+    role text NOT NULL DEFAULT SESSION_USER,
+    -- Who ran the command: user@host.
+    operator text NOT NULL,
+    action text NOT NULL,
+    consumer text,
+    -- A JSON object.
+    details text NOT NULL,
+    PRIMARY KEY (id)
+);
+
+-- The order keys that have an open dead letter. Later messages with such a key wait behind it. Updating a row
+-- serializes parking behind its key with unblocking it.
+CREATE TABLE handstamp.blocked (
+    consumer smallint NOT NULL,
+    order_key bytea NOT NULL,
+    blocked_at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (consumer, order_key),
+    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+);
+
+-- How far in time each consumer has read each partition. This bounds the retention cutoff.
+CREATE TABLE handstamp.caught_up (
+    consumer smallint NOT NULL,
+    topic text NOT NULL,
+    partition integer NOT NULL,
+    cluster text NOT NULL,
+    topic_id uuid NOT NULL,
+    -- Every record published before this inbox time has been processed.
+    caught_up_at integer,
+    -- The inbox time at which the log ended at offset mark_end. It becomes caught_up_at once progress gets there.
+    mark_at integer,
+    mark_end bigint,
+    PRIMARY KEY (consumer, topic, partition),
+    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+) WITH (fillfactor=50);
+
+-- The registered consumers. Other tables refer to them by id.
+CREATE TABLE handstamp.consumers (
+    id smallint NOT NULL,
+    name text NOT NULL,
+    -- How idempotency keys are derived. A change would make every message new, so it is refused at startup.
+    key_definition text NOT NULL,
+    -- The handler's Rust path, which detects an accidental rename of the consumer.
+    handler text NOT NULL,
+    -- The Kafka consumer group.
+    "group" text,
+    topics text[] NOT NULL DEFAULT '{}'::text[],
+    registered_at timestamptz NOT NULL DEFAULT now(),
+    updated_at timestamptz NOT NULL DEFAULT now(),
+    -- Why workers do not run this consumer, or null if they do.
+    paused text,
+    -- Seconds for which a closed dead letter keeps its contents, or null for no limit.
+    erase_after integer,
+    -- The most recent other path, or empty. It identifies the handler while a deploy moves it.
+    former_handler text NOT NULL DEFAULT ''::text,
+    -- Whether a new job's key becomes its order key. Otherwise it sets `dead_letters.turn`.
+    orders_jobs boolean NOT NULL DEFAULT true,
+    PRIMARY KEY (id),
+    UNIQUE (name)
+);
+
+-- How often a queue's message crashed a worker. Kafka's counts are in `progress`.
+CREATE TABLE handstamp.crashes (
+    consumer smallint NOT NULL,
+    -- A hash that identifies the message across deliveries. See `crash_id`.
+    message bigint NOT NULL,
+    -- A running attempt counts until it returns.
+    crashes integer NOT NULL,
+    -- When the count was written. Rows are pruned after 30 days.
+    marked_at timestamptz NOT NULL,
+    PRIMARY KEY (consumer, message)
+);
+
+-- Dead letters and all waiting messages: jobs, stored messages, retries, and messages that wait for a predecessor. A
+-- Kafka record is copied here in the transaction that advances progress past it. A row is open until closed_at is set.
+-- A job or stored message is deleted once it is applied.
+CREATE TABLE handstamp.dead_letters (
+    -- Also orders the rows of an order key.
+    id bigint NOT NULL GENERATED ALWAYS AS IDENTITY,
+    consumer smallint NOT NULL,
+    -- A `Reason`. 'stored' is a job or stored message, 'blocked' waits for its order key, and 'early' waits for an
+    -- earlier version. The others are failures.
+    reason text NOT NULL,
+    error text NOT NULL,
+    -- Failed attempts before it was parked, or so far if it is 'stored'.
+    attempts integer NOT NULL,
+    -- This column and the next four are a Kafka record's position. They are null for other messages.
+    cluster text,
+    topic text,
+    topic_id uuid,
+    partition integer,
+    "offset" bigint,
+    -- For a message without a position: its queue, or 'apply' for a job or direct call.
+    source text,
+    -- Identifies a message without a position. See `park::digest`.
+    payload_digest bytea,
+    -- The idempotency key, encoded as `inbox.key`.
+    event_key bytea,
+    -- The broker's message key, or a job's key.
+    message_key bytea,
+    -- Null for a tombstone, or once erased.
+    payload bytea,
+    -- For each header: name length, name, value length, value. Lengths are 4 bytes, big endian; 0xffffffff means null.
+    headers bytea NOT NULL,
+    -- The message's own time, in Unix milliseconds.
+    timestamp_ms bigint,
+    parked_at timestamptz NOT NULL DEFAULT now(),
+    closed_at timestamptz,
+    -- How it was closed: 'replayed', 'applied_elsewhere', 'stale' or 'dropped'.
+    outcome text,
+    -- When it was copied to a Kafka dead-letter topic.
+    relayed_at timestamptz,
+    -- Derived from its message key or ordering unit. Open rows that share it run one at a time.
+    order_key bytea,
+    -- When it is due, or null if it is not scheduled. A lease moves it to the lease's expiry.
+    replay_at timestamptz,
+    -- The number of failed retries and replays.
+    replays integer NOT NULL DEFAULT 0,
+    -- Why the last one failed. 'stopped by an operator' keeps a blocked row from following its predecessor.
+    replay_error text,
+    -- When a copy that Kafka refused is retried. relay_error is the reason.
+    relay_at timestamptz,
+    relay_error text,
+    -- With version, its place in a sequence. See `versions`.
+    entity bytea,
+    version bigint,
+    -- When an operator allowed its external call to be repeated. It covers only earlier calls.
+    asked_at timestamptz,
+    -- How many workers in a row leased it and reported no outcome. At least 1 while it is leased.
+    taken integer NOT NULL DEFAULT 0,
+    -- The id that a queue broker gave the message.
+    message_id bytea,
+    -- When its automatic retries began. They have ended if replay_at is null.
+    retrying_since timestamptz,
+    -- A hash of its ordering unit at a queue broker, -1 if it has none, or null if unknown.
+    unit integer,
+    -- 0 until a later message overtakes it. It precedes only later rows with at least this level.
+    overtaken integer NOT NULL DEFAULT 0,
+    -- When its contents were erased. Only closed rows are erased.
+    erased_at timestamptz,
+    -- Whether a redelivery set order_key after the row was inserted.
+    gained_order_key boolean NOT NULL DEFAULT false,
+    -- Until when the automatic retries of its ordering unit back off, even if they are due.
+    unit_rests_until timestamptz,
+    -- The hash of a key that imposes no order. Each hash gets a round-robin share.
+    turn integer,
+    -- Whether it was a job or stored message before it was parked.
+    was_stored boolean NOT NULL DEFAULT false,
+    PRIMARY KEY (id),
+    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+);
+
+-- `search::scan` and `handstamp.poll` find due retries.
+CREATE INDEX dead_letters_due ON handstamp.dead_letters
+    (consumer, replay_at, id)
+    WHERE replay_at IS NOT NULL AND closed_at IS NULL AND (attempts > 0 OR replays > 0);
+
+-- `is_crowded`, `require_no_early`, `handstamp.poll` and `waiting::sample` find events that wait for an earlier
+-- version.
+CREATE INDEX dead_letters_early ON handstamp.dead_letters
+    (consumer)
+    WHERE reason = 'early'::text AND closed_at IS NULL;
+
+-- `handstamp.enter_units`, `handstamp.sample_failed` and `handstamp.oldest_failed` find the failed messages that
+-- precede a message with the same key. Messages without a key must share an ordering unit: -2 is an unknown unit, and
+-- -3 is any.
+CREATE INDEX dead_letters_failed ON handstamp.dead_letters
+    (consumer, sha256(COALESCE(message_key, '\x'::bytea)), overtaken, COALESCE(topic, source),
+     (CASE WHEN message_key IS NULL THEN COALESCE(partition, unit, '-2'::integer) ELSE '-3'::integer END), (id + 0))
+    WHERE reason = 'failed'::text AND order_key IS NULL AND closed_at IS NULL AND (overtaken = 0 OR replay_at IS NOT NULL);
+
+-- `search::scan`, `search::ordered` and `lease` look for an order key's first row above a cached lowest id. They lower
+-- that bound to the oldest row that gained its order key later.
+CREATE INDEX dead_letters_gained ON handstamp.dead_letters
+    (consumer, (id + 0))
+    WHERE gained_order_key AND order_key IS NOT NULL AND closed_at IS NULL;
+
+-- `search::ordered`, `lease`, `handstamp.close_held` and `order_keys::head` find an order key's first open row.
+-- `successors::read` reads the following rows.
+CREATE INDEX dead_letters_head ON handstamp.dead_letters
+    (consumer, order_key, id)
+    WHERE order_key IS NOT NULL AND closed_at IS NULL;
+
+-- `sweep` and `close_day` retain the inbox keys of open dead letters. `request_applied` finds dead letters whose event
+-- has since been applied.
+CREATE INDEX dead_letters_key ON handstamp.dead_letters
+    (consumer, event_key)
+    WHERE closed_at IS NULL AND reason <> 'stored'::text AND event_key IS NOT NULL;
+
+-- `search::scan` and `handstamp.poll` find the keys that have due, untried rows.
+CREATE INDEX dead_letters_keyed ON handstamp.dead_letters
+    (consumer, replay_at, id)
+    WHERE replay_at IS NOT NULL AND closed_at IS NULL AND attempts = 0 AND replays = 0 AND (order_key IS NOT NULL OR turn IS NOT NULL);
+
+-- Makes `arrival::insert` and `store_all` skip a redelivered Kafka record. `open_id` finds its row.
+CREATE UNIQUE INDEX dead_letters_position ON handstamp.dead_letters
+    (consumer, cluster, topic_id, topic, partition, "offset")
+    WHERE "offset" IS NOT NULL;
+
+-- `handstamp.poll`, `waiting::sample` and `is_crowded` read a consumer's scheduled rows in id order.
+CREATE INDEX dead_letters_replay ON handstamp.dead_letters
+    (consumer, id)
+    WHERE replay_at IS NOT NULL AND closed_at IS NULL;
+
+-- `search::turns` and `lease` skip the ordering units whose retries back off.
+CREATE INDEX dead_letters_resting ON handstamp.dead_letters
+    (consumer, unit_rests_until)
+    WHERE unit_rests_until IS NOT NULL;
+
+-- `letters_in_sequence` and `successors::read` find an entity's next versions.
+CREATE INDEX dead_letters_sequence ON handstamp.dead_letters
+    (consumer, entity, version)
+    WHERE entity IS NOT NULL;
+
+-- Makes `arrival::insert` and `insert_job` skip a duplicate that has no position. `open_id`, `handstamp.find_open` and
+-- `rereads::candidates` find its row.
+CREATE UNIQUE INDEX dead_letters_source ON handstamp.dead_letters
+    (consumer, source, payload_digest)
+    WHERE "offset" IS NULL;
+
+-- `search::ordered` and `lease` find an order key's running job, which stays first even if a lower id commits later.
+CREATE INDEX dead_letters_taken ON handstamp.dead_letters
+    (consumer, order_key, (id + 0))
+    WHERE taken > 0 AND source = 'apply'::text AND order_key IS NOT NULL AND closed_at IS NULL;
+
+-- `search::unordered` and `handstamp.poll` find due rows without an order key, by round-robin share. A retry without a
+-- key hash uses its ordering unit's share.
+CREATE INDEX dead_letters_turns ON handstamp.dead_letters
+    (consumer, (attempts > 0 OR replays > 0),
+     (CASE WHEN attempts > 0 OR replays > 0 THEN COALESCE(turn, partition, unit, '-1'::integer) ELSE COALESCE(turn, '-1'::integer) END), replay_at, id)
+    WHERE replay_at IS NOT NULL AND closed_at IS NULL AND order_key IS NULL;
+
+-- `expiry::sweep` finds closed rows whose contents have expired.
+CREATE INDEX dead_letters_unerased ON handstamp.dead_letters
+    (consumer, closed_at)
+    WHERE closed_at IS NOT NULL AND erased_at IS NULL;
+
+-- `Uncopied::take` finds the dead letters to copy to Kafka.
+CREATE INDEX dead_letters_unrelayed ON handstamp.dead_letters
+    (id)
+    WHERE relayed_at IS NULL AND closed_at IS NULL;
+
+-- `count_unretried`, `resume_retries` and `handstamp.poll` find failed messages that have no scheduled retry.
+CREATE INDEX dead_letters_unretried ON handstamp.dead_letters
+    (consumer, parked_at)
+    WHERE replay_at IS NULL AND closed_at IS NULL AND reason = 'failed'::text;
+
+-- Each worker's latest report, for the console and diagnostics. Counts are totals since the worker started.
+CREATE TABLE handstamp.heartbeats (
+    consumer smallint NOT NULL,
+    worker uuid NOT NULL,
+    -- Unix seconds.
+    seen_at bigint NOT NULL,
+    applied bigint NOT NULL,
+    duplicates bigint NOT NULL,
+    -- A JSON object with its host, partitions, problems and exit error.
+    status text NOT NULL,
+    -- Failed attempts.
+    failed bigint NOT NULL DEFAULT 0,
+    parked bigint NOT NULL DEFAULT 0,
+    PRIMARY KEY (consumer, worker)
+) WITH (fillfactor=50);
+
+-- The idempotency keys that each consumer has applied. The claim inserts a key in the handler's transaction, and a
+-- primary key conflict reveals a duplicate. The column order minimizes padding.
+CREATE TABLE handstamp.inbox (
+    -- When the key was claimed, in inbox time.
+    at integer NOT NULL,
+    consumer smallint NOT NULL,
+    -- The first byte is the kind: 1 UUID, 2 text, 3 bytes, 4 composite, 5 SHA-256 of a long key, 6 content hash.
+    key bytea NOT NULL,
+    -- A hash of the raw payload, which detects a key that is reused for another event.
+    fingerprint bigint,
+    -- A hash of the payload's canonical form, so that another encoding is no collision. If null, fingerprint is used.
+    canonical bigint,
+    PRIMARY KEY (consumer, key)
+);
+
+-- Replaces `inbox` for consumers with `inbox = by_day`, whose keys are version 7 UUIDs. Each consumer's partition is
+-- partitioned by key range into days, so a sweep prunes a whole table at once. There is no default partition.
+CREATE TABLE handstamp.inbox_by_day (
+    at integer NOT NULL,
+    consumer smallint NOT NULL,
+    key bytea NOT NULL,
+    fingerprint bigint,
+    canonical bigint,
+    PRIMARY KEY (consumer, key)
+) PARTITION BY LIST (consumer);
+
+-- External calls (`effect = lease(…)`). A row commits before the call, and is deleted when its message is applied.
+CREATE TABLE handstamp.leases (
+    -- The SHA-256 of idempotency_key, which can be long.
+    effect bytea NOT NULL,
+    consumer smallint NOT NULL,
+    -- A fencing token. Each call increments it.
+    token bigint NOT NULL DEFAULT 0,
+    -- The number of calls that may have taken effect.
+    open_calls integer NOT NULL DEFAULT 0,
+    -- Whether one of them is known to have taken effect.
+    confirmed boolean NOT NULL DEFAULT false,
+    -- Whether an operator dropped the message's dead letter, which resolves its calls.
+    dropped boolean NOT NULL DEFAULT false,
+    -- When the latest call began.
+    called_at timestamptz,
+    -- When the lease expires.
+    locked_until timestamptz,
+    -- The message's key, encoded as `inbox.key`.
+    event_key bytea NOT NULL,
+    -- The key for the external provider.
+    idempotency_key text NOT NULL,
+    -- When the oldest open call began, because providers expire their keys. If null, called_at is used.
+    first_called_at timestamptz,
+    -- One bit for each ordering unit lock that the call holds until locked_until.
+    units bigint,
+    -- Whether those locks are exclusive rather than shared.
+    is_exclusive boolean,
+    -- Until when live messages leave those units to this retry.
+    reserved_until timestamptz,
+    PRIMARY KEY (effect),
+    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+) WITH (fillfactor=70);
+
+-- The applied migrations.
+CREATE TABLE handstamp.migrations (
+    version integer NOT NULL,
+    name text NOT NULL,
+    -- The file's SHA-256, or null if another tool applied it.
+    checksum bytea,
+    applied_at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (version)
+);
+
+-- Events for Kafka. The relay sends those of one topic and key in id order, and then deletes them.
+CREATE TABLE handstamp.outbox (
+    id bigint NOT NULL GENERATED ALWAYS AS IDENTITY,
+    written_at timestamptz NOT NULL DEFAULT now(),
+    -- When an event that the broker refused is retried. It blocks later events with its topic and key.
+    retry_at timestamptz,
+    -- Events with the same topic and key share a shard.
+    shard smallint NOT NULL,
+    -- The consumer that published it, or 0 for application code.
+    consumer smallint NOT NULL,
+    event_id text NOT NULL,
+    topic text NOT NULL,
+    message_key bytea,
+    payload bytea,
+    -- Encoded as `dead_letters.headers`, without the event id.
+    headers bytea NOT NULL,
+    -- Why the broker refused it.
+    error text,
+    -- The writer's Kafka cluster id, or its bootstrap servers until they had answered. Null if unknown.
+    cluster text,
+    PRIMARY KEY (shard, id)
+);
+
+-- `waiting_events` checks whether a refused event blocks a later one. `depth` counts refused events.
+CREATE INDEX outbox_refused ON handstamp.outbox
+    (shard, topic, message_key)
+    WHERE retry_at IS NOT NULL;
+
+-- The shards 0 to 63. A relay locks a shard's row while it sends that shard's events. See `hold_shards`.
+CREATE TABLE handstamp.outbox_shards (
+    shard smallint NOT NULL,
+    PRIMARY KEY (shard)
+);
+
+-- Each consumer's position in each Kafka partition. The guard advances it in the handler's transaction.
+CREATE TABLE handstamp.progress (
+    consumer smallint NOT NULL,
+    topic text NOT NULL,
+    partition integer NOT NULL,
+    cluster text NOT NULL,
+    -- All zeros if the broker has no topic ids.
+    topic_id uuid NOT NULL,
+    -- A reset increments it, which fences older transactions.
+    incarnation integer NOT NULL DEFAULT 1,
+    -- The watermark: every offset below it has been processed.
+    next bigint NOT NULL,
+    -- The highest value that next has reached.
+    passed bigint NOT NULL DEFAULT 0,
+    -- Where a reset told the consumer to resume. A lower offset committed in Kafka is ignored.
+    floor bigint NOT NULL DEFAULT 0,
+    updated_at timestamptz NOT NULL DEFAULT now(),
+    -- Offsets at or above next that were processed out of order, with the log's gaps before them.
+    ahead int8multirange NOT NULL DEFAULT '{}'::int8multirange,
+    -- The value of next when a worker last began to read a backlog.
+    started bigint,
+    -- How many workers in a row began there. Repeated starts suggest that a message crashes the worker.
+    starts integer NOT NULL DEFAULT 0,
+    -- The offset that last ran alone, to find that message.
+    crashed bigint,
+    -- How often it crashed a worker, not counting the one in handled_by.
+    crashes integer NOT NULL DEFAULT 0,
+    -- The process that began to handle it and has not reported back.
+    handled_by bigint,
+    -- Offsets below passed that were never read, because the consumer started or was reset past them.
+    skipped int8multirange NOT NULL DEFAULT '{}'::int8multirange,
+    -- Where a truncated log ended, below next. The partition is halted until a reset.
+    log_end bigint,
+    -- The newest fetched record, which detects log truncation. Big endian: fetch position (8 bytes), offset (8), leader
+    -- epoch (4), digest (8).
+    anchor bytea,
+    PRIMARY KEY (consumer, topic, partition),
+    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+) WITH (fillfactor=50);
+
+-- The queues that each consumer reads, for retention, recovery and status. All times are inbox times.
+CREATE TABLE handstamp.queues (
+    consumer smallint NOT NULL,
+    source text NOT NULL,
+    added_at integer NOT NULL,
+    -- When a worker last reported the queue.
+    seen_at integer NOT NULL,
+    -- Every message sent before this time has been acknowledged.
+    caught_up_at integer,
+    -- How long the broker retains a message.
+    window_seconds bigint,
+    -- A JSON array of strings.
+    warnings text NOT NULL,
+    -- Distinguishes queues with the same name. Null if only an older release has read the queue.
+    server text,
+    -- The consumer group, if the broker has groups.
+    "group" text,
+    -- Where reading resumes if the broker loses the group.
+    bookmark text,
+    -- The most ordered messages that a worker may have in flight, and so return to the broker.
+    prefetch integer,
+    -- How many workers in a row began to receive and crashed before their first messages were safe.
+    starts integer NOT NULL DEFAULT 0,
+    -- How many messages waited in the broker at probed_at.
+    backlog bigint,
+    probed_at integer,
+    -- When a worker last had a message in flight.
+    active_at integer,
+    PRIMARY KEY (consumer, source)
+);
+
+-- Spaces out each consumer's external calls across processes.
+CREATE TABLE handstamp.rate_limits (
+    -- The time of the last permit, in Unix microseconds.
+    last_micros bigint NOT NULL,
+    consumer smallint NOT NULL,
+    PRIMARY KEY (consumer)
+);
+
+-- Each destination's route, and the lease that lets one relay at a time send to it. Kafka's relays lock `outbox_shards`
+-- instead of taking the lease.
+CREATE TABLE handstamp.relay_leases (
+    -- A sink's name, or 'kafka'.
+    destination text NOT NULL,
+    holder uuid,
+    expires_at timestamptz NOT NULL DEFAULT '-infinity'::timestamp with time zone,
+    -- Until when no relay may take the lease, because an operator's command is waiting for it.
+    paused_until timestamptz NOT NULL DEFAULT '-infinity'::timestamp with time zone,
+    -- The cluster and partitioner that all of the destination's relays must use.
+    route text,
+    -- Whether an operator or a publishing worker chose the route.
+    is_claimed boolean NOT NULL DEFAULT false,
+    -- The route of a relay that disagrees, valid until other_until.
+    other_route text,
+    other_until timestamptz,
+    -- One line for each cluster that a relay found: its id, a space and its bootstrap servers.
+    addresses text NOT NULL DEFAULT ''::text,
+    PRIMARY KEY (destination)
+);
+
+-- Handler results and replies, for callers that resubmit a message. They are pruned with their inbox keys.
+CREATE TABLE handstamp.results (
+    consumer smallint NOT NULL,
+    -- A copy of `inbox.at`. The result is valid only while the two match.
+    at integer NOT NULL,
+    event_key bytea NOT NULL,
+    -- JSON.
+    result text NOT NULL,
+    -- For the reply to a request, the first 16 bytes of the SHA-256 of the caller's id.
+    caller bytea,
+    PRIMARY KEY (consumer, event_key),
+    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+);
+
+-- `results::delete_batch` prunes the oldest results.
+CREATE INDEX results_at ON handstamp.results
+    (consumer, at);
+
+-- `result_erasure::erase` and `last_without_caller` find results by caller.
+CREATE INDEX results_caller ON handstamp.results
+    (consumer, caller, at);
+
+-- Events for destinations other than Kafka, with columns as in `outbox`. It is separate because older releases send
+-- every row of that table to Kafka.
+CREATE TABLE handstamp.sink_outbox (
+    -- Starts above the ids of `outbox`, so that an id identifies one event.
+    id bigint NOT NULL GENERATED ALWAYS AS IDENTITY (START WITH 1000000000000001),
+    written_at timestamptz NOT NULL DEFAULT now(),
+    retry_at timestamptz,
+    consumer smallint NOT NULL,
+    -- The sink's name.
+    destination text NOT NULL,
+    event_id text NOT NULL,
+    topic text NOT NULL,
+    message_key bytea,
+    payload bytea,
+    headers bytea NOT NULL,
+    error text,
+    PRIMARY KEY (id)
+);
+
+-- `waiting_events` reads a sink's events in order. `depths` and `handstamp.poll` list the sinks that have events.
+CREATE INDEX sink_outbox_next ON handstamp.sink_outbox
+    (destination, id);
+
+-- `waiting_events` finds the refused events that block later ones. A B-tree would limit the length of keys.
+CREATE INDEX sink_outbox_refused ON handstamp.sink_outbox USING hash (message_key)
+    WHERE retry_at IS NOT NULL;
+
+-- Each consumer's retention state, and the lease for pruning its keys. All times are inbox times.
+CREATE TABLE handstamp.sweeps (
+    consumer smallint NOT NULL,
+    -- The minimum retention, set by the worker that started last. Null retains keys indefinitely.
+    window_seconds bigint,
+    -- The holder of the lease, which expires at held_until.
+    sweeper text,
+    held_until integer,
+    -- When the next sweep is due. 0 means immediately.
+    due integer NOT NULL DEFAULT 0,
+    -- The highest cutoff below which keys were pruned, or null if none were.
+    forgotten_before integer,
+    -- The time of the oldest key left by the last complete sweep, which ended at swept_at.
+    oldest integer,
+    swept_at integer,
+    PRIMARY KEY (consumer),
+    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+) WITH (fillfactor=50);
+
+-- Delayed jobs and events, and schedules. Firing moves a timer to `dead_letters` or an outbox in one transaction. A
+-- schedule stays, and submits a job for each period. Times are Unix milliseconds.
+CREATE TABLE handstamp.timers (
+    -- When it fires. A schedule has 253402300799000, in the year 9999, so that older releases never fire it.
+    due_ms bigint NOT NULL,
+    -- The failed attempts of a postponed job.
+    attempts integer NOT NULL DEFAULT 0,
+    -- A job's consumer, or 0 for an event.
+    consumer smallint NOT NULL,
+    -- The consumer that set it, or 0 for application code.
+    publisher smallint NOT NULL,
+    id text COLLATE "C" NOT NULL,
+    -- Empty for a job, as is topic.
+    destination text NOT NULL,
+    topic text NOT NULL,
+    -- The name by which it is replaced or cancelled, if any. Empty for a schedule that an attribute declares.
+    name text,
+    -- The id of its next job or event.
+    event_id text NOT NULL,
+    message_key bytea,
+    payload bytea,
+    headers bytea NOT NULL,
+    -- As `outbox.cluster`.
+    cluster text,
+    -- A small hash of its key, or 0. Each hash gets a round-robin share.
+    turn integer NOT NULL DEFAULT 0,
+    -- How it repeats, or null if it fires once. The remaining columns apply only to schedules.
+    schedule text,
+    -- When the next period is due.
+    next_ms bigint NOT NULL DEFAULT 0,
+    -- For a fixed time of day, that period on its time zone's clock.
+    local_ms bigint NOT NULL DEFAULT 0,
+    -- How far a test has moved the schedule's clock ahead of the database's.
+    ahead_ms bigint NOT NULL DEFAULT 0,
+    -- How many periods were skipped because a later one was also due.
+    missed bigint NOT NULL DEFAULT 0,
+    -- Until when no other schedule may replace a declared one. The workers that declare it renew this.
+    declared_until bigint NOT NULL DEFAULT 0,
+    PRIMARY KEY (id)
+) WITH (autovacuum_vacuum_scale_factor=0.02, autovacuum_vacuum_threshold=1000);
+
+-- `timers::fire`, `handstamp.poll_timers` and `oldest_due` find due timers.
+CREATE INDEX timers_due ON handstamp.timers
+    (due_ms, id);
+
+-- `timers::fire` checks that no earlier timer has the same key. A whole key might not fit in an index entry.
+CREATE INDEX timers_key ON handstamp.timers
+    (substr(message_key, 1, 256), due_ms, id)
+    WHERE message_key IS NOT NULL;
+
+-- `timers::set` replaces a named timer, and `handstamp.find_timer` and `handstamp.cancel_timer` look it up.
+CREATE UNIQUE INDEX timers_name ON handstamp.timers
+    (name, consumer, destination, topic)
+    WHERE name IS NOT NULL;
+
+-- `schedules::fire`, `handstamp.poll_schedules` and `overdue` find a consumer's due schedules.
+CREATE INDEX timers_repeating ON handstamp.timers
+    (consumer, next_ms, id)
+    WHERE due_ms = '253402300799000'::bigint;
+
+-- `timers::fire` shares a batch among recipients and key hashes. The condition is always true, and keeps the planner
+-- from using this index for other statements.
+CREATE INDEX timers_turn ON handstamp.timers
+    (consumer, destination, topic, turn, (due_ms + 0), id)
+    WHERE turn >= 0;
+
+-- The last applied version of each entity, for handlers with `newer` or `sequence`.
+CREATE TABLE handstamp.versions (
+    -- A number, or a time in Unix nanoseconds.
+    version bigint,
+    consumer smallint NOT NULL,
+    -- The entity's key, after one byte for the kind of version: 0 for a number, 1 for a time.
+    entity bytea NOT NULL,
+    PRIMARY KEY (consumer, entity),
+    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+) WITH (fillfactor=70);
+
+-- The inbox with readable names, keys and times, for ad hoc queries.
+CREATE VIEW handstamp.processed_messages AS
+ SELECT c.name AS consumer,
+        CASE get_byte(i.key, 0)
+            WHEN 1 THEN encode(substr(i.key, 2), 'hex'::text)::uuid::text
+            WHEN 2 THEN convert_from(substr(i.key, 2), 'UTF8'::name)
+            ELSE encode(i.key, 'hex'::text)
+        END AS message_id,
+    '2020-01-01 00:00:00+00'::timestamp with time zone + i.at::double precision * '00:00:01'::interval AS processed_at
+   FROM ( SELECT inbox.at,
+            inbox.consumer,
+            inbox.key
+           FROM handstamp.inbox
+        UNION ALL
+         SELECT inbox_by_day.at,
+            inbox_by_day.consumer,
+            inbox_by_day.key
+           FROM handstamp.inbox_by_day) i
+     JOIN handstamp.consumers c ON c.id = i.consumer;
+
+-- Deletes a named timer and returns its id. Called by `timers::cancel`.
+CREATE OR REPLACE FUNCTION handstamp.cancel_timer(
+    of_name text,
+    of_consumer text,
+    of_destination text,
+    of_topic text
+)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    target int2 := CASE WHEN of_consumer IS NULL THEN 0 ELSE (SELECT id FROM handstamp.consumers WHERE name = of_consumer) END;
+BEGIN
+    RETURN QUERY DELETE FROM handstamp.timers
+                 WHERE name = of_name AND consumer = target AND destination = of_destination AND topic = of_topic
+                 RETURNING id;
+END $function$;
+
+-- Locks a daily table against claims. Returns its key count and latest claim time, or no row if a key was claimed at or
+-- after the retention cutoff `horizon`. Called by `close_day`.
+CREATE OR REPLACE FUNCTION handstamp.close_day(
+    consumer smallint,
+    day date,
+    horizon integer,
+    OUT keys bigint,
+    OUT youngest integer
+)
+ RETURNS SETOF record
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET lock_timeout TO '500ms'
+AS $function$
+BEGIN
+    EXECUTE format('LOCK TABLE handstamp.%I IN SHARE MODE', handstamp.day_table(consumer, day));
+    EXECUTE format('SELECT count(*), max(at) FROM handstamp.%I', handstamp.day_table(consumer, day))
+        INTO keys, youngest;
+    IF youngest IS NULL OR youngest < horizon THEN
+        RETURN NEXT;
+    END IF;
+END $function$;
+
+-- Closes or deletes applied rows of `dead_letters`, then schedules each blocked key's next row or unblocks the key.
+-- Leases the rows in `kept`, which the worker runs next. Returns whether all rows were open. Called by `close_applied`.
+CREATE OR REPLACE FUNCTION handstamp.close_held(
+    letters bigint[],
+    outcomes text[],
+    kept bigint[],
+    lease double precision,
+    stopped text
+)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+DECLARE
+    run record;
+    owner int2;
+    keys bytea[] := '{}';
+    blocked_key bytea;
+    result text;
+    head int8;
+    changed int8;
+    closed int8 := 0;
+    has_stored boolean := false;
+BEGIN
+    FOR run IN SELECT consumer, order_key, max(id) AS last, bool_or(reason = 'stored') AS is_stored
+               FROM handstamp.dead_letters WHERE id = ANY (letters) GROUP BY 1, 2 ORDER BY 2
+    LOOP
+        has_stored := has_stored OR run.is_stored;
+        CONTINUE WHEN run.order_key IS NULL;
+        CONTINUE WHEN NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = run.consumer AND order_key = run.order_key);
+        owner := run.consumer;
+        keys := keys || run.order_key;
+        -- Only a key that may be unblocked has to wait for the transactions that park behind it.
+        PERFORM FROM handstamp.dead_letters
+        WHERE consumer = owner AND order_key BETWEEN run.order_key AND run.order_key AND closed_at IS NULL AND id > run.last
+        ORDER BY order_key DESC, id DESC LIMIT 1;
+        IF NOT FOUND THEN
+            UPDATE handstamp.blocked SET blocked_at = blocked_at WHERE consumer = owner AND order_key = run.order_key;
+        END IF;
+    END LOOP;
+
+    -- IS TRUE hides a condition from the partial indexes, which cannot look up an id.
+    IF has_stored THEN
+        DELETE FROM handstamp.dead_letters WHERE id = ANY (letters) AND (reason = 'stored' AND closed_at IS NULL) IS TRUE;
+        GET DIAGNOSTICS closed = ROW_COUNT;
+    END IF;
+    IF closed < cardinality(letters) THEN
+        FOR result IN SELECT DISTINCT unnest(outcomes) LOOP
+            UPDATE handstamp.dead_letters SET closed_at = now(), outcome = result, replay_at = NULL
+            WHERE id = ANY (ARRAY(SELECT letter FROM unnest(letters, outcomes) AS given (letter, its) WHERE its = result))
+              AND (closed_at IS NULL) IS TRUE;
+            GET DIAGNOSTICS changed = ROW_COUNT;
+            closed := closed + changed;
+        END LOOP;
+    END IF;
+
+    FOREACH blocked_key IN ARRAY keys LOOP
+        FOR pass IN 1..2 LOOP
+            SELECT id INTO head FROM handstamp.dead_letters
+            WHERE consumer = owner AND order_key BETWEEN blocked_key AND blocked_key AND closed_at IS NULL
+            ORDER BY order_key, id LIMIT 1 FOR UPDATE;
+            EXIT WHEN head IS NOT NULL OR pass = 2;
+            -- An operator may have dropped the successors since they were seen.
+            UPDATE handstamp.blocked SET blocked_at = blocked_at WHERE consumer = owner AND order_key = blocked_key;
+        END LOOP;
+        IF head IS NULL THEN
+            DELETE FROM handstamp.blocked WHERE consumer = owner AND order_key = blocked_key;
+        ELSE
+            UPDATE handstamp.dead_letters SET replay_at = now(), replay_error = NULL, taken = 0
+            WHERE id = head AND (reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM stopped) IS TRUE;
+        END IF;
+    END LOOP;
+
+    IF cardinality(kept) > 0 THEN
+        UPDATE handstamp.dead_letters SET replay_at = clock_timestamp() + make_interval(secs => lease), taken = greatest(taken, 1)
+        WHERE id = ANY (kept) AND (replay_at <= now()) IS TRUE;
+    END IF;
+    RETURN closed = cardinality(letters);
+END $function$;
+
+-- Counts the given rows that may still run. `tries` has each row's replays + overtaken as the worker read them. Called
+-- by `are_runnable`.
+CREATE OR REPLACE FUNCTION handstamp.count_runnable(
+    letters bigint[],
+    tries integer[],
+    is_leased boolean,
+    stopped text
+)
+ RETURNS bigint
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+BEGIN
+    RETURN (SELECT count(*) FROM unnest(letters, tries) AS expected (id, tried)
+            WHERE (SELECT closed_at IS NULL AND replays + overtaken = tried
+                          AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS DISTINCT FROM stopped
+                                   ELSE taken > 0 OR replay_at <= now() OR NOT is_leased END
+                   FROM handstamp.dead_letters d WHERE d.id = expected.id));
+END $function$;
+
+-- Returns the name of a daily table or, without a day, of the consumer's partition.
+CREATE OR REPLACE FUNCTION handstamp.day_table(consumer smallint, day date DEFAULT NULL::date)
+ RETURNS text
+ LANGUAGE sql
+ IMMUTABLE
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$ SELECT 'inbox_by_day_' || consumer || COALESCE('_' || to_char(day, 'YYYYMMDD'), '') $function$;
+
+-- Lists the days for which a consumer has tables. Called by `days`.
+CREATE OR REPLACE FUNCTION handstamp.days(consumer smallint)
+ RETURNS SETOF date
+ LANGUAGE sql
+ STABLE
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+    SELECT to_date(right(child.relname, 8), 'YYYYMMDD')
+    FROM pg_inherits
+    JOIN pg_class child ON child.oid = inhrelid
+    WHERE inhparent = to_regclass('handstamp.' || handstamp.day_table(consumer))
+$function$;
+
+-- Deletes an applied stored message unless its order key is blocked. Only older releases' workers call it; current ones
+-- call `handstamp.close_held`.
+CREATE OR REPLACE FUNCTION handstamp.delete_stored(message bigint)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+BEGIN
+    DELETE FROM handstamp.dead_letters d
+    WHERE id = message AND (reason = 'stored' AND closed_at IS NULL) IS TRUE
+      AND NOT EXISTS (SELECT FROM handstamp.blocked b WHERE b.consumer = d.consumer AND b.order_key = d.order_key);
+    RETURN FOUND;
+END $function$;
+
+-- Drops a daily table if it is empty, and returns whether it did. Called by `drop_day`.
+CREATE OR REPLACE FUNCTION handstamp.drop_day(consumer smallint, day date)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET lock_timeout TO '200ms'
+AS $function$
+DECLARE
+    parent text := handstamp.day_table(consumer);
+    child text := handstamp.day_table(consumer, day);
+    empty bool;
+BEGIN
+    EXECUTE format('LOCK TABLE handstamp.%I IN ACCESS EXCLUSIVE MODE', parent);
+    EXECUTE format('LOCK TABLE handstamp.%I IN ACCESS EXCLUSIVE MODE', child);
+    EXECUTE format('SELECT NOT EXISTS (SELECT FROM handstamp.%I)', child) INTO empty;
+    IF empty THEN
+        EXECUTE format('DROP TABLE handstamp.%I', child);
+    END IF;
+    RETURN empty;
+END $function$;
+
+-- Truncates a daily table after `handstamp.close_day`. Unlike a drop, this does not block the consumer's other days.
+-- Called by `empty_day`.
+CREATE OR REPLACE FUNCTION handstamp.empty_day(consumer smallint, day date)
+ RETURNS void
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET lock_timeout TO '500ms'
+AS $function$
+BEGIN
+    EXECUTE format('TRUNCATE handstamp.%I', handstamp.day_table(consumer, day));
+END $function$;
+
+-- Takes shared locks on ordering units without waiting. Returns whether it got them and no failed message precedes
+-- these message keys. Called by the claim statements.
+CREATE OR REPLACE FUNCTION handstamp.enter_units(
+    owner smallint,
+    locks bigint[],
+    origin text,
+    keys bytea[],
+    units integer[],
+    level integer
+)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ STRICT
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+DECLARE
+    one_key bytea;
+    unit_lock int8;
+BEGIN
+    FOREACH unit_lock IN ARRAY locks LOOP
+        IF NOT pg_try_advisory_xact_lock_shared(unit_lock) THEN
+            -- The transaction's snapshot is older than that retry, even if a later request gets the lock at once.
+            PERFORM set_config('handstamp.unit_was_busy', 'on', true);
+        END IF;
+    END LOOP;
+    IF current_setting('handstamp.unit_was_busy', true) = 'on' THEN RETURN false; END IF;
+    -- A few keys are cheaper to look up than the rows that an old snapshot keeps in the index.
+    IF cardinality(keys) <= 4 THEN
+        FOREACH one_key IN ARRAY keys LOOP
+            PERFORM FROM handstamp.dead_letters
+            WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+           AND (overtaken = 0 OR replay_at IS NOT NULL)
+              AND sha256(coalesce(message_key, '')) = sha256(one_key) AND overtaken <= level LIMIT 1;
+            EXIT WHEN FOUND;
+        END LOOP;
+    ELSE
+        PERFORM FROM handstamp.dead_letters
+        WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+           AND (overtaken = 0 OR replay_at IS NOT NULL) LIMIT 1;
+    END IF;
+    IF NOT FOUND THEN RETURN true; END IF;
+    RETURN NOT EXISTS (
+        SELECT FROM handstamp.sample_failed(owner, keys, level, 9223372036854775807, 1) AS sample,
+                    handstamp.oldest_failed(owner, coalesce(sample.message_key, ''), origin, units || ARRAY[-2, -3], level,
+                                            0, 9223372036854775807, 1));
+END $function$;
+
+-- Returns the failed messages with these message keys, up to an `overtaken` level and an id. No release calls it:
+-- `handstamp.sample_failed` and `handstamp.oldest_failed` replaced it.
+CREATE OR REPLACE FUNCTION handstamp.failed_with_keys(owner smallint, keys bytea[], level integer, last bigint)
+ RETURNS TABLE(id bigint, source text, unit integer, message_key bytea, overtaken integer, is_scheduled boolean)
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+BEGIN
+    RETURN QUERY
+    SELECT d.id, coalesce(d.topic, d.source), coalesce(d.partition, d.unit), d.message_key, d.overtaken, d.replay_at IS NOT NULL
+    FROM handstamp.dead_letters d
+    WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL AND d.overtaken <= level
+      AND (d.overtaken = 0 OR d.replay_at IS NOT NULL)
+      AND (d.id <= last) IS TRUE AND sha256(coalesce(d.message_key, '')) = ANY (ARRAY(SELECT sha256(k) FROM unnest(keys) AS k));
+END $function$;
+
+-- Returns a row if each of the concatenated 32-byte digests has an open row in `dead_letters`. Called by `are_open` and
+-- `notify_of_job`.
+CREATE OR REPLACE FUNCTION handstamp.find_open(of_consumer text, of_source text, digests bytea)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    target int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
+BEGIN
+    RETURN QUERY SELECT ''::text FROM generate_series(1, length(digests), 32) AS start,
+        LATERAL (SELECT closed_at FROM handstamp.dead_letters
+                 WHERE consumer = target AND source = of_source AND payload_digest = substr(digests, start, 32)
+                   AND "offset" IS NULL LIMIT 1) AS found_row
+        HAVING 32 * count(*) FILTER (WHERE found_row.closed_at IS NULL) = length(digests);
+END $function$;
+
+-- Returns a named timer's event id. Called by `timers::set`.
+CREATE OR REPLACE FUNCTION handstamp.find_timer(
+    of_name text,
+    of_consumer text,
+    of_destination text,
+    of_topic text
+)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    target int2 := CASE WHEN of_consumer IS NULL THEN 0 ELSE (SELECT id FROM handstamp.consumers WHERE name = of_consumer) END;
+BEGIN
+    RETURN QUERY SELECT event_id FROM handstamp.timers
+                 WHERE name = of_name AND consumer = target AND destination = of_destination AND topic = of_topic;
+END $function$;
+
+-- Returns the lower bound of a day's keys: the byte 1 for a UUID, then Unix milliseconds in six bytes.
+CREATE OR REPLACE FUNCTION handstamp.first_key(day date)
+ RETURNS bytea
+ LANGUAGE sql
+ IMMUTABLE
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$ SELECT decode('01' || lpad(to_hex((day - date '1970-01-01')::int8 * 86400000), 12, '0'), 'hex') $function$;
+
+-- The guard for one partition. Only older releases' workers call it; see `handstamp.guard_partitions`.
+CREATE OR REPLACE FUNCTION handstamp.guard(
+    claim_xid xid8,
+    of_consumer integer,
+    of_topic bytea,
+    of_partition integer,
+    of_cluster bytea,
+    of_topic_id uuid,
+    of_incarnation integer,
+    watermark bigint,
+    acknowledged bigint,
+    ceiling bigint,
+    new_anchor bytea,
+    added int8multirange,
+    relied int8multirange,
+    applied int8multirange
+)
+ RETURNS void
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+BEGIN
+    IF pg_current_xact_id_if_assigned() IS DISTINCT FROM claim_xid THEN
+        RAISE 'the handler ended its inbox transaction' USING ERRCODE = 'HS001';
+    END IF;
+    -- The common case has a cheaper plan: no offset is processed out of order.
+    IF isempty(added) AND isempty(relied) THEN
+        UPDATE handstamp.progress
+        SET next = GREATEST(next, watermark), passed = GREATEST(passed, watermark),
+            anchor = GREATEST(anchor, new_anchor), updated_at = now()
+        WHERE consumer = of_consumer AND topic = convert_from(of_topic, 'UTF8') AND partition = of_partition
+          AND cluster = convert_from(of_cluster, 'UTF8') AND topic_id = of_topic_id AND incarnation = of_incarnation
+          AND next >= acknowledged AND passed <= ceiling AND isempty(ahead);
+        IF FOUND THEN
+            RETURN;
+        END IF;
+    END IF;
+    -- Every condition is on the row itself, so after a concurrent update PostgreSQL rechecks the newest version.
+    UPDATE handstamp.progress
+    SET next = GREATEST(next, watermark), passed = GREATEST(passed, watermark),
+        anchor = GREATEST(anchor, new_anchor), updated_at = now(),
+        ahead = ahead + added - int8multirange(int8range(NULL, GREATEST(next, watermark)))
+    WHERE consumer = of_consumer AND topic = convert_from(of_topic, 'UTF8') AND partition = of_partition
+      AND cluster = convert_from(of_cluster, 'UTF8') AND topic_id = of_topic_id AND incarnation = of_incarnation
+      AND next >= acknowledged AND passed <= ceiling
+      AND ahead + int8multirange(int8range(NULL, next)) @> relied
+      AND NOT ahead && applied;
+    IF NOT FOUND THEN
+        RAISE 'the progress row changed during the inbox transaction' USING ERRCODE = 'HS002';
+    END IF;
+END $function$;
+
+-- Returns the new `progress.ahead` for `handstamp.guard_partitions`, or raises HS002. `ranges` has three multiranges:
+-- the offsets to add, those that the row must already cover, and those that the transaction applies.
+CREATE OR REPLACE FUNCTION handstamp.guard_ahead(
+    ahead int8multirange,
+    next bigint,
+    watermark bigint,
+    ranges int8multirange[]
+)
+ RETURNS int8multirange
+ LANGUAGE plpgsql
+ IMMUTABLE
+AS $function$
+BEGIN
+    IF ahead && ranges[3] OR NOT ahead + int8multirange(int8range(NULL, next)) @> ranges[2] THEN
+        RAISE 'the progress row changed during the inbox transaction' USING ERRCODE = 'HS002';
+    END IF;
+    RETURN ahead + ranges[1] - int8multirange(int8range(NULL, GREATEST(next, watermark)));
+END $function$;
+
+-- The guard's fast path for one message in partition order. In any unusual case it changes nothing and calls
+-- `handstamp.guard_partitions`. Called by `guard::commit`.
+CREATE OR REPLACE PROCEDURE handstamp.guard_message(
+    IN claim_xid xid8,
+    IN of_consumer smallint,
+    IN of_topic text,
+    IN of_cluster text,
+    IN of_topic_id uuid,
+    IN of_partition integer,
+    IN of_incarnation bigint,
+    IN watermark bigint,
+    IN acknowledged bigint,
+    IN ceiling bigint,
+    IN new_anchor bytea,
+    IN applied text
+)
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $procedure$
+DECLARE
+    address tid;
+BEGIN
+    IF pg_current_xact_id_if_assigned() = claim_xid THEN
+        IF pg_relation_size('handstamp.progress', 'main') < 262144 THEN
+            UPDATE handstamp.progress
+            SET next = GREATEST(next, watermark), passed = GREATEST(passed, watermark), anchor = GREATEST(anchor, new_anchor),
+                updated_at = now()
+            WHERE consumer = of_consumer AND topic = of_topic AND partition = of_partition AND cluster = of_cluster
+              AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged AND passed <= ceiling
+              AND isempty(ahead);
+        ELSE
+            SELECT ctid INTO address FROM handstamp.progress
+            WHERE consumer = of_consumer AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
+            ORDER BY partition DESC LIMIT 1 FOR NO KEY UPDATE;
+            UPDATE handstamp.progress
+            SET next = GREATEST(next, watermark), passed = GREATEST(passed, watermark), anchor = GREATEST(anchor, new_anchor),
+                updated_at = now()
+            WHERE ctid = address AND cluster = of_cluster
+              AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged AND passed <= ceiling
+              AND isempty(ahead);
+        END IF;
+        IF FOUND THEN
+            applied := set_config('lock_timeout', '0', true);
+            RETURN;
+        END IF;
+    END IF;
+    CALL handstamp.guard_partitions(claim_xid, NULL, NULL, of_consumer, of_topic, of_cluster, of_topic_id, ARRAY[of_partition],
+                                    ARRAY[of_incarnation], ARRAY[watermark], ARRAY[acknowledged], ARRAY[ceiling],
+                                    ARRAY[new_anchor], ARRAY[ARRAY['{}', '{}', applied]::text], true);
+END $procedure$;
+
+-- The guard: checks an inbox transaction and advances its progress rows in one topic. `guard::commit` sends it and
+-- COMMIT in one round trip, because an error skips the rest of a query string.
+--
+-- Each array has one element per partition. `acknowledged` is the lowest allowed `next`, `ceilings` the highest allowed
+-- `passed`, and `ranges` the last argument of `handstamp.guard_ahead`. `is_ordered` means that no partition adds to
+-- `ahead` or relies on it.
+--
+-- HS001: the open transaction is not the one that claimed the keys.
+-- HS002: a progress row is not as the worker expects.
+-- HS003: a batch changed `settings` or used a temporary table.
+--
+-- Index scans lock the rows in partition order. Under SERIALIZABLE, a sequential scan would make all partitions
+-- conflict. Once an old snapshot has bloated the table, a backward scan finds each row's live version first.
+CREATE OR REPLACE PROCEDURE handstamp.guard_partitions(
+    IN claim_xid xid8,
+    IN settings text,
+    IN lock_ms text,
+    IN of_consumer smallint,
+    IN of_topic text,
+    IN of_cluster text,
+    IN of_topic_id uuid,
+    IN partitions integer[],
+    IN incarnations bigint[],
+    IN watermarks bigint[],
+    IN acknowledged bigint[],
+    IN ceilings bigint[],
+    IN anchors bytea[],
+    IN ranges text[],
+    IN is_ordered boolean
+)
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $procedure$
+DECLARE
+    found_settings text;
+    advanced int4;
+    addresses tid[];
+BEGIN
+    IF pg_current_xact_id_if_assigned() IS DISTINCT FROM claim_xid OR settings IS NOT NULL OR lock_ms IS NOT NULL THEN
+        IF pg_current_xact_id_if_assigned() IS DISTINCT FROM claim_xid THEN
+            RAISE 'the handler ended its inbox transaction' USING ERRCODE = 'HS001';
+        END IF;
+        IF settings IS NOT NULL THEN
+            found_settings := concat_ws(chr(31), current_setting('role'), current_setting('session_authorization'),
+                current_setting('search_path'), current_setting('TimeZone'), current_setting('DateStyle'),
+                current_setting('IntervalStyle'), current_setting('row_security'),
+                current_setting('session_replication_role'), current_setting('application_name'),
+                current_setting('default_text_search_config'));
+            IF found_settings <> settings OR pg_my_temp_schema() <> 0 THEN
+                IF found_settings <> settings THEN
+                    RAISE 'the handler changed a setting in a batch' USING ERRCODE = 'HS003', DETAIL = found_settings;
+                -- The locks tell this transaction's temporary tables from those that others left in the session.
+                ELSIF EXISTS (SELECT FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON pg_class.oid = relation
+                              WHERE pid = pg_backend_pid() AND relnamespace = pg_my_temp_schema()) THEN
+                    RAISE 'the handler used a temporary table in a batch' USING ERRCODE = 'HS003';
+                END IF;
+            END IF;
+        END IF;
+        lock_ms := set_config('lock_timeout', coalesce(lock_ms, current_setting('lock_timeout')), true);
+    END IF;
+    IF pg_relation_size('handstamp.progress', 'main') < 262144 THEN
+        -- Every condition is on the row itself, so after a concurrent update PostgreSQL rechecks the newest version.
+        UPDATE handstamp.progress
+        SET next = GREATEST(next, watermarks[array_position(partitions, partition)]),
+            passed = GREATEST(passed, watermarks[array_position(partitions, partition)]),
+            anchor = GREATEST(anchor, anchors[array_position(partitions, partition)]),
+            ahead = CASE WHEN is_ordered AND isempty(ahead) THEN ahead ELSE handstamp.guard_ahead(
+                ahead, next, watermarks[array_position(partitions, partition)],
+                ranges[array_position(partitions, partition)]::int8multirange[]) END,
+            updated_at = now()
+        WHERE consumer = of_consumer AND topic = of_topic AND partition = ANY (partitions) AND cluster = of_cluster
+          AND topic_id = of_topic_id AND incarnation = incarnations[array_position(partitions, partition)]
+          AND next >= acknowledged[array_position(partitions, partition)]
+          AND passed <= ceilings[array_position(partitions, partition)];
+    ELSE
+        addresses := ARRAY(SELECT (SELECT ctid FROM handstamp.progress
+                                   WHERE consumer = of_consumer AND topic = of_topic AND partition BETWEEN number AND number
+                                   ORDER BY partition DESC LIMIT 1 FOR NO KEY UPDATE)
+                           FROM (SELECT unnest(partitions) ORDER BY 1) AS in_lock_order (number));
+        UPDATE handstamp.progress
+        SET next = GREATEST(next, watermarks[array_position(partitions, partition)]),
+            passed = GREATEST(passed, watermarks[array_position(partitions, partition)]),
+            anchor = GREATEST(anchor, anchors[array_position(partitions, partition)]),
+            ahead = CASE WHEN is_ordered AND isempty(ahead) THEN ahead ELSE handstamp.guard_ahead(
+                ahead, next, watermarks[array_position(partitions, partition)],
+                ranges[array_position(partitions, partition)]::int8multirange[]) END,
+            updated_at = now()
+        WHERE ctid = ANY (addresses) AND cluster = of_cluster
+          AND topic_id = of_topic_id AND incarnation = incarnations[array_position(partitions, partition)]
+          AND next >= acknowledged[array_position(partitions, partition)]
+          AND passed <= ceilings[array_position(partitions, partition)];
+    END IF;
+    GET DIAGNOSTICS advanced = ROW_COUNT;
+    IF advanced <> cardinality(partitions) THEN
+        RAISE 'the progress row changed during the inbox transaction' USING ERRCODE = 'HS002';
+    END IF;
+    -- A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
+    lock_ms := set_config('lock_timeout', '0', true);
+END $procedure$;
+
+-- Returns a table's last id and, once that reaches `probe_from`, the transactions that may still commit a lower one.
+-- `writers` is null if they are unknown. `floors::observe` uses it to decide which ids a search may skip.
+CREATE OR REPLACE FUNCTION handstamp.id_status(
+    of_table text,
+    probe_from bigint,
+    OUT epoch text,
+    OUT last_id bigint,
+    OUT writers text
+)
+ RETURNS record
+ LANGUAGE plpgsql
+AS $function$
+DECLARE
+    sequence regclass := 'handstamp.' || of_table || '_id_seq';
+BEGIN
+    epoch := concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), pg_relation_filepath(sequence));
+    last_id := handstamp.last_id(of_table);
+    IF last_id >= probe_from THEN
+        SELECT coalesce(string_agg(virtualtransaction, ' '), '') INTO writers FROM pg_catalog.pg_locks
+        WHERE relation = ('handstamp.' || of_table)::regclass AND mode = 'RowExclusiveLock'
+          AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+        HAVING count(*) = count(pid) AND (SELECT seqcache FROM pg_catalog.pg_sequence WHERE seqrelid = sequence) = 1;
+    END IF;
+END $function$;
+
+-- Returns a row if none of a consumer's workers has reported in the last `seconds`. It runs in the application's
+-- transaction, so it avoids any read that could fail it. Called by `unattended::check`.
+CREATE OR REPLACE FUNCTION handstamp.lacks_worker(of_consumer text, seconds bigint)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+AS $function$
+BEGIN
+    IF current_setting('transaction_isolation') <> 'serializable' AND has_table_privilege('handstamp.heartbeats', 'SELECT') THEN
+        RETURN QUERY SELECT ''::text WHERE NOT EXISTS (
+            SELECT FROM handstamp.heartbeats
+            WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = of_consumer)
+              AND seen_at > extract(epoch FROM now()) - seconds AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%');
+    END IF;
+END $function$;
+
+-- Lists the tables that have an id above their sequence, as after a move by logical replication. Called by
+-- `id_sequences::lagging`.
+CREATE OR REPLACE FUNCTION handstamp.lagging_sequences()
+ RETURNS TABLE(of_table text, highest bigint)
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET enable_seqscan TO 'off'
+ SET enable_sort TO 'off'
+ SET jit TO 'off'
+AS $function$
+BEGIN
+    -- Each sequence is read after the statement's snapshot, so a concurrent insert does not count.
+    RETURN QUERY SELECT * FROM (VALUES
+        ('dead_letters', (SELECT id FROM handstamp.dead_letters WHERE id > (SELECT handstamp.last_id('dead_letters'))
+                          ORDER BY id DESC LIMIT 1)),
+        ('outbox', (SELECT max(id) FROM handstamp.outbox WHERE shard = ANY (ARRAY(SELECT generate_series(0, 63)::int2))
+                      AND id > (SELECT handstamp.last_id('outbox')))),
+        ('sink_outbox', (SELECT id FROM handstamp.sink_outbox WHERE id > (SELECT handstamp.last_id('sink_outbox'))
+                         ORDER BY id DESC LIMIT 1)),
+        ('audit', (SELECT id FROM handstamp.audit WHERE id > (SELECT handstamp.last_id('audit')) ORDER BY id DESC LIMIT 1))
+    ) AS tables (name, id) WHERE id IS NOT NULL;
+END $function$;
+
+-- Returns the last id that a table's sequence issued. Other routines call it because a service's role has no privileges
+-- on the sequences.
+CREATE OR REPLACE FUNCTION handstamp.last_id(of_table text)
+ RETURNS bigint
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET jit TO 'off'
+AS $function$
+BEGIN
+    CASE of_table
+        WHEN 'dead_letters' THEN RETURN last_value - 1 + is_called::int4 FROM handstamp.dead_letters_id_seq;
+        WHEN 'outbox' THEN RETURN last_value - 1 + is_called::int4 FROM handstamp.outbox_id_seq;
+        WHEN 'sink_outbox' THEN RETURN last_value - 1 + is_called::int4 FROM handstamp.sink_outbox_id_seq;
+        WHEN 'audit' THEN RETURN last_value - 1 + is_called::int4 FROM handstamp.audit_id_seq;
+    END CASE;
+END $function$;
+
+-- Tightens an inbox transaction's timeouts and makes its commit durable, on a connection whose settings the caller has
+-- not cached. See `compared_by_procedure`.
+CREATE OR REPLACE PROCEDURE handstamp.limit_transaction(
+    IN statement_ms integer,
+    IN lock_ms integer,
+    IN idle_ms integer,
+    IN client_check_ms integer
+)
+ LANGUAGE plpgsql
+AS $procedure$
+DECLARE
+    own_statement_ms numeric;
+    unused text;
+BEGIN
+    IF concat(current_setting('statement_timeout'), current_setting('lock_timeout'),
+              current_setting('idle_in_transaction_session_timeout'),
+              current_setting('client_connection_check_interval')) <> '0000' THEN
+        own_statement_ms := nullif(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000, 0);
+        statement_ms := LEAST(statement_ms, own_statement_ms);
+        -- A lock wait must end before the statement times out, which would count as the handler's failure.
+        lock_ms := LEAST(lock_ms, ceil(own_statement_ms * 0.75),
+                         nullif(extract(epoch FROM current_setting('lock_timeout')::interval) * 1000, 0));
+        idle_ms := LEAST(idle_ms,
+            nullif(extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000, 0));
+        client_check_ms := LEAST(client_check_ms,
+            nullif(extract(epoch FROM current_setting('client_connection_check_interval')::interval) * 1000, 0));
+    END IF;
+    unused := concat(
+        set_config('synchronous_commit',
+                   CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true),
+        set_config('statement_timeout', statement_ms::text, true),
+        set_config('lock_timeout', lock_ms::text, true),
+        set_config('idle_in_transaction_session_timeout', idle_ms::text, true),
+        -- Servers on some other systems refuse this setting.
+        CASE WHEN version() LIKE '%linux%' THEN set_config('client_connection_check_interval', client_check_ms::text, true) END);
+END $procedure$;
+
+-- Keeps operators from changing a row of `dead_letters` until the transaction ends. Called by `lock_letter`.
+CREATE OR REPLACE FUNCTION handstamp.lock_letter(letter bigint)
+ RETURNS TABLE(is_open boolean, stored_key bytea)
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+BEGIN
+    RETURN QUERY SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = letter FOR SHARE;
+END $function$;
+
+-- Locks ordering units, waiting up to `patience` milliseconds. Returns the position of the lock that it did not get, -1
+-- if one was busy at first, and otherwise 0. Called by `units::lock`.
+CREATE OR REPLACE FUNCTION handstamp.lock_units(locks bigint[], is_exclusive boolean, patience integer)
+ RETURNS integer
+ LANGUAGE plpgsql
+ SET lock_timeout TO '0'
+AS $function$
+DECLARE
+    unit_lock int8;
+    waited boolean := current_setting('handstamp.unit_was_busy', true) = 'on';
+    deadline timestamptz := clock_timestamp()
+        + least(patience * interval '1 ms', nullif(current_setting('statement_timeout')::interval, '0') / 2);
+BEGIN
+    FOREACH unit_lock IN ARRAY locks LOOP
+        CONTINUE WHEN CASE WHEN is_exclusive THEN pg_try_advisory_xact_lock(unit_lock)
+                           ELSE pg_try_advisory_xact_lock_shared(unit_lock) END;
+        waited := true;
+        PERFORM set_config('lock_timeout', greatest(1, date_part('epoch', deadline - clock_timestamp()) * 1000)::int4::text, true);
+        IF is_exclusive THEN PERFORM pg_advisory_xact_lock(unit_lock); ELSE PERFORM pg_advisory_xact_lock_shared(unit_lock); END IF;
+    END LOOP;
+    RETURN CASE WHEN waited THEN -1 ELSE 0 END;
+EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+    RETURN array_position(locks, unit_lock);
+END $function$;
+
+-- Creates and attaches a daily table, or returns false if it exists. It catches duplicate_table because waiting for the
+-- row lock does not refresh the catalog cache. Called by `make_day` and `move_keys`.
+CREATE OR REPLACE FUNCTION handstamp.make_day(consumer smallint, day date)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+ SET lock_timeout TO '5s'
+AS $function$
+DECLARE
+    parent text := handstamp.day_table(consumer);
+    child text := handstamp.day_table(consumer, day);
+BEGIN
+    PERFORM FROM handstamp.consumers WHERE id = consumer FOR NO KEY UPDATE;
+    IF NOT FOUND THEN
+        RAISE EXCEPTION 'there is no consumer %', consumer;
+    END IF;
+    IF to_regclass('handstamp.' || parent) IS NULL THEN
+        BEGIN
+            EXECUTE format('CREATE TABLE handstamp.%I (LIKE handstamp.inbox_by_day) PARTITION BY RANGE (key)', parent);
+            EXECUTE format('ALTER TABLE handstamp.inbox_by_day ATTACH PARTITION handstamp.%I FOR VALUES IN (%s)',
+                           parent, consumer);
+        EXCEPTION WHEN duplicate_table THEN
+            NULL;
+        END;
+    END IF;
+    IF to_regclass('handstamp.' || child) IS NOT NULL THEN
+        RETURN false;
+    END IF;
+    BEGIN
+        EXECUTE format('CREATE TABLE handstamp.%I (LIKE handstamp.inbox_by_day)', child);
+    EXCEPTION WHEN duplicate_table THEN
+        RETURN false;
+    END;
+    EXECUTE format('ALTER TABLE handstamp.%I ATTACH PARTITION handstamp.%I FOR VALUES FROM (%L) TO (%L)',
+                   parent, child, handstamp.first_key(day), handstamp.first_key(day + 1));
+    RETURN true;
+END $function$;
+
+-- Returns a message key's oldest failed messages between two ids: `max_rows` for each unit and each `overtaken` level
+-- up to `level`. Called by `next_page` and `handstamp.enter_units`.
+CREATE OR REPLACE FUNCTION handstamp.oldest_failed(
+    owner smallint,
+    one_key bytea,
+    origin text,
+    units integer[],
+    level integer,
+    above bigint,
+    below bigint,
+    max_rows bigint
+)
+ RETURNS TABLE(id bigint, source text, unit integer, message_key bytea, overtaken integer, is_scheduled boolean)
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET enable_sort TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+DECLARE
+    one_level int4 := -1;
+    one_unit int4;
+BEGIN
+    WHILE one_level < level LOOP
+        SELECT d.overtaken INTO one_level FROM handstamp.dead_letters d
+        WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL
+          AND (d.overtaken = 0 OR d.replay_at IS NOT NULL) AND sha256(coalesce(d.message_key, '')) = sha256(one_key)
+          AND d.overtaken > one_level AND d.overtaken <= level
+        ORDER BY d.overtaken LIMIT 1;
+        EXIT WHEN NOT FOUND;
+        FOREACH one_unit IN ARRAY units LOOP
+            RETURN QUERY
+            SELECT d.id, coalesce(d.topic, d.source), coalesce(d.partition, d.unit), d.message_key, d.overtaken, d.replay_at IS NOT NULL
+            FROM handstamp.dead_letters d
+            WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL
+              AND (d.overtaken = 0 OR d.replay_at IS NOT NULL) AND sha256(coalesce(d.message_key, '')) = sha256(one_key)
+              AND d.overtaken = one_level AND coalesce(d.topic, d.source) = origin
+              AND CASE WHEN d.message_key IS NULL THEN coalesce(d.partition, d.unit, -2) ELSE -3 END = one_unit
+              AND d.id + 0 > above AND d.id + 0 < below
+            ORDER BY d.id + 0 LIMIT max_rows;
+        END LOOP;
+    END LOOP;
+END $function$;
+
+-- Reports pauses, waiting rows and outbox events, so that an idle worker needs one statement. With `recent`, it reads
+-- only rows that just became due or follow those ids of `dead_letters`, `outbox` and `sink_outbox`. Called by
+-- `poll::run`.
+CREATE OR REPLACE FUNCTION handstamp.poll(names text[], has_outbox boolean, recent bigint[])
+ RETURNS TABLE(kind text, subject text, number bigint)
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET enable_sort TO 'off'
+ SET enable_incremental_sort TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+ SET lock_timeout TO '1s'
+AS $function$
+DECLARE
+    is_full boolean := cardinality(recent) = 0;
+    since timestamptz := CASE WHEN is_full THEN '-infinity' ELSE now() - interval '2 s' END;
+    -- With a constant, the planner would rewrite the condition, and no longer match the index.
+    is_retry boolean := false;
+    shards int2[] := ARRAY(SELECT generate_series(0, 63));
+BEGIN
+    IF is_full THEN recent := '{0,0,0}'; END IF;
+    RETURN QUERY SELECT facts.kind, t, facts.number
+    FROM unnest('{dead_letters,outbox,sink_outbox}'::text[]) AS t,
+         LATERAL (VALUES ('last_id', handstamp.last_id(t)),
+                         ('rows', pg_stat_get_dead_tuples(to_regclass('handstamp.' || t)))) AS facts (kind, number);
+    RETURN QUERY SELECT facts.kind, c.name, 0::int8 FROM handstamp.consumers c, LATERAL (
+        SELECT (SELECT id FROM handstamp.dead_letters
+                WHERE (consumer, id) > (c.id, recent[1]) AND consumer <= c.id AND replay_at IS NOT NULL AND closed_at IS NULL
+                ORDER BY consumer, id LIMIT 1) AS scheduled OFFSET 0
+    ) AS first, LATERAL (
+        SELECT 'paused' WHERE c.paused IS NOT NULL
+        UNION ALL SELECT 'due' WHERE coalesce(
+            (SELECT true FROM handstamp.dead_letters
+             WHERE consumer = c.id AND closed_at IS NULL AND order_key IS NULL AND (attempts > 0 OR replays > 0) = is_retry
+               AND CASE WHEN attempts > 0 OR replays > 0 THEN coalesce(turn, partition, unit, -1) ELSE coalesce(turn, -1) END = -1
+               AND replay_at BETWEEN since AND now() ORDER BY replay_at DESC, id DESC LIMIT 1),
+            (SELECT true FROM handstamp.dead_letters
+             WHERE consumer = c.id AND closed_at IS NULL AND attempts = 0 AND replays = 0
+               AND (order_key IS NOT NULL OR turn IS NOT NULL)
+               AND replay_at BETWEEN since AND now() ORDER BY replay_at DESC LIMIT 1),
+            (SELECT true FROM handstamp.dead_letters
+             WHERE consumer = c.id AND closed_at IS NULL AND (attempts > 0 OR replays > 0)
+               AND replay_at BETWEEN since AND now() ORDER BY replay_at DESC LIMIT 1))
+        UNION ALL SELECT 'waiting' WHERE scheduled IS NOT NULL OR is_full AND coalesce(
+            (SELECT true FROM handstamp.dead_letters WHERE consumer = c.id AND order_key IS NOT NULL AND closed_at IS NULL
+             ORDER BY order_key, id LIMIT 1),
+            (SELECT true FROM handstamp.dead_letters WHERE consumer = c.id AND reason = 'early' AND closed_at IS NULL LIMIT 1))
+        UNION ALL (SELECT 'parked' FROM handstamp.dead_letters
+                   WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL
+                   ORDER BY event_key LIMIT 1)
+        UNION ALL (SELECT 'unretried' FROM handstamp.dead_letters
+                   WHERE is_full AND consumer = c.id AND closed_at IS NULL AND reason = 'failed' AND replay_at IS NULL
+                   ORDER BY parked_at LIMIT 1)
+    ) AS facts (kind) WHERE c.name = ANY (names);
+    IF NOT has_outbox THEN RETURN; END IF;
+    RETURN QUERY SELECT 'events', 'kafka', 0::int8 FROM handstamp.outbox WHERE shard = ANY (shards) AND id > recent[2]
+                 ORDER BY shard, id LIMIT 1;
+    IF is_full THEN
+        RETURN QUERY WITH RECURSIVE sinks (name) AS (
+            (SELECT destination FROM handstamp.sink_outbox ORDER BY 1 LIMIT 1)
+            UNION ALL SELECT (SELECT destination FROM handstamp.sink_outbox WHERE destination > name ORDER BY 1 LIMIT 1)
+            FROM sinks WHERE name IS NOT NULL
+        ) SELECT 'events', name, 0::int8 FROM sinks WHERE name IS NOT NULL;
+    ELSE
+        RETURN QUERY SELECT DISTINCT 'events', destination, 0::int8
+                     FROM (SELECT destination FROM handstamp.sink_outbox WHERE id > recent[3] ORDER BY id) AS events;
+    END IF;
+END $function$;
+
+-- Lists the consumers with a due schedule, or one that no worker declares any more. Called by `poll::run`.
+CREATE OR REPLACE FUNCTION handstamp.poll_schedules(names text[], recent_ms bigint)
+ RETURNS TABLE(kind text, subject text, number bigint)
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET enable_sort TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+ SET lock_timeout TO '1s'
+AS $function$
+DECLARE
+    now_ms int8 := floor(extract(epoch FROM statement_timestamp()) * 1000);
+BEGIN
+    RETURN QUERY SELECT 'schedules', c.name, 0::int8 FROM handstamp.consumers c WHERE c.name = ANY (names) AND coalesce(
+        (SELECT true FROM handstamp.timers t
+         WHERE t.consumer = c.id AND t.due_ms = 253402300799000 AND c.paused IS NULL
+           AND t.next_ms BETWEEN coalesce(now_ms - recent_ms, 0) AND now_ms ORDER BY t.next_ms DESC LIMIT 1),
+        (SELECT true FROM handstamp.timers t WHERE t.name = '' AND t.consumer = c.id AND t.declared_until < now_ms));
+END $function$;
+
+-- Reports whether a timer is due. With `recent_ms` it skips older timers, which an open snapshot keeps in the index
+-- after they fire. Called by `poll::run`.
+CREATE OR REPLACE FUNCTION handstamp.poll_timers(recent_ms bigint)
+ RETURNS TABLE(kind text, subject text, number bigint)
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET enable_sort TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+ SET lock_timeout TO '1s'
+AS $function$
+DECLARE
+    now_ms int8 := floor(extract(epoch FROM statement_timestamp()) * 1000);
+BEGIN
+    RETURN QUERY SELECT 'rows', 'timers', pg_stat_get_dead_tuples('handstamp.timers'::regclass);
+    RETURN QUERY SELECT 'timers', '', 0::int8 FROM handstamp.timers
+                 WHERE due_ms BETWEEN coalesce(now_ms - recent_ms, 0) AND now_ms ORDER BY due_ms DESC LIMIT 1;
+END $function$;
+
+-- Advances the sequences that `handstamp.lagging_sequences` finds, and returns their tables. Called by
+-- `id_sequences::repair`.
+CREATE OR REPLACE FUNCTION handstamp.repair_sequences()
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+DECLARE
+    lagging record;
+BEGIN
+    IF NOT EXISTS (SELECT FROM handstamp.lagging_sequences()) THEN RETURN; END IF;
+    PERFORM pg_advisory_xact_lock(hashtextextended('handstamp.repair_sequences', 0));
+    FOR lagging IN SELECT * FROM handstamp.lagging_sequences() LOOP
+        -- Inserts continue meanwhile. The margin keeps this from setting a sequence back.
+        PERFORM setval('handstamp.' || lagging.of_table || '_id_seq',
+                       greatest(lagging.highest, handstamp.last_id(lagging.of_table)) + 100000);
+        RETURN NEXT lagging.of_table;
+    END LOOP;
+END $function$;
+
+-- Returns up to `max_rows` failed messages per message key, up to an `overtaken` level and an id. An empty key stands
+-- for none. Called by `retries::sample` and `handstamp.enter_units`.
+CREATE OR REPLACE FUNCTION handstamp.sample_failed(
+    owner smallint,
+    keys bytea[],
+    level integer,
+    last bigint,
+    max_rows bigint
+)
+ RETURNS TABLE(id bigint, source text, unit integer, message_key bytea, overtaken integer, is_scheduled boolean)
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET enable_bitmapscan TO 'off'
+ SET enable_sort TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+BEGIN
+    RETURN QUERY
+    SELECT failed.* FROM (SELECT DISTINCT unnest(keys)) AS wanted (one_key), LATERAL (
+        SELECT d.id, coalesce(d.topic, d.source), coalesce(d.partition, d.unit), d.message_key, d.overtaken, d.replay_at IS NOT NULL
+        FROM handstamp.dead_letters d
+        WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL
+          AND (d.overtaken = 0 OR d.replay_at IS NOT NULL) AND sha256(coalesce(d.message_key, '')) = sha256(one_key)
+          AND d.overtaken <= level AND d.id + 0 <= last
+        ORDER BY d.overtaken LIMIT max_rows) AS failed;
+END $function$;
