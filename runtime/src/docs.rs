@@ -46,6 +46,7 @@ macro_rules! page {
         #[doc = "[jobs#run-a-campaign]: crate::docs::jobs#run-a-campaign"]
         #[doc = "[jobs]: crate::docs::jobs"]
         #[doc = "[keys]: crate::docs::keys"]
+        #[doc = "[limitations#features]: crate::docs::limitations#features"]
         #[doc = "[limitations]: crate::docs::limitations"]
         #[doc = "[mechanisms]: crate::docs::mechanisms"]
         #[doc = "[mechanisms#circuit-breaker]: crate::docs::mechanisms#circuit-breaker"]
