@@ -56,6 +56,7 @@ use proc_macro::TokenStream;
 #[doc = "[batching]: ../handstamp/docs/batching/index.html"]
 #[doc = "[expansion]: ../handstamp/docs/expansion/index.html"]
 #[doc = "[external-calls]: ../handstamp/docs/external_calls/index.html"]
+#[doc = "[failures#circuit-breaker]: ../handstamp/docs/failures/index.html#circuit-breaker"]
 #[doc = "[failures]: ../handstamp/docs/failures/index.html"]
 #[doc = "[formats]: ../handstamp/docs/formats/index.html"]
 #[doc = "[getting-started#handle-several-event-types]: ../handstamp/docs/getting_started/index.html#handle-several-event-types"]
