@@ -51,6 +51,7 @@ macro_rules! page {
         #[doc = "[limitations#features]: crate::docs::limitations#features"]
         #[doc = "[limitations]: crate::docs::limitations"]
         #[doc = "[mechanisms#overtaking]: crate::docs::mechanisms#overtaking"]
+        #[doc = "[mechanisms#remaining-delays]: crate::docs::mechanisms#remaining-delays"]
         #[doc = "[mechanisms]: crate::docs::mechanisms"]
         #[doc = "[mechanisms#circuit-breaker]: crate::docs::mechanisms#circuit-breaker"]
         #[doc = "[mechanisms#crashes]: crate::docs::mechanisms#crashes"]
