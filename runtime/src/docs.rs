@@ -57,6 +57,7 @@ macro_rules! page {
         #[doc = "[mechanisms#overtaking]: crate::docs::mechanisms#overtaking"]
         #[doc = "[mechanisms#remaining-delays]: crate::docs::mechanisms#remaining-delays"]
         #[doc = "[mechanisms#round-trips]: crate::docs::mechanisms#round-trips"]
+        #[doc = "[mechanisms#share-group-rereads]: crate::docs::mechanisms#share-group-rereads"]
         #[doc = "[mechanisms]: crate::docs::mechanisms"]
         #[doc = "[mechanisms#circuit-breaker]: crate::docs::mechanisms#circuit-breaker"]
         #[doc = "[mechanisms#crashes]: crate::docs::mechanisms#crashes"]
