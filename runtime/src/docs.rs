@@ -1,4 +1,60 @@
-//! The manual. Start with [`getting_started`]; the options are under [`idempotent`](crate::idempotent).
+// The index is this module's own page, so it cannot use the link definitions in `page!`.
+//! [adopting]: crate::docs::adopting
+//! [architecture]: crate::docs::architecture
+//! [attribute]: crate::idempotent
+//! [avro]: crate::docs::avro
+//! [batching]: crate::docs::batching
+//! [benchmarks]: crate::docs::benchmarks
+//! [cli]: crate::docs::cli
+//! [comparison]: crate::docs::comparison
+//! [console]: crate::docs::console
+//! [database]: crate::docs::database
+//! [debezium]: crate::docs::debezium
+//! [erasure]: crate::docs::erasure
+//! [event-types]: crate::docs::event_types
+//! [expansion]: crate::docs::expansion
+//! [external-calls]: crate::docs::external_calls
+//! [failures]: crate::docs::failures
+//! [faq]: crate::docs::faq
+//! [features]: crate::docs::features
+//! [formats]: crate::docs::formats
+//! [getting-started]: crate::docs::getting_started
+//! [glossary]: crate::docs::glossary
+//! [jobs]: crate::docs::jobs
+//! [jobs#run-a-campaign]: crate::docs::jobs#run-a-campaign
+//! [keys]: crate::docs::keys
+//! [limitations]: crate::docs::limitations
+//! [mechanisms]: crate::docs::mechanisms
+//! [metrics]: crate::docs::metrics
+//! [nats]: crate::docs::nats
+//! [operations]: crate::docs::operations
+//! [operations#database-restore-and-failover]: crate::docs::operations#database-restore-and-failover
+//! [pooler]: crate::docs::pooler
+//! [pubsub]: crate::docs::pubsub
+//! [rabbitmq]: crate::docs::rabbitmq
+//! [redis]: crate::docs::redis
+//! [requests]: crate::docs::requests
+//! [retention]: crate::docs::retention
+//! [runbook]: crate::docs::runbook
+//! [scaling]: crate::docs::scaling
+//! [schedules]: crate::docs::schedules
+//! [sea-orm]: crate::docs::sea_orm
+//! [security]: crate::docs::security
+//! [service-bus]: crate::docs::service_bus
+//! [services]: crate::docs::services
+//! [share-groups]: crate::docs::share_groups
+//! [sources]: crate::docs::sources
+//! [sqs]: crate::docs::sqs
+//! [tenants]: crate::docs::tenants
+//! [testing]: crate::docs::testing
+//! [timers]: crate::docs::timers
+//! [upgrading]: crate::docs::upgrading
+//! [verification]: crate::docs::verification
+//! [versions]: crate::docs::versions
+//! [webhooks]: crate::docs::webhooks
+//! [writing-a-source]: crate::docs::writing_a_source
+//!
+#![doc = include_str!(concat!(env!("HANDSTAMP_DOCS"), "/README.md"))]
 
 /// Includes a page of `docs/` as a module.
 ///
