@@ -1,4 +1,8 @@
-//! Idempotent message consumers for services that write to PostgreSQL or SQLite.
+//! Message consumers, background jobs, cron schedules, webhooks, idempotent HTTP requests and a transactional
+//! outbox, on PostgreSQL or SQLite.
+//!
+//! Brokers redeliver, clients retry and workers crash. Add one attribute to a handler, and its database writes are
+//! still applied once. This handler reads Kafka; [jobs](docs::jobs), schedules and requests need no broker.
 //!
 //! ```no_run
 //! use handstamp::{Json, Kafka, Worker, idempotent};
