@@ -28,7 +28,7 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) reporters: Reporters,
     pub(crate) pauses: Pauses,
     pub(crate) intervals: Intervals,
-    /// The maximum number of concurrent jobs of each Kafka group and each queue.
+    /// The maximum number of concurrent batches of each Kafka group and each queue.
     pub(crate) max_running: usize,
     pub(crate) jobs: JobResources<DB>,
     /// Has a receiver while messages near their delivery limit may be on their way to the database. Queue handlers wait

@@ -1,6 +1,6 @@
 //! Measures handstamp's CPU time per message, without Kafka or a database:
 //!
-//! - `scheduler`: scheduling a record, from its arrival until its job finishes;
+//! - `scheduler`: scheduling a record, from its arrival until its batch finishes;
 //! - `machine`: stepping through its transaction;
 //! - `read`: reading its key and the handler's arguments with the generated code.
 //!
@@ -90,7 +90,7 @@ fn messages(count: usize) -> Vec<Message> {
     (0..count).map(message).collect()
 }
 
-/// Reads ahead as a worker does, and finishes every job successfully.
+/// Reads ahead as a worker does, and finishes every batch successfully.
 fn scheduler(messages: Vec<Message>, batch: usize) {
     const AHEAD: usize = 1_000;
     let (tp, epoch) = (TopicPartition { topic: 0, partition: 0 }, Epoch(1));
@@ -124,7 +124,7 @@ fn scheduler(messages: Vec<Message>, batch: usize) {
             held += 1;
             running = running.or_else(|| started(&mut actions));
         }
-        let (job, records) = running.take().expect("a job runs while records are held");
+        let (job, records) = running.take().expect("a batch runs while records are buffered");
         held -= records;
         let finished = Event::Finished {
             job,

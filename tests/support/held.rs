@@ -1,4 +1,4 @@
-//! Leases held messages as a worker does.
+//! Leases waiting messages as a worker does.
 
 use std::time::Duration;
 

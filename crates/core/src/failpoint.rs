@@ -28,7 +28,7 @@ macro_rules! points {
 points! {
     /// The poll thread has received records but not yet sent them to the driver.
     AfterPoll = "after-poll",
-    /// A job is about to open its transaction.
+    /// A batch is about to open its transaction.
     BeforeBegin = "before-begin",
     /// The transaction is open.
     AfterBegin = "after-begin",

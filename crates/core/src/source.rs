@@ -132,7 +132,7 @@ pub struct Terms {
     /// How long the broker waits before it redelivers a message. The worker extends deliveries by this much every third
     /// of it. `None` if they need no extension.
     pub hold: Option<Duration>,
-    /// How long a delivery can be held in total. The worker closes and reopens the source before then.
+    /// How long a delivery can be in flight in total. The worker closes and reopens the source before then.
     pub max_hold: Option<Duration>,
     /// The number of deliveries after which the broker drops or dead-letters a message.
     pub delivery_limit: Option<u32>,

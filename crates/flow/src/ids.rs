@@ -1,4 +1,4 @@
-//! Offsets, and the identifiers of partitions, lanes and jobs.
+//! Offsets, and the identifiers of partitions, lanes and batches.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ pub struct NextOffset(pub i64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u64);
 
-/// Identifies a job. Each retry has a new id.
+/// Identifies a batch. Each retry has a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId(pub u64);
 

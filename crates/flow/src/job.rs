@@ -1,4 +1,4 @@
-//! What a job is asked to do and how it ended, for every source.
+//! What a batch is asked to do and how it ended. A batch is one attempt at one or more messages, from any source.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ pub enum Task {
     Park,
 }
 
-/// How a job ended.
+/// How a batch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// Every record was applied, parked or deduplicated, and the progress row was committed at the job's watermark.
+    /// Every record was applied, parked or deduplicated, and the progress row was committed at the batch's watermark.
     Done,
     /// Every record was skipped, and nothing was written.
     Skipped,
@@ -28,7 +28,7 @@ pub enum Outcome {
     Failed,
     /// A record can never be applied, so `on_failure` applies regardless of remaining attempts.
     Rejected,
-    /// The job was cancelled before it committed.
+    /// The batch was cancelled before it committed.
     Cancelled,
     /// The database lost acknowledged commits from the progress row.
     WentBack,
@@ -40,7 +40,7 @@ pub enum Outcome {
     Misconfigured,
 }
 
-/// The timings, counts and failure details of a finished job.
+/// The timings, counts and failure details of a finished batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
 pub struct JobReport {
@@ -62,12 +62,12 @@ pub struct JobReport {
     pub in_handler: bool,
     /// Whether the error describes the data, such as a constraint violation. It is no sign of an outage.
     pub is_data_error: bool,
-    /// The index of the record whose handler call failed, if the failure belongs to one call. For a committed job, the
+    /// The index of the record whose handler call failed, if the failure belongs to one call. For a committed batch, the
     /// index of its last parked record.
     pub culprit: Option<usize>,
-    /// Whether a batch or a turn failed because of another transaction's locks or writes.
+    /// Whether it failed because of another transaction's locks or writes, with several messages or in serial mode.
     pub conflict: bool,
-    /// How long it waited for the handler's turn, if it took one.
+    /// How long it waited for the handler's serial lock, if it took that.
     pub turn_wait: Option<Millis>,
     /// Whether a peer had fallen back to single messages.
     pub saw_fallback: bool,
@@ -75,15 +75,15 @@ pub struct JobReport {
     pub left_state: bool,
     /// Whether the isolation level is above READ COMMITTED.
     pub uses_snapshot: bool,
-    /// Whether the culprit must wait for held messages of its ordering unit. That is no failure.
+    /// Whether the culprit is behind waiting messages of its ordering unit. That is no failure.
     pub is_behind_stored: bool,
     /// Whether the first of those has failed.
     pub is_behind_failed: bool,
     /// Whether the handler asked to be called again after `retry_after`, without failing.
     pub is_postponed: bool,
-    /// How many of its last records it left for the next job, because it ran out of time.
+    /// How many of its last records it left for the next batch, because it ran out of time.
     pub postponed: usize,
-    /// How many subtransactions of a batch have written, if the server reports it.
+    /// How many subtransactions have written, if it has several messages and the server reports it.
     pub subtransactions: Option<u32>,
 }
 

@@ -8,7 +8,7 @@
 //! | `log` | What runs and what is committed on Kafka: [`LogScheduler`] |
 //! | `queue` | The same for sources that acknowledge single messages: [`queue::QueueScheduler`] |
 //! | `held` | How messages that wait in the database run beside live ones |
-//! | `transaction` | The steps of one job's transaction: [`TransactionMachine`] |
+//! | `transaction` | The steps of one batch's transaction: [`TransactionMachine`] |
 //! | `handler` | Retries, batch sizes and failure limits, for both schedulers |
 //! | `health` | Whether a consumer's calls succeed and its due work finishes |
 //! | `relay` | Which outbox events are sent next: [`relay::RelayScheduler`] |

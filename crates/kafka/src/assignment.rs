@@ -228,7 +228,7 @@ impl Assignment {
         }
     }
 
-    /// Reconnects the queues of partitions that were once held back and should now deliver.
+    /// Reconnects the queues of partitions that were once detached and should now deliver.
     ///
     /// librdkafka disconnects a partition's queue whenever it stops fetching, and never reconnects one that the
     /// application has routed (`RD_KAFKA_Q_F_FWD_APP`). The stop is asynchronous and can undo a route set right after

@@ -42,7 +42,7 @@ pub(super) fn describe(span: &Span, group: &Arc<str>, messages: &[&Message]) {
     }
 }
 
-/// Sets the attributes of a job from the queue `source`, which is named `broker:queue`.
+/// Sets the attributes of a batch from the queue `source`, which is named `broker:queue`.
 pub(super) fn describe_queue(span: &Span, source: &str, messages: &[&Message]) {
     let Some((broker, queue)) = source.split_once(':').filter(|_| !span.is_disabled()) else { return };
     let system = match broker {

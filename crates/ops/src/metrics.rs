@@ -41,7 +41,7 @@ impl<K: Copy + PartialEq> CounterFamily<K> {
     }
 }
 
-/// The metrics of one consumer on one queue, beyond those of its jobs.
+/// The metrics of one consumer on one queue, beyond those of its batches.
 pub struct QueueMetrics {
     labels: [Label; 2],
     held: Gauge,

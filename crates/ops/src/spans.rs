@@ -31,7 +31,7 @@ pub fn apply(consumer: &'static str, group: &Arc<str>, messages: &[&Message], at
     span
 }
 
-/// Returns the span of a job whose messages come from the queue `source`.
+/// Returns the span of a batch whose messages come from the queue `source`.
 pub fn queue(consumer: &'static str, source: &Arc<str>, messages: &[&Message], attempt: u32) -> Span {
     let span = apply(consumer, source, messages, attempt);
     span.record("topic", &**source);

@@ -21,7 +21,7 @@ pub(crate) struct Confirms {
 
 enum Slot {
     Waiting(PublisherConfirm),
-    /// If it carried a return, lapin may have held further ones, including this event's.
+    /// If it carried a return, lapin may have buffered further ones, including this event's.
     Acknowledged {
         carried_return: bool,
     },

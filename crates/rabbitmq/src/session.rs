@@ -36,7 +36,7 @@ pub(crate) struct Session {
 struct Progress {
     /// The latest tag at the previous `done_until`.
     last_observed: u64,
-    /// A time at which this channel held every message of the queue, and the tag that covers them.
+    /// A time at which every message of the queue was in flight on this channel, and the tag that covers them.
     checkpoint: Option<(SystemTime, u64)>,
 }
 

@@ -89,7 +89,7 @@ impl Session {
         })
     }
 
-    /// Creates the group if necessary, and releases what `predecessor` held when its connection broke.
+    /// Creates the group if necessary, and releases what `predecessor` had in flight when its connection broke.
     pub async fn join(&mut self, creates_stream: bool, predecessor: &str) -> Result<(), SourceError> {
         let start = if self.demand.starts_at_latest { "$" } else { "0" };
         let bookmark: Vec<_> = self.demand.bookmark.iter().flat_map(|bookmark| bookmark.split(' ')).collect();

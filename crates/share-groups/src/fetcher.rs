@@ -109,7 +109,7 @@ impl Fetcher {
     }
 
     /// Returns why the member cannot receive, if its coordinator or all its leaders are down. A fetch does not
-    /// fail for that, because reopening the source would cost every held record a delivery.
+    /// fail for that, because reopening the source would cost every in-flight record a delivery.
     pub fn outage(&self) -> Option<KrafkaError> {
         self.membership.get()?.outage().or_else(|| lock(&self.state).outage.clone())
     }
@@ -153,7 +153,7 @@ impl Fetcher {
             leaders.into_iter().filter(|(id, _)| !state.retry_at.contains_key(id)).collect();
         // An idle broker must not delay the records of a busy one.
         let max_wait_ms = if state.had_records && leaders.len() > 1 { 0 } else { MAX_WAIT_MS };
-        // The brokers take turns when there is not room for a record from each.
+        // The brokers are asked round-robin when there is not room for a record from each.
         state.rounds = state.rounds.wrapping_add(1);
         let first = state.rounds % leaders.len().max(1);
         leaders.rotate_left(first);

@@ -234,7 +234,7 @@ impl Reader {
         Ok(deliveries)
     }
 
-    /// Returns the offsets to reread, if it is their turn.
+    /// Returns the offsets to reread, if this receive rereads instead of fetching.
     fn next_reread(&self) -> Option<(i32, Range<i64>)> {
         let (mut suspects, mut turns) = (lock(&self.audit).suspects(), lock(&self.turns));
         let was_rereading = std::mem::replace(&mut turns.is_rereading, !suspects.is_empty());
@@ -247,7 +247,7 @@ impl Reader {
             );
         }
         turns.count = turns.count.wrapping_add(1);
-        // A fetch from an idle topic waits, so rereads get most of the turns.
+        // A fetch from an idle topic waits, so most receives reread.
         let is_due =
             !turns.count.is_multiple_of(4) && turns.reread_after.is_none_or(|at| at <= Instant::now());
         let index = (turns.count / 4).checked_rem(suspects.len()).filter(|_| is_due)?;
@@ -265,7 +265,7 @@ impl Reader {
         .await
         {
             Ok(read) => read,
-            // Failing the receive would close the source, and cost every held record a delivery.
+            // Failing the receive would close the source, and cost every in-flight record a delivery.
             Err(error) => {
                 warn!(topic = &*client.topic, partition, offset, %error, "failed to reread records; retrying");
                 self.fetcher.refresh_metadata();

@@ -123,7 +123,7 @@ impl ShareSession {
         task.await.unwrap_or_else(|_| (0..count).map(|_| Settled::Expired).collect())
     }
 
-    /// Releases the held records and disconnects.
+    /// Releases the in-flight records and disconnects.
     pub async fn close(&self) {
         let mut state = self.state.lock().await;
         if !self.has_ended.swap(true, Ordering::Relaxed) && state.epoch != 0 {
@@ -143,7 +143,7 @@ impl ShareSession {
         self.has_ended.store(true, Ordering::Relaxed);
         state.held.clear();
         state.connection.close().await;
-        // Even a session that held nothing may have lost the response to a fetch.
+        // Even a session with nothing in flight may have lost the response to a fetch.
         self.member.report_loss();
     }
 

@@ -1,4 +1,4 @@
-//! Executes the steps of [`CatchUp`], which orders a job and the retries that precede it.
+//! Executes the steps of [`CatchUp`], which orders a batch and the retries that precede it.
 
 use tokio::time::Instant;
 
@@ -12,7 +12,7 @@ use handstamp_inbox::store::Store;
 use handstamp_inbox::store::retries::{self, EarlierRetries, RetryCursor};
 
 impl<DB: Store> JobRunner<DB> {
-    /// `behind` is the job's failure, which names the retries.
+    /// `behind` is the batch's failure, which names the retries.
     pub(super) async fn catch_up(&self, request: JobRequest<'_>, mut behind: JobFailure) -> JobResult {
         let started = Instant::now();
         let now = || Millis::from(started.elapsed());

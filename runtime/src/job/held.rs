@@ -1,4 +1,4 @@
-//! Builds the jobs of held messages, and records how they ended.
+//! Builds the batches of waiting messages, and records how they ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl HeldMessage {
     }
 }
 
-/// One attempt at held messages.
+/// One attempt at waiting messages.
 pub(crate) struct HeldJob<'a> {
     letters: Vec<&'a DeadLetter>,
     messages: Vec<&'a Message>,
@@ -86,7 +86,7 @@ impl<'a> HeldJob<'a> {
     }
 }
 
-/// The failure that ends a held message's attempts.
+/// The failure that ends a waiting message's attempts.
 #[derive(Clone, Copy)]
 pub(crate) struct ParkRequest<'a> {
     pub(crate) reason: Reason,
@@ -150,7 +150,7 @@ impl<DB: Store> JobRunner<DB> {
         }
     }
 
-    /// Leaves a unit to its live messages after a retry has held it for long, and failed.
+    /// Leaves a unit to its live messages after a retry has locked it for long, and failed.
     pub(crate) async fn rest_unit(
         &self,
         held: &HeldJob<'_>,

@@ -1,4 +1,4 @@
-//! Runs jobs for every source. A source decides which messages may run and how to acknowledge them.
+//! Runs batches for every source. A source decides which messages may run and how to acknowledge them.
 
 mod catch_up;
 mod held;

@@ -1,4 +1,4 @@
-//! Reports a job's result to the log, the metrics and the observers, for Kafka and for queues.
+//! Reports a batch's result to the log, the metrics and the observers, for Kafka and for queues.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub(crate) enum MessageOrigin {
     },
 }
 
-/// Reports a job and notifies the observers. Returns its failure, if that counts as one. `origin` identifies the message
+/// Reports a batch and notifies the observers. Returns its failure, if that counts as one. `origin` identifies the message
 /// at an index.
 pub(crate) fn report<'a>(
     reporter: &JobReporter,

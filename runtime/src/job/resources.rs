@@ -1,4 +1,4 @@
-//! What the jobs of one worker share.
+//! What the batches of one worker share.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -13,12 +13,12 @@ use crate::context::lock;
 use handstamp_inbox::store::{Connections, SharedPool, Store};
 use handstamp_ops::report::{JobReporter, JobSource, Reporters};
 
-/// Whose connection a job uses.
+/// Whose connection a batch uses.
 #[derive(Clone, Copy)]
 pub(crate) enum Slot<'a> {
     /// The one that its Kafka group or queue has to itself, or else a shared one.
     Live(&'a Semaphore),
-    /// One that live and held messages take in turn.
+    /// One that live and waiting messages share.
     Held,
     /// The same, but retries that keep failing get at most half of them, however many consumers have some.
     Failing,
@@ -27,7 +27,7 @@ pub(crate) enum Slot<'a> {
 }
 
 pub(crate) struct JobResources<DB: Store> {
-    /// One cache for all sources, so that held messages can use what an idle source does not.
+    /// One cache for all sources, so that waiting messages can use what an idle source does not.
     pub(crate) connections: Connections<DB>,
     /// Keeps the cache known to the pool's other users.
     _pool: Arc<SharedPool>,
@@ -37,7 +37,7 @@ pub(crate) struct JobResources<DB: Store> {
     held: Mutex<BTreeMap<&'static str, Arc<HeldWork>>>,
 }
 
-/// What a consumer's sources share about its held messages.
+/// What a consumer's sources share about its waiting messages.
 pub(crate) struct HeldWork {
     pub(crate) reporter: Arc<JobReporter>,
     /// Signals that this process has stored messages or made them due.

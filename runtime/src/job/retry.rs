@@ -1,4 +1,4 @@
-//! Runs scheduled retries ahead of their schedule, inside the job of a later message.
+//! Runs scheduled retries ahead of their schedule, inside the batch of a later message.
 
 use super::{CrashStore, HeldJob, HeldMessage, JobRequest, JobResult, JobRunner, ParkRequest};
 use crate::context::until_abandoned;
@@ -10,7 +10,8 @@ use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason, report
 use handstamp_inbox::store::{Store, queues, retries};
 
 impl<DB: Store> JobRunner<DB> {
-    /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. An error ends the job.
+    /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. An error ends the
+    /// batch.
     pub(super) async fn retry(
         &self,
         request: JobRequest<'_>,
@@ -24,7 +25,7 @@ impl<DB: Store> JobRunner<DB> {
         let messages: Vec<_> = loaded.iter().collect();
         let Some(&first) = messages.first() else { return Ok(RetryResult::Finished(ids.len())) };
         let rank = first.letter.rank;
-        // If the job is suspected of crashing the process, the retry may be the real cause.
+        // If the batch is suspected of crashing the process, the retry may be the real cause.
         let mut suspect = None;
         if request.crashes.is_some() {
             let crashes = statement(request, queues::crashes(self.connections(), self.id, ids)).await?[0];

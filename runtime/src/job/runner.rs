@@ -17,10 +17,10 @@ use handstamp_inbox::failure::{CancelCause, Failure, FailureKind};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::{Connections, Store};
 
-/// How a job ended.
+/// How a batch ended.
 pub(crate) type JobResult = Result<JobDone, JobFailure>;
 
-/// Stores the crash count of a job's messages, which are suspected of crashing the process.
+/// Stores the crash count of a batch's messages, which are suspected of crashing the process.
 #[async_trait]
 pub(crate) trait CrashStore: Sync {
     /// Counts a crash, before the handler runs.
@@ -29,28 +29,28 @@ pub(crate) trait CrashStore: Sync {
     /// Takes that back, because the process survived.
     async fn unmark(&self, result: &JobResult) -> Result<(), Failure>;
 
-    /// Takes it back while the job runs, because a process that ends during its shutdown was probably killed.
+    /// Takes it back while the batch runs, because a process that ends during its shutdown was probably killed.
     async fn excuse(&self) -> Result<(), Failure>;
 
-    /// Returns whether no other job may run, so that a crash is attributed to these messages only.
+    /// Returns whether no other batch may run, so that a crash is attributed to these messages only.
     fn is_isolated(&self) -> bool;
 
-    /// Completes once other jobs may run beside an isolated one that takes long.
+    /// Completes once other batches may run beside an isolated one that takes long.
     async fn end_isolation(&self) {}
 }
 
-/// A job, with what its source contributes.
+/// A batch, with what its source contributes.
 #[derive(Clone, Copy)]
 pub(crate) struct JobRequest<'a> {
     pub(crate) messages: &'a [&'a Message],
     pub(crate) job: &'a Job,
     pub(crate) span: &'a Span,
     pub(crate) crashes: Option<&'a dyn CrashStore>,
-    /// Interrupts the handler. The job owns a connection, so its future must not be dropped.
+    /// Interrupts the handler. The batch owns a connection, so its future must not be dropped.
     pub(crate) cancel: &'a watch::Receiver<bool>,
 }
 
-/// Runs one handler's jobs.
+/// Runs one handler's batches.
 pub(crate) struct JobRunner<DB: Store> {
     pub(crate) context: Arc<WorkerContext<DB>>,
     pub(crate) consumer: Arc<Consumer<DB>>,
@@ -70,7 +70,7 @@ impl<DB: Store> JobRunner<DB> {
         Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, held, connections }
     }
 
-    /// Lets its jobs outnumber the connections, by taking a slot only while they use the database.
+    /// Lets its batches outnumber the connections, by taking a slot only while they use the database.
     pub(crate) fn share_connections(&mut self) {
         self.connections = self.connections.limited(&self.context.jobs.slots);
     }
@@ -79,9 +79,9 @@ impl<DB: Store> JobRunner<DB> {
         &self.connections
     }
 
-    /// Runs a job once it has a connection and no suspect runs alone, and after the retries that precede it.
+    /// Runs a batch once it has a connection and no suspect runs alone, and after the retries that precede it.
     pub(crate) async fn run(&self, request: JobRequest<'_>, slot: Slot<'_>) -> JobResult {
-        // The executor catches a handler's panic. After any other, the inbox shows whether the job committed.
+        // The executor catches a handler's panic. After any other, the inbox shows whether the batch committed.
         AssertUnwindSafe(self.admit(request, slot)).catch_unwind().await.map_err(|_| {
             JobFailure::elsewhere(Failure::new(
                 FailureKind::CommitUnknown,
@@ -129,7 +129,7 @@ impl<DB: Store> JobRunner<DB> {
         permit.run(job, leave).await
     }
 
-    /// Runs a job's transaction inside its crash marker.
+    /// Runs a batch's transaction inside its crash marker.
     pub(super) async fn attempt(&self, request: JobRequest<'_>, connections: &Connections<DB>) -> JobResult {
         let JobRequest { messages, job, span, crashes, cancel } = request;
         if let Some(crashes) = crashes {

@@ -1,4 +1,4 @@
-//! Runs a worker's jobs one at a time on a database with one writer, with the pauses that [`WriterGap`] decides.
+//! Runs a worker's batches one at a time on a database with one writer, with the pauses that [`WriterGap`] decides.
 
 use std::time::Duration;
 

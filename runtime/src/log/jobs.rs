@@ -1,4 +1,4 @@
-//! Tasks spawned for the scheduler, which run jobs and save progress.
+//! Tasks spawned for the scheduler, which run batches and save progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl LastFailures {
     }
 }
 
-/// Runs a job's messages. It keeps a sender of `cancel`, so that the job finishes even if its driver has ended.
+/// Runs a batch's messages. It keeps a sender of `cancel`, so that the batch finishes even if its driver has ended.
 pub(super) async fn run<DB: Store>(
     group: Arc<str>,
     runner: JobRunner<DB>,
@@ -92,7 +92,7 @@ pub(super) async fn run<DB: Store>(
         anchor: row.anchor,
     });
     let messages: Vec<_> = job.records().map(|(_, record)| &*record.handle).collect();
-    // A job with a crash marker has one record.
+    // A batch with a crash marker has one record.
     let marker = job.crash_marker.filter(|_| job.task == Task::Apply);
     let crashes = marker.map(|marker| RowCrashes { pool: &runner.context.pool, row: &rows[0], marker });
     let request = JobRequest {

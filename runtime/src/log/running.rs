@@ -1,4 +1,4 @@
-//! What the driver keeps about a job until it ends.
+//! What the driver keeps about a batch until it ends.
 
 use std::sync::Arc;
 

@@ -60,7 +60,7 @@ pub(crate) struct BrokerFeed<DB: Store> {
     pub(super) is_open: watch::Sender<bool>,
     /// Whether a message has arrived since the last probe of the backlog.
     pub(super) has_received: AtomicBool,
-    /// Whether its last job rescued messages that were never tried.
+    /// Whether its last batch rescued messages that were never tried.
     is_rescuing: AtomicBool,
     /// Fails the pending receive, so that the scheduler reconnects.
     pub(super) reconnect: Notify,
@@ -208,7 +208,8 @@ impl<DB: Store> BrokerFeed<DB> {
         QueueReport { consumer: *id, source: name, terms, done_until: None, backlog: None, is_active: false }
     }
 
-    /// Writes the queue's row, and reports whether the database works. Returns for how long no worker has held a message.
+    /// Writes the queue's row, and reports whether the database works. Returns for how long no worker has had a message
+    /// in flight.
     pub(super) async fn record(
         &self,
         done_until: Option<SystemTime>,
@@ -222,7 +223,7 @@ impl<DB: Store> BrokerFeed<DB> {
         )
         .await
         .inspect_err(|failure| context.health.database_failed(failure))?;
-        // While messages are held, their jobs show whether an outage is over.
+        // While messages are in flight, their batches show whether an outage is over.
         let mut is_idle = false;
         self.update_health(|queue| is_idle = queue.held == 0);
         if is_idle {
@@ -494,7 +495,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     async fn load_crashes(&self, items: &Items<Self>) -> Result<(), Failure> {
-        // The job has no slot yet, so it must not add a connection to the cache.
+        // The batch has no slot yet, so it must not add a connection to the cache.
         let connections = Connections::of(&self.binding.context.pool);
         let counts = queues::crashes(&connections, self.binding.id, &crash_ids(items)).await?;
         for (item, crashes) in items.iter().zip(counts) {

@@ -309,7 +309,7 @@ impl<F: Feed> QueueDriver<F> {
             job.id,
             RunningJob { started: Instant::now(), messages: items.len(), first: Arc::clone(&items[0]) },
         );
-        // The job owns a connection, so it must outlive a dropped driver. That cancels only its handler.
+        // The batch owns a connection, so it must outlive a dropped driver. That cancels only its handler.
         let running = tokio::spawn(async move {
             let result = job::run(&*feed, &job, &items, task, cancel).await;
             Completion::Job(job, result)

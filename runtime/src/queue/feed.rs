@@ -92,11 +92,11 @@ pub(crate) struct Item<R> {
 
 pub(super) type Items<F> = [Arc<Item<<F as Feed>::Receipt>>];
 
-/// How a job ended.
+/// How a batch ended.
 pub(crate) struct JobEnd {
     pub(super) outcome: Outcome,
     pub(super) report: JobReport,
-    /// The reason and error to give if the job's first message is parked or stops the worker.
+    /// The reason and error to give if the batch's first message is parked or stops the worker.
     pub(super) cause: Option<(Reason, String)>,
 }
 

@@ -1,4 +1,4 @@
-//! Starts one job, after checking how often its messages have crashed a process.
+//! Starts one batch, after checking how often its messages have crashed a process.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const RESCUE_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) enum JobAnswer {
     Ended(JobEnd),
-    /// The job did not run, because its messages have these crash counts.
+    /// The batch did not run, because its messages have these crash counts.
     Suspected(Vec<u32>),
 }
 

@@ -1,4 +1,4 @@
-//! The consumer loop for sources that settle single messages: queue brokers, and the messages held in the database.
+//! The consumer loop for sources that settle single messages: queue brokers, and the messages waiting in the database.
 
 mod broker;
 mod driver;

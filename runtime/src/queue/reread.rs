@@ -61,7 +61,7 @@ impl<DB: Store> BrokerFeed<DB> {
         if messages.is_empty() {
             return deliveries;
         }
-        // Failing the receive would close the source, and cost every held message a delivery.
+        // Failing the receive would close the source, and cost every in-flight message a delivery.
         let letters = loop {
             match rereads::candidates(&context.pool, *id, name, &messages).await {
                 Ok(letters) => break letters,

@@ -64,7 +64,7 @@ impl<DB: Store> WorkerConfig<DB> {
         self.has_outbox || self.consumers.iter().any(|consumer| consumer.publishes())
     }
 
-    /// Validates the configuration without I/O. Returns how many jobs may run concurrently per group or queue, and the
+    /// Validates the configuration without I/O. Returns how many batches may run concurrently per group or queue, and the
     /// connections that they share.
     pub(super) fn check(&self) -> Result<(usize, JobResources<DB>), WorkerError> {
         let refuse = |text: String| Err(WorkerError::Configuration(text));
@@ -159,7 +159,7 @@ impl<DB: Store> WorkerConfig<DB> {
             connections = (connections / 2).max(sources + spare);
         }
         let max_running = ((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS);
-        // Held messages take one spare connection, and those that no source is using. Lease renewals need the other.
+        // Waiting messages take one spare connection, and those that no source is using. Lease renewals need the other.
         let slots = (connections - spare - sources + 1).min(DB::WRITERS);
         Ok((max_running, JobResources::new(&self.pool, slots)))
     }

@@ -83,7 +83,7 @@ impl<DB: Store> WorkerConsumer<DB> {
         Ok(id)
     }
 
-    /// Registers it as far as its held messages need, without a broker.
+    /// Registers it as far as its waiting messages need, without a broker.
     pub(super) async fn register_provisionally(
         &self,
         pool: &Pool<DB>,

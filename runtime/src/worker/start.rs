@@ -171,7 +171,7 @@ struct Startup<'a, DB: Store> {
     consumers: Arc<[WorkerConsumer<DB>]>,
     scopes: ScopeSender,
     tasks: &'a mut Tasks,
-    /// Whether the drivers of held messages have started.
+    /// Whether the drivers of waiting messages have started.
     runs_held: bool,
 }
 
@@ -209,7 +209,7 @@ impl<DB: Store> Startup<'_, DB> {
         Ok(())
     }
 
-    /// Starts the held messages once startup waits for a broker. Completes only if a consumer is refused.
+    /// Starts the waiting messages once startup waits for a broker. Completes only if a consumer is refused.
     async fn work_without_brokers(&mut self) -> Result<Infallible, Failure> {
         // A starting worker serves only while it waits.
         while !self.context.health.is_serving() {
@@ -226,7 +226,7 @@ impl<DB: Store> Startup<'_, DB> {
         std::future::pending().await
     }
 
-    /// Starts the drivers of held messages, and adds the tasks that need only the database. If it fails or is
+    /// Starts the drivers of waiting messages, and adds the tasks that need only the database. If it fails or is
     /// cancelled, it has started nothing.
     async fn start_held(&mut self) -> Result<(), Failure> {
         let Self { context, consumers, scopes, tasks, .. } = self;

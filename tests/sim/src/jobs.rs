@@ -124,7 +124,7 @@ impl World {
         entries.map(|entry| self.effect(index, id, entry)).collect()
     }
 
-    /// Returns the progress that a job writes for each of its partitions, as far as it has run.
+    /// Returns the progress that a batch writes for each of its partitions, as far as it has run.
     fn trackings(&self, index: usize, id: JobId) -> Vec<Tracking> {
         let process = &self.processes[index];
         let Run { job, machine, .. } = &process.jobs[&id];
@@ -386,7 +386,7 @@ impl World {
         }
     }
 
-    /// Ends a job, and queues its outcome for the scheduler.
+    /// Ends a batch, and queues its outcome for the scheduler.
     fn end(&mut self, index: usize, id: JobId, end: Result<(), AbortReason>) {
         let marked = self.processes[index].jobs.get(&id).filter(|run| run.has_crash_marker);
         if let Some(run) = marked
@@ -429,7 +429,7 @@ impl World {
         self.report.postponed += postponed as u64;
         self.report.turns += u64::from(run.job.coordination == Coordination::TakeTurn);
         let report = JobReport {
-            // From idle to saturated, so that jobs are sometimes spaced apart.
+            // From idle to saturated, so that batches are sometimes spaced apart.
             round_trip: std::time::Duration::from_micros(100 + 1_000 * (handlers.0 % 4)),
             handlers,
             culprit: run.machine.culprit(),

@@ -16,7 +16,7 @@ pub(super) struct Knobs {
     /// Which records of a partition run sequentially.
     pub(super) order: Order,
     pub(super) attempts: u32,
-    /// How many records one job may take.
+    /// How many records one batch may take.
     pub(super) batch: usize,
     pub(super) handlers: Handlers,
     /// Whether some records crash the process that handles them.

@@ -1,4 +1,4 @@
-//! Locks on the application's rows. A record takes its rows in ascending order, so only batches can deadlock.
+//! Locks on the application's rows. A record takes its rows in ascending order, so only batches of several can deadlock.
 
 use handstamp_flow::{AbortReason, Coordination, JobId, StepResult};
 
@@ -14,7 +14,7 @@ pub(super) enum Lock {
 }
 
 impl World {
-    /// Acquires a job's turn lock and these records' row locks. The error is the step's result, or `None` while
+    /// Acquires a batch's serial lock and these records' row locks. The error is the step's result, or `None` while
     /// waiting.
     pub(super) fn lock_rows(
         &mut self,
@@ -48,7 +48,7 @@ impl World {
         })))
     }
 
-    /// Returns whether a job signals that its process has fallen back to single messages of this consumer.
+    /// Returns whether a batch signals that its process has fallen back to single messages of this consumer.
     pub(super) fn has_fallback(&self, of: Consumer) -> bool {
         let mut runs = self.processes.iter().flat_map(|process| process.jobs.values());
         runs.any(|run| run.job.coordination == Coordination::SignalFallback && consumer(run.first().0) == of)

@@ -24,7 +24,7 @@ pub(super) struct Process {
     /// The queue from the poll thread to the scheduler.
     pub(super) events: VecDeque<Event<Record>>,
     pub(super) jobs: BTreeMap<JobId, Run>,
-    /// Finished jobs that have not been reported to the scheduler yet.
+    /// Finished batches that have not been reported to the scheduler yet.
     pub(super) outcomes: Vec<(JobId, Outcome, JobReport)>,
     pub(super) commit: Option<Vec<(TopicPartition, Epoch, NextOffset)>>,
     pub(super) save: Option<Vec<Save>>,
@@ -61,11 +61,11 @@ pub(super) enum Stage {
     Fetching,
 }
 
-/// A running job and its transaction.
+/// A running batch and its transaction.
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) job: Job<Record>,
-    /// The job's records, each with the index of its part.
+    /// The batch's records, each with the index of its part.
     pub(super) records: Vec<(usize, JobRecord<Record>)>,
     pub(super) machine: TransactionMachine,
     pub(super) begun: Millis,
@@ -73,9 +73,9 @@ pub(super) struct Run {
     /// The remaining steps of the current handler call.
     pub(super) work_left: Option<u64>,
     pub(super) cancelled: bool,
-    /// Whether the job's crash marker has been written.
+    /// Whether the batch's crash marker has been written.
     pub(super) has_crash_marker: bool,
-    /// Whether it gave up waiting for an application row or a turn.
+    /// Whether it gave up waiting for an application row or the serial lock.
     pub(super) conflict: bool,
 }
 
@@ -175,7 +175,7 @@ impl Process {
         self.rows.get(&(lane, epoch)).copied()
     }
 
-    /// Returns whether a job of the same sub-lane runs.
+    /// Returns whether a batch of the same sub-lane runs.
     pub(super) fn runs_sub_lane_of(&self, part: &JobPart<Record>) -> bool {
         let mut running = self.jobs.values().flat_map(|run| &run.job.parts);
         let is_served = |number: &u16| *number == part.sub_lane || part.joined.contains(number);

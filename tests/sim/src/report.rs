@@ -21,7 +21,7 @@ pub struct Report {
     pub refused_starts: u64,
     pub environment_errors: u64,
     pub unknown_commits: u64,
-    /// Kafka jobs that the guard rolled back, because another process had passed their records.
+    /// Kafka batches that the guard rolled back, because another process had passed their records.
     pub overtaken: u64,
     pub errors_hidden: u64,
     pub transactions_ended: u64,
@@ -40,15 +40,15 @@ pub struct Report {
     /// Records parked behind another with the same Kafka key.
     pub blocked: u64,
     pub released: u64,
-    /// Jobs with more than one record.
+    /// Batches with more than one record.
     pub batches: u64,
-    /// Jobs with more than one partition.
+    /// Batches with more than one partition.
     pub shared: u64,
-    /// Batches that failed.
+    /// Batches with more than one record that failed.
     pub batches_failed: u64,
-    /// Batches and turns that gave up waiting for a lock.
+    /// Batches that gave up waiting for a lock, with several records or in serial mode.
     pub conflicts: u64,
-    /// Jobs that took a turn.
+    /// Batches that ran in serial mode.
     pub turns: u64,
     /// Records that an overdue batch left for the next.
     pub postponed: u64,
@@ -166,11 +166,11 @@ pub enum Invariant {
     NoReceiveInOutage,
     /// No delivery expires while its worker and the broker are healthy.
     HoldsKept,
-    /// A worker stays within its limits for messages, bytes, jobs and recalls.
+    /// A worker stays within its limits for messages, bytes, batches and recalls.
     Bounded,
     /// The queue driver can execute every action.
     DriverContract,
-    /// An ordering unit has one call at a time, whether its messages are live or held.
+    /// An ordering unit has one call at a time, whether its messages are live or waiting.
     NoneOverlapped,
     /// A key's retries apply in order and before its later messages, unless they keep failing while those succeed.
     NoneStale,

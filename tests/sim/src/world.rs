@@ -115,7 +115,7 @@ impl World {
                 && let Some(part) = job.parts.iter().find(|part| self.processes[index].runs_sub_lane_of(part))
             {
                 let details =
-                    format!("p{index} runs two jobs of sub-lane {} of {:?}", part.sub_lane, part.lane);
+                    format!("p{index} runs two batches of sub-lane {} of {:?}", part.sub_lane, part.lane);
                 return Err((Invariant::OneJobPerSubLane, details));
             }
             self.report.reassignments += u64::from(matches!(action, Action::Reassign { .. }));

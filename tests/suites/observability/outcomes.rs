@@ -1,4 +1,4 @@
-//! Readiness and metrics that follow from the outcomes of calls, acknowledgements and held messages.
+//! Readiness and metrics that follow from the outcomes of calls, acknowledgements and waiting messages.
 
 use std::time::Duration;
 

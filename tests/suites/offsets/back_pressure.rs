@@ -55,7 +55,7 @@ fn fixture() -> impl Future<Output = OffsetsFixture> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backlog_uses_bounded_memory() {
     let (fixture, gate) = (fixture().await, Gate::shut());
-    // 200 MB; what may be held is 32 MiB, and half of that in the client.
+    // 200 MB; what may be buffered is 32 MiB, and half of that in the client.
     let (running, taken) = overwhelmed(&fixture, &gate, 20_000, 10_000).await;
     assert!(taken < 100 << 20, "{} MiB were taken", taken >> 20);
     gate.open_up();

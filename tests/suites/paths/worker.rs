@@ -31,7 +31,7 @@ const SECRET: &str = "secret";
 pub enum Input {
     Topic(String),
     Queue(QueueSource),
-    /// No broker: only held messages and direct calls.
+    /// No broker: only waiting messages and direct calls.
     Database,
 }
 

@@ -34,7 +34,7 @@ async fn a_backlog_is_applied_once_in_few_calls_and_only_the_poison_is_parked() 
     assert!(fixture.attempts().await.into_iter().max() > Some(50), "it was called for few at a time");
 }
 
-/// More than is held in memory of one partition.
+/// More than is buffered in memory of one partition.
 const MANY: usize = 25_000;
 
 #[idempotent(consumer = "slow-to-start", key = header("event_id"))]

@@ -1,4 +1,4 @@
-//! Decides how many messages share a job, and splits a failed batch until its culprit runs alone.
+//! Decides how many messages share a batch, and splits a failed one until its culprit runs alone.
 
 use std::collections::BTreeSet;
 
@@ -67,7 +67,7 @@ impl<M: Copy + Ord> Batcher<M> {
         messages.first().is_some_and(|first| self.rerun_limit(*first).is_some())
     }
 
-    /// Records a successful job, of which `own` are this batcher's messages.
+    /// Records a successful batch, of which `own` are this batcher's messages.
     pub(crate) fn committed(&mut self, own: &[M], job: CommittedJob) {
         let CommittedJob { messages, attempt, took, report } = job;
         // A failed batch has already counted its culprit.
@@ -82,7 +82,7 @@ impl<M: Copy + Ord> Batcher<M> {
         self.sizer.used_subtransactions(messages, report.subtransactions);
     }
 
-    /// Records a failed job, and decides how its messages run again.
+    /// Records a failed batch, and decides how its messages run again.
     pub(crate) fn failed(&mut self, batch: &[M], outcome: Outcome, report: JobReport) {
         let is_failure = matches!(outcome, Outcome::Failed | Outcome::Rejected);
         if batch.len() == 1 {

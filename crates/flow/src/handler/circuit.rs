@@ -20,9 +20,10 @@ const BLOCKING: Millis = Millis(30_000);
 /// The circuit breaker of one handler. `M` identifies a message.
 ///
 /// A message adds one to the score when it first fails and one when it runs out of attempts; a message that is applied
-/// subtracts one. The messages of one key add one in all, so it takes five keys to open the breaker. While the breaker is open, failed messages are held instead of parked, and retried one at a time.
+/// subtracts one. The messages of one key add one in all, so it takes five keys to open the breaker. While the breaker
+/// is open, failed messages are buffered instead of parked, and retried one at a time.
 ///
-/// The held messages may all be bad, with good ones queued behind them. So from time to time one is released to be
+/// The buffered messages may all be bad, with good ones queued behind them. So from time to time one is released to be
 /// parked, which lets its successor run. Its [`RetrySchedule`](crate::RetrySchedule) then takes over.
 #[derive(Debug)]
 pub struct CircuitBreaker<M> {
@@ -134,7 +135,7 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
             .is_some_and(|open| open.succeeding_until <= now && (is_retrying || now < open.blocking_until))
     }
 
-    /// Returns when the next held message may be retried, or `None` if the breaker is closed.
+    /// Returns when the next buffered message may be retried, or `None` if the breaker is closed.
     #[must_use]
     pub fn probe_at(&self) -> Option<Millis> {
         self.open.as_ref().map(|open| open.probes.next)
@@ -146,7 +147,7 @@ impl<M: Copy + PartialEq> CircuitBreaker<M> {
         self.open.is_some()
     }
 
-    /// Returns whether a held message may be retried now, and if so schedules the next probe.
+    /// Returns whether a buffered message may be retried now, and if so schedules the next probe.
     pub fn admit(&mut self, now: Millis) -> bool {
         let Some(open) = &mut self.open else { return true };
         let is_due = now >= open.probes.next;

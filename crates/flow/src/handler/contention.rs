@@ -1,8 +1,8 @@
 //! Chooses how a handler's messages share transactions when its batches compete for locks.
 //!
 //! A batch holds the locks of all its messages, so batches can deadlock where single messages cannot. When conflicts
-//! cost more than batching saves, the policy measures single messages, then batches that take turns, and keeps the
-//! faster. It retries parallel batches once per [`CYCLE`].
+//! cost more than batching saves, the policy measures single messages, then serial mode (one batch at a time), and
+//! keeps the faster. It retries parallel batches once per [`CYCLE`].
 //!
 //! Processes must agree, because one that batches can starve those that do not. They switch at multiples of Unix time,
 //! and a process joins any peer that has fallen back to single messages. Clock skew costs only speed.
@@ -20,9 +20,9 @@ const WINDOW: u64 = 200;
 const SETTLE: u64 = 100;
 /// How many rounds of conflicts end parallel batches, unless successful batches have made up for them.
 const STRIKES: u32 = 3;
-/// How often a cycle measures turns before it settles for single messages.
+/// How often a cycle measures serial mode before it settles for single messages.
 const TRIALS: u32 = 4;
-/// How long one job may keep a handler's other sub-lanes waiting for their turn.
+/// How long one batch may keep a handler's other sub-lanes waiting in serial mode.
 pub(crate) const TURN_TIMEOUT: Millis = Millis(2_000);
 
 /// How a handler's messages share transactions.
@@ -31,7 +31,7 @@ pub enum BatchMode {
     /// Batches run concurrently.
     #[default]
     Parallel,
-    /// One batch runs at a time, across all processes.
+    /// Serial mode: one batch runs at a time, across all processes. Logs and metrics show this name.
     Turns,
     /// Each message has its own transaction, because of lock conflicts.
     Single,
@@ -39,23 +39,23 @@ pub enum BatchMode {
     Isolated,
 }
 
-/// How a job coordinates with its handler's other jobs, in any process.
+/// How a batch coordinates with its handler's other batches, in any process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Coordination {
-    /// The job does not coordinate.
+    /// The batch does not coordinate.
     Independent,
-    /// It waits for the handler's turn lock.
+    /// It waits for the handler's serial lock.
     TakeTurn,
     /// It shows peers that this process has fallen back to single messages.
     SignalFallback,
 }
 
-/// What a finished job says about contention.
+/// What a finished batch says about contention.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     /// The records that it committed: 0 after a conflict.
     pub(crate) committed: u64,
-    /// The job's duration, including the wait for a turn.
+    /// The batch's duration, including the wait for the serial lock.
     pub(crate) took: JobTimes,
     /// Whether its sub-lane has more records. Without a backlog, a rate says nothing about capacity.
     pub(crate) has_backlog: bool,
@@ -82,7 +82,7 @@ enum State {
         strikes: u32,
         last_strike: u64,
     },
-    /// Measures single messages. `backlog` counts the jobs with a backlog, minus those without.
+    /// Measures single messages. `backlog` counts the batches with a backlog, minus those without.
     Measuring {
         from: Option<u64>,
         records: u64,
@@ -91,9 +91,9 @@ enum State {
     Turns {
         /// The rate of single messages, per second.
         baseline: u64,
-        /// Whole jobs, with their waits and conflicts.
+        /// Whole batches, with their waits and conflicts.
         jobs: Rate,
-        /// The handler calls of committed jobs. Turns cannot be faster than these, whatever peers do.
+        /// The handler calls of committed batches. Serial mode cannot be faster than these, whatever peers do.
         calls: Rate,
     },
     Single,
@@ -149,7 +149,7 @@ impl ContentionPolicy {
         }
     }
 
-    /// Ends turns, because one slow transaction is blocking all others.
+    /// Ends serial mode, because one slow transaction is blocking all others.
     pub(crate) fn turn_overran(&mut self, Millis(now): Millis) {
         (self.state, self.since) = (State::Single, now);
     }
@@ -218,7 +218,7 @@ impl ContentionPolicy {
                 if is_settled && has_backlog {
                     jobs.add(committed, all);
                 }
-                // Turns must win by 5 %, and a clear loss need not be measured for long.
+                // Serial mode must win by 5 %, and a clear loss need not be measured for long.
                 let has_lost = jobs.is_below(*baseline * 105 / 100, 2 * WINDOW)
                     || jobs.is_below(*baseline / 2, WINDOW / 2);
                 if !has_lost && !saw_fallback {

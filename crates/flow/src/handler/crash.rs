@@ -1,6 +1,6 @@
 //! Detects records that crash the process.
 //!
-//! A crash aborts every running job, and the next process reads the same records again.
+//! A crash aborts every running batch, and the next process reads the same records again.
 
 use crate::{Config, Millis, NextOffset, Offset, OnFailure, Order};
 

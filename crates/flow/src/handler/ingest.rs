@@ -1,4 +1,4 @@
-//! Paces the storing of messages while their handlers have more work than they can run.
+//! Limits the rate at which messages are stored while their handlers have more work than they can run.
 //!
 //! Storing a message is many times faster than applying it. At full speed, a backlog would take most of the database's
 //! time from the handlers, and none of its messages would finish sooner.

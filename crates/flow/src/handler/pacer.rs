@@ -1,17 +1,17 @@
-//! Decides which jobs are small, and how far apart they start, from how long statements queue for a CPU.
+//! Decides which batches are small, and how long they linger for more messages, from how long statements queue for a CPU.
 
 use std::time::Duration;
 
 use crate::Millis;
 
-/// How many times the queueing delay of one round trip a small job waits. A small job has about that many.
+/// How many times the queueing delay of one round trip a small batch waits. A small batch has about that many.
 const ROUND_TRIPS: u64 = 8;
-/// The limit of that wait, which adds to the latency of every small job.
+/// The limit of that wait, which adds to the latency of every small batch.
 const MAX_GAP: Millis = Millis(10);
-/// A job is small if its calls would take fewer microseconds than this on an idle machine.
+/// A batch is small if its calls would take fewer microseconds than this on an idle machine.
 const SMALL_JOB: u64 = 4_000;
 
-/// How many microseconds of calls, at their current speed, pacing may put into one job.
+/// How many microseconds of calls, at their current speed, lingering may put into one batch.
 const MAX_JOB: u64 = 20_000;
 
 /// Estimates how long a handler's round trips queue, from the duration of BEGIN.
@@ -28,7 +28,7 @@ pub(crate) struct Pacer {
 impl Pacer {
     /// Records a committed transaction.
     pub(crate) fn observe(&mut self, round_trip: Duration, handlers: Millis, records: usize) {
-        // A job that skips all its records begins no transaction.
+        // A batch that skips all its records begins no transaction.
         if round_trip.is_zero() {
             return;
         }
@@ -44,12 +44,12 @@ impl Pacer {
         self.call = self.call.saturating_mul(15).saturating_add(call) / 16;
     }
 
-    /// Returns how long after a job's start a small job waits.
+    /// Returns how long after a batch's start a small batch waits.
     pub(crate) fn gap(self) -> Millis {
         Millis(self.usual.saturating_sub(self.fastest) * ROUND_TRIPS / 1_000).min(MAX_GAP)
     }
 
-    /// Returns the size below which a job is small, or zero if jobs are not spaced.
+    /// Returns the size below which a batch is small, or zero if batches are not spaced.
     pub(crate) fn min_records(self) -> usize {
         // A slow call probably waits for something other than a CPU.
         if self.gap() == Millis(0) || self.call >= SMALL_JOB {

@@ -31,7 +31,7 @@ pub struct ParkLimiter {
 }
 
 impl ParkLimiter {
-    /// Records a job's counts, and returns whether at least `limit` messages and half of the current window were
+    /// Records a batch's counts, and returns whether at least `limit` messages and half of the current window were
     /// parked. The window then resets, as it does after twice `limit` messages.
     pub fn trips(&mut self, processed: usize, parked: usize, limit: u32) -> bool {
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);

@@ -1,4 +1,4 @@
-//! Decides whether a handler may start a job, and what follows from a job's result.
+//! Decides whether a handler may start a batch, and what follows from a batch's result.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,21 +16,21 @@ pub(crate) struct HandlerPolicy<M> {
     seed: u64,
     /// The Unix time at zero on the scheduler's clock.
     unix_time: Millis,
-    /// When each running job started.
+    /// When each running batch started.
     running: BTreeMap<JobId, Millis>,
     is_paused: bool,
     breaker: CircuitBreaker<M>,
     /// The failed messages that wait for the breaker.
     on_hold: VecDeque<M>,
-    /// The pace of untried messages and of retries while the breaker is open. Neither uses up the other's.
+    /// The rate limits of untried messages and of retries while the breaker is open. Neither uses up the other's.
     throttles: [Throttle; 2],
-    /// When a job that a throttle refused may start.
+    /// When a batch that a throttle refused may start.
     throttled_until: Option<Millis>,
-    /// Whether the last job committed without a handler call, as for duplicates and blocked messages.
+    /// Whether the last batch committed without a handler call, as for duplicates and blocked messages.
     is_skipping: bool,
     park_limiter: ParkLimiter,
     contention: ContentionPolicy,
-    /// When the job that has the turn is overdue, if another waits for it.
+    /// When the running batch is overdue in serial mode, if another waits for it.
     turn_deadline: Option<Millis>,
     /// Whether the handler has ever left state in a transaction.
     leaves_state: bool,
@@ -59,7 +59,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         }
     }
 
-    /// Returns whether a job may start. If not, ask again when a job has ended, or at [`Self::next_wakeup`].
+    /// Returns whether a batch may start. If not, ask again when a batch has ended, or at [`Self::next_wakeup`].
     pub(crate) fn admit(&mut self, now: Millis, retry: RetryState) -> bool {
         if self.is_paused {
             return false;
@@ -72,12 +72,12 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         self.turn().is_none()
     }
 
-    /// Returns the running job that has the turn, if jobs take turns.
+    /// Returns the running batch, if the handler is in serial mode.
     pub(crate) fn turn(&self) -> Option<JobId> {
         self.running.keys().next().copied().filter(|_| self.mode() == BatchMode::Turns)
     }
 
-    /// Records that another job waits for the turn, which must then end within [`TURN_TIMEOUT`].
+    /// Records that another batch waits for the serial one, which must then end within [`TURN_TIMEOUT`].
     pub(crate) fn limit_turn(&mut self) {
         let started = self.turn().and_then(|job| self.running.get(&job));
         self.turn_deadline = started.map(|started| *started + TURN_TIMEOUT);
@@ -91,7 +91,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         self.running.insert(job, now);
     }
 
-    /// Records that a job no longer runs, even if its result is obsolete. Returns how long it took.
+    /// Records that a batch no longer runs, even if its result is obsolete. Returns how long it took.
     pub(crate) fn stopped(&mut self, now: Millis, job: JobId, report: JobReport) -> JobTimes {
         let started = self.running.remove(&job).unwrap_or(now);
         let took = JobTimes { all: Millis(now.0 - started.0), handlers: report.handlers };
@@ -104,7 +104,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         took
     }
 
-    /// Decides what happens to a job's messages. `retry` belongs to the first.
+    /// Decides what happens to a batch's messages. `retry` belongs to the first.
     pub(crate) fn finished(
         &mut self,
         now: Millis,
@@ -174,7 +174,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         Verdict::Done { ends_outage, park_limit: trips.then_some(at_limit) }
     }
 
-    /// Adapts the batch mode and the pacing to a job's speed. `has_backlog` says that more messages were ready.
+    /// Adapts the batch mode and the linger time to a batch's speed. `has_backlog` says that more messages were ready.
     pub(crate) fn measure(&mut self, now: Millis, job: CommittedJob, has_backlog: bool) {
         let CommittedJob { messages, took, report, .. } = job;
         let sample =
@@ -234,7 +234,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         if self.leaves_state { BatchMode::Isolated } else { self.contention.mode() }
     }
 
-    /// Returns whether a job may have several messages. In an outage, a batch of calls would only be split again.
+    /// Returns whether a batch may have several messages. In an outage, it would only be split again.
     pub(crate) fn batches(&self) -> bool {
         matches!(self.mode(), BatchMode::Parallel | BatchMode::Turns)
             && (!self.breaker.is_open() || self.is_skipping)
@@ -244,12 +244,12 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         if self.leaves_state { Coordination::Independent } else { self.contention.coordination() }
     }
 
-    /// Returns the number of messages below which a job is small.
+    /// Returns the number of messages below which a batch is small.
     pub(crate) fn small_job(&self) -> usize {
         self.pacer.min_records()
     }
 
-    /// Returns until when a small job waits for more messages, if it does.
+    /// Returns until when a small batch waits for more messages, if it does.
     pub(crate) fn paced_until(&self, now: Millis) -> Option<Millis> {
         let until = *self.running.values().next_back()? + self.pacer.gap();
         (now < until && self.small_job() > 0 && self.mode() == BatchMode::Parallel).then_some(until)

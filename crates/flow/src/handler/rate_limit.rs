@@ -1,11 +1,11 @@
 //! Spaces out the starts of a consumer's external calls.
 //!
-//! Each call takes a turn, one gap after the last. A call may be late for its turn by a fortieth of the period without
+//! Each call takes a permit, one gap after the last. A call may be late for its permit by a fortieth of the period without
 //! delaying the next. The gaps are a twentieth too long, which covers that and as much again on the way to the provider.
 
 use crate::Millis;
 
-/// How much work a process leases ahead of its turns. A new key waits behind that.
+/// How much work a process leases ahead of its permits. A new key waits behind that.
 const LOOKAHEAD: Millis = Millis(250);
 
 /// At most `calls` starts in any `period`. Times are microseconds on the database's clock.
@@ -16,23 +16,23 @@ pub struct RateLimit {
     pub period: Millis,
 }
 
-/// The answer to a call that asks for a turn.
+/// The answer to a call that asks for a permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateDecision {
-    /// The turn to store, if the call may start.
+    /// The permit to store, if the call may start.
     pub turn: Option<i64>,
     /// The time until the next call may.
     pub wait_micros: u64,
 }
 
 impl RateLimit {
-    /// Returns the time between two turns.
+    /// Returns the time between two permits.
     #[must_use]
     pub fn gap_micros(self) -> u64 {
         (self.period.0 * 1_050).div_ceil(self.calls.into())
     }
 
-    /// Returns how late a call may be for its turn.
+    /// Returns how late a call may be for its permit.
     fn slack_micros(self) -> u64 {
         self.period.0 * 25
     }
@@ -45,7 +45,7 @@ impl RateLimit {
         RateDecision { turn, wait_micros: u64::try_from(next(turn.unwrap_or(last)) - now).unwrap_or(0) }
     }
 
-    /// Returns how many messages a process may hold that have not had their turn.
+    /// Returns how many messages without a permit a process may have in flight.
     #[must_use]
     pub fn lookahead(self) -> usize {
         usize::try_from(u64::from(self.calls) * LOOKAHEAD.0 / self.period.0).unwrap_or(usize::MAX).max(1)

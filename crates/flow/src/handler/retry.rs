@@ -16,7 +16,7 @@ pub struct RetryPolicy {
     pub parks_stuck: bool,
 }
 
-/// What to do after a failed job.
+/// What to do after a failed batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryDecision {
     /// Retry after this delay.
@@ -36,9 +36,9 @@ pub(crate) struct RetryState {
     interruptions: u32,
     /// How often the database failed in its handler.
     outages: u32,
-    /// Whether it was postponed, or has had to wait for held messages.
+    /// Whether it was postponed, or was behind messages that wait in the database.
     was_behind: bool,
-    /// Whether its next job parks it.
+    /// Whether its next batch parks it.
     pub(crate) park: bool,
 }
 
@@ -51,7 +51,7 @@ impl RetryState {
         Self { park: true, ..Self::after(failures) }
     }
 
-    /// Returns whether its next job repeats a call that failed or had to wait. A database outage does not count.
+    /// Returns whether its next batch repeats a call that failed or had to wait. A database outage does not count.
     pub(crate) fn is_retry(&self) -> bool {
         !self.park && (self.failures > 0 || self.outages > 0 || self.was_behind)
     }
@@ -66,7 +66,7 @@ impl RetryState {
         report.retry_after.map_or(RetryDecision::Probe, RetryDecision::After)
     }
 
-    /// Records a failed job, and decides when to retry or park the message.
+    /// Records a failed batch, and decides when to retry or park the message.
     pub(crate) fn failed(
         &mut self,
         policy: RetryPolicy,
@@ -119,13 +119,13 @@ pub fn outage_delay(failed: u32, seed: u64) -> Millis {
     delay(RetryCause::Environment, failed, seed, JobId(failed.into()))
 }
 
-/// Why a job is retried.
+/// Why a batch is retried.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RetryCause {
     Environment,
     Unknown,
     Failure,
-    /// Held messages of its ordering unit must run first.
+    /// Waiting messages of its ordering unit must run first.
     BehindHeld,
     /// The circuit breaker is open, and the message waits in the database.
     OpenCircuit,

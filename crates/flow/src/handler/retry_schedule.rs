@@ -31,7 +31,7 @@ impl RetrySchedule {
     }
 
     /// Returns whether a success at this age suggests that a long outage has ended, so that other dead letters should
-    /// not wait for their turn.
+    /// not wait until they are due.
     #[must_use]
     pub fn ends_long_outage(age: Millis) -> bool {
         age >= FREQUENT

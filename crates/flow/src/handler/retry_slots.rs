@@ -7,7 +7,7 @@ use crate::{JobId, JobReport, Millis, Outcome};
 /// While retries fail, they get half the slots, or half the time of a single one. Handlers that share slots share this too,
 /// or two failing ones could take them all.
 ///
-/// A queue's due retries run before its untried messages. A log's first wait for their turn in the ready queue.
+/// A queue's due retries run before its untried messages. A log's first pass through the ready queue.
 #[derive(Debug)]
 pub(crate) struct RetrySlots {
     slots: usize,
@@ -38,12 +38,12 @@ impl RetrySlots {
         self.running.len() + 1 < self.limit
     }
 
-    /// Returns whether untried messages go first where only one job can run.
+    /// Returns whether untried messages go first where only one batch can run.
     pub(crate) fn yields(&self, now: Millis) -> bool {
         now < self.yields_until
     }
 
-    /// Returns when a refused retry may start, unless it waits for a job to end.
+    /// Returns when a refused retry may start, unless it waits for a batch to end.
     pub(crate) fn next_wakeup(&self, now: Millis) -> Option<Millis> {
         (self.limit == 0 && now < self.yields_until).then_some(self.yields_until)
     }
@@ -58,7 +58,7 @@ impl RetrySlots {
         self.running.len()
     }
 
-    /// Returns whether a running job is a retry.
+    /// Returns whether a running batch is a retry.
     pub(crate) fn has(&self, job: JobId) -> bool {
         self.running.contains(&job)
     }
@@ -67,7 +67,7 @@ impl RetrySlots {
         self.running.insert(retry);
     }
 
-    /// Records the end of any job.
+    /// Records the end of any batch.
     pub(crate) fn finished(
         &mut self,
         now: Millis,

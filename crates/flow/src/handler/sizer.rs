@@ -111,12 +111,12 @@ impl BatchSizer {
         self.subtransaction_limit = match subtransactions {
             None => return,
             Some(0) => self.subtransaction_limit.max(fitting),
-            // Only batches are measured, so a limit of 1 would never rise again.
+            // Only batches of several records are measured, so a limit of 1 would never rise again.
             Some(used) => (fitting / used as usize).max(2),
         };
     }
 
-    /// Lets the limit double again, because batches that take turns do not abort each other.
+    /// Lets the limit double again, because batches in serial mode do not abort each other.
     pub(crate) fn end_caution(&mut self) {
         self.is_cautious = false;
     }

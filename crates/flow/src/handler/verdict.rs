@@ -1,4 +1,4 @@
-//! What a scheduler tells the handler's policy about a job, and the answer.
+//! What a scheduler tells the handler's policy about a batch, and the answer.
 
 use super::sizer::JobTimes;
 use crate::{JobId, JobReport, Millis, OrderKey, Outcome, RetryPolicy};
@@ -14,7 +14,7 @@ pub(crate) struct FailureOptions {
     pub(crate) defer_after: Option<Millis>,
 }
 
-/// A job and its result.
+/// A batch and its result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FinishedJob<M> {
     pub(crate) id: JobId,
@@ -28,7 +28,7 @@ pub(crate) struct FinishedJob<M> {
     pub(crate) report: JobReport,
 }
 
-/// The size and speed of a successful job.
+/// The size and speed of a successful batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommittedJob {
     pub(crate) messages: usize,
@@ -38,23 +38,24 @@ pub(crate) struct CommittedJob {
 }
 
 impl CommittedJob {
-    /// Returns its duration without the wait for a turn.
+    /// Returns its duration without the wait for the serial lock.
     pub(crate) fn working_time(&self) -> Millis {
         Millis(self.took.all.0.saturating_sub(self.report.turn_wait.unwrap_or_default().0))
     }
 }
 
-/// What happens to the messages of a finished job.
+/// What happens to the messages of a finished batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// They may be acknowledged.
     Done {
         /// Whether the circuit breaker has closed, so that scheduled retries should run now.
         ends_outage: bool,
-        /// Set if the job reached the park limit.
+        /// Set if the batch reached the park limit.
         park_limit: Option<AtParkLimit>,
     },
-    /// They run again at once, in smaller jobs. That uses no attempt, because a message may fail only in a batch.
+    /// They run again at once, in smaller batches. That uses no attempt, because a message may fail only together with
+    /// others.
     Split,
     /// They run again at this time.
     RetryAt(Millis),

@@ -1,4 +1,4 @@
-//! Leaves other writers a turn in a database whose only write lock is unfair.
+//! Leaves gaps for other writers in a database whose only write lock is unfair.
 
 use crate::Millis;
 
@@ -7,10 +7,10 @@ const GAP: Millis = Millis(120);
 /// How much work may precede a gap: a fifth of the usual busy timeout.
 const MAX_BUSY: Millis = Millis(1_000);
 
-/// Decides when a worker's next job may take the write lock.
+/// Decides when a worker's next batch may take the write lock.
 #[derive(Debug, Default)]
 pub struct WriterGap {
-    /// How long jobs have run since the last gap.
+    /// How long batches have run since the last gap.
     busy: Millis,
     started: Millis,
     ended: Millis,

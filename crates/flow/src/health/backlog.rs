@@ -93,7 +93,7 @@ impl BacklogHealth {
         }
     }
 
-    /// Evaluates a sample. `ran_at` is when this process last finished a call for a held message. `idle` is the longest
+    /// Evaluates a sample. `ran_at` is when this process last finished a call for a waiting message. `idle` is the longest
     /// and the shortest time that may have passed since any process applied any message.
     pub fn sampled(
         &mut self,

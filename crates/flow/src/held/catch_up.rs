@@ -5,14 +5,14 @@
 //! *rehearsed*: called, and rolled back.
 //!
 //! An overtaken retry is *recalled*: tried again before later messages, in case its cause is gone. If it still fails, the
-//! job *passes* all overtaken retries.
+//! batch *passes* all overtaken retries.
 //!
 //! The retries behind an overtaken one may share its cause, and that may end at any time. So the overtaken one is their
-//! *witness*: it must fail once more after one of them was rehearsed, or the job starts over. A later witness is such
+//! *witness*: it must fail once more after one of them was rehearsed, or the batch starts over. A later witness is such
 //! a retry too, so it is rehearsed, and applies only if the witness before it still fails.
 //!
 //! `State` lists the stages, and [`CatchUp::retried`] and [`CatchUp::ran`] hold the transitions. A driver executes
-//! [`CatchUp::step`] and reports the result. It ends the job by itself only after an error that is no result of a call,
+//! [`CatchUp::step`] and reports the result. It ends the batch by itself only after an error that is no result of a call,
 //! such as a lost connection or a busy unit.
 
 use super::{Rank, RecallBudget, RetryCost, RunMode};
@@ -20,10 +20,10 @@ use crate::Millis;
 
 /// The most retries in one transaction. It bounds their memory, and stays within PostgreSQL's subtransaction cache.
 const MAX_BATCH: usize = 32;
-/// How long a job runs retries before it returns to its scheduler, which may have been paused or have other work.
+/// How long a batch runs retries before it returns to its scheduler, which may have been paused or have other work.
 const MAX_DURATION: Millis = Millis(1_000);
 
-/// A job that has found retries ahead of one of its messages.
+/// A batch that has found retries ahead of one of its messages.
 #[derive(Clone, Copy, Debug)]
 pub struct CatchUpJob {
     /// The rank of its first message.
@@ -31,11 +31,11 @@ pub struct CatchUpJob {
     pub messages: usize,
     /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// How many held messages the handler allows in one transaction.
+    /// How many waiting messages the handler allows in one transaction.
     pub max_batch: usize,
     /// Whether the handler makes an external call, which cannot be rolled back.
     pub is_leased: bool,
-    /// Whether the job is suspected of crashing the process. A retry may be the real cause, so each runs alone.
+    /// Whether the batch is suspected of crashing the process. A retry may be the real cause, so each runs alone.
     pub is_suspect: bool,
 }
 
@@ -57,14 +57,14 @@ pub enum CatchUpStep {
     Retry(Vec<i64>),
     /// The same for one retry, but roll back.
     RehearseRetry(i64),
-    /// Run the job's own messages. Answer with [`CatchUp::ran`].
+    /// Run the batch's own messages. Answer with [`CatchUp::ran`].
     Run(RunMode),
-    /// Record that the job overtakes these retries. Answer with [`CatchUp::overtook`].
+    /// Record that the batch overtakes these retries. Answer with [`CatchUp::overtook`].
     Overtake(Vec<i64>),
-    /// End the job without a failure, so that it starts over.
+    /// End the batch without a failure, so that it starts over.
     Restart,
-    /// End the job with the last result of its own messages, other than a successful rehearsal. If they are still behind
-    /// retries, the scheduler splits the job or runs it again.
+    /// End the batch with the last result of its own messages, other than a successful rehearsal. If they are still behind
+    /// retries, the scheduler splits the batch or runs it again.
     End,
 }
 
@@ -86,7 +86,7 @@ pub enum MessageResult {
     Behind(RetryPage),
     /// The call succeeded, and was rolled back.
     Rehearsed,
-    /// The job's only message was applied.
+    /// The batch's only message was applied.
     Applied,
     /// Any other success or failure.
     Other,
@@ -125,7 +125,7 @@ impl State {
     }
 }
 
-/// The state machine that orders one job and the retries that precede it.
+/// The state machine that orders one batch and the retries that precede it.
 #[derive(Clone, Debug)]
 pub struct CatchUp {
     job: CatchUpJob,
@@ -138,20 +138,20 @@ pub struct CatchUp {
     max_batch: usize,
     /// Whether the message has been rehearsed since the first retry failed.
     is_rehearsed: bool,
-    /// A retry that the job has gone ahead of. It is cleared when a later retry's rehearsal makes it run again, and the next
-    /// one that the job goes ahead of takes its place.
+    /// A retry that the batch has gone ahead of. It is cleared when a later retry's rehearsal makes it run again, and
+    /// the next one that the batch goes ahead of takes its place.
     witness: Option<i64>,
     /// The witnesses that a rehearsal has made run again, oldest first.
     called_witnesses: Vec<i64>,
-    /// How the messages finally run. A job that has gone ahead of a retry must not recall it.
+    /// How the messages finally run. A batch that has gone ahead of a retry must not recall it.
     mode: RunMode,
 }
 
 impl CatchUp {
-    /// `retries` are those that the job's first transaction found.
+    /// `retries` are those that the batch's first transaction found.
     #[must_use]
     pub fn new(now: Millis, job: CatchUpJob, retries: RetryPage) -> Self {
-        // A batch of held messages may contain those retries, so its scheduler splits it first.
+        // Several waiting messages may include those retries, so their scheduler splits the batch first.
         let is_held_batch = job.messages > 1 && job.rank != Rank::LIVE;
         let catch_up = Self {
             job,
@@ -210,7 +210,7 @@ impl CatchUp {
         }
     }
 
-    /// Returns the result to report if the current step's transaction was cancelled, or `None` if that ends the job. An
+    /// Returns the result to report if the current step's transaction was cancelled, or `None` if that ends the batch. An
     /// overtaken retry whose earlier call is still open must not stop its unit again.
     #[must_use]
     pub fn cancelled(&self, first: Rank) -> Option<RetryResult> {
@@ -242,7 +242,7 @@ impl CatchUp {
             (State::RetrySecond, _) => State::Rehearse,
             (_, RetryResult::Rehearsed) => self.retry_rehearsed(),
             (_, RetryResult::Finished(count)) => self.advance(now, count),
-            // A message may fail only as part of a batch.
+            // A message may fail only together with others.
             (_, RetryResult::Failed(_)) if self.batch > 1 => {
                 (self.max_batch, self.batch) = (self.batch / 2, 1);
                 self.next_retry()

@@ -46,12 +46,13 @@ impl FailingKeys {
         self.0.remove(&key);
     }
 
-    /// Fits a turn to its key's pace. Returns until when it must wait instead, if it must.
+    /// Limits how often a failing key's messages are leased, and its retries to one at a time. Returns the end of its
+    /// backoff if it gets no share now.
     pub(super) fn admit(&mut self, now: Millis, turn: &mut Turn) -> Option<Millis> {
         let TurnKey::Unordered(key) = turn.key else { return None };
         let key = self.0.get_mut(&key).filter(|key| key.failures >= OPEN_AT)?;
         if !turn.is_retry {
-            // Its oldest messages may all be bad, so every other turn takes the newest.
+            // Its oldest messages may all be bad, so every other share takes the newest.
             let until = key.untried.until(now);
             key.was_reversed ^= until.is_none();
             turn.is_reversed = key.was_reversed;

@@ -1,6 +1,6 @@
-//! Finds the keys that have due messages, and gives them turns.
+//! Finds the keys that have due messages, and serves them round-robin.
 //!
-//! A scan reads the rows that became due since the last one, and queues their keys. A turn takes a few rows of one key,
+//! A scan reads the rows that became due since the last one, and queues their keys. A share takes a few rows of one key,
 //! and puts the key last. Rows that are not due are never read.
 
 use std::collections::HashMap;
@@ -45,7 +45,7 @@ pub struct Page {
 pub enum HeldEvent {
     /// The last of the messages that were leased together has left this process. It had this order key.
     Finished { order_key: Option<Vec<u8>>, was_retry: bool },
-    /// It went back before its key had a turn.
+    /// It returned to the database untried, so its key keeps its place in the round-robin.
     Returned { key: TurnKey, was_retry: bool },
     /// The handler applied a message of this unordered key.
     Applied(i32),
@@ -126,7 +126,7 @@ impl HeldSearch {
         Self { poll, ..Self::default() }
     }
 
-    /// Scans from the first row again, because turns were lost.
+    /// Scans from the first row again, because a failed lease has lost the keys that it took from the queue.
     pub fn restart(&mut self) {
         (self.untried, self.retries) = Default::default();
     }
@@ -137,7 +137,7 @@ impl HeldSearch {
         self.untried.scan.is_some() || self.retries.scan.is_some()
     }
 
-    /// Returns whether the last turns left untried messages.
+    /// Returns whether the last shares left untried messages.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         self.untried.keys.len() > 0
@@ -149,7 +149,7 @@ impl HeldSearch {
         self.retries.keys.len() > 0
     }
 
-    /// Sets the rest that the poller has chosen.
+    /// Sets the time between full scans, which the poller chooses.
     pub fn set_rest(&mut self, rest: Millis) {
         self.rest = rest;
     }
@@ -159,7 +159,7 @@ impl HeldSearch {
         self.floors.as_mut().filter(|_| self.rest > Millis(0))
     }
 
-    /// Returns the pages to scan before the next turns. Answer each with [`Self::scanned`], and ask again.
+    /// Returns the pages to scan before the next shares. Answer each with [`Self::scanned`], and ask again.
     pub fn scans(&mut self, now: Millis, wants_retries: bool) -> Vec<Scan> {
         if self.untried.next_poll <= now {
             let new = self.untried.poll(now, self.poll);
@@ -209,9 +209,9 @@ impl HeldSearch {
         if is_retry { &mut self.retries } else { &mut self.untried }
     }
 
-    /// Returns the next turns, for up to this many untried messages and retries. Answer each with [`Self::turn_ended`].
+    /// Returns the next shares, for up to this many untried messages and retries. Answer each with [`Self::turn_ended`].
     ///
-    /// While calls are failing, the oldest messages without a key may all be one tenant's, so every other turn takes the
+    /// While calls are failing, the oldest messages without a key may all be one tenant's, so every other share takes the
     /// newest.
     pub fn turns(&mut self, now: Millis, untried: usize, retries: usize, is_failing: bool) -> Vec<Turn> {
         let mut turns = self.untried.keys.take(untried, false);

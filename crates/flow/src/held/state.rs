@@ -1,6 +1,6 @@
 //! The states of a row of `dead_letters`. The architecture page has the table of transitions.
 
-/// What a held message waits for. Each open state names what ends it.
+/// What a waiting message waits for. Each open state names what ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeldState {
     /// It has attempts left, and runs once it is due and the first of its order key.

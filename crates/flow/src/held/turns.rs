@@ -1,18 +1,19 @@
-//! The keys that have due messages, in the order of their next turns.
+//! The round-robin queue of the keys that have due messages.
 
 use std::collections::{HashMap, VecDeque};
 
 use crate::Millis;
 
-/// How long a key that is leased or resting stays out of the queue. This process takes over if its holder stops.
+/// How long a key that is leased or backing off stays out of the queue. This process takes over if the lease's holder
+/// stops.
 const BUSY_DELAY: Millis = Millis(1_000);
 
-/// What the messages that share turns have in common.
+/// Identifies the messages that have one place in the round-robin.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TurnKey {
-    /// An order key. A turn takes its first message.
+    /// An order key. A share takes its first message.
     Ordered(Vec<u8>),
-    /// The hash of a key that orders nothing, or the ordering unit of a retry. A turn takes those that are due longest.
+    /// The hash of a key that orders nothing, or the ordering unit of a retry. A share takes those that are due longest.
     Unordered(i32),
 }
 
@@ -28,7 +29,7 @@ pub struct DuePosition {
     pub id: i64,
 }
 
-/// A request for one key's due messages.
+/// One key's round-robin share: a request for some of its due messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Turn {
     pub key: TurnKey,
@@ -40,12 +41,12 @@ pub struct Turn {
     pub is_reversed: bool,
 }
 
-/// What a key has left after its turn.
+/// What a key has left after its share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TurnResult {
     /// It may have more due messages after this position.
     More(DuePosition),
-    /// Its first message is leased, or its retries rest.
+    /// Its first message is leased, or its retries are backing off.
     Busy,
     /// Nothing, until another of its messages becomes due.
     Empty,

@@ -1,4 +1,4 @@
-//! Keeps a held message from running beside another message of its ordering unit, in any process.
+//! Keeps a waiting message from running beside another message of its ordering unit, in any process.
 
 /// How many locks a consumer's units share. It is PostgreSQL's default `max_locks_per_transaction`, so a batch of many
 /// units cannot exhaust the server's lock table.

@@ -6,14 +6,14 @@ use crate::{
 /// An instruction from the scheduler to the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action<R> {
-    /// Run a job, and report its result with [`crate::Event::Finished`].
+    /// Run a batch, and report its result with [`crate::Event::Finished`].
     Start(Job<R>),
-    /// Cancel a job's handler. The task that owns the connection continues until the transaction ends.
+    /// Cancel a batch's handler. The task that owns the connection continues until the transaction ends.
     Cancel {
-        /// The job.
+        /// The batch.
         job: JobId,
     },
-    /// Persist progress that no job's transaction writes. The scheduler waits for [`crate::Event::ProgressSaved`]
+    /// Persist progress that no batch's transaction writes. The scheduler waits for [`crate::Event::ProgressSaved`]
     /// before it requests another save.
     SaveProgress(Vec<Save>),
     /// Commit offsets to Kafka. The scheduler waits for [`crate::Event::Committed`] before it requests another commit.
@@ -70,28 +70,28 @@ pub enum Action<R> {
         /// The condition.
         reason: StopReason,
     },
-    /// All partitions are released and no job runs.
+    /// All partitions are released and no batch runs.
     Finished,
 }
 
 /// One attempt to process records of one handler and topic in a single transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job<R> {
-    /// The job's id.
+    /// The batch's id.
     pub id: JobId,
-    /// One part per partition, never empty. The job runs their records in this order.
+    /// One part per partition, never empty. The batch runs their records in this order.
     pub parts: Vec<JobPart<R>>,
     /// The attempt number, starting at 1. For [`Task::Park`], the number of attempts already made.
     pub attempt: u32,
     /// What to do with the records.
     pub task: Task,
-    /// Set if the job's only record is suspected of crashing the process.
+    /// Set if the batch's only record is suspected of crashing the process.
     pub crash_marker: Option<CrashMarker>,
-    /// How it coordinates with the handler's other jobs.
+    /// How it coordinates with the handler's other batches.
     pub coordination: Coordination,
 }
 
-/// The first records of one sub-lane, and the progress that their job writes.
+/// The first records of one sub-lane, and the progress that their batch writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobPart<R> {
     /// The lane it runs in.
@@ -104,7 +104,7 @@ pub struct JobPart<R> {
     pub epoch: Epoch,
     /// One or more records, in offset order. A record that has failed runs alone.
     pub records: Vec<JobRecord<R>>,
-    /// The offset to which the job's transaction advances the progress row's `next`.
+    /// The offset to which the batch's transaction advances the progress row's `next`.
     pub watermark: NextOffset,
     /// The progress row's last acknowledged `next`. A lower stored value means that the database lost commits.
     pub acknowledged: NextOffset,
@@ -119,7 +119,7 @@ impl<R> Job<R> {
         parts.flat_map(|(index, part)| part.records.iter().map(move |record| (index, record)))
     }
 
-    /// Returns how often the job's record crashed a process, if the job parks it for that reason.
+    /// Returns how often the batch's record crashed a process, if the batch parks it for that reason.
     #[must_use]
     pub fn crashes(&self) -> Option<u32> {
         let crashed = self.crash_marker?.after.crashed?;
@@ -128,7 +128,7 @@ impl<R> Job<R> {
     }
 }
 
-/// A record of a job.
+/// A record of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobRecord<R> {
     /// Its offset.
@@ -184,14 +184,14 @@ pub enum StopReason {
     TooManyParked {
         /// The handler's lane.
         lane: LaneId,
-        /// The last parked record of the job that reached the limit.
+        /// The last parked record of the batch that reached the limit.
         offset: Offset,
     },
     /// A configuration error prevents this lane from running.
     Misconfigured {
         /// The handler's lane.
         lane: LaneId,
-        /// The record that hit the error, or the job's first if that is unknown.
+        /// The record that hit the error, or the batch's first if that is unknown.
         offset: Offset,
     },
 }

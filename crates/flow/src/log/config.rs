@@ -3,7 +3,7 @@ use crate::Millis;
 /// The scheduler's limits and intervals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The maximum number of concurrent jobs, which is the number of available connections. At least 1.
+    /// The maximum number of concurrent batches, which is the number of available connections. At least 1.
     pub max_running: usize,
     /// The number of buffered records at which a partition is paused.
     pub records_high: usize,

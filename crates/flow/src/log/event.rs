@@ -32,13 +32,13 @@ pub enum Event<R> {
         /// The driver's handle to the record, returned in [`crate::Job::records`].
         handle: R,
     },
-    /// A job ended. The driver reports this exactly once per job, even a cancelled one.
+    /// A batch ended. The driver reports this exactly once per batch, even a cancelled one.
     Finished {
-        /// The job.
+        /// The batch.
         job: JobId,
         /// How it ended.
         outcome: Outcome,
-        /// The job's timings, counts and failure details.
+        /// The batch's timings, counts and failure details.
         report: JobReport,
     },
     /// The response to [`crate::Action::SaveProgress`].
@@ -64,7 +64,7 @@ pub enum Event<R> {
         /// The consumer's position.
         position: NextOffset,
     },
-    /// A handler was paused or resumed. Its running jobs finish, and other handlers continue.
+    /// A handler was paused or resumed. Its running batches finish, and other handlers continue.
     Paused {
         /// The topic's index.
         topic: u16,
@@ -112,9 +112,9 @@ pub struct LaneStart {
     pub pauses_at_limit: bool,
     /// Whether the handler has a [`crate::CircuitBreaker`].
     pub circuit_breaker: bool,
-    /// How many records one job may take. At least 1.
+    /// How many records one batch may take. At least 1.
     pub batch: usize,
-    /// Whether a job may also take records of other partitions.
+    /// Whether a batch may also take records of other partitions.
     pub shares: bool,
     /// Whether to park a record whose handler call repeatedly hits database failures.
     pub parks_stuck: bool,

@@ -28,7 +28,7 @@ pub(crate) struct Lane {
     /// Whether the progress row was verified since the last confirmation round.
     confirmed: bool,
     restarts: Restarts,
-    /// How many more jobs must succeed to clear the records that crashed processes started with.
+    /// How many more batches must succeed to clear the records that crashed processes started with.
     suspects: usize,
 }
 
@@ -150,7 +150,7 @@ impl Lane {
         }
     }
 
-    /// Stops starting jobs. Running jobs continue.
+    /// Stops starting batches. Running batches continue.
     pub(crate) fn retire(&mut self) {
         self.sub_lanes.iter_mut().for_each(SubLane::retire);
     }
@@ -166,7 +166,7 @@ impl Lane {
         self.sub_lanes.get(usize::from(sub_lane)).filter(|_| !self.needs_isolation())?.shared_limit()
     }
 
-    /// Returns whether a sub-lane is worth running in one job with others of this lane.
+    /// Returns whether a sub-lane is worth running in one batch with others of this lane.
     pub(crate) fn can_join(&self, sub_lane: u16) -> bool {
         let is_worthwhile = |own: &SubLane| !own.queue.is_empty() && own.batcher.is_fast();
         self.routing.is_shared(sub_lane)
@@ -204,7 +204,7 @@ impl Lane {
         probation_end(crashed.times, self.options.retry.on_failure)
     }
 
-    /// Starts the next job of a ready sub-lane, and of those that have `joined` it.
+    /// Starts the next batch of a ready sub-lane, and of those that have `joined` it.
     pub(crate) fn start(
         &mut self,
         sub_lane: u16,
@@ -252,7 +252,7 @@ impl Lane {
         self.ahead.clone()
     }
 
-    /// Marks records as processed. `acknowledged` is the committed watermark, or `None` if the job wrote nothing.
+    /// Marks records as processed. `acknowledged` is the committed watermark, or `None` if the batch wrote nothing.
     pub(crate) fn finished(
         &mut self,
         sub_lane: u16,
@@ -309,7 +309,7 @@ impl Lane {
         std::mem::take(&mut self.confirmed)
     }
 
-    /// Returns whether no ready or running job is about to write the progress row.
+    /// Returns whether no ready or running batch is about to write the progress row.
     pub(crate) fn is_idle(&self) -> bool {
         !self.sub_lanes.iter().any(|sub_lane| sub_lane.is_ready() || sub_lane.running().is_some())
     }

@@ -26,7 +26,7 @@ pub(crate) struct Partition<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// Accepts no records and starts no jobs. `is_overdue` is set once the drain deadline has passed.
+    /// Accepts no records and starts no batches. `is_overdue` is set once the drain deadline has passed.
     Draining {
         commits_left: u32,
         is_overdue: bool,
@@ -117,7 +117,7 @@ impl<R> Partition<R> {
         head.is_some_and(|held| held.bytes <= bytes)
     }
 
-    /// Starts the next job of a ready sub-lane, and subtracts its bytes from `limits`.
+    /// Starts the next batch of a ready sub-lane, and subtracts its bytes from `limits`.
     pub(crate) fn start(
         &mut self,
         sub_lane: SubLaneId,
@@ -226,7 +226,7 @@ impl<R> Partition<R> {
         Some(if pause { Action::Pause { tp, epoch } } else { Action::Resume { tp, epoch } })
     }
 
-    /// Stops accepting records and starting jobs, and returns the number of bytes freed.
+    /// Stops accepting records and starting batches, and returns the number of bytes freed.
     ///
     /// Only the payloads are dropped. Lanes keep their unfinished offsets, or their watermarks would skip them.
     pub(crate) fn drain(&mut self) -> usize {

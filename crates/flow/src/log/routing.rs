@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::{Order, OrderKey};
 
-/// The most sub-lanes that are set aside at once. Each leaves a gap in the offsets that every job writes.
+/// The most sub-lanes that are set aside at once. Each leaves a gap in the offsets that every batch writes.
 const MAX_ASIDE: usize = 2_048;
 
 #[derive(Debug)]

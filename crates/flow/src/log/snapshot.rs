@@ -3,7 +3,7 @@ use crate::{Epoch, JobId, LaneId, Millis, NextOffset, Offset, TopicPartition};
 /// The scheduler's state, for health checks and tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The number of running jobs, including those of closed epochs.
+    /// The number of running batches, including those of closed epochs.
     pub running: usize,
     /// The total size of the buffered records.
     pub bytes: usize,
@@ -52,7 +52,7 @@ pub struct LaneSnapshot {
 /// The state of one sub-lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubLaneSnapshot {
-    /// The running job.
+    /// The running batch.
     pub running: Option<JobId>,
     /// When its first record is retried.
     pub waiting_until: Option<Millis>,

@@ -69,7 +69,7 @@ impl StallDetector {
             };
             let at = Idle { tp: partition.tp, epoch: partition.epoch, next: next.0 };
             let mut sub_lanes = lanes.flat_map(|lane| &lane.sub_lanes);
-            // Its records may be waiting for a connection that another partition's job holds.
+            // Its records may be waiting for a connection that another partition's batch holds.
             let is_busy = partition.draining
                 || (partition.records > 0 && snapshot.running > 0)
                 || sub_lanes.any(|sub_lane| sub_lane.waiting_until.is_some());

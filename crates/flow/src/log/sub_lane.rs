@@ -12,7 +12,7 @@ use crate::{
 /// handler without a circuit breaker does not fail through its whole buffer at full speed.
 const MAX_BLOCKING: Millis = Millis(1_000);
 
-/// A serial queue within a lane. It runs one job at a time, of one or more records.
+/// A serial queue within a lane. It runs one batch at a time, of one or more records.
 #[derive(Debug)]
 pub(crate) struct SubLane {
     /// The unfinished records.
@@ -23,7 +23,7 @@ pub(crate) struct SubLane {
     pub(crate) first: RetryState,
     /// When its first record first had to wait for a retry.
     retrying_since: Option<Millis>,
-    /// When the first of its consecutive failed jobs ended.
+    /// When the first of its consecutive failed batches ended.
     failing_since: Option<Millis>,
     /// See [`LaneStart::shares`].
     shares: bool,
@@ -43,18 +43,18 @@ enum State {
     Halted,
 }
 
-/// The limits that the scheduler puts on a job.
+/// The limits that the scheduler puts on a batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JobLimits {
-    /// How many more records the job may take.
+    /// How many more records the batch may take.
     pub(crate) records: usize,
     /// How many more bytes it may take. Its first record may be larger.
     pub(crate) bytes: usize,
-    /// Whether it is the only job of the process, because its record may crash it.
+    /// Whether it is the only batch of the process, because its record may crash it.
     pub(crate) alone: bool,
 }
 
-/// How many records a shared job may have.
+/// How many records a shared batch may have.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SharedLimit {
     /// While connections are short.
@@ -63,7 +63,7 @@ pub(crate) struct SharedLimit {
     pub(crate) brief: usize,
 }
 
-/// The batch that a sub-lane runs next.
+/// The records that a sub-lane runs next.
 #[derive(Debug)]
 pub(crate) struct NextBatch {
     /// Sorted and never empty.
@@ -118,7 +118,7 @@ impl SubLane {
         }
     }
 
-    /// Stops starting jobs. Running jobs continue.
+    /// Stops starting batches. Running batches continue.
     pub(crate) fn retire(&mut self) {
         if let State::Ready | State::Waiting(_) = self.state {
             self.state = State::Idle;
@@ -190,27 +190,27 @@ impl SubLane {
         })
     }
 
-    /// Returns the limits of a job that it shares, if it is ready and no failure makes it run by itself.
+    /// Returns the limits of a batch that it shares, if it is ready and no failure makes it run by itself.
     pub(crate) fn shared_limit(&self) -> Option<SharedLimit> {
         let limit = SharedLimit { max_records: self.batcher.limit(), brief: self.batcher.brief() };
         (self.shares && self.is_ready() && self.failing_since.is_none() && !self.batcher.is_splitting())
             .then_some(limit)
     }
 
-    /// Lets another sub-lane's job run its first records.
+    /// Lets another sub-lane's batch run its first records.
     pub(crate) fn join(&mut self, job: JobId) {
-        debug_assert_eq!(self.state, State::Ready, "only a ready sub-lane joins a job");
+        debug_assert_eq!(self.state, State::Ready, "only a ready sub-lane joins a batch");
         self.state = State::Running(job);
     }
 
-    /// Ends a job that it had joined, which has processed its records up to `last`.
+    /// Ends a batch that it had joined, which has processed its records up to `last`.
     pub(crate) fn joined_job_finished(&mut self, last: Option<&Offset>, committed: CommittedJob) {
         let own: Vec<_> = self.queue.iter().take_while(|offset| Some(*offset) <= last).copied().collect();
         self.finished(&own, committed);
     }
 
     pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedJob) {
-        debug_assert!(self.running().is_some(), "{offsets:?} finished without a job: {self:?}");
+        debug_assert!(self.running().is_some(), "{offsets:?} finished without a batch: {self:?}");
         self.batcher.committed(offsets, committed);
         for offset in offsets {
             self.queue.remove(offset);
@@ -222,13 +222,13 @@ impl SubLane {
     }
 
     pub(crate) fn failed(&mut self, now: Millis, offsets: &[Offset], outcome: Outcome, report: JobReport) {
-        debug_assert!(self.running().is_some(), "{offsets:?} failed without a job: {self:?}");
+        debug_assert!(self.running().is_some(), "{offsets:?} failed without a batch: {self:?}");
         self.state = State::Idle;
         self.failing_since.get_or_insert(now);
         self.batcher.failed(offsets, outcome, report);
     }
 
-    /// Records the failure of a job with this many records from several partitions.
+    /// Records the failure of a batch with this many records from several partitions.
     pub(crate) fn shared_job_failed(&mut self, now: Millis, outcome: Outcome, records: usize) {
         self.state = State::Idle;
         self.failing_since.get_or_insert(now);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::{Epoch, TopicPartition};
 
-/// The total size of held records at which their partitions stop fetching.
+/// The total size of buffered records at which their partitions stop fetching.
 const MAX_BYTES: usize = 8 << 20;
 
 /// A record that the client fetched. `R` is the driver's handle to it.
@@ -105,7 +105,7 @@ impl<R> TruncationGate<R> {
         self.partitions.insert(tp, gate);
     }
 
-    /// Drops a partition's held records, and those that arrive later.
+    /// Drops a partition's buffered records, and those that arrive later.
     pub fn close(&mut self, tp: TopicPartition) {
         for held in self.partitions.remove(&tp).into_iter().flat_map(|gate| gate.held) {
             if let GatedInput::Record(record) = held {
@@ -182,7 +182,7 @@ impl<R> TruncationGate<R> {
         }
     }
 
-    /// Records that the log still has what was accepted. Returns what was held, up to the next sign.
+    /// Records that the log still has what was accepted. Returns what was buffered, up to the next sign.
     pub fn intact(&mut self, check: Check) -> Option<Cleared<R>> {
         let gate = self.partitions.get_mut(&check.tp).filter(|gate| gate.epoch == check.epoch)?;
         let State::Checking(leader) = gate.state else { return None };
@@ -214,7 +214,7 @@ impl<R> TruncationGate<R> {
         Some(cleared)
     }
 
-    /// Returns the partitions that must stop fetching, because too many records are held.
+    /// Returns the partitions that must stop fetching, because too many records are buffered.
     pub fn overflowing(&mut self) -> Vec<(TopicPartition, Epoch)> {
         if self.bytes < MAX_BYTES {
             return Vec::new();

@@ -58,7 +58,7 @@ impl Watermark {
 
     /// Returns what [`Self::next`] will be once `taken` is finished. `taken` must be sorted and not empty.
     pub(crate) fn next_without(&self, taken: &[Offset]) -> NextOffset {
-        debug_assert!(!taken.is_empty() && taken.is_sorted(), "a job has the offsets {taken:?}");
+        debug_assert!(!taken.is_empty() && taken.is_sorted(), "a batch has the offsets {taken:?}");
         let other = self.unfinished().find(|offset| taken.binary_search(offset).is_err());
         self.lowest(other).unwrap_or_else(|| NextOffset(taken.first().map_or(0, |first| first.0)))
     }

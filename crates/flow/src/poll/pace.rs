@@ -2,13 +2,13 @@
 
 use crate::Millis;
 
-/// Full scans rest for this many times their duration. A worker has up to four kinds, which then take 4% of a core.
+/// Full scans back off for this many times their duration. A worker has up to four kinds, which then take 4% of a core.
 const REST: u64 = 100;
-/// A scan passes about 1,000 dead rows a millisecond. A slow one of fewer waited for something else, and needs no rest.
+/// A scan passes about 1,000 dead rows a millisecond. A slow one of fewer waited for something else, and needs no backoff.
 const ROWS_PER_MILLI: u64 = 1_000;
 /// Health reports a stall after 45 seconds, and needs samples before that.
 const MAX_REST: Millis = Millis(20_000);
-/// A shorter rest would save no poll.
+/// A shorter backoff would save no poll.
 const MIN_REST: Millis = Millis(250);
 
 /// How many ids a transaction may fall behind while it is open, and still be seen before the next full scan.
@@ -19,11 +19,11 @@ const RECENT_IDS: i64 = 1_000;
 pub struct RecentRows {
     /// The time between full scans.
     pub rest: Millis,
-    /// The ids after which the held messages, Kafka's events and other sinks' events are recent.
+    /// The ids after which the waiting messages, Kafka's events and other sinks' events are recent.
     pub after: [i64; 3],
 }
 
-/// The pace of one worker's full scans.
+/// Decides when one worker's next full scan is due.
 #[derive(Debug, Default)]
 pub struct ScanPace {
     recent: RecentRows,

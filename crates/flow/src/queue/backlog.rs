@@ -10,7 +10,7 @@ use crate::{Millis, OrderKey};
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) arrival: Arrival,
-    /// How often the broker has delivered it, if that is known. This includes redeliveries while it is held.
+    /// How often the broker has delivered it, if that is known. This includes redeliveries while it is in flight.
     pub(super) deliveries: Option<u32>,
     pub(super) received: Millis,
     /// When its deadline was last set.
@@ -22,14 +22,14 @@ pub(super) struct Entry {
     pub(super) park_reason: ParkReason,
     /// `None` until the stored count has been read.
     pub(super) crashes: Option<u32>,
-    /// Whether it joins no batch.
+    /// Whether it shares no batch with other messages.
     pub(super) runs_alone: bool,
     /// When its handler may be called again.
     pub(super) retry_at: Millis,
     /// Whether it is to be stored in the database. If so, its predecessors are too.
     pub(super) is_rescued: bool,
     pub(super) is_running: bool,
-    /// Since when it has waited for a job. `None` once this scheduler has begun to count its failures.
+    /// Since when it has waited for a batch. `None` once this scheduler has begun to count its failures.
     pub(super) unstarted_since: Option<Millis>,
     predecessor: Option<Ticket>,
     successor: Option<Ticket>,
@@ -40,7 +40,7 @@ impl Entry {
         (self.retry.is_retry() || (self.arrival.is_failing && !self.retry.park)) && !self.is_rescued
     }
 
-    /// Returns whether its next job stores it. Parking it is as safe.
+    /// Returns whether its next batch stores it. Parking it is as safe.
     pub(super) fn is_stored_next(&self) -> bool {
         self.is_rescued && !self.retry.park
     }

@@ -160,7 +160,7 @@ impl QueueScheduler {
                 self.request_extension();
                 self.request_messages();
             }
-            // A shutdown cancels its jobs and waits for them, so that it acknowledges whatever they committed.
+            // A shutdown cancels its batches and waits for them, so that it acknowledges whatever they committed.
             // A pause waits too, unless the broker would take the messages back.
             SourceState::Draining(deadline)
                 if !self.jobs.is_empty()

@@ -43,7 +43,7 @@ impl QueueScheduler {
                 && self.policy.admit(self.now, entries[ticket].retry)
         });
         let has_slot = self.jobs.len() < slots;
-        // The running jobs may be waiting for a rescue, so that has a slot of its own.
+        // The running batches may be waiting for a rescue, so that has a slot of its own.
         if self.jobs.len() >= slots + usize::from(*rescued > 0) {
             return None;
         }
@@ -62,14 +62,14 @@ impl QueueScheduler {
         call.or_else(save).copied().filter(|first| has_slot || entries[first].is_stored_next())
     }
 
-    /// Returns until when the messages wait for more, if they are too few for another job.
+    /// Returns until when the messages wait for more, if they are too few for another batch.
     pub(super) fn paced_until(&self) -> Option<Millis> {
         let until = self.policy.paced_until(self.now).filter(|_| !self.backlog.ready.is_empty())?;
         let waiting = self.backlog.entries.len().saturating_sub(self.running_messages());
         (waiting < self.policy.small_job().min(self.batch_limit())).then_some(until)
     }
 
-    /// Returns how many messages a job may have now.
+    /// Returns how many messages a batch may have now.
     #[must_use]
     pub fn batch_limit(&self) -> usize {
         if self.policy.batches() { self.batcher.limit() } else { 1 }

@@ -1,4 +1,4 @@
-//! Applies a job's outcome to its messages.
+//! Applies a batch's outcome to its messages.
 
 use super::scheduler::SourceState;
 use super::{Arrival, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
@@ -76,7 +76,7 @@ impl QueueScheduler {
         }
     }
 
-    /// Returns how many of a job's dead letters count towards the park limit. One key must not pause the others.
+    /// Returns how many of a batch's dead letters count towards the park limit. One key must not pause the others.
     fn counted_dead_letters(&mut self, job: &QueueJob, report: JobReport) -> usize {
         if report.applied > 0 {
             self.parking_keys.truncate(0);
@@ -98,7 +98,7 @@ impl QueueScheduler {
         report.parked.saturating_sub(known) + usize::from(is_new)
     }
 
-    /// Queues a committed job's messages for acknowledgement, except those that it postponed.
+    /// Queues a committed batch's messages for acknowledgement, except those that it postponed.
     fn acknowledge(&mut self, job: &QueueJob, report: JobReport) {
         let (done, postponed) = job.tickets.split_at(job.tickets.len().saturating_sub(report.postponed));
         for &ticket in done {
@@ -116,7 +116,7 @@ impl QueueScheduler {
         }
     }
 
-    /// Adapts the batch size, the window and the batch mode to a committed job.
+    /// Adapts the batch size, the window and the batch mode to a committed batch.
     fn adapt(&mut self, job: &QueueJob, committed: CommittedJob) {
         let done = &job.tickets[..committed.messages];
         if job.store.is_some() {
@@ -172,7 +172,7 @@ impl QueueScheduler {
         }
     }
 
-    /// Carries out the verdict on a message whose job failed after `took`.
+    /// Carries out the verdict on a message whose batch failed after `took`.
     fn follow(&mut self, job: &QueueJob, verdict: Verdict, took: Millis) {
         let ticket = job.tickets[0];
         let Some(entry) = self.backlog.entries.get_mut(&ticket) else { return };

@@ -6,7 +6,7 @@
 use super::scheduler::{QueueScheduler, Request, SourceState};
 use crate::Millis;
 
-/// Outlasts a database restart, which would otherwise cost every held message a delivery.
+/// Outlasts a database restart, which would otherwise cost every in-flight message a delivery.
 const RELEASE_AFTER: Millis = Millis(10_000);
 /// One for the next worker, one for when its longest hold ends, and one for a restart during the rescue.
 const RESERVED_DELIVERIES: u32 = 3;

@@ -1,6 +1,6 @@
 //! Schedules the messages of one queue for one handler.
 //!
-//! [`QueueScheduler`] acknowledges a message only after its job has committed. It retries in the process, because
+//! [`QueueScheduler`] acknowledges a message only after its batch has committed. It retries in the process, because
 //! brokers count each return and drop a message at a limit. For the same reason it receives nothing during a database
 //! outage, extends the deadlines of what it holds, and stores a message in the database before the broker can drop it.
 

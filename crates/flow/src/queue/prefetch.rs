@@ -1,4 +1,4 @@
-//! Fits what a broker sends unasked to the handler's speed, the messages' size, and how many of them wait.
+//! Adapts the broker's prefetch limit to the handler's speed, the messages' size, and how many of them wait.
 
 use super::{QueueAction, QueueConfig, QueueScheduler};
 use crate::{OnFailure, Order};

@@ -15,9 +15,9 @@ pub struct Ticket(pub u64);
 /// The scheduler's limits, and its handler's options.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueConfig {
-    /// The maximum number of concurrent jobs. At least 1.
+    /// The maximum number of concurrent batches. At least 1.
     pub max_running: usize,
-    /// The maximum number of messages per job.
+    /// The maximum number of messages per batch.
     pub batch: usize,
     /// The maximum number of unacknowledged messages.
     pub max_messages: usize,
@@ -37,7 +37,7 @@ pub struct QueueConfig {
     /// A retry delay of at least this is left to the source, as is the wait for an open circuit breaker.
     /// `None` unless the source stores attempts and keeps order itself.
     pub defer_after: Option<Millis>,
-    /// How long running jobs may take to finish before the source is closed.
+    /// How long running batches may take to finish before the source is closed.
     pub drain: Millis,
     /// The seed for retry jitter.
     pub seed: u64,
@@ -69,7 +69,7 @@ pub struct HoldLimits {
 
 /// Returns how often a message crashed the process, if its stored count shows that it must be parked.
 ///
-/// An isolated job adds one to the count, and another if it runs for so long that other jobs resume. The parity
+/// An isolated batch adds one to the count, and another if it runs for so long that other batches resume. The parity
 /// therefore tells whether the last crash can have had another cause.
 pub(super) fn convicting_crashes(count: u32) -> Option<u32> {
     let extra = count.checked_sub(MAX_CRASHES)?;
@@ -81,7 +81,7 @@ pub(super) fn convicting_crashes(count: u32) -> Option<u32> {
 pub struct Arrival {
     /// Messages of one unit are processed in the order received.
     pub unit: Option<OrderKey>,
-    /// One job at a time runs the messages of a group. Unlike in a unit, one that waits lets later ones pass.
+    /// One batch at a time runs the messages of a group. Unlike in a unit, one that waits lets later ones pass.
     pub group: Option<OrderKey>,
     /// The messages with one key count as one towards the circuit breaker and a park limit that pauses.
     pub key: Option<OrderKey>,
@@ -111,7 +111,7 @@ pub enum QueueEvent {
         outcome: Outcome,
         report: JobReport,
     },
-    /// The job did not run, because these crash counts, one per message, differ from the ones it assumed.
+    /// The batch did not run, because these crash counts, one per message, differ from the ones it assumed.
     Suspected {
         job: JobId,
         crashes: Vec<u32>,
@@ -150,9 +150,9 @@ pub enum QueueAction {
     Pause,
     /// End the pending `Receive` early.
     CancelReceive,
-    /// Run a job, and answer with `Finished` or `Suspected`.
+    /// Run a batch, and answer with `Finished` or `Suspected`.
     Start(QueueJob),
-    /// Cancel the handlers of all running jobs.
+    /// Cancel the handlers of all running batches.
     CancelJobs,
     /// Acknowledge, and answer with `Acked`. Keep the deliveries for which that fails.
     Ack(Vec<Ticket>),
@@ -188,22 +188,22 @@ pub struct QueueJob {
     pub tickets: Vec<Ticket>,
     /// The attempt number, starting at 1. When parking or storing, the number of attempts or crashes so far.
     pub attempt: u32,
-    /// Set if the job parks its only message.
+    /// Set if the batch parks its only message.
     pub park: Option<ParkReason>,
-    /// Set if the job stores its messages in the database, to run there after this delay.
+    /// Set if the batch stores its messages in the database, to run there after this delay.
     pub store: Option<Millis>,
     /// If set, the number of crashes assumed for each message. The driver stores one more while the handler runs.
     pub crashes: Option<u32>,
     /// Whether the driver first compares `crashes` with the stored counts.
     pub verifies_crashes: bool,
-    /// Whether no other job may run, so that a crash is attributed to this message only.
+    /// Whether no other batch may run, so that a crash is attributed to this message only.
     pub isolated: bool,
     pub coordination: Coordination,
 }
 
 impl QueueJob {
-    /// Returns the count to store when the job has ended. Only consecutive processes that die in a message's handler count
-    /// against it, so a restart loop does not convict a message that merely fails.
+    /// Returns the count to store when the batch has ended. Only consecutive processes that die in a message's handler
+    /// count against it, so a restart loop does not convict a message that merely fails.
     #[must_use]
     pub fn crashes_after(&self, outcome: Outcome, report: JobReport) -> u32 {
         match outcome {
@@ -215,14 +215,14 @@ impl QueueJob {
         }
     }
 
-    /// Returns the count to store when an isolated job lets other jobs resume.
+    /// Returns the count to store when an isolated batch lets other batches resume.
     #[must_use]
     pub fn crashes_beside_others(&self) -> Option<u32> {
         self.crashes.filter(|_| self.isolated).map(|crashes| crashes.saturating_add(2))
     }
 }
 
-/// Why a job parks a message.
+/// Why a batch parks a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParkReason {
     /// Its last failure was permanent.

@@ -1,7 +1,7 @@
 //! Stores messages in the database when the broker can no longer keep them for the worker. They run from there, in order.
 //!
-//! Every restart, lost connection and expired hold costs each held message a delivery, whoever caused it. So the worker
-//! moves a message to the database while it has deliveries to spare, and before its hold ends.
+//! Every restart, lost connection and expired hold costs each in-flight message a delivery, whoever caused it. So the
+//! worker moves a message to the database while it has deliveries to spare, and before its hold ends.
 
 use super::scheduler::QueueScheduler;
 use super::{Arrival, Ticket};

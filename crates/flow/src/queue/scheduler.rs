@@ -13,7 +13,7 @@ use crate::{JobId, Millis, OrderKey};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SourceState {
     Open,
-    /// Running jobs have until this time to finish. No handler call starts.
+    /// Running batches have until this time to finish. No handler call starts.
     Draining(Millis),
     Closing,
     /// The scheduler reconnects at this time, once the database has accepted a write.
@@ -60,7 +60,7 @@ pub struct QueueScheduler {
     pub(super) actions: Vec<QueueAction>,
     pub(super) source: SourceState,
     pub(super) is_stopping: bool,
-    /// When a shutdown cancels the running jobs.
+    /// When a shutdown cancels the running batches.
     pub(super) cancel_at: Option<Millis>,
     pub(super) streaks: Streaks,
     pub(super) receive: Request,
@@ -77,7 +77,7 @@ pub struct QueueScheduler {
     pub(super) backlog: Backlog,
     /// The size of each committed message that is not acknowledged yet.
     pub(super) committed: BTreeMap<Ticket, usize>,
-    /// The running jobs.
+    /// The running batches.
     pub(super) jobs: BTreeMap<JobId, QueueJob>,
     pub(super) next_job: u64,
     /// How many running or ready messages keep the handler busy for `prefetch`.
@@ -91,13 +91,13 @@ pub struct QueueScheduler {
     pub(super) parked_keys: RecentKeys,
     /// The keys that have had a message parked since one was applied.
     pub(super) parking_keys: RecentKeys,
-    /// Until when it receives nothing, unless a job ends, because it has given messages back.
+    /// Until when it receives nothing, unless a batch ends, because it has given messages back.
     pub(super) busy_until: Millis,
     /// Until when each group's retries leave its unit to live messages, after one has failed.
     pub(super) resting: HashMap<OrderKey, Millis>,
     /// The messages before this one have been rescued for their age.
     pub(super) aged_before: Ticket,
-    /// The pace at which messages are rescued to make room, while none applies.
+    /// The rate at which messages are rescued to make room, while none applies.
     pub(super) rescue_throttle: Throttle,
 }
 

@@ -32,8 +32,8 @@ pub struct QueueStallDetector {
 }
 
 impl QueueStallDetector {
-    /// Evaluates a probe. `idle` is the time since any worker last held a message, and `is_busy` says that this worker has
-    /// held one since its last probe.
+    /// Evaluates a probe. `idle` is the time since any worker last had a message in flight, and `is_busy` says that
+    /// this worker has had one since its last probe.
     pub fn probed(
         &mut self,
         now: Millis,

@@ -21,12 +21,12 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Whether a topic or key has had its turn in the current cycle.
+/// Whether a topic or key has had its share in the current cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Turn {
     #[default]
     Waiting,
-    /// It has its turn in this round.
+    /// It has its share in this round.
     Current,
     Over,
 }
@@ -80,7 +80,7 @@ impl ShardCursors {
         self.topics.entry(name.to_owned()).or_insert(TopicCursors { rest, keys: BTreeMap::new() })
     }
 
-    /// Ends the turns of the last round, drops the cursors that have caught up, and adds those of the listed topics.
+    /// Ends the shares of the last round, drops the cursors that have caught up, and adds those of the listed topics.
     pub(super) fn prepare(&mut self, scope: &Scope<'_>) {
         self.topics.retain(|name, topic| {
             for cursor in topic.all().filter(|cursor| cursor.turn == Turn::Current) {
@@ -103,7 +103,7 @@ impl ShardCursors {
         self.topics.iter_mut().filter(|(name, _)| scope.contains(name)).flat_map(|(_, topic)| topic.all())
     }
 
-    /// Lets the topics and keys in this state have another turn. Returns whether there were any.
+    /// Lets the topics and keys in this state have another share. Returns whether there were any.
     pub(super) fn reopen(&mut self, scope: &Scope<'_>, turn: Turn) -> bool {
         let cursors = self.all(scope).filter(|cursor| cursor.turn == turn);
         cursors.map(|cursor| cursor.turn = Turn::Waiting).count() > 0
@@ -125,7 +125,7 @@ impl ShardCursors {
         }
     }
 
-    /// Returns the id and width of the lowest cursor that waits for its turn.
+    /// Returns the id and width of the lowest cursor that waits for its share.
     pub(super) fn next(&self, scope: &Scope<'_>) -> Option<(i64, u16)> {
         let topics = self.topics(scope).filter(|(_, topic)| topic.rest.turn == Turn::Waiting);
         let cursors = topics.flat_map(|(_, topic)| topic.keys.values().chain([&topic.rest]));

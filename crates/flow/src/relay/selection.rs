@@ -1,4 +1,4 @@
-//! Fills one round from a series of reads. Each read leaves out the topics and keys that have had their turn.
+//! Fills one round from a series of reads. Each read leaves out the topics and keys that have had their share.
 //!
 //! A key's events in a round all come from one read, which starts at or below its oldest event. That keeps its order,
 //! whatever other relays and writers do between the reads. A probe reads only its suspect, which an earlier round found
@@ -10,7 +10,7 @@ use super::cursors::{Scope, ShardCursors, Turn};
 use super::round::{Round, RoundShape};
 use super::turns::Turns;
 
-/// The fewest rows that a read asks for, so that a small round gets past held events quickly.
+/// The fewest rows that a read asks for, so that a small round gets past blocked events quickly.
 const MIN_READ: u16 = 32;
 /// The number of reads after which a round that has events is sent. The next round continues the cycle.
 const MAX_READS: usize = 64;
@@ -28,8 +28,8 @@ pub struct ShardLimits {
     pub events: u16,
     /// The payload bytes at which a read ends.
     pub bytes: usize,
-    /// How many keys of a topic take turns. A topic with more has one turn for all of them, in write order. This must be
-    /// far below `events`: a key that a read misses by chance costs a scan of its own.
+    /// How many keys of a topic get a share each. A topic with more has one share for all of them, in write order. This
+    /// must be far below `events`: a key that a read misses by chance costs a scan of its own.
     pub keys: usize,
 }
 
@@ -53,7 +53,7 @@ pub struct ShardRead {
     pub until: i64,
     /// The most rows. The read may return fewer, but returns none only if there are none.
     pub limit: u16,
-    /// Whether to leave out held events.
+    /// Whether to leave out blocked events.
     pub skips_held: bool,
 }
 
@@ -61,11 +61,11 @@ pub struct ShardRead {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
     Ready,
-    /// It was held back because it got no answer, and is due again.
+    /// It was blocked because it got no answer, and is due again.
     Unanswered,
     /// It waits for its retry, or follows a refused event of its key.
     Held,
-    /// Its topic or key has had its turn. The row only shows how far the read got.
+    /// Its topic or key has had its share. The row only shows how far the read got.
     Passed,
 }
 
@@ -104,7 +104,7 @@ struct Budget {
     floor: i64,
     events: u16,
     bytes: usize,
-    /// The held keys that the round has met. Beyond the limit of keys, the database skips them instead.
+    /// The blocked keys that the round has met. Beyond the limit of keys, the database skips them instead.
     held: usize,
     scans: u8,
     /// Whether the reads must reach the end of the shard, because the round has found nothing else.
@@ -186,7 +186,7 @@ impl<'a> Selection<'a> {
                     Some(next) => break next,
                     None if end_cycle(cursors, &self.scope) => {}
                     None => {
-                        // The round's only topic has had its turn as a whole.
+                        // The round's only topic has had its share as a whole.
                         self.shape.has_more = true;
                         return false;
                     }
@@ -334,7 +334,7 @@ impl<'a> Selection<'a> {
         }
         let held = keys.iter().filter(|key| key.is_held()).count();
         let has_surplus = keys.iter().any(|key| key.ready > self.round.turn);
-        // The rows of a held or busy key crowd out the others, which therefore get a read without them.
+        // The rows of a blocked or busy key crowd out the others, which therefore get a read without them.
         let was_complete = budget.held <= self.limits.keys;
         let minimum =
             if has_surplus && was_complete && keys.len() <= self.limits.keys { self.round.turn } else { 1 };
@@ -354,7 +354,7 @@ impl<'a> Selection<'a> {
             (0, true) => 2 * usable,
             _ => 2 * held,
         };
-        // Cursors cannot follow a read that skips held events, so each further read would scan those again.
+        // Cursors cannot follow a read that skips blocked events, so each further read would scan those again.
         if !was_complete && held == 0 {
             budget.events = 0;
         }
@@ -368,7 +368,7 @@ impl<'a> Selection<'a> {
         let (_, last) = rows[rows.len() - 1];
         let (end, cursors) = (self.turns.horizon().min(last.id + 1), self.turns.shard(last.shard));
         cursors.last_read = last.id;
-        // A topic without keys here has its turn as a whole.
+        // A topic without keys here has its share as a whole.
         for (name, served) in &mut topics {
             let topic = cursors.topic(name);
             let passed = topic.keys.values().filter(|key| key.turn != Turn::Waiting && !key.is_held);
@@ -396,7 +396,7 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Starts a new cycle. Returns whether the round can continue, with topics or keys whose turn was in an earlier round.
+/// Starts a new cycle. Returns whether the round can continue, with topics or keys whose share was in an earlier round.
 fn end_cycle(cursors: &mut ShardCursors, scope: &Scope<'_>) -> bool {
     let continues = cursors.reopen(scope, Turn::Over);
     if !continues {

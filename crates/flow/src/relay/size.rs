@@ -1,11 +1,11 @@
-//! Adapts the size of a relay's rounds and turns to the broker's speed.
+//! Adapts the size of a relay's rounds, and of each key's share of a round, to the broker's speed.
 
 use super::round::OutcomeCounts;
 use crate::Millis;
 
 /// How long a round should take at most. A sink has five seconds.
 const TARGET: Millis = Millis(3_500);
-/// How long a key's turn should take. A new event waits for the round in progress.
+/// How long sending a key's share should take. A new event waits for the round in progress.
 const TURN_TARGET: Millis = Millis(500);
 /// Limits growth per round, because a small round's duration says little about a large one's.
 const MAX_GROWTH: u64 = 4;
@@ -44,7 +44,7 @@ impl RoundSize {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TurnSize {
     events: RoundSize,
-    /// The duration of a round that shorter turns cannot speed up.
+    /// The duration of a round that smaller shares cannot speed up.
     latency: Millis,
 }
 

@@ -1,8 +1,8 @@
 //! Keeps the events that get no answer away from the others.
 //!
-//! An event that gets no answer, alone or while others of its topic do, becomes a suspect: rounds leave out its key, and
-//! suspects take turns in probes, which send one of them alone. A suspect is stored as refused once it has failed three
-//! times, over at least 30 seconds, with acknowledgements in its topic in between.
+//! An event that gets no answer, alone or while others of its topic do, becomes a suspect: rounds leave out its key,
+//! and suspects are probed round-robin: a probe sends one of them alone. A suspect is stored as refused once it has
+//! failed three times, over at least 30 seconds, with acknowledgements in its topic in between.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 

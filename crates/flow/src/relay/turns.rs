@@ -11,11 +11,11 @@ use crate::Millis;
 /// The age from which an empty round discards the cursors. This finds a row that an operator inserted with a low id.
 const LIFETIME: Millis = Millis(60_000);
 
-/// Whose turn it is, where each backlog starts, and which events got no answer.
+/// Which topics and keys are served next, where each backlog starts, and which events got no answer.
 #[derive(Debug, Default)]
 pub struct Turns {
     shards: BTreeMap<i16, ShardCursors>,
-    /// The shard whose turn is next, by [`own_topic`].
+    /// The shard that is served next, by [`own_topic`].
     first_shards: BTreeMap<String, i16>,
     /// That entry before the last round.
     last_round: (String, i16),

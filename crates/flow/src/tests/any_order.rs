@@ -160,7 +160,7 @@ impl World {
         for action in std::mem::take(&mut self.driver.actions) {
             match action {
                 Action::Start(job) => {
-                    assert!(self.running.len() < 2, "more jobs than permits");
+                    assert!(self.running.len() < 2, "more batches than permits");
                     assert!(job.task == Task::Apply || job.records().count() == 1, "{job:?} parks several");
                     assert!(job.records().count() <= self.driver.batch, "{job:?} exceeds its batch size");
                     for part in &job.parts {
@@ -173,7 +173,7 @@ impl World {
                         assert!(!offsets.is_empty() && offsets.is_sorted(), "{job:?}");
                         let unfinished = self.unfinished(part.lane.tp, &offsets);
                         assert!(part.watermark <= unfinished, "{job:?} claims to be past {unfinished}");
-                        assert!(!self.overtakes(part.lane.tp, &offsets), "{job:?} is before its turn");
+                        assert!(!self.overtakes(part.lane.tp, &offsets), "{job:?} runs out of order");
                     }
                     self.running.insert(job.id, job);
                 }

@@ -103,7 +103,7 @@ fn a_known_culprit_runs_alone_between_two_batches() {
     }
 }
 
-/// Runs a batch handler over a backlog with poison records. Returns the job count, the failed batch count and the
+/// Runs a batch handler over a backlog with poison records. Returns the batch count, the failed batch count and the
 /// parked offsets.
 fn halve(records: i64, poison: &[i64]) -> (u32, u32, Vec<i64>) {
     let mut driver = TestDriver { batch: 100, ..TestDriver::new(Config::default()) };
@@ -142,7 +142,7 @@ fn a_batch_with_an_unknown_culprit_is_bisected() {
         let (jobs, failed, parked) = halve(64, &[poison]);
         assert_eq!(parked, [poison]);
         assert!(failed <= 6, "{failed} batches failed for {poison}");
-        assert!(jobs <= 30, "{jobs} jobs for {poison}");
+        assert!(jobs <= 30, "{jobs} batches for {poison}");
     }
 }
 

@@ -1,12 +1,12 @@
 use super::*;
 
-/// Six partitions with an endless backlog, and a model of how long their jobs take.
+/// Six partitions with an endless backlog, and a model of how long their batches take.
 struct Bench {
     driver: TestDriver,
     running: Vec<RunningJob>,
     next: [i64; 6],
     call_ms: u64,
-    /// Whether a batch fails if another job is running.
+    /// Whether a batch of several records fails if another batch is running.
     shares_rows: bool,
     peer_fell_back: bool,
     uses_snapshot: bool,
@@ -143,7 +143,7 @@ fn a_turn_that_hangs_does_not_stall_other_partitions() {
 
 const OTHER_TOPIC: TopicPartition = TopicPartition { topic: 1, partition: 0 };
 
-/// Returns a worker with two connections, and the first job of key 0's backlog that takes a turn.
+/// Returns a worker with two connections, and the first serial batch of key 0's backlog.
 fn taking_turns() -> (TestDriver, Job<i64>) {
     let mut driver = TestDriver::new(Config { max_running: 2, ..Config::default() });
     (driver.order, driver.on_failure) = (Order::Key, OnFailure::Block);
@@ -161,7 +161,8 @@ fn taking_turns() -> (TestDriver, Job<i64>) {
     }
 }
 
-/// Ends the other topic's jobs and the turn alternately, and counts the turns before that of offset 2,000.
+/// Ends the other topic's batches and the serial one alternately, and counts the serial batches before that of offset
+/// 2,000.
 fn turns_ahead(
     mut driver: TestDriver,
     mut turn: Job<i64>,

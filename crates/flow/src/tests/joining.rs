@@ -1,4 +1,4 @@
-//! Sub-lanes of one partition that share a job.
+//! Sub-lanes of one partition that share a batch.
 
 use std::ops::Range;
 

@@ -43,7 +43,7 @@ struct TestDriver {
     park_limit: Option<u32>,
     attempts: u32,
     circuit_breaker: bool,
-    /// The handler time that jobs report.
+    /// The handler time that batches report.
     handlers: Millis,
     /// Whether to park a record whose handler call repeatedly hits database failures.
     parks_stuck: bool,
@@ -54,12 +54,12 @@ struct TestDriver {
     shares: bool,
 }
 
-/// Most tests have one part per job.
+/// Most tests have one part per batch.
 impl std::ops::Deref for Job<i64> {
     type Target = JobPart<i64>;
 
     fn deref(&self) -> &JobPart<i64> {
-        assert_eq!(self.parts.len(), 1, "the job is shared");
+        assert_eq!(self.parts.len(), 1, "the batch is shared");
         &self.parts[0]
     }
 }
@@ -178,7 +178,7 @@ impl TestDriver {
     }
 
     fn start(&mut self) -> Job<i64> {
-        self.started().pop().expect("a job was started")
+        self.started().pop().expect("a batch was started")
     }
 
     fn commits(&mut self) -> Vec<Vec<(TopicPartition, Epoch, NextOffset)>> {

@@ -6,7 +6,7 @@ fn pause(is_paused: bool) -> Event<i64> {
     Event::Paused { topic: 0, handler: 1, is_paused }
 }
 
-/// Returns a partition whose second lane has detached, and the running job of the first.
+/// Returns a partition whose second lane has detached, and the running batch of the first.
 fn detached() -> (TestDriver, JobId) {
     let mut driver = TestDriver {
         lanes: 2,

@@ -15,7 +15,7 @@ fn partition_is_paused_at_its_high_mark_and_resumed_at_its_low() {
     // Pausing is advisory: what still arrives is kept.
     driver.record(3);
     for left in [3, 2, 1] {
-        assert!(!driver.has(&Action::Resume { tp: TP, epoch: EPOCH }), "{left} and one more are held");
+        assert!(!driver.has(&Action::Resume { tp: TP, epoch: EPOCH }), "{left} and one more are buffered");
         let job = driver.start();
         driver.finish(job.id, Outcome::Done);
     }

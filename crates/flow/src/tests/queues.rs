@@ -193,7 +193,7 @@ fn a_suspect_waits_for_its_last_try_and_is_cleared_by_an_ordinary_failure() {
     assert_eq!((retry.isolated, retry.crashes), (false, Some(0)));
 }
 
-/// Commits `running` and every job that follows, and returns their tickets.
+/// Commits `running` and every batch that follows, and returns their tickets.
 fn commit_all(scheduler: &mut QueueScheduler, mut running: Vec<QueueJob>) -> Vec<Ticket> {
     let mut committed = Vec::new();
     while let Some(job) = running.pop() {

@@ -67,7 +67,7 @@ pub(super) struct Outbox {
     pub(super) sent: usize,
     /// The time spent in rounds that timed out.
     pub(super) timed_out: u64,
-    /// The events that were held back for getting no answer.
+    /// The events that were blocked for getting no answer.
     pub(super) unanswered: BTreeSet<i64>,
     /// A shard that another relay has locked.
     pub(super) busy_shard: Option<i16>,

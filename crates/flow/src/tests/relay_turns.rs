@@ -1,4 +1,4 @@
-//! Topics and keys take turns, in order, at a cost that does not depend on the backlog.
+//! Topics and keys are served round-robin, in order, at a cost that does not depend on the backlog.
 
 use proptest::prelude::*;
 

@@ -182,7 +182,7 @@ fn blocked_records_do_not_affect_the_park_limit() {
     assert!(driver.has(&Action::Stop { reason }));
 }
 
-/// Advances the clock until a job starts, and returns it.
+/// Advances the clock until a batch starts, and returns it.
 fn next_start(driver: &mut TestDriver) -> Job<i64> {
     loop {
         if let Some(job) = driver.started().pop() {

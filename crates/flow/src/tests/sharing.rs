@@ -216,7 +216,7 @@ fn each_partition_is_checked_against_its_own_progress_row() {
 }
 
 /// Sets up 40 partitions and 8 connections, after calls of 1 ms and round trips that rose from 100 µs to `usual`.
-/// One job is running.
+/// One batch is running.
 fn after_round_trips(usual: u64, batch: usize) -> (TestDriver, Job<i64>) {
     after_calls(Millis(1), usual, batch)
 }

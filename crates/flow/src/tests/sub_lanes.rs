@@ -1,6 +1,6 @@
 use super::*;
 
-/// Sets up one partition whose records have these Kafka keys, with one record per job.
+/// Sets up one partition whose records have these Kafka keys, with one record per batch.
 fn driver(order: Order, keys: &[Option<u64>]) -> TestDriver {
     let mut driver =
         TestDriver { order, ..TestDriver::new(Config { max_running: 100, ..Config::default() }) };
@@ -142,7 +142,7 @@ fn sub_lanes_share_the_acknowledged_offset() {
     assert_eq!((third.watermark, third.acknowledged), (NextOffset(1), NextOffset(1)));
     driver.finish(jobs[1].id, Outcome::Done);
     driver.keyed_record_of(TP, EPOCH, 3, Some(4));
-    assert_eq!(driver.start().acknowledged, NextOffset(1), "no job has seen a higher row");
+    assert_eq!(driver.start().acknowledged, NextOffset(1), "no batch has seen a higher row");
 }
 
 fn ranges(offsets: &Offsets) -> Vec<(i64, i64)> {

@@ -13,7 +13,7 @@ pub enum AbortReason {
     Rejected,
     /// The key or an argument cannot be decoded from the message.
     Unreadable,
-    /// The job was cancelled, or the message is no longer blocked, or is early and returned to the caller. It must run
+    /// The batch was cancelled, or the message is no longer blocked, or is early and returned to the caller. It must run
     /// again.
     Cancelled,
     /// The database lost acknowledged commits from the progress row.

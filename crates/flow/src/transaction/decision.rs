@@ -49,7 +49,7 @@ pub struct ClaimedRow {
 /// The position of a message whose progress is tracked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The index of its partition among those of the job.
+    /// The index of its partition among those of the batch.
     pub part: usize,
     /// Its offset.
     pub offset: Offset,
@@ -200,7 +200,7 @@ impl ClaimDecision {
 }
 
 impl Outcome {
-    /// Returns the outcome of a successful job. The job wrote the progress row unless it skipped every message.
+    /// Returns the outcome of a successful batch. The batch wrote the progress row unless it skipped every message.
     #[must_use]
     pub fn of(dispositions: &[Disposition]) -> Self {
         let is_skipped = |disposition| matches!(disposition, Disposition::Skipped | Disposition::Filtered);

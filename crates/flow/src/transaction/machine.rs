@@ -50,7 +50,7 @@ pub struct TransactionMachine {
     /// The message to continue with after claims are released in the middle of the batch.
     resume_at: Option<usize>,
     culprit: Option<usize>,
-    /// The messages that are left for the next job.
+    /// The messages that are left for the next batch.
     postponed: Vec<Place>,
 }
 
@@ -178,7 +178,7 @@ impl TransactionMachine {
         applied
     }
 
-    /// Lowers the progress that the job was to write for a partition, so that it covers no postponed message.
+    /// Lowers the progress that the batch was to write for a partition, so that it covers no postponed message.
     pub fn exclude_postponed(&self, part: usize, watermark: &mut i64, ahead: &mut OutOfOrderOffsets) {
         if let Some(&Place { offset: Offset(first), .. }) =
             self.postponed.iter().find(|place| place.part == part)

@@ -1,4 +1,4 @@
-//! The decisions within one job: which messages are new, and which step of the transaction comes next.
+//! The decisions within one batch: which messages are new, and which step of the transaction comes next.
 
 pub(crate) mod abort_reason;
 pub(crate) mod calls;

@@ -45,7 +45,7 @@ pub struct Health(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Whether the last database operation failed. Lets successful jobs skip the lock.
+    /// Whether the last database operation failed. Lets successful batches skip the lock.
     outage: AtomicBool,
 }
 

@@ -34,7 +34,7 @@ pub struct State {
     sweeps: BTreeMap<&'static str, (u32, String)>,
     outbox: Option<OutboxHealth>,
     outbox_delays: Vec<Warning>,
-    /// What the outcomes of calls, acknowledgements and held messages show.
+    /// What the outcomes of calls, acknowledgements and waiting messages show.
     outcome_problems: Vec<Problem>,
     outcome_warnings: Vec<Warning>,
     pub(crate) overdue_timers: Option<Warning>,

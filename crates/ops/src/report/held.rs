@@ -1,4 +1,4 @@
-//! Reports what happens to the rows of held messages.
+//! Reports what happens to the rows of waiting messages.
 
 use tracing::warn;
 
@@ -7,7 +7,7 @@ use handstamp_core::escape::Escaped;
 use handstamp_inbox::apply::Disposition;
 use handstamp_inbox::failure::Reason;
 
-/// A failure that was written to a held message's row.
+/// A failure that was written to a waiting message's row.
 #[derive(Clone, Copy, Debug)]
 pub struct HeldFailure<'a> {
     pub letter: i64,
@@ -20,7 +20,7 @@ pub struct HeldFailure<'a> {
 }
 
 impl JobReporter {
-    /// Reports that a held message became a new dead letter: it was stored, blocked or early, and has now failed.
+    /// Reports that a waiting message became a new dead letter: it was stored, blocked or early, and has now failed.
     pub fn held_parked(&self, HeldFailure { letter, key, reason, error, .. }: HeldFailure<'_>) {
         self.metrics.parked(reason);
         self.consumer.held.failed.increment(1);
@@ -40,7 +40,7 @@ impl JobReporter {
         }
     }
 
-    /// Reports that a job closed a held message's row.
+    /// Reports that a batch closed a waiting message's row.
     pub fn held_closed(&self, disposition: Disposition) {
         self.consumer.held.closed.increment(1);
         self.consumer.held.duplicates.increment(u64::from(disposition == Disposition::Duplicate));

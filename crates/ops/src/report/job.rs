@@ -1,4 +1,4 @@
-//! Reports the result of a job.
+//! Reports the result of a batch.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use handstamp_inbox::apply::{JobDone, JobFailure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
 use handstamp_inbox::store::dead_letters::DeadLetter;
 
-/// Where a reporter's jobs get their messages.
+/// Where a reporter's batches get their messages.
 #[derive(Clone, Debug)]
 pub enum JobSource {
     Topic {
@@ -22,7 +22,7 @@ pub enum JobSource {
         topic: Arc<str>,
     },
     Queue(Arc<str>),
-    /// Held messages.
+    /// Waiting messages.
     Database,
     /// `webhook` or `apply`, whose caller retries.
     Direct(&'static str),
@@ -47,7 +47,7 @@ impl JobSource {
     }
 }
 
-/// A job that has ended.
+/// A batch that has ended.
 #[derive(Clone, Copy)]
 pub struct JobInfo<'a> {
     pub messages: usize,
@@ -55,11 +55,11 @@ pub struct JobInfo<'a> {
     pub took: Duration,
     /// Describes where the message at an index came from.
     pub position: &'a (dyn Fn(usize) -> String + Sync),
-    /// The row of each message. Empty unless the messages are held in the database.
+    /// The row of each message. Empty unless the messages are waiting in the database.
     pub letters: &'a [&'a DeadLetter],
 }
 
-/// Reports the jobs of one consumer from one source. Dropping it withdraws its scheduler's problems.
+/// Reports the batches of one consumer from one source. Dropping it withdraws its scheduler's problems.
 pub struct JobReporter {
     pub(super) consumer: Arc<ConsumerReport>,
     pub(super) source: JobSource,
@@ -91,10 +91,10 @@ impl JobReporter {
         self.consumer.name
     }
 
-    /// Reports a job's result, and returns whether it is a failure that counts. That of a batch usually does not: it is
-    /// reported once the message runs alone.
+    /// Reports a batch's result, and returns whether it is a failure that counts. That of several messages usually does
+    /// not: the batch is reported once the message runs alone.
     ///
-    /// What then happens to a held message's row is reported separately, such as with [`Self::held_closed`].
+    /// What then happens to a waiting message's row is reported separately, such as with [`Self::held_closed`].
     pub fn job_ended(&self, job: JobInfo<'_>, result: &Result<JobDone, JobFailure>) -> bool {
         match result {
             Ok(done) => {
@@ -109,12 +109,12 @@ impl JobReporter {
         self.metrics.record_job(done.dispositions.len(), job.took);
         self.metrics.done(done);
         self.count(done.dispositions.iter().copied().map(Ok));
-        // A job without a transaction proves nothing about the database's health.
+        // A batch without a transaction proves nothing about the database's health.
         if !done.times.commit.is_zero() {
             self.consumer.health.database_works();
             self.log.database_works();
         }
-        // A held message was counted and checked when it arrived.
+        // A waiting message was counted and checked when it arrived.
         if !self.source.is_database() {
             self.metrics.received(done);
             self.log.received(job, done);
@@ -145,7 +145,7 @@ impl JobReporter {
         self.metrics.failed(kind);
         self.count([Err(kind)]);
         lock(&self.outcomes).failed(job, failed, self.source.is_direct());
-        // The executor has parked it outside the job's transaction.
+        // The executor has parked it outside the batch's transaction.
         if kind == FailureKind::TransactionEnded
             && job.letters.is_empty()
             && !matches!(self.source, JobSource::Direct("request"))
@@ -159,7 +159,7 @@ impl JobReporter {
         if matches!(kind, FailureKind::Environment | FailureKind::CommitUnknown) {
             self.consumer.health.database_failed(failure);
         }
-        // These park a held message at once, which is logged instead.
+        // These park a waiting message at once, which is logged instead.
         let is_final = matches!(
             kind,
             FailureKind::Rejected | FailureKind::Key | FailureKind::Decode | FailureKind::TransactionEnded
@@ -175,7 +175,7 @@ impl JobReporter {
         true
     }
 
-    /// Logs the failure of a statement outside any job, such as a lease or a probe.
+    /// Logs the failure of a statement outside any batch, such as a lease or a probe.
     pub fn statement_failed(&self, failure: &Failure) {
         self.attempt_failed(&self.source.name(), None, 0, failure);
     }
@@ -226,7 +226,7 @@ fn is_routine(cause: CancelCause) -> bool {
     }
 }
 
-/// Returns whether a held message was closed by another actor, or must wait for a peer or for earlier versions.
+/// Returns whether a waiting message was closed by another actor, or must wait for a peer or for earlier versions.
 fn only_waits(failed: &JobFailure) -> bool {
     failed.failure.kind() == FailureKind::Superseded
         || failed.is_behind_peer()

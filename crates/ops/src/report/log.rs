@@ -1,4 +1,4 @@
-//! Logs the results of jobs.
+//! Logs the results of batches.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};

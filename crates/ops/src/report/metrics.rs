@@ -1,4 +1,4 @@
-//! The metrics of jobs. Handles are cached because a lookup costs more than an increment.
+//! The metrics of batches. Handles are cached because a lookup costs more than an increment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,14 +57,14 @@ impl JobMetrics {
         }
     }
 
-    /// Records a finished job, successful or not.
+    /// Records a finished batch, successful or not.
     pub(super) fn record_job(&self, messages: usize, took: Duration) {
         self.transactions.increment(1);
         self.sizes.record(float(messages));
         self.durations.record(took);
     }
 
-    /// Counts the messages of a successful job that received them from outside.
+    /// Counts the messages of a successful batch that received them from outside.
     pub(super) fn received(&self, done: &JobDone) {
         // Most messages in a batch have the same outcome, so count consecutive equal ones together.
         for equal in done.dispositions.chunk_by(|one, other| one == other) {
@@ -86,7 +86,7 @@ impl JobMetrics {
         self.parked.add(reason, 1);
     }
 
-    /// Records the dead letters and timings of a successful job.
+    /// Records the dead letters and timings of a successful batch.
     pub(super) fn done(&self, done: &JobDone) {
         for parked in &done.parked {
             self.parked(parked.reason);
@@ -104,7 +104,7 @@ impl JobMetrics {
         }
     }
 
-    /// Records a failed job.
+    /// Records a failed batch.
     pub(super) fn failed(&self, kind: FailureKind) {
         self.failures.add(kind, 1);
     }

@@ -1,4 +1,4 @@
-//! Reports the results of jobs to the log, the metrics, the console's counts and the health report, for every source.
+//! Reports the results of batches to the log, the metrics, the console's counts and the health report, for every source.
 
 mod counters;
 mod direct;
@@ -48,7 +48,7 @@ impl Reporters {
         Self { health: health.clone(), consumers: Arc::default(), jobs: Arc::default() }
     }
 
-    /// Creates the reporter of a consumer's jobs from one source, and registers its metrics.
+    /// Creates the reporter of a consumer's batches from one source, and registers its metrics.
     pub fn reporter(&self, consumer: &'static str, source: JobSource) -> Arc<JobReporter> {
         let shared = Arc::clone(lock(&self.consumers).entry(consumer).or_insert_with(|| {
             Arc::new(ConsumerReport {

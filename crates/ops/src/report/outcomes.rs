@@ -85,7 +85,7 @@ pub(super) struct Outcomes {
     interrupted_at: Option<Millis>,
     acks: AckHealth,
     ack_error: String,
-    /// When a call for a held message last ended.
+    /// When a call for a waiting message last ended.
     held_ran_at: Option<Millis>,
     failing: ProblemGauge,
     unacknowledged: ProblemGauge,

@@ -16,7 +16,7 @@ use handstamp_flow::BatchMode;
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::store::Store;
 
-/// How long a job may exceed twice its handler's timeout before it is reported.
+/// How long a batch may exceed twice its handler's timeout before it is reported.
 const OVERDUE_MARGIN: Duration = Duration::from_secs(10);
 
 /// What has been reported about a scheduler.
@@ -104,7 +104,7 @@ impl JobReporter {
         }
     }
 
-    /// Logs a job that has outlived its handler's `timeout`, which cannot interrupt a handler that blocks its thread.
+    /// Logs a batch that has outlived its handler's `timeout`, which cannot interrupt a handler that blocks its thread.
     pub fn check_running(
         &self,
         handler: &Consumer<impl Store>,

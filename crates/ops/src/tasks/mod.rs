@@ -38,7 +38,7 @@ pub struct ConsumerScope {
 /// A worker's consumers. Their topics change when a pattern matches new ones.
 pub type Scopes = watch::Receiver<Vec<ConsumerScope>>;
 
-/// A job that [`run`] repeats until shutdown.
+/// A task that [`run`] repeats until shutdown.
 pub trait MaintenanceTask: Send {
     /// What it does, for the log: "sending outbox events".
     const ACTIVITY: &'static str;

@@ -124,7 +124,7 @@ impl<DB: Store> MaintenanceTask for OutcomeMonitor<DB> {
 impl ConsumerWatch {
     fn new(&ConsumerScope { id, name, options, .. }: &ConsumerScope, patience: Duration) -> Self {
         let labels = [Label::new("consumer", name)];
-        // Due work may wait that long for a turn.
+        // Due work may wait that long for a permit of the rate limit.
         let patience = patience + Duration::from_micros(options.rate_limit.map_or(0, RateLimit::gap_micros));
         Self {
             id,

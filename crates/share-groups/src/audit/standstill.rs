@@ -33,7 +33,7 @@ impl Standstill {
         (standstill.offset < offsets.stable_end).then_some(standstill)
     }
 
-    /// Records that the group delivered a record of any partition, so that this one may only be waiting for its turn.
+    /// Records that the group delivered a record of any partition, so that this one may only be waiting for its share.
     pub fn delivered(&mut self) {
         self.is_inherited &= self.is_lasting;
     }

@@ -188,7 +188,7 @@ impl<DB: Store> Driver<DB> {
         self.shutdown.into_result()
     }
 
-    /// Handles an unexpected exit of the poll thread. Running jobs finish on their own, and Kafka redelivers their
+    /// Handles an unexpected exit of the poll thread. Running batches finish on their own, and Kafka redelivers their
     /// records.
     fn poll_thread_ended(&mut self) {
         self.shutdown.finish();

@@ -1,4 +1,4 @@
-//! The progress rows that the driver's jobs and saves write.
+//! The progress rows that the driver's batches and saves write.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Reports the results of jobs, progress saves and offset commits.
+//! Reports the results of batches, progress saves and offset commits.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,7 +17,7 @@ use handstamp_kafka::LookupError;
 use handstamp_ops::report::JobInfo;
 
 impl GroupReporter {
-    /// Returns the job's failure, if it counts as one.
+    /// Returns the batch's failure, if it counts as one.
     pub(crate) fn job_ended<'a>(
         &mut self,
         job: &RunningJob,
@@ -43,7 +43,7 @@ impl GroupReporter {
         failure
     }
 
-    /// Reports the job if it has outlived its handler's timeout.
+    /// Reports the batch if it has outlived its handler's timeout.
     pub(crate) fn job_running<DB: Store>(&mut self, consumer: &Consumer<DB>, job: &RunningJob) {
         let RunningJob { lane, records, first, started, .. } = job;
         let position = self.position(lane.tp, records[0].1.0);

@@ -1,4 +1,4 @@
-//! A worker's right to run a held message.
+//! A worker's right to run a waiting message.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -14,7 +14,7 @@ use handstamp_flow::held::LeasePace;
 /// How many messages that wait for a lock or a schema may stay in the scheduler, which reports them: a tenth of its buffer.
 pub(super) const MAX_WAITING: usize = 100;
 
-/// A feed's pace, and the signal that it has changed.
+/// A feed's limits, and the signal that they have changed.
 pub(super) struct SharedPace {
     pub(super) pace: Mutex<LeasePace>,
     pub(super) changed: Notify,

@@ -1,4 +1,5 @@
-//! Connects the queue driver to the messages held in the database: stored, enqueued and rescued ones, retries and replays.
+//! Connects the queue driver to the messages waiting in the database: stored, enqueued and rescued ones, retries and
+//! replays.
 //!
 //! A message's own transaction closes its row, so there is nothing to acknowledge. A message that fails returns to the
 //! database at once, where it takes no room from untried ones.
@@ -35,12 +36,12 @@ const LEASE: Duration = Duration::from_secs(30);
 const SHORT_LEASE: Duration = Duration::from_secs(10);
 /// How many ready messages keep a worker busy while the next ones are leased.
 const READY_PER_WORKER: usize = 8;
-/// How many jobs write a failure or a crash count at once. Hundreds of external calls can fail together.
+/// How many batches write a failure or a crash count at once. Hundreds of external calls can fail together.
 const MAX_WRITES: usize = 4;
 
 pub(crate) struct HeldFeed<DB: Store> {
     binding: Binding<DB>,
-    /// Whether the consumer has no `workers`, and so runs held messages on the connections of live ones.
+    /// Whether the consumer has no `workers`, and so runs waiting messages on the connections of live ones.
     shares_slots: bool,
     lease: Duration,
     search: tokio::sync::Mutex<HeldSearch>,
@@ -112,13 +113,13 @@ impl<DB: Store> HeldFeed<DB> {
         self.shared.changed.notify_one();
     }
 
-    /// Runs one job's write outside its transaction. See [`MAX_WRITES`].
+    /// Runs one batch's write outside its transaction. See [`MAX_WRITES`].
     async fn write<T>(&self, write: impl Future<Output = T>) -> T {
         let _permit = self.writes.acquire().await;
         write.await
     }
 
-    /// Returns messages that were not tried. Their keys keep their turns.
+    /// Returns messages that were not tried. Their keys keep their places in the round-robin.
     async fn give_back(&self, leases: &[&Lease]) -> Result<(), Failure> {
         self.release(leases, Duration::ZERO).await?;
         self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {

@@ -1,4 +1,4 @@
-//! Waits for held messages, and leases them. `HeldSearch` and `LeasePace` make the decisions.
+//! Leases waiting messages once they are due. `HeldSearch` and `LeasePace` make the decisions.
 
 use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering;
@@ -103,7 +103,7 @@ impl<DB: Store> HeldFeed<DB> {
         let almost_due = self.pace().almost_due(now);
         self.pace().suspect(self.binding.runner.held.suspects.swap(0, Ordering::Relaxed));
         let ((count, retries), successors) = match consumer.rate_gate() {
-            // A successor would take the turn of another key.
+            // A successor would take the permit of another key.
             Some(_) => (self.pace().share(count, retries), (0, 0)),
             None => ((count, retries), self.pace().successors()),
         };
@@ -160,7 +160,7 @@ impl<DB: Store> HeldFeed<DB> {
         })
     }
 
-    /// Returns the group of a message that must not run beside others. In it, a job does not wait for a lock.
+    /// Returns the group of a message that must not run beside others. In it, a batch does not wait for a lock.
     fn group(&self, HeldMessage { row, .. }: &HeldMessage) -> Option<OrderKey> {
         let order = self.binding.consumer.spec().options.order;
         // Only `workers` or `order = none` says that a handler's jobs may overlap.

@@ -23,7 +23,7 @@ use handstamp_inbox::store::{Store, timers, transitions};
 const MAX_STORED_BATCH: Duration = Duration::from_secs(1);
 
 impl<DB: Store> HeldFeed<DB> {
-    /// Runs those of a job's messages that the worker still has the right to. The scheduler drops the others.
+    /// Runs those of a batch's messages that the worker still has the right to. The scheduler drops the others.
     pub(super) async fn apply(
         &self,
         items: &Items<Self>,
@@ -101,7 +101,7 @@ impl<DB: Store> HeldFeed<DB> {
         end
     }
 
-    /// Takes a failed job's messages from the scheduler if it has nothing to decide. Returns the outcome to report then.
+    /// Takes a failed batch's messages from the scheduler if it has nothing to decide. Returns the outcome to report then.
     async fn withdraw(
         &self,
         leases: &[&Lease],

@@ -19,7 +19,7 @@ pub(super) struct Row {
     failures: u32,
 }
 
-/// One job's transaction, which takes effect at the instant when the job ends.
+/// One batch's transaction, which takes effect at the instant when the batch ends.
 pub(super) struct Transaction<'a> {
     pub(super) scenario: &'a Scenario,
     pub(super) random: &'a mut Random,
@@ -128,7 +128,7 @@ impl Transaction<'_> {
         match reason {
             ParkReason::Failed if behaviour == Behaviour::Rejects => row.failures > 0,
             ParkReason::Failed => row.failures >= config.retry.attempts,
-            // A kill during an isolated job looks the same as a crash.
+            // A kill during an isolated batch looks the same as a crash.
             ParkReason::Crashed => {
                 behaviour == Behaviour::Crashes
                     || (matches!(faults, Faults::All | Faults::RestartLoop) && row.was_isolated)

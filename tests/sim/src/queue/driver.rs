@@ -68,7 +68,7 @@ pub(super) struct Driver {
     next_ticket: u64,
     /// The room and the deadline of the pending receive.
     receive: Option<(usize, u64)>,
-    /// The jobs that wait for the isolation lock.
+    /// The batches that wait for the isolation lock.
     waiting: VecDeque<(QueueJob, Vec<Receipt>)>,
     running: BTreeMap<JobId, (QueueJob, Vec<Receipt>)>,
     /// When its shutdown must be complete.
@@ -141,7 +141,7 @@ impl Driver {
             QueueEvent::Finished { outcome: Outcome::Environment | Outcome::Unknown, report, .. } => {
                 self.knows_outage |= !report.in_handler && !report.conflict;
             }
-            // After the drain come the last jobs, two rounds of acknowledgements, and the close.
+            // After the drain come the last batches, two rounds of acknowledgements, and the close.
             QueueEvent::Drain => drop(self.exit_by.get_or_insert(now + config.drain.0 + 4 * TIMEOUT)),
             _ => {}
         }
@@ -159,9 +159,9 @@ impl Driver {
         self.has_exited = self.scheduler.is_finished();
         let jobs = self.running.len() + self.waiting.len();
         let is_bounded = self.items.len() <= config.max_messages && jobs <= config.max_running + 1;
-        ensure(is_bounded, Invariant::Bounded, || format!("{} messages, {jobs} jobs", self.items.len()))?;
+        ensure(is_bounded, Invariant::Bounded, || format!("{} messages, {jobs} batches", self.items.len()))?;
         let is_clean = !self.has_exited || (jobs == 0 && self.items.is_empty());
-        ensure(is_clean, Invariant::DriverContract, || "a shutdown left jobs or messages behind".into())
+        ensure(is_clean, Invariant::DriverContract, || "a shutdown left batches or messages behind".into())
     }
 
     fn send(&self, env: &mut Environment, delay: u64, input: Input) {

@@ -40,7 +40,7 @@ impl Letter {
         Rank { id, level: self.level }
     }
 
-    /// Returns a number that grows whenever a job fails or overtakes it.
+    /// Returns a number that grows whenever a batch fails or overtakes it.
     pub(super) fn tries(&self) -> i32 {
         self.failures + self.level
     }
@@ -143,7 +143,7 @@ impl Database {
         }
     }
 
-    /// Returns the dead letters that a turn may lease.
+    /// Returns the dead letters that a share may lease.
     pub(super) fn turn(&self, scenario: &Scenario, now: u64, turn: &Turn) -> (Vec<MessageId>, TurnResult) {
         let mut rows = self.due(now, turn.is_retry);
         rows.retain(|row| turn_key(scenario, row.id) == turn.key);

@@ -1,6 +1,6 @@
 //! Checks that a message is applied ahead of an earlier one with its key only when the documented rules allow it.
 //!
-//! It judges by the calls that a job has made, and knows nothing of the state of `CatchUp`.
+//! It judges by the calls that a batch has made, and knows nothing of the state of `CatchUp`.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ impl RecallLimit {
     }
 }
 
-/// What a job's calls have shown about a rehearsed message.
+/// What a batch's calls have shown about a rehearsed message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Proof {
     None,
@@ -40,17 +40,17 @@ enum Proof {
     Complete,
 }
 
-/// The calls of one job.
+/// The calls of one batch.
 #[derive(Debug)]
 pub(super) struct JobHistory {
     job: CatchUpJob,
-    /// Whether the worker was beyond its [`RecallLimit`] when the job looked for retries.
+    /// Whether the worker was beyond its [`RecallLimit`] when the batch looked for retries.
     may_skip_recall: bool,
     /// The retries that have failed, or that another worker changed first.
     tried: BTreeSet<MessageId>,
-    /// For the job's own message.
+    /// For the batch's own message.
     message: Proof,
-    /// For any retry behind the last one that the job has overtaken.
+    /// For any retry behind the last one that the batch has overtaken.
     retries: Proof,
 }
 
@@ -68,7 +68,7 @@ impl JobHistory {
     /// Records a search for earlier retries, which includes overtaken ones if it `recalls`.
     pub(super) fn searched(&mut self, now: u64, limit: RecallLimit, recalls: bool) -> Checked {
         let rests = now < limit.rests_until;
-        // A job that has tried a retry has seen the overtaken ones, whatever that try has cost.
+        // A batch that has tried a retry has seen the overtaken ones, whatever that try has cost.
         self.may_skip_recall |= self.tried.is_empty() && (rests || limit.spent >= 60_000);
         ensure(!(rests && recalls), Invariant::Bounded, || format!("a recall at {now} ignores {limit:?}"))
     }
@@ -87,7 +87,7 @@ impl JobHistory {
         }
     }
 
-    /// Records that a retry was not called, because another job had just called it.
+    /// Records that a retry was not called, because another batch had just called it.
     pub(super) fn superseded(&mut self, id: MessageId) {
         if self.job.is_leased {
             self.tried.insert(id);
@@ -98,7 +98,7 @@ impl JobHistory {
         self.retries = Proof::None;
     }
 
-    /// Checks a message that has just been applied at this level. `is_retry` says that it preceded the job's own.
+    /// Checks a message that has just been applied at this level. `is_retry` says that it preceded the batch's own.
     pub(super) fn check_commit(
         &self,
         env: &Environment,

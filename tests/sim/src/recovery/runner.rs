@@ -1,4 +1,5 @@
-//! Runs a job as the runtime does: it tries the job's messages, and executes the steps of [`CatchUp`] if they are behind.
+//! Runs a batch as the runtime does: it tries the batch's messages, and executes the steps of [`CatchUp`] if they are
+//! behind.
 
 use handstamp_flow::held::{
     CatchUp, CatchUpJob, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryResult, RunMode,
@@ -13,7 +14,7 @@ use super::transaction::{Ending, Transaction};
 use crate::check::Checked;
 use crate::report::Report;
 
-/// What jobs and workers act on.
+/// What batches and workers act on.
 pub(super) struct Environment {
     pub(super) scenario: Scenario,
     pub(super) database: Database,
@@ -23,7 +24,7 @@ pub(super) struct Environment {
     pub(super) report: Report,
 }
 
-/// A job that a scheduler has started.
+/// A batch that a scheduler has started.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) worker: u32,
@@ -37,12 +38,12 @@ pub(super) struct Request {
 /// What a scheduler is told.
 type JobResult = (Outcome, JobReport);
 
-/// A running job.
+/// A running batch.
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) request: Request,
     job: CatchUpJob,
-    /// The rows of its held messages, as they were when it started.
+    /// The rows of its waiting messages, as they were when it started.
     rows: Vec<(MessageId, Option<Letter>)>,
     /// Set once a message has been behind retries.
     catch_up: Option<(CatchUp, Cursor)>,
@@ -83,7 +84,7 @@ impl Run {
         Ok(())
     }
 
-    /// Ends the current step. Returns the job's result, or begins its next step.
+    /// Ends the current step. Returns the batch's result, or begins its next step.
     pub(super) fn end(&mut self, env: &mut Environment) -> Checked<Option<JobResult>> {
         if self.request.task == Task::Park {
             env.database.park(env.now, self.request.messages[0]);
@@ -173,7 +174,7 @@ impl Run {
         }
     }
 
-    /// Records the end of a step with `count` retries. Returns `None` if that ends the job.
+    /// Records the end of a step with `count` retries. Returns `None` if that ends the batch.
     fn retry_result(
         &mut self,
         env: &mut Environment,
@@ -238,7 +239,7 @@ impl Run {
     }
 }
 
-/// Returns the result of a job whose message with this index must wait.
+/// Returns the result of a batch whose message with this index must wait.
 fn waiting(index: usize) -> JobResult {
     (Outcome::Cancelled, JobReport { culprit: Some(index), is_behind_stored: true, ..JobReport::default() })
 }

@@ -9,7 +9,7 @@ use crate::random::Random;
 /// Traffic outlasts the last fault by more than the longest delay of a scheduled retry.
 const TRAFFIC_ENDS: u64 = 65_000;
 const FAULTS_END: u64 = 45_000;
-/// No job takes this long from one failure of a retry to the next.
+/// No batch takes this long from one failure of a retry to the next.
 const LONGEST_PROOF: u64 = 10_000;
 
 /// A message's place in the traffic. It is also its offset and the id of its dead letter.

@@ -1,4 +1,4 @@
-//! One transaction of a job: it locks its units, looks for retries that precede its messages, and calls the handler.
+//! One transaction of a batch: it locks its units, looks for retries that precede its messages, and calls the handler.
 
 use handstamp_flow::held::{Rank, Route, RunMode, UnitLocks};
 use handstamp_flow::{Millis, Order};
@@ -43,9 +43,9 @@ enum Stage {
 pub(super) struct Transaction {
     mode: RunMode,
     is_held: bool,
-    /// Whether its messages are retries that precede those of the job.
+    /// Whether its messages are retries that precede those of the batch.
     has_retries: bool,
-    /// Its messages, each with its row as it was read if it is held.
+    /// Its messages, each with its row as it was read if it is waiting.
     rows: Vec<(MessageId, Option<Letter>)>,
     locks: UnitLocks,
     stage: Stage,

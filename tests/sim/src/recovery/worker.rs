@@ -32,7 +32,7 @@ pub(super) struct Worker {
     /// Each leased dead letter, and whether it has failed before.
     leased: BTreeMap<Ticket, (MessageId, bool)>,
     next_ticket: u64,
-    /// The jobs that the world has yet to run.
+    /// The batches that the world has yet to run.
     pub(super) started: Vec<Request>,
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct RecoveryWorld {
     env: Environment,
     random: Random,
     workers: Vec<Worker>,
-    /// The running jobs, in the order in which their transactions asked for locks.
+    /// The running batches, in the order in which their transactions asked for locks.
     runs: Vec<Run>,
     trace: bool,
     steps: u64,

@@ -48,7 +48,7 @@ async fn take(
 }
 
 async fn begin(database: &Database<Store>, id: ConsumerId, who: &str) -> Pass<Store> {
-    let sweep_lease = take(database, id, who).await.expect("it is our turn");
+    let sweep_lease = take(database, id, who).await.expect("the lease is free");
     sweep_lease.begin(None, None).await.unwrap().expect("there is a window")
 }
 
@@ -72,10 +72,10 @@ async fn days_ago(database: &Database<Store>, days: i32) -> ProcessedAt {
     now(&database.pool).await.unwrap().before(i64::from(days * DAY))
 }
 
-/// Says where the partition's log ended when the turn was taken.
+/// Says where the partition's log ended when the lease was taken.
 pub(super) async fn mark(database: &Database<Store>, assigned: &Assigned<Store>, end: i64) {
     execute(database, "UPDATE {sweeps} SET due = 0").await;
-    let sweep_lease = take(database, assigned.id, "pass").await.expect("it is our turn");
+    let sweep_lease = take(database, assigned.id, "pass").await.expect("the lease is free");
     sweep_lease.mark(&[LogEnd { partition: (*assigned.partition).clone(), end }]).await.unwrap();
 }
 
@@ -130,7 +130,7 @@ async fn the_sweep_lease_is_exclusive_and_expires() {
     execute(&database, "UPDATE {sweeps} SET held_until = held_until - 120").await;
     let second = begin(&database, id, "second").await;
     assert_eq!(first.next_batch(SweepThrottle::default()).await.unwrap(), Step::Lost);
-    assert_eq!(keys(&database).await, 10, "who has lost its turn deletes nothing");
+    assert_eq!(keys(&database).await, 10, "who has lost its lease deletes nothing");
     assert_eq!(finish(second).await.deleted, 10);
 }
 
@@ -282,7 +282,7 @@ async fn a_partition_without_progress_prevents_pruning() {
     let assigned = swept_weekly(&database).await;
     mark(&database, &assigned, 0).await;
     insert_keys(&database, assigned.id, 10, days_ago(&database, 8).await).await;
-    let mut sweep_lease = take(&database, assigned.id, "pass").await.expect("it is our turn");
+    let mut sweep_lease = take(&database, assigned.id, "pass").await.expect("the lease is free");
     let mut new = (*assigned.partition).clone();
     new.partition = 1;
     sweep_lease.add_unread([new]);

@@ -93,9 +93,9 @@ async fn pass(database: &Database<Postgres>, id: consumers::ConsumerId) -> Sweep
     let sweep_lease = SweepLease::take(&database.pool, id, &Arc::from("pass"), false)
         .await
         .unwrap()
-        .expect("it is our turn");
+        .expect("the lease is free");
     let pass = sweep_lease.begin_days("dated", None, None).await.unwrap().expect("there is a window");
-    pass.finish().await.unwrap().expect("nobody took the turn")
+    pass.finish().await.unwrap().expect("nobody took the lease")
 }
 
 async fn stored(database: &Database<Postgres>) -> i64 {
@@ -268,9 +268,9 @@ async fn the_granted_privileges_suffice_for_daily_tables() {
     execute(&database, "UPDATE handstamp.inbox_by_day SET at = at - 8 * 86400").await;
     execute(&database, "DELETE FROM {progress}").await;
     let sweep_lease =
-        SweepLease::take(&pool, id, &Arc::from("pass"), false).await.unwrap().expect("it is our turn");
+        SweepLease::take(&pool, id, &Arc::from("pass"), false).await.unwrap().expect("the lease is free");
     let pass = sweep_lease.begin_days("dated", None, None).await.unwrap().expect("there is a window");
-    assert_eq!(pass.finish().await.unwrap().expect("nobody took the turn").deleted, 1);
+    assert_eq!(pass.finish().await.unwrap().expect("nobody took the lease").deleted, 1);
     pool.close().await;
     let drop = format!("DROP OWNED BY {role}; DROP ROLE {role}");
     sqlx::raw_sql(sqlx::AssertSqlSafe(drop)).execute(&mut *connection).await.unwrap();
@@ -306,8 +306,10 @@ async fn days_are_archived_before_they_are_dropped() {
     execute(&database, "DELETE FROM {progress}").await;
     let take = async |folder: std::path::PathBuf| {
         execute(&database, "UPDATE {sweeps} SET due = 0, sweeper = NULL").await;
-        let sweep_lease =
-            SweepLease::take(&database.pool, id, &Arc::from("pass"), false).await.unwrap().expect("our turn");
+        let sweep_lease = SweepLease::take(&database.pool, id, &Arc::from("pass"), false)
+            .await
+            .unwrap()
+            .expect("the lease is free");
         let pass = sweep_lease.begin_days("dated", None, None).await.unwrap().expect("there is a window");
         pass.archived_in(Some(folder)).finish().await
     };

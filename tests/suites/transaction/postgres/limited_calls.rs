@@ -54,7 +54,7 @@ impl Provider {
         eventually(WAIT_TIMEOUT, async || reached(self.texts().len().min(count), count)).await;
     }
 
-    /// A busy machine can delay one start after its turn, which then shares a second with one more.
+    /// A busy machine can delay one start after its permit, which then shares a second with one more.
     fn assert_at_most(&self, limit: usize) {
         let starts = self.1.lock().unwrap();
         assert!(starts.len() > limit + 2);

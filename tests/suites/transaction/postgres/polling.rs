@@ -601,6 +601,6 @@ async fn a_scan_skips_the_deleted_rows_of_a_key_once() {
     let _snapshot = fixture.snapshot().await;
     fixture.execute("DELETE FROM handstamp.dead_letters WHERE id <= 600".to_owned()).await;
     let read = fixture.reads(fixture.lease(&mut HeldSearch::default(), &[])).await;
-    // The scan reads each row, and then it, the turn and the lease look up the first.
+    // The scan reads each row, and then it, the share and the lease look up the first.
     assert!(read < 1_200 + 3 * 600 + 100, "{read}");
 }

@@ -74,7 +74,7 @@ async fn c24_a_statement_timeout_shrinks_batches_and_the_pass_completes() {
     assert_eq!(letters, 1);
 }
 
-/// It looks for as long as it takes to read a row; whoever has the turn waits that long.
+/// It looks for as long as it takes to read a row; the holder of the sweep lease waits that long.
 #[tokio::test]
 async fn a_lease_check_does_not_end_a_running_pass() {
     let database = new_database().await;

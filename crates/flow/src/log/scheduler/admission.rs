@@ -26,15 +26,15 @@ impl<R: Clone> LogScheduler<R> {
         is_admitted
     }
 
-    /// Returns the running job that a lane must wait for: the one that has its handler's turn, or its own under snapshot
-    /// isolation. Its sub-lanes stay queued meanwhile, because one that went to the back could miss every turn.
+    /// Returns the running batch that a lane must wait for: its handler's in serial mode, or its own under snapshot
+    /// isolation. Its sub-lanes stay queued meanwhile, because one that went to the back could starve.
     pub(crate) fn blocking_job(&self, lane: LaneId) -> Option<JobId> {
         let handler = self.handlers.get(&lane.handler_id())?;
         let own = || self.jobs.iter().find(|(_, job)| job.lanes().any(|other| other == lane));
         handler.policy.turn().or_else(|| handler.uses_snapshot.then(own)?.map(|(id, _)| *id))
     }
 
-    /// Puts a time limit on each turn that a queued sub-lane waits for.
+    /// Puts a time limit on each serial batch that a queued sub-lane waits for.
     pub(crate) fn limit_turns(&mut self) {
         for (&id, TopicHandler { policy, .. }) in &mut self.handlers {
             let mut queued = self.ready.lanes().chain(self.retries.iter().map(|retry| retry.lane));

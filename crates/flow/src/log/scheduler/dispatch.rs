@@ -6,7 +6,7 @@ use crate::log::partition::Partition;
 use crate::log::sub_lane::JobLimits;
 use crate::{Action, BatchMode, JobId, LaneId, Millis, SubLaneId, TopicPartition};
 
-/// Dispatch: moves sub-lanes from back-off to the ready queue, and starts their jobs.
+/// Dispatch: moves sub-lanes from back-off to the ready queue, and starts their batches.
 impl<R: Clone> LogScheduler<R> {
     /// Ends the back-offs that are due.
     pub(crate) fn wake(&mut self) {
@@ -34,7 +34,7 @@ impl<R: Clone> LogScheduler<R> {
         is_ready
     }
 
-    /// Requeues a sub-lane that was waiting for a job from an earlier epoch.
+    /// Requeues a sub-lane that was waiting for a batch from an earlier epoch.
     pub(crate) fn requeue(&mut self, sub_lane: SubLaneId) {
         let SubLaneId { lane, number } = sub_lane;
         let partition = self.partitions.get_mut(&lane.tp);
@@ -56,12 +56,12 @@ impl<R: Clone> LogScheduler<R> {
         self.waiting.retain(|(_, sub_lane)| sub_lane.lane.tp != tp);
     }
 
-    /// Returns whether jobs run one at a time, so that another crash can be attributed to a single record.
+    /// Returns whether batches run one at a time, so that another crash can be attributed to a single record.
     pub(crate) fn is_isolating(&self) -> bool {
         self.now < self.isolating_until
     }
 
-    /// Returns until when no job starts, because it is too early for a suspect's last try. A lane stores only one crash
+    /// Returns until when no batch starts, because it is too early for a suspect's last try. A lane stores only one crash
     /// count, so a second crashing record that ran meanwhile would erase it.
     pub(crate) fn probation_end(&self) -> Option<Millis> {
         let lanes = self.is_isolating().then(|| self.partitions.values().flat_map(Partition::lanes))?;
@@ -80,7 +80,7 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    /// Removes the retry that may take a free slot. One that waits for a running job keeps its place and a slot, or it
+    /// Removes the retry that may take a free slot. One that waits for a running batch keeps its place and a slot, or it
     /// might never find both free.
     fn next_retry(&mut self) -> Option<SubLaneId> {
         let occupants = self.retries.iter().map(|retry| self.blocking_job(retry.lane));
@@ -114,7 +114,7 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    /// Starts jobs for ready sub-lanes, up to the concurrency limit.
+    /// Starts batches for ready sub-lanes, up to the concurrency limit.
     pub(crate) fn dispatch(&mut self, actions: &mut Vec<Action<R>>) {
         if self.probation_end().is_some() {
             return;
@@ -150,7 +150,7 @@ impl<R: Clone> LogScheduler<R> {
             let id = JobId(self.next_job);
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
             let Some(mut job) = partition.start(sub_lane, joined, id, &mut limits, coordination) else {
-                // No job will write the progress row, so schedule a save.
+                // No batch will write the progress row, so schedule a save.
                 self.saves.touch([sub_lane.lane]);
                 continue;
             };

@@ -70,7 +70,7 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    /// Removes a partition. Its jobs count towards the concurrency limit until they end.
+    /// Removes a partition. Its batches count towards the concurrency limit until they end.
     pub(crate) fn close(&mut self, tp: TopicPartition, actions: &mut Vec<Action<R>>) {
         let Some(mut partition) = self.partitions.remove(&tp) else { return };
         if !partition.is_drain_overdue() {

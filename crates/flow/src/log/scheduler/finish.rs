@@ -1,4 +1,4 @@
-//! Applies a job's outcome to the sub-lanes that it served.
+//! Applies a batch's outcome to the sub-lanes that it served.
 
 use super::LogScheduler;
 use super::running::{Running, RunningPart};
@@ -61,7 +61,7 @@ impl<R: Clone> LogScheduler<R> {
         let Some(part) = job.parts.first() else { return };
         match outcome {
             Outcome::Done | Outcome::Skipped => {}
-            // The failure may belong to any of the sub-lanes, and recurs in that one's own job.
+            // The failure may belong to any of the sub-lanes, and recurs in that one's own batch.
             _ if is_shared => return self.shared_job_failed(&job, outcome, messages),
             Outcome::WentBack => return self.reassign(lane.tp, ReassignReason::WentBack, actions),
             Outcome::Superseded => return self.reassign(lane.tp, ReassignReason::Superseded, actions),
@@ -163,7 +163,7 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    /// Runs a failed job's sub-lane again at this time, or when the policy releases it.
+    /// Runs a failed batch's sub-lane again at this time, or when the policy releases it.
     fn rerun(&mut self, part: &RunningPart, outcome: Outcome, report: JobReport, at: Option<Millis>) {
         let sub_lane @ SubLaneId { lane, number } = part.sub_lane;
         let Some(partition) = self.partitions.get_mut(&lane.tp) else { return };

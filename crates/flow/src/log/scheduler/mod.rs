@@ -26,23 +26,23 @@ use crate::{
     SubLaneId, TopicPartition,
 };
 
-/// Schedules the jobs and offset commits of one Kafka client. `R` is the driver's handle to a record.
+/// Schedules the batches and offset commits of one Kafka client. `R` is the driver's handle to a record.
 #[derive(Debug)]
 pub struct LogScheduler<R> {
     pub(crate) config: Config,
     pub(crate) now: Millis,
     pub(crate) partitions: BTreeMap<TopicPartition, Partition<R>>,
-    /// The running jobs, including those of closed epochs. Each holds a connection.
+    /// The running batches, including those of closed epochs. Each holds a connection.
     pub(crate) jobs: BTreeMap<JobId, Running>,
     pub(crate) commits: Commits,
     pub(crate) saves: Saves,
     pub(crate) draining: BTreeSet<TopicPartition>,
-    /// The partitions that start no more jobs, because a detached lane has resumed.
+    /// The partitions that start no more batches, because a detached lane has resumed.
     pub(crate) resuming: BTreeSet<TopicPartition>,
     /// The partitions released in the current step.
     pub(crate) released: Vec<TopicPartition>,
     pub(crate) lifecycle: Lifecycle,
-    /// The sub-lanes with a running job from any epoch.
+    /// The sub-lanes with a running batch from any epoch.
     pub(crate) busy: BTreeSet<SubLaneId>,
     pub(crate) ready: ReadyQueue,
     /// The ready sub-lanes that wait for one of `retry_slots`, oldest first.
@@ -55,7 +55,7 @@ pub struct LogScheduler<R> {
     bytes: usize,
     /// Whether the buffered records have reached the memory limit.
     is_memory_full: bool,
-    /// When crash isolation ends at the latest. Until then, only one job runs at a time.
+    /// When crash isolation ends at the latest. Until then, only one batch runs at a time.
     pub(crate) isolating_until: Millis,
 }
 
@@ -99,7 +99,7 @@ impl<R: Clone> LogScheduler<R> {
         self.step_all(now, [event], actions);
     }
 
-    /// Processes events that arrived together, and only then starts jobs, so that the records of a fetch form batches.
+    /// Processes events that arrived together, and only then starts batches, so that the records of a fetch run together.
     pub fn step_all(
         &mut self,
         now: Millis,

@@ -1,7 +1,7 @@
-//! Spaces a handler's small jobs apart while statements queue for a CPU.
+//! Spaces a handler's small batches apart while statements queue for a CPU.
 //!
 //! On a saturated machine, another concurrent transaction only delays the running ones, and its overhead takes the CPU
-//! time that they wait for. Fewer and larger transactions then have the lower latency. A backlog is never held back.
+//! time that they wait for. Fewer and larger transactions then have the lower latency. A backlog never lingers.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::pending::TopicHandler;
 use crate::{Millis, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
-    /// Returns the handlers whose ready records are too few for another job, and until when they wait for more.
+    /// Returns the handlers whose ready records are too few for another batch, and until when they wait for more.
     pub(crate) fn paced_handlers(&self) -> BTreeMap<(u16, u16), Millis> {
         let until = |(&handler, state)| Some((handler, self.paced_until(handler, state)?));
         self.handlers.iter().filter_map(until).collect()
@@ -24,7 +24,7 @@ impl<R: Clone> LogScheduler<R> {
         for (place, sub_lane) in heads.flat_map(|head| self.ready.of(head.lane).enumerate()) {
             min_records = min_records.min(self.shared_limit(sub_lane)?.max_records);
             waiting += self.waiting_records(sub_lane);
-            // A sub-lane that needs a job of its own gains nothing by waiting.
+            // A sub-lane that needs a batch of its own gains nothing by waiting.
             if waiting >= min_records || (place > 0 && !self.can_join(sub_lane)) {
                 return None;
             }

@@ -1,7 +1,7 @@
 //! Pauses one handler of a group without blocking the others.
 //!
 //! A paused lane buffers records until that would stop its partition from fetching. It then detaches: it drops its
-//! records and keeps its watermark. When the handler resumes, the partition finishes its running jobs and is read
+//! records and keeps its watermark. When the handler resumes, the partition finishes its running batches and is read
 //! again from its progress rows.
 
 use super::LogScheduler;
@@ -31,7 +31,8 @@ impl<R: Clone> LogScheduler<R> {
         self.end_isolation();
     }
 
-    /// Reopens resumed partitions once their jobs have ended. Cancelling an external call would leave its outcome unknown.
+    /// Reopens resumed partitions once their batches have ended. Cancelling an external call would leave its outcome
+    /// unknown.
     pub(crate) fn reopen_resumed(&mut self, actions: &mut Vec<Action<R>>) {
         let is_idle = |tp: &&_| {
             self.partitions

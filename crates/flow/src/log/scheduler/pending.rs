@@ -12,9 +12,9 @@ pub(crate) struct TopicHandler {
     /// Sub-lanes that are ready, and were not admitted.
     pub(crate) deferred: Vec<SubLaneId>,
     /// Whether its transactions read from one snapshot. Of those that update one progress row concurrently, only one
-    /// could commit, so a lane then runs one job at a time.
+    /// could commit, so a lane then runs one batch at a time.
     pub(crate) uses_snapshot: bool,
-    /// When its jobs may serve several partitions again, after a slow one.
+    /// When its batches may serve several partitions again, after a slow one.
     pub(crate) shares_from: Millis,
 }
 
@@ -55,7 +55,7 @@ impl Commits {
     }
 }
 
-/// The schedule of progress updates outside jobs: for skipped records, idle positions and periodic verification.
+/// The schedule of progress updates outside batches: for skipped records, idle positions and periodic verification.
 #[derive(Debug, Default)]
 pub(crate) struct Saves {
     /// Lanes whose watermark may be above their row.

@@ -1,4 +1,4 @@
-//! What the log scheduler keeps about a job until it ends.
+//! What the log scheduler keeps about a batch until it ends.
 
 use crate::{Epoch, Job, LaneId, Millis, NextOffset, Offset, SubLaneId};
 
@@ -8,7 +8,7 @@ pub(crate) struct Running {
     pub(crate) attempt: u32,
     /// Whether its epoch has closed and its keys may belong to any sub-lane now. Its whole lane then waits for it.
     pub(crate) is_rerouted: bool,
-    /// When a shared job is cancelled for being slow.
+    /// When a shared batch is cancelled for being slow.
     pub(crate) deadline: Option<Millis>,
 }
 
@@ -54,7 +54,7 @@ impl Running {
         self.parts.iter().map(|part| part.sub_lane.lane)
     }
 
-    /// Returns the lane and offset of the job's record with this index.
+    /// Returns the lane and offset of the batch's record with this index.
     pub(crate) fn record(&self, index: usize) -> Option<(LaneId, Offset)> {
         let records = self
             .parts
@@ -67,7 +67,7 @@ impl Running {
         self.parts.iter().map(|part| part.offsets.len()).sum()
     }
 
-    /// Removes the last records, which the job left for the next one.
+    /// Removes the last records, which the batch left for the next one.
     pub(crate) fn postpone(&mut self, mut records: usize) {
         for RunningPart { offsets, watermark, .. } in self.parts.iter_mut().rev() {
             let postponed = offsets.split_off(offsets.len().saturating_sub(records));

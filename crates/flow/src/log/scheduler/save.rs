@@ -63,7 +63,7 @@ impl<R: Clone> LogScheduler<R> {
         Some(wanted.map_or(self.saves.confirm_at, |at| at.min(self.saves.confirm_at)))
     }
 
-    /// Retains the touched lanes that have unsaved progress and no job about to write it.
+    /// Retains the touched lanes that have unsaved progress and no batch about to write it.
     fn select_unsaved(&mut self) {
         let partitions = &self.partitions;
         self.saves.touched.retain(|lane| {

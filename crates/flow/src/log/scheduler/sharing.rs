@@ -1,8 +1,8 @@
-//! Lets sub-lanes of any partitions share a job, when they would otherwise wait for a connection or when
+//! Lets sub-lanes of any partitions share a batch, when they would otherwise wait for a connection or when
 //! their handler calls cost less than a transaction.
 //!
-//! The job stays within every sub-lane's batch size, so only fast handlers share. If it fails or is slow, each one
-//! reruns in a job of its own at no cost in attempts. A fault therefore still blocks only its own sub-lane.
+//! The batch stays within every sub-lane's batch size, so only fast handlers share. If it fails or is slow, each one
+//! reruns in a batch of its own at no cost in attempts. A fault therefore still blocks only its own sub-lane.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub(crate) const SHARED_TIMEOUT: Millis = Millis(1_000);
 pub(crate) const COOLDOWN: Millis = Millis(60_000);
 
 impl<R: Clone> LogScheduler<R> {
-    /// Returns how many records a job may have if this sub-lane shares it, or `None` if it must run by itself.
+    /// Returns how many records a batch may have if this sub-lane shares it, or `None` if it must run by itself.
     pub(crate) fn shared_limit(&self, sub_lane: SubLaneId) -> Option<SharedLimit> {
         let SubLaneId { lane, number } = sub_lane;
         let handler = self.handlers.get(&lane.handler_id())?;
@@ -31,7 +31,7 @@ impl<R: Clone> LogScheduler<R> {
         Some(SharedLimit { brief: limit.brief.max(handler.policy.small_job()), ..limit })
     }
 
-    /// Returns whether a sub-lane may share a job with others of its lane.
+    /// Returns whether a sub-lane may share a batch with others of its lane.
     pub(crate) fn can_join(&self, sub_lane: SubLaneId) -> bool {
         let lane =
             self.partitions.get(&sub_lane.lane.tp).and_then(|partition| partition.lane_ref(sub_lane.lane));
@@ -40,7 +40,7 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Returns how many queued lanes could use a free connection.
     fn waiting_lanes(&self) -> usize {
-        // A shared job asks once per lane, so the usual case must not walk the queue.
+        // A shared batch asks once per lane, so the usual case must not walk the queue.
         if self.handlers.values().all(|handler| !handler.uses_snapshot && handler.policy.turn().is_none()) {
             return self.ready.len();
         }
@@ -65,8 +65,8 @@ impl<R: Clone> LogScheduler<R> {
         joined
     }
 
-    /// Adds an even share of the waiting lanes to a job, given how many connections are free for them. Adds more while
-    /// the job stays brief.
+    /// Adds an even share of the waiting lanes to a batch, given how many connections are free for them. Adds more while
+    /// the batch stays brief.
     pub(crate) fn add_parts(
         &mut self,
         job: &mut Job<R>,
@@ -111,7 +111,7 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    /// Cancels the shared jobs that have run for too long.
+    /// Cancels the shared batches that have run for too long.
     pub(crate) fn cancel_slow_shared(&mut self, actions: &mut Vec<Action<R>>) {
         for (&job, running) in &mut self.jobs {
             if running.deadline.take_if(|deadline| *deadline <= self.now).is_some() {

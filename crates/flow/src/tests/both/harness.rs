@@ -1,4 +1,4 @@
-//! Drives either scheduler through a backlog on a simulated clock, and records its jobs.
+//! Drives either scheduler through a backlog on a simulated clock, and records its batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ pub(super) enum Call {
     RetriesLater,
     /// Asks to be called again in ten seconds, without failing.
     Postpones,
-    /// Must wait for held messages.
+    /// Is behind messages that wait in the database.
     IsBehind,
 }
 
@@ -63,7 +63,7 @@ pub(super) const WORKLOAD: Workload = Workload {
     duration: 30_000,
 };
 
-/// A job that called the handler.
+/// A batch that called the handler.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) at: u64,

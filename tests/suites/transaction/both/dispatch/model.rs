@@ -1,4 +1,4 @@
-//! Random histories against a naive model: a job runs unless it is held up itself, or follows such a job of its key.
+//! Random histories against a naive model: a job runs unless it is stuck itself, or follows such a job of its key.
 //!
 //! Meanwhile, each period of a schedule runs or is counted as missed, and external calls stay within their rate limit.
 
@@ -153,7 +153,7 @@ impl Model {
                          WHERE gap <> 1000 * (missed + 1)";
         assert_eq!(number(database, irregular).await, 0, "a period was lost or repeated");
         assert_eq!(number(database, "SELECT count(*) FROM starts").await, self.limited_calls);
-        // A busy machine can delay a start in each process after its turn.
+        // A busy machine can delay a start in each process after its permit.
         let crowded = "SELECT count(*) FROM (SELECT at - lag(at, 12) OVER (ORDER BY at) AS gap FROM starts) AS gaps WHERE gap < 1000";
         assert_eq!(number(database, crowded).await, 0, "calls exceeded their limit");
     }
