@@ -30,7 +30,7 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) intervals: Intervals,
     /// The maximum number of concurrent batches of each Kafka group and each queue.
     pub(crate) max_running: usize,
-    pub(crate) jobs: JobResources<DB>,
+    pub(crate) resources: JobResources<DB>,
     /// Has a receiver while messages near their delivery limit may be on their way to the database. Queue handlers wait
     /// for that, because a crash would cost those messages another delivery.
     pub(crate) rescues: watch::Sender<()>,

@@ -50,14 +50,18 @@ fn main() {
 fn bench(criterion: &mut Criterion, name: &str, cost: fn(Vec<Message>, usize)) {
     let mut group = criterion.benchmark_group(name);
     group.throughput(Throughput::Elements(MESSAGES as u64));
-    for batch in BATCHES {
-        group.bench_with_input(BenchmarkId::from_parameter(batch), &batch, |bencher, &batch| {
-            bencher.iter_batched(
-                || messages(MESSAGES),
-                |messages| cost(messages, batch),
-                BatchSize::LargeInput,
-            );
-        });
+    for batch_size in BATCHES {
+        group.bench_with_input(
+            BenchmarkId::from_parameter(batch_size),
+            &batch_size,
+            |bencher, &batch_size| {
+                bencher.iter_batched(
+                    || messages(MESSAGES),
+                    |messages| cost(messages, batch_size),
+                    BatchSize::LargeInput,
+                );
+            },
+        );
     }
     group.finish();
 }
@@ -66,11 +70,11 @@ fn bench(criterion: &mut Criterion, name: &str, cost: fn(Vec<Message>, usize)) {
 fn once(cost: &str) {
     let count = std::env::var("MESSAGES").ok().and_then(|count| count.parse().ok());
     let messages = messages(count.expect("MESSAGES must be a number"));
-    let (name, batch) = cost.split_once(':').unwrap_or((cost, "1"));
-    let batch = batch.parse().expect("COST must end with a batch size");
+    let (name, batch_size) = cost.split_once(':').unwrap_or((cost, "1"));
+    let batch_size = batch_size.parse().expect("COST must end with a batch size");
     match name {
-        "scheduler" => scheduler(messages, batch),
-        "machine" => machine(messages, batch),
+        "scheduler" => scheduler(messages, batch_size),
+        "machine" => machine(messages, batch_size),
         "read" => read(&messages),
         // The baseline: building and dropping the messages.
         "none" => drop(black_box(messages)),
@@ -91,7 +95,7 @@ fn messages(count: usize) -> Vec<Message> {
 }
 
 /// Reads ahead as a worker does, and finishes every batch successfully.
-fn scheduler(messages: Vec<Message>, batch: usize) {
+fn scheduler(messages: Vec<Message>, batch_size: usize) {
     const AHEAD: usize = 1_000;
     let (tp, epoch) = (TopicPartition { topic: 0, partition: 0 }, Epoch(1));
     let mut scheduler: LogScheduler<Message> = LogScheduler::new(Config::default());
@@ -102,7 +106,7 @@ fn scheduler(messages: Vec<Message>, batch: usize) {
         attempts: 5,
         on_failure: OnFailure::Park,
         park_limit: Some(100),
-        batch,
+        batch_size,
         shares: true,
         parks_stuck: false,
         pauses_at_limit: false,
@@ -145,9 +149,9 @@ fn started(actions: &mut Vec<Action<Message>>) -> Option<(handstamp_flow::JobId,
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "all measurements share one signature")]
-fn machine(messages: Vec<Message>, batch: usize) {
+fn machine(messages: Vec<Message>, batch_size: usize) {
     let mut offset = 0;
-    for messages in messages.chunks(batch) {
+    for messages in messages.chunks(batch_size) {
         let entries = (0..messages.len()).map(|index| {
             offset += 1;
             let place = Place { part: 0, offset: Offset(offset), acknowledged: NextOffset(0) };

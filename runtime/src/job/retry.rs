@@ -38,17 +38,17 @@ impl<DB: Store> JobRunner<DB> {
                 return statement(request, marker.set(0)).await.map(|()| RetryResult::Finished(1));
             }
         }
-        let mut job = HeldJob::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
-        job.job.task = task;
+        let mut retry = HeldJob::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
+        retry.job.task = task;
         let crashes = suspect.as_ref().map(|suspect| suspect as &dyn CrashStore);
-        let result = self.attempt(job.request(crashes, request.cancel), self.connections()).await;
-        self.held_job_ended(&job, &result);
+        let result = self.attempt(retry.request(crashes, request.cancel), self.connections()).await;
+        self.held_job_ended(&retry, &result);
         let cost = result.as_ref().err().map(|failed| RetryCost {
-            took: job.elapsed().into(),
+            took: retry.elapsed().into(),
             retry_after: failed.failure.retry_after().map(Into::into),
         });
         self.consumer.update_recalls(|budget, now| catch_up.charge(budget, now, rank, cost));
-        match self.record_retry(request, ids, &messages, &job, result).await {
+        match self.record_retry(request, ids, &messages, &retry, result).await {
             Err(failed)
                 if failed.failure.kind() == FailureKind::Cancelled && !failed.failure.is_behind_held() =>
             {
@@ -64,7 +64,7 @@ impl<DB: Store> JobRunner<DB> {
         request: JobRequest<'_>,
         ids: &[i64],
         messages: &[&HeldMessage],
-        job: &HeldJob<'_>,
+        retry: &HeldJob<'_>,
         result: JobResult,
     ) -> Result<RetryResult, JobFailure> {
         let failed = match result {
@@ -75,7 +75,7 @@ impl<DB: Store> JobRunner<DB> {
             Err(failed) => failed,
         };
         let failure = RetryResult::Failed(messages[0].letter.rank);
-        self.rest_unit(job, &failed, request.cancel).await;
+        self.rest_unit(retry, &failed, request.cancel).await;
         let retry_after = failed.failure.retry_after();
         match (failed.failure.kind(), failed.failure.reason()) {
             (FailureKind::TransactionEnded, _) => {

@@ -65,14 +65,14 @@ impl<DB: Store> JobRunner<DB> {
         consumer: &Arc<Consumer<DB>>,
         id: ConsumerId,
     ) -> Self {
-        let held = context.jobs.held(consumer.name(), &context.reporters);
-        let connections = context.jobs.connections.clone();
+        let held = context.resources.held(consumer.name(), &context.reporters);
+        let connections = context.resources.connections.clone();
         Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, held, connections }
     }
 
     /// Lets its batches outnumber the connections, by taking a slot only while they use the database.
     pub(crate) fn share_connections(&mut self) {
-        self.connections = self.connections.limited(&self.context.jobs.slots);
+        self.connections = self.connections.limited(&self.context.resources.slots);
     }
 
     pub(super) fn connections(&self) -> &Connections<DB> {
@@ -99,11 +99,12 @@ impl<DB: Store> JobRunner<DB> {
         }
         let isolated = request.crashes.filter(|crashes| crashes.is_isolated());
         let admission = async {
-            let slot = self.context.jobs.acquire(slot).await;
+            let slot = self.context.resources.acquire(slot).await;
             let permit = Permit::acquire(isolated.is_some()).await;
             // An external call holds no lock.
             let is_only_writer = DB::WRITERS == 1 && self.consumer.options().lease.is_none();
-            let writer = if is_only_writer { Some(self.context.jobs.writer.acquire().await) } else { None };
+            let writer =
+                if is_only_writer { Some(self.context.resources.writer.acquire().await) } else { None };
             (slot, permit, writer)
         };
         let (_slot, permit, _writer) = tokio::select! {

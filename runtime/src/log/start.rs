@@ -458,7 +458,7 @@ fn lane_start<DB: Store>(consumer: &Consumer<DB>, acknowledged: NextOffset, rest
         park_limit: options.park_limit,
         pauses_at_limit: options.pauses_at_park_limit(),
         circuit_breaker: options.has_circuit_breaker(),
-        batch: options.batch_size(),
+        batch_size: options.batch_size(),
         // A handler that takes a whole batch may rely on its messages being from one partition.
         shares: !consumer.takes_batches(),
         parks_stuck: options.on_stuck == OnStuck::Park,

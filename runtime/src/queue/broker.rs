@@ -506,7 +506,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
 
     async fn set_crashes(&self, items: &Items<Self>, crashes: u32) -> Result<(), Failure> {
         queues::set_crashes(
-            &self.binding.context.jobs.connections,
+            &self.binding.context.resources.connections,
             self.binding.id,
             &crash_ids(items),
             crashes,

@@ -108,7 +108,7 @@ pub(crate) async fn run<F: Feed>(
     }
     drop(rescue);
     driver.inspect();
-    driver.feed.binding().context.jobs.connections.release();
+    driver.feed.binding().context.resources.connections.release();
     let _abandoned = tokio::time::timeout(SHUTDOWN_TIMEOUT, driver.writes.join_all()).await;
     driver.error.map_or(Ok(()), Err)
 }
@@ -354,7 +354,7 @@ impl<F: Feed> QueueDriver<F> {
         );
         reporter.set_circuit(snapshot.is_circuit_open);
         self.feed.report_state(snapshot, stuck);
-        context.jobs.connections.release_idle();
+        context.resources.connections.release_idle();
         while self.writes.try_join_next().is_some() {}
     }
 }

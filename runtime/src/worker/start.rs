@@ -42,7 +42,7 @@ pub(super) async fn start<DB: Store>(
     tasks: &mut Tasks,
     gate: Option<ServerGate>,
 ) -> Result<(), WorkerError> {
-    let (max_running, jobs) = config.check()?;
+    let (max_running, resources) = config.check()?;
     let consumers = WorkerConsumer::all(&config);
     if config.publishes() {
         config
@@ -100,7 +100,7 @@ pub(super) async fn start<DB: Store>(
         pauses: Pauses::default(),
         intervals,
         max_running,
-        jobs,
+        resources,
         rescues: watch::Sender::default(),
         stopping: tasks.stop_drivers.subscribe(),
         waits_for_brokers: config.has_server,

@@ -187,21 +187,21 @@ impl World {
                 let me = self.processes[index].id;
                 let is_handled = row.handled_by.is_some_and(|process| process != me);
                 let end = NextOffset(self.kafka.logs[&tp].end);
-                let reach = Restarts::reach(row.next, end, self.knobs.order, self.knobs.batch);
+                let reach = Restarts::reach(row.next, end, self.knobs.order, self.knobs.batch_size);
                 row.restarts = Restarts { is_handled, ..row.restarts }.with_start(row.next, reach);
                 self.database.save_restarts(lane, Some(row.tracked), row.restarts, me);
             }
             (lane, row)
         });
         let rows: Vec<_> = rows.collect();
-        let Knobs { order, attempts, batch, .. } = self.knobs;
+        let Knobs { order, attempts, batch_size, .. } = self.knobs;
         let lanes = rows.iter().map(|(_, row)| LaneStart {
             acknowledged: row.next,
             order,
             attempts,
             on_failure: OnFailure::Park,
             park_limit: None,
-            batch,
+            batch_size,
             shares: true,
             parks_stuck: false,
             pauses_at_limit: false,

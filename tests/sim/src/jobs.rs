@@ -402,8 +402,8 @@ impl World {
         if let Some(open) = run.transaction {
             self.database.roll_back(open);
         }
-        let batch = u64::from(run.records.len() > 1);
-        self.report.batches += batch;
+        let several = u64::from(run.records.len() > 1);
+        self.report.batches += several;
         self.report.shared += u64::from(run.job.parts.len() > 1);
         let outcome = match end {
             Ok(()) => {
@@ -416,7 +416,7 @@ impl World {
                 Outcome::of(&dispositions)
             }
             Err(abort_reason) => {
-                self.report.batches_failed += batch;
+                self.report.batches_failed += several;
                 Outcome::from(abort_reason)
             }
         };
@@ -435,7 +435,7 @@ impl World {
             culprit: run.machine.culprit(),
             postponed,
             conflict: run.conflict,
-            saw_fallback: batch > 0 && self.has_fallback(state::consumer(run.first().0)),
+            saw_fallback: several > 0 && self.has_fallback(state::consumer(run.first().0)),
             ..JobReport::default()
         };
         self.processes[index].outcomes.push((id, outcome, report));

@@ -17,7 +17,7 @@ pub(super) struct Knobs {
     pub(super) order: Order,
     pub(super) attempts: u32,
     /// How many records one batch may take.
-    pub(super) batch: usize,
+    pub(super) batch_size: usize,
     pub(super) handlers: Handlers,
     /// Whether some records crash the process that handles them.
     pub(super) lethal: bool,
@@ -128,7 +128,7 @@ impl Knobs {
             },
             order: Order::Partition,
             attempts: random.pick(&[1, 2, 3, 5]),
-            batch: random.pick(&[1, 1, 2, 5, 500]),
+            batch_size: random.pick(&[1, 1, 2, 5, 500]),
             handlers: Handlers::Each,
             lethal: false,
             shared_rows: 0,

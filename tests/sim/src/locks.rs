@@ -34,11 +34,11 @@ impl World {
         let Some(blocked) = turn.into_iter().chain(rows).find(|lock| !self.database.lock(open, *lock)) else {
             return Ok(());
         };
-        let is_batch = run.records.len() > 1;
-        if !self.random.chance(if is_batch && Some(blocked) != turn { 300 } else { 5 }) {
+        let has_several = run.records.len() > 1;
+        if !self.random.chance(if has_several && Some(blocked) != turn { 300 } else { 5 }) {
             return Err(None);
         }
-        run.conflict = is_batch || turn.is_some();
+        run.conflict = has_several || turn.is_some();
         self.report.conflicts += u64::from(run.conflict);
         let is_ended = self.database.is_ended(open);
         Err(Some(StepResult::Failed(if is_ended {

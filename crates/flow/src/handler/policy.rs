@@ -235,7 +235,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     /// Returns whether a batch may have several messages. In an outage, it would only be split again.
-    pub(crate) fn batches(&self) -> bool {
+    pub(crate) fn allows_several(&self) -> bool {
         matches!(self.mode(), BatchMode::Parallel | BatchMode::Turns)
             && (!self.breaker.is_open() || self.is_skipping)
     }

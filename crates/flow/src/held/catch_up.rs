@@ -134,7 +134,7 @@ pub struct CatchUp {
     /// The retries that are known to precede the message.
     retries: RetryPage,
     /// How many of them run next. It doubles with each success, up to `max_batch`.
-    batch: usize,
+    retry_count: usize,
     max_batch: usize,
     /// Whether the message has been rehearsed since the first retry failed.
     is_rehearsed: bool,
@@ -152,13 +152,13 @@ impl CatchUp {
     #[must_use]
     pub fn new(now: Millis, job: CatchUpJob, retries: RetryPage) -> Self {
         // Several waiting messages may include those retries, so their scheduler splits the batch first.
-        let is_held_batch = job.messages > 1 && job.rank != Rank::LIVE;
+        let must_split = job.messages > 1 && job.rank != Rank::LIVE;
         let catch_up = Self {
             job,
             deadline: now + MAX_DURATION,
-            state: if is_held_batch { State::End } else { State::Retry },
+            state: if must_split { State::End } else { State::Retry },
             retries,
-            batch: 1,
+            retry_count: 1,
             max_batch: if job.is_suspect { 1 } else { job.max_batch.clamp(1, MAX_BATCH) },
             is_rehearsed: false,
             witness: None,
@@ -184,7 +184,7 @@ impl CatchUp {
             State::RehearseRetry => CatchUpStep::RehearseRetry(ids[0]),
             State::RehearseWitness(index) => CatchUpStep::RehearseRetry(self.called_witnesses[index]),
             State::RetryWitness(index) => CatchUpStep::Retry(vec![self.called_witnesses[index]]),
-            State::Retry => CatchUpStep::Retry(ids[..self.batch].to_vec()),
+            State::Retry => CatchUpStep::Retry(ids[..self.retry_count].to_vec()),
             State::RetrySecond => CatchUpStep::Retry(vec![ids[1]]),
             State::Rehearse => CatchUpStep::Run(RunMode::Rehearse),
             State::Overtake => CatchUpStep::Overtake(vec![ids[0]]),
@@ -243,8 +243,8 @@ impl CatchUp {
             (_, RetryResult::Rehearsed) => self.retry_rehearsed(),
             (_, RetryResult::Finished(count)) => self.advance(now, count),
             // A message may fail only together with others.
-            (_, RetryResult::Failed(_)) if self.batch > 1 => {
-                (self.max_batch, self.batch) = (self.batch / 2, 1);
+            (_, RetryResult::Failed(_)) if self.retry_count > 1 => {
+                (self.max_batch, self.retry_count) = (self.retry_count / 2, 1);
                 self.next_retry()
             }
             (_, RetryResult::Failed(first)) => self.first_failed(first),
@@ -292,7 +292,7 @@ impl CatchUp {
 
     /// Returns whether the current step runs a single retry that was overtaken before.
     fn is_recall(&self, first: Rank) -> bool {
-        (self.state != State::Retry || self.batch == 1) && !first.precedes(self.job.rank)
+        (self.state != State::Retry || self.retry_count == 1) && !first.precedes(self.job.rank)
     }
 
     /// Decides what follows when the first retry's rehearsal has succeeded.
@@ -332,9 +332,9 @@ impl CatchUp {
 
     /// Drops the first retries, which no longer precede the message.
     fn advance(&mut self, now: Millis, count: usize) -> State {
-        debug_assert!(count <= self.batch, "{count} retries finished in {self:?}");
+        debug_assert!(count <= self.retry_count, "{count} retries finished in {self:?}");
         self.retries.ids.drain(..count);
-        self.batch = (2 * count).min(self.max_batch).min(self.retries.ids.len()).max(1);
+        self.retry_count = (2 * count).min(self.max_batch).min(self.retries.ids.len()).max(1);
         self.is_rehearsed = false;
         if self.retries.ids.is_empty() {
             State::Run
@@ -356,7 +356,10 @@ impl CatchUp {
             ids.last() < Some(&self.job.rank.id) || self.job.messages > 1,
             "{self:?} waits for itself"
         );
-        debug_assert!((1..=self.max_batch).contains(&self.batch), "the batch is out of bounds: {self:?}");
+        debug_assert!(
+            (1..=self.max_batch).contains(&self.retry_count),
+            "the batch is out of bounds: {self:?}"
+        );
         debug_assert!(!ids.is_empty() || !has_more, "unread retries look finished: {self:?}");
         debug_assert!(self.state != State::Run || ids.is_empty(), "the message runs too early: {self:?}");
         debug_assert!(self.witness.is_none() || self.mode == RunMode::Pass, "{self:?} recalls its witness");

@@ -113,7 +113,7 @@ pub struct LaneStart {
     /// Whether the handler has a [`crate::CircuitBreaker`].
     pub circuit_breaker: bool,
     /// How many records one batch may take. At least 1.
-    pub batch: usize,
+    pub batch_size: usize,
     /// Whether a batch may also take records of other partitions.
     pub shares: bool,
     /// Whether to park a record whose handler call repeatedly hits database failures.

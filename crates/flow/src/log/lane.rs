@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use super::routing::Routing;
-use super::sub_lane::{JobLimits, NextBatch, SharedLimit, SubLane};
+use super::sub_lane::{JobLimits, NextRecords, SharedLimit, SubLane};
 use super::watermark::Watermark;
 use crate::handler::crash::probation_end;
 use crate::handler::retry::RetryState;
@@ -35,7 +35,7 @@ pub(crate) struct Lane {
 /// A sub-lane's next batch, and the progress that it writes.
 #[derive(Debug)]
 pub(crate) struct LaneJob {
-    pub(crate) batch: NextBatch,
+    pub(crate) records: NextRecords,
     pub(crate) watermark: NextOffset,
     pub(crate) acknowledged: NextOffset,
     pub(crate) ahead: OutOfOrderOffsets,
@@ -221,23 +221,23 @@ impl Lane {
         let unassigned =
             if self.routing.is_shared(sub_lane) { &mut self.unassigned } else { &mut BTreeSet::new() };
         let sub_lane = self.sub_lanes.get_mut(usize::from(sub_lane))?;
-        let batch = sub_lane.start(job, unassigned, others, bytes, limits, self.restarts)?;
+        let records = sub_lane.start(job, unassigned, others, bytes, limits, self.restarts)?;
         // One that has no record in the batch waits too. Running ahead would leave gaps in the progress row.
         for number in joined {
             self.sub_lane(*number)?.join(job);
         }
         // Other sub-lanes' unfinished records cap the watermark, because they may still fail.
-        let watermark = self.watermark.next_without(&batch.offsets);
-        Some(self.job_for(batch, watermark))
+        let watermark = self.watermark.next_without(&records.offsets);
+        Some(self.job_for(records, watermark))
     }
 
-    fn job_for(&self, batch: NextBatch, watermark: NextOffset) -> LaneJob {
+    fn job_for(&self, records: NextRecords, watermark: NextOffset) -> LaneJob {
         let mut added = Offsets::default();
-        for &offset in batch.offsets.iter().filter(|offset| offset.0 >= watermark.0) {
+        for &offset in records.offsets.iter().filter(|offset| offset.0 >= watermark.0) {
             added.insert(self.watermark.gap(offset).unwrap_or(offset), offset.next());
         }
         let ahead = OutOfOrderOffsets { relied: self.relied(), added };
-        LaneJob { batch, watermark, acknowledged: self.acknowledged, ahead }
+        LaneJob { records, watermark, acknowledged: self.acknowledged, ahead }
     }
 
     /// Returns whether the lane queues as many records as its watermark waits for.

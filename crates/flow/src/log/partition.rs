@@ -134,11 +134,11 @@ impl<R> Partition<R> {
         let state = self.lanes.get_mut(usize::from(lane.handler))?;
         let held = &self.held;
         let bytes = |offset| held.get(&offset).map_or(usize::MAX, |held| held.bytes);
-        let LaneJob { batch, watermark, acknowledged, ahead } =
+        let LaneJob { records: next, watermark, acknowledged, ahead } =
             state.start(number, &joined, id, bytes, *limits)?;
         limits.bytes =
-            batch.offsets.iter().fold(limits.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
-        let records = batch.offsets.iter().filter_map(|&offset| {
+            next.offsets.iter().fold(limits.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
+        let records = next.offsets.iter().filter_map(|&offset| {
             let handle = held.get(&offset)?.handle.clone();
             Some(JobRecord { offset, handle })
         });
@@ -155,9 +155,9 @@ impl<R> Partition<R> {
         Some(Job {
             id,
             parts: vec![part],
-            attempt: batch.attempt,
-            task: batch.task,
-            crash_marker: batch.crash_marker,
+            attempt: next.attempt,
+            task: next.task,
+            crash_marker: next.crash_marker,
             coordination,
         })
     }

@@ -65,7 +65,7 @@ pub(crate) struct SharedLimit {
 
 /// The records that a sub-lane runs next.
 #[derive(Debug)]
-pub(crate) struct NextBatch {
+pub(crate) struct NextRecords {
     /// Sorted and never empty.
     pub(crate) offsets: Vec<Offset>,
     pub(crate) attempt: u32,
@@ -83,7 +83,7 @@ impl SubLane {
             retrying_since: None,
             failing_since: None,
             shares: lane.shares,
-            batcher: Batcher::new(lane.batch),
+            batcher: Batcher::new(lane.batch_size),
         }
     }
 
@@ -142,7 +142,7 @@ impl SubLane {
         bytes: impl Fn(Offset) -> usize,
         JobLimits { records, bytes: max_bytes, alone }: JobLimits,
         restarts: Restarts,
-    ) -> Option<NextBatch> {
+    ) -> Option<NextRecords> {
         if self.state != State::Ready {
             return None;
         }
@@ -182,7 +182,7 @@ impl SubLane {
         let RetryState { failures, park, .. } = self.first;
         self.queue.extend(offsets.iter().filter(|offset| unassigned.remove(offset)));
         self.state = State::Running(job);
-        Some(NextBatch {
+        Some(NextRecords {
             offsets,
             attempt: if park { failures } else { failures.saturating_add(1) },
             task: if park { Task::Park } else { Task::Apply },

@@ -72,14 +72,14 @@ impl QueueScheduler {
     /// Returns how many messages a batch may have now.
     #[must_use]
     pub fn batch_limit(&self) -> usize {
-        if self.policy.batches() { self.batcher.limit() } else { 1 }
+        if self.policy.allows_several() { self.batcher.limit() } else { 1 }
     }
 
     fn start(&mut self, first: Ticket, slots: usize) {
         let stores = self.backlog.entries[&first].is_stored_next();
         let limit = if stores {
-            self.config.batch
-        } else if self.policy.batches() {
+            self.config.batch_size
+        } else if self.policy.allows_several() {
             self.batcher.limit_from(first)
         } else {
             1

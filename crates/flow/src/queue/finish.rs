@@ -60,7 +60,7 @@ impl QueueScheduler {
                 }
             }
             // After a database failure, the probe delays the batch.
-            _ if messages > 1 => self.batch_failed(&job, outcome, report),
+            _ if messages > 1 => self.several_failed(&job, outcome, report),
             verdict => {
                 if let Some(Arrival { group: Some(group), is_failing: true, .. }) =
                     self.backlog.entries.get(&first).map(|entry| entry.arrival)
@@ -130,7 +130,7 @@ impl QueueScheduler {
         self.policy.measure(self.now, committed, !self.backlog.ready.is_empty());
     }
 
-    fn batch_failed(&mut self, job: &QueueJob, outcome: Outcome, report: JobReport) {
+    fn several_failed(&mut self, job: &QueueJob, outcome: Outcome, report: JobReport) {
         // Closing forgets the culprit, so the same batch would form again and outlast every hold.
         if self.source != SourceState::Open && matches!(outcome, Outcome::Failed | Outcome::Rejected) {
             self.run_alone = self.config.max_messages;

@@ -18,7 +18,7 @@ pub struct QueueConfig {
     /// The maximum number of concurrent batches. At least 1.
     pub max_running: usize,
     /// The maximum number of messages per batch.
-    pub batch: usize,
+    pub batch_size: usize,
     /// The maximum number of unacknowledged messages.
     pub max_messages: usize,
     /// The size of unacknowledged messages at which receiving stops. A batch takes at most an eighth of it.

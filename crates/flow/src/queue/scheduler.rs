@@ -139,7 +139,7 @@ impl QueueScheduler {
             jobs: BTreeMap::new(),
             next_job: 0,
             window: config.max_running,
-            batcher: Batcher::new(config.batch),
+            batcher: Batcher::new(config.batch_size),
             run_alone: 0,
             policy: HandlerPolicy::new(config.seed, config.unix_time),
             resting: HashMap::new(),

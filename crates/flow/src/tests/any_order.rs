@@ -66,10 +66,10 @@ struct World {
 }
 
 impl World {
-    fn new(batch: usize, order: Order, shares: bool) -> Self {
+    fn new(batch_size: usize, order: Order, shares: bool) -> Self {
         let config = Config { max_running: 2, records_high: 4, records_low: 2, ..Config::default() };
         Self {
-            driver: TestDriver { batch, order, shares, ..TestDriver::new(config) },
+            driver: TestDriver { batch_size, order, shares, ..TestDriver::new(config) },
             models: BTreeMap::new(),
             running: BTreeMap::new(),
             saves: Vec::new(),
@@ -162,7 +162,10 @@ impl World {
                 Action::Start(job) => {
                     assert!(self.running.len() < 2, "more batches than permits");
                     assert!(job.task == Task::Apply || job.records().count() == 1, "{job:?} parks several");
-                    assert!(job.records().count() <= self.driver.batch, "{job:?} exceeds its batch size");
+                    assert!(
+                        job.records().count() <= self.driver.batch_size,
+                        "{job:?} exceeds its batch size"
+                    );
                     for part in &job.parts {
                         let mut others = self.running.values().flat_map(|other| &other.parts);
                         assert!(
@@ -254,11 +257,11 @@ proptest! {
     #[test]
     fn no_event_order_skips_a_record_or_leaks_a_partition(
         events in prop::collection::vec(input(), 1..150),
-        batch in prop::sample::select(vec![1_usize, 3, 100]),
+        batch_size in prop::sample::select(vec![1_usize, 3, 100]),
         order in prop::sample::select(vec![Order::Partition, Order::Key, Order::None]),
         shares: bool,
     ) {
-        let mut world = World::new(batch, order, shares);
+        let mut world = World::new(batch_size, order, shares);
         for event in events {
             world.apply(event);
         }

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn with_backlog(records: std::ops::Range<i64>) -> TestDriver {
-    let mut driver = TestDriver { batch: 100, ..TestDriver::new(Config::default()) };
+    let mut driver = TestDriver { batch_size: 100, ..TestDriver::new(Config::default()) };
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.complete_commit(true);
     for offset in records {
@@ -49,7 +49,7 @@ fn a_batch_watermark_excludes_later_records() {
 #[test]
 fn a_batch_obeys_the_byte_limit_but_takes_at_least_one_record() {
     let config = Config { batch_bytes: 25, ..Config::default() };
-    let mut driver = TestDriver { batch: 100, ..TestDriver::new(config) };
+    let mut driver = TestDriver { batch_size: 100, ..TestDriver::new(config) };
     driver.assign(TP, EPOCH, Some(0), 0);
     for offset in 0..6 {
         driver.feed(Event::Record {
@@ -106,7 +106,7 @@ fn a_known_culprit_runs_alone_between_two_batches() {
 /// Runs a batch handler over a backlog with poison records. Returns the batch count, the failed batch count and the
 /// parked offsets.
 fn halve(records: i64, poison: &[i64]) -> (u32, u32, Vec<i64>) {
-    let mut driver = TestDriver { batch: 100, ..TestDriver::new(Config::default()) };
+    let mut driver = TestDriver { batch_size: 100, ..TestDriver::new(Config::default()) };
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.complete_commit(true);
     driver.record(0);

@@ -28,7 +28,7 @@ impl Bench {
     }
 
     fn ordered_by(order: Order, call_ms: u64, shares_rows: bool) -> Self {
-        let mut driver = TestDriver { batch: 100, order, ..TestDriver::new(Config::default()) };
+        let mut driver = TestDriver { batch_size: 100, order, ..TestDriver::new(Config::default()) };
         (0..6).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
         let mut bench = Self {
             driver,
@@ -76,8 +76,8 @@ impl Bench {
     }
 
     fn begin(&mut self, job: Job<i64>) {
-        let (is_batch, handlers) = (job.records.len() > 1, job.records.len() as u64 * self.call_ms);
-        let conflict = self.shares_rows && is_batch && !self.running.is_empty();
+        let (has_several, handlers) = (job.records.len() > 1, job.records.len() as u64 * self.call_ms);
+        let conflict = self.shares_rows && has_several && !self.running.is_empty();
         let (took, outcome) =
             if conflict { (30, Outcome::Environment) } else { (handlers + COMMIT_MS, Outcome::Done) };
         let report = JobReport {
@@ -85,7 +85,7 @@ impl Bench {
             conflict,
             uses_snapshot: self.uses_snapshot,
             turn_wait: (job.coordination == Coordination::TakeTurn).then_some(Millis(0)),
-            saw_fallback: is_batch && self.peer_fell_back,
+            saw_fallback: has_several && self.peer_fell_back,
             ..JobReport::default()
         };
         self.running.push(RunningJob { ends_at: self.driver.now.0 + took, job, outcome, report });

@@ -10,7 +10,7 @@ fn restarts(count: u32, crashed: Option<(i64, u32)>) -> Restarts {
 
 /// Sets up two partitions with three records each and batching enabled.
 fn restarted(restarts: Restarts) -> TestDriver {
-    let mut driver = TestDriver { batch: 500, restarts, ..TestDriver::new(Config::default()) };
+    let mut driver = TestDriver { batch_size: 500, restarts, ..TestDriver::new(Config::default()) };
     for partition in 0..2 {
         driver.assign(tp(partition), EPOCH, Some(0), 0);
     }
@@ -131,7 +131,7 @@ fn a_blocking_handler_retries_a_crashing_record() {
 #[test]
 fn a_crashing_record_runs_alone_after_isolation_ends() {
     let mut driver = TestDriver {
-        batch: 500,
+        batch_size: 500,
         restarts: restarts(1, Some((150, 1))),
         ..TestDriver::new(Config::default())
     };
@@ -149,11 +149,12 @@ fn a_crashing_record_runs_alone_after_isolation_ends() {
 }
 
 /// Counts the processes that a record crashes until it is parked.
-fn crashes_until_parked(order: Order, batch: usize, lethal: i64) -> usize {
+fn crashes_until_parked(order: Order, batch_size: usize, lethal: i64) -> usize {
     let (mut next, mut row, end) = (NextOffset(0), Restarts::default(), NextOffset(lethal + 50));
     let run = |_: &usize| {
-        row = row.with_start(next, Restarts::reach(next, end, order, batch));
-        let mut driver = TestDriver { order, batch, restarts: row, ..TestDriver::new(Config::default()) };
+        row = row.with_start(next, Restarts::reach(next, end, order, batch_size));
+        let mut driver =
+            TestDriver { order, batch_size, restarts: row, ..TestDriver::new(Config::default()) };
         driver.after(3_000);
         driver.assign(TP, EPOCH, Some(next.0), next.0);
         (next.0..end.0)
@@ -174,10 +175,10 @@ fn crashes_until_parked(order: Order, batch: usize, lethal: i64) -> usize {
 
 #[test]
 fn a_record_anywhere_in_a_backlog_is_found_within_six_crashes() {
-    for (order, batch) in [(Order::Partition, 500), (Order::Partition, 5_000), (Order::Key, 500)] {
+    for (order, batch_size) in [(Order::Partition, 500), (Order::Partition, 5_000), (Order::Key, 500)] {
         for lethal in [0, 10, 247, 502, 1_000, 4_083] {
-            let crashes = crashes_until_parked(order, batch, lethal);
-            assert!(crashes <= 6, "{crashes} crashes at offset {lethal}, {order:?}, batch {batch}");
+            let crashes = crashes_until_parked(order, batch_size, lethal);
+            assert!(crashes <= 6, "{crashes} crashes at offset {lethal}, {order:?}, batch {batch_size}");
         }
     }
 }

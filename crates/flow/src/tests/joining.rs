@@ -7,7 +7,7 @@ use super::*;
 /// Sets up one partition whose four keys have each finished a call of this duration.
 fn keyed(connections: usize, call: u64) -> TestDriver {
     let mut driver = TestDriver {
-        batch: 100,
+        batch_size: 100,
         shares: true,
         order: Order::Key,
         handlers: Millis(call),

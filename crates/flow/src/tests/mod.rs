@@ -35,7 +35,7 @@ struct TestDriver {
     now: Millis,
     actions: Vec<Action<i64>>,
     /// The maximum batch size for subsequently assigned partitions.
-    batch: usize,
+    batch_size: usize,
     /// Which records of a partition run sequentially.
     order: Order,
     /// What to do with a record that fails permanently.
@@ -84,7 +84,7 @@ impl TestDriver {
             scheduler: LogScheduler::new(config),
             now: Millis(0),
             actions: Vec::new(),
-            batch: 1,
+            batch_size: 1,
             order: Order::Partition,
             on_failure: OnFailure::Park,
             park_limit: None,
@@ -111,7 +111,7 @@ impl TestDriver {
     }
 
     fn assign(&mut self, tp: TopicPartition, epoch: Epoch, start: Option<i64>, row: i64) {
-        let Self { batch, order, on_failure, park_limit, parks_stuck, restarts, .. } = *self;
+        let Self { batch_size, order, on_failure, park_limit, parks_stuck, restarts, .. } = *self;
         let (acknowledged, attempts) = (NextOffset(row), self.attempts);
         let lane = LaneStart {
             acknowledged,
@@ -121,7 +121,7 @@ impl TestDriver {
             park_limit,
             pauses_at_limit: false,
             circuit_breaker: self.circuit_breaker,
-            batch,
+            batch_size,
             shares: self.shares,
             parks_stuck,
             restarts,

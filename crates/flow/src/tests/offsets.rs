@@ -41,7 +41,7 @@ fn record_is_done_when_all_its_handlers_are() {
         attempts: 2,
         on_failure: OnFailure::Park,
         park_limit: None,
-        batch: 1,
+        batch_size: 1,
         shares: true,
         parks_stuck: false,
         pauses_at_limit: false,

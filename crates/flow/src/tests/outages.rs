@@ -16,7 +16,7 @@ struct Summary {
 fn run(partitions: i32, order: Order, fails: impl Fn(u64, i64) -> bool) -> Summary {
     let mut driver = TestDriver {
         order,
-        batch: 500,
+        batch_size: 500,
         attempts: 5,
         park_limit: Some(100),
         circuit_breaker: true,

@@ -14,7 +14,7 @@ fn ordered(order: Order, limits: HoldLimits) -> QueueScheduler {
 pub(super) fn config(order: Order) -> QueueConfig {
     QueueConfig {
         max_running: 3,
-        batch: 20,
+        batch_size: 20,
         max_messages: 1_000,
         max_bytes: 1 << 20,
         prefetch: Millis(250),

@@ -151,7 +151,7 @@ fn a_requested_retry_delay_is_used() {
 #[test]
 fn the_park_limit_stops_the_worker_after_the_parked_records() {
     let mut driver = TestDriver::new(Config::default());
-    (driver.park_limit, driver.batch) = (Some(3), 10);
+    (driver.park_limit, driver.batch_size) = (Some(3), 10);
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.complete_commit(true);
     for offset in 0..3 {
@@ -170,7 +170,7 @@ fn the_park_limit_stops_the_worker_after_the_parked_records() {
 #[test]
 fn blocked_records_do_not_affect_the_park_limit() {
     let mut driver = TestDriver::new(Config::default());
-    (driver.park_limit, driver.batch) = (Some(3), 1);
+    (driver.park_limit, driver.batch_size) = (Some(3), 1);
     driver.assign(TP, EPOCH, Some(0), 0);
     for offset in 0..21 {
         driver.record(offset);

@@ -3,9 +3,9 @@ use std::time::Duration;
 use super::*;
 
 /// Sets up partitions whose batch size has grown, because each has finished record 0 in 2 ms.
-fn wide(connections: usize, partitions: i32, batch: usize) -> TestDriver {
+fn wide(connections: usize, partitions: i32, batch_size: usize) -> TestDriver {
     let mut driver = TestDriver {
-        batch,
+        batch_size,
         shares: true,
         handlers: Millis(2),
         ..TestDriver::new(Config { max_running: connections, ..Config::default() })
@@ -95,7 +95,7 @@ fn a_shared_job_keeps_to_the_batch_size_and_the_byte_limit() {
 fn handlers_do_not_share_with_each_other() {
     let mut driver = TestDriver {
         lanes: 2,
-        batch: 100,
+        batch_size: 100,
         shares: true,
         ..TestDriver::new(Config { max_running: 1, ..Config::default() })
     };
@@ -217,12 +217,12 @@ fn each_partition_is_checked_against_its_own_progress_row() {
 
 /// Sets up 40 partitions and 8 connections, after calls of 1 ms and round trips that rose from 100 µs to `usual`.
 /// One batch is running.
-fn after_round_trips(usual: u64, batch: usize) -> (TestDriver, Job<i64>) {
-    after_calls(Millis(1), usual, batch)
+fn after_round_trips(usual: u64, batch_size: usize) -> (TestDriver, Job<i64>) {
+    after_calls(Millis(1), usual, batch_size)
 }
 
-fn after_calls(call: Millis, usual: u64, batch: usize) -> (TestDriver, Job<i64>) {
-    let mut driver = wide(8, 40, batch);
+fn after_calls(call: Millis, usual: u64, batch_size: usize) -> (TestDriver, Job<i64>) {
+    let mut driver = wide(8, 40, batch_size);
     driver.handlers = call;
     for offset in 1..=60 {
         let round_trip = Duration::from_micros(if offset == 1 { 100 } else { usual });
@@ -256,10 +256,10 @@ fn a_small_job_starts_when_the_running_job_ends() {
 
 #[test]
 fn jobs_do_not_wait_on_an_idle_machine_or_when_they_are_full() {
-    for (usual, batch, partitions) in [(110, 100, 5), (2_000, 100, 30), (2_000, 1, 1)] {
-        let (mut driver, _running) = after_round_trips(usual, batch);
+    for (usual, batch_size, partitions) in [(110, 100, 5), (2_000, 100, 30), (2_000, 1, 1)] {
+        let (mut driver, _running) = after_round_trips(usual, batch_size);
         fetch(&mut driver, partitions, &[1]);
-        assert!(!driver.started().is_empty(), "{usual} µs, batches of {batch}");
+        assert!(!driver.started().is_empty(), "{usual} µs, batches of {batch_size}");
     }
 }
 

@@ -83,7 +83,7 @@ fn an_unordered_record_goes_to_an_idle_sub_lane() {
 
 #[test]
 fn an_unordered_backlog_is_batched() {
-    let mut driver = TestDriver { batch: 100, ..driver(Order::None, &[]) };
+    let mut driver = TestDriver { batch_size: 100, ..driver(Order::None, &[]) };
     driver.assign(TP, Epoch(2), Some(0), 0);
     for offset in 0..60 {
         driver.keyed_record_of(TP, Epoch(2), offset, None);
@@ -96,17 +96,17 @@ fn an_unordered_backlog_is_batched() {
 
 #[test]
 fn a_failed_batch_is_rerun_in_its_own_sub_lane() {
-    let mut driver = TestDriver { batch: 100, ..driver(Order::None, &[]) };
+    let mut driver = TestDriver { batch_size: 100, ..driver(Order::None, &[]) };
     driver.assign(TP, Epoch(2), Some(0), 0);
     for offset in 0..60 {
         driver.keyed_record_of(TP, Epoch(2), offset, None);
     }
     let jobs = driver.started();
     driver.finish(jobs[0].id, Outcome::Done);
-    let batch = driver.start();
-    driver.finish(batch.id, Outcome::Failed);
-    let sub_lane = batch.sub_lane;
-    let mut left = batch.offsets();
+    let failed = driver.start();
+    driver.finish(failed.id, Outcome::Failed);
+    let sub_lane = failed.sub_lane;
+    let mut left = failed.offsets();
     while !left.is_empty() {
         let half = driver.start();
         assert_eq!(

@@ -41,7 +41,7 @@ impl DirectCalls {
     pub(crate) fn evaluate(&self, patience: Duration) -> Vec<Problem> {
         let evaluate = |direct: &Arc<DirectReporter>| {
             lock(&direct.writer).patience = patience;
-            direct.jobs.evaluate(patience)
+            direct.reporter.evaluate(patience)
         };
         lock(&self.reporters).values().flat_map(evaluate).collect()
     }
@@ -49,7 +49,7 @@ impl DirectCalls {
 
 /// Reports one consumer's direct calls. A task writes their counts and problems to the database while there are any.
 pub struct DirectReporter {
-    jobs: Arc<JobReporter>,
+    reporter: Arc<JobReporter>,
     /// Identifies its heartbeat.
     id: Uuid,
     writer: Mutex<Writer>,
@@ -68,7 +68,7 @@ impl DirectReporter {
         let create = || {
             names::describe();
             Arc::new(Self {
-                jobs: Reporters::new(&Health::default()).reporter(consumer, JobSource::Direct(source)),
+                reporter: Reporters::new(&Health::default()).reporter(consumer, JobSource::Direct(source)),
                 id: Uuid::now_v7(),
                 writer: Mutex::new(Writer {
                     task: None,
@@ -92,15 +92,16 @@ impl DirectReporter {
         // Only the payload identifies a resent message that has no key.
         let position = &|_| {
             let [a, b, c, d, ..] = dead_letters::digest(message, Some(&[]));
-            format!("{}@{:08x}", self.jobs.source.name(), u32::from_be_bytes([a, b, c, d]))
+            format!("{}@{:08x}", self.reporter.source.name(), u32::from_be_bytes([a, b, c, d]))
         };
-        self.jobs.job_ended(
+        self.reporter.job_ended(
             JobInfo { messages: 1, attempt: 1, took: started.elapsed(), position, letters: &[] },
             &result,
         );
         let mut writer = lock(&self.writer);
         // On SQLite, a write in the background fails an application's transaction that has only read so far.
-        let may_write = DB::WRITERS > 1 || &*self.jobs.source.name() != "apply" || self.jobs.is_suspect();
+        let may_write =
+            DB::WRITERS > 1 || &*self.reporter.source.name() != "apply" || self.reporter.is_suspect();
         // The task also ends with its runtime.
         if may_write && writer.task.as_ref().is_none_or(JoinHandle::is_finished) {
             writer.task = Some(tokio::spawn(Arc::clone(self).write_until_idle(pool.clone())));
@@ -111,14 +112,14 @@ impl DirectReporter {
     async fn write_until_idle<DB: Store>(self: Arc<Self>, pool: Pool<DB>) {
         while !pool.is_closed() {
             tokio::time::sleep(WRITE_DELAY).await;
-            let was_suspect = self.jobs.is_suspect();
+            let was_suspect = self.reporter.is_suspect();
             if let Err(error) = self.write(&pool).await {
                 tracing::debug!(%error, "failed to report direct calls; the console will lack them");
             }
             let mut writer = lock(&self.writer);
             if !was_suspect
-                && !self.jobs.is_suspect()
-                && *lock(&self.jobs.consumer.counts) == MessageCounts::default()
+                && !self.reporter.is_suspect()
+                && *lock(&self.reporter.consumer.counts) == MessageCounts::default()
             {
                 writer.task = None;
                 return;
@@ -128,9 +129,9 @@ impl DirectReporter {
 
     async fn write<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), Failure> {
         let Writer { patience, prune_at, has_heartbeat, .. } = *lock(&self.writer);
-        let problems: Vec<_> = self.jobs.evaluate(patience).iter().map(truncate).collect();
-        let counts = std::mem::take(&mut *lock(&self.jobs.consumer.counts));
-        let consumer = consumers::get(pool, self.jobs.consumer()).await?.id;
+        let problems: Vec<_> = self.reporter.evaluate(patience).iter().map(truncate).collect();
+        let counts = std::mem::take(&mut *lock(&self.reporter.consumer.counts));
+        let consumer = consumers::get(pool, self.reporter.consumer()).await?.id;
         if counts != MessageCounts::default() {
             heartbeats::add_activity(pool, consumer, counts).await?;
         }
@@ -147,6 +148,6 @@ impl DirectReporter {
             lock(&self.writer).prune_at = Instant::now() + PRUNE_INTERVAL;
             heartbeats::prune(pool, consumer).await?;
         }
-        self.jobs.check_recovery(pool, consumer, patience).await
+        self.reporter.check_recovery(pool, consumer, patience).await
     }
 }

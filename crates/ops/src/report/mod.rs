@@ -29,7 +29,7 @@ use handstamp_inbox::store::heartbeats::MessageCounts;
 pub struct Reporters {
     health: Health,
     consumers: Arc<Mutex<BTreeMap<&'static str, Arc<ConsumerReport>>>>,
-    jobs: Arc<Mutex<Vec<Weak<JobReporter>>>>,
+    reporters: Arc<Mutex<Vec<Weak<JobReporter>>>>,
 }
 
 /// What the reporters of one consumer share.
@@ -45,7 +45,7 @@ struct ConsumerReport {
 
 impl Reporters {
     pub fn new(health: &Health) -> Self {
-        Self { health: health.clone(), consumers: Arc::default(), jobs: Arc::default() }
+        Self { health: health.clone(), consumers: Arc::default(), reporters: Arc::default() }
     }
 
     /// Creates the reporter of a consumer's batches from one source, and registers its metrics.
@@ -60,15 +60,15 @@ impl Reporters {
             })
         }));
         let reporter = Arc::new(JobReporter::new(shared, source));
-        lock(&self.jobs).push(Arc::downgrade(&reporter));
+        lock(&self.reporters).push(Arc::downgrade(&reporter));
         reporter
     }
 
     /// Returns the reporters that are still in use.
     pub(crate) fn active(&self) -> Vec<Arc<JobReporter>> {
-        let mut jobs = lock(&self.jobs);
-        jobs.retain(|reporter| reporter.strong_count() > 0);
-        jobs.iter().filter_map(Weak::upgrade).collect()
+        let mut reporters = lock(&self.reporters);
+        reporters.retain(|reporter| reporter.strong_count() > 0);
+        reporters.iter().filter_map(Weak::upgrade).collect()
     }
 
     pub(crate) fn totals(&self, consumer: &str) -> MessageCounts {

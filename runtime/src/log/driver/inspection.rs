@@ -17,7 +17,7 @@ impl<DB: Store> Driver<DB> {
         if self.shutdown.has_begun() {
             return;
         }
-        self.context.jobs.connections.release_idle();
+        self.context.resources.connections.release_idle();
         self.gate.retry_failed();
         self.start_checks();
         let halted = self.owned.all_halted();

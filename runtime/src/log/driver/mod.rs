@@ -183,7 +183,7 @@ impl<DB: Store> Driver<DB> {
                 self.release().await;
             }
         }
-        self.context.jobs.connections.release();
+        self.context.resources.connections.release();
         self.close().await;
         self.shutdown.into_result()
     }

@@ -12,14 +12,14 @@ use crate::job::HeldMessage;
 use handstamp_flow::held::LeasePace;
 
 /// How many messages that wait for a lock or a schema may stay in the scheduler, which reports them: a tenth of its buffer.
-pub(super) const MAX_WAITING: usize = 100;
+pub(super) const MAX_STALLED: usize = 100;
 
 /// A feed's limits, and the signal that they have changed.
 pub(super) struct SharedPace {
     pub(super) pace: Mutex<LeasePace>,
     pub(super) changed: Notify,
-    /// See [`MAX_WAITING`].
-    pub(super) waiting: Arc<Semaphore>,
+    /// See [`MAX_STALLED`].
+    pub(super) stalled: Arc<Semaphore>,
 }
 
 /// A leased row, or a successor that was read with it and inherits its lease.
@@ -33,7 +33,7 @@ pub(crate) struct Lease {
     position: usize,
     runnable: Arc<AtomicUsize>,
     /// Set once it waits in the scheduler, and so no longer counts as a leased retry.
-    waiting: OnceLock<OwnedSemaphorePermit>,
+    stalled: OnceLock<OwnedSemaphorePermit>,
     shared: Arc<SharedPace>,
 }
 
@@ -51,7 +51,7 @@ impl Lease {
             lock(&shared.pace).leased(held.letter.was_tried());
         }
         let lease = |(position, held)| Self {
-            waiting: OnceLock::new(),
+            stalled: OnceLock::new(),
             held,
             retry_after: Mutex::default(),
             until: Mutex::new(until),
@@ -83,15 +83,15 @@ impl Lease {
     /// Gives its place to another retry, because it stays with the scheduler for an unknown time.
     /// Returns `false` if too many do.
     pub(super) fn step_aside(&self) -> bool {
-        if let Ok(permit) = Arc::clone(&self.shared.waiting).try_acquire_owned()
-            && self.waiting.set(permit).is_ok()
+        if let Ok(permit) = Arc::clone(&self.shared.stalled).try_acquire_owned()
+            && self.stalled.set(permit).is_ok()
         {
             let mut pace = lock(&self.shared.pace);
             pace.released(self.held.letter.was_tried());
             pace.leased(false);
             self.shared.changed.notify_one();
         }
-        self.waiting.get().is_some()
+        self.stalled.get().is_some()
     }
 
     pub(super) fn is_first(&self) -> bool {
@@ -106,7 +106,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared.pace).released(self.held.letter.was_tried() && self.waiting.get().is_none());
+        lock(&self.shared.pace).released(self.held.letter.was_tried() && self.stalled.get().is_none());
         self.shared.changed.notify_one();
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use self::lease::{Lease, MAX_WAITING, SharedPace};
+use self::lease::{Lease, MAX_STALLED, SharedPace};
 use super::feed::{Binding, Feed, Item, Items, JobEnd};
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use crate::job::CrashStore;
@@ -72,9 +72,9 @@ impl<DB: Store> HeldFeed<DB> {
         } else {
             config.max_running = workers;
         }
-        config.batch = binding.consumer.held_batch();
+        config.batch_size = binding.consumer.held_batch();
         config.defer_after = Some(Millis(0));
-        config.refill_at = (READY_PER_WORKER * config.max_running).max(config.batch);
+        config.refill_at = (READY_PER_WORKER * config.max_running).max(config.batch_size);
         config.retry.on_failure = OnFailure::Park;
         config.order = Order::None;
         // External calls vary too much in duration to keep a message from other workers.
@@ -91,7 +91,7 @@ impl<DB: Store> HeldFeed<DB> {
             shared: Arc::new(SharedPace {
                 pace: pace.into(),
                 changed: Notify::new(),
-                waiting: Arc::new(Semaphore::new(MAX_WAITING)),
+                stalled: Arc::new(Semaphore::new(MAX_STALLED)),
             }),
             clock_origin: Instant::now(),
             events: Mutex::default(),

@@ -30,19 +30,24 @@ pub(super) struct Transaction<'a> {
 
 impl Transaction<'_> {
     /// Returns `None` if the handler crashes the process.
-    pub(super) fn run(&mut self, job: &QueueJob, batch: &[Receipt]) -> Checked<Option<(Outcome, JobReport)>> {
-        let mut report = JobReport { handlers: Millis(batch.len() as u64), ..JobReport::default() };
+    pub(super) fn run(
+        &mut self,
+        job: &QueueJob,
+        receipts: &[Receipt],
+    ) -> Checked<Option<(Outcome, JobReport)>> {
+        let mut report = JobReport { handlers: Millis(receipts.len() as u64), ..JobReport::default() };
         if self.scenario.database_outage.contains(&self.now) || self.fails() {
             return Ok(Some((Outcome::Environment, report)));
         }
-        if batch.len() > 1 && self.fails() {
+        if receipts.len() > 1 && self.fails() {
             return Ok(Some((Outcome::Environment, JobReport { conflict: true, ..report })));
         }
         if self.fails() {
-            report.postponed = self.random.index(batch.len());
+            report.postponed = self.random.index(receipts.len());
         }
-        let batch = &batch[..batch.len() - report.postponed];
-        for (index, receipt) in batch.iter().enumerate().filter(|_| job.park.is_none() && job.store.is_none())
+        let receipts = &receipts[..receipts.len() - report.postponed];
+        for (index, receipt) in
+            receipts.iter().enumerate().filter(|_| job.park.is_none() && job.store.is_none())
         {
             let Some(outcome) = self.call(receipt.message) else { return Ok(None) };
             if outcome != Outcome::Done {
@@ -57,7 +62,7 @@ impl Transaction<'_> {
         }
         let is_unknown = self.fails();
         if !is_unknown || self.random.chance(500) {
-            for receipt in batch {
+            for receipt in receipts {
                 self.commit(job, *receipt, &mut report)?;
             }
         }

@@ -215,8 +215,9 @@ impl Driver {
                     self.running.values().chain(&self.waiting).flat_map(|(other, _)| &other.tickets);
                 let is_new = !others.any(|ticket| job.tickets.contains(ticket));
                 ensure(is_new, Invariant::DriverContract, || format!("{job:?} repeats a running message"))?;
-                let batch = job.tickets.iter().map(|ticket| self.receipt(*ticket)).collect::<Checked<_>>()?;
-                self.waiting.push_back((job, batch));
+                let receipts =
+                    job.tickets.iter().map(|ticket| self.receipt(*ticket)).collect::<Checked<_>>()?;
+                self.waiting.push_back((job, receipts));
             }
             QueueAction::CancelJobs => {
                 self.is_cancelled = true;
@@ -362,7 +363,7 @@ impl Driver {
     }
 
     fn begin_jobs(&mut self, env: &mut Environment) {
-        while let Some((job, batch)) = self.waiting.pop_front_if(|(job, _)| {
+        while let Some((job, receipts)) = self.waiting.pop_front_if(|(job, _)| {
             self.is_cancelled
                 || job.store.is_some()
                 || self.running.values().all(|(other, _)| !job.isolated && !other.isolated)
@@ -373,13 +374,14 @@ impl Driver {
                 self.send(env, delay, Input::Event(QueueEvent::Finished { job: job.id, outcome, report }));
                 continue;
             }
-            let crashes: Vec<_> = batch.iter().map(|item| env.rows[item.message].crashes).collect();
+            let crashes: Vec<_> = receipts.iter().map(|item| env.rows[item.message].crashes).collect();
             if job.verifies_crashes && crashes.iter().any(|stored| Some(*stored) != job.crashes) {
                 self.reply(env, Input::Event(QueueEvent::Suspected { job: job.id, crashes }));
                 continue;
             }
             let mut delay = env.latency(false);
-            for &Receipt { message, .. } in batch.iter().filter(|_| job.park.is_none() && job.store.is_none())
+            for &Receipt { message, .. } in
+                receipts.iter().filter(|_| job.park.is_none() && job.store.is_none())
             {
                 let row = &mut env.rows[message];
                 row.crashes = job.crashes.map_or(row.crashes, |assumed| assumed + 1);
@@ -389,23 +391,23 @@ impl Driver {
                 delay += if is_slow { SLOW_CALL } else { 1 };
             }
             self.send(env, delay, Input::JobEnds(job.id));
-            self.running.insert(job.id, (job, batch));
+            self.running.insert(job.id, (job, receipts));
         }
     }
 
     fn end_job(&mut self, env: &mut Environment, id: JobId) -> Checked {
-        let Some((job, batch)) = self.running.remove(&id) else { return Ok(()) };
+        let Some((job, receipts)) = self.running.remove(&id) else { return Ok(()) };
         let Environment { scenario, random, rows, broker, time, .. } = env;
         // A cancellation may come too late to prevent the commit.
         let ended = if self.is_cancelled && random.chance(700) {
             Some((Outcome::Cancelled, JobReport::default()))
         } else {
             Transaction { scenario, random, rows, dropped: &broker.dropped, now: time.now }
-                .run(&job, &batch)?
+                .run(&job, &receipts)?
         };
         let Some((outcome, report)) = ended else { return self.handle(env, Input::Kill) };
         if job.crashes.is_some() && env.has_database() {
-            for item in batch {
+            for item in receipts {
                 env.rows[item.message].crashes = job.crashes_after(outcome, report);
             }
         }

@@ -95,7 +95,7 @@ impl Scenario {
         let blocks = faults == DownstreamOutage && limits.deliveries.is_none() && random.chance(300);
         let config = QueueConfig {
             max_running: random.pick(&[1, 2, 8]),
-            batch: random.pick(&[1, 4, 100]),
+            batch_size: random.pick(&[1, 4, 100]),
             max_messages: random.pick(&[8, 20, 256]),
             max_bytes: random.pick(&[300, 2_000, 1 << 20]),
             prefetch: Millis(random.pick(&[0, 250])),

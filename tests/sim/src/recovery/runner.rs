@@ -64,7 +64,7 @@ impl Run {
             messages: rows.len(),
             // A dead letter's attempts include those before it was parked.
             attempt: request.attempt + u32::from(request.is_held),
-            max_batch: env.scenario.batch,
+            max_batch: env.scenario.batch_size,
             is_leased: env.scenario.is_leased,
             is_suspect: false,
         };

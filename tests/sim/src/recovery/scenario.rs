@@ -29,7 +29,7 @@ pub(super) struct Scenario {
     pub(super) workers: u32,
     pub(super) partitions: u32,
     pub(super) slots: usize,
-    pub(super) batch: usize,
+    pub(super) batch_size: usize,
     /// Whether the handler makes an external call, which cannot be rolled back.
     pub(super) is_leased: bool,
     /// How many retries one search returns.
@@ -77,7 +77,7 @@ impl Scenario {
             workers: random.pick(&[1, 2, 3]),
             partitions: random.pick(&[1, 2, 3]),
             slots: random.pick(&[1, 2, 8]),
-            batch: if is_leased { 1 } else { random.pick(&[1, 4, 100]) },
+            batch_size: if is_leased { 1 } else { random.pick(&[1, 4, 100]) },
             is_leased,
             page: random.pick(&[1, 3, 256]),
             attempts: random.pick(&[1, 2, 5]),

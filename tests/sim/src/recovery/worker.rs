@@ -42,12 +42,12 @@ fn tp(partition: u32) -> TopicPartition {
 
 impl Worker {
     pub(super) fn new(env: &mut Environment, number: u32, seed: u64) -> Self {
-        let Scenario { order, workers, partitions, slots, batch, attempts, circuit_breaker, .. } =
+        let Scenario { order, workers, partitions, slots, batch_size, attempts, circuit_breaker, .. } =
             env.scenario;
         let on_failure = OnFailure::Park;
         let held = QueueConfig {
             max_running: slots,
-            batch,
+            batch_size,
             max_messages: MAX_LEASED,
             max_bytes: 1 << 20,
             prefetch: Millis(250),
@@ -83,7 +83,7 @@ impl Worker {
             park_limit: None,
             pauses_at_limit: false,
             circuit_breaker,
-            batch,
+            batch_size,
             shares: true,
             parks_stuck: false,
             restarts: Restarts::default(),

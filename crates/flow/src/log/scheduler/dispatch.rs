@@ -138,13 +138,14 @@ impl<R: Clone> LogScheduler<R> {
             let policy = &self.handler(sub_lane.lane.handler_id()).policy;
             let mode = policy.mode();
             let coordination = policy.coordination();
-            let batches = policy.batches() && !alone;
+            let allows_several = policy.allows_several() && !alone;
             let mut limits = JobLimits {
-                records: if batches { usize::MAX } else { 1 },
+                records: if allows_several { usize::MAX } else { 1 },
                 bytes: self.config.batch_bytes,
                 alone,
             };
-            let shared_limit = self.shared_limit(sub_lane).filter(|_| batches && mode == BatchMode::Parallel);
+            let shared_limit =
+                self.shared_limit(sub_lane).filter(|_| allows_several && mode == BatchMode::Parallel);
             let free = max_jobs - self.jobs.len();
             let joined = shared_limit.map_or_else(Vec::new, |limit| self.take_joining(sub_lane, limit, free));
             let id = JobId(self.next_job);

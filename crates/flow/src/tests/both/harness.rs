@@ -116,7 +116,7 @@ impl Run {
         let Workload { order, messages, slots, attempts, circuit_breaker, unit, .. } = self.workload;
         let config = Config { max_running: slots, ..Config::default() };
         let mut driver =
-            TestDriver { order, batch: 20, attempts, circuit_breaker, ..TestDriver::new(config) };
+            TestDriver { order, batch_size: 20, attempts, circuit_breaker, ..TestDriver::new(config) };
         let partition =
             |message| tp(if order == Order::Partition { unit(message).try_into().unwrap() } else { 0 });
         (0..messages).for_each(|message| driver.assign(partition(message), EPOCH, Some(0), 0));
