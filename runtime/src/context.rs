@@ -7,8 +7,8 @@ use sqlx::Pool;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::batch::BatchResources;
 use crate::error::WorkerError;
-use crate::job::JobResources;
 use crate::notice::Observers;
 use handstamp_flow::Millis;
 use handstamp_inbox::failure::{CancelCause, Failure};
@@ -30,7 +30,7 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) intervals: Intervals,
     /// The maximum number of concurrent batches of each Kafka group and each queue.
     pub(crate) max_running: usize,
-    pub(crate) resources: JobResources<DB>,
+    pub(crate) resources: BatchResources<DB>,
     /// Has a receiver while messages near their delivery limit may be on their way to the database. Queue handlers wait
     /// for that, because a crash would cost those messages another delivery.
     pub(crate) rescues: watch::Sender<()>,

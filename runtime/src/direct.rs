@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use sqlx::{Pool, Transaction};
 
-use crate::job::JobResult;
+use crate::batch::BatchResult;
 use handstamp_core::message::{Arguments, Message, Provides};
 use handstamp_inbox::apply::{Consumer, DatabaseOf, Disposition, JobFailure, NeedsOf};
 use handstamp_inbox::failure::{Failure, FailureKind};
@@ -122,11 +122,11 @@ struct DirectCall<'a, DB: Store> {
 }
 
 impl<DB: Store> DirectCall<'_, DB> {
-    fn report(&self, result: JobResult) -> Result<Disposition, Failure> {
+    fn report(&self, result: BatchResult) -> Result<Disposition, Failure> {
         precompiled!(Report<DB>).0(self.pool, self.consumer, self.message, self.started, result)
     }
 
-    fn ended(self, result: JobResult) -> Result<Disposition, Failure> {
+    fn ended(self, result: BatchResult) -> Result<Disposition, Failure> {
         std::mem::ManuallyDrop::new(self).report(result)
     }
 }
@@ -142,7 +142,7 @@ impl<DB: Store> Drop for DirectCall<'_, DB> {
 }
 
 type ReportCall<DB> =
-    fn(&Pool<DB>, &'static str, &Message, Instant, JobResult) -> Result<Disposition, Failure>;
+    fn(&Pool<DB>, &'static str, &Message, Instant, BatchResult) -> Result<Disposition, Failure>;
 
 /// Reports a call, compiled once per database.
 struct Report<DB: Store>(ReportCall<DB>);

@@ -95,11 +95,11 @@ mod context;
 extern crate self as handstamp;
 
 mod avro;
+mod batch;
 mod direct;
 #[cfg(doc)]
 pub mod docs;
 mod error;
-mod job;
 #[cfg(feature = "kafka")]
 mod log;
 mod notice;

@@ -12,7 +12,7 @@ use std::hint::black_box;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use handstamp::{Arguments, Handler, Json, Message, Position, idempotent};
 use handstamp_flow::{
-    Action, BatchEntry, ClaimStatus, Config, Epoch, Event, Intent, JobReport, LaneStart, LogScheduler,
+    Action, BatchEntry, BatchReport, ClaimStatus, Config, Epoch, Event, Intent, LaneStart, LogScheduler,
     Millis, NextOffset, Offset, OnFailure, Order, Outcome, Place, Restarts, Step, StepResult, TopicPartition,
     TransactionMachine,
 };
@@ -128,12 +128,12 @@ fn scheduler(messages: Vec<Message>, batch_size: usize) {
             held += 1;
             running = running.or_else(|| started(&mut actions));
         }
-        let (job, records) = running.take().expect("a batch runs while records are buffered");
+        let (batch, records) = running.take().expect("a batch runs while records are buffered");
         held -= records;
         let finished = Event::Finished {
-            job,
+            batch,
             outcome: Outcome::Done,
-            report: JobReport { handlers: Millis(1), ..JobReport::default() },
+            report: BatchReport { handlers: Millis(1), ..BatchReport::default() },
         };
         scheduler.step(Millis(now), finished, &mut actions);
         running = started(&mut actions);
@@ -141,9 +141,9 @@ fn scheduler(messages: Vec<Message>, batch_size: usize) {
     black_box(scheduler.snapshot());
 }
 
-fn started(actions: &mut Vec<Action<Message>>) -> Option<(handstamp_flow::JobId, usize)> {
+fn started(actions: &mut Vec<Action<Message>>) -> Option<(handstamp_flow::BatchId, usize)> {
     actions.drain(..).find_map(|action| match action {
-        Action::Start(job) => Some((job.id, job.records().count())),
+        Action::Start(batch) => Some((batch.id, batch.records().count())),
         _ => None,
     })
 }

@@ -24,7 +24,7 @@ pub struct Epoch(pub u64);
 
 /// Identifies a batch. Each retry has a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct JobId(pub u64);
+pub struct BatchId(pub u64);
 
 /// A hash of a Kafka message key. Different keys may collide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

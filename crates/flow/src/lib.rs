@@ -13,12 +13,12 @@
 //! | `health` | Whether a consumer's calls succeed and its due work finishes |
 //! | `relay` | Which outbox events are sent next: [`relay::RelayScheduler`] |
 
+mod batch;
 mod declaration;
 mod handler;
 pub mod health;
 pub mod held;
 mod ids;
-mod job;
 mod log;
 mod offsets;
 mod order;
@@ -30,6 +30,7 @@ mod tests;
 mod time;
 mod transaction;
 
+pub use self::batch::{BatchReport, Outcome, Task};
 pub use self::declaration::{DeclarationStep, StoredDeclaration};
 pub use self::handler::circuit::CircuitBreaker;
 pub use self::handler::contention::{BatchMode, Coordination};
@@ -41,9 +42,8 @@ pub use self::handler::retry::{RetryPolicy, outage_delay, serialization_delay};
 pub use self::handler::retry_schedule::RetrySchedule;
 pub use self::handler::writer_gap::WriterGap;
 use self::ids::SubLaneId;
-pub use self::ids::{Epoch, JobId, LaneId, NextOffset, Offset, OrderKey, TopicPartition};
-pub use self::job::{JobReport, Outcome, Task};
-pub use self::log::action::{Action, Job, JobPart, JobRecord, ReassignReason, Save, StopReason};
+pub use self::ids::{BatchId, Epoch, LaneId, NextOffset, Offset, OrderKey, TopicPartition};
+pub use self::log::action::{Action, Batch, BatchPart, BatchRecord, ReassignReason, Save, StopReason};
 pub use self::log::assignment::{AssignmentComparison, AssignmentStatus};
 pub use self::log::config::Config;
 pub use self::log::event::{Event, LaneStart, Saved, SavedResult};

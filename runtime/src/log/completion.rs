@@ -6,16 +6,16 @@ use uuid::Uuid;
 
 use super::ownership::Ticket;
 use super::start_error::StartError;
-use crate::job::JobResult;
+use crate::batch::BatchResult;
 use handstamp_flow::truncation::{Anchor, LogRange};
-use handstamp_flow::{Check, Epoch, Idle, JobId, LaneStart, NextOffset, Saved, TopicPartition};
+use handstamp_flow::{BatchId, Check, Epoch, Idle, LaneStart, NextOffset, Saved, TopicPartition};
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::progress::TrackedPartition;
 use handstamp_kafka::LookupError;
 
 /// The result of one spawned task.
 pub(super) enum Completion {
-    Job(JobId, JobResult),
+    Batch(BatchId, BatchResult),
     Saved(Vec<Saved>),
     Committed(Vec<(TopicPartition, Epoch, NextOffset)>, Result<(), LookupError>),
     Resolved(ResolvedStarts),

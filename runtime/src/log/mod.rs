@@ -1,12 +1,12 @@
 //! The consumer loop for Kafka: one driver per consumer group, and a supervisor that restarts them when the topics that
 //! match a pattern change.
 
+mod batches;
 mod completion;
 mod config;
 mod driver;
 mod forwarding;
 mod handlers;
-mod jobs;
 mod log_check;
 mod ownership;
 mod reporter;

@@ -6,9 +6,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use handstamp_core::message::Message;
-use handstamp_flow::{Job, JobPart, LaneId, Offset};
+use handstamp_flow::{Batch, BatchPart, LaneId, Offset};
 
-pub(super) struct RunningJob {
+pub(super) struct RunningBatch {
     /// The lane and sub-lane of its first record. The other lanes have the same topic and handler.
     pub(super) lane: LaneId,
     pub(super) sub_lane: u16,
@@ -21,20 +21,20 @@ pub(super) struct RunningJob {
     cancel: watch::Sender<bool>,
 }
 
-impl RunningJob {
+impl RunningBatch {
     /// Also returns the signal that [`Self::cancel`] sends.
-    pub(super) fn new(job: &Job<Arc<Message>>) -> (Self, watch::Sender<bool>) {
+    pub(super) fn new(batch: &Batch<Arc<Message>>) -> (Self, watch::Sender<bool>) {
         let cancel = watch::Sender::new(false);
-        let JobPart { lane, sub_lane, ref records, .. } = job.parts[0];
+        let BatchPart { lane, sub_lane, ref records, .. } = batch.parts[0];
         let positions =
-            job.records().map(|(part, record)| (job.parts[part].lane.tp.partition, record.offset));
+            batch.records().map(|(part, record)| (batch.parts[part].lane.tp.partition, record.offset));
         let running = Self {
             lane,
             sub_lane,
             records: positions.collect(),
-            is_shared: job.parts.len() > 1 || !job.parts[0].joined.is_empty(),
+            is_shared: batch.parts.len() > 1 || !batch.parts[0].joined.is_empty(),
             first: Arc::clone(&records[0].handle),
-            attempt: job.attempt,
+            attempt: batch.attempt,
             started: Instant::now(),
             cancel: cancel.clone(),
         };

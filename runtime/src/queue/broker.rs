@@ -11,18 +11,18 @@ use tokio::time::timeout;
 use tracing::{error, info, warn};
 
 use super::erased::{AnyReceipt, AnySource};
-use super::feed::{Binding, Feed, Item, Items, JobEnd};
+use super::feed::{BatchEnd, Binding, Feed, Item, Items};
 use super::start_gate::StartGate;
 use super::terms;
+use crate::batch::report::{self, MessageOrigin};
+use crate::batch::{BatchRequest, CrashStore, Slot};
 use crate::context::{WorkerContext, lock, stopped};
 use crate::error::WorkerError;
-use crate::job::report::{self, MessageOrigin};
-use crate::job::{CrashStore, JobRequest, Slot};
 use crate::startup::retry_locked;
 use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
-use handstamp_flow::queue::{Arrival, HoldLimits, QueueJob, QueueSnapshot, Settlement, first_prefetch};
+use handstamp_flow::queue::{Arrival, HoldLimits, QueueBatch, QueueSnapshot, Settlement, first_prefetch};
 use handstamp_flow::{Cause, Disposition, OrderKey};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, QueueOrigin, Task};
 use handstamp_inbox::failure::Failure;
@@ -32,7 +32,7 @@ use handstamp_inbox::store::queues::QueueReport;
 use handstamp_inbox::store::{Connections, Store, pending, queues, readers};
 use handstamp_ops::health::QueueHealth;
 use handstamp_ops::metrics::QueueMetrics;
-use handstamp_ops::report::{JobInfo, JobSource};
+use handstamp_ops::report::{BatchInfo, BatchSource};
 use handstamp_ops::spans;
 
 /// How long one receive waits for messages.
@@ -83,7 +83,7 @@ impl<DB: Store> BrokerFeed<DB> {
         source: AnySource,
     ) -> Result<Arc<Self>, WorkerError> {
         let demand = terms::demand(consumer.spec(), &consumer.options(), context.max_running);
-        let mut binding = Binding::new(context, consumer, id, JobSource::Queue(source.name().into()));
+        let mut binding = Binding::new(context, consumer, id, BatchSource::Queue(source.name().into()));
         binding.config.max_messages = demand.max_messages;
         let (consumer, name) = (binding.consumer.name(), Arc::clone(&binding.name));
         let this = Self {
@@ -528,20 +528,20 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     async fn run(
         &self,
         items: &Items<Self>,
-        job: &QueueJob,
+        batch: &QueueBatch,
         task: Task,
         crashes: Option<&dyn CrashStore>,
         cancel: &watch::Receiver<bool>,
-    ) -> JobEnd {
+    ) -> BatchEnd {
         let Binding { context, consumer: handler, name, runner, reporter, .. } = &self.binding;
-        let (consumer, attempt, started) = (handler.name(), job.attempt, Instant::now());
+        let (consumer, attempt, started) = (handler.name(), batch.attempt, Instant::now());
         let messages: Vec<_> = items.iter().map(|item| &item.message).collect();
-        self.is_rescuing.store(job.store.is_some() && attempt == 0, Ordering::Relaxed);
-        if job.store.is_some() {
+        self.is_rescuing.store(batch.store.is_some() && attempt == 0, Ordering::Relaxed);
+        if batch.store.is_some() {
             let redelivered = items.iter().filter(|item| item.arrival.redelivered).count();
             runner.held.suspects.fetch_add(redelivered, Ordering::Relaxed);
         }
-        let job = Job {
+        let batch = Job {
             attempt,
             origin: Origin::Queue(QueueOrigin {
                 name: Arc::clone(name),
@@ -549,12 +549,12 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
                 keeps_order: self.keeps_order(),
             }),
             task,
-            coordination: Some(job.coordination),
+            coordination: Some(batch.coordination),
         };
         let span = spans::queue(consumer, name, &messages, attempt);
         let mut ended = runner
             .run(
-                JobRequest { messages: &messages, job: &job, span: &span, crashes, cancel },
+                BatchRequest { messages: &messages, batch: &batch, span: &span, crashes, cancel },
                 Slot::Live(&self.own_slot),
             )
             .await;
@@ -562,7 +562,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
 
         let position = &|index: usize| self.describe(&items[index]);
         let info =
-            JobInfo { letters: &[], messages: messages.len(), attempt, took: started.elapsed(), position };
+            BatchInfo { letters: &[], messages: messages.len(), attempt, took: started.elapsed(), position };
         if let Ok(done) = &mut ended {
             mark_redeliveries(done, items);
         }
@@ -571,7 +571,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             id: messages[index].id().map(str::to_owned),
         };
         report::report(reporter, &context.observers, info, &ended, origin);
-        JobEnd::of(&ended, messages.len())
+        BatchEnd::of(&ended, messages.len())
     }
 
     fn describe(&self, item: &Item<AnyReceipt>) -> String {

@@ -9,14 +9,14 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::feed::{Binding, Feed, Item, JobEnd};
-use super::job::{self, JobAnswer};
+use super::batch::{self, BatchAnswer};
+use super::feed::{BatchEnd, Binding, Feed, Item};
 use crate::context::{SHUTDOWN_TIMEOUT, StopSignal, sleep_until};
 use crate::error::WorkerError;
 use handstamp_core::source::Settle;
-use handstamp_flow::JobId;
+use handstamp_flow::BatchId;
 use handstamp_flow::queue::{
-    Arrival, ParkReason, QueueAction, QueueEvent, QueueJob, QueueScheduler, QueueStop, Settlement, Ticket,
+    Arrival, ParkReason, QueueAction, QueueBatch, QueueEvent, QueueScheduler, QueueStop, Settlement, Ticket,
 };
 use handstamp_inbox::apply::Task;
 use handstamp_inbox::failure::Reason;
@@ -28,7 +28,7 @@ const ARRIVAL_TIME: Duration = Duration::from_millis(500);
 enum Completion<R> {
     Event(QueueEvent),
     Received(Vec<Item<R>>),
-    Job(QueueJob, JobAnswer),
+    Batch(QueueBatch, BatchAnswer),
     Settled(Settle, Vec<(Ticket, Arc<Item<R>>)>, Vec<Settlement>),
 }
 
@@ -46,14 +46,14 @@ struct QueueDriver<F: Feed> {
     identities: HashMap<String, Ticket>,
     /// The latest failure of each message, kept for its dead letter.
     causes: HashMap<Ticket, (Reason, String)>,
-    running: BTreeMap<JobId, RunningJob<F::Receipt>>,
+    running: BTreeMap<BatchId, RunningBatch<F::Receipt>>,
     next_ticket: u64,
     cancel_receive: StopSignal,
-    cancel_jobs: StopSignal,
+    cancel_batches: StopSignal,
     error: Option<WorkerError>,
 }
 
-struct RunningJob<R> {
+struct RunningBatch<R> {
     started: Instant,
     messages: usize,
     first: Arc<Item<R>>,
@@ -127,7 +127,7 @@ impl<F: Feed> QueueDriver<F> {
             running: BTreeMap::new(),
             next_ticket: 0,
             cancel_receive: StopSignal::default(),
-            cancel_jobs: StopSignal::default(),
+            cancel_batches: StopSignal::default(),
             error: None,
             feed,
         }
@@ -139,13 +139,13 @@ impl<F: Feed> QueueDriver<F> {
                 self.scheduler.set_delivery_limit(self.feed.limits().deliveries);
                 QueueEvent::Received(items.into_iter().map(|item| self.hold(item)).collect())
             }
-            Completion::Job(job, result) => {
-                self.running.remove(&job.id);
+            Completion::Batch(batch, result) => {
+                self.running.remove(&batch.id);
                 match result {
-                    JobAnswer::Suspected(crashes) => QueueEvent::Suspected { job: job.id, crashes },
-                    JobAnswer::Ended(JobEnd { outcome, report, cause }) => {
-                        self.causes.extend(cause.map(|cause| (job.tickets[0], cause)));
-                        QueueEvent::Finished { job: job.id, outcome, report }
+                    BatchAnswer::Suspected(crashes) => QueueEvent::Suspected { batch: batch.id, crashes },
+                    BatchAnswer::Ended(BatchEnd { outcome, report, cause }) => {
+                        self.causes.extend(cause.map(|cause| (batch.tickets[0], cause)));
+                        QueueEvent::Finished { batch: batch.id, outcome, report }
                     }
                 }
             }
@@ -242,8 +242,8 @@ impl<F: Feed> QueueDriver<F> {
             }
             QueueAction::Pause => drop(self.writes.spawn(async move { feed.pause().await })),
             QueueAction::CancelReceive => std::mem::take(&mut self.cancel_receive).send(),
-            QueueAction::Start(job) => self.start(job),
-            QueueAction::CancelJobs => self.cancel_jobs.send(),
+            QueueAction::Start(batch) => self.start(batch),
+            QueueAction::CancelBatches => self.cancel_batches.send(),
             QueueAction::Ack(tickets) => {
                 for ticket in &tickets {
                     self.forget_identity(*ticket);
@@ -290,11 +290,11 @@ impl<F: Feed> QueueDriver<F> {
         }
     }
 
-    fn start(&mut self, job: QueueJob) {
-        let (items, first, attempts) = (self.items(&job.tickets), job.tickets[0], job.attempt);
-        let task = match (&items[0].malformed, job.park) {
+    fn start(&mut self, batch: QueueBatch) {
+        let (items, first, attempts) = (self.items(&batch.tickets), batch.tickets[0], batch.attempt);
+        let task = match (&items[0].malformed, batch.park) {
             (Some(error), _) => Task::ParkMalformed(error.clone()),
-            (None, None) => match job.store {
+            (None, None) => match batch.store {
                 Some(delay) => Task::Store { attempts, delay: delay.into(), is_readable: true },
                 None => Task::Apply,
             },
@@ -304,15 +304,15 @@ impl<F: Feed> QueueDriver<F> {
                 Task::Park { reason, error, attempts }
             }
         };
-        let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_jobs.subscribe());
+        let (feed, cancel) = (Arc::clone(&self.feed), self.cancel_batches.subscribe());
         self.running.insert(
-            job.id,
-            RunningJob { started: Instant::now(), messages: items.len(), first: Arc::clone(&items[0]) },
+            batch.id,
+            RunningBatch { started: Instant::now(), messages: items.len(), first: Arc::clone(&items[0]) },
         );
         // The batch owns a connection, so it must outlive a dropped driver. That cancels only its handler.
         let running = tokio::spawn(async move {
-            let result = job::run(&*feed, &job, &items, task, cancel).await;
-            Completion::Job(job, result)
+            let result = batch::run(&*feed, &batch, &items, task, cancel).await;
+            Completion::Batch(batch, result)
         });
         self.tasks.spawn(async {
             running.await.unwrap_or_else(|error| std::panic::resume_unwind(Box::new(error.to_string())))
@@ -343,7 +343,7 @@ impl<F: Feed> QueueDriver<F> {
             let key = consumer.logged_key(&item.message);
             reporter.stuck(&self.feed.describe(item), key.as_deref(), error);
         }
-        for RunningJob { started, messages, first } in self.running.values() {
+        for RunningBatch { started, messages, first } in self.running.values() {
             reporter.check_running(consumer, name, &first.message, *messages, started.elapsed());
         }
         let overdue = snapshot.retrying.filter(|(since, _)| {

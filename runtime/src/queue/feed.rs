@@ -6,18 +6,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use crate::batch::{BatchRunner, CrashStore};
 use crate::context::{WorkerContext, seed, unix_time};
-use crate::job::{CrashStore, JobRunner};
 use handstamp_core::message::Message;
 use handstamp_core::source::{Settle, async_trait};
-use handstamp_flow::queue::{Arrival, HoldLimits, QueueConfig, QueueJob, QueueSnapshot, Settlement};
-use handstamp_flow::{JobReport, Millis, Outcome, RetryPolicy};
+use handstamp_flow::queue::{Arrival, HoldLimits, QueueBatch, QueueConfig, QueueSnapshot, Settlement};
+use handstamp_flow::{BatchReport, Millis, Outcome, RetryPolicy};
 use handstamp_inbox::apply::{Consumer, JobDone, JobFailure, Task, summarise};
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::handler::OnStuck;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_ops::report::{JobReporter, JobSource};
+use handstamp_ops::report::{BatchReporter, BatchSource};
 
 /// A handler on one feed.
 pub(crate) struct Binding<DB: Store> {
@@ -27,8 +27,8 @@ pub(crate) struct Binding<DB: Store> {
     /// The feed's name.
     pub(super) name: Arc<str>,
     pub(super) config: QueueConfig,
-    pub(super) runner: JobRunner<DB>,
-    pub(super) reporter: Arc<JobReporter>,
+    pub(super) runner: BatchRunner<DB>,
+    pub(super) reporter: Arc<BatchReporter>,
 }
 
 impl<DB: Store> Binding<DB> {
@@ -36,7 +36,7 @@ impl<DB: Store> Binding<DB> {
         context: &Arc<WorkerContext<DB>>,
         consumer: Arc<Consumer<DB>>,
         id: ConsumerId,
-        source: JobSource,
+        source: BatchSource,
     ) -> Self {
         let options = consumer.options();
         let config = QueueConfig {
@@ -60,12 +60,12 @@ impl<DB: Store> Binding<DB> {
             seed: seed(),
             unix_time: unix_time(),
         };
-        let runner = JobRunner::new(context, &consumer, id);
+        let runner = BatchRunner::new(context, &consumer, id);
         Self {
             context: Arc::clone(context),
             name: source.name(),
             reporter: match source {
-                JobSource::Database => Arc::clone(&runner.held.reporter),
+                BatchSource::Database => Arc::clone(&runner.held.reporter),
                 source => context.reporters.reporter(consumer.name(), source),
             },
             runner,
@@ -93,14 +93,14 @@ pub(crate) struct Item<R> {
 pub(super) type Items<F> = [Arc<Item<<F as Feed>::Receipt>>];
 
 /// How a batch ended.
-pub(crate) struct JobEnd {
+pub(crate) struct BatchEnd {
     pub(super) outcome: Outcome,
-    pub(super) report: JobReport,
+    pub(super) report: BatchReport,
     /// The reason and error to give if the batch's first message is parked or stops the worker.
     pub(super) cause: Option<(Reason, String)>,
 }
 
-impl JobEnd {
+impl BatchEnd {
     pub(super) fn of(ended: &Result<JobDone, JobFailure>, messages: usize) -> Self {
         let (outcome, summary) = summarise(ended, messages);
         let cause = ended.as_ref().err().and_then(|failed| {
@@ -112,7 +112,7 @@ impl JobEnd {
     }
 
     pub(super) fn skipped() -> Self {
-        Self { outcome: Outcome::Skipped, report: JobReport::default(), cause: None }
+        Self { outcome: Outcome::Skipped, report: BatchReport::default(), cause: None }
     }
 
     pub(super) fn failed(failure: Failure) -> Self {
@@ -167,11 +167,11 @@ pub(crate) trait Feed: Send + Sync + 'static {
     async fn run(
         &self,
         items: &Items<Self>,
-        job: &QueueJob,
+        batch: &QueueBatch,
         task: Task,
         crashes: Option<&dyn CrashStore>,
         cancel: &watch::Receiver<bool>,
-    ) -> JobEnd;
+    ) -> BatchEnd;
 
     /// Schedules a retry. Called only if the configuration has `defer_after`.
     async fn defer(&self, _item: &Item<Self::Receipt>, _failures: u32, _error: &str, _delay: Duration) {}

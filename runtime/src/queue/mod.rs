@@ -1,11 +1,11 @@
 //! The consumer loop for sources that settle single messages: queue brokers, and the messages waiting in the database.
 
+mod batch;
 mod broker;
 mod driver;
 mod erased;
 mod feed;
 mod held;
-mod job;
 mod monitor;
 mod reread;
 mod start_gate;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use sqlx::Pool;
 
 use super::sink::AnySink;
+use crate::batch::BatchResources;
 use crate::error::WorkerError;
-use crate::job::JobResources;
 use crate::notice::Observer;
 use crate::queue::AnySource;
 use handstamp_core::sink::{KAFKA, check_destination};
@@ -66,7 +66,7 @@ impl<DB: Store> WorkerConfig<DB> {
 
     /// Validates the configuration without I/O. Returns how many batches may run concurrently per group or queue, and the
     /// connections that they share.
-    pub(super) fn check(&self) -> Result<(usize, JobResources<DB>), WorkerError> {
+    pub(super) fn check(&self) -> Result<(usize, BatchResources<DB>), WorkerError> {
         let refuse = |text: String| Err(WorkerError::Configuration(text));
         if self.consumers.is_empty() && !self.has_outbox {
             return refuse(
@@ -136,7 +136,7 @@ impl<DB: Store> WorkerConfig<DB> {
         self.concurrency(sources)
     }
 
-    fn concurrency(&self, sources: usize) -> Result<(usize, JobResources<DB>), WorkerError> {
+    fn concurrency(&self, sources: usize) -> Result<(usize, BatchResources<DB>), WorkerError> {
         let pool = self.pool.options().get_max_connections();
         let (limit, owner) = match self.max_connections {
             Some(limit) if limit < pool => (limit, "the worker's limit is"),
@@ -161,6 +161,6 @@ impl<DB: Store> WorkerConfig<DB> {
         let max_running = ((connections - spare) / sources.max(1)).clamp(1, DB::WRITERS);
         // Waiting messages take one spare connection, and those that no source is using. Lease renewals need the other.
         let slots = (connections - spare - sources + 1).min(DB::WRITERS);
-        Ok((max_running, JobResources::new(&self.pool, slots)))
+        Ok((max_running, BatchResources::new(&self.pool, slots)))
     }
 }

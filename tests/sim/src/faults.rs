@@ -74,7 +74,7 @@ impl World {
     /// Tells the oracle that a process's isolated records were interrupted. The next owner cannot distinguish that from
     /// a crash.
     pub(super) fn interrupted(&mut self, index: usize) {
-        for run in self.processes[index].jobs.values().filter(|run| run.has_crash_marker) {
+        for run in self.processes[index].batches.values().filter(|run| run.has_crash_marker) {
             self.oracle.interrupted(run.first());
         }
     }
@@ -84,7 +84,7 @@ impl World {
         let process = &mut self.processes[index];
         self.report.kills += 1;
         process.alive = false;
-        let runs = std::mem::take(&mut process.jobs);
+        let runs = std::mem::take(&mut process.batches);
         let orphans = runs.into_values().filter_map(|run| {
             run.transaction
                 .map(|transaction| Orphan { transaction, sent: run.machine.step() == Step::Commit })

@@ -13,12 +13,12 @@
     reason = "only the lab uses this crate"
 )]
 
+mod batches;
 mod check;
 mod database;
 mod faults;
 mod group;
 mod handler;
-mod jobs;
 mod kafka;
 mod knobs;
 mod locks;

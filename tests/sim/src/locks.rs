@@ -1,6 +1,6 @@
 //! Locks on the application's rows. A record takes its rows in ascending order, so only batches of several can deadlock.
 
-use handstamp_flow::{AbortReason, Coordination, JobId, StepResult};
+use handstamp_flow::{AbortReason, BatchId, Coordination, StepResult};
 
 use super::database::TransactionId;
 use super::kafka::Record;
@@ -19,14 +19,16 @@ impl World {
     pub(super) fn lock_rows(
         &mut self,
         index: usize,
-        id: JobId,
+        id: BatchId,
         open: TransactionId,
         records: &[Record],
     ) -> Result<(), Option<StepResult>> {
         let rows = self.knobs.shared_rows;
-        let Some(run) = self.processes[index].jobs.get_mut(&id).filter(|_| rows > 0) else { return Ok(()) };
+        let Some(run) = self.processes[index].batches.get_mut(&id).filter(|_| rows > 0) else {
+            return Ok(());
+        };
         let turn =
-            (run.job.coordination == Coordination::TakeTurn).then(|| Lock::Turn(consumer(run.first().0)));
+            (run.batch.coordination == Coordination::TakeTurn).then(|| Lock::Turn(consumer(run.first().0)));
         let rows = records.iter().flat_map(|record| {
             let (one, other) = (record.id % rows, record.id / rows % rows);
             [one.min(other), one.max(other)].map(Lock::Row)
@@ -50,7 +52,9 @@ impl World {
 
     /// Returns whether a batch signals that its process has fallen back to single messages of this consumer.
     pub(super) fn has_fallback(&self, of: Consumer) -> bool {
-        let mut runs = self.processes.iter().flat_map(|process| process.jobs.values());
-        runs.any(|run| run.job.coordination == Coordination::SignalFallback && consumer(run.first().0) == of)
+        let mut runs = self.processes.iter().flat_map(|process| process.batches.values());
+        runs.any(|run| {
+            run.batch.coordination == Coordination::SignalFallback && consumer(run.first().0) == of
+        })
     }
 }

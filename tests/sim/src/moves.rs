@@ -1,4 +1,4 @@
-use handstamp_flow::{Event, JobId, TopicPartition};
+use handstamp_flow::{BatchId, Event, TopicPartition};
 
 use super::oracle::CheckResult;
 use super::process::{Process, Stage};
@@ -22,7 +22,7 @@ pub(super) enum Move {
     TimeOutDrain(usize, TopicPartition),
     Deliver(usize),
     Report(usize),
-    Advance(usize, JobId),
+    Advance(usize, BatchId),
     CommitOffsets(usize),
     Save(usize),
     Wake(usize),
@@ -96,7 +96,7 @@ impl World {
         if !process.outcomes.is_empty() {
             moves.push(Move::Report(index));
         }
-        moves.extend(process.jobs.keys().map(|&job| Move::Advance(index, job)));
+        moves.extend(process.batches.keys().map(|&batch| Move::Advance(index, batch)));
         if process.commit.is_some() {
             moves.push(Move::CommitOffsets(index));
         }
@@ -152,10 +152,10 @@ impl World {
             Move::Report(index) => {
                 let outcomes = self.processes[index].outcomes.len();
                 let chosen = self.random.index(outcomes);
-                let (job, outcome, report) = self.processes[index].outcomes.swap_remove(chosen);
-                return self.feed(index, Event::Finished { job, outcome, report });
+                let (batch, outcome, report) = self.processes[index].outcomes.swap_remove(chosen);
+                return self.feed(index, Event::Finished { batch, outcome, report });
             }
-            Move::Advance(index, job) => return self.advance(index, job),
+            Move::Advance(index, batch) => return self.advance(index, batch),
             Move::CommitOffsets(index) => return self.commit_offsets(index),
             Move::Save(index) => return self.save(index),
             Move::Wake(index) => {

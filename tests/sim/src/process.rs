@@ -1,9 +1,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use handstamp_flow::{
-    Action, BatchEntry, Epoch, Event, Fingerprint, Intent, Job, JobId, JobPart, JobRecord, JobReport, LaneId,
-    LogScheduler, Millis, NextOffset, Offset, Order, Outcome, Place, Save, Task, TopicPartition,
-    TransactionMachine,
+    Action, Batch, BatchEntry, BatchId, BatchPart, BatchRecord, BatchReport, Epoch, Event, Fingerprint,
+    Intent, LaneId, LogScheduler, Millis, NextOffset, Offset, Order, Outcome, Place, Save, Task,
+    TopicPartition, TransactionMachine,
 };
 
 use super::database::TransactionId;
@@ -23,9 +23,9 @@ pub(super) struct Process {
     pub(super) assignments: BTreeMap<TopicPartition, Assignment>,
     /// The queue from the poll thread to the scheduler.
     pub(super) events: VecDeque<Event<Record>>,
-    pub(super) jobs: BTreeMap<JobId, Run>,
+    pub(super) batches: BTreeMap<BatchId, Run>,
     /// Finished batches that have not been reported to the scheduler yet.
-    pub(super) outcomes: Vec<(JobId, Outcome, JobReport)>,
+    pub(super) outcomes: Vec<(BatchId, Outcome, BatchReport)>,
     pub(super) commit: Option<Vec<(TopicPartition, Epoch, NextOffset)>>,
     pub(super) save: Option<Vec<Save>>,
     pub(super) finished: bool,
@@ -64,9 +64,9 @@ pub(super) enum Stage {
 /// A running batch and its transaction.
 #[derive(Debug)]
 pub(super) struct Run {
-    pub(super) job: Job<Record>,
+    pub(super) batch: Batch<Record>,
     /// The batch's records, each with the index of its part.
-    pub(super) records: Vec<(usize, JobRecord<Record>)>,
+    pub(super) records: Vec<(usize, BatchRecord<Record>)>,
     pub(super) machine: TransactionMachine,
     pub(super) begun: Millis,
     pub(super) transaction: Option<TransactionId>,
@@ -82,16 +82,16 @@ pub(super) struct Run {
 impl Run {
     /// Returns the lane and offset of the first record.
     pub(super) fn first(&self) -> (LaneId, Offset) {
-        (self.job.parts[0].lane, self.records[0].1.offset)
+        (self.batch.parts[0].lane, self.records[0].1.offset)
     }
 
-    fn new(job: Job<Record>, knobs: &Knobs, begun: Millis) -> Self {
-        let records: Vec<_> = job.records().map(|(part, record)| (part, *record)).collect();
+    fn new(batch: Batch<Record>, knobs: &Knobs, begun: Millis) -> Self {
+        let records: Vec<_> = batch.records().map(|(part, record)| (part, *record)).collect();
         let first =
             |is_like: &dyn Fn(&Record) -> bool| records.iter().position(|(_, other)| is_like(&other.handle));
-        let entries = records.iter().map(|&(part, JobRecord { offset, handle })| BatchEntry {
-            intent: intent(handle.kind, job.task),
-            place: Some(Place { part, offset, acknowledged: job.parts[part].acknowledged }),
+        let entries = records.iter().map(|&(part, BatchRecord { offset, handle })| BatchEntry {
+            intent: intent(handle.kind, batch.task),
+            place: Some(Place { part, offset, acknowledged: batch.parts[part].acknowledged }),
             key: first(&|other| other.id == handle.id).filter(|_| is_keyed(handle.kind)),
             order: ordered(knobs.order, handle.key).and_then(|key| first(&|other| other.key == Some(key))),
             fingerprint: is_keyed(handle.kind).then_some(Fingerprint::new(handle.payload, None)),
@@ -104,7 +104,7 @@ impl Run {
             Handlers::Recording => TransactionMachine::new(entries).recorded(),
         };
         Self {
-            job,
+            batch,
             records,
             machine,
             begun,
@@ -146,7 +146,7 @@ impl Process {
             member: true,
             assignments: BTreeMap::new(),
             events: VecDeque::new(),
-            jobs: BTreeMap::new(),
+            batches: BTreeMap::new(),
             outcomes: Vec::new(),
             commit: None,
             save: None,
@@ -176,8 +176,8 @@ impl Process {
     }
 
     /// Returns whether a batch of the same sub-lane runs.
-    pub(super) fn runs_sub_lane_of(&self, part: &JobPart<Record>) -> bool {
-        let mut running = self.jobs.values().flat_map(|run| &run.job.parts);
+    pub(super) fn runs_sub_lane_of(&self, part: &BatchPart<Record>) -> bool {
+        let mut running = self.batches.values().flat_map(|run| &run.batch.parts);
         let is_served = |number: &u16| *number == part.sub_lane || part.joined.contains(number);
         running.any(|other| {
             other.lane == part.lane && other.joined.iter().chain([&other.sub_lane]).any(is_served)
@@ -208,11 +208,11 @@ impl Process {
         let mut released = Vec::new();
         for action in actions {
             match action {
-                Action::Start(job) => {
-                    self.jobs.insert(job.id, Run::new(job, knobs, now));
+                Action::Start(batch) => {
+                    self.batches.insert(batch.id, Run::new(batch, knobs, now));
                 }
-                Action::Cancel { job } => {
-                    if let Some(run) = self.jobs.get_mut(&job) {
+                Action::Cancel { batch } => {
+                    if let Some(run) = self.batches.get_mut(&batch) {
                         run.cancelled = true;
                     }
                 }

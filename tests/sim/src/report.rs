@@ -157,7 +157,7 @@ pub enum Invariant {
     OnlyBadParked,
     Order,
     #[serde(rename = "one_job_per_track")]
-    OneJobPerSubLane,
+    OneBatchPerSubLane,
     /// Everything drains once the faults are over.
     Liveness,
     /// A queue message is acknowledged only after it is applied or parked.

@@ -111,12 +111,13 @@ impl World {
         process.scheduler.step(self.now, event, &mut actions);
         for action in &actions {
             self.trace(|_| format!("p{index} -> {action:?}"));
-            if let Action::Start(job) = action
-                && let Some(part) = job.parts.iter().find(|part| self.processes[index].runs_sub_lane_of(part))
+            if let Action::Start(batch) = action
+                && let Some(part) =
+                    batch.parts.iter().find(|part| self.processes[index].runs_sub_lane_of(part))
             {
                 let details =
                     format!("p{index} runs two batches of sub-lane {} of {:?}", part.sub_lane, part.lane);
-                return Err((Invariant::OneJobPerSubLane, details));
+                return Err((Invariant::OneBatchPerSubLane, details));
             }
             self.report.reassignments += u64::from(matches!(action, Action::Reassign { .. }));
         }

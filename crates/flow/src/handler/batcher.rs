@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::sizer::{BatchSizer, JobTimes};
-use super::verdict::CommittedJob;
-use crate::{JobReport, Outcome};
+use super::sizer::{BatchSizer, BatchTimes};
+use super::verdict::CommittedBatch;
+use crate::{BatchReport, Outcome};
 
 /// Sizes the batches of a sub-lane or a queue. `M` identifies a message.
 #[derive(Clone, Debug)]
@@ -68,8 +68,8 @@ impl<M: Copy + Ord> Batcher<M> {
     }
 
     /// Records a successful batch, of which `own` are this batcher's messages.
-    pub(crate) fn committed(&mut self, own: &[M], job: CommittedJob) {
-        let CommittedJob { messages, attempt, took, report } = job;
+    pub(crate) fn committed(&mut self, own: &[M], batch: CommittedBatch) {
+        let CommittedBatch { messages, attempt, took, report } = batch;
         // A failed batch has already counted its culprit.
         if messages == 1 && (report.parked > 0 || attempt > 1) && !self.is_rerun(own) {
             self.sizer.handler_failed();
@@ -78,12 +78,12 @@ impl<M: Copy + Ord> Batcher<M> {
         if report.turn_wait.is_some() {
             self.sizer.end_caution();
         }
-        self.sizer.done(messages, JobTimes { all: job.working_time(), ..took });
+        self.sizer.done(messages, BatchTimes { all: batch.working_time(), ..took });
         self.sizer.used_subtransactions(messages, report.subtransactions);
     }
 
     /// Records a failed batch, and decides how its messages run again.
-    pub(crate) fn failed(&mut self, batch: &[M], outcome: Outcome, report: JobReport) {
+    pub(crate) fn failed(&mut self, batch: &[M], outcome: Outcome, report: BatchReport) {
         let is_failure = matches!(outcome, Outcome::Failed | Outcome::Rejected);
         if batch.len() == 1 {
             if self.is_rerun(batch) {

@@ -7,7 +7,7 @@
 //! Processes must agree, because one that batches can starve those that do not. They switch at multiples of Unix time,
 //! and a process joins any peer that has fallen back to single messages. Clock skew costs only speed.
 
-use super::sizer::JobTimes;
+use super::sizer::BatchTimes;
 use crate::Millis;
 
 /// Parallel batches are retried at each multiple of this.
@@ -56,7 +56,7 @@ pub(crate) struct Sample {
     /// The records that it committed: 0 after a conflict.
     pub(crate) committed: u64,
     /// The batch's duration, including the wait for the serial lock.
-    pub(crate) took: JobTimes,
+    pub(crate) took: BatchTimes,
     /// Whether its sub-lane has more records. Without a backlog, a rate says nothing about capacity.
     pub(crate) has_backlog: bool,
     pub(crate) saw_fallback: bool,
@@ -92,7 +92,7 @@ enum State {
         /// The rate of single messages, per second.
         baseline: u64,
         /// Whole batches, with their waits and conflicts.
-        jobs: Rate,
+        batches: Rate,
         /// The handler calls of committed batches. Serial mode cannot be faster than these, whatever peers do.
         calls: Rate,
     },
@@ -166,7 +166,7 @@ impl ContentionPolicy {
     fn next_state(&mut self, now: u64, started: u64, sample: Sample) -> Option<State> {
         let Sample {
             committed,
-            took: JobTimes { all: Millis(all), handlers: Millis(handlers) },
+            took: BatchTimes { all: Millis(all), handlers: Millis(handlers) },
             has_backlog,
             ..
         } = sample;
@@ -203,12 +203,12 @@ impl ContentionPolicy {
                 }
                 let baseline = *records * 1_000 / (now - *from);
                 Some(if *backlog > 0 {
-                    State::Turns { baseline, jobs: Rate::default(), calls: Rate::default() }
+                    State::Turns { baseline, batches: Rate::default(), calls: Rate::default() }
                 } else {
                     MEASURING
                 })
             }
-            State::Turns { baseline, jobs, calls } => {
+            State::Turns { baseline, batches, calls } => {
                 if committed > 0 {
                     calls.add(committed, handlers);
                 }
@@ -216,11 +216,11 @@ impl ContentionPolicy {
                     return Some(State::Single);
                 }
                 if is_settled && has_backlog {
-                    jobs.add(committed, all);
+                    batches.add(committed, all);
                 }
                 // Serial mode must win by 5 %, and a clear loss need not be measured for long.
-                let has_lost = jobs.is_below(*baseline * 105 / 100, 2 * WINDOW)
-                    || jobs.is_below(*baseline / 2, WINDOW / 2);
+                let has_lost = batches.is_below(*baseline * 105 / 100, 2 * WINDOW)
+                    || batches.is_below(*baseline / 2, WINDOW / 2);
                 if !has_lost && !saw_fallback {
                     return None;
                 }

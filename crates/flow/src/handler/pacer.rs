@@ -9,10 +9,10 @@ const ROUND_TRIPS: u64 = 8;
 /// The limit of that wait, which adds to the latency of every small batch.
 const MAX_GAP: Millis = Millis(10);
 /// A batch is small if its calls would take fewer microseconds than this on an idle machine.
-const SMALL_JOB: u64 = 4_000;
+const SMALL_BATCH: u64 = 4_000;
 
 /// How many microseconds of calls, at their current speed, lingering may put into one batch.
-const MAX_JOB: u64 = 20_000;
+const MAX_BATCH: u64 = 20_000;
 
 /// Estimates how long a handler's round trips queue, from the duration of BEGIN.
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,11 +52,11 @@ impl Pacer {
     /// Returns the size below which a batch is small, or zero if batches are not spaced.
     pub(crate) fn min_records(self) -> usize {
         // A slow call probably waits for something other than a CPU.
-        if self.gap() == Millis(0) || self.call >= SMALL_JOB {
+        if self.gap() == Millis(0) || self.call >= SMALL_BATCH {
             return 0;
         }
         let unqueued_call = self.call * self.fastest / self.usual;
-        let records = (SMALL_JOB / unqueued_call.max(1)).min(MAX_JOB / self.call.max(1));
+        let records = (SMALL_BATCH / unqueued_call.max(1)).min(MAX_BATCH / self.call.max(1));
         usize::try_from(records).unwrap_or(usize::MAX)
     }
 }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use super::contention::{ContentionPolicy, Sample, TURN_TIMEOUT};
 use super::pacer::Pacer;
 use super::retry::{RetryCause, RetryDecision, RetryState, delay};
-use super::sizer::JobTimes;
+use super::sizer::BatchTimes;
 use super::throttle::Throttle;
-use super::verdict::{AtParkLimit, CommittedJob, FailureOptions, FinishedJob, Verdict};
-use crate::{BatchMode, CircuitBreaker, Coordination, JobId, JobReport, Millis, Outcome, ParkLimiter};
+use super::verdict::{AtParkLimit, CommittedBatch, FailureOptions, FinishedBatch, Verdict};
+use crate::{BatchId, BatchMode, BatchReport, CircuitBreaker, Coordination, Millis, Outcome, ParkLimiter};
 
 /// The state of one handler on one topic or queue. `M` identifies a message.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub(crate) struct HandlerPolicy<M> {
     /// The Unix time at zero on the scheduler's clock.
     unix_time: Millis,
     /// When each running batch started.
-    running: BTreeMap<JobId, Millis>,
+    running: BTreeMap<BatchId, Millis>,
     is_paused: bool,
     breaker: CircuitBreaker<M>,
     /// The failed messages that wait for the breaker.
@@ -73,13 +73,13 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     /// Returns the running batch, if the handler is in serial mode.
-    pub(crate) fn turn(&self) -> Option<JobId> {
+    pub(crate) fn turn(&self) -> Option<BatchId> {
         self.running.keys().next().copied().filter(|_| self.mode() == BatchMode::Turns)
     }
 
     /// Records that another batch waits for the serial one, which must then end within [`TURN_TIMEOUT`].
     pub(crate) fn limit_turn(&mut self) {
-        let started = self.turn().and_then(|job| self.running.get(&job));
+        let started = self.turn().and_then(|batch| self.running.get(&batch));
         self.turn_deadline = started.map(|started| *started + TURN_TIMEOUT);
     }
 
@@ -87,14 +87,14 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         &mut self.throttles[usize::from(retry.is_retry())]
     }
 
-    pub(crate) fn started(&mut self, now: Millis, job: JobId) {
-        self.running.insert(job, now);
+    pub(crate) fn started(&mut self, now: Millis, batch: BatchId) {
+        self.running.insert(batch, now);
     }
 
     /// Records that a batch no longer runs, even if its result is obsolete. Returns how long it took.
-    pub(crate) fn stopped(&mut self, now: Millis, job: JobId, report: JobReport) -> JobTimes {
-        let started = self.running.remove(&job).unwrap_or(now);
-        let took = JobTimes { all: Millis(now.0 - started.0), handlers: report.handlers };
+    pub(crate) fn stopped(&mut self, now: Millis, batch: BatchId, report: BatchReport) -> BatchTimes {
+        let started = self.running.remove(&batch).unwrap_or(now);
+        let took = BatchTimes { all: Millis(now.0 - started.0), handlers: report.handlers };
         self.turn_deadline = None;
         self.leaves_state |= report.left_state;
         if report.conflict {
@@ -109,17 +109,17 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         &mut self,
         now: Millis,
         options: FailureOptions,
-        job: FinishedJob<M>,
+        batch: FinishedBatch<M>,
         retry: &mut RetryState,
     ) -> Verdict {
-        let FinishedJob { outcome, report, .. } = job;
+        let FinishedBatch { outcome, report, .. } = batch;
         let is_failure = matches!(outcome, Outcome::Failed | Outcome::Rejected);
         let is_committed = matches!(outcome, Outcome::Done | Outcome::Skipped);
         self.is_skipping = is_committed && report.applied == 0 && !retry.park;
         if is_committed {
-            return self.committed(now, options, job);
+            return self.committed(now, options, batch);
         }
-        if job.messages > 1
+        if batch.messages > 1
             && (is_failure || report.conflict || report.is_behind_stored || report.is_postponed)
         {
             return Verdict::Split;
@@ -127,13 +127,13 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         let may_be_outage =
             options.circuit_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
         let decision = if may_be_outage
-            && self.breaker.failed(now, job.first, job.key, job.attempt, options.retry.attempts)
+            && self.breaker.failed(now, batch.first, batch.key, batch.attempt, options.retry.attempts)
         {
             self.throttle(*retry).charge(now, 1);
             retry.hold(report)
         } else {
-            let report = JobReport { in_handler: report.in_handler && job.messages == 1, ..report };
-            retry.failed(options.retry, outcome, report, self.seed, job.id)
+            let report = BatchReport { in_handler: report.in_handler && batch.messages == 1, ..report };
+            retry.failed(options.retry, outcome, report, self.seed, batch.id)
         };
         match (decision, options.defer_after.filter(|_| is_failure && !retry.park)) {
             (RetryDecision::Stop, _) => Verdict::Stop,
@@ -141,10 +141,10 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             (RetryDecision::After(delay), Some(shortest)) if delay >= shortest => self.defer(now, delay),
             (RetryDecision::After(delay), _) => Verdict::RetryAt(now + delay),
             (RetryDecision::Probe, Some(_)) => {
-                self.defer(now, delay(RetryCause::OpenCircuit, retry.failures, self.seed, job.id))
+                self.defer(now, delay(RetryCause::OpenCircuit, retry.failures, self.seed, batch.id))
             }
             (RetryDecision::Probe, None) => {
-                self.on_hold.push_back(job.first);
+                self.on_hold.push_back(batch.first);
                 Verdict::Hold
             }
         }
@@ -155,8 +155,8 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         Verdict::Defer(delay)
     }
 
-    fn committed(&mut self, now: Millis, options: FailureOptions, job: FinishedJob<M>) -> Verdict {
-        let FinishedJob { messages, attempt, report, .. } = job;
+    fn committed(&mut self, now: Millis, options: FailureOptions, batch: FinishedBatch<M>) -> Verdict {
+        let FinishedBatch { messages, attempt, report, .. } = batch;
         if report.blocked > 0 {
             self.breaker.blocked(now);
         }
@@ -175,8 +175,8 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     /// Adapts the batch mode and the linger time to a batch's speed. `has_backlog` says that more messages were ready.
-    pub(crate) fn measure(&mut self, now: Millis, job: CommittedJob, has_backlog: bool) {
-        let CommittedJob { messages, took, report, .. } = job;
+    pub(crate) fn measure(&mut self, now: Millis, batch: CommittedBatch, has_backlog: bool) {
+        let CommittedBatch { messages, took, report, .. } = batch;
         let sample =
             Sample { committed: messages as u64, took, has_backlog, saw_fallback: report.saw_fallback };
         self.contention.observe(self.unix_time + now, sample);
@@ -245,13 +245,13 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     /// Returns the number of messages below which a batch is small.
-    pub(crate) fn small_job(&self) -> usize {
+    pub(crate) fn small_batch(&self) -> usize {
         self.pacer.min_records()
     }
 
     /// Returns until when a small batch waits for more messages, if it does.
     pub(crate) fn paced_until(&self, now: Millis) -> Option<Millis> {
         let until = *self.running.values().next_back()? + self.pacer.gap();
-        (now < until && self.small_job() > 0 && self.mode() == BatchMode::Parallel).then_some(until)
+        (now < until && self.small_batch() > 0 && self.mode() == BatchMode::Parallel).then_some(until)
     }
 }

@@ -1,6 +1,6 @@
 //! The retry policy of every source: Kafka, queues, stored messages and replays.
 
-use crate::{JobId, JobReport, Millis, OnFailure, Outcome};
+use crate::{BatchId, BatchReport, Millis, OnFailure, Outcome};
 
 /// The number of database failures in one record's handler calls after which that record is considered the cause.
 const STUCK: u32 = 20;
@@ -61,7 +61,7 @@ impl RetryState {
     }
 
     /// Counts a failure without enforcing the attempt limit, because the circuit breaker is open.
-    pub(crate) fn hold(&mut self, report: JobReport) -> RetryDecision {
+    pub(crate) fn hold(&mut self, report: BatchReport) -> RetryDecision {
         self.failures = self.failures.saturating_add(1);
         report.retry_after.map_or(RetryDecision::Probe, RetryDecision::After)
     }
@@ -71,9 +71,9 @@ impl RetryState {
         &mut self,
         policy: RetryPolicy,
         outcome: Outcome,
-        report: JobReport,
+        report: BatchReport,
         seed: u64,
-        job: JobId,
+        batch: BatchId,
     ) -> RetryDecision {
         if outcome == Outcome::Environment && report.in_handler {
             self.outages = self.outages.saturating_add(1);
@@ -102,21 +102,21 @@ impl RetryState {
                         OnFailure::Block => {}
                     }
                 }
-                let delay = delay(RetryCause::Failure, self.failures, seed, job);
+                let delay = delay(RetryCause::Failure, self.failures, seed, batch);
                 return RetryDecision::After(report.retry_after.unwrap_or(delay));
             }
             // Parking writes a row and calls no handler, so whatever stops it is not the message's fault.
             _ => RetryCause::Environment,
         };
         self.interruptions = self.interruptions.saturating_add(1);
-        RetryDecision::After(delay(cause, self.interruptions, seed, job))
+        RetryDecision::After(delay(cause, self.interruptions, seed, batch))
     }
 }
 
 /// Returns the delay after `failed` consecutive failures of a database or broker, counting from 1.
 #[must_use]
 pub fn outage_delay(failed: u32, seed: u64) -> Millis {
-    delay(RetryCause::Environment, failed, seed, JobId(failed.into()))
+    delay(RetryCause::Environment, failed, seed, BatchId(failed.into()))
 }
 
 /// Why a batch is retried.
@@ -134,7 +134,7 @@ pub(crate) enum RetryCause {
 /// Returns the retry delay after `failed` consecutive failures, counting from 1.
 ///
 /// The delay doubles up to a cap. Its upper half is jittered, so lanes that fail together do not retry together.
-pub(crate) fn delay(cause: RetryCause, failed: u32, seed: u64, job: JobId) -> Millis {
+pub(crate) fn delay(cause: RetryCause, failed: u32, seed: u64, batch: BatchId) -> Millis {
     let (first, cap) = match cause {
         RetryCause::Environment => (100, 10_000),
         RetryCause::Unknown => (50, 10_000),
@@ -145,7 +145,7 @@ pub(crate) fn delay(cause: RetryCause, failed: u32, seed: u64, job: JobId) -> Mi
     let doublings = failed.saturating_sub(1).min(20);
     let full = (first << doublings).min(cap);
     let half = full / 2;
-    Millis(half + splitmix64(seed ^ job.0) % (full - half + 1))
+    Millis(half + splitmix64(seed ^ batch.0) % (full - half + 1))
 }
 
 /// Returns the delay before a single message is rerun in place after its `failed`th serialization failure, or `None` if
@@ -177,7 +177,7 @@ mod tests {
             (10, 15_000..=30_000),
             (u32::MAX, 15_000..=30_000),
         ] {
-            let Millis(delay) = delay(RetryCause::Failure, failed, 7, JobId(1));
+            let Millis(delay) = delay(RetryCause::Failure, failed, 7, BatchId(1));
             assert!(expected.contains(&delay), "failure {failed}: {delay} ms");
         }
     }
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn jitter_spreads_simultaneous_retries() {
         let delays: std::collections::BTreeSet<_> =
-            (0..50).map(|job| delay(RetryCause::Environment, 8, 1, JobId(job))).collect();
+            (0..50).map(|batch| delay(RetryCause::Environment, 8, 1, BatchId(batch))).collect();
         assert!(delays.len() > 40);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{JobId, JobReport, Millis, Outcome};
+use crate::{BatchId, BatchReport, Millis, Outcome};
 
 /// While retries fail, they get half the slots, or half the time of a single one. Handlers that share slots share this too,
 /// or two failing ones could take them all.
@@ -13,7 +13,7 @@ pub(crate) struct RetrySlots {
     slots: usize,
     /// How many retries may run beside untried messages. A failure resets it, and each successful retry adds one.
     limit: usize,
-    running: BTreeSet<JobId>,
+    running: BTreeSet<BatchId>,
     /// Until when untried messages go first, if there is only one slot.
     yields_until: Millis,
     /// Whether one has used that time. The slot then stays free for the next, which may be on its way.
@@ -59,11 +59,11 @@ impl RetrySlots {
     }
 
     /// Returns whether a running batch is a retry.
-    pub(crate) fn has(&self, job: JobId) -> bool {
-        self.running.contains(&job)
+    pub(crate) fn has(&self, batch: BatchId) -> bool {
+        self.running.contains(&batch)
     }
 
-    pub(crate) fn started(&mut self, retry: JobId) {
+    pub(crate) fn started(&mut self, retry: BatchId) {
         self.running.insert(retry);
     }
 
@@ -71,12 +71,12 @@ impl RetrySlots {
     pub(crate) fn finished(
         &mut self,
         now: Millis,
-        job: JobId,
+        batch: BatchId,
         took: Millis,
         outcome: Outcome,
-        report: JobReport,
+        report: BatchReport,
     ) {
-        let is_retry = self.running.remove(&job);
+        let is_retry = self.running.remove(&batch);
         self.has_yielded = !is_retry;
         if outcome == Outcome::Done {
             self.limit = self.slots.min(self.limit + usize::from(is_retry));

@@ -23,7 +23,7 @@ const SUBTRANSACTIONS: usize = 48;
 
 /// How long a transaction took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct JobTimes {
+pub(crate) struct BatchTimes {
     pub(crate) all: Millis,
     /// The part spent in handlers.
     pub(crate) handlers: Millis,
@@ -80,7 +80,7 @@ impl BatchSizer {
     }
 
     /// Records a committed transaction.
-    pub(crate) fn done(&mut self, records: usize, JobTimes { all, handlers }: JobTimes) {
+    pub(crate) fn done(&mut self, records: usize, BatchTimes { all, handlers }: BatchTimes) {
         self.since_failure = self.since_failure.saturating_add(records);
         let rest = all.0.saturating_sub(handlers.0);
         // The handlers' time is rounded down, by half a millisecond on average.
@@ -143,14 +143,14 @@ impl BatchSizer {
 mod tests {
     use super::*;
 
-    const QUICK: JobTimes = took(5, 5);
+    const QUICK: BatchTimes = took(5, 5);
 
-    const fn took(all: u64, handlers: u64) -> JobTimes {
-        JobTimes { all: Millis(all), handlers: Millis(handlers) }
+    const fn took(all: u64, handlers: u64) -> BatchTimes {
+        BatchTimes { all: Millis(all), handlers: Millis(handlers) }
     }
 
     /// Runs full batches until the limit converges, and returns it.
-    fn settle(sizer: &mut BatchSizer, took: impl Fn(usize) -> JobTimes) -> usize {
+    fn settle(sizer: &mut BatchSizer, took: impl Fn(usize) -> BatchTimes) -> usize {
         for _ in 0..1_000 {
             let records = sizer.limit();
             sizer.done(records, took(records));

@@ -1,7 +1,7 @@
 //! What a scheduler tells the handler's policy about a batch, and the answer.
 
-use super::sizer::JobTimes;
-use crate::{JobId, JobReport, Millis, OrderKey, Outcome, RetryPolicy};
+use super::sizer::BatchTimes;
+use crate::{BatchId, BatchReport, Millis, OrderKey, Outcome, RetryPolicy};
 
 /// A handler's options for failures.
 #[derive(Clone, Copy, Debug)]
@@ -16,8 +16,8 @@ pub(crate) struct FailureOptions {
 
 /// A batch and its result.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FinishedJob<M> {
-    pub(crate) id: JobId,
+pub(crate) struct FinishedBatch<M> {
+    pub(crate) id: BatchId,
     pub(crate) first: M,
     /// See [`Arrival::key`](crate::queue::Arrival::key).
     pub(crate) key: Option<OrderKey>,
@@ -25,19 +25,19 @@ pub(crate) struct FinishedJob<M> {
     pub(crate) messages: usize,
     pub(crate) attempt: u32,
     pub(crate) outcome: Outcome,
-    pub(crate) report: JobReport,
+    pub(crate) report: BatchReport,
 }
 
 /// The size and speed of a successful batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CommittedJob {
+pub(crate) struct CommittedBatch {
     pub(crate) messages: usize,
     pub(crate) attempt: u32,
-    pub(crate) took: JobTimes,
-    pub(crate) report: JobReport,
+    pub(crate) took: BatchTimes,
+    pub(crate) report: BatchReport,
 }
 
-impl CommittedJob {
+impl CommittedBatch {
     /// Returns its duration without the wait for the serial lock.
     pub(crate) fn working_time(&self) -> Millis {
         Millis(self.took.all.0.saturating_sub(self.report.turn_wait.unwrap_or_default().0))

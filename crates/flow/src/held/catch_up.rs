@@ -25,7 +25,7 @@ const MAX_DURATION: Millis = Millis(1_000);
 
 /// A batch that has found retries ahead of one of its messages.
 #[derive(Clone, Copy, Debug)]
-pub struct CatchUpJob {
+pub struct CatchUpBatch {
     /// The rank of its first message.
     pub rank: Rank,
     pub messages: usize,
@@ -128,7 +128,7 @@ impl State {
 /// The state machine that orders one batch and the retries that precede it.
 #[derive(Clone, Debug)]
 pub struct CatchUp {
-    job: CatchUpJob,
+    batch: CatchUpBatch,
     deadline: Millis,
     state: State,
     /// The retries that are known to precede the message.
@@ -150,16 +150,16 @@ pub struct CatchUp {
 impl CatchUp {
     /// `retries` are those that the batch's first transaction found.
     #[must_use]
-    pub fn new(now: Millis, job: CatchUpJob, retries: RetryPage) -> Self {
+    pub fn new(now: Millis, batch: CatchUpBatch, retries: RetryPage) -> Self {
         // Several waiting messages may include those retries, so their scheduler splits the batch first.
-        let must_split = job.messages > 1 && job.rank != Rank::LIVE;
+        let must_split = batch.messages > 1 && batch.rank != Rank::LIVE;
         let catch_up = Self {
-            job,
+            batch,
             deadline: now + MAX_DURATION,
             state: if must_split { State::End } else { State::Retry },
             retries,
             retry_count: 1,
-            max_batch: if job.is_suspect { 1 } else { job.max_batch.clamp(1, MAX_BATCH) },
+            max_batch: if batch.is_suspect { 1 } else { batch.max_batch.clamp(1, MAX_BATCH) },
             is_rehearsed: false,
             witness: None,
             called_witnesses: Vec::new(),
@@ -268,7 +268,7 @@ impl CatchUp {
                     witness,
                     called_witnesses,
                     mode,
-                    ..Self::new(deadline, self.job, retries)
+                    ..Self::new(deadline, self.batch, retries)
                 };
                 self.next_retry()
             }
@@ -292,7 +292,7 @@ impl CatchUp {
 
     /// Returns whether the current step runs a single retry that was overtaken before.
     fn is_recall(&self, first: Rank) -> bool {
-        (self.state != State::Retry || self.retry_count == 1) && !first.precedes(self.job.rank)
+        (self.state != State::Retry || self.retry_count == 1) && !first.precedes(self.batch.rank)
     }
 
     /// Decides what follows when the first retry's rehearsal has succeeded.
@@ -304,7 +304,7 @@ impl CatchUp {
 
     /// Decides what follows when the first retry has failed alone.
     fn first_failed(&mut self, first: Rank) -> State {
-        let CatchUpJob { messages, attempt, is_leased, .. } = self.job;
+        let CatchUpBatch { messages, attempt, is_leased, .. } = self.batch;
         // Only a message that has failed is likely to share an overtaken retry's cause, and so needs a rehearsal.
         let passes_at_once = attempt == 1 || is_leased;
         if self.is_recall(first) && (passes_at_once || self.is_rehearsed) {
@@ -325,7 +325,7 @@ impl CatchUp {
     fn go_ahead_of_first(&mut self) {
         self.mode = RunMode::Pass;
         // A witness needs a rehearsal, which an external call does not allow.
-        if !self.job.is_leased {
+        if !self.batch.is_leased {
             self.witness.get_or_insert(self.retries.ids[0]);
         }
     }
@@ -353,7 +353,7 @@ impl CatchUp {
         let RetryPage { ids, has_more } = &self.retries;
         debug_assert!(ids.is_sorted_by(|one, next| one < next), "retries are out of order: {self:?}");
         debug_assert!(
-            ids.last() < Some(&self.job.rank.id) || self.job.messages > 1,
+            ids.last() < Some(&self.batch.rank.id) || self.batch.messages > 1,
             "{self:?} waits for itself"
         );
         debug_assert!(

@@ -10,7 +10,7 @@ mod state;
 mod turns;
 mod unit;
 
-pub use catch_up::{CatchUp, CatchUpJob, CatchUpStep, MessageResult, RetryPage, RetryResult};
+pub use catch_up::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RetryResult};
 pub(crate) use pace::local_rest;
 pub use pace::{LeasePace, unit_rest};
 pub use rank::Rank;

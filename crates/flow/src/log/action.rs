@@ -1,5 +1,5 @@
 use crate::{
-    BatchMode, Coordination, CrashMarker, Epoch, JobId, LaneId, MAX_CRASHES, NextOffset, Offset, Offsets,
+    BatchId, BatchMode, Coordination, CrashMarker, Epoch, LaneId, MAX_CRASHES, NextOffset, Offset, Offsets,
     OutOfOrderOffsets, Task, TopicPartition,
 };
 
@@ -7,11 +7,11 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action<R> {
     /// Run a batch, and report its result with [`crate::Event::Finished`].
-    Start(Job<R>),
+    Start(Batch<R>),
     /// Cancel a batch's handler. The task that owns the connection continues until the transaction ends.
     Cancel {
         /// The batch.
-        job: JobId,
+        batch: BatchId,
     },
     /// Persist progress that no batch's transaction writes. The scheduler waits for [`crate::Event::ProgressSaved`]
     /// before it requests another save.
@@ -76,11 +76,11 @@ pub enum Action<R> {
 
 /// One attempt to process records of one handler and topic in a single transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Job<R> {
+pub struct Batch<R> {
     /// The batch's id.
-    pub id: JobId,
+    pub id: BatchId,
     /// One part per partition, never empty. The batch runs their records in this order.
-    pub parts: Vec<JobPart<R>>,
+    pub parts: Vec<BatchPart<R>>,
     /// The attempt number, starting at 1. For [`Task::Park`], the number of attempts already made.
     pub attempt: u32,
     /// What to do with the records.
@@ -93,7 +93,7 @@ pub struct Job<R> {
 
 /// The first records of one sub-lane, and the progress that their batch writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JobPart<R> {
+pub struct BatchPart<R> {
     /// The lane it runs in.
     pub lane: LaneId,
     /// The sub-lane's index within the lane.
@@ -103,7 +103,7 @@ pub struct JobPart<R> {
     /// The epoch it belongs to.
     pub epoch: Epoch,
     /// One or more records, in offset order. A record that has failed runs alone.
-    pub records: Vec<JobRecord<R>>,
+    pub records: Vec<BatchRecord<R>>,
     /// The offset to which the batch's transaction advances the progress row's `next`.
     pub watermark: NextOffset,
     /// The progress row's last acknowledged `next`. A lower stored value means that the database lost commits.
@@ -112,9 +112,9 @@ pub struct JobPart<R> {
     pub ahead: OutOfOrderOffsets,
 }
 
-impl<R> Job<R> {
+impl<R> Batch<R> {
     /// Returns the records in the order in which they run, each with the index of its part.
-    pub fn records(&self) -> impl Iterator<Item = (usize, &JobRecord<R>)> {
+    pub fn records(&self) -> impl Iterator<Item = (usize, &BatchRecord<R>)> {
         let parts = self.parts.iter().enumerate();
         parts.flat_map(|(index, part)| part.records.iter().map(move |record| (index, record)))
     }
@@ -130,7 +130,7 @@ impl<R> Job<R> {
 
 /// A record of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct JobRecord<R> {
+pub struct BatchRecord<R> {
     /// Its offset.
     pub offset: Offset,
     /// The driver's handle to the record.

@@ -1,5 +1,5 @@
 use crate::{
-    Epoch, JobId, JobReport, LaneId, NextOffset, Offset, OnFailure, Order, OrderKey, Outcome, Restarts,
+    BatchId, BatchReport, Epoch, LaneId, NextOffset, Offset, OnFailure, Order, OrderKey, Outcome, Restarts,
     TopicPartition,
 };
 
@@ -29,17 +29,17 @@ pub enum Event<R> {
         key: Option<OrderKey>,
         /// How much memory it holds.
         bytes: usize,
-        /// The driver's handle to the record, returned in [`crate::Job::records`].
+        /// The driver's handle to the record, returned in [`crate::Batch::records`].
         handle: R,
     },
     /// A batch ended. The driver reports this exactly once per batch, even a cancelled one.
     Finished {
         /// The batch.
-        job: JobId,
+        batch: BatchId,
         /// How it ended.
         outcome: Outcome,
         /// The batch's timings, counts and failure details.
-        report: JobReport,
+        report: BatchReport,
     },
     /// The response to [`crate::Action::SaveProgress`].
     ProgressSaved {

@@ -1,13 +1,13 @@
 use std::collections::BTreeSet;
 
 use super::routing::Routing;
-use super::sub_lane::{JobLimits, NextRecords, SharedLimit, SubLane};
+use super::sub_lane::{BatchLimits, NextRecords, SharedLimit, SubLane};
 use super::watermark::Watermark;
 use crate::handler::crash::probation_end;
 use crate::handler::retry::RetryState;
-use crate::handler::verdict::{CommittedJob, FailureOptions};
+use crate::handler::verdict::{CommittedBatch, FailureOptions};
 use crate::{
-    Epoch, JobId, LaneId, LaneSnapshot, LaneStart, MAX_CRASHES, Millis, NextOffset, Offset, Offsets,
+    BatchId, Epoch, LaneId, LaneSnapshot, LaneStart, MAX_CRASHES, Millis, NextOffset, Offset, Offsets,
     OrderKey, OutOfOrderOffsets, Restarts, RetryPolicy, Save,
 };
 
@@ -34,7 +34,7 @@ pub(crate) struct Lane {
 
 /// A sub-lane's next batch, and the progress that it writes.
 #[derive(Debug)]
-pub(crate) struct LaneJob {
+pub(crate) struct LaneBatch {
     pub(crate) records: NextRecords,
     pub(crate) watermark: NextOffset,
     pub(crate) acknowledged: NextOffset,
@@ -77,7 +77,7 @@ impl Lane {
         self.sub_lanes.get(usize::from(sub_lane)).is_some_and(SubLane::is_ready)
     }
 
-    pub(crate) fn running(&self) -> impl Iterator<Item = JobId> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = BatchId> {
         self.sub_lanes.iter().filter_map(SubLane::running).collect::<BTreeSet<_>>().into_iter()
     }
 
@@ -209,10 +209,10 @@ impl Lane {
         &mut self,
         sub_lane: u16,
         joined: &[u16],
-        job: JobId,
+        batch: BatchId,
         bytes: impl Fn(Offset) -> usize,
-        mut limits: JobLimits,
-    ) -> Option<LaneJob> {
+        mut limits: BatchLimits,
+    ) -> Option<LaneBatch> {
         debug_assert!(self.queues_match_watermark(), "a record is lost or queued twice: {self:?}");
         for number in joined {
             limits.records = limits.records.min(self.sub_lane(*number)?.batcher.limit());
@@ -221,23 +221,23 @@ impl Lane {
         let unassigned =
             if self.routing.is_shared(sub_lane) { &mut self.unassigned } else { &mut BTreeSet::new() };
         let sub_lane = self.sub_lanes.get_mut(usize::from(sub_lane))?;
-        let records = sub_lane.start(job, unassigned, others, bytes, limits, self.restarts)?;
+        let records = sub_lane.start(batch, unassigned, others, bytes, limits, self.restarts)?;
         // One that has no record in the batch waits too. Running ahead would leave gaps in the progress row.
         for number in joined {
-            self.sub_lane(*number)?.join(job);
+            self.sub_lane(*number)?.join(batch);
         }
         // Other sub-lanes' unfinished records cap the watermark, because they may still fail.
         let watermark = self.watermark.next_without(&records.offsets);
-        Some(self.job_for(records, watermark))
+        Some(self.batch_for(records, watermark))
     }
 
-    fn job_for(&self, records: NextRecords, watermark: NextOffset) -> LaneJob {
+    fn batch_for(&self, records: NextRecords, watermark: NextOffset) -> LaneBatch {
         let mut added = Offsets::default();
         for &offset in records.offsets.iter().filter(|offset| offset.0 >= watermark.0) {
             added.insert(self.watermark.gap(offset).unwrap_or(offset), offset.next());
         }
         let ahead = OutOfOrderOffsets { relied: self.relied(), added };
-        LaneJob { records, watermark, acknowledged: self.acknowledged, ahead }
+        LaneBatch { records, watermark, acknowledged: self.acknowledged, ahead }
     }
 
     /// Returns whether the lane queues as many records as its watermark waits for.
@@ -257,7 +257,7 @@ impl Lane {
         &mut self,
         sub_lane: u16,
         offsets: &[Offset],
-        committed: CommittedJob,
+        committed: CommittedBatch,
         acknowledged: Option<NextOffset>,
     ) {
         for &offset in offsets {

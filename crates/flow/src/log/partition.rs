@@ -1,11 +1,11 @@
 use std::collections::BTreeMap;
 
-use super::lane::{Lane, LaneJob};
-use super::sub_lane::JobLimits;
-use crate::handler::verdict::CommittedJob;
+use super::lane::{Lane, LaneBatch};
+use super::sub_lane::BatchLimits;
+use crate::handler::verdict::CommittedBatch;
 use crate::{
-    Action, Config, Coordination, Epoch, Job, JobId, JobPart, JobRecord, LaneId, LaneStart, NextOffset,
-    Offset, OrderKey, PartitionSnapshot, SubLaneId, TopicPartition,
+    Action, Batch, BatchId, BatchPart, BatchRecord, Config, Coordination, Epoch, LaneId, LaneStart,
+    NextOffset, Offset, OrderKey, PartitionSnapshot, SubLaneId, TopicPartition,
 };
 
 /// The maximum number of failed offset commits during a drain, while the rest of the group waits.
@@ -122,10 +122,10 @@ impl<R> Partition<R> {
         &mut self,
         sub_lane: SubLaneId,
         joined: Vec<u16>,
-        id: JobId,
-        limits: &mut JobLimits,
+        id: BatchId,
+        limits: &mut BatchLimits,
         coordination: Coordination,
-    ) -> Option<Job<R>>
+    ) -> Option<Batch<R>>
     where
         R: Clone,
     {
@@ -134,15 +134,15 @@ impl<R> Partition<R> {
         let state = self.lanes.get_mut(usize::from(lane.handler))?;
         let held = &self.held;
         let bytes = |offset| held.get(&offset).map_or(usize::MAX, |held| held.bytes);
-        let LaneJob { records: next, watermark, acknowledged, ahead } =
+        let LaneBatch { records: next, watermark, acknowledged, ahead } =
             state.start(number, &joined, id, bytes, *limits)?;
         limits.bytes =
             next.offsets.iter().fold(limits.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
         let records = next.offsets.iter().filter_map(|&offset| {
             let handle = held.get(&offset)?.handle.clone();
-            Some(JobRecord { offset, handle })
+            Some(BatchRecord { offset, handle })
         });
-        let part = JobPart {
+        let part = BatchPart {
             lane,
             sub_lane: number,
             joined,
@@ -152,7 +152,7 @@ impl<R> Partition<R> {
             acknowledged,
             ahead,
         };
-        Some(Job {
+        Some(Batch {
             id,
             parts: vec![part],
             attempt: next.attempt,
@@ -167,7 +167,7 @@ impl<R> Partition<R> {
         &mut self,
         SubLaneId { lane, number }: SubLaneId,
         offsets: &[Offset],
-        committed: CommittedJob,
+        committed: CommittedBatch,
         acknowledged: Option<NextOffset>,
     ) -> usize {
         if let Some(state) = self.lane(lane) {
@@ -268,7 +268,7 @@ impl<R> Partition<R> {
         self.durable().filter(|_| allowed).map(|durable| (self.tp, self.epoch, durable))
     }
 
-    pub(crate) fn running(&self) -> impl Iterator<Item = JobId> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = BatchId> {
         self.lanes.iter().flat_map(Lane::running)
     }
 

@@ -1,4 +1,4 @@
-use crate::{Epoch, JobId, LaneId, Millis, NextOffset, Offset, TopicPartition};
+use crate::{BatchId, Epoch, LaneId, Millis, NextOffset, Offset, TopicPartition};
 
 /// The scheduler's state, for health checks and tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub struct LaneSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubLaneSnapshot {
     /// The running batch.
-    pub running: Option<JobId>,
+    pub running: Option<BatchId>,
     /// When its first record is retried.
     pub waiting_until: Option<Millis>,
     /// How often its first record has failed.

@@ -2,9 +2,9 @@ use std::collections::BTreeSet;
 
 use crate::handler::batcher::Batcher;
 use crate::handler::retry::RetryState;
-use crate::handler::verdict::CommittedJob;
+use crate::handler::verdict::CommittedBatch;
 use crate::{
-    CrashMarker, JobId, JobReport, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
+    BatchId, BatchReport, CrashMarker, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
     SubLaneSnapshot, Task,
 };
 
@@ -36,7 +36,7 @@ enum State {
     Idle,
     /// Waits to be dispatched.
     Ready,
-    Running(JobId),
+    Running(BatchId),
     /// In back-off; its record keeps its place.
     Waiting(Millis),
     /// Its record must not be run again.
@@ -45,7 +45,7 @@ enum State {
 
 /// The limits that the scheduler puts on a batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct JobLimits {
+pub(crate) struct BatchLimits {
     /// How many more records the batch may take.
     pub(crate) records: usize,
     /// How many more bytes it may take. Its first record may be larger.
@@ -95,9 +95,9 @@ impl SubLane {
         self.state == State::Ready
     }
 
-    pub(crate) fn running(&self) -> Option<JobId> {
+    pub(crate) fn running(&self) -> Option<BatchId> {
         match self.state {
-            State::Running(job) => Some(job),
+            State::Running(batch) => Some(batch),
             _ => None,
         }
     }
@@ -136,11 +136,11 @@ impl SubLane {
     /// crashed a process runs alone.
     pub(crate) fn start(
         &mut self,
-        job: JobId,
+        batch: BatchId,
         unassigned: &mut BTreeSet<Offset>,
         joined: Vec<Offset>,
         bytes: impl Fn(Offset) -> usize,
-        JobLimits { records, bytes: max_bytes, alone }: JobLimits,
+        BatchLimits { records, bytes: max_bytes, alone }: BatchLimits,
         restarts: Restarts,
     ) -> Option<NextRecords> {
         if self.state != State::Ready {
@@ -181,7 +181,7 @@ impl SubLane {
         }
         let RetryState { failures, park, .. } = self.first;
         self.queue.extend(offsets.iter().filter(|offset| unassigned.remove(offset)));
-        self.state = State::Running(job);
+        self.state = State::Running(batch);
         Some(NextRecords {
             offsets,
             attempt: if park { failures } else { failures.saturating_add(1) },
@@ -198,18 +198,18 @@ impl SubLane {
     }
 
     /// Lets another sub-lane's batch run its first records.
-    pub(crate) fn join(&mut self, job: JobId) {
+    pub(crate) fn join(&mut self, batch: BatchId) {
         debug_assert_eq!(self.state, State::Ready, "only a ready sub-lane joins a batch");
-        self.state = State::Running(job);
+        self.state = State::Running(batch);
     }
 
     /// Ends a batch that it had joined, which has processed its records up to `last`.
-    pub(crate) fn joined_job_finished(&mut self, last: Option<&Offset>, committed: CommittedJob) {
+    pub(crate) fn joined_batch_finished(&mut self, last: Option<&Offset>, committed: CommittedBatch) {
         let own: Vec<_> = self.queue.iter().take_while(|offset| Some(*offset) <= last).copied().collect();
         self.finished(&own, committed);
     }
 
-    pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedJob) {
+    pub(crate) fn finished(&mut self, offsets: &[Offset], committed: CommittedBatch) {
         debug_assert!(self.running().is_some(), "{offsets:?} finished without a batch: {self:?}");
         self.batcher.committed(offsets, committed);
         for offset in offsets {
@@ -221,7 +221,7 @@ impl SubLane {
         self.failing_since = None;
     }
 
-    pub(crate) fn failed(&mut self, now: Millis, offsets: &[Offset], outcome: Outcome, report: JobReport) {
+    pub(crate) fn failed(&mut self, now: Millis, offsets: &[Offset], outcome: Outcome, report: BatchReport) {
         debug_assert!(self.running().is_some(), "{offsets:?} failed without a batch: {self:?}");
         self.state = State::Idle;
         self.failing_since.get_or_insert(now);
@@ -229,7 +229,7 @@ impl SubLane {
     }
 
     /// Records the failure of a batch with this many records from several partitions.
-    pub(crate) fn shared_job_failed(&mut self, now: Millis, outcome: Outcome, records: usize) {
+    pub(crate) fn shared_batch_failed(&mut self, now: Millis, outcome: Outcome, records: usize) {
         self.state = State::Idle;
         self.failing_since.get_or_insert(now);
         if outcome == Outcome::Environment {
@@ -237,7 +237,7 @@ impl SubLane {
         }
     }
 
-    pub(crate) fn wait_until(&mut self, now: Millis, report: JobReport, at: Millis) {
+    pub(crate) fn wait_until(&mut self, now: Millis, report: BatchReport, at: Millis) {
         let failed_at = (!report.is_behind_stored).then_some(now);
         self.retrying_since = self.retrying_since.or(failed_at).filter(|_| !report.is_postponed);
         self.state = State::Waiting(at);

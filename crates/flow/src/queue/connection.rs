@@ -144,7 +144,7 @@ impl QueueScheduler {
             self.dispatch();
         }
         if self.cancel_at.take_if(|at| *at <= now).is_some() {
-            self.actions.push(QueueAction::CancelJobs);
+            self.actions.push(QueueAction::CancelBatches);
         }
         if self.may_miss_outage() {
             self.probe.get_or_insert(Request::NotBefore(now));
@@ -163,7 +163,7 @@ impl QueueScheduler {
             // A shutdown cancels its batches and waits for them, so that it acknowledges whatever they committed.
             // A pause waits too, unless the broker would take the messages back.
             SourceState::Draining(deadline)
-                if !self.jobs.is_empty()
+                if !self.batches.is_empty()
                     && (self.is_stopping
                         || now < deadline
                         || (self.policy.is_paused() && self.limits.max_hold.is_none())) =>
@@ -184,7 +184,7 @@ impl QueueScheduler {
                     && !self.is_stopping
                     && !self.policy.is_paused()
                     && self.probe.is_none()
-                    && self.jobs.is_empty() =>
+                    && self.batches.is_empty() =>
             {
                 self.source = SourceState::Opening;
                 self.actions.push(QueueAction::Open);
@@ -223,7 +223,7 @@ impl QueueScheduler {
         {
             return;
         }
-        let is_starved = self.backlog.ready.is_empty() && self.jobs.len() < self.config.max_running;
+        let is_starved = self.backlog.ready.is_empty() && self.batches.len() < self.config.max_running;
         // Failing retries take no room from untried messages, or a single slot would never be offered one.
         let taken = if self.retry_slots.is_limited() {
             self.running_messages().saturating_sub(self.retry_slots.running())

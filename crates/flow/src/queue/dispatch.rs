@@ -3,10 +3,10 @@
 use super::backlog::Backlog;
 use super::protocol::convicting_crashes;
 use super::scheduler::SourceState;
-use super::{ParkReason, QueueAction, QueueJob, QueueScheduler, Ticket};
+use super::{ParkReason, QueueAction, QueueBatch, QueueScheduler, Ticket};
 use crate::handler::crash::probation_end;
 use crate::handler::retry::RetryState;
-use crate::{BatchMode, JobId, JobReport, MAX_CRASHES, Millis, OnFailure, Outcome};
+use crate::{BatchId, BatchMode, BatchReport, MAX_CRASHES, Millis, OnFailure, Outcome};
 
 impl QueueScheduler {
     pub(super) fn dispatch(&mut self) {
@@ -29,7 +29,7 @@ impl QueueScheduler {
     fn next_ready(&mut self, slots: usize) -> Option<Ticket> {
         let Backlog { entries, ready, retries, rescued, .. } = &self.backlog;
         let group = |ticket: &Ticket| entries.get(ticket)?.arrival.group;
-        let busy: Vec<_> = self.jobs.values().filter_map(|job| group(&job.tickets[0])).collect();
+        let busy: Vec<_> = self.batches.values().filter_map(|batch| group(&batch.tickets[0])).collect();
         let is_free = |ticket: &&Ticket| group(ticket).is_none_or(|group| !busy.contains(&group));
         let untried =
             ready.iter().find(is_free).filter(|_| self.policy.admit(self.now, RetryState::default()));
@@ -42,14 +42,14 @@ impl QueueScheduler {
             self.retry_slots.admit(self.now, untried.is_some())
                 && self.policy.admit(self.now, entries[ticket].retry)
         });
-        let has_slot = self.jobs.len() < slots;
+        let has_slot = self.batches.len() < slots;
         // The running batches may be waiting for a rescue, so that has a slot of its own.
-        if self.jobs.len() >= slots + usize::from(*rescued > 0) {
+        if self.batches.len() >= slots + usize::from(*rescued > 0) {
             return None;
         }
         // No handler may crash the process before the rescued messages are safe.
         let is_rescuing = *rescued > 0
-            && (self.jobs.values().any(|job| job.store.is_some())
+            && (self.batches.values().any(|batch| batch.store.is_some())
                 || ready.iter().any(|ticket| entries[ticket].is_rescued));
         let call = match self.source {
             SourceState::Open if !is_rescuing => retry.or(untried.filter(|_| self.paced_until().is_none())),
@@ -66,7 +66,7 @@ impl QueueScheduler {
     pub(super) fn paced_until(&self) -> Option<Millis> {
         let until = self.policy.paced_until(self.now).filter(|_| !self.backlog.ready.is_empty())?;
         let waiting = self.backlog.entries.len().saturating_sub(self.running_messages());
-        (waiting < self.policy.small_job().min(self.batch_limit())).then_some(until)
+        (waiting < self.policy.small_batch().min(self.batch_limit())).then_some(until)
     }
 
     /// Returns how many messages a batch may have now.
@@ -91,8 +91,8 @@ impl QueueScheduler {
         let calls = !park && !stores;
         let is_marked = !stores && entries().any(|entry| entry.arrival.redelivered);
         let crashes = is_marked.then(|| head.crashes.unwrap_or(0));
-        let job = QueueJob {
-            id: JobId(self.next_job),
+        let batch = QueueBatch {
+            id: BatchId(self.next_batch),
             attempt: failures.saturating_add(calls.into()),
             park: park.then_some(head.park_reason),
             store: stores.then(|| Millis(head.retry_at.0.saturating_sub(self.now.0))),
@@ -103,19 +103,19 @@ impl QueueScheduler {
             tickets,
         };
         if head.is_retry() {
-            self.retry_slots.started(job.id);
+            self.retry_slots.started(batch.id);
         }
-        self.next_job += 1;
-        self.jobs.insert(job.id, job.clone());
-        self.policy.started(self.now, job.id);
-        self.actions.push(QueueAction::Start(job));
+        self.next_batch += 1;
+        self.batches.insert(batch.id, batch.clone());
+        self.policy.started(self.now, batch.id);
+        self.actions.push(QueueAction::Start(batch));
     }
 
-    pub(super) fn suspected(&mut self, id: JobId, crashes: &[u32]) {
-        let Some(job) = self.jobs.remove(&id) else { return };
-        let took = self.policy.stopped(self.now, id, JobReport::default());
-        self.retry_slots.finished(self.now, id, took.all, Outcome::Cancelled, JobReport::default());
-        for (&ticket, &crashes) in job.tickets.iter().zip(crashes) {
+    pub(super) fn suspected(&mut self, id: BatchId, crashes: &[u32]) {
+        let Some(batch) = self.batches.remove(&id) else { return };
+        let took = self.policy.stopped(self.now, id, BatchReport::default());
+        self.retry_slots.finished(self.now, id, took.all, Outcome::Cancelled, BatchReport::default());
+        for (&ticket, &crashes) in batch.tickets.iter().zip(crashes) {
             let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
             (entry.is_running, entry.crashes, entry.unstarted_since) = (false, Some(crashes), None);
             if let Some(crashes) = convicting_crashes(crashes)

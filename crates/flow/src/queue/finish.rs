@@ -1,21 +1,21 @@
 //! Applies a batch's outcome to its messages.
 
 use super::scheduler::SourceState;
-use super::{Arrival, QueueAction, QueueJob, QueueScheduler, QueueStop, Ticket};
+use super::{Arrival, QueueAction, QueueBatch, QueueScheduler, QueueStop, Ticket};
 use crate::handler::circuit::OPEN_AT;
 use crate::handler::retry::RetryState;
 use crate::handler::throttle::Throttle;
-use crate::handler::verdict::{AtParkLimit, CommittedJob, FinishedJob, Verdict};
+use crate::handler::verdict::{AtParkLimit, CommittedBatch, FinishedBatch, Verdict};
 use crate::held::local_rest;
-use crate::{JobId, JobReport, Millis, Outcome};
+use crate::{BatchId, BatchReport, Millis, Outcome};
 
 impl QueueScheduler {
-    pub(super) fn finished(&mut self, id: JobId, outcome: Outcome, report: JobReport) {
-        let Some(job) = self.jobs.remove(&id) else { return };
+    pub(super) fn finished(&mut self, id: BatchId, outcome: Outcome, report: BatchReport) {
+        let Some(batch) = self.batches.remove(&id) else { return };
         let took = self.policy.stopped(self.now, id, report);
         self.retry_slots.finished(self.now, id, took.all, outcome, report);
         self.busy_until = Millis(0);
-        for ticket in &job.tickets {
+        for ticket in &batch.tickets {
             self.backlog.entries.entry(*ticket).and_modify(|entry| entry.is_running = false);
         }
         if matches!(outcome, Outcome::Environment | Outcome::Unknown)
@@ -24,25 +24,25 @@ impl QueueScheduler {
         {
             self.database_failed();
         }
-        let first = job.tickets[0];
-        let messages = job.tickets.len().saturating_sub(report.postponed);
+        let first = batch.tickets[0];
+        let messages = batch.tickets.len().saturating_sub(report.postponed);
         let mut retry = self.backlog.entries.get(&first).map(|entry| entry.retry).unwrap_or_default();
         let key = self.backlog.entries.get(&first).and_then(|entry| entry.arrival.key);
-        let counted = JobReport { parked: self.counted_dead_letters(&job, report), ..report };
+        let counted = BatchReport { parked: self.counted_dead_letters(&batch, report), ..report };
         match outcome {
             Outcome::TransactionEnded => return self.stop(first, QueueStop::TransactionEnded),
             Outcome::Misconfigured => return self.stop(first, QueueStop::Misconfigured),
             // Such a source skips the messages that may not run yet, which says nothing about the handler.
             Outcome::Skipped if self.config.defer_after.is_some() => {
-                self.batcher.remove(&job.tickets);
-                return self.acknowledge(&job, report);
+                self.batcher.remove(&batch.tickets);
+                return self.acknowledge(&batch, report);
             }
-            Outcome::Done | Outcome::Skipped => self.acknowledge(&job, report),
+            Outcome::Done | Outcome::Skipped => self.acknowledge(&batch, report),
             _ if messages == 1 && !self.backlog.entries.contains_key(&first) => return,
             _ => {}
         }
         let finished =
-            FinishedJob { id, first, messages, attempt: job.attempt, outcome, report: counted, key };
+            FinishedBatch { id, first, messages, attempt: batch.attempt, outcome, report: counted, key };
         let was_open = self.policy.is_circuit_open();
         let verdict = self.policy.finished(self.now, self.config.failure_options(), finished, &mut retry);
         if self.config.defer_after.is_some() && was_open != self.policy.is_circuit_open() {
@@ -51,7 +51,7 @@ impl QueueScheduler {
         }
         match verdict {
             Verdict::Done { ends_outage, park_limit } => {
-                self.adapt(&job, CommittedJob { messages, attempt: job.attempt, took, report });
+                self.adapt(&batch, CommittedBatch { messages, attempt: batch.attempt, took, report });
                 self.actions.extend(ends_outage.then_some(QueueAction::RetryParked));
                 match park_limit {
                     Some(AtParkLimit::Pause) => self.actions.push(QueueAction::ParkLimitReached),
@@ -60,15 +60,15 @@ impl QueueScheduler {
                 }
             }
             // After a database failure, the probe delays the batch.
-            _ if messages > 1 => self.several_failed(&job, outcome, report),
+            _ if messages > 1 => self.several_failed(&batch, outcome, report),
             verdict => {
                 if let Some(Arrival { group: Some(group), is_failing: true, .. }) =
                     self.backlog.entries.get(&first).map(|entry| entry.arrival)
                 {
                     self.resting.insert(group, self.now + local_rest(took.all));
                 }
-                self.message_failed(&job, retry, outcome, report);
-                self.follow(&job, verdict, took.all);
+                self.message_failed(&batch, retry, outcome, report);
+                self.follow(&batch, verdict, took.all);
                 if self.source == SourceState::Open {
                     self.adjust_prefetch();
                 }
@@ -77,7 +77,7 @@ impl QueueScheduler {
     }
 
     /// Returns how many of a batch's dead letters count towards the park limit. One key must not pause the others.
-    fn counted_dead_letters(&mut self, job: &QueueJob, report: JobReport) -> usize {
+    fn counted_dead_letters(&mut self, batch: &QueueBatch, report: BatchReport) -> usize {
         if report.applied > 0 {
             self.parking_keys.truncate(0);
         }
@@ -85,7 +85,7 @@ impl QueueScheduler {
             return report.parked;
         }
         let key = |ticket: &Ticket| self.backlog.entries.get(ticket)?.arrival.key;
-        let last_parked = job.tickets.get(report.culprit.unwrap_or(0)).and_then(key);
+        let last_parked = batch.tickets.get(report.culprit.unwrap_or(0)).and_then(key);
         if let Some(key) = last_parked {
             self.parking_keys.insert(key);
         }
@@ -94,13 +94,14 @@ impl QueueScheduler {
             return report.parked;
         }
         let is_new = last_parked.is_some_and(|key| self.parked_keys.insert(key));
-        let known = job.tickets.iter().filter_map(key).filter(|key| self.parked_keys.contains(*key)).count();
+        let known =
+            batch.tickets.iter().filter_map(key).filter(|key| self.parked_keys.contains(*key)).count();
         report.parked.saturating_sub(known) + usize::from(is_new)
     }
 
     /// Queues a committed batch's messages for acknowledgement, except those that it postponed.
-    fn acknowledge(&mut self, job: &QueueJob, report: JobReport) {
-        let (done, postponed) = job.tickets.split_at(job.tickets.len().saturating_sub(report.postponed));
+    fn acknowledge(&mut self, batch: &QueueBatch, report: BatchReport) {
+        let (done, postponed) = batch.tickets.split_at(batch.tickets.len().saturating_sub(report.postponed));
         for &ticket in done {
             self.committed.extend(self.backlog.remove(ticket).map(|entry| (ticket, entry.arrival.bytes)));
         }
@@ -117,9 +118,9 @@ impl QueueScheduler {
     }
 
     /// Adapts the batch size, the window and the batch mode to a committed batch.
-    fn adapt(&mut self, job: &QueueJob, committed: CommittedJob) {
-        let done = &job.tickets[..committed.messages];
-        if job.store.is_some() {
+    fn adapt(&mut self, batch: &QueueBatch, committed: CommittedBatch) {
+        let done = &batch.tickets[..committed.messages];
+        if batch.store.is_some() {
             return self.batcher.remove(done);
         }
         self.batcher.committed(done, committed);
@@ -130,17 +131,17 @@ impl QueueScheduler {
         self.policy.measure(self.now, committed, !self.backlog.ready.is_empty());
     }
 
-    fn several_failed(&mut self, job: &QueueJob, outcome: Outcome, report: JobReport) {
+    fn several_failed(&mut self, batch: &QueueBatch, outcome: Outcome, report: BatchReport) {
         // Closing forgets the culprit, so the same batch would form again and outlast every hold.
         if self.source != SourceState::Open && matches!(outcome, Outcome::Failed | Outcome::Rejected) {
             self.run_alone = self.config.max_messages;
         }
-        self.batcher.failed(&job.tickets, outcome, report);
+        self.batcher.failed(&batch.tickets, outcome, report);
         // Concurrent batches raise the size again, so a lower size alone might never isolate the cause.
         if report.culprit.is_none() && !report.conflict {
-            self.batcher.bisect(&job.tickets);
+            self.batcher.bisect(&batch.tickets);
         }
-        for (index, &ticket) in job.tickets.iter().enumerate() {
+        for (index, &ticket) in batch.tickets.iter().enumerate() {
             if let Some(entry) = self.backlog.entries.get_mut(&ticket) {
                 // Another worker would not know the culprit, so it stays until it has run alone.
                 if report.culprit.is_none_or(|culprit| index <= culprit) {
@@ -153,14 +154,20 @@ impl QueueScheduler {
         }
     }
 
-    fn message_failed(&mut self, job: &QueueJob, retry: RetryState, outcome: Outcome, report: JobReport) {
-        let Some(entry) = self.backlog.entries.get_mut(&job.tickets[0]) else { return };
-        self.batcher.failed(&job.tickets, outcome, report);
+    fn message_failed(
+        &mut self,
+        batch: &QueueBatch,
+        retry: RetryState,
+        outcome: Outcome,
+        report: BatchReport,
+    ) {
+        let Some(entry) = self.backlog.entries.get_mut(&batch.tickets[0]) else { return };
+        self.batcher.failed(&batch.tickets, outcome, report);
         entry.retry = retry;
         entry.runs_alone = true;
         entry.unstarted_since = None;
-        if job.crashes.is_some() {
-            entry.crashes = entry.crashes.map(|_| job.crashes_after(outcome, report));
+        if batch.crashes.is_some() {
+            entry.crashes = entry.crashes.map(|_| batch.crashes_after(outcome, report));
         }
         if report.is_behind_failed || !(report.is_postponed || report.is_behind_stored) {
             entry.retrying_since.get_or_insert(self.now);
@@ -168,13 +175,13 @@ impl QueueScheduler {
             entry.retrying_since = None;
         }
         if retry.is_retry() {
-            self.backlog.set_waiting(job.tickets[0], self.now);
+            self.backlog.set_waiting(batch.tickets[0], self.now);
         }
     }
 
     /// Carries out the verdict on a message whose batch failed after `took`.
-    fn follow(&mut self, job: &QueueJob, verdict: Verdict, took: Millis) {
-        let ticket = job.tickets[0];
+    fn follow(&mut self, batch: &QueueBatch, verdict: Verdict, took: Millis) {
+        let ticket = batch.tickets[0];
         let Some(entry) = self.backlog.entries.get_mut(&ticket) else { return };
         match verdict {
             Verdict::Stop => self.stop(ticket, QueueStop::GivenUp),
@@ -189,7 +196,7 @@ impl QueueScheduler {
             }
             Verdict::Hold | Verdict::Done { .. } => {}
             Verdict::Park | Verdict::Split => self.backlog.schedule(ticket, self.now),
-            Verdict::RetryAt(at) if job.park.is_some() || job.store.is_some() => {
+            Verdict::RetryAt(at) if batch.park.is_some() || batch.store.is_some() => {
                 self.backlog.schedule(ticket, at);
             }
             Verdict::RetryAt(at) => {

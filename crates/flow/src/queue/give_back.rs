@@ -35,7 +35,7 @@ impl QueueScheduler {
         self.batcher.remove(&tickets);
         // The handler is slower than the window assumed.
         self.window = self.config.max_running;
-        if !self.jobs.is_empty() {
+        if !self.batches.is_empty() {
             self.busy_until = self.now + BUSY_FOR;
         }
         self.actions.push(QueueAction::GiveBack(tickets));

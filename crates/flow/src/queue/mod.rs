@@ -19,7 +19,7 @@ mod stall;
 
 pub use prefetch::first_prefetch;
 pub use protocol::{
-    Arrival, HoldLimits, ParkReason, QueueAction, QueueConfig, QueueEvent, QueueJob, QueueStop, Settlement,
+    Arrival, HoldLimits, ParkReason, QueueAction, QueueBatch, QueueConfig, QueueEvent, QueueStop, Settlement,
     Ticket,
 };
 pub use rescue::start_delay;

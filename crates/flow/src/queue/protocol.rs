@@ -2,7 +2,7 @@
 
 use crate::handler::verdict::FailureOptions;
 use crate::{
-    BatchMode, Coordination, JobId, JobReport, MAX_CRASHES, Millis, Order, OrderKey, Outcome, RetryPolicy,
+    BatchId, BatchMode, BatchReport, Coordination, MAX_CRASHES, Millis, Order, OrderKey, Outcome, RetryPolicy,
 };
 
 /// How many more crashes park a message that always runs beside others when the process crashes.
@@ -107,13 +107,13 @@ pub enum QueueEvent {
     Received(Vec<(Ticket, Arrival)>),
     ReceiveFailed,
     Finished {
-        job: JobId,
+        batch: BatchId,
         outcome: Outcome,
-        report: JobReport,
+        report: BatchReport,
     },
     /// The batch did not run, because these crash counts, one per message, differ from the ones it assumed.
     Suspected {
-        job: JobId,
+        batch: BatchId,
         crashes: Vec<u32>,
     },
     Acked(Vec<(Ticket, Settlement)>),
@@ -151,9 +151,9 @@ pub enum QueueAction {
     /// End the pending `Receive` early.
     CancelReceive,
     /// Run a batch, and answer with `Finished` or `Suspected`.
-    Start(QueueJob),
+    Start(QueueBatch),
     /// Cancel the handlers of all running batches.
-    CancelJobs,
+    CancelBatches,
     /// Acknowledge, and answer with `Acked`. Keep the deliveries for which that fails.
     Ack(Vec<Ticket>),
     /// Extend by this much, and answer with `Extended`.
@@ -182,8 +182,8 @@ pub enum QueueAction {
 
 /// One attempt to process messages in a single transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct QueueJob {
-    pub id: JobId,
+pub struct QueueBatch {
+    pub id: BatchId,
     /// One or more messages, in the order received.
     pub tickets: Vec<Ticket>,
     /// The attempt number, starting at 1. When parking or storing, the number of attempts or crashes so far.
@@ -201,11 +201,11 @@ pub struct QueueJob {
     pub coordination: Coordination,
 }
 
-impl QueueJob {
+impl QueueBatch {
     /// Returns the count to store when the batch has ended. Only consecutive processes that die in a message's handler
     /// count against it, so a restart loop does not convict a message that merely fails.
     #[must_use]
-    pub fn crashes_after(&self, outcome: Outcome, report: JobReport) -> u32 {
+    pub fn crashes_after(&self, outcome: Outcome, report: BatchReport) -> u32 {
         match outcome {
             // Another delivery of the parked message must not crash the process again.
             _ if self.park == Some(ParkReason::Crashed) => self.crashes.unwrap_or(0),
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crash_beside_other_jobs_does_not_convict_until_the_tenth() {
+    fn a_crash_beside_other_batches_does_not_convict_until_the_tenth() {
         assert_eq!([2, 3, 4, 5].map(convicting_crashes), [None, Some(3), None, Some(4)]);
         assert_eq!([16, 18].map(convicting_crashes), [None, Some(10)]);
     }

@@ -22,10 +22,10 @@ impl QueueScheduler {
     #[must_use]
     pub fn is_rescuing(&self) -> bool {
         let is_rescued = |ticket| self.backlog.entries.get(ticket).is_some_and(|entry| entry.is_rescued);
-        let jobs = || self.jobs.values();
+        let batches = || self.batches.values();
         self.backlog.rescued > 0
-            && (jobs().any(|job| job.store.is_some())
-                || !jobs().any(|job| job.park.is_none() && job.tickets.iter().any(is_rescued)))
+            && (batches().any(|batch| batch.store.is_some())
+                || !batches().any(|batch| batch.park.is_none() && batch.tickets.iter().any(is_rescued)))
     }
 
     /// A stored message that keeps failing is parked, which the other policies forbid.

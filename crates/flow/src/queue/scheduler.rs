@@ -1,13 +1,13 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::backlog::Backlog;
-use super::{HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, Ticket};
+use super::{HoldLimits, QueueAction, QueueBatch, QueueConfig, QueueEvent, Ticket};
 use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
 use crate::handler::recent_keys::RecentKeys;
 use crate::handler::retry_slots::RetrySlots;
 use crate::handler::throttle::Throttle;
-use crate::{JobId, Millis, OrderKey};
+use crate::{BatchId, Millis, OrderKey};
 
 /// The state of the connection to the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,8 +78,8 @@ pub struct QueueScheduler {
     /// The size of each committed message that is not acknowledged yet.
     pub(super) committed: BTreeMap<Ticket, usize>,
     /// The running batches.
-    pub(super) jobs: BTreeMap<JobId, QueueJob>,
-    pub(super) next_job: u64,
+    pub(super) batches: BTreeMap<BatchId, QueueBatch>,
+    pub(super) next_batch: u64,
     /// How many running or ready messages keep the handler busy for `prefetch`.
     pub(super) window: usize,
     pub(super) batcher: Batcher<Ticket>,
@@ -136,8 +136,8 @@ impl QueueScheduler {
             last_write: Millis(0),
             backlog: Backlog::default(),
             committed: BTreeMap::new(),
-            jobs: BTreeMap::new(),
-            next_job: 0,
+            batches: BTreeMap::new(),
+            next_batch: 0,
             window: config.max_running,
             batcher: Batcher::new(config.batch_size),
             run_alone: 0,
@@ -159,8 +159,8 @@ impl QueueScheduler {
             QueueEvent::Opened(limits) => self.opened(limits),
             QueueEvent::Received(arrivals) => self.received(arrivals),
             QueueEvent::ReceiveFailed => self.receive_failed(),
-            QueueEvent::Finished { job, outcome, report } => self.finished(job, outcome, report),
-            QueueEvent::Suspected { job, crashes } => self.suspected(job, &crashes),
+            QueueEvent::Finished { batch, outcome, report } => self.finished(batch, outcome, report),
+            QueueEvent::Suspected { batch, crashes } => self.suspected(batch, &crashes),
             QueueEvent::Acked(results) => self.acked(&results),
             QueueEvent::Extended(results) => self.extended(&results),
             QueueEvent::Probed(works) => self.probed(works),
@@ -219,7 +219,7 @@ impl QueueScheduler {
     pub fn is_finished(&self) -> bool {
         self.is_stopping
             && matches!(self.source, SourceState::Closed(_) | SourceState::Opening)
-            && self.jobs.is_empty()
+            && self.batches.is_empty()
     }
 
     #[must_use]
@@ -228,7 +228,7 @@ impl QueueScheduler {
         QueueSnapshot {
             messages: self.held_messages(),
             bytes: self.held_bytes(),
-            running: self.jobs.len(),
+            running: self.batches.len(),
             is_circuit_open: self.policy.is_circuit_holding(
                 self.now,
                 entries.clone().any(|(_, entry)| entry.retrying_since.is_some()),
@@ -246,7 +246,7 @@ impl QueueScheduler {
     }
 
     pub(super) fn running_messages(&self) -> usize {
-        self.jobs.values().map(|job| job.tickets.len()).sum()
+        self.batches.values().map(|batch| batch.tickets.len()).sum()
     }
 
     pub(super) fn held_bytes(&self) -> usize {

@@ -35,7 +35,7 @@ fn input() -> impl Strategy<Value = Input> {
     prop_oneof![
         2 => (0..3).prop_map(Input::Assigned),
         8 => (0..3, 0_i64..3).prop_map(|(partition, gap)| Input::Record(partition, gap)),
-        8 => (any::<prop::sample::Index>(), outcome).prop_map(|(job, outcome)| Input::Finished(job, outcome)),
+        8 => (any::<prop::sample::Index>(), outcome).prop_map(|(batch, outcome)| Input::Finished(batch, outcome)),
         3 => saved.prop_map(Input::Saved),
         3 => any::<bool>().prop_map(Input::Committed),
         2 => (0..3).prop_map(Input::Idle),
@@ -58,7 +58,7 @@ struct Model {
 struct World {
     driver: TestDriver,
     models: BTreeMap<TopicPartition, Model>,
-    running: BTreeMap<JobId, Job<i64>>,
+    running: BTreeMap<BatchId, Batch<i64>>,
     saves: Vec<Save>,
     commit: Vec<(TopicPartition, Epoch, NextOffset)>,
     epochs: u64,
@@ -143,9 +143,9 @@ impl World {
         self.settle();
     }
 
-    fn finish(&mut self, id: JobId, outcome: Outcome) {
-        let job = self.running.remove(&id).unwrap();
-        for part in job.parts.iter().filter(|_| matches!(outcome, Outcome::Done | Outcome::Skipped)) {
+    fn finish(&mut self, id: BatchId, outcome: Outcome) {
+        let batch = self.running.remove(&id).unwrap();
+        for part in batch.parts.iter().filter(|_| matches!(outcome, Outcome::Done | Outcome::Skipped)) {
             if let Some(model) =
                 self.models.get_mut(&part.lane.tp).filter(|model| Epoch(model.epoch) == part.epoch)
             {
@@ -159,26 +159,29 @@ impl World {
     fn settle(&mut self) {
         for action in std::mem::take(&mut self.driver.actions) {
             match action {
-                Action::Start(job) => {
+                Action::Start(batch) => {
                     assert!(self.running.len() < 2, "more batches than permits");
-                    assert!(job.task == Task::Apply || job.records().count() == 1, "{job:?} parks several");
                     assert!(
-                        job.records().count() <= self.driver.batch_size,
-                        "{job:?} exceeds its batch size"
+                        batch.task == Task::Apply || batch.records().count() == 1,
+                        "{batch:?} parks several"
                     );
-                    for part in &job.parts {
+                    assert!(
+                        batch.records().count() <= self.driver.batch_size,
+                        "{batch:?} exceeds its batch size"
+                    );
+                    for part in &batch.parts {
                         let mut others = self.running.values().flat_map(|other| &other.parts);
                         assert!(
                             others.all(|other| (other.lane, other.sub_lane) != (part.lane, part.sub_lane)),
                             "two of a sub-lane"
                         );
                         let offsets = part.offsets();
-                        assert!(!offsets.is_empty() && offsets.is_sorted(), "{job:?}");
+                        assert!(!offsets.is_empty() && offsets.is_sorted(), "{batch:?}");
                         let unfinished = self.unfinished(part.lane.tp, &offsets);
-                        assert!(part.watermark <= unfinished, "{job:?} claims to be past {unfinished}");
-                        assert!(!self.overtakes(part.lane.tp, &offsets), "{job:?} runs out of order");
+                        assert!(part.watermark <= unfinished, "{batch:?} claims to be past {unfinished}");
+                        assert!(!self.overtakes(part.lane.tp, &offsets), "{batch:?} runs out of order");
                     }
-                    self.running.insert(job.id, job);
+                    self.running.insert(batch.id, batch);
                 }
                 Action::SaveProgress(saves) => {
                     assert!(self.saves.is_empty(), "two saves at a time");

@@ -13,20 +13,20 @@ fn with_backlog(records: std::ops::Range<i64>) -> TestDriver {
 }
 
 /// Like `with_backlog`, but the first record is done and the next batch is running.
-fn with_running_batch(records: i64) -> (TestDriver, Job<i64>) {
+fn with_running_batch(records: i64) -> (TestDriver, Batch<i64>) {
     let mut driver = with_backlog(0..records);
     let first = driver.start();
     driver.finish(first.id, Outcome::Done);
-    let job = driver.start();
-    (driver, job)
+    let batch = driver.start();
+    (driver, batch)
 }
 
 #[test]
 fn a_backlog_is_batched_in_order() {
-    let (mut driver, job) = with_running_batch(10);
-    assert_eq!(job.offsets(), (1..10).collect::<Vec<_>>());
-    assert_eq!((job.watermark, job.attempt, job.task), (NextOffset(10), 1, Task::Apply));
-    driver.finish(job.id, Outcome::Done);
+    let (mut driver, batch) = with_running_batch(10);
+    assert_eq!(batch.offsets(), (1..10).collect::<Vec<_>>());
+    assert_eq!((batch.watermark, batch.attempt, batch.task), (NextOffset(10), 1, Task::Apply));
+    driver.finish(batch.id, Outcome::Done);
     driver.after(100);
     assert_eq!(driver.complete_commit(true), 10);
 }
@@ -39,9 +39,9 @@ fn a_single_record_starts_at_once() {
 
 #[test]
 fn a_batch_watermark_excludes_later_records() {
-    let (mut driver, job) = with_running_batch(3);
+    let (mut driver, batch) = with_running_batch(3);
     driver.record(3);
-    driver.finish(job.id, Outcome::Done);
+    driver.finish(batch.id, Outcome::Done);
     let next = driver.start();
     assert_eq!((next.offsets(), next.watermark), (vec![3], NextOffset(4)));
 }
@@ -62,9 +62,9 @@ fn a_batch_obeys_the_byte_limit_but_takes_at_least_one_record() {
         });
     }
     for expected in [&[0][..], &[1, 2], &[3], &[4, 5]] {
-        let job = driver.start();
-        assert_eq!(job.offsets(), expected);
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        assert_eq!(batch.offsets(), expected);
+        driver.finish(batch.id, Outcome::Done);
     }
 }
 
@@ -95,11 +95,11 @@ fn a_failed_batch_costs_only_the_failing_record_an_attempt() {
 #[test]
 fn a_known_culprit_runs_alone_between_two_batches() {
     let (mut driver, batch) = with_running_batch(10);
-    driver.finish_as(batch.id, Outcome::Rejected, JobReport { culprit: Some(5), ..JobReport::default() });
+    driver.finish_as(batch.id, Outcome::Rejected, BatchReport { culprit: Some(5), ..BatchReport::default() });
     for expected in [&[1, 2, 3, 4, 5][..], &[6], &[7, 8, 9]] {
-        let job = driver.start();
-        assert_eq!((&*job.offsets(), job.attempt), (expected, 1));
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        assert_eq!((&*batch.offsets(), batch.attempt), (expected, 1));
+        driver.finish(batch.id, Outcome::Done);
     }
 }
 
@@ -113,36 +113,36 @@ fn halve(records: i64, poison: &[i64]) -> (u32, u32, Vec<i64>) {
     for offset in 1..=records {
         driver.record(offset);
     }
-    let (mut jobs, mut failed, mut parked, mut next) = (0, 0, Vec::new(), 0);
+    let (mut batches, mut failed, mut parked, mut next) = (0, 0, Vec::new(), 0);
     while next <= records {
-        let job = driver.start();
-        jobs += 1;
-        let offsets = job.offsets();
+        let batch = driver.start();
+        batches += 1;
+        let offsets = batch.offsets();
         assert_eq!(offsets[0], next, "in order");
-        if job.task == Task::Apply && offsets.iter().any(|offset| poison.contains(offset)) {
+        if batch.task == Task::Apply && offsets.iter().any(|offset| poison.contains(offset)) {
             failed += u32::from(offsets.len() > 1);
-            driver.finish(job.id, Outcome::Failed);
+            driver.finish(batch.id, Outcome::Failed);
             if offsets.len() == 1 {
                 driver.sleep();
             }
             continue;
         }
-        if job.task == Task::Park {
+        if batch.task == Task::Park {
             parked.extend(&offsets);
         }
         next += i64::try_from(offsets.len()).expect("few");
-        driver.finish(job.id, Outcome::Done);
+        driver.finish(batch.id, Outcome::Done);
     }
-    (jobs, failed, parked)
+    (batches, failed, parked)
 }
 
 #[test]
 fn a_batch_with_an_unknown_culprit_is_bisected() {
     for poison in 1..=64 {
-        let (jobs, failed, parked) = halve(64, &[poison]);
+        let (batches, failed, parked) = halve(64, &[poison]);
         assert_eq!(parked, [poison]);
         assert!(failed <= 6, "{failed} batches failed for {poison}");
-        assert!(jobs <= 30, "{jobs} batches for {poison}");
+        assert!(batches <= 30, "{batches} batches for {poison}");
     }
 }
 
@@ -166,8 +166,8 @@ fn database_failures_shrink_batches_and_park_nothing() {
     }
     driver.finish(again.id, Outcome::Environment);
     driver.sleep();
-    let job = driver.start();
-    assert_eq!((job.task, job.attempt), (Task::Apply, 1));
+    let batch = driver.start();
+    assert_eq!((batch.task, batch.attempt), (Task::Apply, 1));
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_stop_names_the_failing_record_of_a_batch() {
     driver.finish_as(
         batch.id,
         Outcome::Misconfigured,
-        JobReport { culprit: Some(2), ..JobReport::default() },
+        BatchReport { culprit: Some(2), ..BatchReport::default() },
     );
     let reason = StopReason::Misconfigured { lane: LANE, offset: Offset(3) };
     assert!(driver.has(&Action::Stop { reason }));

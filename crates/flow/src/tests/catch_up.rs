@@ -4,12 +4,12 @@ use crate::Millis;
 use crate::held::CatchUpStep::{End, Overtake, Read, RehearseRetry, Restart, Retry, Run};
 use crate::held::RetryResult::{Failed, Finished, Rehearsed};
 use crate::held::{
-    CatchUp, CatchUpJob, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryPage, RetryResult,
+    CatchUp, CatchUpBatch, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryPage, RetryResult,
     RunMode,
 };
 
 const NOW: Millis = Millis(0);
-const LIVE: CatchUpJob = CatchUpJob {
+const LIVE: CatchUpBatch = CatchUpBatch {
     rank: Rank::LIVE,
     messages: 1,
     attempt: 1,
@@ -17,7 +17,7 @@ const LIVE: CatchUpJob = CatchUpJob {
     is_leased: false,
     is_suspect: false,
 };
-const LEASED: CatchUpJob = CatchUpJob { is_leased: true, max_batch: 1, ..LIVE };
+const LEASED: CatchUpBatch = CatchUpBatch { is_leased: true, max_batch: 1, ..LIVE };
 
 fn page(ids: &[i64]) -> RetryPage {
     RetryPage { ids: ids.to_vec(), has_more: false }
@@ -35,8 +35,8 @@ fn overtaken(id: i64) -> Rank {
 struct Script(CatchUp);
 
 impl Script {
-    fn new(job: CatchUpJob, ids: &[i64]) -> Self {
-        Self(CatchUp::new(NOW, job, page(ids)))
+    fn new(batch: CatchUpBatch, ids: &[i64]) -> Self {
+        Self(CatchUp::new(NOW, batch, page(ids)))
     }
 
     #[track_caller]
@@ -156,7 +156,7 @@ fn a_second_witness_applies_only_if_the_first_still_fails() {
 
 #[test]
 fn a_first_attempt_passes_a_failed_recall_and_keeps_it_as_the_witness() {
-    Script::new(CatchUpJob { messages: 3, ..LIVE }, &[1, 2, 3])
+    Script::new(CatchUpBatch { messages: 3, ..LIVE }, &[1, 2, 3])
         .retry(&[1], Failed(overtaken(1)))
         .run(RunMode::Pass, MessageResult::Behind(page(&[3])))
         .rehearse_retry(3)
@@ -168,7 +168,7 @@ fn a_first_attempt_passes_a_failed_recall_and_keeps_it_as_the_witness() {
 
 #[test]
 fn a_message_that_has_failed_is_rehearsed_before_it_passes() {
-    Script::new(CatchUpJob { attempt: 2, ..LIVE }, &[1])
+    Script::new(CatchUpBatch { attempt: 2, ..LIVE }, &[1])
         .retry(&[1], Failed(overtaken(1)))
         .run(RunMode::Rehearse, MessageResult::Rehearsed)
         .retry(&[1], Failed(overtaken(1)))
@@ -197,13 +197,13 @@ fn an_external_call_that_succeeds_has_overtaken_the_unread_retries_too() {
 
 #[test]
 fn a_batch_returns_to_its_scheduler_if_it_is_held_or_needs_a_rehearsal() {
-    let batch = CatchUpJob { messages: 2, ..LIVE };
-    Script::new(CatchUpJob { rank: waiting(5), ..batch }, &[1]).expect(&End);
+    let batch = CatchUpBatch { messages: 2, ..LIVE };
+    Script::new(CatchUpBatch { rank: waiting(5), ..batch }, &[1]).expect(&End);
     Script::new(batch, &[1]).retry(&[1], Failed(waiting(1))).expect(&End);
 }
 
 #[test]
-fn a_job_returns_after_a_second_unless_its_message_is_next() {
+fn a_batch_returns_after_a_second_unless_its_message_is_next() {
     for (ids, next) in [(&[1, 2][..], End), (&[1], Run(RunMode::Apply))] {
         let mut script = Script::new(LIVE, ids);
         script.0.retried(Millis(1_000), Finished(1));
@@ -214,7 +214,7 @@ fn a_job_returns_after_a_second_unless_its_message_is_next() {
 #[test]
 fn a_suspect_runs_its_retries_one_at_a_time() {
     for (is_suspect, next) in [(false, vec![2, 3]), (true, vec![2])] {
-        Script::new(CatchUpJob { is_suspect, ..LIVE }, &[1, 2, 3])
+        Script::new(CatchUpBatch { is_suspect, ..LIVE }, &[1, 2, 3])
             .retry(&[1], Finished(1))
             .expect(&Retry(next));
     }

@@ -3,7 +3,7 @@ use super::*;
 /// Six partitions with an endless backlog, and a model of how long their batches take.
 struct Bench {
     driver: TestDriver,
-    running: Vec<RunningJob>,
+    running: Vec<RunningBatch>,
     next: [i64; 6],
     call_ms: u64,
     /// Whether a batch of several records fails if another batch is running.
@@ -15,11 +15,11 @@ struct Bench {
 
 const COMMIT_MS: u64 = 12;
 
-struct RunningJob {
+struct RunningBatch {
     ends_at: u64,
-    job: Job<i64>,
+    batch: Batch<i64>,
     outcome: Outcome,
-    report: JobReport,
+    report: BatchReport,
 }
 
 impl Bench {
@@ -58,37 +58,37 @@ impl Bench {
         while self.driver.now.0 < end {
             for action in std::mem::take(&mut self.driver.actions) {
                 match action {
-                    Action::Start(job) => self.begin(job),
+                    Action::Start(batch) => self.begin(batch),
                     Action::BatchMode { mode, .. } => self.mode = mode,
                     _ => {}
                 }
             }
             self.running.sort_by_key(|running| running.ends_at);
-            let RunningJob { ends_at, job, outcome, report } = self.running.remove(0);
+            let RunningBatch { ends_at, batch, outcome, report } = self.running.remove(0);
             self.driver.now = Millis(ends_at);
-            self.driver.feed(Event::Finished { job: job.id, outcome, report });
+            self.driver.feed(Event::Finished { batch: batch.id, outcome, report });
             if outcome == Outcome::Done {
-                done += job.records.len() as u64;
-                self.produce(job.lane.tp, job.records.len());
+                done += batch.records.len() as u64;
+                self.produce(batch.lane.tp, batch.records.len());
             }
         }
         100 * done * (self.call_ms + COMMIT_MS) / (6 * (end - start))
     }
 
-    fn begin(&mut self, job: Job<i64>) {
-        let (has_several, handlers) = (job.records.len() > 1, job.records.len() as u64 * self.call_ms);
+    fn begin(&mut self, batch: Batch<i64>) {
+        let (has_several, handlers) = (batch.records.len() > 1, batch.records.len() as u64 * self.call_ms);
         let conflict = self.shares_rows && has_several && !self.running.is_empty();
         let (took, outcome) =
             if conflict { (30, Outcome::Environment) } else { (handlers + COMMIT_MS, Outcome::Done) };
-        let report = JobReport {
+        let report = BatchReport {
             handlers: Millis(handlers),
             conflict,
             uses_snapshot: self.uses_snapshot,
-            turn_wait: (job.coordination == Coordination::TakeTurn).then_some(Millis(0)),
+            turn_wait: (batch.coordination == Coordination::TakeTurn).then_some(Millis(0)),
             saw_fallback: has_several && self.peer_fell_back,
-            ..JobReport::default()
+            ..BatchReport::default()
         };
-        self.running.push(RunningJob { ends_at: self.driver.now.0 + took, job, outcome, report });
+        self.running.push(RunningBatch { ends_at: self.driver.now.0 + took, batch, outcome, report });
     }
 }
 
@@ -129,7 +129,7 @@ fn a_process_joins_a_peer_in_fallback_but_does_not_signal_it() {
     let mut bench = Bench { peer_fell_back: true, ..Bench::new(1, false) };
     bench.run_until(10_000);
     assert_eq!(bench.mode, BatchMode::Single);
-    assert!(bench.running.iter().all(|running| running.job.coordination == Coordination::Independent));
+    assert!(bench.running.iter().all(|running| running.batch.coordination == Coordination::Independent));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_turn_that_hangs_does_not_stall_other_partitions() {
 const OTHER_TOPIC: TopicPartition = TopicPartition { topic: 1, partition: 0 };
 
 /// Returns a worker with two connections, and the first serial batch of key 0's backlog.
-fn taking_turns() -> (TestDriver, Job<i64>) {
+fn taking_turns() -> (TestDriver, Batch<i64>) {
     let mut driver = TestDriver::new(Config { max_running: 2, ..Config::default() });
     (driver.order, driver.on_failure) = (Order::Key, OnFailure::Block);
     for tp in [TP, OTHER_TOPIC] {
@@ -152,12 +152,16 @@ fn taking_turns() -> (TestDriver, Job<i64>) {
     }
     (0..2_000).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(0)));
     loop {
-        let job = driver.start();
-        if job.coordination == Coordination::TakeTurn {
-            return (driver, job);
+        let batch = driver.start();
+        if batch.coordination == Coordination::TakeTurn {
+            return (driver, batch);
         }
         driver.after(100);
-        driver.finish_as(job.id, Outcome::Done, JobReport { saw_fallback: true, ..JobReport::default() });
+        driver.finish_as(
+            batch.id,
+            Outcome::Done,
+            BatchReport { saw_fallback: true, ..BatchReport::default() },
+        );
     }
 }
 
@@ -165,15 +169,15 @@ fn taking_turns() -> (TestDriver, Job<i64>) {
 /// 2,000.
 fn turns_ahead(
     mut driver: TestDriver,
-    mut turn: Job<i64>,
+    mut turn: Batch<i64>,
     other: Outcome,
-    report: JobReport,
+    report: BatchReport,
 ) -> Option<usize> {
     let mut others = driver.started();
     (0..100).position(|_| {
         driver.after(25);
-        for job in &others {
-            driver.finish_as(job.id, other, report);
+        for batch in &others {
+            driver.finish_as(batch.id, other, report);
         }
         others = driver.started();
         driver.after(25);
@@ -190,13 +194,13 @@ fn a_key_that_waits_for_the_turn_keeps_its_place() {
     (0..2_000).for_each(|offset| driver.keyed_record_of(OTHER_TOPIC, EPOCH, offset, Some(0)));
     driver.keyed_record_of(TP, EPOCH, 2_000, Some(1));
     (2_001..4_000).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(2)));
-    assert_eq!(turns_ahead(driver, turn, Outcome::Done, JobReport::default()), Some(0));
+    assert_eq!(turns_ahead(driver, turn, Outcome::Done, BatchReport::default()), Some(0));
 }
 
 #[test]
 fn a_retry_gets_a_turn_while_another_handler_fills_the_retry_slots() {
     let (mut driver, first) = taking_turns();
-    let retry_after = |delay| JobReport { retry_after: Some(Millis(delay)), ..JobReport::default() };
+    let retry_after = |delay| BatchReport { retry_after: Some(Millis(delay)), ..BatchReport::default() };
     driver.keyed_record_of(TP, EPOCH, 2_000, Some(1));
     driver.finish(first.id, Outcome::Done);
     let failing = driver.start();

@@ -27,17 +27,17 @@ fn a_crash_loop_runs_one_record_at_a_time_with_a_crash_marker() {
     for _ in 0..2 {
         let started = driver.started();
         assert_eq!(started.len(), 1);
-        let job = &started[0];
-        let crash_marker = job.crash_marker.expect("it may end the process");
-        let named = Crashed { offset: job.records[0].offset, times: 0 };
-        assert_eq!((job.records.len(), crash_marker.before.crashed), (1, Some(named)));
+        let batch = &started[0];
+        let crash_marker = batch.crash_marker.expect("it may end the process");
+        let named = Crashed { offset: batch.records[0].offset, times: 0 };
+        assert_eq!((batch.records.len(), crash_marker.before.crashed), (1, Some(named)));
         assert!(crash_marker.before.is_handled);
         assert_eq!(crash_marker.after, restarts(3, None));
-        driver.finish(job.id, Outcome::Done);
+        driver.finish(batch.id, Outcome::Done);
     }
     let started = driver.started();
     assert_eq!(started.len(), 2, "every partition has got further");
-    assert!(started.iter().all(|job| job.crash_marker.is_none()));
+    assert!(started.iter().all(|batch| batch.crash_marker.is_none()));
 }
 
 /// Skipped records persist no progress, so a restart would begin at the same offset.
@@ -45,9 +45,9 @@ fn a_crash_loop_runs_one_record_at_a_time_with_a_crash_marker() {
 fn skipped_records_clear_no_suspect() {
     let mut driver = restarted(restarts(3, None));
     for outcome in [Outcome::Skipped, Outcome::Done, Outcome::Done] {
-        let [job] = &driver.started()[..] else { panic!("one at a time") };
-        assert!(job.crash_marker.is_some());
-        driver.finish(job.id, outcome);
+        let [batch] = &driver.started()[..] else { panic!("one at a time") };
+        assert!(batch.crash_marker.is_some());
+        driver.finish(batch.id, outcome);
     }
     assert_eq!(driver.started().len(), 2);
 }
@@ -59,9 +59,9 @@ fn every_concurrent_record_is_a_suspect() {
     driver.assign(TP, EPOCH, Some(0), 0);
     (0..100).for_each(|offset| driver.record(offset));
     let mut alone = 0;
-    while let [job] = &driver.started()[..] {
+    while let [batch] = &driver.started()[..] {
         alone += 1;
-        driver.finish(job.id, Outcome::Done);
+        driver.finish(batch.id, Outcome::Done);
     }
     assert_eq!(alone, usize::from(Order::None.sub_lanes()));
 }
@@ -73,8 +73,8 @@ fn isolation_lasts_until_the_crashing_record_is_processed() {
     loop {
         let started = driver.started();
         sizes.push(started.len());
-        let [job] = &started[..] else { break };
-        driver.finish(job.id, Outcome::Done);
+        let [batch] = &started[..] else { break };
+        driver.finish(batch.id, Outcome::Done);
     }
     assert_eq!(sizes, [1, 1, 1, 1, 2]);
 }
@@ -94,7 +94,7 @@ fn a_second_start_needs_no_isolation() {
     let mut driver = restarted(restarts(2, None));
     let started = driver.started();
     assert_eq!(started.len(), 2);
-    assert!(started.iter().all(|job| job.crash_marker.is_none()));
+    assert!(started.iter().all(|batch| batch.crash_marker.is_none()));
 }
 
 #[test]
@@ -102,9 +102,9 @@ fn a_record_is_parked_after_three_crashes() {
     let mut driver = restarted(restarts(1, Some((1, 3))));
     let mut ran = Vec::new();
     let mut started = driver.started();
-    while let Some(job) = started.pop() {
-        ran.push((job.lane.tp.partition, job.offsets()[0], job.task, job.crashes()));
-        driver.finish(job.id, Outcome::Done);
+    while let Some(batch) = started.pop() {
+        ran.push((batch.lane.tp.partition, batch.offsets()[0], batch.task, batch.crashes()));
+        driver.finish(batch.id, Outcome::Done);
         started.extend(driver.started());
     }
     let of_first: Vec<_> = ran.into_iter().filter(|(partition, ..)| *partition == 0).collect();
@@ -121,9 +121,9 @@ fn a_blocking_handler_retries_a_crashing_record() {
     };
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.record(0);
-    let job = driver.start();
+    let batch = driver.start();
     assert_eq!(
-        (job.task, job.crash_marker.and_then(|crash_marker| crash_marker.before.crashed)),
+        (batch.task, batch.crash_marker.and_then(|crash_marker| crash_marker.before.crashed)),
         (Task::Apply, Some(Crashed { offset: Offset(0), times: 7 }))
     );
 }
@@ -139,11 +139,11 @@ fn a_crashing_record_runs_alone_after_isolation_ends() {
     driver.after(60_000);
     (0..300).for_each(|offset| driver.record(offset));
     let mut alone = None;
-    while let Some(job) = driver.started().pop() {
-        if job.crash_marker.is_some() {
-            alone = Some(job.offsets());
+    while let Some(batch) = driver.started().pop() {
+        if batch.crash_marker.is_some() {
+            alone = Some(batch.offsets());
         }
-        driver.finish(job.id, Outcome::Done);
+        driver.finish(batch.id, Outcome::Done);
     }
     assert_eq!(alone, Some(vec![150]));
 }
@@ -160,13 +160,13 @@ fn crashes_until_parked(order: Order, batch_size: usize, lethal: i64) -> usize {
         (next.0..end.0)
             .for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(offset.unsigned_abs())));
         loop {
-            for job in driver.started() {
-                if job.offsets().contains(&lethal) {
-                    row = job.crash_marker.map_or(row, |crash_marker| crash_marker.before);
-                    return job.task == Task::Park;
+            for batch in driver.started() {
+                if batch.offsets().contains(&lethal) {
+                    row = batch.crash_marker.map_or(row, |crash_marker| crash_marker.before);
+                    return batch.task == Task::Park;
                 }
-                next = next.max(job.watermark);
-                driver.finish(job.id, Outcome::Done);
+                next = next.max(batch.watermark);
+                driver.finish(batch.id, Outcome::Done);
             }
         }
     };
@@ -194,9 +194,9 @@ fn a_paused_handlers_restarts_isolate_nothing_until_it_resumes() {
     driver.assign(other, EPOCH, Some(0), 0);
     driver.record_of(paused, EPOCH, 0);
     driver.record_of(other, EPOCH, 0);
-    let job = driver.start();
-    assert_eq!((job.lane.tp, job.crash_marker), (other, None));
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    assert_eq!((batch.lane.tp, batch.crash_marker), (other, None));
+    driver.finish(batch.id, Outcome::Done);
     driver.feed(pause(false));
     assert!(driver.start().crash_marker.is_some());
 }

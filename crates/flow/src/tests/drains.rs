@@ -5,17 +5,17 @@ fn released(driver: &TestDriver) -> bool {
 }
 
 #[test]
-fn drain_finishes_running_jobs_and_commits_no_further() {
+fn drain_finishes_running_batches_and_commits_no_further() {
     let mut driver = TestDriver::assigned();
     for offset in 0..3 {
         driver.record(offset);
     }
-    let job = driver.start();
+    let batch = driver.start();
     driver.feed(Event::Revoke { tps: vec![TP] });
     driver.record(3);
     driver.feed(Event::Position { tp: TP, epoch: EPOCH, position: NextOffset(9) });
     assert!(!released(&driver));
-    driver.finish(job.id, Outcome::Done);
+    driver.finish(batch.id, Outcome::Done);
     assert!(driver.started().is_empty() && !released(&driver));
     assert_eq!(driver.complete_commit(true), 1, "at once: the others are waiting");
     assert!(released(&driver));
@@ -25,9 +25,9 @@ fn drain_finishes_running_jobs_and_commits_no_further() {
 fn drain_saves_skipped_records_before_it_commits_them() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
+    let batch = driver.start();
     driver.feed(Event::Revoke { tps: vec![TP] });
-    driver.finish(job.id, Outcome::Skipped);
+    driver.finish(batch.id, Outcome::Skipped);
     assert!(driver.commits().is_empty());
     driver.complete_save(SavedResult::Ok);
     assert_eq!(driver.complete_commit(true), 1);
@@ -59,7 +59,7 @@ fn drain_deadline_cancels_handlers_and_commits_what_is_durable() {
     let stuck = driver.start();
     driver.feed(Event::Revoke { tps: vec![TP] });
     driver.feed(Event::DrainDeadline { tps: vec![TP] });
-    assert!(driver.has(&Action::Cancel { job: stuck.id }));
+    assert!(driver.has(&Action::Cancel { batch: stuck.id }));
     assert_eq!(driver.complete_commit(false), 1);
     assert!(released(&driver), "a commit that fails after the deadline delays nothing");
 }
@@ -68,8 +68,8 @@ fn drain_deadline_cancels_handlers_and_commits_what_is_durable() {
 fn drain_abandons_commits_that_keep_failing() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Done);
     driver.feed(Event::Revoke { tps: vec![TP] });
     for _ in 0..2 {
         driver.complete_commit(false);
@@ -84,8 +84,8 @@ fn drain_abandons_commits_that_keep_failing() {
 fn slow_responses_do_not_block_a_release() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Done);
     driver.feed(Event::Revoke { tps: vec![TP] });
     // Longer than `recommit_interval` and `confirm_interval`.
     driver.after(60_000);
@@ -97,8 +97,8 @@ fn slow_responses_do_not_block_a_release() {
 fn lost_partition_commits_nothing() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Done);
     driver.feed(Event::Lost { tps: vec![TP] });
     driver.after(10_000);
     assert!(driver.commits().is_empty());
@@ -122,15 +122,15 @@ fn partition_lost_while_it_drains_is_released() {
 }
 
 #[test]
-fn shutdown_finishes_when_the_last_job_has_ended() {
+fn shutdown_finishes_when_the_last_batch_has_ended() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
+    let batch = driver.start();
     driver.feed(Event::Drain);
     assert!(driver.has(&Action::Pause { tp: TP, epoch: EPOCH }));
     driver.feed(Event::DrainDeadline { tps: vec![TP] });
     assert!(released(&driver) && !driver.has(&Action::Finished));
     driver.assign(tp(1), EPOCH, Some(0), 0);
-    driver.finish(job.id, Outcome::Cancelled);
+    driver.finish(batch.id, Outcome::Cancelled);
     assert!(driver.has(&Action::Finished));
 }

@@ -2,7 +2,7 @@
 
 use super::queues::config;
 use crate::queue::{Arrival, HoldLimits, QueueAction, QueueEvent, QueueScheduler, Ticket};
-use crate::{JobReport, Millis, Order, Outcome};
+use crate::{BatchReport, Millis, Order, Outcome};
 
 fn limited(deliveries: u32) -> HoldLimits {
     HoldLimits { deliveries: Some(deliveries), ..HoldLimits::default() }
@@ -16,9 +16,9 @@ fn delivery(ticket: u64, deliveries: Option<u32>) -> (Ticket, Arrival) {
 fn returned_at(limits: HoldLimits, deliveries: Option<u32>, late: Vec<(Ticket, Arrival)>) -> Option<u64> {
     let mut scheduler = QueueScheduler::new(config(Order::None), limits);
     for action in scheduler.step(Millis(0), QueueEvent::Received(vec![delivery(0, deliveries)])) {
-        if let QueueAction::Start(job) = action {
-            let (outcome, report) = (Outcome::Environment, JobReport::default());
-            scheduler.step(Millis(0), QueueEvent::Finished { job: job.id, outcome, report });
+        if let QueueAction::Start(batch) = action {
+            let (outcome, report) = (Outcome::Environment, BatchReport::default());
+            scheduler.step(Millis(0), QueueEvent::Finished { batch: batch.id, outcome, report });
         }
     }
     scheduler.step(Millis(0), QueueEvent::Received(late));

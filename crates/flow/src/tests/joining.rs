@@ -16,8 +16,8 @@ fn keyed(connections: usize, call: u64) -> TestDriver {
     driver.assign(TP, EPOCH, Some(0), 0);
     for offset in 0..4 {
         fetch(&mut driver, EPOCH, offset..offset + 1);
-        let job = driver.start();
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        driver.finish(batch.id, Outcome::Done);
     }
     driver
 }
@@ -35,7 +35,7 @@ fn fetch(driver: &mut TestDriver, epoch: Epoch, offsets: Range<i64>) {
 }
 
 fn started(driver: &mut TestDriver) -> Vec<Vec<i64>> {
-    driver.started().iter().map(|job| job.offsets()).collect()
+    driver.started().iter().map(|batch| batch.offsets()).collect()
 }
 
 #[test]
@@ -43,10 +43,10 @@ fn a_backlog_without_spare_connections_runs_in_offset_order() {
     let mut driver = keyed(1, 2);
     fetch(&mut driver, EPOCH, 4..300);
     let mut applied = Vec::new();
-    while let Some(job) = driver.started().pop() {
-        assert_eq!(job.ahead, OutOfOrderOffsets::default());
-        applied.extend(job.offsets());
-        driver.finish(job.id, Outcome::Done);
+    while let Some(batch) = driver.started().pop() {
+        assert_eq!(batch.ahead, OutOfOrderOffsets::default());
+        applied.extend(batch.offsets());
+        driver.finish(batch.id, Outcome::Done);
     }
     assert_eq!(applied, (4..300).collect::<Vec<_>>());
 }
@@ -65,18 +65,18 @@ fn keys_spread_over_free_connections_and_slow_calls_never_join() {
 }
 
 #[test]
-fn after_a_slow_or_failed_job_each_key_runs_by_itself_at_no_cost() {
+fn after_a_slow_or_failed_batch_each_key_runs_by_itself_at_no_cost() {
     for outcome in [Outcome::Cancelled, Outcome::Failed, Outcome::Rejected, Outcome::Unknown] {
         let mut driver = keyed(1, 2);
         fetch(&mut driver, EPOCH, 4..12);
-        let job = driver.start();
+        let batch = driver.start();
         driver.after(1_000);
-        assert!(driver.has(&Action::Cancel { job: job.id }));
-        driver.finish(job.id, outcome);
+        assert!(driver.has(&Action::Cancel { batch: batch.id }));
+        driver.finish(batch.id, outcome);
         for first in 4..8 {
-            let job = driver.start();
-            assert_eq!((job.offsets(), job.attempt), (vec![first, first + 4], 1));
-            driver.finish(job.id, Outcome::Done);
+            let batch = driver.start();
+            assert_eq!((batch.offsets(), batch.attempt), (vec![first, first + 4], 1));
+            driver.finish(batch.id, Outcome::Done);
         }
     }
 }
@@ -85,21 +85,21 @@ fn after_a_slow_or_failed_job_each_key_runs_by_itself_at_no_cost() {
 fn postponed_records_stay_with_their_keys() {
     let mut driver = keyed(1, 2);
     fetch(&mut driver, EPOCH, 4..12);
-    let job = driver.start();
-    driver.finish_as(job.id, Outcome::Done, JobReport { postponed: 6, ..JobReport::default() });
+    let batch = driver.start();
+    driver.finish_as(batch.id, Outcome::Done, BatchReport { postponed: 6, ..BatchReport::default() });
     assert_eq!(driver.start().offsets(), (6..12).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_new_epoch_waits_for_every_key_of_an_old_job() {
+fn a_new_epoch_waits_for_every_key_of_an_old_batch() {
     let mut driver = keyed(1, 2);
     fetch(&mut driver, EPOCH, 4..7);
-    let job = driver.start();
+    let batch = driver.start();
     driver.scheduler.config.max_running = 8;
     driver.feed(Event::Lost { tps: vec![TP] });
     driver.assign(TP, Epoch(2), Some(4), 4);
     fetch(&mut driver, Epoch(2), 4..8);
     assert_eq!(started(&mut driver), [[7]]);
-    driver.finish(job.id, Outcome::Cancelled);
+    driver.finish(batch.id, Outcome::Cancelled);
     assert_eq!(started(&mut driver), [[4], [5], [6]]);
 }

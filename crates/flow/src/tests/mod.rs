@@ -55,16 +55,16 @@ struct TestDriver {
 }
 
 /// Most tests have one part per batch.
-impl std::ops::Deref for Job<i64> {
-    type Target = JobPart<i64>;
+impl std::ops::Deref for Batch<i64> {
+    type Target = BatchPart<i64>;
 
-    fn deref(&self) -> &JobPart<i64> {
+    fn deref(&self) -> &BatchPart<i64> {
         assert_eq!(self.parts.len(), 1, "the batch is shared");
         &self.parts[0]
     }
 }
 
-impl JobPart<i64> {
+impl BatchPart<i64> {
     fn offsets(&self) -> Vec<i64> {
         self.records.iter().map(|record| record.offset.0).collect()
     }
@@ -143,12 +143,16 @@ impl TestDriver {
         self.feed(Event::Record { tp, epoch, offset: Offset(offset), key, bytes: 10, handle });
     }
 
-    fn finish(&mut self, job: JobId, outcome: Outcome) {
-        self.finish_as(job, outcome, JobReport::default());
+    fn finish(&mut self, batch: BatchId, outcome: Outcome) {
+        self.finish_as(batch, outcome, BatchReport::default());
     }
 
-    fn finish_as(&mut self, job: JobId, outcome: Outcome, report: JobReport) {
-        self.feed(Event::Finished { job, outcome, report: JobReport { handlers: self.handlers, ..report } });
+    fn finish_as(&mut self, batch: BatchId, outcome: Outcome, report: BatchReport) {
+        self.feed(Event::Finished {
+            batch,
+            outcome,
+            report: BatchReport { handlers: self.handlers, ..report },
+        });
     }
 
     /// Advances the clock to the next wake-up, and returns the elapsed time.
@@ -170,14 +174,14 @@ impl TestDriver {
         found
     }
 
-    fn started(&mut self) -> Vec<Job<i64>> {
+    fn started(&mut self) -> Vec<Batch<i64>> {
         self.taken(|action| match action {
-            Action::Start(job) => Some(job.clone()),
+            Action::Start(batch) => Some(batch.clone()),
             _ => None,
         })
     }
 
-    fn start(&mut self) -> Job<i64> {
+    fn start(&mut self) -> Batch<i64> {
         self.started().pop().expect("a batch was started")
     }
 

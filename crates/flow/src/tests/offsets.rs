@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn job_carries_the_lowest_other_unfinished_offset() {
+fn batch_carries_the_lowest_other_unfinished_offset() {
     let mut driver = TestDriver::assigned();
     for offset in [3, 7, 12] {
         driver.record(offset);
@@ -51,11 +51,11 @@ fn record_is_done_when_all_its_handlers_are() {
     driver.feed(Event::Assigned { tp: TP, epoch: EPOCH, start: Some(NextOffset(0)), lanes: vec![lane; 2] });
     driver.complete_commit(true);
     driver.record(0);
-    let jobs = driver.started();
-    driver.finish(jobs[0].id, Outcome::Done);
+    let batches = driver.started();
+    driver.finish(batches[0].id, Outcome::Done);
     driver.after(100);
     assert!(driver.commits().is_empty());
-    driver.finish(jobs[1].id, Outcome::Done);
+    driver.finish(batches[1].id, Outcome::Done);
     assert_eq!(driver.complete_commit(true), 1);
 }
 
@@ -63,8 +63,8 @@ fn record_is_done_when_all_its_handlers_are() {
 fn skipped_record_is_in_the_row_before_its_offset_is_committed() {
     let mut driver = TestDriver::assigned();
     driver.record(4);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Skipped);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Skipped);
     driver.after(100);
     assert!(driver.commits().iter().flatten().all(|&(.., next)| next == NextOffset(0)));
     let save = driver.complete_save(SavedResult::Ok);
@@ -88,9 +88,9 @@ fn start_below_the_row_commits_what_was_read_and_never_lowers_the_row() {
     driver.assign(TP, EPOCH, Some(3), 10);
     assert_eq!(driver.complete_commit(true), 3);
     driver.record(3);
-    let job = driver.start();
-    assert_eq!(job.acknowledged, NextOffset(10));
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    assert_eq!(batch.acknowledged, NextOffset(10));
+    driver.finish(batch.id, Outcome::Done);
     driver.after(100);
     assert_eq!(driver.complete_commit(true), 4);
     driver.record(4);
@@ -102,16 +102,16 @@ fn commits_are_coalesced_and_one_at_a_time() {
     let mut driver = TestDriver::assigned();
     for offset in 0..5 {
         driver.record(offset);
-        let job = driver.start();
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        driver.finish(batch.id, Outcome::Done);
     }
     assert!(driver.commits().is_empty(), "100 ms have not passed");
     driver.after(100);
     let asked = driver.commits();
     assert_eq!(asked, [vec![(TP, EPOCH, NextOffset(5))]]);
     driver.record(5);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Done);
     driver.after(1_000);
     assert!(driver.commits().is_empty(), "the last one is not answered");
 }
@@ -120,13 +120,13 @@ fn commits_are_coalesced_and_one_at_a_time() {
 fn failed_commit_is_superseded_by_the_newest() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Done);
     driver.after(100);
     assert_eq!(driver.complete_commit(false), 1);
     driver.record(1);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Done);
     driver.after(100);
     assert_eq!(driver.complete_commit(true), 2);
 }
@@ -157,8 +157,8 @@ fn lost_commits_close_the_epoch() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     driver.record(1);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::WentBack);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::WentBack);
     assert!(driver.has(&Action::Reassign { tp: TP, epoch: EPOCH, reason: ReassignReason::WentBack }));
     assert!(driver.scheduler.snapshot().partitions.is_empty());
     assert!(driver.started().is_empty());
@@ -168,11 +168,11 @@ fn lost_commits_close_the_epoch() {
 fn late_events_of_an_earlier_epoch_move_nothing() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
+    let batch = driver.start();
     driver.assign(TP, Epoch(2), Some(0), 0);
     driver.record(7);
     driver.feed(Event::Position { tp: TP, epoch: EPOCH, position: NextOffset(9) });
-    driver.finish(job.id, Outcome::Done);
+    driver.finish(batch.id, Outcome::Done);
     assert!(driver.started().is_empty());
     let snapshot = driver.scheduler.snapshot();
     assert_eq!(snapshot.partitions[0].lanes[0].next, Some(NextOffset(0)));

@@ -28,23 +28,27 @@ fn run(partitions: i32, order: Order, fails: impl Fn(u64, i64) -> bool) -> Summa
     }
     let mut summary = Summary::default();
     while driver.scheduler.snapshot().bytes > 0 {
-        let jobs = driver.started();
-        if jobs.is_empty() {
+        let batches = driver.started();
+        if batches.is_empty() {
             driver.sleep();
         }
         summary.seconds = driver.now.0 / 1_000;
-        for job in jobs {
-            if job.task == Task::Park {
-                summary.parked.push((job.lane, job.records[0].offset));
-                driver.finish_as(job.id, Outcome::Done, JobReport { parked: 1, ..JobReport::default() });
-            } else if job.offsets().into_iter().any(|offset| fails(summary.seconds, offset)) {
+        for batch in batches {
+            if batch.task == Task::Park {
+                summary.parked.push((batch.lane, batch.records[0].offset));
+                driver.finish_as(
+                    batch.id,
+                    Outcome::Done,
+                    BatchReport { parked: 1, ..BatchReport::default() },
+                );
+            } else if batch.offsets().into_iter().any(|offset| fails(summary.seconds, offset)) {
                 summary.failures += 1;
-                driver.finish(job.id, Outcome::Failed);
+                driver.finish(batch.id, Outcome::Failed);
             } else {
                 driver.finish_as(
-                    job.id,
+                    batch.id,
                     Outcome::Done,
-                    JobReport { applied: job.records.len(), ..JobReport::default() },
+                    BatchReport { applied: batch.records.len(), ..BatchReport::default() },
                 );
             }
         }

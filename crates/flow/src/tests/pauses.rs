@@ -7,7 +7,7 @@ fn pause(is_paused: bool) -> Event<i64> {
 }
 
 /// Returns a partition whose second lane has detached, and the running batch of the first.
-fn detached() -> (TestDriver, JobId) {
+fn detached() -> (TestDriver, BatchId) {
     let mut driver = TestDriver {
         lanes: 2,
         ..TestDriver::new(Config { records_high: 2, records_low: 1, ..Config::default() })
@@ -16,27 +16,27 @@ fn detached() -> (TestDriver, JobId) {
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.record(0);
     driver.record(1);
-    let job = driver.start().id;
-    (driver, job)
+    let batch = driver.start().id;
+    (driver, batch)
 }
 
 #[test]
-fn resuming_lets_the_other_handlers_job_finish() {
-    let (mut driver, job) = detached();
+fn resuming_lets_the_other_handlers_batch_finish() {
+    let (mut driver, batch) = detached();
     let interrupts = |action: &Action<i64>| matches!(action, Action::Cancel { .. } | Action::Reassign { .. });
     driver.feed(pause(false));
     assert!(!driver.actions.iter().any(interrupts), "{:?}", driver.actions);
-    driver.finish(job, Outcome::Done);
+    driver.finish(batch, Outcome::Done);
     assert!(driver.started().is_empty());
     assert!(driver.actions.iter().any(|action| matches!(action, Action::Reassign { .. })));
 }
 
 #[test]
 fn the_other_handler_is_still_watched_for_stalls() {
-    let (mut driver, job) = detached();
-    driver.finish(job, Outcome::Done);
-    let job = driver.start().id;
-    driver.finish(job, Outcome::Done);
+    let (mut driver, batch) = detached();
+    driver.finish(batch, Outcome::Done);
+    let batch = driver.start().id;
+    driver.finish(batch, Outcome::Done);
     assert_eq!(stalls::probe(&driver, &[Some(2); 2]), []);
     assert_eq!(stalls::probe(&driver, &[Some(5); 2]), [IdleCause::Stalled]);
 }

@@ -16,8 +16,8 @@ fn partition_is_paused_at_its_high_mark_and_resumed_at_its_low() {
     driver.record(3);
     for left in [3, 2, 1] {
         assert!(!driver.has(&Action::Resume { tp: TP, epoch: EPOCH }), "{left} and one more are buffered");
-        let job = driver.start();
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        driver.finish(batch.id, Outcome::Done);
     }
     assert!(driver.has(&Action::Resume { tp: TP, epoch: EPOCH }));
     assert_eq!(driver.start().offsets(), [3]);
@@ -35,8 +35,8 @@ fn stuck_partition_does_not_starve_the_others_of_memory() {
     assert!(!driver.has(&Action::Pause { tp: tp(1), epoch: EPOCH }));
     let _stuck = driver.started();
     driver.record_of(tp(1), EPOCH, 0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Done);
     assert!(driver.has(&Action::Resume { tp: tp(1), epoch: EPOCH }), "it holds nothing");
 }
 
@@ -59,30 +59,30 @@ fn lanes_take_turns_for_a_permit() {
 }
 
 #[test]
-fn job_of_a_lost_partition_keeps_its_permit_until_it_ends() {
+fn batch_of_a_lost_partition_keeps_its_permit_until_it_ends() {
     let mut driver = TestDriver::new(Config { max_running: 1, ..Config::default() });
     driver.assign(tp(0), EPOCH, Some(0), 0);
     driver.assign(tp(1), EPOCH, Some(0), 0);
     driver.record_of(tp(0), EPOCH, 0);
     driver.record_of(tp(1), EPOCH, 0);
-    let job = driver.start();
+    let batch = driver.start();
     driver.feed(Event::Lost { tps: vec![tp(0)] });
-    assert!(driver.has(&Action::Cancel { job: job.id }));
+    assert!(driver.has(&Action::Cancel { batch: batch.id }));
     assert!(driver.started().is_empty());
-    driver.finish(job.id, Outcome::Cancelled);
+    driver.finish(batch.id, Outcome::Cancelled);
     assert_eq!(driver.start().lane.tp, tp(1));
 }
 
 #[test]
-fn new_epoch_waits_for_the_job_of_the_previous_one() {
+fn new_epoch_waits_for_the_batch_of_the_previous_one() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
+    let batch = driver.start();
     driver.feed(Event::Lost { tps: vec![TP] });
     driver.assign(TP, Epoch(2), Some(0), 0);
     driver.record_of(TP, Epoch(2), 0);
     assert!(driver.started().is_empty());
-    driver.finish(job.id, Outcome::Done);
+    driver.finish(batch.id, Outcome::Done);
     assert_eq!(driver.start().epoch, Epoch(2));
 }
 
@@ -90,8 +90,8 @@ fn new_epoch_waits_for_the_job_of_the_previous_one() {
 fn scheduler_wakes_exactly_at_its_next_deadline() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Failed);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Failed);
     let due = driver.scheduler.next_wakeup().expect("a retry is due");
     driver.now = Millis(due.0 - 1);
     driver.feed(Event::Tick);

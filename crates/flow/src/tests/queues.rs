@@ -1,7 +1,7 @@
 use crate::queue::{
-    Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket,
+    Arrival, HoldLimits, QueueAction, QueueBatch, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
 };
-use crate::{JobReport, Millis, OnFailure, Order, OrderKey, Outcome, RetryPolicy};
+use crate::{BatchReport, Millis, OnFailure, Order, OrderKey, Outcome, RetryPolicy};
 
 fn scheduler(limits: HoldLimits) -> QueueScheduler {
     ordered(Order::Partition, limits)
@@ -41,17 +41,17 @@ fn concurrent_batches(unit: fn(u64) -> Option<OrderKey>) -> Vec<Vec<Ticket>> {
     };
     let mut step = |event| {
         let actions = scheduler.step(Millis(0), event).into_iter();
-        actions.filter_map(|action| if let QueueAction::Start(job) = action { Some(job) } else { None })
+        actions.filter_map(|action| if let QueueAction::Start(batch) = action { Some(batch) } else { None })
     };
     let mut running: Vec<_> = step(received(0)).collect();
-    while let Some(QueueJob { id: job, .. }) = running.pop() {
+    while let Some(QueueBatch { id: batch, .. }) = running.pop() {
         running.extend(step(QueueEvent::Finished {
-            job,
+            batch,
             outcome: Outcome::Done,
-            report: JobReport::default(),
+            report: BatchReport::default(),
         }));
     }
-    step(received(100)).map(|job| job.tickets).collect()
+    step(received(100)).map(|batch| batch.tickets).collect()
 }
 
 fn sizes(batches: &[Vec<Ticket>]) -> Vec<usize> {
@@ -97,16 +97,16 @@ fn an_idle_worker_disconnects_in_an_outage_if_the_broker_counts_deliveries() {
 #[test]
 fn a_worker_without_a_database_returns_what_costs_no_delivery() {
     let mut scheduler = scheduler(HoldLimits::default());
-    let job = started(scheduler.step(Millis(0), received(0..2, Arrival::default())))[0].id;
+    let batch = started(scheduler.step(Millis(0), received(0..2, Arrival::default())))[0].id;
     let mut step = |now, event| scheduler.step(Millis(now), event);
-    step(0, QueueEvent::Finished { job, outcome: Outcome::Environment, report: JobReport::default() });
+    step(0, QueueEvent::Finished { batch, outcome: Outcome::Environment, report: BatchReport::default() });
     assert!(!step(1_000, QueueEvent::Probed(false)).contains(&QueueAction::CancelReceive));
     assert!(step(11_000, QueueEvent::Probed(false)).contains(&QueueAction::CancelReceive));
 }
 
-fn started(actions: Vec<QueueAction>) -> Vec<QueueJob> {
-    let job = |action| if let QueueAction::Start(job) = action { Some(job) } else { None };
-    actions.into_iter().filter_map(job).collect()
+fn started(actions: Vec<QueueAction>) -> Vec<QueueBatch> {
+    let batch = |action| if let QueueAction::Start(batch) = action { Some(batch) } else { None };
+    actions.into_iter().filter_map(batch).collect()
 }
 
 /// Messages of one unit.
@@ -116,9 +116,9 @@ fn received(tickets: std::ops::Range<u64>, arrival: Arrival) -> QueueEvent {
     )
 }
 
-fn failed(job: &QueueJob, retry_after: u64) -> QueueEvent {
-    let report = JobReport { retry_after: Some(Millis(retry_after)), ..JobReport::default() };
-    QueueEvent::Finished { job: job.id, outcome: Outcome::Failed, report }
+fn failed(batch: &QueueBatch, retry_after: u64) -> QueueEvent {
+    let report = BatchReport { retry_after: Some(Millis(retry_after)), ..BatchReport::default() };
+    QueueEvent::Finished { batch: batch.id, outcome: Outcome::Failed, report }
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_message_is_stored_behind_its_predecessors_once_half_its_deliveries_are_spen
         scheduler.step(Millis(0), failed(&first[0], 5_000));
         let arrival = Arrival { redelivered: true, deliveries, ..Arrival::default() };
         let next = started(scheduler.step(Millis(0), received(1..2, arrival)));
-        assert_eq!(next.iter().any(|job| job.store.is_some() && job.tickets == [Ticket(0)]), is_stored);
+        assert_eq!(next.iter().any(|batch| batch.store.is_some() && batch.tickets == [Ticket(0)]), is_stored);
     }
 }
 
@@ -147,7 +147,7 @@ fn a_blocked_key_makes_room_for_the_others() {
         let mut scheduler = ordered(order, HoldLimits::default());
         let first = started(scheduler.step(Millis(0), received(0..16, Arrival::default())));
         let next = started(scheduler.step(Millis(0), failed(&first[0], 5_000)));
-        assert_eq!(next.iter().any(|job| job.store.is_some()), is_stored);
+        assert_eq!(next.iter().any(|batch| batch.store.is_some()), is_stored);
     }
 }
 
@@ -169,9 +169,9 @@ fn the_prefetch_shrinks_for_large_messages_and_without_order_for_a_slow_handler(
 fn a_rescue_lasts_until_its_store_succeeds() {
     let mut scheduler = scheduler(HoldLimits { deliveries: Some(5), ..HoldLimits::default() });
     let arrival = Arrival { redelivered: true, deliveries: Some(4), ..Arrival::default() };
-    let job = started(scheduler.step(Millis(0), received(0..1, arrival)))[0].id;
-    let finished = |job, outcome| QueueEvent::Finished { job, outcome, report: JobReport::default() };
-    assert_eq!(started(scheduler.step(Millis(0), finished(job, Outcome::Environment))), []);
+    let batch = started(scheduler.step(Millis(0), received(0..1, arrival)))[0].id;
+    let finished = |batch, outcome| QueueEvent::Finished { batch, outcome, report: BatchReport::default() };
+    assert_eq!(started(scheduler.step(Millis(0), finished(batch, Outcome::Environment))), []);
     assert!(scheduler.is_rescuing());
     let mut retry = started(scheduler.step(Millis(5_000), QueueEvent::Tick));
     retry.extend(started(scheduler.step(Millis(5_000), QueueEvent::Probed(true))));
@@ -183,23 +183,24 @@ fn a_rescue_lasts_until_its_store_succeeds() {
 fn a_suspect_waits_for_its_last_try_and_is_cleared_by_an_ordinary_failure() {
     let mut scheduler = scheduler(HoldLimits::default());
     let mut step = |now, event| started(scheduler.step(Millis(now), event));
-    let job = step(0, received(0..1, Arrival { redelivered: true, ..Arrival::default() }))[0].id;
-    assert_eq!(step(0, QueueEvent::Suspected { job, crashes: vec![2] }), []);
+    let batch = step(0, received(0..1, Arrival { redelivered: true, ..Arrival::default() }))[0].id;
+    assert_eq!(step(0, QueueEvent::Suspected { batch, crashes: vec![2] }), []);
     let last = step(3_000, QueueEvent::Tick).remove(0);
     assert!(last.isolated);
-    let report = JobReport { in_handler: true, ..JobReport::default() };
-    step(3_000, QueueEvent::Finished { job: last.id, outcome: Outcome::Failed, report });
+    let report = BatchReport { in_handler: true, ..BatchReport::default() };
+    step(3_000, QueueEvent::Finished { batch: last.id, outcome: Outcome::Failed, report });
     let retry = step(60_000, QueueEvent::Tick).remove(0);
     assert_eq!((retry.isolated, retry.crashes), (false, Some(0)));
 }
 
 /// Commits `running` and every batch that follows, and returns their tickets.
-fn commit_all(scheduler: &mut QueueScheduler, mut running: Vec<QueueJob>) -> Vec<Ticket> {
+fn commit_all(scheduler: &mut QueueScheduler, mut running: Vec<QueueBatch>) -> Vec<Ticket> {
     let mut committed = Vec::new();
-    while let Some(job) = running.pop() {
-        let done = QueueEvent::Finished { job: job.id, outcome: Outcome::Done, report: JobReport::default() };
+    while let Some(batch) = running.pop() {
+        let done =
+            QueueEvent::Finished { batch: batch.id, outcome: Outcome::Done, report: BatchReport::default() };
         running.extend(started(scheduler.step(Millis(0), done)));
-        committed.extend(job.tickets);
+        committed.extend(batch.tickets);
     }
     committed
 }
@@ -241,13 +242,13 @@ fn parking_keeps_the_crash_count_for_later_deliveries() {
     let mut start = |event| {
         let mut actions = scheduler.step(Millis(0), event).into_iter();
         actions
-            .find_map(|action| if let QueueAction::Start(job) = action { Some(job) } else { None })
+            .find_map(|action| if let QueueAction::Start(batch) = action { Some(batch) } else { None })
             .unwrap()
     };
     let call =
         start(QueueEvent::Received(vec![(Ticket(1), Arrival { redelivered: true, ..Arrival::default() })]));
-    let park = start(QueueEvent::Suspected { job: call.id, crashes: vec![3] });
-    assert_eq!(park.crashes_after(Outcome::Done, JobReport::default()), 3);
+    let park = start(QueueEvent::Suspected { batch: call.id, crashes: vec![3] });
+    assert_eq!(park.crashes_after(Outcome::Done, BatchReport::default()), 3);
 }
 
 fn deferring() -> QueueScheduler {
@@ -262,9 +263,11 @@ fn a_source_that_stores_attempts_takes_back_what_the_breaker_would_hold() {
     let mut scheduler = deferring();
     for message in 0..20 {
         let now = Millis(message * 100);
-        let job = started(scheduler.step(now, received(message..message + 1, Arrival::default())))[0].id;
-        let actions = scheduler
-            .step(now, QueueEvent::Finished { job, outcome: Outcome::Failed, report: JobReport::default() });
+        let batch = started(scheduler.step(now, received(message..message + 1, Arrival::default())))[0].id;
+        let actions = scheduler.step(
+            now,
+            QueueEvent::Finished { batch, outcome: Outcome::Failed, report: BatchReport::default() },
+        );
         assert!(
             actions
                 .iter()
@@ -279,21 +282,21 @@ fn a_source_that_stores_attempts_takes_back_what_the_breaker_would_hold() {
 fn what_such_a_source_skips_does_not_grow_batches() {
     for (outcome, limit) in [(Outcome::Skipped, 1), (Outcome::Done, 17)] {
         let mut scheduler = deferring();
-        let job = started(scheduler.step(Millis(0), received(0..1, Arrival::default())))[0].id;
-        scheduler.step(Millis(0), QueueEvent::Finished { job, outcome, report: JobReport::default() });
+        let batch = started(scheduler.step(Millis(0), received(0..1, Arrival::default())))[0].id;
+        scheduler.step(Millis(0), QueueEvent::Finished { batch, outcome, report: BatchReport::default() });
         assert_eq!(scheduler.batch_limit(), limit);
     }
 }
 
 #[test]
-fn a_small_job_waits_while_statements_queue_for_a_cpu() {
+fn a_small_batch_waits_while_statements_queue_for_a_cpu() {
     let mut scheduler = scheduler(HoldLimits::default());
     let one = |message| QueueEvent::Received(vec![(Ticket(message), Arrival::default())]);
     for message in 0..50 {
-        let job = started(scheduler.step(Millis(0), one(message)))[0].id;
+        let batch = started(scheduler.step(Millis(0), one(message)))[0].id;
         let round_trip = std::time::Duration::from_micros(if message == 0 { 100 } else { 3_000 });
-        let report = JobReport { round_trip, ..JobReport::default() };
-        scheduler.step(Millis(0), QueueEvent::Finished { job, outcome: Outcome::Done, report });
+        let report = BatchReport { round_trip, ..BatchReport::default() };
+        scheduler.step(Millis(0), QueueEvent::Finished { batch, outcome: Outcome::Done, report });
     }
     assert_eq!([50, 51, 52].map(|message| started(scheduler.step(Millis(0), one(message))).len()), [1, 0, 0]);
     assert_eq!(scheduler.next_wakeup(), Some(Millis(10)));
@@ -301,28 +304,30 @@ fn a_small_job_waits_while_statements_queue_for_a_cpu() {
 }
 
 #[test]
-fn a_group_runs_one_job_at_a_time_and_passes_a_message_that_waits() {
+fn a_group_runs_one_batch_at_a_time_and_passes_a_message_that_waits() {
     let mut scheduler = deferring();
 
-    let jobs = started(scheduler.step(Millis(0), group_of_three(false)));
-    assert_eq!(jobs.len(), 1);
-    let report = JobReport { in_handler: true, ..JobReport::default() };
-    let locked = QueueEvent::Finished { job: jobs[0].id, outcome: Outcome::Environment, report };
+    let batches = started(scheduler.step(Millis(0), group_of_three(false)));
+    assert_eq!(batches.len(), 1);
+    let report = BatchReport { in_handler: true, ..BatchReport::default() };
+    let locked = QueueEvent::Finished { batch: batches[0].id, outcome: Outcome::Environment, report };
     let next: Vec<_> =
-        started(scheduler.step(Millis(1), locked)).into_iter().map(|job| job.tickets).collect();
+        started(scheduler.step(Millis(1), locked)).into_iter().map(|batch| batch.tickets).collect();
     assert_eq!(next, [[Ticket(1)]]);
 }
 
 #[test]
 fn a_message_whose_call_was_cancelled_in_a_batch_reruns_alone() {
     let mut scheduler = deferring();
-    let mut jobs = started(
+    let mut batches = started(
         scheduler.step(Millis(0), received(0..5, Arrival { unit: Some(OrderKey(1)), ..Arrival::default() })),
     );
     for (outcome, culprit, next) in [(Outcome::Done, None, 4), (Outcome::Cancelled, Some(0), 1)] {
-        let report = JobReport { culprit, ..JobReport::default() };
-        jobs = started(scheduler.step(Millis(0), QueueEvent::Finished { job: jobs[0].id, outcome, report }));
-        assert_eq!(jobs[0].tickets.len(), next);
+        let report = BatchReport { culprit, ..BatchReport::default() };
+        batches = started(
+            scheduler.step(Millis(0), QueueEvent::Finished { batch: batches[0].id, outcome, report }),
+        );
+        assert_eq!(batches[0].tickets.len(), next);
     }
 }
 
@@ -334,14 +339,14 @@ fn group_of_three(is_failing: bool) -> QueueEvent {
 #[test]
 fn failing_retries_leave_their_unit_free_most_of_the_time() {
     let mut scheduler = deferring();
-    let mut jobs = started(scheduler.step(Millis(0), group_of_three(true)));
+    let mut batches = started(scheduler.step(Millis(0), group_of_three(true)));
     for outcome in [Outcome::Rejected, Outcome::Done] {
-        jobs = started(scheduler.step(
+        batches = started(scheduler.step(
             Millis(10),
-            QueueEvent::Finished { job: jobs[0].id, outcome, report: JobReport::default() },
+            QueueEvent::Finished { batch: batches[0].id, outcome, report: BatchReport::default() },
         ));
     }
-    assert_eq!((jobs.len(), scheduler.next_wakeup()), (0, Some(Millis(40))));
+    assert_eq!((batches.len(), scheduler.next_wakeup()), (0, Some(Millis(40))));
     assert_eq!(started(scheduler.step(Millis(40), QueueEvent::Tick)).len(), 1);
 }
 
@@ -350,18 +355,18 @@ fn run_one(
     scheduler: &mut QueueScheduler,
     number: u64,
     key: u64,
-    end: (Outcome, JobReport),
+    end: (Outcome, BatchReport),
 ) -> Vec<QueueAction> {
     let (now, arrival) = (Millis(number * 100), Arrival { key: Some(OrderKey(key)), ..Arrival::default() });
-    let job = started(scheduler.step(now, received(number..number + 1, arrival)))[0].id;
-    scheduler.step(now, QueueEvent::Finished { job, outcome: end.0, report: end.1 })
+    let batch = started(scheduler.step(now, received(number..number + 1, arrival)))[0].id;
+    scheduler.step(now, QueueEvent::Finished { batch, outcome: end.0, report: end.1 })
 }
 
 #[test]
 fn one_key_neither_opens_the_breaker_nor_reaches_the_park_limit() {
-    let parked = (Outcome::Done, JobReport { parked: 1, ..JobReport::default() });
+    let parked = (Outcome::Done, BatchReport { parked: 1, ..BatchReport::default() });
     for (end, action) in [
-        ((Outcome::Failed, JobReport::default()), QueueAction::Circuit { is_open: true }),
+        ((Outcome::Failed, BatchReport::default()), QueueAction::Circuit { is_open: true }),
         (parked, QueueAction::ParkLimitReached),
     ] {
         for keys in [1, 4, 5, 300] {
@@ -383,10 +388,10 @@ fn one_key_neither_opens_the_breaker_nor_reaches_the_park_limit() {
 fn an_open_breaker_is_reported_only_while_no_call_succeeds() {
     let mut scheduler = deferring();
     for number in 0..10 {
-        run_one(&mut scheduler, number, number, (Outcome::Failed, JobReport::default()));
+        run_one(&mut scheduler, number, number, (Outcome::Failed, BatchReport::default()));
     }
     assert!(scheduler.snapshot().is_circuit_open);
-    run_one(&mut scheduler, 10, 10, (Outcome::Done, JobReport { applied: 1, ..JobReport::default() }));
+    run_one(&mut scheduler, 10, 10, (Outcome::Done, BatchReport { applied: 1, ..BatchReport::default() }));
     assert!(!scheduler.snapshot().is_circuit_open);
     // The failed ones were cancelled, and a slow call is running.
     scheduler.step(Millis(100_000), received(11..12, Arrival::default()));
@@ -398,11 +403,11 @@ fn a_busy_worker_gives_back_what_it_has_not_started() {
     let config = QueueConfig { defer_after: Some(Millis(0)), max_running: 1, ..config(Order::None) };
     let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
     for message in 100..110 {
-        let job =
+        let batch =
             started(scheduler.step(Millis(0), received(message..message + 1, Arrival::default())))[0].id;
         scheduler.step(
             Millis(0),
-            QueueEvent::Finished { job, outcome: Outcome::Done, report: JobReport::default() },
+            QueueEvent::Finished { batch, outcome: Outcome::Done, report: BatchReport::default() },
         );
     }
     let unordered = |tickets: std::ops::Range<u64>| {
@@ -433,7 +438,7 @@ fn a_long_grace_period_keeps_no_unstarted_message() {
 fn a_slow_key_does_not_keep_its_turn() {
     let mut scheduler = deferring();
     let chain = Arrival { unit: Some(OrderKey(1)), ..Arrival::default() };
-    let job = started(scheduler.step(Millis(0), received(0..3, chain)))[0].id;
+    let batch = started(scheduler.step(Millis(0), received(0..3, chain)))[0].id;
     // Closing the running message leases its successor, so that stays until then.
     assert!(
         !scheduler
@@ -441,25 +446,25 @@ fn a_slow_key_does_not_keep_its_turn() {
             .iter()
             .any(|it| matches!(it, QueueAction::GiveBack(_)))
     );
-    let done = QueueEvent::Finished { job, outcome: Outcome::Done, report: JobReport::default() };
+    let done = QueueEvent::Finished { batch, outcome: Outcome::Done, report: BatchReport::default() };
     assert!(scheduler.step(Millis(2_000), done).contains(&QueueAction::GiveBack(vec![Ticket(1), Ticket(2)])));
 }
 
 #[test]
 fn postponements_shrink_batches() {
     let mut scheduler = deferring();
-    let done = |job| QueueEvent::Finished { job, outcome: Outcome::Done, report: JobReport::default() };
-    let mut job = started(scheduler.step(Millis(0), received(0..1_000, Arrival::default()))).remove(0);
+    let done = |batch| QueueEvent::Finished { batch, outcome: Outcome::Done, report: BatchReport::default() };
+    let mut batch = started(scheduler.step(Millis(0), received(0..1_000, Arrival::default()))).remove(0);
     for _ in 0..3 {
-        job = started(scheduler.step(Millis(0), done(job.id))).remove(0);
+        batch = started(scheduler.step(Millis(0), done(batch.id))).remove(0);
     }
-    assert_eq!(job.tickets.len(), 20);
+    assert_eq!(batch.tickets.len(), 20);
     let mut claimed = 0;
     for _ in 0..300 {
-        claimed += job.tickets.len();
-        let report = JobReport { is_postponed: true, culprit: Some(0), ..JobReport::default() };
-        let outcome = if job.tickets.len() == 1 { Outcome::Skipped } else { Outcome::Cancelled };
-        job = started(scheduler.step(Millis(0), QueueEvent::Finished { job: job.id, outcome, report }))
+        claimed += batch.tickets.len();
+        let report = BatchReport { is_postponed: true, culprit: Some(0), ..BatchReport::default() };
+        let outcome = if batch.tickets.len() == 1 { Outcome::Skipped } else { Outcome::Cancelled };
+        batch = started(scheduler.step(Millis(0), QueueEvent::Finished { batch: batch.id, outcome, report }))
             .remove(0);
     }
     assert!(claimed < 600, "{claimed} keys were claimed");
@@ -472,9 +477,10 @@ fn waiting_behind_a_stored_message_is_reported_if_that_has_failed() {
     for (now, is_behind_failed, since) in
         [(0, false, None), (1_000, true, Some(1_000)), (2_000, true, Some(1_000)), (3_000, false, None)]
     {
-        let job = started(scheduler.step(Millis(now), std::mem::replace(&mut event, QueueEvent::Tick)))[0].id;
-        let report = JobReport { is_behind_stored: true, is_behind_failed, ..JobReport::default() };
-        scheduler.step(Millis(now), QueueEvent::Finished { job, outcome: Outcome::Cancelled, report });
+        let batch =
+            started(scheduler.step(Millis(now), std::mem::replace(&mut event, QueueEvent::Tick)))[0].id;
+        let report = BatchReport { is_behind_stored: true, is_behind_failed, ..BatchReport::default() };
+        scheduler.step(Millis(now), QueueEvent::Finished { batch, outcome: Outcome::Cancelled, report });
         assert_eq!(scheduler.snapshot().retrying.map(|(since, _)| since.0), since);
     }
 }
@@ -484,7 +490,7 @@ fn two_failing_keys_beside_a_healthy_one_open_no_breaker() {
     let mut scheduler = deferring();
     for number in 0..60 {
         let outcome = if number % 3 == 0 { Outcome::Done } else { Outcome::Failed };
-        let report = JobReport { applied: usize::from(outcome == Outcome::Done), ..JobReport::default() };
+        let report = BatchReport { applied: usize::from(outcome == Outcome::Done), ..BatchReport::default() };
         let actions = run_one(&mut scheduler, number, number % 3, (outcome, report));
         assert!(!actions.contains(&QueueAction::Circuit { is_open: true }), "{number}");
     }

@@ -23,8 +23,8 @@ fn failing_record_keeps_its_place_and_is_parked_after_its_attempts() {
 fn rejected_record_is_parked_at_once() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Rejected);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Rejected);
     assert_eq!(driver.start().task, Task::Park);
 }
 
@@ -33,9 +33,9 @@ fn neither_the_environment_nor_an_unknown_commit_is_an_attempt() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     for outcome in [Outcome::Environment, Outcome::Unknown, Outcome::Cancelled].repeat(10) {
-        let job = driver.start();
-        assert_eq!((job.attempt, job.task), (1, Task::Apply));
-        driver.finish(job.id, outcome);
+        let batch = driver.start();
+        assert_eq!((batch.attempt, batch.task), (1, Task::Apply));
+        driver.finish(batch.id, outcome);
         while driver.scheduler.snapshot().running == 0 {
             driver.sleep();
         }
@@ -46,12 +46,12 @@ fn neither_the_environment_nor_an_unknown_commit_is_an_attempt() {
 fn failed_parking_is_retried_indefinitely() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Rejected);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Rejected);
     for outcome in [Outcome::Failed, Outcome::Rejected, Outcome::Environment, Outcome::Unknown].repeat(3) {
-        let job = driver.start();
-        assert_eq!((job.attempt, job.task), (1, Task::Park));
-        driver.finish(job.id, outcome);
+        let batch = driver.start();
+        assert_eq!((batch.attempt, batch.task), (1, Task::Park));
+        driver.finish(batch.id, outcome);
         while driver.scheduler.snapshot().running == 0 {
             driver.sleep();
         }
@@ -62,8 +62,8 @@ fn failed_parking_is_retried_indefinitely() {
 fn unknown_commit_is_retried_soon() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Unknown);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Unknown);
     assert!(driver.sleep() <= Millis(50));
     assert_eq!(driver.start().offsets(), [0]);
 }
@@ -72,8 +72,8 @@ fn unknown_commit_is_retried_soon() {
 fn transaction_ended_by_its_handler_is_never_rerun() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::TransactionEnded);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::TransactionEnded);
     let reason = StopReason::TransactionEnded { lane: LANE, offset: Offset(0) };
     assert!(driver.has(&Action::Stop { reason }));
     assert!(driver.has(&Action::Released { tps: vec![TP] }));
@@ -97,10 +97,10 @@ fn a_blocking_record_is_retried_indefinitely_and_never_overtaken() {
     let mut driver = failing_permanently(OnFailure::Block);
     let mut last = Millis(0);
     for attempt in 1..30 {
-        let job = driver.start();
-        assert_eq!((job.offsets(), job.attempt, job.task), (vec![0], attempt, Task::Apply));
+        let batch = driver.start();
+        assert_eq!((batch.offsets(), batch.attempt, batch.task), (vec![0], attempt, Task::Apply));
         let outcome = if attempt % 2 == 0 { Outcome::Failed } else { Outcome::Rejected };
-        driver.finish(job.id, outcome);
+        driver.finish(batch.id, outcome);
         assert!(driver.started().is_empty(), "back-off comes first");
         let before = driver.now;
         while driver.scheduler.snapshot().running == 0 {
@@ -109,8 +109,8 @@ fn a_blocking_record_is_retried_indefinitely_and_never_overtaken() {
         last = Millis(driver.now.0 - before.0);
     }
     assert!((Millis(15_000)..=Millis(30_000)).contains(&last), "{last:?}");
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Done);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Done);
     assert_eq!(driver.start().offsets(), [1]);
 }
 
@@ -118,13 +118,13 @@ fn a_blocking_record_is_retried_indefinitely_and_never_overtaken() {
 fn a_record_that_stops_its_worker_is_neither_parked_nor_passed() {
     for outcome in [Outcome::Failed, Outcome::Rejected] {
         let mut driver = failing_permanently(OnFailure::Stop);
-        let mut job = driver.start();
+        let mut batch = driver.start();
         if outcome == Outcome::Failed {
-            driver.finish(job.id, outcome);
+            driver.finish(batch.id, outcome);
             driver.sleep();
-            job = driver.start();
+            batch = driver.start();
         }
-        driver.finish(job.id, outcome);
+        driver.finish(batch.id, outcome);
         let reason = StopReason::GivenUp { lane: LANE, offset: Offset(0) };
         assert!(driver.has(&Action::Stop { reason }));
         assert!(driver.has(&Action::Finished));
@@ -136,16 +136,16 @@ fn a_record_that_stops_its_worker_is_neither_parked_nor_passed() {
 fn a_requested_retry_delay_is_used() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
-    let job = driver.start();
+    let batch = driver.start();
     let retry_after = Some(Millis(3_600_000));
-    driver.finish_as(job.id, Outcome::Failed, JobReport { retry_after, ..JobReport::default() });
+    driver.finish_as(batch.id, Outcome::Failed, BatchReport { retry_after, ..BatchReport::default() });
     let mut waited = 0;
     while driver.scheduler.snapshot().running == 0 {
         waited += driver.sleep().0;
     }
     assert_eq!(waited, 3_600_000);
-    let job = driver.start();
-    assert_eq!((job.attempt, job.task), (2, Task::Apply), "it counts as an attempt");
+    let batch = driver.start();
+    assert_eq!((batch.attempt, batch.task), (2, Task::Apply), "it counts as an attempt");
 }
 
 #[test]
@@ -156,9 +156,9 @@ fn the_park_limit_stops_the_worker_after_the_parked_records() {
     driver.complete_commit(true);
     for offset in 0..3 {
         driver.record(offset);
-        let job = driver.start();
-        assert_eq!(job.offsets(), [offset]);
-        driver.finish_as(job.id, Outcome::Done, JobReport { parked: 1, ..JobReport::default() });
+        let batch = driver.start();
+        assert_eq!(batch.offsets(), [offset]);
+        driver.finish_as(batch.id, Outcome::Done, BatchReport { parked: 1, ..BatchReport::default() });
     }
     let reason = StopReason::TooManyParked { lane: LANE, offset: Offset(2) };
     assert!(driver.has(&Action::Stop { reason }));
@@ -174,19 +174,19 @@ fn blocked_records_do_not_affect_the_park_limit() {
     driver.assign(TP, EPOCH, Some(0), 0);
     for offset in 0..21 {
         driver.record(offset);
-        let job = driver.start();
+        let batch = driver.start();
         let (parked, blocked) = if offset % 10 == 0 { (1, 0) } else { (0, 1) };
-        driver.finish_as(job.id, Outcome::Done, JobReport { parked, blocked, ..JobReport::default() });
+        driver.finish_as(batch.id, Outcome::Done, BatchReport { parked, blocked, ..BatchReport::default() });
     }
     let reason = StopReason::TooManyParked { lane: LANE, offset: Offset(20) };
     assert!(driver.has(&Action::Stop { reason }));
 }
 
 /// Advances the clock until a batch starts, and returns it.
-fn next_start(driver: &mut TestDriver) -> Job<i64> {
+fn next_start(driver: &mut TestDriver) -> Batch<i64> {
     loop {
-        if let Some(job) = driver.started().pop() {
-            return job;
+        if let Some(batch) = driver.started().pop() {
+            return batch;
         }
         driver.sleep();
     }
@@ -198,10 +198,10 @@ fn stuck(driver: &TestDriver) -> Option<Offset> {
 
 /// Reports database failures inside the handler until the record is flagged as stuck, and returns their number.
 fn fails_alone(driver: &mut TestDriver) -> usize {
-    let fails = JobReport { in_handler: true, ..JobReport::default() };
+    let fails = BatchReport { in_handler: true, ..BatchReport::default() };
     let noticed = (1..100).find(|_| {
-        let job = next_start(driver);
-        driver.finish_as(job.id, Outcome::Environment, fails);
+        let batch = next_start(driver);
+        driver.finish_as(batch.id, Outcome::Environment, fails);
         stuck(driver).is_some()
     });
     noticed.expect("it is noticed")
@@ -212,9 +212,9 @@ fn a_stuck_record_is_reported_and_retried() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     assert_eq!((fails_alone(&mut driver), stuck(&driver)), (20, Some(Offset(0))));
-    let job = next_start(&mut driver);
-    assert_eq!((job.task, job.attempt), (Task::Apply, 1));
-    driver.finish(job.id, Outcome::Done);
+    let batch = next_start(&mut driver);
+    assert_eq!((batch.task, batch.attempt), (Task::Apply, 1));
+    driver.finish(batch.id, Outcome::Done);
     assert_eq!(stuck(&driver), None);
 }
 
@@ -233,9 +233,9 @@ fn an_outage_before_the_handler_makes_no_record_stuck() {
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.record(0);
     for _ in 0..100 {
-        let job = next_start(&mut driver);
-        assert_eq!(job.task, Task::Apply);
-        driver.finish(job.id, Outcome::Environment);
+        let batch = next_start(&mut driver);
+        assert_eq!(batch.task, Task::Apply);
+        driver.finish(batch.id, Outcome::Environment);
     }
 }
 
@@ -256,22 +256,22 @@ fn fewest_calls(max_running: usize, partitions: &[KeyMix], failure_ms: u64, retr
         }
     }
     let report =
-        JobReport { uses_snapshot: true, retry_after: Some(Millis(retry_ms)), ..JobReport::default() };
+        BatchReport { uses_snapshot: true, retry_after: Some(Millis(retry_ms)), ..BatchReport::default() };
     let mut running = Vec::new();
     for now in 0..10_000 {
-        for job in driver.started() {
-            let partition = job.lane.tp.partition;
+        for batch in driver.started() {
+            let partition = batch.lane.tp.partition;
             let (failing, _) = partitions[usize::try_from(partition).unwrap()];
-            let key = job.offsets()[0].min(failing);
+            let key = batch.offsets()[0].min(failing);
             *calls.get_mut(&(partition, key)).unwrap() += u32::from(now >= 5_000);
             let (outcome, took) =
                 if key == failing { (Outcome::Done, 10) } else { (Outcome::Failed, failure_ms) };
-            running.push((now + took, job.id, outcome));
+            running.push((now + took, batch.id, outcome));
         }
         driver.actions.clear();
         driver.after(1);
-        for (_, job, outcome) in running.extract_if(.., |(end, ..)| *end <= now).collect::<Vec<_>>() {
-            driver.finish_as(job, outcome, report);
+        for (_, batch, outcome) in running.extract_if(.., |(end, ..)| *end <= now).collect::<Vec<_>>() {
+            driver.finish_as(batch, outcome, report);
         }
     }
     calls.into_values().min().unwrap()
@@ -302,13 +302,16 @@ fn neither_retries_nor_untried_records_starve_in_a_snapshot_lane() {
 #[test]
 fn a_retry_that_waits_for_its_snapshot_lane_lets_others_pass() {
     let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(Config::default()) };
-    let report =
-        |delay| JobReport { uses_snapshot: true, retry_after: Some(Millis(delay)), ..JobReport::default() };
+    let report = |delay| BatchReport {
+        uses_snapshot: true,
+        retry_after: Some(Millis(delay)),
+        ..BatchReport::default()
+    };
     for (partition, delay) in [(0, 10), (1, 20)] {
         driver.assign(tp(partition), EPOCH, Some(0), 0);
         driver.keyed_record_of(tp(partition), EPOCH, 0, Some(0));
-        let job = driver.start();
-        driver.finish_as(job.id, Outcome::Failed, report(delay));
+        let batch = driver.start();
+        driver.finish_as(batch.id, Outcome::Failed, report(delay));
     }
     driver.keyed_record_of(tp(0), EPOCH, 1, Some(1));
     let slow = driver.start();
@@ -330,20 +333,20 @@ fn a_snapshot_lanes_retries_hold_only_one_slot() {
     for (delay, (partition, key)) in (1..).zip([(0, 0), (1, 0), (2, 0), (2, 1), (3, 0)]) {
         driver.keyed_record_of(tp(partition), EPOCH, key, Some(key.unsigned_abs()));
         let report =
-            JobReport { uses_snapshot: true, retry_after: Some(Millis(delay)), ..JobReport::default() };
-        let job = driver.start();
-        driver.finish_as(job.id, Outcome::Failed, report);
+            BatchReport { uses_snapshot: true, retry_after: Some(Millis(delay)), ..BatchReport::default() };
+        let batch = driver.start();
+        driver.finish_as(batch.id, Outcome::Failed, report);
     }
     (0..5).for_each(|_| driver.after(1));
-    for job in driver.started() {
-        driver.finish(job.id, Outcome::Environment);
+    for batch in driver.started() {
+        driver.finish(batch.id, Outcome::Environment);
     }
-    let started: Vec<_> = driver.started().iter().map(|job| job.lane.tp).collect();
+    let started: Vec<_> = driver.started().iter().map(|batch| batch.lane.tp).collect();
     assert_eq!(started, [tp(2), tp(3)]);
 }
 
 #[test]
-fn a_retry_behind_a_slow_snapshot_job_reserves_one_slot() {
+fn a_retry_behind_a_slow_snapshot_batch_reserves_one_slot() {
     let config = Config { max_running: 4, ..Config::default() };
     let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(config) };
     // The first two retries take both retry slots, and the others queue.
@@ -351,9 +354,9 @@ fn a_retry_behind_a_slow_snapshot_job_reserves_one_slot() {
         driver.assign(tp(partition), EPOCH, Some(0), 0);
         driver.keyed_record_of(tp(partition), EPOCH, 0, Some(0));
         let report =
-            JobReport { uses_snapshot: true, retry_after: Some(Millis(delay)), ..JobReport::default() };
-        let job = driver.start();
-        driver.finish_as(job.id, Outcome::Failed, report);
+            BatchReport { uses_snapshot: true, retry_after: Some(Millis(delay)), ..BatchReport::default() };
+        let batch = driver.start();
+        driver.finish_as(batch.id, Outcome::Failed, report);
     }
     (0..4).for_each(|_| driver.after(1));
     let retries = driver.started();
@@ -368,20 +371,20 @@ fn a_retry_behind_a_slow_snapshot_job_reserves_one_slot() {
 }
 
 #[test]
-fn a_job_of_an_earlier_epoch_gives_its_key_no_extra_turns() {
+fn a_batch_of_an_earlier_epoch_gives_its_key_no_extra_turns() {
     let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(Config::default()) };
     driver.assign(TP, EPOCH, Some(0), 0);
     (0..2).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(0)));
     let first = driver.start();
-    driver.finish_as(first.id, Outcome::Done, JobReport { uses_snapshot: true, ..JobReport::default() });
-    let mut job = driver.start();
+    driver.finish_as(first.id, Outcome::Done, BatchReport { uses_snapshot: true, ..BatchReport::default() });
+    let mut batch = driver.start();
     driver.feed(Event::Lost { tps: vec![TP] });
     driver.assign(TP, Epoch(2), Some(2), 2);
     (2..10).for_each(|offset| driver.keyed_record_of(TP, Epoch(2), offset, Some(offset.unsigned_abs() % 2)));
     for offset in 2..10 {
-        driver.finish(job.id, Outcome::Done);
-        job = driver.start();
-        assert_eq!(job.offsets(), [offset]);
+        driver.finish(batch.id, Outcome::Done);
+        batch = driver.start();
+        assert_eq!(batch.offsets(), [offset]);
     }
 }
 
@@ -395,13 +398,13 @@ fn a_healthy_snapshot_lane_runs_while_failing_ones_are_throttled() {
             driver.keyed_record_of(tp(partition), EPOCH, offset, Some(offset.unsigned_abs()));
         }
         let report =
-            JobReport { uses_snapshot: true, retry_after: Some(Millis(600_000)), ..JobReport::default() };
+            BatchReport { uses_snapshot: true, retry_after: Some(Millis(600_000)), ..BatchReport::default() };
         let mut running = driver.started();
         let mut fail_oldest = |driver: &mut TestDriver| {
             driver.finish_as(running.remove(0).id, Outcome::Failed, report);
             driver.after(50);
             running.extend(driver.started());
-            running.iter().any(|job| job.lane.tp == tp(2))
+            running.iter().any(|batch| batch.lane.tp == tp(2))
         };
         for _ in 0..30 + delay {
             fail_oldest(&mut driver);

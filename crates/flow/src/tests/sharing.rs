@@ -13,8 +13,8 @@ fn wide(connections: usize, partitions: i32, batch_size: usize) -> TestDriver {
     for partition in 0..partitions {
         driver.assign(tp(partition), EPOCH, Some(0), 0);
         driver.record_of(tp(partition), EPOCH, 0);
-        let job = driver.start();
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        driver.finish(batch.id, Outcome::Done);
     }
     driver
 }
@@ -34,8 +34,8 @@ fn fetch(driver: &mut TestDriver, partitions: i32, offsets: &[i64]) {
     driver.scheduler.step_all(driver.now, events, &mut driver.actions);
 }
 
-fn shape(job: &Job<i64>) -> Vec<(i32, Vec<i64>)> {
-    job.parts.iter().map(|part| (part.lane.tp.partition, part.offsets())).collect()
+fn shape(batch: &Batch<i64>) -> Vec<(i32, Vec<i64>)> {
+    batch.parts.iter().map(|part| (part.lane.tp.partition, part.offsets())).collect()
 }
 
 fn durable(driver: &TestDriver) -> Vec<i64> {
@@ -50,35 +50,35 @@ fn the_records_of_one_fetch_form_one_batch() {
 }
 
 #[test]
-fn partitions_share_jobs_evenly_and_only_if_connections_are_short() {
+fn partitions_share_batches_evenly_and_only_if_connections_are_short() {
     for (connections, expected) in [(1, vec![7]), (3, vec![3, 2, 2]), (7, vec![1; 7])] {
         let mut driver = wide(connections, 7, 100);
         fetch(&mut driver, 7, &[1]);
-        let jobs = driver.started();
-        assert_eq!(jobs.iter().map(|job| job.parts.len()).collect::<Vec<_>>(), expected);
-        for job in jobs {
-            driver.finish(job.id, Outcome::Done);
+        let batches = driver.started();
+        assert_eq!(batches.iter().map(|batch| batch.parts.len()).collect::<Vec<_>>(), expected);
+        for batch in batches {
+            driver.finish(batch.id, Outcome::Done);
         }
         assert_eq!(durable(&driver), [2; 7]);
     }
 }
 
 #[test]
-fn brief_calls_share_a_job_although_connections_are_free() {
+fn brief_calls_share_a_batch_although_connections_are_free() {
     let mut driver = wide(8, 6, 100);
     driver.handlers = Millis(0);
     for (offset, expected) in [(1, vec![1; 6]), (2, vec![2; 3]), (3, vec![4, 2])] {
         fetch(&mut driver, 6, &[offset]);
-        let jobs = driver.started();
-        assert_eq!(jobs.iter().map(|job| job.parts.len()).collect::<Vec<_>>(), expected);
-        for job in jobs {
-            driver.finish(job.id, Outcome::Done);
+        let batches = driver.started();
+        assert_eq!(batches.iter().map(|batch| batch.parts.len()).collect::<Vec<_>>(), expected);
+        for batch in batches {
+            driver.finish(batch.id, Outcome::Done);
         }
     }
 }
 
 #[test]
-fn a_shared_job_keeps_to_the_batch_size_and_the_byte_limit() {
+fn a_shared_batch_keeps_to_the_batch_size_and_the_byte_limit() {
     let mut driver = wide(1, 3, 3);
     fetch(&mut driver, 3, &[1, 2]);
     assert_eq!(shape(&driver.start()), [(0, vec![1, 2]), (1, vec![1])]);
@@ -103,10 +103,10 @@ fn handlers_do_not_share_with_each_other() {
     let mut shared = 0;
     for offset in 0..2 {
         fetch(&mut driver, 2, &[offset]);
-        while let Some(job) = driver.started().pop() {
-            assert!(job.parts.iter().all(|part| part.lane.handler == job.parts[0].lane.handler));
-            shared += usize::from(job.parts.len() > 1);
-            driver.finish(job.id, Outcome::Done);
+        while let Some(batch) = driver.started().pop() {
+            assert!(batch.parts.iter().all(|part| part.lane.handler == batch.parts[0].lane.handler));
+            shared += usize::from(batch.parts.len() > 1);
+            driver.finish(batch.id, Outcome::Done);
         }
     }
     assert_eq!(shared, 2);
@@ -118,13 +118,16 @@ fn after_any_failure_each_partition_reruns_by_itself_at_no_cost() {
     for outcome in [Failed, Rejected, Environment, Unknown, Cancelled, WentBack, Superseded] {
         let mut driver = wide(1, 2, 100);
         fetch(&mut driver, 2, &[1]);
-        let job = driver.start();
-        driver.finish(job.id, outcome);
+        let batch = driver.start();
+        driver.finish(batch.id, outcome);
         assert_eq!(durable(&driver), [1, 1]);
         for partition in 0..2 {
-            let job = driver.start();
-            assert_eq!((shape(&job), job.attempt, job.task), (vec![(partition, vec![1])], 1, Task::Apply));
-            driver.finish(job.id, Outcome::Done);
+            let batch = driver.start();
+            assert_eq!(
+                (shape(&batch), batch.attempt, batch.task),
+                (vec![(partition, vec![1])], 1, Task::Apply)
+            );
+            driver.finish(batch.id, Outcome::Done);
         }
         fetch(&mut driver, 2, &[2]);
         assert_eq!(driver.start().parts.len(), 2, "{outcome:?}");
@@ -135,21 +138,25 @@ fn after_any_failure_each_partition_reruns_by_itself_at_no_cost() {
 fn a_slow_call_delays_other_partitions_for_one_second_and_ends_sharing_for_a_minute() {
     let mut driver = wide(1, 2, 100);
     fetch(&mut driver, 2, &[1]);
-    let job = driver.start();
-    while !driver.has(&Action::Cancel { job: job.id }) {
+    let batch = driver.start();
+    while !driver.has(&Action::Cancel { batch: batch.id }) {
         driver.sleep();
     }
     assert_eq!(driver.now, Millis(1_000));
-    driver.finish_as(job.id, Outcome::Cancelled, JobReport { in_handler: true, ..JobReport::default() });
+    driver.finish_as(
+        batch.id,
+        Outcome::Cancelled,
+        BatchReport { in_handler: true, ..BatchReport::default() },
+    );
     for (offset, pause, parts) in [(2, 0, 1), (3, 59_999, 1), (4, 1, 2)] {
-        while let Some(job) = driver.started().pop() {
-            driver.finish(job.id, Outcome::Done);
+        while let Some(batch) = driver.started().pop() {
+            driver.finish(batch.id, Outcome::Done);
         }
         driver.after(pause);
         fetch(&mut driver, 2, &[offset]);
-        let job = driver.start();
-        assert_eq!(job.parts.len(), parts, "offset {offset}");
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        assert_eq!(batch.parts.len(), parts, "offset {offset}");
+        driver.finish(batch.id, Outcome::Done);
     }
 }
 
@@ -157,8 +164,8 @@ fn a_slow_call_delays_other_partitions_for_one_second_and_ends_sharing_for_a_min
 fn postponed_records_hold_back_each_of_their_partitions() {
     let mut driver = wide(1, 3, 100);
     fetch(&mut driver, 3, &[1, 2]);
-    let job = driver.start();
-    driver.finish_as(job.id, Outcome::Done, JobReport { postponed: 3, ..JobReport::default() });
+    let batch = driver.start();
+    driver.finish_as(batch.id, Outcome::Done, BatchReport { postponed: 3, ..BatchReport::default() });
     assert_eq!(durable(&driver), [3, 2, 1]);
     assert_eq!(shape(&driver.start()), [(1, vec![2]), (2, vec![1, 2])]);
 }
@@ -167,12 +174,12 @@ fn postponed_records_hold_back_each_of_their_partitions() {
 fn a_commit_counts_only_for_the_partitions_that_are_still_owned() {
     let mut driver = wide(1, 2, 100);
     fetch(&mut driver, 2, &[1]);
-    let job = driver.start();
+    let batch = driver.start();
     driver.feed(Event::Lost { tps: vec![tp(0)] });
     driver.assign(tp(0), Epoch(2), Some(1), 1);
     driver.record_of(tp(0), Epoch(2), 1);
-    assert!(driver.has(&Action::Cancel { job: job.id }));
-    driver.finish(job.id, Outcome::Done);
+    assert!(driver.has(&Action::Cancel { batch: batch.id }));
+    driver.finish(batch.id, Outcome::Done);
     assert_eq!((durable(&driver), shape(&driver.start())), (vec![1, 2], vec![(0, vec![1])]));
 }
 
@@ -180,11 +187,11 @@ fn a_commit_counts_only_for_the_partitions_that_are_still_owned() {
 fn a_handler_that_ends_a_shared_transaction_halts_all_its_partitions() {
     let mut driver = wide(1, 2, 100);
     fetch(&mut driver, 2, &[1]);
-    let job = driver.start();
+    let batch = driver.start();
     driver.finish_as(
-        job.id,
+        batch.id,
         Outcome::TransactionEnded,
-        JobReport { culprit: Some(1), ..JobReport::default() },
+        BatchReport { culprit: Some(1), ..BatchReport::default() },
     );
     let lane = LaneId { tp: tp(1), handler: 0 };
     assert!(driver.has(&Action::Stop { reason: StopReason::TransactionEnded { lane, offset: Offset(1) } }));
@@ -217,18 +224,18 @@ fn each_partition_is_checked_against_its_own_progress_row() {
 
 /// Sets up 40 partitions and 8 connections, after calls of 1 ms and round trips that rose from 100 µs to `usual`.
 /// One batch is running.
-fn after_round_trips(usual: u64, batch_size: usize) -> (TestDriver, Job<i64>) {
+fn after_round_trips(usual: u64, batch_size: usize) -> (TestDriver, Batch<i64>) {
     after_calls(Millis(1), usual, batch_size)
 }
 
-fn after_calls(call: Millis, usual: u64, batch_size: usize) -> (TestDriver, Job<i64>) {
+fn after_calls(call: Millis, usual: u64, batch_size: usize) -> (TestDriver, Batch<i64>) {
     let mut driver = wide(8, 40, batch_size);
     driver.handlers = call;
     for offset in 1..=60 {
         let round_trip = Duration::from_micros(if offset == 1 { 100 } else { usual });
         driver.record_of(tp(39), EPOCH, offset);
-        let job = driver.start();
-        driver.finish_as(job.id, Outcome::Done, JobReport { round_trip, ..JobReport::default() });
+        let batch = driver.start();
+        driver.finish_as(batch.id, Outcome::Done, BatchReport { round_trip, ..BatchReport::default() });
     }
     driver.record_of(tp(39), EPOCH, 61);
     let running = driver.start();
@@ -236,7 +243,7 @@ fn after_calls(call: Millis, usual: u64, batch_size: usize) -> (TestDriver, Job<
 }
 
 #[test]
-fn a_small_job_waits_while_round_trips_queue() {
+fn a_small_batch_waits_while_round_trips_queue() {
     let (mut driver, _running) = after_round_trips(2_000, 100);
     fetch(&mut driver, 5, &[1]);
     driver.after(9);
@@ -246,7 +253,7 @@ fn a_small_job_waits_while_round_trips_queue() {
 }
 
 #[test]
-fn a_small_job_starts_when_the_running_job_ends() {
+fn a_small_batch_starts_when_the_running_batch_ends() {
     let (mut driver, running) = after_round_trips(2_000, 100);
     fetch(&mut driver, 5, &[1]);
     assert!(driver.started().is_empty());
@@ -255,7 +262,7 @@ fn a_small_job_starts_when_the_running_job_ends() {
 }
 
 #[test]
-fn jobs_do_not_wait_on_an_idle_machine_or_when_they_are_full() {
+fn batches_do_not_wait_on_an_idle_machine_or_when_they_are_full() {
     for (usual, batch_size, partitions) in [(110, 100, 5), (2_000, 100, 30), (2_000, 1, 1)] {
         let (mut driver, _running) = after_round_trips(usual, batch_size);
         fetch(&mut driver, partitions, &[1]);
@@ -271,12 +278,12 @@ fn slow_calls_neither_wait_nor_share_while_round_trips_queue() {
 }
 
 #[test]
-fn a_job_without_a_transaction_does_not_make_round_trips_look_slow() {
+fn a_batch_without_a_transaction_does_not_make_round_trips_look_slow() {
     let mut driver = wide(8, 3, 100);
     for (offset, outcome, millis) in [(1, Outcome::Done, 1), (2, Outcome::Skipped, 0)] {
         driver.record_of(tp(2), EPOCH, offset);
-        let (job, round_trip) = (driver.start(), Duration::from_millis(millis));
-        driver.finish_as(job.id, outcome, JobReport { round_trip, ..JobReport::default() });
+        let (batch, round_trip) = (driver.start(), Duration::from_millis(millis));
+        driver.finish_as(batch.id, outcome, BatchReport { round_trip, ..BatchReport::default() });
     }
     for partition in 0..2 {
         driver.record_of(tp(partition), EPOCH, 1);
@@ -285,15 +292,15 @@ fn a_job_without_a_transaction_does_not_make_round_trips_look_slow() {
 }
 
 #[test]
-fn several_keys_of_one_partition_wait_for_one_job() {
+fn several_keys_of_one_partition_wait_for_one_batch() {
     let (mut driver, running) = after_round_trips(2_000, 100);
     driver.order = Order::Key;
     driver.assign(tp(40), EPOCH, Some(0), 0);
     driver.keyed_record_of(tp(40), EPOCH, 0, Some(0));
     driver.keyed_record_of(tp(40), EPOCH, 1, Some(1));
     // Their batch sizes grow.
-    for job in driver.started() {
-        driver.finish(job.id, Outcome::Done);
+    for batch in driver.started() {
+        driver.finish(batch.id, Outcome::Done);
     }
     driver.keyed_record_of(tp(40), EPOCH, 2, Some(0));
     assert!(driver.started().is_empty());
@@ -309,8 +316,12 @@ fn busy_snapshot_lanes_do_not_make_other_partitions_share() {
         let tp = TopicPartition { topic: 1, partition };
         driver.assign(tp, EPOCH, Some(0), 0);
         driver.keyed_record_of(tp, EPOCH, 0, Some(0));
-        let job = driver.start();
-        driver.finish_as(job.id, Outcome::Done, JobReport { uses_snapshot: true, ..JobReport::default() });
+        let batch = driver.start();
+        driver.finish_as(
+            batch.id,
+            Outcome::Done,
+            BatchReport { uses_snapshot: true, ..BatchReport::default() },
+        );
         (1..3).for_each(|offset| driver.keyed_record_of(tp, EPOCH, offset, Some(offset.unsigned_abs())));
         assert_eq!(driver.started().len(), 1);
     }

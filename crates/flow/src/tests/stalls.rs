@@ -35,7 +35,7 @@ fn a_running_handler_or_a_pending_retry_is_not_a_stall() {
     let mut driver = TestDriver::assigned();
     driver.record(0);
     assert_eq!(probe(&driver, &[Some(5); 4]), []);
-    let job = driver.start();
-    driver.finish(job.id, Outcome::Environment);
+    let batch = driver.start();
+    driver.finish(batch.id, Outcome::Environment);
     assert_eq!(probe(&driver, &[Some(5); 4]), []);
 }

@@ -16,8 +16,8 @@ fn by_key(keys: &[u64]) -> TestDriver {
     driver(Order::Key, &keys.iter().copied().map(Some).collect::<Vec<_>>())
 }
 
-fn offsets(jobs: &[Job<i64>]) -> Vec<i64> {
-    jobs.iter().flat_map(|job| job.offsets()).collect()
+fn offsets(batches: &[Batch<i64>]) -> Vec<i64> {
+    batches.iter().flat_map(|batch| batch.offsets()).collect()
 }
 
 #[test]
@@ -38,9 +38,9 @@ fn records_of_one_key_run_sequentially() {
 #[test]
 fn a_failing_record_blocks_only_its_key() {
     let mut driver = by_key(&[1, 2, 1, 2]);
-    let jobs = driver.started();
-    driver.finish(jobs[0].id, Outcome::Failed);
-    driver.finish(jobs[1].id, Outcome::Done);
+    let batches = driver.started();
+    driver.finish(batches[0].id, Outcome::Failed);
+    driver.finish(batches[1].id, Outcome::Done);
     let other = driver.start();
     assert_eq!(other.offsets(), [3]);
     driver.sleep();
@@ -70,14 +70,14 @@ fn records_without_a_key_are_unordered() {
 #[test]
 fn an_unordered_record_goes_to_an_idle_sub_lane() {
     let mut driver = driver(Order::None, &[Some(1); 40]);
-    let jobs = driver.started();
-    let sub_lanes = i64::try_from(jobs.len()).expect("few");
+    let batches = driver.started();
+    let sub_lanes = i64::try_from(batches.len()).expect("few");
     assert!(sub_lanes > 1);
-    driver.finish(jobs[3].id, Outcome::Done);
+    driver.finish(batches[3].id, Outcome::Done);
     assert_eq!(driver.start().offsets(), [sub_lanes]);
-    driver.finish(jobs[5].id, Outcome::Failed);
+    driver.finish(batches[5].id, Outcome::Failed);
     assert!(driver.started().is_empty(), "a retry blocks its own sub-lane");
-    driver.finish(jobs[2].id, Outcome::Done);
+    driver.finish(batches[2].id, Outcome::Done);
     assert_eq!(driver.start().offsets(), [sub_lanes + 1]);
 }
 
@@ -88,9 +88,9 @@ fn an_unordered_backlog_is_batched() {
     for offset in 0..60 {
         driver.keyed_record_of(TP, Epoch(2), offset, None);
     }
-    let jobs = driver.started();
-    let first = i64::try_from(jobs.len()).expect("few");
-    driver.finish(jobs[0].id, Outcome::Done);
+    let batches = driver.started();
+    let first = i64::try_from(batches.len()).expect("few");
+    driver.finish(batches[0].id, Outcome::Done);
     assert_eq!(driver.start().offsets(), (first..first + 17).collect::<Vec<_>>());
 }
 
@@ -101,8 +101,8 @@ fn a_failed_batch_is_rerun_in_its_own_sub_lane() {
     for offset in 0..60 {
         driver.keyed_record_of(TP, Epoch(2), offset, None);
     }
-    let jobs = driver.started();
-    driver.finish(jobs[0].id, Outcome::Done);
+    let batches = driver.started();
+    driver.finish(batches[0].id, Outcome::Done);
     let failed = driver.start();
     driver.finish(failed.id, Outcome::Failed);
     let sub_lane = failed.sub_lane;
@@ -120,27 +120,27 @@ fn a_failed_batch_is_rerun_in_its_own_sub_lane() {
 #[test]
 fn the_watermark_stays_below_records_of_other_sub_lanes() {
     let mut driver = by_key(&[1, 2, 1, 3]);
-    let jobs = driver.started();
-    let watermarks: Vec<_> = jobs.iter().map(|job| (job.offsets()[0], job.watermark.0)).collect();
+    let batches = driver.started();
+    let watermarks: Vec<_> = batches.iter().map(|batch| (batch.offsets()[0], batch.watermark.0)).collect();
     assert_eq!(watermarks, [(0, 1), (1, 0), (3, 0)]);
-    driver.finish(jobs[1].id, Outcome::Done);
-    driver.finish(jobs[2].id, Outcome::Done);
+    driver.finish(batches[1].id, Outcome::Done);
+    driver.finish(batches[2].id, Outcome::Done);
     driver.after(100);
     assert!(driver.commits().is_empty(), "the first record is not done");
-    driver.finish(jobs[0].id, Outcome::Done);
+    driver.finish(batches[0].id, Outcome::Done);
     assert_eq!(driver.start().watermark, NextOffset(4), "everything but its own is done");
 }
 
 #[test]
 fn sub_lanes_share_the_acknowledged_offset() {
     let mut driver = by_key(&[1, 2]);
-    let jobs = driver.started();
-    assert!(jobs.iter().all(|job| job.acknowledged == NextOffset(0)));
-    driver.finish(jobs[0].id, Outcome::Done);
+    let batches = driver.started();
+    assert!(batches.iter().all(|batch| batch.acknowledged == NextOffset(0)));
+    driver.finish(batches[0].id, Outcome::Done);
     driver.keyed_record_of(TP, EPOCH, 2, Some(3));
     let third = driver.start();
     assert_eq!((third.watermark, third.acknowledged), (NextOffset(1), NextOffset(1)));
-    driver.finish(jobs[1].id, Outcome::Done);
+    driver.finish(batches[1].id, Outcome::Done);
     driver.keyed_record_of(TP, EPOCH, 3, Some(4));
     assert_eq!(driver.start().acknowledged, NextOffset(1), "no batch has seen a higher row");
 }
@@ -152,7 +152,7 @@ fn ranges(offsets: &Offsets) -> Vec<(i64, i64)> {
 #[test]
 fn out_of_order_offsets_are_stored_and_verified_until_passed() {
     let mut driver = by_key(&[1, 2]);
-    let jobs = driver.started();
+    let batches = driver.started();
     driver.keyed_record_of(TP, EPOCH, 4, Some(3));
     let ahead = driver.start();
     assert_eq!(
@@ -161,12 +161,12 @@ fn out_of_order_offsets_are_stored_and_verified_until_passed() {
         "with its gap"
     );
     driver.finish(ahead.id, Outcome::Done);
-    driver.finish(jobs[1].id, Outcome::Failed);
+    driver.finish(batches[1].id, Outcome::Failed);
     driver.sleep();
     let again = driver.start();
     assert_eq!((again.offsets(), ranges(&again.ahead.relied)), (vec![1], vec![(2, 5)]));
     driver.finish(again.id, Outcome::Done);
-    driver.finish(jobs[0].id, Outcome::Done);
+    driver.finish(batches[0].id, Outcome::Done);
     let save = driver.complete_save(SavedResult::Ok);
     assert_eq!((save.watermark, ranges(&save.relied)), (NextOffset(5), vec![(1, 5)]));
     driver.keyed_record_of(TP, EPOCH, 5, Some(1));
@@ -176,8 +176,8 @@ fn out_of_order_offsets_are_stored_and_verified_until_passed() {
 #[test]
 fn skipped_out_of_order_offsets_are_not_verified() {
     let mut driver = by_key(&[1, 2]);
-    let jobs = driver.started();
-    driver.finish(jobs[1].id, Outcome::Skipped);
+    let batches = driver.started();
+    driver.finish(batches[1].id, Outcome::Skipped);
     driver.keyed_record_of(TP, EPOCH, 2, Some(3));
     assert_eq!(ranges(&driver.start().ahead.relied), []);
 }
@@ -185,10 +185,10 @@ fn skipped_out_of_order_offsets_are_not_verified() {
 #[test]
 fn progress_is_saved_once_all_sub_lanes_are_idle() {
     let mut driver = by_key(&[1, 2]);
-    let jobs = driver.started();
-    driver.finish(jobs[0].id, Outcome::Done);
+    let batches = driver.started();
+    driver.finish(batches[0].id, Outcome::Done);
     assert!(!driver.has_save_request(), "the other is going to write it");
-    driver.finish(jobs[1].id, Outcome::Done);
+    driver.finish(batches[1].id, Outcome::Done);
     let save = driver.complete_save(SavedResult::Ok);
     assert_eq!((save.watermark, save.acknowledged), (NextOffset(2), NextOffset(1)));
     driver.after(100);
@@ -205,8 +205,8 @@ fn an_empty_sub_lane_does_not_block_a_save() {
         driver.record_of(tp(0), EPOCH, offset);
     }
     for _ in 0..2 {
-        let job = driver.start();
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        driver.finish(batch.id, Outcome::Done);
     }
     driver.record_of(tp(1), EPOCH, 0);
     let last = driver.start();
@@ -234,9 +234,9 @@ fn partitions_take_turns_however_many_sub_lanes_they_have() {
     }
     let mut order = Vec::new();
     for _ in 0..5 {
-        let job = driver.start();
-        order.push(job.lane.tp.partition);
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        order.push(batch.lane.tp.partition);
+        driver.finish(batch.id, Outcome::Done);
     }
     assert_eq!(order, [0, 0, 1, 0, 1]);
 }
@@ -250,8 +250,8 @@ fn one_slow_key_stops_the_partition_only_when_its_limit_of_records_is_reached() 
     let _slow = driver.start();
     for offset in 1..100 {
         driver.keyed_record_of(TP, EPOCH, offset, Some(2));
-        let job = driver.start();
-        driver.finish(job.id, Outcome::Done);
+        let batch = driver.start();
+        driver.finish(batch.id, Outcome::Done);
     }
     assert!(!driver.has(&Action::Pause { tp: TP, epoch: EPOCH }));
     for offset in 100..103 {
@@ -263,50 +263,51 @@ fn one_slow_key_stops_the_partition_only_when_its_limit_of_records_is_reached() 
 #[test]
 fn lost_commits_cancel_every_sub_lane() {
     let mut driver = by_key(&[1, 2, 3]);
-    let jobs = driver.started();
-    driver.finish(jobs[1].id, Outcome::WentBack);
+    let batches = driver.started();
+    driver.finish(batches[1].id, Outcome::WentBack);
     assert!(
-        driver.has(&Action::Cancel { job: jobs[0].id }) && driver.has(&Action::Cancel { job: jobs[2].id })
+        driver.has(&Action::Cancel { batch: batches[0].id })
+            && driver.has(&Action::Cancel { batch: batches[2].id })
     );
     assert!(driver.has(&Action::Reassign { tp: TP, epoch: EPOCH, reason: ReassignReason::WentBack }));
 }
 
 #[test]
-fn in_a_new_epoch_only_keys_with_an_old_job_wait() {
+fn in_a_new_epoch_only_keys_with_an_old_batch_wait() {
     let mut driver = by_key(&[1]);
-    let job = driver.start();
+    let batch = driver.start();
     driver.feed(Event::Lost { tps: vec![TP] });
     driver.assign(TP, Epoch(2), Some(0), 0);
     for (offset, key) in [(0, 1), (1, 2)] {
         driver.keyed_record_of(TP, Epoch(2), offset, Some(key));
     }
     assert_eq!(driver.start().offsets(), [1]);
-    driver.finish(job.id, Outcome::Done);
+    driver.finish(batch.id, Outcome::Done);
     assert_eq!(driver.start().offsets(), [0]);
 }
 
 #[test]
 fn a_drain_waits_for_every_sub_lane_and_commits_no_unfinished_record() {
     let mut driver = by_key(&[1, 2, 3]);
-    let jobs = driver.started();
+    let batches = driver.started();
     driver.feed(Event::Revoke { tps: vec![TP] });
-    driver.finish(jobs[0].id, Outcome::Done);
-    driver.finish(jobs[2].id, Outcome::Done);
+    driver.finish(batches[0].id, Outcome::Done);
+    driver.finish(batches[2].id, Outcome::Done);
     let released = Action::Released { tps: vec![TP] };
     assert!(!driver.has(&released), "one still runs");
-    driver.finish(jobs[1].id, Outcome::Failed);
+    driver.finish(batches[1].id, Outcome::Failed);
     assert_eq!(driver.complete_commit(true), 1);
     assert!(driver.has(&released) && driver.started().is_empty());
 }
 
 #[test]
-fn a_key_that_changed_its_sub_lane_waits_for_its_job_of_an_old_epoch() {
+fn a_key_that_changed_its_sub_lane_waits_for_its_batch_of_an_old_epoch() {
     let mut driver = by_key(&[1, 17]);
     let first = driver.start();
     driver.finish_as(
         first.id,
         Outcome::Failed,
-        JobReport { retry_after: Some(Millis(60_000)), ..JobReport::default() },
+        BatchReport { retry_after: Some(Millis(60_000)), ..BatchReport::default() },
     );
     let moved = driver.start();
     assert_eq!(moved.offsets(), [1]);

@@ -10,7 +10,7 @@ use sqlx::Pool;
 use tokio::task::JoinHandle;
 use uuid::Uuid;
 
-use super::{JobInfo, JobReporter, JobSource, PRUNE_INTERVAL, Reporters, lock};
+use super::{BatchInfo, BatchReporter, BatchSource, PRUNE_INTERVAL, Reporters, lock};
 use crate::health::{Health, Problem};
 use crate::tasks::heartbeat::truncate;
 use crate::{Intervals, names};
@@ -49,7 +49,7 @@ impl DirectCalls {
 
 /// Reports one consumer's direct calls. A task writes their counts and problems to the database while there are any.
 pub struct DirectReporter {
-    reporter: Arc<JobReporter>,
+    reporter: Arc<BatchReporter>,
     /// Identifies its heartbeat.
     id: Uuid,
     writer: Mutex<Writer>,
@@ -68,7 +68,7 @@ impl DirectReporter {
         let create = || {
             names::describe();
             Arc::new(Self {
-                reporter: Reporters::new(&Health::default()).reporter(consumer, JobSource::Direct(source)),
+                reporter: Reporters::new(&Health::default()).reporter(consumer, BatchSource::Direct(source)),
                 id: Uuid::now_v7(),
                 writer: Mutex::new(Writer {
                     task: None,
@@ -94,8 +94,8 @@ impl DirectReporter {
             let [a, b, c, d, ..] = dead_letters::digest(message, Some(&[]));
             format!("{}@{:08x}", self.reporter.source.name(), u32::from_be_bytes([a, b, c, d]))
         };
-        self.reporter.job_ended(
-            JobInfo { messages: 1, attempt: 1, took: started.elapsed(), position, letters: &[] },
+        self.reporter.batch_ended(
+            BatchInfo { messages: 1, attempt: 1, took: started.elapsed(), position, letters: &[] },
             &result,
         );
         let mut writer = lock(&self.writer);

@@ -2,7 +2,7 @@
 
 use tracing::warn;
 
-use super::JobReporter;
+use super::BatchReporter;
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::apply::Disposition;
 use handstamp_inbox::failure::Reason;
@@ -19,7 +19,7 @@ pub struct HeldFailure<'a> {
     pub will_retry: bool,
 }
 
-impl JobReporter {
+impl BatchReporter {
     /// Reports that a waiting message became a new dead letter: it was stored, blocked or early, and has now failed.
     pub fn held_parked(&self, HeldFailure { letter, key, reason, error, .. }: HeldFailure<'_>) {
         self.metrics.parked(reason);

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use tracing::{debug, error, info, warn};
 
-use super::{JobInfo, lock};
+use super::{BatchInfo, lock};
 use crate::limiter::Limiter;
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::apply::{Disposition, JobDone, ParkedMessage, UnusableValue};
@@ -18,7 +18,7 @@ const MAX_UNMATCHED: u64 = 20;
 const OUTAGE: &str = "outage";
 
 /// A consumer's rate-limited log. Logs the first event of each kind with its cause, and counts repeats.
-pub(super) struct JobLog {
+pub(super) struct BatchLog {
     consumer: &'static str,
     /// The Kafka group, if the source is Kafka.
     group: Option<Arc<str>>,
@@ -33,7 +33,7 @@ pub(super) struct LogState {
     unmatched: u64,
 }
 
-impl JobLog {
+impl BatchLog {
     pub(super) fn new(consumer: &'static str, group: Option<Arc<str>>, state: Arc<Mutex<LogState>>) -> Self {
         Self { consumer, group, state }
     }
@@ -53,7 +53,7 @@ impl JobLog {
     }
 
     /// Warns about messages that were skipped, or that an option could not use as intended.
-    pub(super) fn received(&self, job: JobInfo<'_>, done: &JobDone) {
+    pub(super) fn received(&self, batch: BatchInfo<'_>, done: &JobDone) {
         let consumer = self.consumer;
         let group = self.group();
         for UnusableValue { option, problem } in &done.unusable {
@@ -77,12 +77,12 @@ impl JobLog {
             if let Some(text) = state.skip_warning(*disposition)
                 && let Some(repeats) = state.limiter.should_log(text, Instant::now())
             {
-                warn!(group, consumer, position = %(job.position)(index), key = key(done, index), repeats, "{text}");
+                warn!(group, consumer, position = %(batch.position)(index), key = key(done, index), repeats, "{text}");
             }
         }
     }
 
-    pub(super) fn parked(&self, job: JobInfo<'_>, done: &JobDone) {
+    pub(super) fn parked(&self, batch: BatchInfo<'_>, done: &JobDone) {
         let consumer = self.consumer;
         let group = self.group();
         let parked =
@@ -91,7 +91,7 @@ impl JobLog {
             let (reason, error) = (reason.as_str(), Escaped(error));
             if let Some(repeats) = self.should_log(reason) {
                 warn!(
-                    group, consumer, position = %(job.position)(index), key = key(done, index), letter, reason, repeats,
+                    group, consumer, position = %(batch.position)(index), key = key(done, index), letter, reason, repeats,
                     "a message was parked: {error}; `handstamp dlq list {consumer}` shows all of them"
                 );
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Label};
 
-use super::JobSource;
+use super::BatchSource;
 use crate::metrics::{CounterFamily, DISPOSITIONS, count, float};
 use crate::names;
 use handstamp_flow::{BatchMode, Cause, Disposition};
@@ -13,7 +13,7 @@ use handstamp_inbox::apply::JobDone;
 use handstamp_inbox::failure::{FailureKind, Reason};
 
 /// Metrics for one handler on one source.
-pub(super) struct JobMetrics {
+pub(super) struct BatchMetrics {
     messages: CounterFamily<Disposition>,
     duplicates: CounterFamily<Cause>,
     duplicate_ages: Histogram,
@@ -30,8 +30,8 @@ pub(super) struct JobMetrics {
     commits: Histogram,
 }
 
-impl JobMetrics {
-    pub(super) fn new(consumer: &'static str, source: &JobSource) -> Self {
+impl BatchMetrics {
+    pub(super) fn new(consumer: &'static str, source: &BatchSource) -> Self {
         let dispositions: &[_] = if source.is_database() { &[] } else { &DISPOSITIONS };
         let labels = [Label::new("consumer", consumer), Label::new("topic", source.name())];
         Self {
@@ -58,7 +58,7 @@ impl JobMetrics {
     }
 
     /// Records a finished batch, successful or not.
-    pub(super) fn record_job(&self, messages: usize, took: Duration) {
+    pub(super) fn record_batch(&self, messages: usize, took: Duration) {
         self.transactions.increment(1);
         self.sizes.record(float(messages));
         self.durations.record(took);

@@ -1,9 +1,9 @@
 //! Reports the results of batches to the log, the metrics, the console's counts and the health report, for every source.
 
+mod batch;
 mod counters;
 mod direct;
 mod held;
-mod job;
 mod log;
 mod metrics;
 mod outcomes;
@@ -12,11 +12,11 @@ mod scheduler;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+pub use batch::{BatchInfo, BatchReporter, BatchSource};
 pub(crate) use counters::PRUNE_INTERVAL;
 pub(crate) use direct::DirectCalls;
 pub use direct::DirectReporter;
 pub use held::HeldFailure;
-pub use job::{JobInfo, JobReporter, JobSource};
 pub(crate) use outcomes::{ProblemGauge, now};
 
 use self::log::LogState;
@@ -24,12 +24,12 @@ use self::metrics::HeldMetrics;
 use crate::health::Health;
 use handstamp_inbox::store::heartbeats::MessageCounts;
 
-/// Creates a worker's [`JobReporter`]s, and keeps what those of one consumer share.
+/// Creates a worker's [`BatchReporter`]s, and keeps what those of one consumer share.
 #[derive(Clone)]
 pub struct Reporters {
     health: Health,
     consumers: Arc<Mutex<BTreeMap<&'static str, Arc<ConsumerReport>>>>,
-    reporters: Arc<Mutex<Vec<Weak<JobReporter>>>>,
+    reporters: Arc<Mutex<Vec<Weak<BatchReporter>>>>,
 }
 
 /// What the reporters of one consumer share.
@@ -49,7 +49,7 @@ impl Reporters {
     }
 
     /// Creates the reporter of a consumer's batches from one source, and registers its metrics.
-    pub fn reporter(&self, consumer: &'static str, source: JobSource) -> Arc<JobReporter> {
+    pub fn reporter(&self, consumer: &'static str, source: BatchSource) -> Arc<BatchReporter> {
         let shared = Arc::clone(lock(&self.consumers).entry(consumer).or_insert_with(|| {
             Arc::new(ConsumerReport {
                 name: consumer,
@@ -59,13 +59,13 @@ impl Reporters {
                 held: HeldMetrics::new(consumer),
             })
         }));
-        let reporter = Arc::new(JobReporter::new(shared, source));
+        let reporter = Arc::new(BatchReporter::new(shared, source));
         lock(&self.reporters).push(Arc::downgrade(&reporter));
         reporter
     }
 
     /// Returns the reporters that are still in use.
-    pub(crate) fn active(&self) -> Vec<Arc<JobReporter>> {
+    pub(crate) fn active(&self) -> Vec<Arc<BatchReporter>> {
         let mut reporters = lock(&self.reporters);
         reporters.retain(|reporter| reporter.strong_count() > 0);
         reporters.iter().filter_map(Weak::upgrade).collect()

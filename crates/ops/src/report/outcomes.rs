@@ -9,7 +9,7 @@ use metrics::{Gauge, Label};
 use sqlx::Pool;
 use tracing::{error, info};
 
-use super::{JobInfo, JobReporter, lock};
+use super::{BatchInfo, BatchReporter, lock};
 use crate::health::Problem;
 use crate::names;
 use handstamp_core::escape::Escaped;
@@ -106,8 +106,8 @@ impl Outcomes {
         }
     }
 
-    pub(super) fn done(&mut self, job: JobInfo<'_>, done: &JobDone) {
-        if !job.letters.is_empty() {
+    pub(super) fn done(&mut self, batch: BatchInfo<'_>, done: &JobDone) {
+        if !batch.letters.is_empty() {
             self.held_ran_at = Some(now());
         }
         let mut parked = done.parked.iter();
@@ -124,9 +124,9 @@ impl Outcomes {
         }
     }
 
-    pub(super) fn failed(&mut self, job: JobInfo<'_>, failed: &JobFailure, is_direct: bool) {
+    pub(super) fn failed(&mut self, batch: BatchInfo<'_>, failed: &JobFailure, is_direct: bool) {
         let JobFailure { at, failure, .. } = failed;
-        let letter = job.letters.get(*at);
+        let letter = batch.letters.get(*at);
         let counts = match failure.kind() {
             FailureKind::Cancelled => is_direct && failure.is_registry_outage(),
             // A worker reports the database's failures as such.
@@ -142,7 +142,7 @@ impl Outcomes {
                 return;
             }
         }
-        let message = failure.key().map_or_else(|| (job.position)(*at), str::to_owned);
+        let message = failure.key().map_or_else(|| (batch.position)(*at), str::to_owned);
         self.message_failed(&message, letter.map(|letter| letter.id), failure);
         self.interrupted_at = failure.reason().is_none().then(now);
     }
@@ -156,7 +156,7 @@ impl Outcomes {
     }
 }
 
-impl JobReporter {
+impl BatchReporter {
     /// Reports that the broker accepted at least one acknowledgement of a request.
     pub fn acknowledged(&self) {
         lock(&self.outcomes).acks.succeeded();

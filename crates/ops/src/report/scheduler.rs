@@ -8,7 +8,7 @@ use std::time::Duration;
 use tracing::{debug, error, info, warn};
 
 use super::metrics::SchedulerGauges;
-use super::{JobReporter, lock};
+use super::{BatchReporter, lock};
 use crate::health::Problem;
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::Message;
@@ -34,7 +34,7 @@ impl SchedulerReport {
     }
 }
 
-impl JobReporter {
+impl BatchReporter {
     pub fn set_circuit(&self, is_open: bool) {
         let consumer = self.consumer();
         let mut reported = lock(&self.scheduler);
@@ -127,7 +127,7 @@ impl JobReporter {
     }
 }
 
-impl Drop for JobReporter {
+impl Drop for BatchReporter {
     fn drop(&mut self) {
         self.set_circuit(false);
         self.set_retrying(None);

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 
 use super::Driver;
+use crate::batch::BatchRunner;
 use crate::error::WorkerError;
-use crate::job::JobRunner;
+use crate::log::batches;
 use crate::log::completion::Completion;
-use crate::log::jobs;
-use crate::log::running::RunningJob;
+use crate::log::running::RunningBatch;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::{Message, Position};
-use handstamp_flow::{Action, Job, LaneId, StopReason, Task, TopicPartition};
+use handstamp_flow::{Action, Batch, LaneId, StopReason, Task, TopicPartition};
 use handstamp_inbox::apply;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::Command;
@@ -34,15 +34,15 @@ impl<DB: Store> Driver<DB> {
 
     fn act(&mut self, action: Action<Arc<Message>>, reopened: &mut Vec<TopicPartition>) {
         match action {
-            Action::Start(job) => self.start(job),
-            Action::Cancel { job } => {
-                if let Some(running) = self.running.get_mut(&job) {
+            Action::Start(batch) => self.start(batch),
+            Action::Cancel { batch } => {
+                if let Some(running) = self.running.get_mut(&batch) {
                     running.cancel();
                 }
             }
             Action::SaveProgress(saves) => {
                 let rows = saves.iter().map(|save| self.rows.get(save.lane, save.epoch).cloned()).collect();
-                tokio::spawn(jobs::save(
+                tokio::spawn(batches::save(
                     self.context.shared.clone(),
                     saves,
                     rows,
@@ -93,12 +93,12 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
-    /// Returns the error for `run`, or `None` if `job_failed` has already recorded it.
+    /// Returns the error for `run`, or `None` if `batch_failed` has already recorded it.
     fn stop_error(&self, reason: StopReason, position: Position) -> Option<WorkerError> {
         match reason {
             StopReason::GivenUp { lane, offset } => Some(WorkerError::GivenUp {
                 consumer: self.handlers.consumer(lane).name().to_owned(),
-                error: self.failures.of(lane, offset).unwrap_or(jobs::UNRECORDED).to_owned(),
+                error: self.failures.of(lane, offset).unwrap_or(batches::UNRECORDED).to_owned(),
                 position,
             }),
             StopReason::TooManyParked { lane, .. } => {
@@ -110,33 +110,33 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
-    fn start(&mut self, job: Job<Arc<Message>>) {
-        let (running, cancelled) = RunningJob::new(&job);
+    fn start(&mut self, batch: Batch<Arc<Message>>) {
+        let (running, cancelled) = RunningBatch::new(&batch);
         let (lane, sub_lane, first) = (running.lane, running.sub_lane, running.records[0].1);
-        self.running.insert(job.id, running);
-        let task = match job.task {
+        self.running.insert(batch.id, running);
+        let task = match batch.task {
             Task::Apply => apply::Task::Apply,
-            Task::Park => match job.crashes() {
+            Task::Park => match batch.crashes() {
                 Some(times) => apply::Task::park_crashed(times),
-                None => self.failures.park((lane, sub_lane), first, job.attempt),
+                None => self.failures.park((lane, sub_lane), first, batch.attempt),
             },
         };
-        let rows = job.parts.iter().map(|part| self.rows.get(part.lane, part.epoch).cloned()).collect();
+        let rows = batch.parts.iter().map(|part| self.rows.get(part.lane, part.epoch).cloned()).collect();
         let completion_sender = self.completion_sender.clone();
-        let id = job.id;
-        let running = jobs::run(
+        let id = batch.id;
+        let running = batches::run(
             Arc::clone(&self.group),
             self.runner(lane),
             Arc::clone(&self.own_slot),
-            job,
+            batch,
             rows,
             task,
             cancelled,
         );
-        tokio::spawn(running.map(move |result| drop(completion_sender.send(Completion::Job(id, result)))));
+        tokio::spawn(running.map(move |result| drop(completion_sender.send(Completion::Batch(id, result)))));
     }
 
-    fn runner(&self, lane: LaneId) -> JobRunner<DB> {
-        JobRunner::new(&self.context, self.handlers.consumer(lane), self.handlers.consumer_id(lane))
+    fn runner(&self, lane: LaneId) -> BatchRunner<DB> {
+        BatchRunner::new(&self.context, self.handlers.consumer(lane), self.handlers.consumer_id(lane))
     }
 }

@@ -1,11 +1,11 @@
 //! Handles the results of spawned tasks.
 
 use super::Driver;
+use crate::batch::BatchResult;
 use crate::error::WorkerError;
-use crate::job::JobResult;
 use crate::log::completion::Completion;
-use crate::log::running::RunningJob;
-use handstamp_flow::{Event, JobId, Saved, SavedResult};
+use crate::log::running::RunningBatch;
+use handstamp_flow::{BatchId, Event, Saved, SavedResult};
 use handstamp_inbox::apply::{JobFailure, summarise};
 use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::store::Store;
@@ -13,7 +13,7 @@ use handstamp_inbox::store::Store;
 impl<DB: Store> Driver<DB> {
     pub(super) fn complete(&mut self, completion: Completion) {
         match completion {
-            Completion::Job(job, result) => self.job_ended(job, &result),
+            Completion::Batch(batch, result) => self.batch_ended(batch, &result),
             Completion::Saved(saved) => {
                 self.report_saves(&saved);
                 self.step(Event::ProgressSaved { saved });
@@ -34,21 +34,21 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
-    fn job_ended(&mut self, id: JobId, result: &JobResult) {
-        let Some(job) = self.running.remove(&id) else { return };
-        let (outcome, report) = summarise(result, job.records.len());
-        if let Some(failed) = self.reporter.job_ended(&job, result) {
-            self.job_failed(&job, failed);
+    fn batch_ended(&mut self, id: BatchId, result: &BatchResult) {
+        let Some(batch) = self.running.remove(&id) else { return };
+        let (outcome, report) = summarise(result, batch.records.len());
+        if let Some(failed) = self.reporter.batch_ended(&batch, result) {
+            self.batch_failed(&batch, failed);
         }
-        self.step(Event::Finished { job: id, outcome, report });
+        self.step(Event::Finished { batch: id, outcome, report });
     }
 
     /// Keeps the failure for the record's dead letter, or as the error that stops the worker.
-    fn job_failed(&mut self, job: &RunningJob, failed: &JobFailure) {
-        if !job.is_shared {
-            self.failures.record((job.lane, job.sub_lane), job.records[failed.at].1, failed);
+    fn batch_failed(&mut self, batch: &RunningBatch, failed: &JobFailure) {
+        if !batch.is_shared {
+            self.failures.record((batch.lane, batch.sub_lane), batch.records[failed.at].1, failed);
         }
-        let consumer = self.handlers.consumer(job.lane);
+        let consumer = self.handlers.consumer(batch.lane);
         match failed.failure.kind() {
             FailureKind::TransactionEnded => self.shutdown.fail(WorkerError::TransactionEnded {
                 consumer: consumer.name().to_owned(),

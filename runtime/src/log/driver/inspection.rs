@@ -33,8 +33,8 @@ impl<DB: Store> Driver<DB> {
         self.probe_idle(&snapshot);
         self.reporter.update_health(&snapshot, &self.owned, &self.stalls, &self.failures);
         self.reporter.update_retries(&snapshot, self.now(), &self.failures);
-        for job in self.running.values() {
-            self.reporter.job_running(self.handlers.consumer(job.lane), job);
+        for batch in self.running.values() {
+            self.reporter.batch_running(self.handlers.consumer(batch.lane), batch);
         }
     }
 

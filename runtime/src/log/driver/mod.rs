@@ -18,18 +18,18 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use self::rows::ProgressRows;
 use self::shutdown::Shutdown;
+use super::batches::LastFailures;
 use super::completion::Completion;
 use super::handlers::Handlers;
-use super::jobs::LastFailures;
 use super::ownership::OwnedPartitions;
 use super::reporter::GroupReporter;
-use super::running::RunningJob;
+use super::running::RunningBatch;
 use super::start::StartResolver;
 use crate::context::{WorkerContext, sleep_until};
 use crate::error::WorkerError;
 use handstamp_core::message::Message;
 use handstamp_flow::{
-    Action, Event, JobId, LogScheduler, Millis, StallDetector, TopicPartition, TruncationGate,
+    Action, BatchId, Event, LogScheduler, Millis, StallDetector, TopicPartition, TruncationGate,
 };
 use handstamp_inbox::store::Store;
 use handstamp_kafka::{Broker, Command, Fetched, Input, Kafka, Topics};
@@ -71,7 +71,7 @@ pub(super) struct Driver<DB: Store> {
     scheduler: LogScheduler<Arc<Message>>,
     actions: Vec<Action<Arc<Message>>>,
     clock_origin: Instant,
-    running: BTreeMap<JobId, RunningJob>,
+    running: BTreeMap<BatchId, RunningBatch>,
     failures: LastFailures,
 
     has_joined: bool,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::GroupReporter;
-use crate::log::jobs::{LastFailures, UNRECORDED};
+use crate::log::batches::{LastFailures, UNRECORDED};
 use crate::log::ownership::OwnedPartitions;
 use handstamp_core::message::Position;
 use handstamp_flow::{Idle, LaneId, Millis, Snapshot, StallDetector, TopicPartition};
@@ -19,7 +19,7 @@ impl GroupReporter {
         end: impl Fn(TopicPartition) -> Option<i64>,
     ) {
         self.metrics.update_gauges(snapshot, owned.stages(), |tp| Arc::clone(self.topics.name(tp)), end);
-        for (topic, reporters) in (0..).zip(&self.jobs) {
+        for (topic, reporters) in (0..).zip(&self.batches) {
             for (handler, reporter) in (0..).zip(reporters) {
                 let is_own = |lane: &LaneId| lane.tp.topic == topic && lane.handler == handler;
                 reporter.set_circuit(snapshot.circuit_open.iter().any(is_own));
@@ -65,9 +65,9 @@ impl GroupReporter {
                 let lane_id = LaneId { tp: partition.tp, handler };
                 for offset in lane.sub_lanes.iter().filter_map(|sub_lane| sub_lane.stuck) {
                     let (consumer, position) =
-                        (self.jobs(lane_id).consumer(), self.position(partition.tp, offset.0));
+                        (self.batches(lane_id).consumer(), self.position(partition.tp, offset.0));
                     let error = failures.of(lane_id, offset).unwrap_or(UNRECORDED).to_owned();
-                    self.jobs(lane_id).stuck(&position, failures.key(lane_id, offset), &error);
+                    self.batches(lane_id).stuck(&position, failures.key(lane_id, offset), &error);
                     let Position { topic, partition, offset, .. } = position;
                     warnings.push(Warning::Stuck { consumer, topic, partition, offset, error });
                 }
@@ -92,7 +92,7 @@ impl GroupReporter {
                 }
             }
         }
-        for (topic, reporters) in (0..).zip(&self.jobs) {
+        for (topic, reporters) in (0..).zip(&self.batches) {
             for (handler, reporter) in (0..).zip(reporters) {
                 reporter.set_retrying(overdue.remove(&(topic, handler)));
             }

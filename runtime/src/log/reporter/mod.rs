@@ -1,8 +1,8 @@
 //! Reports what a driver does to the log, the metrics, the health report and the observers.
 
 mod access;
+mod batches;
 mod inspection;
-mod jobs;
 mod log;
 mod partitions;
 
@@ -22,14 +22,14 @@ use handstamp_inbox::store::Store;
 use handstamp_kafka::{ClientError, Denial, Topics};
 use handstamp_ops::health::Health;
 use handstamp_ops::metrics::{GroupMetrics, Rebalance};
-use handstamp_ops::report::{JobReporter, JobSource};
+use handstamp_ops::report::{BatchReporter, BatchSource};
 
 /// The reports of one consumer group's driver.
 pub(super) struct GroupReporter {
     group: Arc<str>,
     topics: Topics,
     /// Indexed by topic, then by handler.
-    jobs: Vec<Vec<Arc<JobReporter>>>,
+    batches: Vec<Vec<Arc<BatchReporter>>>,
     session_timeout: Duration,
     /// How long a message may be retried before that is a problem.
     retry_patience: Duration,
@@ -52,12 +52,12 @@ impl GroupReporter {
         parked: Arc<Notify>,
     ) -> Self {
         let health = &context.health;
-        let jobs = topics.all().zip(consumers).map(|(topic, names)| {
-            let source = JobSource::Topic { group: Arc::clone(group), topic: Arc::clone(topic) };
+        let batches = topics.all().zip(consumers).map(|(topic, names)| {
+            let source = BatchSource::Topic { group: Arc::clone(group), topic: Arc::clone(topic) };
             names.into_iter().map(|name| context.reporters.reporter(name, source.clone())).collect()
         });
         Self {
-            jobs: jobs.collect(),
+            batches: batches.collect(),
             log: GroupLog::new(Arc::clone(group)),
             access: AccessTracker::default(),
             group: Arc::clone(group),
@@ -75,8 +75,8 @@ impl GroupReporter {
         Position::new(Arc::clone(self.topics.name(tp)), tp.partition, offset)
     }
 
-    pub(super) fn jobs(&self, lane: LaneId) -> &Arc<JobReporter> {
-        &self.jobs[usize::from(lane.tp.topic)][usize::from(lane.handler)]
+    pub(super) fn batches(&self, lane: LaneId) -> &Arc<BatchReporter> {
+        &self.batches[usize::from(lane.tp.topic)][usize::from(lane.handler)]
     }
 
     /// Explains why there is no assignment yet. Returns how long the wait may last.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use crate::batch::HeldMessage;
 use crate::context::lock;
-use crate::job::HeldMessage;
 use handstamp_flow::held::LeasePace;
 
 /// How many messages that wait for a lock or a schema may stay in the scheduler, which reports them: a tenth of its buffer.

@@ -17,18 +17,18 @@ use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use self::lease::{Lease, MAX_STALLED, SharedPace};
-use super::feed::{Binding, Feed, Item, Items, JobEnd};
+use super::feed::{BatchEnd, Binding, Feed, Item, Items};
+use crate::batch::CrashStore;
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
-use crate::job::CrashStore;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::held::{HeldEvent, HeldSearch, LeasePace, TurnKey};
-use handstamp_flow::queue::{HoldLimits, QueueJob, Settlement};
+use handstamp_flow::queue::{HoldLimits, QueueBatch, Settlement};
 use handstamp_flow::{Millis, OnFailure, Order};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::{Store, transitions};
-use handstamp_ops::report::JobSource;
+use handstamp_ops::report::BatchSource;
 
 /// How long other workers leave a message alone after its lease was last renewed.
 const LEASE: Duration = Duration::from_secs(30);
@@ -62,7 +62,7 @@ impl<DB: Store> HeldFeed<DB> {
         workers: usize,
     ) -> Arc<Self> {
         let shares_slots = workers == 0;
-        let mut binding = Binding::new(context, consumer, id, JobSource::Database);
+        let mut binding = Binding::new(context, consumer, id, BatchSource::Database);
         if !shares_slots && binding.consumer.options().lease.is_some() {
             binding.runner.share_connections();
         }
@@ -222,17 +222,17 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     async fn run(
         &self,
         items: &Items<Self>,
-        job: &QueueJob,
+        batch: &QueueBatch,
         task: Task,
         crashes: Option<&dyn CrashStore>,
         cancel: &watch::Receiver<bool>,
-    ) -> JobEnd {
+    ) -> BatchEnd {
         let Task::Park { reason, error, attempts } = task else {
-            return self.apply(items, job.coordination, crashes, cancel).await;
+            return self.apply(items, batch.coordination, crashes, cancel).await;
         };
         until_abandoned(cancel, self.write(self.park(&items[0].receipt, reason, error, attempts)))
             .await
-            .unwrap_or_else(JobEnd::failed)
+            .unwrap_or_else(BatchEnd::failed)
     }
 
     async fn defer(&self, item: &Item<Lease>, failures: u32, error: &str, delay: Duration) {

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::HeldFeed;
 use super::lease::Lease;
+use crate::batch::HeldMessage;
 use crate::context::{lock, stopped};
-use crate::job::HeldMessage;
 use crate::queue::feed::{Binding, Item};
 use handstamp_flow::held::{HeldSearch, Route};
 use handstamp_flow::queue::Arrival;

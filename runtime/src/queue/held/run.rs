@@ -9,11 +9,11 @@ use tokio::time::timeout;
 
 use super::HeldFeed;
 use super::lease::Lease;
+use crate::batch::{CrashStore, HeldBatch, ParkRequest, Slot};
 use crate::context::{StopSignal, lock, stopped, until_abandoned};
-use crate::job::{CrashStore, HeldJob, ParkRequest, Slot};
-use crate::queue::feed::{Binding, Items, JobEnd};
+use crate::queue::feed::{BatchEnd, Binding, Items};
 use handstamp_flow::held::HeldEvent;
-use handstamp_flow::{Coordination, JobReport, Outcome};
+use handstamp_flow::{BatchReport, Coordination, Outcome};
 use handstamp_inbox::apply::{Disposition, JobFailure, Tenure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
 use handstamp_inbox::store::{Store, timers, transitions};
@@ -30,7 +30,7 @@ impl<DB: Store> HeldFeed<DB> {
         coordination: Coordination,
         crashes: Option<&dyn CrashStore>,
         cancel: &watch::Receiver<bool>,
-    ) -> JobEnd {
+    ) -> BatchEnd {
         let Binding { consumer, runner, .. } = &self.binding;
         let (mut indexes, mut leases) = (Vec::new(), Vec::new());
         for (index, lease) in items.iter().map(|item| &item.receipt).enumerate() {
@@ -44,17 +44,17 @@ impl<DB: Store> HeldFeed<DB> {
         let messages: Vec<_> = leases.iter().map(|lease| &lease.held).collect();
         let retries = messages.iter().filter(|held| held.letter.was_tried()).count();
         let slot = match messages.len() {
-            0 => return JobEnd::skipped(),
+            0 => return BatchEnd::skipped(),
             _ if !self.shares_slots => Slot::Reserved,
             all if retries == all && self.pace().is_failing() => Slot::Failing,
             _ => Slot::Held,
         };
-        let job = HeldJob::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
+        let batch = HeldBatch::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
         let result =
             if !self.shares_slots && DB::WRITERS > 1 && messages.len() > 1 && !consumer.takes_batches() {
                 let limit = StopSignal::default();
                 let limited = limit.subscribe();
-                let mut running = pin!(runner.run(job.request(crashes, &limited), slot));
+                let mut running = pin!(runner.run(batch.request(crashes, &limited), slot));
                 tokio::select! {
                     result = &mut running => result,
                     _ = timeout(MAX_STORED_BATCH, stopped(cancel.clone())) => {
@@ -63,18 +63,18 @@ impl<DB: Store> HeldFeed<DB> {
                     }
                 }
             } else {
-                runner.run(job.request(crashes, cancel), slot).await
+                runner.run(batch.request(crashes, cancel), slot).await
             };
-        runner.held_job_ended(&job, &result);
+        runner.held_batch_ended(&batch, &result);
         for held in &messages {
             held.row.leave_place();
         }
 
-        let mut end = JobEnd::of(&result, messages.len());
+        let mut end = BatchEnd::of(&result, messages.len());
         end.report.culprit = end.report.culprit.map(|culprit| indexes[culprit]);
         match result {
             Ok(done) => {
-                self.pace().succeeded(done.dispositions.len(), retries, job.elapsed().into());
+                self.pace().succeeded(done.dispositions.len(), retries, batch.elapsed().into());
                 let applied =
                     messages.iter().zip(&done.dispositions).filter(|(_, it)| **it == Disposition::Applied);
                 self.record(applied.filter_map(|(held, _)| held.letter.turn).map(HeldEvent::Applied));
@@ -86,12 +86,12 @@ impl<DB: Store> HeldFeed<DB> {
             }
             Err(failed) => {
                 if let Some(outcome) = self.withdraw(&leases, &failed, cancel).await {
-                    return JobEnd { outcome, cause: end.cause, ..JobEnd::skipped() };
+                    return BatchEnd { outcome, cause: end.cause, ..BatchEnd::skipped() };
                 }
                 if items.len() > 1 {
                     return end;
                 }
-                runner.rest_unit(&job, &failed, cancel).await;
+                runner.rest_unit(&batch, &failed, cancel).await;
                 *lock(&leases[0].retry_after) = failed.failure.retry_after();
                 if matches!(end.outcome, Outcome::Failed | Outcome::Rejected) {
                     self.failed(leases[0], &mut end);
@@ -150,7 +150,7 @@ impl<DB: Store> HeldFeed<DB> {
     }
 
     /// Handles a message's failed attempt, after which the scheduler defers or parks it.
-    fn failed(&self, lease: &Lease, end: &mut JobEnd) {
+    fn failed(&self, lease: &Lease, end: &mut BatchEnd) {
         let letter = &lease.held.letter;
         lease.end_chain();
 
@@ -175,7 +175,7 @@ impl<DB: Store> HeldFeed<DB> {
         reason: Reason,
         error: String,
         attempts: u32,
-    ) -> Result<JobEnd, Failure> {
+    ) -> Result<BatchEnd, Failure> {
         lease.end_chain();
         let retry_after = *lock(&lease.retry_after);
         let request = ParkRequest { reason, error: &error, attempts, retry_after };
@@ -183,7 +183,7 @@ impl<DB: Store> HeldFeed<DB> {
         // A failed replay says nothing about new messages, and `Filter` only means that `when` has changed.
         let counts = lease.held.letter.has_reason(Reason::Stored) && reason != Reason::Filter;
         let report =
-            JobReport { parked: counts.into(), scheduled: will_retry.into(), ..JobReport::default() };
-        Ok(JobEnd { outcome: Outcome::Done, report, cause: Some((reason, error)) })
+            BatchReport { parked: counts.into(), scheduled: will_retry.into(), ..BatchReport::default() };
+        Ok(BatchEnd { outcome: Outcome::Done, report, cause: Some((reason, error)) })
     }
 }

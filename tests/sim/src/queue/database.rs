@@ -1,7 +1,7 @@
 //! The inbox, the crash counts and the handler. Checks each commit.
 
-use handstamp_flow::queue::{ParkReason, QueueJob};
-use handstamp_flow::{JobReport, Millis, OnFailure, Order, Outcome};
+use handstamp_flow::queue::{ParkReason, QueueBatch};
+use handstamp_flow::{BatchReport, Millis, OnFailure, Order, Outcome};
 
 use super::broker::Receipt;
 use super::scenario::{Behaviour, Faults, Scenario};
@@ -32,22 +32,22 @@ impl Transaction<'_> {
     /// Returns `None` if the handler crashes the process.
     pub(super) fn run(
         &mut self,
-        job: &QueueJob,
+        batch: &QueueBatch,
         receipts: &[Receipt],
-    ) -> Checked<Option<(Outcome, JobReport)>> {
-        let mut report = JobReport { handlers: Millis(receipts.len() as u64), ..JobReport::default() };
+    ) -> Checked<Option<(Outcome, BatchReport)>> {
+        let mut report = BatchReport { handlers: Millis(receipts.len() as u64), ..BatchReport::default() };
         if self.scenario.database_outage.contains(&self.now) || self.fails() {
             return Ok(Some((Outcome::Environment, report)));
         }
         if receipts.len() > 1 && self.fails() {
-            return Ok(Some((Outcome::Environment, JobReport { conflict: true, ..report })));
+            return Ok(Some((Outcome::Environment, BatchReport { conflict: true, ..report })));
         }
         if self.fails() {
             report.postponed = self.random.index(receipts.len());
         }
         let receipts = &receipts[..receipts.len() - report.postponed];
         for (index, receipt) in
-            receipts.iter().enumerate().filter(|_| job.park.is_none() && job.store.is_none())
+            receipts.iter().enumerate().filter(|_| batch.park.is_none() && batch.store.is_none())
         {
             let Some(outcome) = self.call(receipt.message) else { return Ok(None) };
             if outcome != Outcome::Done {
@@ -56,17 +56,21 @@ impl Transaction<'_> {
                 let retry_after = self.scenario.retry_after.filter(|_| outcome == Outcome::Failed);
                 return Ok(Some((
                     outcome,
-                    JobReport { in_handler: true, culprit, retry_after, ..JobReport::default() },
+                    BatchReport { in_handler: true, culprit, retry_after, ..BatchReport::default() },
                 )));
             }
         }
         let is_unknown = self.fails();
         if !is_unknown || self.random.chance(500) {
             for receipt in receipts {
-                self.commit(job, *receipt, &mut report)?;
+                self.commit(batch, *receipt, &mut report)?;
             }
         }
-        Ok(Some(if is_unknown { (Outcome::Unknown, JobReport::default()) } else { (Outcome::Done, report) }))
+        Ok(Some(if is_unknown {
+            (Outcome::Unknown, BatchReport::default())
+        } else {
+            (Outcome::Done, report)
+        }))
     }
 
     fn fails(&mut self) -> bool {
@@ -89,7 +93,7 @@ impl Transaction<'_> {
         Some(outcome)
     }
 
-    fn commit(&mut self, job: &QueueJob, receipt: Receipt, report: &mut JobReport) -> Checked {
+    fn commit(&mut self, batch: &QueueBatch, receipt: Receipt, report: &mut BatchReport) -> Checked {
         let (messages, index) = (&self.scenario.messages, receipt.message);
         if std::mem::replace(&mut self.rows[index].is_processed, true) {
             return Ok(());
@@ -102,7 +106,7 @@ impl Transaction<'_> {
                 && !self.dropped.contains(earlier)
         });
         ensure(overtaken.is_none(), Invariant::Order, || format!("message {index} overtook {overtaken:?}"))?;
-        if job.store.is_some() {
+        if batch.store.is_some() {
             let Scenario { limits, config, .. } = self.scenario;
             let bytes: usize = messages.iter().map(|message| message.bytes).sum();
             let may_be_crowded = self.rows.iter().any(|row| row.failures > 0)
@@ -113,17 +117,19 @@ impl Transaction<'_> {
                 || config.order == Order::Key;
             let is_justified =
                 has_reason && config.defer_after.is_none() && config.retry.on_failure == OnFailure::Park;
-            return ensure(is_justified, Invariant::OnlyBadParked, || format!("{job:?} stored {message:?}"));
+            return ensure(is_justified, Invariant::OnlyBadParked, || {
+                format!("{batch:?} stored {message:?}")
+            });
         }
-        if job.park.is_none() && message.behaviour != Behaviour::Malformed {
+        if batch.park.is_none() && message.behaviour != Behaviour::Malformed {
             report.applied += 1;
             return Ok(());
         }
         report.parked += 1;
         let is_justified =
-            job.tickets.len() == 1 && job.park.is_none_or(|reason| self.may_park(receipt, reason));
+            batch.tickets.len() == 1 && batch.park.is_none_or(|reason| self.may_park(receipt, reason));
         ensure(is_justified, Invariant::OnlyBadParked, || {
-            format!("{job:?} parked {message:?} with {:?}", self.rows[index])
+            format!("{batch:?} parked {message:?} with {:?}", self.rows[index])
         })
     }
 

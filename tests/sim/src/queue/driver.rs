@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use handstamp_flow::queue::{Arrival, QueueAction, QueueEvent, QueueJob, QueueScheduler, Settlement, Ticket};
-use handstamp_flow::{JobId, JobReport, Millis, Outcome};
+use handstamp_flow::queue::{
+    Arrival, QueueAction, QueueBatch, QueueEvent, QueueScheduler, Settlement, Ticket,
+};
+use handstamp_flow::{BatchId, BatchReport, Millis, Outcome};
 
 use super::broker::{Broker, Receipt};
 use super::database::{Row, Transaction};
@@ -69,8 +71,8 @@ pub(super) struct Driver {
     /// The room and the deadline of the pending receive.
     receive: Option<(usize, u64)>,
     /// The batches that wait for the isolation lock.
-    waiting: VecDeque<(QueueJob, Vec<Receipt>)>,
-    running: BTreeMap<JobId, (QueueJob, Vec<Receipt>)>,
+    waiting: VecDeque<(QueueBatch, Vec<Receipt>)>,
+    running: BTreeMap<BatchId, (QueueBatch, Vec<Receipt>)>,
     /// When its shutdown must be complete.
     exit_by: Option<u64>,
     knows_outage: bool,
@@ -110,7 +112,7 @@ impl Driver {
         match input {
             Input::Event(event) => self.step(env, event)?,
             Input::Poll => self.poll(env)?,
-            Input::JobEnds(job) => self.end_job(env, job)?,
+            Input::BatchEnds(batch) => self.end_batch(env, batch)?,
             Input::Ack(receipts) => {
                 let results = self.settle(env, &receipts, |broker, receipt| broker.ack(now, receipt))?;
                 for (ticket, _) in results.iter().filter(|(_, result)| *result != Settlement::Failed) {
@@ -154,13 +156,15 @@ impl Driver {
             }
             self.act(env, action)?;
         }
-        self.begin_jobs(env);
+        self.begin_batches(env);
         self.wakeup = self.scheduler.next_wakeup().map(|at| self.started + at.0);
         self.has_exited = self.scheduler.is_finished();
-        let jobs = self.running.len() + self.waiting.len();
-        let is_bounded = self.items.len() <= config.max_messages && jobs <= config.max_running + 1;
-        ensure(is_bounded, Invariant::Bounded, || format!("{} messages, {jobs} batches", self.items.len()))?;
-        let is_clean = !self.has_exited || (jobs == 0 && self.items.is_empty());
+        let batches = self.running.len() + self.waiting.len();
+        let is_bounded = self.items.len() <= config.max_messages && batches <= config.max_running + 1;
+        ensure(is_bounded, Invariant::Bounded, || {
+            format!("{} messages, {batches} batches", self.items.len())
+        })?;
+        let is_clean = !self.has_exited || (batches == 0 && self.items.is_empty());
         ensure(is_clean, Invariant::DriverContract, || "a shutdown left batches or messages behind".into())
     }
 
@@ -210,18 +214,18 @@ impl Driver {
                 self.receive = self.receive.map(|(room, _)| (room, now));
                 self.reply(env, Input::Poll);
             }
-            QueueAction::Start(job) => {
+            QueueAction::Start(batch) => {
                 let mut others =
                     self.running.values().chain(&self.waiting).flat_map(|(other, _)| &other.tickets);
-                let is_new = !others.any(|ticket| job.tickets.contains(ticket));
-                ensure(is_new, Invariant::DriverContract, || format!("{job:?} repeats a running message"))?;
+                let is_new = !others.any(|ticket| batch.tickets.contains(ticket));
+                ensure(is_new, Invariant::DriverContract, || format!("{batch:?} repeats a running message"))?;
                 let receipts =
-                    job.tickets.iter().map(|ticket| self.receipt(*ticket)).collect::<Checked<_>>()?;
-                self.waiting.push_back((job, receipts));
+                    batch.tickets.iter().map(|ticket| self.receipt(*ticket)).collect::<Checked<_>>()?;
+                self.waiting.push_back((batch, receipts));
             }
-            QueueAction::CancelJobs => {
+            QueueAction::CancelBatches => {
                 self.is_cancelled = true;
-                self.running.keys().for_each(|job| self.reply(env, Input::JobEnds(*job)));
+                self.running.keys().for_each(|batch| self.reply(env, Input::BatchEnds(*batch)));
             }
             QueueAction::Ack(tickets) => {
                 let receipts = self.receipts(&tickets)?;
@@ -362,55 +366,59 @@ impl Driver {
         receipts.iter().map(settle).collect()
     }
 
-    fn begin_jobs(&mut self, env: &mut Environment) {
-        while let Some((job, receipts)) = self.waiting.pop_front_if(|(job, _)| {
+    fn begin_batches(&mut self, env: &mut Environment) {
+        while let Some((batch, receipts)) = self.waiting.pop_front_if(|(batch, _)| {
             self.is_cancelled
-                || job.store.is_some()
-                || self.running.values().all(|(other, _)| !job.isolated && !other.isolated)
+                || batch.store.is_some()
+                || self.running.values().all(|(other, _)| !batch.isolated && !other.isolated)
         }) {
             if self.is_cancelled || !env.has_database() {
                 let outcome = if self.is_cancelled { Outcome::Cancelled } else { Outcome::Environment };
-                let (delay, report) = (env.latency(true), JobReport::default());
-                self.send(env, delay, Input::Event(QueueEvent::Finished { job: job.id, outcome, report }));
+                let (delay, report) = (env.latency(true), BatchReport::default());
+                self.send(
+                    env,
+                    delay,
+                    Input::Event(QueueEvent::Finished { batch: batch.id, outcome, report }),
+                );
                 continue;
             }
             let crashes: Vec<_> = receipts.iter().map(|item| env.rows[item.message].crashes).collect();
-            if job.verifies_crashes && crashes.iter().any(|stored| Some(*stored) != job.crashes) {
-                self.reply(env, Input::Event(QueueEvent::Suspected { job: job.id, crashes }));
+            if batch.verifies_crashes && crashes.iter().any(|stored| Some(*stored) != batch.crashes) {
+                self.reply(env, Input::Event(QueueEvent::Suspected { batch: batch.id, crashes }));
                 continue;
             }
             let mut delay = env.latency(false);
             for &Receipt { message, .. } in
-                receipts.iter().filter(|_| job.park.is_none() && job.store.is_none())
+                receipts.iter().filter(|_| batch.park.is_none() && batch.store.is_none())
             {
                 let row = &mut env.rows[message];
-                row.crashes = job.crashes.map_or(row.crashes, |assumed| assumed + 1);
-                row.was_isolated |= job.isolated;
+                row.crashes = batch.crashes.map_or(row.crashes, |assumed| assumed + 1);
+                row.was_isolated |= batch.isolated;
                 let is_slow =
                     !row.is_processed && env.scenario.messages[message].behaviour == Behaviour::Slow;
                 delay += if is_slow { SLOW_CALL } else { 1 };
             }
-            self.send(env, delay, Input::JobEnds(job.id));
-            self.running.insert(job.id, (job, receipts));
+            self.send(env, delay, Input::BatchEnds(batch.id));
+            self.running.insert(batch.id, (batch, receipts));
         }
     }
 
-    fn end_job(&mut self, env: &mut Environment, id: JobId) -> Checked {
-        let Some((job, receipts)) = self.running.remove(&id) else { return Ok(()) };
+    fn end_batch(&mut self, env: &mut Environment, id: BatchId) -> Checked {
+        let Some((batch, receipts)) = self.running.remove(&id) else { return Ok(()) };
         let Environment { scenario, random, rows, broker, time, .. } = env;
         // A cancellation may come too late to prevent the commit.
         let ended = if self.is_cancelled && random.chance(700) {
-            Some((Outcome::Cancelled, JobReport::default()))
+            Some((Outcome::Cancelled, BatchReport::default()))
         } else {
             Transaction { scenario, random, rows, dropped: &broker.dropped, now: time.now }
-                .run(&job, &receipts)?
+                .run(&batch, &receipts)?
         };
         let Some((outcome, report)) = ended else { return self.handle(env, Input::Kill) };
-        if job.crashes.is_some() && env.has_database() {
+        if batch.crashes.is_some() && env.has_database() {
             for item in receipts {
-                env.rows[item.message].crashes = job.crashes_after(outcome, report);
+                env.rows[item.message].crashes = batch.crashes_after(outcome, report);
             }
         }
-        self.step(env, QueueEvent::Finished { job: id, outcome, report })
+        self.step(env, QueueEvent::Finished { batch: id, outcome, report })
     }
 }

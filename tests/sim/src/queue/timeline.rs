@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use handstamp_flow::queue::{QueueEvent, Ticket};
-use handstamp_flow::{JobId, Millis};
+use handstamp_flow::{BatchId, Millis};
 
 use super::broker::Receipt;
 
@@ -13,7 +13,7 @@ pub(super) enum Input {
     Event(QueueEvent),
     Ack(Vec<(Ticket, Receipt)>),
     Extend(Vec<(Ticket, Receipt)>, Millis),
-    JobEnds(JobId),
+    BatchEnds(BatchId),
     /// Its pending receive may be able to return.
     Poll,
     Disconnect,

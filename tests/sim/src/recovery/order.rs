@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use handstamp_flow::Order;
-use handstamp_flow::held::{CatchUpJob, RetryCost};
+use handstamp_flow::held::{CatchUpBatch, RetryCost};
 
 use super::runner::Environment;
 use super::scenario::MessageId;
@@ -42,8 +42,8 @@ enum Proof {
 
 /// The calls of one batch.
 #[derive(Debug)]
-pub(super) struct JobHistory {
-    job: CatchUpJob,
+pub(super) struct BatchHistory {
+    batch: CatchUpBatch,
     /// Whether the worker was beyond its [`RecallLimit`] when the batch looked for retries.
     may_skip_recall: bool,
     /// The retries that have failed, or that another worker changed first.
@@ -54,10 +54,10 @@ pub(super) struct JobHistory {
     retries: Proof,
 }
 
-impl JobHistory {
-    pub(super) fn new(job: CatchUpJob) -> Self {
+impl BatchHistory {
+    pub(super) fn new(batch: CatchUpBatch) -> Self {
         Self {
-            job,
+            batch,
             may_skip_recall: false,
             tried: BTreeSet::new(),
             message: Proof::None,
@@ -89,7 +89,7 @@ impl JobHistory {
 
     /// Records that a retry was not called, because another batch had just called it.
     pub(super) fn superseded(&mut self, id: MessageId) {
-        if self.job.is_leased {
+        if self.batch.is_leased {
             self.tried.insert(id);
         }
     }
@@ -112,7 +112,7 @@ impl JobHistory {
             ensure(holds, Invariant::NoneStale, || format!("message {id} went ahead of {earlier:?}: {rule}"))
         };
         require(earlier.is_empty() || scenario.order == Order::Partition, "its key is blocked")?;
-        if self.job.is_leased {
+        if self.batch.is_leased {
             let waiting = earlier.iter().filter(|rank| rank.level == 0).count();
             let needed = waiting.min(if is_retry { 1 } else { 2 });
             require(self.tried.len() >= needed, "the oldest retries were not tried")?;
@@ -122,17 +122,17 @@ impl JobHistory {
             require(keep_failing, "one of them failed only while it would have failed too")?;
         }
         // A message that was overtaken itself recalls nothing.
-        let level = if is_retry { self.job.rank.level } else { level };
+        let level = if is_retry { self.batch.rank.level } else { level };
         if self.may_skip_recall
             || !earlier.iter().any(|rank| rank.level > 0 && (level == 0 || rank.level <= level))
         {
             return Ok(());
         }
         require(!self.tried.is_empty(), "no overtaken retry was recalled")?;
-        let has_failed = is_retry || self.job.attempt > 1;
+        let has_failed = is_retry || self.batch.attempt > 1;
         let proof = if is_retry { self.retries } else { self.message };
         require(
-            !has_failed || self.job.is_leased || proof == Proof::Complete,
+            !has_failed || self.batch.is_leased || proof == Proof::Complete,
             "it may have shared their cause",
         )
     }
@@ -144,7 +144,7 @@ impl JobHistory {
         let mut earlier = applied.flat_map(|id| database.handlers.earlier(scenario, *id));
         let unreported = earlier.find(|id| database.rank(*id).level == 0);
         ensure(unreported.is_none(), Invariant::NoneStale, || {
-            format!("{:?} overtook {unreported:?} without a record", self.job)
+            format!("{:?} overtook {unreported:?} without a record", self.batch)
         })
     }
 }

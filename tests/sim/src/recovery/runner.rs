@@ -2,13 +2,13 @@
 //! behind.
 
 use handstamp_flow::held::{
-    CatchUp, CatchUpJob, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryResult, RunMode,
+    CatchUp, CatchUpBatch, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryResult, RunMode,
     unit_rest,
 };
-use handstamp_flow::{JobId, JobReport, Millis, Outcome, Task};
+use handstamp_flow::{BatchId, BatchReport, Millis, Outcome, Task};
 
 use super::database::{Cursor, Database, Letter};
-use super::order::{JobHistory, RecallLimit};
+use super::order::{BatchHistory, RecallLimit};
 use super::scenario::{MessageId, Scenario};
 use super::transaction::{Ending, Transaction};
 use crate::check::Checked;
@@ -28,7 +28,7 @@ pub(super) struct Environment {
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) worker: u32,
-    pub(super) id: JobId,
+    pub(super) id: BatchId,
     pub(super) is_held: bool,
     pub(super) task: Task,
     pub(super) attempt: u32,
@@ -36,13 +36,13 @@ pub(super) struct Request {
 }
 
 /// What a scheduler is told.
-type JobResult = (Outcome, JobReport);
+type BatchResult = (Outcome, BatchReport);
 
 /// A running batch.
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) request: Request,
-    job: CatchUpJob,
+    batch: CatchUpBatch,
     /// The rows of its waiting messages, as they were when it started.
     rows: Vec<(MessageId, Option<Letter>)>,
     /// Set once a message has been behind retries.
@@ -51,15 +51,15 @@ pub(super) struct Run {
     /// Executes `step`.
     pub(super) transaction: Transaction,
     /// The last result of its own messages.
-    result: JobResult,
-    history: JobHistory,
+    result: BatchResult,
+    history: BatchHistory,
 }
 
 impl Run {
     pub(super) fn new(env: &Environment, request: Request) -> Self {
         let row = |id: &MessageId| (*id, env.database.letters.get(id).copied().filter(|_| request.is_held));
         let rows: Vec<_> = request.messages.iter().map(row).collect();
-        let job = CatchUpJob {
+        let batch = CatchUpBatch {
             rank: if request.is_held { env.database.rank(request.messages[0]) } else { Rank::LIVE },
             messages: rows.len(),
             // A dead letter's attempts include those before it was parked.
@@ -72,8 +72,8 @@ impl Run {
             Task::Park => Transaction::statement(env.now),
             Task::Apply => Transaction::new(env, RunMode::Apply, request.is_held, rows.clone()),
         };
-        let (step, history) = (CatchUpStep::Run(RunMode::Apply), JobHistory::new(job));
-        Self { request, job, rows, catch_up: None, step, transaction, result: waiting(0), history }
+        let (step, history) = (CatchUpStep::Run(RunMode::Apply), BatchHistory::new(batch));
+        Self { request, batch, rows, catch_up: None, step, transaction, result: waiting(0), history }
     }
 
     /// Runs the transaction up to its commit, unless one that began earlier has or awaits a conflicting lock.
@@ -85,19 +85,22 @@ impl Run {
     }
 
     /// Ends the current step. Returns the batch's result, or begins its next step.
-    pub(super) fn end(&mut self, env: &mut Environment) -> Checked<Option<JobResult>> {
+    pub(super) fn end(&mut self, env: &mut Environment) -> Checked<Option<BatchResult>> {
         if self.request.task == Task::Park {
             env.database.park(env.now, self.request.messages[0]);
-            return Ok(Some((Outcome::Done, JobReport { parked: 1, scheduled: 1, ..JobReport::default() })));
+            return Ok(Some((
+                Outcome::Done,
+                BatchReport { parked: 1, scheduled: 1, ..BatchReport::default() },
+            )));
         }
         let (now, ending) = (Millis(env.now), self.transaction.end(env, &self.history)?);
         let Some((mut catch_up, mut cursor)) = self.catch_up.take() else {
             let Ending::Behind(index, mut cursor, retries) = ending else {
-                return Ok(Some(self.job_result(env, &ending)));
+                return Ok(Some(self.batch_result(env, &ending)));
             };
             self.result = waiting(index);
             let page = cursor.page(retries, env.scenario.page);
-            return self.begin(env, CatchUp::new(now, self.job, page), cursor);
+            return self.begin(env, CatchUp::new(now, self.batch, page), cursor);
         };
         match self.step.clone() {
             CatchUpStep::Read(count) => {
@@ -105,7 +108,7 @@ impl Run {
                 catch_up.read(cursor.page(retries, count.max(env.scenario.page)));
             }
             CatchUpStep::Overtake(ids) => {
-                env.report.retries_overtaken += env.database.overtake(&ids, self.job.rank);
+                env.report.retries_overtaken += env.database.overtake(&ids, self.batch.rank);
                 self.history.overtook();
                 catch_up.overtook(now);
             }
@@ -127,7 +130,7 @@ impl Run {
         env: &mut Environment,
         catch_up: CatchUp,
         cursor: Cursor,
-    ) -> Checked<Option<JobResult>> {
+    ) -> Checked<Option<BatchResult>> {
         self.step = catch_up.step();
         let retries = |mode, ids: &[MessageId]| {
             let open = ids.iter().filter_map(|id| Some((*id, Some(*env.database.letters.get(id)?))));
@@ -163,13 +166,13 @@ impl Run {
         if ending == Ending::Rehearsed {
             return MessageResult::Rehearsed;
         }
-        self.result = self.job_result(env, &ending);
+        self.result = self.batch_result(env, &ending);
         match ending {
             Ending::Behind(_, found, retries) => {
                 *cursor = found;
                 MessageResult::Behind(cursor.page(retries, env.scenario.page))
             }
-            Ending::Committed { applied: 1, .. } if self.job.messages == 1 => MessageResult::Applied,
+            Ending::Committed { applied: 1, .. } if self.batch.messages == 1 => MessageResult::Applied,
             _ => MessageResult::Other,
         }
     }
@@ -189,7 +192,7 @@ impl Run {
         });
         let (budget, limit) = &mut env.recalls[self.request.worker as usize];
         catch_up.charge(budget, Millis(env.now), first, cost);
-        if count == 1 && first.level > self.job.rank.level {
+        if count == 1 && first.level > self.batch.rank.level {
             limit.recalled(env.now, cost);
             env.report.recalls += 1;
             env.report.recalls_applied += u64::from(cost.is_none());
@@ -218,19 +221,19 @@ impl Run {
         }
     }
 
-    fn job_result(&self, env: &mut Environment, ending: &Ending) -> JobResult {
-        let report = JobReport::default();
+    fn batch_result(&self, env: &mut Environment, ending: &Ending) -> BatchResult {
+        let report = BatchReport::default();
         match *ending {
             Ending::Committed { applied, blocked } => {
                 let handlers = Millis(applied as u64 * env.scenario.call_time);
-                (Outcome::Done, JobReport { handlers, applied, blocked, ..report })
+                (Outcome::Done, BatchReport { handlers, applied, blocked, ..report })
             }
             Ending::Failed(index) => {
                 self.rest_unit(env, self.request.messages[0]);
                 // A dead letter gets one attempt.
                 let outcome = if self.request.is_held { Outcome::Rejected } else { Outcome::Failed };
                 let retry_after = env.scenario.retry_after;
-                (outcome, JobReport { in_handler: true, culprit: Some(index), retry_after, ..report })
+                (outcome, BatchReport { in_handler: true, culprit: Some(index), retry_after, ..report })
             }
             Ending::Behind(index, ..) => waiting(index),
             Ending::Busy | Ending::Rehearsed => waiting(0),
@@ -240,6 +243,9 @@ impl Run {
 }
 
 /// Returns the result of a batch whose message with this index must wait.
-fn waiting(index: usize) -> JobResult {
-    (Outcome::Cancelled, JobReport { culprit: Some(index), is_behind_stored: true, ..JobReport::default() })
+fn waiting(index: usize) -> BatchResult {
+    (
+        Outcome::Cancelled,
+        BatchReport { culprit: Some(index), is_behind_stored: true, ..BatchReport::default() },
+    )
 }

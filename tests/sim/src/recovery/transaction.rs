@@ -5,7 +5,7 @@ use handstamp_flow::{Millis, Order};
 
 use super::database::{Cursor, Letter};
 use super::handlers::Balances;
-use super::order::JobHistory;
+use super::order::BatchHistory;
 use super::runner::Environment;
 use super::scenario::MessageId;
 use crate::check::Checked;
@@ -115,7 +115,7 @@ impl Transaction {
         &mut self,
         env: &mut Environment,
         worker: u32,
-        history: &mut JobHistory,
+        history: &mut BatchHistory,
     ) -> Checked {
         let (budget, limit) = env.recalls[worker as usize];
         let recalls = self.mode.recalls(budget, Millis(env.now));
@@ -133,7 +133,7 @@ impl Transaction {
         Ok(())
     }
 
-    fn call(&self, env: &mut Environment, recalls: bool, history: &mut JobHistory) -> Stage {
+    fn call(&self, env: &mut Environment, recalls: bool, history: &mut BatchHistory) -> Stage {
         let Environment { scenario, database, now, .. } = env;
         let (mut calls, mut blocked) = (Vec::new(), Vec::new());
         for (index, &(id, row)) in self.rows.iter().enumerate() {
@@ -171,7 +171,7 @@ impl Transaction {
     }
 
     /// Commits or rolls back.
-    pub(super) fn end(&mut self, env: &mut Environment, history: &JobHistory) -> Checked<Ending> {
+    pub(super) fn end(&mut self, env: &mut Environment, history: &BatchHistory) -> Checked<Ending> {
         match std::mem::replace(&mut self.stage, Stage::Locking) {
             Stage::Locking => Ok(Ending::Busy),
             Stage::RollingBack(ending) => Ok(ending),

@@ -7,8 +7,9 @@ use handstamp_flow::queue::{
     Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
 };
 use handstamp_flow::{
-    Action, Config, Epoch, Event, JobReport, LaneStart, LogScheduler, Millis, NextOffset, Offset, OnFailure,
-    Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task, TopicPartition,
+    Action, BatchReport, Config, Epoch, Event, LaneStart, LogScheduler, Millis, NextOffset, Offset,
+    OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task,
+    TopicPartition,
 };
 
 use super::database::turn_key;
@@ -140,11 +141,11 @@ impl Worker {
         env: &mut Environment,
         request: &Request,
         outcome: Outcome,
-        report: JobReport,
+        report: BatchReport,
     ) {
-        let job = request.id;
+        let batch = request.id;
         if !request.is_held {
-            return self.step_live(env, vec![Event::Finished { job, outcome, report }]);
+            return self.step_live(env, vec![Event::Finished { batch, outcome, report }]);
         }
         let retries =
             self.leased.values().filter(|(id, is_retry)| *is_retry && request.messages.contains(id)).count();
@@ -153,7 +154,7 @@ impl Worker {
         } else if outcome == Outcome::Rejected && retries > 0 {
             self.pace.retry_failed();
         }
-        self.step_held(env, QueueEvent::Finished { job, outcome, report });
+        self.step_held(env, QueueEvent::Finished { batch, outcome, report });
         self.lease(env);
     }
 
@@ -211,8 +212,8 @@ impl Worker {
         self.live.step_all(Millis(env.now), events, &mut actions);
         for action in actions {
             match action {
-                Action::Start(job) => {
-                    let messages = job
+                Action::Start(batch) => {
+                    let messages = batch
                         .parts
                         .iter()
                         .flat_map(|part| &part.records)
@@ -220,10 +221,10 @@ impl Worker {
                         .collect();
                     self.started.push(Request {
                         worker: self.number,
-                        id: job.id,
+                        id: batch.id,
                         is_held: false,
-                        task: job.task,
-                        attempt: job.attempt,
+                        task: batch.task,
+                        attempt: batch.attempt,
                         messages,
                     });
                 }
@@ -254,15 +255,15 @@ impl Worker {
         for action in self.held.step(Millis(env.now), event) {
             match action {
                 QueueAction::Receive(room) => self.room = room,
-                QueueAction::Start(job) => {
-                    let messages = job.tickets.iter().map(|ticket| self.leased[ticket].0).collect();
-                    let task = job.park.map_or(Task::Apply, |_| Task::Park);
+                QueueAction::Start(batch) => {
+                    let messages = batch.tickets.iter().map(|ticket| self.leased[ticket].0).collect();
+                    let task = batch.park.map_or(Task::Apply, |_| Task::Park);
                     self.started.push(Request {
                         worker: self.number,
-                        id: job.id,
+                        id: batch.id,
                         is_held: true,
                         task,
-                        attempt: job.attempt,
+                        attempt: batch.attempt,
                         messages,
                     });
                 }

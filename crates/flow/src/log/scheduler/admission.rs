@@ -6,7 +6,7 @@ use super::running::Running;
 use crate::handler::retry::RetryState;
 use crate::log::lane::Lane;
 use crate::log::partition::Partition;
-use crate::{Action, JobId, LaneId, SubLaneId};
+use crate::{Action, BatchId, LaneId, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn handler(&mut self, id: (u16, u16)) -> &mut TopicHandler {
@@ -16,7 +16,7 @@ impl<R: Clone> LogScheduler<R> {
     /// Returns whether a sub-lane may run now, and otherwise defers it.
     pub(crate) fn admit(&mut self, sub_lane: SubLaneId, retry: RetryState) -> bool {
         let id = sub_lane.lane.handler_id();
-        let is_excluded = self.has_rerouted_job(sub_lane.lane);
+        let is_excluded = self.has_rerouted_batch(sub_lane.lane);
         let now = self.now;
         let handler = self.handler(id);
         let is_admitted = !is_excluded && handler.policy.admit(now, retry);
@@ -28,9 +28,9 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Returns the running batch that a lane must wait for: its handler's in serial mode, or its own under snapshot
     /// isolation. Its sub-lanes stay queued meanwhile, because one that went to the back could starve.
-    pub(crate) fn blocking_job(&self, lane: LaneId) -> Option<JobId> {
+    pub(crate) fn blocking_batch(&self, lane: LaneId) -> Option<BatchId> {
         let handler = self.handlers.get(&lane.handler_id())?;
-        let own = || self.jobs.iter().find(|(_, job)| job.lanes().any(|other| other == lane));
+        let own = || self.batches.iter().find(|(_, batch)| batch.lanes().any(|other| other == lane));
         handler.policy.turn().or_else(|| handler.uses_snapshot.then(own)?.map(|(id, _)| *id))
     }
 
@@ -44,8 +44,12 @@ impl<R: Clone> LogScheduler<R> {
         }
     }
 
-    pub(crate) fn has_rerouted_job(&self, lane: LaneId) -> bool {
-        self.jobs.values().filter(|job| job.is_rerouted).flat_map(Running::lanes).any(|other| other == lane)
+    pub(crate) fn has_rerouted_batch(&self, lane: LaneId) -> bool {
+        self.batches
+            .values()
+            .filter(|batch| batch.is_rerouted)
+            .flat_map(Running::lanes)
+            .any(|other| other == lane)
     }
 
     /// Requeues a handler's deferred sub-lanes.

@@ -3,8 +3,8 @@ use super::running::Running;
 use super::sharing::SHARED_TIMEOUT;
 use crate::handler::retry::RetryState;
 use crate::log::partition::Partition;
-use crate::log::sub_lane::JobLimits;
-use crate::{Action, BatchMode, JobId, LaneId, Millis, SubLaneId, TopicPartition};
+use crate::log::sub_lane::BatchLimits;
+use crate::{Action, BatchId, BatchMode, LaneId, Millis, SubLaneId, TopicPartition};
 
 /// Dispatch: moves sub-lanes from back-off to the ready queue, and starts their batches.
 impl<R: Clone> LogScheduler<R> {
@@ -83,11 +83,11 @@ impl<R: Clone> LogScheduler<R> {
     /// Removes the retry that may take a free slot. One that waits for a running batch keeps its place and a slot, or it
     /// might never find both free.
     fn next_retry(&mut self) -> Option<SubLaneId> {
-        let occupants = self.retries.iter().map(|retry| self.blocking_job(retry.lane));
-        let index = occupants.clone().position(|job| job.is_none())?;
+        let occupants = self.retries.iter().map(|retry| self.blocking_batch(retry.lane));
+        let index = occupants.clone().position(|batch| batch.is_none())?;
         let slots = &self.retry_slots;
         // One that waits for another retry inherits its slot.
-        let is_reserved = occupants.take(index).flatten().any(|job| !slots.has(job));
+        let is_reserved = occupants.take(index).flatten().any(|batch| !slots.has(batch));
         let is_admitted =
             if is_reserved { slots.has_two_free() } else { slots.admit(self.now, !self.ready.is_empty()) };
         is_admitted.then(|| self.retries.remove(index))?
@@ -99,7 +99,7 @@ impl<R: Clone> LogScheduler<R> {
             let admitted = self.next_retry();
             let sub_lane @ SubLaneId { lane, number } = admitted.or_else(|| {
                 let lane =
-                    self.ready.lanes().find(|lane| may_run(*lane) && self.blocking_job(*lane).is_none())?;
+                    self.ready.lanes().find(|lane| may_run(*lane) && self.blocking_batch(*lane).is_none())?;
                 self.ready.remove_head(lane)
             })?;
             let retry = self
@@ -121,9 +121,9 @@ impl<R: Clone> LogScheduler<R> {
         }
         let now = self.now;
         let alone = self.is_isolating();
-        let max_jobs = if alone { 1 } else { self.config.max_running.max(1) };
+        let max_batches = if alone { 1 } else { self.config.max_running.max(1) };
         let mut paced = None;
-        while self.jobs.len() < max_jobs {
+        while self.batches.len() < max_batches {
             let waits = paced.get_or_insert_with(|| self.paced_handlers());
             let Some((sub_lane, retry)) = self.next_ready(|lane| !waits.contains_key(&lane.handler_id()))
             else {
@@ -139,37 +139,37 @@ impl<R: Clone> LogScheduler<R> {
             let mode = policy.mode();
             let coordination = policy.coordination();
             let allows_several = policy.allows_several() && !alone;
-            let mut limits = JobLimits {
+            let mut limits = BatchLimits {
                 records: if allows_several { usize::MAX } else { 1 },
                 bytes: self.config.batch_bytes,
                 alone,
             };
             let shared_limit =
                 self.shared_limit(sub_lane).filter(|_| allows_several && mode == BatchMode::Parallel);
-            let free = max_jobs - self.jobs.len();
+            let free = max_batches - self.batches.len();
             let joined = shared_limit.map_or_else(Vec::new, |limit| self.take_joining(sub_lane, limit, free));
-            let id = JobId(self.next_job);
+            let id = BatchId(self.next_batch);
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
-            let Some(mut job) = partition.start(sub_lane, joined, id, &mut limits, coordination) else {
+            let Some(mut batch) = partition.start(sub_lane, joined, id, &mut limits, coordination) else {
                 // No batch will write the progress row, so schedule a save.
                 self.saves.touch([sub_lane.lane]);
                 continue;
             };
             if let Some(limit) = shared_limit {
-                self.add_parts(&mut job, limit, limits, free);
+                self.add_parts(&mut batch, limit, limits, free);
             }
             if retry.is_retry() {
                 self.retry_slots.started(id);
             }
-            self.next_job += 1;
-            let running = Running::new(&job, self.now + SHARED_TIMEOUT);
+            self.next_batch += 1;
+            let running = Running::new(&batch, self.now + SHARED_TIMEOUT);
             self.busy.extend(running.sub_lanes());
-            self.jobs.insert(id, running);
+            self.batches.insert(id, running);
             self.handler(sub_lane.lane.handler_id()).policy.started(now, id);
-            actions.push(Action::Start(job));
+            actions.push(Action::Start(batch));
             paced = None;
         }
-        if max_jobs > 1 {
+        if max_batches > 1 {
             self.limit_turns();
         }
     }

@@ -28,7 +28,7 @@ impl<R: Clone> LogScheduler<R> {
         for tp in tps {
             let Some(partition) = self.partitions.get_mut(tp) else { continue };
             if partition.time_out_drain() {
-                actions.extend(partition.running().map(|job| Action::Cancel { job }));
+                actions.extend(partition.running().map(|batch| Action::Cancel { batch }));
             }
         }
     }
@@ -74,13 +74,13 @@ impl<R: Clone> LogScheduler<R> {
     pub(crate) fn close(&mut self, tp: TopicPartition, actions: &mut Vec<Action<R>>) {
         let Some(mut partition) = self.partitions.remove(&tp) else { return };
         if !partition.is_drain_overdue() {
-            actions.extend(partition.running().map(|job| Action::Cancel { job }));
+            actions.extend(partition.running().map(|batch| Action::Cancel { batch }));
         }
         self.dequeue(tp);
         self.resuming.remove(&tp);
         let rerouted = partition.lanes().filter(|(_, lane)| lane.routing.has_changed());
-        for job in rerouted.flat_map(|(_, lane)| lane.running()) {
-            self.jobs.entry(job).and_modify(|job| job.is_rerouted = true);
+        for batch in rerouted.flat_map(|(_, lane)| lane.running()) {
+            self.batches.entry(batch).and_modify(|batch| batch.is_rerouted = true);
         }
         if self.draining.remove(&tp) {
             self.released.push(tp);
@@ -97,7 +97,7 @@ impl<R: Clone> LogScheduler<R> {
         if !self.released.is_empty() {
             actions.push(Action::Released { tps: std::mem::take(&mut self.released) });
         }
-        let idle = self.partitions.is_empty() && self.jobs.is_empty() && self.commits.is_idle();
+        let idle = self.partitions.is_empty() && self.batches.is_empty() && self.commits.is_idle();
         if self.lifecycle == Lifecycle::Stopping && idle {
             self.lifecycle = Lifecycle::Finished;
             actions.push(Action::Finished);

@@ -3,24 +3,25 @@
 use super::LogScheduler;
 use super::running::{Running, RunningPart};
 use super::sharing::COOLDOWN;
-use crate::handler::verdict::{AtParkLimit, CommittedJob, FinishedJob, Verdict};
+use crate::handler::verdict::{AtParkLimit, CommittedBatch, FinishedBatch, Verdict};
 use crate::log::lane::Lane;
-use crate::{Action, JobId, JobReport, Millis, Offset, Outcome, ReassignReason, StopReason, SubLaneId};
+use crate::{Action, BatchId, BatchReport, Millis, Offset, Outcome, ReassignReason, StopReason, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
     pub(crate) fn finished(
         &mut self,
-        id: JobId,
+        id: BatchId,
         outcome: Outcome,
-        report: JobReport,
+        report: BatchReport,
         actions: &mut Vec<Action<R>>,
     ) {
-        let Some(mut job) = self.jobs.remove(&id) else { return };
-        let Some((lane, offset)) = job.record(report.culprit.unwrap_or(0)).or_else(|| job.record(0)) else {
+        let Some(mut batch) = self.batches.remove(&id) else { return };
+        let Some((lane, offset)) = batch.record(report.culprit.unwrap_or(0)).or_else(|| batch.record(0))
+        else {
             return;
         };
-        job.postpone(report.postponed);
-        for part in &job.parts {
+        batch.postpone(report.postponed);
+        for part in &batch.parts {
             for sub_lane in part.sub_lanes() {
                 self.busy.remove(&sub_lane);
             }
@@ -44,44 +45,44 @@ impl<R: Clone> LogScheduler<R> {
             _ => None,
         };
         if let Some(reason) = stop {
-            return self.halt(&job, reason, actions);
+            return self.halt(&batch, reason, actions);
         }
-        let is_shared = job.is_shared();
-        let messages = job.records();
-        if is_shared && job.deadline.is_none() && report.in_handler {
+        let is_shared = batch.is_shared();
+        let messages = batch.records();
+        if is_shared && batch.deadline.is_none() && report.in_handler {
             self.handler(lane.handler_id()).shares_from = now + COOLDOWN;
         }
-        job.parts.retain(|part| {
+        batch.parts.retain(|part| {
             let is_current = self.current(part).is_some();
             if !is_current {
                 part.sub_lanes().for_each(|sub_lane| self.requeue(sub_lane));
             }
             is_current
         });
-        let Some(part) = job.parts.first() else { return };
+        let Some(part) = batch.parts.first() else { return };
         match outcome {
             Outcome::Done | Outcome::Skipped => {}
             // The failure may belong to any of the sub-lanes, and recurs in that one's own batch.
-            _ if is_shared => return self.shared_job_failed(&job, outcome, messages),
+            _ if is_shared => return self.shared_batch_failed(&batch, outcome, messages),
             Outcome::WentBack => return self.reassign(lane.tp, ReassignReason::WentBack, actions),
             Outcome::Superseded => return self.reassign(lane.tp, ReassignReason::Superseded, actions),
             _ => {}
         }
         let first = (part.sub_lane, part.offsets.first().copied().unwrap_or(offset));
-        match self.verdict(FinishedJob {
+        match self.verdict(FinishedBatch {
             id,
             first,
             messages,
-            attempt: job.attempt,
+            attempt: batch.attempt,
             outcome,
             report,
             key: None,
         }) {
             Some(Verdict::Done { ends_outage, park_limit }) => {
                 self.succeeded(
-                    &job,
+                    &batch,
                     outcome,
-                    CommittedJob { messages, attempt: job.attempt, took, report },
+                    CommittedBatch { messages, attempt: batch.attempt, took, report },
                     actions,
                 );
                 actions.extend(ends_outage.then_some(Action::RetryParked { lane }));
@@ -95,7 +96,7 @@ impl<R: Clone> LogScheduler<R> {
             Some(Verdict::RetryAt(at)) => self.rerun(part, outcome, report, Some(at)),
             Some(Verdict::Defer(delay)) => self.rerun(part, outcome, report, Some(now + delay)),
             Some(Verdict::Hold) => self.rerun(part, outcome, report, None),
-            Some(Verdict::Stop) => self.halt(&job, StopReason::GivenUp { lane, offset }, actions),
+            Some(Verdict::Stop) => self.halt(&batch, StopReason::GivenUp { lane, offset }, actions),
             None => {}
         }
     }
@@ -106,28 +107,28 @@ impl<R: Clone> LogScheduler<R> {
         self.partitions.get_mut(&lane.tp).filter(|partition| partition.epoch == part.epoch)?.lane(lane)
     }
 
-    fn verdict(&mut self, job: FinishedJob<(SubLaneId, Offset)>) -> Option<Verdict> {
-        let (SubLaneId { lane, number }, _) = job.first;
+    fn verdict(&mut self, batch: FinishedBatch<(SubLaneId, Offset)>) -> Option<Verdict> {
+        let (SubLaneId { lane, number }, _) = batch.first;
         let state = self.partitions.get_mut(&lane.tp)?.lane(lane)?;
         let policy = &mut self.handlers.get_mut(&lane.handler_id())?.policy;
-        Some(policy.finished(self.now, state.options, job, &mut state.sub_lane(number)?.first))
+        Some(policy.finished(self.now, state.options, batch, &mut state.sub_lane(number)?.first))
     }
 
     fn succeeded(
         &mut self,
-        job: &Running,
+        batch: &Running,
         outcome: Outcome,
-        committed: CommittedJob,
+        committed: CommittedBatch,
         actions: &mut Vec<Action<R>>,
     ) {
         let mut has_backlog = false;
-        for part @ RunningPart { sub_lane, joined, offsets, watermark, .. } in &job.parts {
+        for part @ RunningPart { sub_lane, joined, offsets, watermark, .. } in &batch.parts {
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
             let acknowledged = (outcome == Outcome::Done).then_some(*watermark);
             let freed = partition.finished(*sub_lane, offsets, committed, acknowledged);
             for number in joined {
                 if let Some(state) = partition.lane(sub_lane.lane).and_then(|lane| lane.sub_lane(*number)) {
-                    state.joined_job_finished(offsets.last(), committed);
+                    state.joined_batch_finished(offsets.last(), committed);
                 }
             }
             self.end_isolation();
@@ -137,13 +138,14 @@ impl<R: Clone> LogScheduler<R> {
                 has_backlog |= self.schedule(sub_lane);
             }
         }
-        if let Some(handler) = job.lanes().next().and_then(|lane| self.handlers.get_mut(&lane.handler_id())) {
+        if let Some(handler) = batch.lanes().next().and_then(|lane| self.handlers.get_mut(&lane.handler_id()))
+        {
             handler.policy.measure(self.now, committed, has_backlog);
         }
     }
 
-    fn halt(&mut self, job: &Running, reason: StopReason, actions: &mut Vec<Action<R>>) {
-        for part in &job.parts {
+    fn halt(&mut self, batch: &Running, reason: StopReason, actions: &mut Vec<Action<R>>) {
+        for part in &batch.parts {
             if let Some(state) = self.current(part) {
                 part.sub_lanes().for_each(|sub_lane| state.halt(sub_lane.number));
             }
@@ -151,12 +153,12 @@ impl<R: Clone> LogScheduler<R> {
         self.stop(reason, actions);
     }
 
-    fn shared_job_failed(&mut self, job: &Running, outcome: Outcome, records: usize) {
+    fn shared_batch_failed(&mut self, batch: &Running, outcome: Outcome, records: usize) {
         let now = self.now;
-        for part in &job.parts {
+        for part in &batch.parts {
             for sub_lane in part.sub_lanes() {
                 if let Some(state) = self.current(part).and_then(|lane| lane.sub_lane(sub_lane.number)) {
-                    state.shared_job_failed(now, outcome, records);
+                    state.shared_batch_failed(now, outcome, records);
                 }
                 self.schedule(sub_lane);
             }
@@ -164,7 +166,7 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     /// Runs a failed batch's sub-lane again at this time, or when the policy releases it.
-    fn rerun(&mut self, part: &RunningPart, outcome: Outcome, report: JobReport, at: Option<Millis>) {
+    fn rerun(&mut self, part: &RunningPart, outcome: Outcome, report: BatchReport, at: Option<Millis>) {
         let sub_lane @ SubLaneId { lane, number } = part.sub_lane;
         let Some(partition) = self.partitions.get_mut(&lane.tp) else { return };
         let is_open = partition.is_open();

@@ -22,7 +22,7 @@ use super::partition::Partition;
 use crate::handler::crash::MAX_ISOLATION;
 use crate::handler::retry_slots::RetrySlots;
 use crate::{
-    Action, Config, Epoch, Event, JobId, LaneStart, Millis, NextOffset, Offset, OrderKey, Snapshot,
+    Action, BatchId, Config, Epoch, Event, LaneStart, Millis, NextOffset, Offset, OrderKey, Snapshot,
     SubLaneId, TopicPartition,
 };
 
@@ -33,7 +33,7 @@ pub struct LogScheduler<R> {
     pub(crate) now: Millis,
     pub(crate) partitions: BTreeMap<TopicPartition, Partition<R>>,
     /// The running batches, including those of closed epochs. Each holds a connection.
-    pub(crate) jobs: BTreeMap<JobId, Running>,
+    pub(crate) batches: BTreeMap<BatchId, Running>,
     pub(crate) commits: Commits,
     pub(crate) saves: Saves,
     pub(crate) draining: BTreeSet<TopicPartition>,
@@ -49,7 +49,7 @@ pub struct LogScheduler<R> {
     pub(crate) retries: VecDeque<SubLaneId>,
     pub(crate) retry_slots: RetrySlots,
     pub(crate) waiting: BTreeSet<(Millis, SubLaneId)>,
-    pub(crate) next_job: u64,
+    pub(crate) next_batch: u64,
     /// The handlers that have run or were paused, by topic and handler index.
     pub(crate) handlers: BTreeMap<(u16, u16), TopicHandler>,
     bytes: usize,
@@ -78,7 +78,7 @@ impl<R: Clone> LogScheduler<R> {
             config,
             now: Millis(0),
             partitions: BTreeMap::new(),
-            jobs: BTreeMap::new(),
+            batches: BTreeMap::new(),
             draining: BTreeSet::new(),
             resuming: BTreeSet::new(),
             released: Vec::new(),
@@ -86,7 +86,7 @@ impl<R: Clone> LogScheduler<R> {
             busy: BTreeSet::new(),
             ready: ReadyQueue::default(),
             waiting: BTreeSet::new(),
-            next_job: 0,
+            next_batch: 0,
             handlers: BTreeMap::new(),
             bytes: 0,
             is_memory_full: false,
@@ -131,7 +131,7 @@ impl<R: Clone> LogScheduler<R> {
                 }
             }
             Event::Position { tp, epoch, position } => self.idle(tp, epoch, position),
-            Event::Finished { job, outcome, report } => self.finished(job, outcome, report, actions),
+            Event::Finished { batch, outcome, report } => self.finished(batch, outcome, report, actions),
             Event::ProgressSaved { saved } => self.progress_saved(&saved, actions),
             Event::Committed { offsets, ok } => self.committed(&offsets, ok),
             Event::Paused { topic, handler, is_paused } => self.set_paused((topic, handler), is_paused),
@@ -163,7 +163,7 @@ impl<R: Clone> LogScheduler<R> {
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
-            running: self.jobs.len(),
+            running: self.batches.len(),
             bytes: self.bytes,
             circuit_open: self.circuit_open_lanes(),
             stopping: self.lifecycle != Lifecycle::Running,

@@ -18,7 +18,7 @@ impl<R: Clone> LogScheduler<R> {
 
     fn paced_until(&self, handler: (u16, u16), state: &TopicHandler) -> Option<Millis> {
         let until = state.policy.paced_until(self.now)?;
-        let mut min_records = state.policy.small_job();
+        let mut min_records = state.policy.small_batch();
         let mut waiting = 0;
         let heads = self.ready.heads().filter(|head| head.lane.handler_id() == handler);
         for (place, sub_lane) in heads.flat_map(|head| self.ready.of(head.lane).enumerate()) {

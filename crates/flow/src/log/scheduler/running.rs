@@ -1,6 +1,6 @@
 //! What the log scheduler keeps about a batch until it ends.
 
-use crate::{Epoch, Job, LaneId, Millis, NextOffset, Offset, SubLaneId};
+use crate::{Batch, Epoch, LaneId, Millis, NextOffset, Offset, SubLaneId};
 
 #[derive(Debug)]
 pub(crate) struct Running {
@@ -29,8 +29,8 @@ impl RunningPart {
 }
 
 impl Running {
-    pub(crate) fn new<R>(job: &Job<R>, shared_deadline: Millis) -> Self {
-        let parts = job.parts.iter().map(|part| RunningPart {
+    pub(crate) fn new<R>(batch: &Batch<R>, shared_deadline: Millis) -> Self {
+        let parts = batch.parts.iter().map(|part| RunningPart {
             sub_lane: SubLaneId { lane: part.lane, number: part.sub_lane },
             joined: part.joined.clone(),
             epoch: part.epoch,
@@ -38,7 +38,7 @@ impl Running {
             watermark: part.watermark,
         });
         let running =
-            Self { parts: parts.collect(), attempt: job.attempt, is_rerouted: false, deadline: None };
+            Self { parts: parts.collect(), attempt: batch.attempt, is_rerouted: false, deadline: None };
         Self { deadline: running.is_shared().then_some(shared_deadline), ..running }
     }
 

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use super::LogScheduler;
 use crate::handler::retry::{self, RetryCause};
-use crate::{Action, JobId, LaneId, Millis, ReassignReason, Save, Saved, SavedResult};
+use crate::{Action, BatchId, LaneId, Millis, ReassignReason, Save, Saved, SavedResult};
 
 impl<R: Clone> LogScheduler<R> {
     /// Requests a save if one is due.
@@ -33,8 +33,12 @@ impl<R: Clone> LogScheduler<R> {
         let failed = saved.iter().any(|saved| saved.result == SavedResult::Failed);
         self.saves.failed = if failed { self.saves.failed.saturating_add(1) } else { 0 };
         if failed {
-            let wait =
-                retry::delay(RetryCause::Environment, self.saves.failed, self.config.seed, JobId(self.now.0));
+            let wait = retry::delay(
+                RetryCause::Environment,
+                self.saves.failed,
+                self.config.seed,
+                BatchId(self.now.0),
+            );
             self.saves.not_before = self.now + wait;
         }
         for &Saved { lane, epoch, watermark, result } in saved {

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use super::LogScheduler;
 use super::running::Running;
-use crate::log::sub_lane::{JobLimits, SharedLimit};
-use crate::{Action, Job, Millis, SubLaneId};
+use crate::log::sub_lane::{BatchLimits, SharedLimit};
+use crate::{Action, Batch, Millis, SubLaneId};
 
 /// How long one sub-lane's handler call may delay others.
 pub(crate) const SHARED_TIMEOUT: Millis = Millis(1_000);
@@ -23,12 +23,12 @@ impl<R: Clone> LogScheduler<R> {
         let handler = self.handlers.get(&lane.handler_id())?;
         let is_free = !self.busy.contains(&sub_lane)
             && !self.resuming.contains(&lane.tp)
-            && !self.has_rerouted_job(lane);
+            && !self.has_rerouted_batch(lane);
         if !is_free || handler.uses_snapshot || self.now < handler.shares_from {
             return None;
         }
         let limit = self.partitions.get(&lane.tp)?.lane_ref(lane)?.shared_limit(number)?;
-        Some(SharedLimit { brief: limit.brief.max(handler.policy.small_job()), ..limit })
+        Some(SharedLimit { brief: limit.brief.max(handler.policy.small_batch()), ..limit })
     }
 
     /// Returns whether a sub-lane may share a batch with others of its lane.
@@ -44,7 +44,7 @@ impl<R: Clone> LogScheduler<R> {
         if self.handlers.values().all(|handler| !handler.uses_snapshot && handler.policy.turn().is_none()) {
             return self.ready.len();
         }
-        self.ready.lanes().filter(|lane| self.blocking_job(*lane).is_none()).count()
+        self.ready.lanes().filter(|lane| self.blocking_batch(*lane).is_none()).count()
     }
 
     /// Dequeues the sub-lanes that join `first`: all of its lane, unless connections would stay free while records wait.
@@ -58,9 +58,9 @@ impl<R: Clone> LogScheduler<R> {
             self.ready.of(first.lane).filter(|other| *other != first && self.can_join(*other)).collect();
         let waiting: usize =
             others.iter().chain([&first]).map(|sub_lane| self.waiting_records(*sub_lane)).sum();
-        let jobs = free.div_ceil(self.waiting_lanes().max(1)).min(waiting.div_ceil(limit.brief.max(1)));
+        let batches = free.div_ceil(self.waiting_lanes().max(1)).min(waiting.div_ceil(limit.brief.max(1)));
         let joined: Vec<_> =
-            others.iter().take(others.len() / jobs.max(1)).map(|other| other.number).collect();
+            others.iter().take(others.len() / batches.max(1)).map(|other| other.number).collect();
         self.ready.remove_of(first.lane, &joined);
         joined
     }
@@ -69,13 +69,13 @@ impl<R: Clone> LogScheduler<R> {
     /// the batch stays brief.
     pub(crate) fn add_parts(
         &mut self,
-        job: &mut Job<R>,
+        batch: &mut Batch<R>,
         mut limit: SharedLimit,
-        mut limits: JobLimits,
+        mut limits: BatchLimits,
         free: usize,
     ) {
-        let Some(first) = job.parts.first().map(|part| part.lane) else { return };
-        let (mut records, share) = (job.records().count(), self.waiting_lanes() / free);
+        let Some(first) = batch.parts.first().map(|part| part.lane) else { return };
+        let (mut records, share) = (batch.records().count(), self.waiting_lanes() / free);
         let others = self
             .ready
             .heads()
@@ -88,7 +88,7 @@ impl<R: Clone> LogScheduler<R> {
                 max_records: limit.max_records.min(own.max_records),
                 brief: limit.brief.min(own.brief),
             };
-            if job.parts.len() > share && records >= joint.brief {
+            if batch.parts.len() > share && records >= joint.brief {
                 continue;
             }
             limits.records = joint.max_records.saturating_sub(records);
@@ -101,26 +101,26 @@ impl<R: Clone> LogScheduler<R> {
             self.ready.remove_head(sub_lane.lane);
             let joined = self.take_joining(sub_lane, joint, free);
             let Some(partition) = self.partitions.get_mut(&sub_lane.lane.tp) else { continue };
-            let Some(started) = partition.start(sub_lane, joined, job.id, &mut limits, job.coordination)
+            let Some(started) = partition.start(sub_lane, joined, batch.id, &mut limits, batch.coordination)
             else {
                 self.saves.touch([sub_lane.lane]);
                 continue;
             };
             (limit, records) = (joint, records + started.records().count());
-            job.parts.extend(started.parts);
+            batch.parts.extend(started.parts);
         }
     }
 
     /// Cancels the shared batches that have run for too long.
     pub(crate) fn cancel_slow_shared(&mut self, actions: &mut Vec<Action<R>>) {
-        for (&job, running) in &mut self.jobs {
+        for (&batch, running) in &mut self.batches {
             if running.deadline.take_if(|deadline| *deadline <= self.now).is_some() {
-                actions.push(Action::Cancel { job });
+                actions.push(Action::Cancel { batch });
             }
         }
     }
 
     pub(crate) fn next_shared_deadline(&self) -> Option<Millis> {
-        self.jobs.values().filter_map(|Running { deadline, .. }| *deadline).min()
+        self.batches.values().filter_map(|Running { deadline, .. }| *deadline).min()
     }
 }

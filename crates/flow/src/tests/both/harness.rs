@@ -7,7 +7,7 @@ use crate::queue::{
     first_prefetch,
 };
 use crate::tests::{EPOCH, TestDriver, queues, tp};
-use crate::{Config, Event, JobId, JobReport, Millis, Order, OrderKey, Outcome, RetryPolicy, Task};
+use crate::{BatchId, BatchReport, Config, Event, Millis, Order, OrderKey, Outcome, RetryPolicy, Task};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
@@ -89,7 +89,7 @@ struct Run {
     now: u64,
     delivered: u64,
     stored_units: BTreeSet<u64>,
-    running: BTreeMap<(u64, JobId), (Outcome, JobReport)>,
+    running: BTreeMap<(u64, BatchId), (Outcome, BatchReport)>,
 }
 
 impl Workload {
@@ -125,17 +125,17 @@ impl Run {
             for message in self.deliver(usize::MAX) {
                 driver.keyed_record_of(partition(message), EPOCH, message.cast_signed(), Some(unit(message)));
             }
-            driver.feed(self.ended().map_or(Event::Tick, |(job, outcome, report)| Event::Finished {
-                job,
+            driver.feed(self.ended().map_or(Event::Tick, |(batch, outcome, report)| Event::Finished {
+                batch,
                 outcome,
                 report,
             }));
-            for job in driver.started() {
+            for batch in driver.started() {
                 self.start(
-                    job.id,
-                    job.task,
-                    job.attempt,
-                    job.offsets().into_iter().map(i64::cast_unsigned).collect(),
+                    batch.id,
+                    batch.task,
+                    batch.attempt,
+                    batch.offsets().into_iter().map(i64::cast_unsigned).collect(),
                 );
             }
             self.sleep(driver.scheduler.next_wakeup());
@@ -168,22 +168,24 @@ impl Run {
         let mut room = 0;
         let mut unacknowledged = 0;
         while self.now < self.workload.duration {
-            let mut events = vec![self.ended().map_or(QueueEvent::Tick, |(job, outcome, report)| {
-                QueueEvent::Finished { job, outcome, report }
+            let mut events = vec![self.ended().map_or(QueueEvent::Tick, |(batch, outcome, report)| {
+                QueueEvent::Finished { batch, outcome, report }
             })];
             while let Some(event) = events.pop() {
                 for action in scheduler.step(Millis(self.now), event) {
                     match action {
                         QueueAction::Receive(messages) => room = messages,
                         QueueAction::Prefetch(messages) => prefetch = Some(messages),
-                        QueueAction::Start(job) if job.store.is_some() => self.store(job.id, &job.tickets),
-                        QueueAction::Start(job) => {
-                            let task = job.park.map_or(Task::Apply, |_| Task::Park);
+                        QueueAction::Start(batch) if batch.store.is_some() => {
+                            self.store(batch.id, &batch.tickets)
+                        }
+                        QueueAction::Start(batch) => {
+                            let task = batch.park.map_or(Task::Apply, |_| Task::Park);
                             self.start(
-                                job.id,
+                                batch.id,
                                 task,
-                                job.attempt,
-                                job.tickets.iter().map(|ticket| ticket.0).collect(),
+                                batch.attempt,
+                                batch.tickets.iter().map(|ticket| ticket.0).collect(),
                             );
                         }
                         QueueAction::Ack(tickets) => {
@@ -216,18 +218,18 @@ impl Run {
         due
     }
 
-    fn store(&mut self, job: JobId, tickets: &[Ticket]) {
+    fn store(&mut self, batch: BatchId, tickets: &[Ticket]) {
         self.history.stored.extend(tickets.iter().map(|ticket| ticket.0));
         self.stored_units.extend(tickets.iter().map(|ticket| (self.workload.unit)(ticket.0)));
-        self.running.insert((self.now + 2, job), (Outcome::Done, JobReport::default()));
+        self.running.insert((self.now + 2, batch), (Outcome::Done, BatchReport::default()));
     }
 
-    fn start(&mut self, job: JobId, task: Task, number: u32, messages: Vec<u64>) {
+    fn start(&mut self, batch: BatchId, task: Task, number: u32, messages: Vec<u64>) {
         if task == Task::Park {
             self.history.parked += 1;
             self.running.insert(
-                (self.now + 2, job),
-                (Outcome::Done, JobReport { parked: 1, ..JobReport::default() }),
+                (self.now + 2, batch),
+                (Outcome::Done, BatchReport { parked: 1, ..BatchReport::default() }),
             );
             return;
         }
@@ -236,32 +238,32 @@ impl Run {
             if self.stored_units.contains(&unit(message)) { Call::IsBehind } else { call(self.now, message) }
         };
         let culprit = messages.iter().position(|message| call(*message) != Call::Works);
-        let report = JobReport { culprit, ..JobReport::default() };
+        let report = BatchReport { culprit, ..BatchReport::default() };
         let (took, outcome, report) = match culprit.map_or(Call::Works, |index| call(messages[index])) {
             Call::Works => {
                 self.history.applied.extend(messages.iter().map(|message| (*message, self.now)));
-                (2, Outcome::Done, JobReport { applied: messages.len(), ..report })
+                (2, Outcome::Done, BatchReport { applied: messages.len(), ..report })
             }
             Call::Fails => (2, Outcome::Failed, report),
             Call::TimesOut => (10_000, Outcome::Failed, report),
             Call::RetriesLater => {
-                (2, Outcome::Failed, JobReport { retry_after: Some(Millis(600_000)), ..report })
+                (2, Outcome::Failed, BatchReport { retry_after: Some(Millis(600_000)), ..report })
             }
             Call::Postpones => (
                 2,
                 Outcome::Cancelled,
-                JobReport { is_postponed: true, retry_after: Some(Millis(10_000)), ..report },
+                BatchReport { is_postponed: true, retry_after: Some(Millis(10_000)), ..report },
             ),
-            Call::IsBehind => (2, Outcome::Cancelled, JobReport { is_behind_stored: true, ..report }),
+            Call::IsBehind => (2, Outcome::Cancelled, BatchReport { is_behind_stored: true, ..report }),
         };
-        self.running.insert((self.now + took, job), (outcome, report));
+        self.running.insert((self.now + took, batch), (outcome, report));
         self.history.attempts.push(Attempt { at: self.now, number, messages });
     }
 
-    fn ended(&mut self) -> Option<(JobId, Outcome, JobReport)> {
-        let ((_, job), (outcome, report)) =
-            self.running.first_entry().filter(|job| job.key().0 <= self.now)?.remove_entry();
-        Some((job, outcome, report))
+    fn ended(&mut self) -> Option<(BatchId, Outcome, BatchReport)> {
+        let ((_, batch), (outcome, report)) =
+            self.running.first_entry().filter(|batch| batch.key().0 <= self.now)?.remove_entry();
+        Some((batch, outcome, report))
     }
 
     fn sleep(&mut self, wakeup: Option<Millis>) {

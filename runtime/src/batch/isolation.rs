@@ -26,17 +26,17 @@ impl Permit {
 
     /// Runs a batch. A stored message may take hours, so after a minute the batch stops keeping others waiting, as soon as
     /// `leave` completes.
-    pub(crate) async fn run<T>(self, job: impl Future<Output = T>, leave: impl Future<Output = ()>) -> T {
-        let mut job = pin!(job);
+    pub(crate) async fn run<T>(self, batch: impl Future<Output = T>, leave: impl Future<Output = ()>) -> T {
+        let mut batch = pin!(batch);
         let leave = async {
             tokio::time::sleep(Duration::from(MAX_ISOLATION)).await;
             leave.await;
         };
         tokio::select! {
             biased;
-            ended = &mut job => return ended,
+            ended = &mut batch => return ended,
             () = leave => drop(self),
         }
-        job.await
+        batch.await
     }
 }

@@ -7,7 +7,7 @@ use crate::notice::{Notice, Observers};
 use handstamp_core::message::Position;
 use handstamp_inbox::apply::{Disposition, JobDone, JobFailure};
 use handstamp_inbox::failure::Failure;
-use handstamp_ops::report::{JobInfo, JobReporter};
+use handstamp_ops::report::{BatchInfo, BatchReporter};
 
 /// Identifies a message in a notice.
 pub(crate) enum MessageOrigin {
@@ -22,20 +22,20 @@ pub(crate) enum MessageOrigin {
 /// Reports a batch and notifies the observers. Returns its failure, if that counts as one. `origin` identifies the message
 /// at an index.
 pub(crate) fn report<'a>(
-    reporter: &JobReporter,
+    reporter: &BatchReporter,
     observers: &Observers,
-    job: JobInfo<'_>,
+    batch: BatchInfo<'_>,
     result: &'a Result<JobDone, JobFailure>,
     origin: impl Fn(usize) -> MessageOrigin,
 ) -> Option<&'a JobFailure> {
-    let counts = reporter.job_ended(job, result);
+    let counts = reporter.batch_ended(batch, result);
     if let Ok(done) = result {
         for (index, &disposition) in done.dispositions.iter().enumerate() {
             observers.notify(&origin(index).done(reporter.consumer(), disposition));
         }
     }
     let failed = result.as_ref().err().filter(|_| counts)?;
-    observers.notify(&origin(failed.at).failed(reporter.consumer(), job.attempt, &failed.failure));
+    observers.notify(&origin(failed.at).failed(reporter.consumer(), batch.attempt, &failed.failure));
     Some(failed)
 }
 

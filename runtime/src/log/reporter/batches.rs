@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::GroupReporter;
-use crate::job::JobResult;
-use crate::job::report::{self, MessageOrigin};
-use crate::log::running::RunningJob;
+use crate::batch::BatchResult;
+use crate::batch::report::{self, MessageOrigin};
+use crate::log::running::RunningBatch;
 use crate::notice::Notice;
 use handstamp_core::message::Position;
 use handstamp_flow::{BatchMode, Epoch, NextOffset, TopicPartition};
@@ -14,19 +14,19 @@ use handstamp_inbox::apply::{Consumer, JobFailure};
 use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::store::Store;
 use handstamp_kafka::LookupError;
-use handstamp_ops::report::JobInfo;
+use handstamp_ops::report::BatchInfo;
 
 impl GroupReporter {
     /// Returns the batch's failure, if it counts as one.
-    pub(crate) fn job_ended<'a>(
+    pub(crate) fn batch_ended<'a>(
         &mut self,
-        job: &RunningJob,
-        result: &'a JobResult,
+        batch: &RunningBatch,
+        result: &'a BatchResult,
     ) -> Option<&'a JobFailure> {
-        let RunningJob { lane, ref records, attempt, started, .. } = *job;
+        let RunningBatch { lane, ref records, attempt, started, .. } = *batch;
         let topic = self.topics.name(lane.tp);
         let position = |index: usize| Position::new(Arc::clone(topic), records[index].0, records[index].1.0);
-        let info = JobInfo {
+        let info = BatchInfo {
             letters: &[],
             messages: records.len(),
             attempt,
@@ -34,7 +34,7 @@ impl GroupReporter {
             position: &|index| position(index).to_string(),
         };
         let origin = |index| MessageOrigin::Log(position(index));
-        let failure = report::report(self.jobs(lane), &self.observers, info, result, origin);
+        let failure = report::report(self.batches(lane), &self.observers, info, result, origin);
         let has_parked = result.as_ref().is_ok_and(|done| !done.parked.is_empty())
             || failure.is_some_and(|failed| failed.failure.kind() == FailureKind::TransactionEnded);
         if has_parked {
@@ -44,14 +44,14 @@ impl GroupReporter {
     }
 
     /// Reports the batch if it has outlived its handler's timeout.
-    pub(crate) fn job_running<DB: Store>(&mut self, consumer: &Consumer<DB>, job: &RunningJob) {
-        let RunningJob { lane, records, first, started, .. } = job;
+    pub(crate) fn batch_running<DB: Store>(&mut self, consumer: &Consumer<DB>, batch: &RunningBatch) {
+        let RunningBatch { lane, records, first, started, .. } = batch;
         let position = self.position(lane.tp, records[0].1.0);
-        self.jobs(*lane).check_running(consumer, &position, first, records.len(), started.elapsed());
+        self.batches(*lane).check_running(consumer, &position, first, records.len(), started.elapsed());
     }
 
     pub(crate) fn batch_mode(&mut self, topic: u16, handler: u16, mode: BatchMode) {
-        self.jobs[usize::from(topic)][usize::from(handler)].set_batch_mode(mode);
+        self.batches[usize::from(topic)][usize::from(handler)].set_batch_mode(mode);
     }
 
     pub(crate) fn saved(&self) {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::writer::SingleWriter;
 use crate::context::lock;
 use handstamp_inbox::store::{Connections, SharedPool, Store};
-use handstamp_ops::report::{JobReporter, JobSource, Reporters};
+use handstamp_ops::report::{BatchReporter, BatchSource, Reporters};
 
 /// Whose connection a batch uses.
 #[derive(Clone, Copy)]
@@ -26,7 +26,7 @@ pub(crate) enum Slot<'a> {
     Reserved,
 }
 
-pub(crate) struct JobResources<DB: Store> {
+pub(crate) struct BatchResources<DB: Store> {
     /// One cache for all sources, so that waiting messages can use what an idle source does not.
     pub(crate) connections: Connections<DB>,
     /// Keeps the cache known to the pool's other users.
@@ -39,7 +39,7 @@ pub(crate) struct JobResources<DB: Store> {
 
 /// What a consumer's sources share about its waiting messages.
 pub(crate) struct HeldWork {
-    pub(crate) reporter: Arc<JobReporter>,
+    pub(crate) reporter: Arc<BatchReporter>,
     /// Signals that this process has stored messages or made them due.
     pub(crate) added: Notify,
     /// Whether more are ready than the worker will run soon.
@@ -50,7 +50,7 @@ pub(crate) struct HeldWork {
     pub(super) retry_all_at: Mutex<Instant>,
 }
 
-impl<DB: Store> JobResources<DB> {
+impl<DB: Store> BatchResources<DB> {
     pub(crate) fn new(pool: &Pool<DB>, slots: usize) -> Self {
         let (connections, shared) = (Connections::keeping(pool), SharedPool::of(pool));
         shared.add_cache(&connections);
@@ -80,7 +80,7 @@ impl<DB: Store> JobResources<DB> {
     pub(super) fn held(&self, consumer: &'static str, reporters: &Reporters) -> Arc<HeldWork> {
         Arc::clone(lock(&self.held).entry(consumer).or_insert_with(|| {
             Arc::new(HeldWork {
-                reporter: reporters.reporter(consumer, JobSource::Database),
+                reporter: reporters.reporter(consumer, BatchSource::Database),
                 added: Notify::new(),
                 has_backlog: AtomicBool::default(),
                 suspects: AtomicUsize::default(),

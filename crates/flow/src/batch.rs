@@ -43,7 +43,7 @@ pub enum Outcome {
 /// The timings, counts and failure details of a finished batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
-pub struct JobReport {
+pub struct BatchReport {
     /// How long BEGIN took.
     pub round_trip: Duration,
     /// The time spent in handler calls.
@@ -87,7 +87,7 @@ pub struct JobReport {
     pub subtransactions: Option<u32>,
 }
 
-impl JobReport {
+impl BatchReport {
     /// Returns how many dead letters count towards a park limit. A pause would also stop scheduled retries, so a limit
     /// that pauses counts only what needs an operator.
     pub(crate) fn towards_park_limit(&self, pauses: bool) -> usize {

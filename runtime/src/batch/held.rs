@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{Span, debug};
 
-use super::{CrashStore, JobRequest, JobResult, JobRunner};
+use super::{BatchRequest, BatchResult, BatchRunner, CrashStore};
 use crate::context::{lock, seed, until_abandoned};
 use crate::notice::Notice;
 use handstamp_core::message::Message;
@@ -19,7 +19,7 @@ use handstamp_inbox::apply::{
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::store::dead_letters::DeadLetter;
 use handstamp_inbox::store::{Store, transitions};
-use handstamp_ops::report::{HeldFailure, JobInfo};
+use handstamp_ops::report::{BatchInfo, HeldFailure};
 use handstamp_ops::{circuit, spans};
 
 /// The shortest time between two successful retries that each bring the others forward.
@@ -42,15 +42,15 @@ impl HeldMessage {
 }
 
 /// One attempt at waiting messages.
-pub(crate) struct HeldJob<'a> {
+pub(crate) struct HeldBatch<'a> {
     letters: Vec<&'a DeadLetter>,
     messages: Vec<&'a Message>,
-    pub(super) job: Job,
+    pub(super) batch: Job,
     span: Span,
     started: Instant,
 }
 
-impl<'a> HeldJob<'a> {
+impl<'a> HeldBatch<'a> {
     pub(crate) fn new<DB: Store>(
         consumer: &Consumer<DB>,
         held: &[&'a HeldMessage],
@@ -60,7 +60,7 @@ impl<'a> HeldJob<'a> {
         let (letters, messages): (Vec<_>, Vec<_>) =
             held.iter().map(|held| (&held.letter, &held.message)).unzip();
         let tried = letters.iter().map(|letter| letter.attempts.saturating_add(letter.replays)).max();
-        let job = Job {
+        let batch = Job {
             attempt: tried.unwrap_or(0).unsigned_abs() + 1,
             origin: Origin::Held(HeldOrigin {
                 rows: held.iter().map(|held| held.row.clone()).collect(),
@@ -69,16 +69,16 @@ impl<'a> HeldJob<'a> {
             task: Task::Apply,
             coordination: Some(coordination),
         };
-        let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, job.attempt);
-        Self { letters, messages, job, span, started: Instant::now() }
+        let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, batch.attempt);
+        Self { letters, messages, batch, span, started: Instant::now() }
     }
 
     pub(crate) fn request(
         &'a self,
         crashes: Option<&'a dyn CrashStore>,
         cancel: &'a watch::Receiver<bool>,
-    ) -> JobRequest<'a> {
-        JobRequest { messages: &self.messages, job: &self.job, span: &self.span, crashes, cancel }
+    ) -> BatchRequest<'a> {
+        BatchRequest { messages: &self.messages, batch: &self.batch, span: &self.span, crashes, cancel }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
@@ -97,19 +97,19 @@ pub(crate) struct ParkRequest<'a> {
     pub(crate) retry_after: Option<Duration>,
 }
 
-impl<DB: Store> JobRunner<DB> {
-    pub(crate) fn held_job_ended(&self, held: &HeldJob<'_>, result: &JobResult) {
-        let HeldJob { letters, messages, job, .. } = held;
+impl<DB: Store> BatchRunner<DB> {
+    pub(crate) fn held_batch_ended(&self, held: &HeldBatch<'_>, result: &BatchResult) {
+        let HeldBatch { letters, messages, batch, .. } = held;
         let reporter = &self.held.reporter;
         let position = &|index: usize| letters[index].id.to_string();
-        let info = JobInfo {
+        let info = BatchInfo {
             messages: messages.len(),
-            attempt: job.attempt,
+            attempt: batch.attempt,
             took: held.elapsed(),
             position,
             letters,
         };
-        reporter.job_ended(info, result);
+        reporter.batch_ended(info, result);
         let dispositions = match (result, &letters[..]) {
             (Ok(done), _) => &done.dispositions,
             (Err(failed), [letter]) if failed.failure.reason() == Some(Reason::Early) => {
@@ -153,11 +153,11 @@ impl<DB: Store> JobRunner<DB> {
     /// Leaves a unit to its live messages after a retry has locked it for long, and failed.
     pub(crate) async fn rest_unit(
         &self,
-        held: &HeldJob<'_>,
+        held: &HeldBatch<'_>,
         failed: &JobFailure,
         cancel: &watch::Receiver<bool>,
     ) {
-        let is_exclusive = held.job.held().is_some_and(|held| held.rows[0].route == Some(Route::Held));
+        let is_exclusive = held.batch.held().is_some_and(|held| held.rows[0].route == Some(Route::Held));
         let was_called = failed.in_handler || failed.failure.reason().is_some();
         let rest =
             unit_rest(held.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);

@@ -4,77 +4,77 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::feed::{Feed, Items, JobEnd};
+use super::feed::{BatchEnd, Feed, Items};
+use crate::batch::{BatchResult, CrashStore};
 use crate::context::until_abandoned;
-use crate::job::{CrashStore, JobResult};
 use handstamp_core::source::async_trait;
-use handstamp_flow::queue::QueueJob;
+use handstamp_flow::queue::QueueBatch;
 use handstamp_inbox::apply::{Task, summarise};
 use handstamp_inbox::failure::Failure;
 
 /// The longest that a handler waits for a rescue.
 const RESCUE_WAIT: Duration = Duration::from_secs(5);
 
-pub(super) enum JobAnswer {
-    Ended(JobEnd),
+pub(super) enum BatchAnswer {
+    Ended(BatchEnd),
     /// The batch did not run, because its messages have these crash counts.
     Suspected(Vec<u32>),
 }
 
 pub(super) async fn run<F: Feed>(
     feed: &F,
-    job: &QueueJob,
+    batch: &QueueBatch,
     items: &Items<F>,
     task: Task,
     cancel: watch::Receiver<bool>,
-) -> JobAnswer {
+) -> BatchAnswer {
     let prepare = async {
-        if job.store.is_none() {
+        if batch.store.is_none() {
             let _overdue = tokio::time::timeout(RESCUE_WAIT, feed.binding().context.rescues.closed()).await;
         }
-        if job.verifies_crashes { feed.load_crashes(items).await } else { Ok(()) }
+        if batch.verifies_crashes { feed.load_crashes(items).await } else { Ok(()) }
     };
     if let Err(failure) = until_abandoned(&cancel, prepare).await {
         feed.binding().reporter.statement_failed(&failure);
-        return JobAnswer::Ended(JobEnd::failed(failure));
+        return BatchAnswer::Ended(BatchEnd::failed(failure));
     }
     let stored = || items.iter().map(|item| item.crashes.get().copied().unwrap_or(0));
-    if job.verifies_crashes && stored().any(|crashes| Some(crashes) != job.crashes) {
-        return JobAnswer::Suspected(stored().collect());
+    if batch.verifies_crashes && stored().any(|crashes| Some(crashes) != batch.crashes) {
+        return BatchAnswer::Suspected(stored().collect());
     }
-    let crashes = FeedCrashes { feed, job, items };
-    let crashes = job.crashes.map(|_| &crashes as &dyn CrashStore);
-    JobAnswer::Ended(feed.run(items, job, task, crashes, &cancel).await)
+    let crashes = FeedCrashes { feed, batch, items };
+    let crashes = batch.crashes.map(|_| &crashes as &dyn CrashStore);
+    BatchAnswer::Ended(feed.run(items, batch, task, crashes, &cancel).await)
 }
 
 struct FeedCrashes<'a, F: Feed> {
     feed: &'a F,
-    job: &'a QueueJob,
+    batch: &'a QueueBatch,
     items: &'a Items<F>,
 }
 
 #[async_trait]
 impl<F: Feed> CrashStore for FeedCrashes<'_, F> {
     async fn mark(&self) -> Result<(), Failure> {
-        let Some(crashes) = self.job.crashes.filter(|_| self.job.park.is_none()) else { return Ok(()) };
+        let Some(crashes) = self.batch.crashes.filter(|_| self.batch.park.is_none()) else { return Ok(()) };
         self.feed.set_crashes(self.items, crashes.saturating_add(1)).await
     }
 
-    async fn unmark(&self, result: &JobResult) -> Result<(), Failure> {
+    async fn unmark(&self, result: &BatchResult) -> Result<(), Failure> {
         let (outcome, report) = summarise(result, self.items.len());
-        self.feed.restore_crashes(self.items, self.job.crashes_after(outcome, report), result.is_ok()).await
+        self.feed.restore_crashes(self.items, self.batch.crashes_after(outcome, report), result.is_ok()).await
     }
 
     async fn excuse(&self) -> Result<(), Failure> {
-        self.feed.restore_crashes(self.items, self.job.crashes.unwrap_or(0), false).await
+        self.feed.restore_crashes(self.items, self.batch.crashes.unwrap_or(0), false).await
     }
 
     fn is_isolated(&self) -> bool {
-        self.job.isolated
+        self.batch.isolated
     }
 
     async fn end_isolation(&self) {
-        if let Some(crashes) = self.job.crashes_beside_others()
+        if let Some(crashes) = self.batch.crashes_beside_others()
             && !*self.feed.binding().context.stopping.borrow()
             && let Err(error) = self.feed.set_crashes(self.items, crashes).await
         {

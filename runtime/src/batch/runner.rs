@@ -18,7 +18,7 @@ use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::{Connections, Store};
 
 /// How a batch ended.
-pub(crate) type JobResult = Result<JobDone, JobFailure>;
+pub(crate) type BatchResult = Result<JobDone, JobFailure>;
 
 /// Stores the crash count of a batch's messages, which are suspected of crashing the process.
 #[async_trait]
@@ -27,7 +27,7 @@ pub(crate) trait CrashStore: Sync {
     async fn mark(&self) -> Result<(), Failure>;
 
     /// Takes that back, because the process survived.
-    async fn unmark(&self, result: &JobResult) -> Result<(), Failure>;
+    async fn unmark(&self, result: &BatchResult) -> Result<(), Failure>;
 
     /// Takes it back while the batch runs, because a process that ends during its shutdown was probably killed.
     async fn excuse(&self) -> Result<(), Failure>;
@@ -41,9 +41,9 @@ pub(crate) trait CrashStore: Sync {
 
 /// A batch, with what its source contributes.
 #[derive(Clone, Copy)]
-pub(crate) struct JobRequest<'a> {
+pub(crate) struct BatchRequest<'a> {
     pub(crate) messages: &'a [&'a Message],
-    pub(crate) job: &'a Job,
+    pub(crate) batch: &'a Job,
     pub(crate) span: &'a Span,
     pub(crate) crashes: Option<&'a dyn CrashStore>,
     /// Interrupts the handler. The batch owns a connection, so its future must not be dropped.
@@ -51,7 +51,7 @@ pub(crate) struct JobRequest<'a> {
 }
 
 /// Runs one handler's batches.
-pub(crate) struct JobRunner<DB: Store> {
+pub(crate) struct BatchRunner<DB: Store> {
     pub(crate) context: Arc<WorkerContext<DB>>,
     pub(crate) consumer: Arc<Consumer<DB>>,
     pub(super) id: ConsumerId,
@@ -59,7 +59,7 @@ pub(crate) struct JobRunner<DB: Store> {
     connections: Connections<DB>,
 }
 
-impl<DB: Store> JobRunner<DB> {
+impl<DB: Store> BatchRunner<DB> {
     pub(crate) fn new(
         context: &Arc<WorkerContext<DB>>,
         consumer: &Arc<Consumer<DB>>,
@@ -80,7 +80,7 @@ impl<DB: Store> JobRunner<DB> {
     }
 
     /// Runs a batch once it has a connection and no suspect runs alone, and after the retries that precede it.
-    pub(crate) async fn run(&self, request: JobRequest<'_>, slot: Slot<'_>) -> JobResult {
+    pub(crate) async fn run(&self, request: BatchRequest<'_>, slot: Slot<'_>) -> BatchResult {
         // The executor catches a handler's panic. After any other, the inbox shows whether the batch committed.
         AssertUnwindSafe(self.admit(request, slot)).catch_unwind().await.map_err(|_| {
             JobFailure::elsewhere(Failure::new(
@@ -90,9 +90,9 @@ impl<DB: Store> JobRunner<DB> {
         })?
     }
 
-    async fn admit(&self, request: JobRequest<'_>, slot: Slot<'_>) -> JobResult {
+    async fn admit(&self, request: BatchRequest<'_>, slot: Slot<'_>) -> BatchResult {
         // A rescue calls no handler. It must not wait for handlers, or for a suspect that may crash the process.
-        if let Task::Store { .. } = request.job.task {
+        if let Task::Store { .. } = request.batch.task {
             let result = self.attempt(request, &Connections::of(&self.context.pool)).await;
             self.held.added.notify_one();
             return result;
@@ -114,7 +114,7 @@ impl<DB: Store> JobRunner<DB> {
                 return Err(JobFailure::elsewhere(Failure::cancelled(CancelCause::Interrupted, "cancelled before it began")));
             }
         };
-        let job = async {
+        let batch = async {
             match self.attempt(request, self.connections()).await {
                 Err(failed) if !failed.earlier_retries.is_empty() => {
                     Box::pin(self.catch_up(request, failed)).await
@@ -127,16 +127,20 @@ impl<DB: Store> JobRunner<DB> {
                 crashes.end_isolation().await;
             }
         };
-        permit.run(job, leave).await
+        permit.run(batch, leave).await
     }
 
     /// Runs a batch's transaction inside its crash marker.
-    pub(super) async fn attempt(&self, request: JobRequest<'_>, connections: &Connections<DB>) -> JobResult {
-        let JobRequest { messages, job, span, crashes, cancel } = request;
+    pub(super) async fn attempt(
+        &self,
+        request: BatchRequest<'_>,
+        connections: &Connections<DB>,
+    ) -> BatchResult {
+        let BatchRequest { messages, batch, span, crashes, cancel } = request;
         if let Some(crashes) = crashes {
             until_abandoned(cancel, crashes.mark()).await.map_err(JobFailure::elsewhere)?;
         }
-        let running = self.consumer.run(connections, messages, job, Box::pin(stopped(cancel.clone())));
+        let running = self.consumer.run(connections, messages, batch, Box::pin(stopped(cancel.clone())));
         let excused = async {
             if let Some(crashes) = crashes {
                 stopped(self.context.stopping.clone()).await;

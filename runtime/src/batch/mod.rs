@@ -9,6 +9,6 @@ mod retry;
 mod runner;
 mod writer;
 
-pub(crate) use held::{HeldJob, HeldMessage, ParkRequest};
-pub(crate) use resources::{JobResources, Slot};
-pub(crate) use runner::{CrashStore, JobRequest, JobResult, JobRunner};
+pub(crate) use held::{HeldBatch, HeldMessage, ParkRequest};
+pub(crate) use resources::{BatchResources, Slot};
+pub(crate) use runner::{BatchRequest, BatchResult, BatchRunner, CrashStore};

@@ -7,12 +7,12 @@ use sqlx::Pool;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::completion::{Completion, ProgressRow};
-use crate::job::{CrashStore, JobRequest, JobResult, JobRunner, Slot};
+use crate::batch::{BatchRequest, BatchResult, BatchRunner, CrashStore, Slot};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::Message;
 use handstamp_core::source::async_trait;
 use handstamp_flow::{
-    CrashMarker, Job, LaneId, Offset, Offsets, OutOfOrderOffsets, Restarts, Save, Saved, SavedResult, Task,
+    Batch, CrashMarker, LaneId, Offset, Offsets, OutOfOrderOffsets, Restarts, Save, Saved, SavedResult, Task,
 };
 use handstamp_inbox::apply::{self, JobFailure};
 use handstamp_inbox::failure::{Failure, FailureKind};
@@ -71,39 +71,39 @@ impl LastFailures {
 /// Runs a batch's messages. It keeps a sender of `cancel`, so that the batch finishes even if its driver has ended.
 pub(super) async fn run<DB: Store>(
     group: Arc<str>,
-    runner: JobRunner<DB>,
+    runner: BatchRunner<DB>,
     own_slot: Arc<Semaphore>,
-    job: Job<Arc<Message>>,
+    batch: Batch<Arc<Message>>,
     rows: Option<Vec<ProgressRow>>,
     task: apply::Task,
     cancel: watch::Sender<bool>,
-) -> JobResult {
+) -> BatchResult {
     let rows = rows.ok_or_else(|| {
         JobFailure::elsewhere(Failure::new(
             FailureKind::Superseded,
             "the partition was revoked before the message ran",
         ))
     })?;
-    let partitions = job.parts.iter().zip(&rows).map(|(part, row)| Tracking {
+    let partitions = batch.parts.iter().zip(&rows).map(|(part, row)| Tracking {
         partition: Arc::clone(&row.partition),
         watermark: part.watermark.0,
         acknowledged: part.acknowledged.0,
         ahead: part.ahead.clone(),
         anchor: row.anchor,
     });
-    let messages: Vec<_> = job.records().map(|(_, record)| &*record.handle).collect();
+    let messages: Vec<_> = batch.records().map(|(_, record)| &*record.handle).collect();
     // A batch with a crash marker has one record.
-    let marker = job.crash_marker.filter(|_| job.task == Task::Apply);
+    let marker = batch.crash_marker.filter(|_| batch.task == Task::Apply);
     let crashes = marker.map(|marker| RowCrashes { pool: &runner.context.pool, row: &rows[0], marker });
-    let request = JobRequest {
+    let request = BatchRequest {
         messages: &messages,
-        job: &apply::Job {
-            attempt: job.attempt,
+        batch: &apply::Job {
+            attempt: batch.attempt,
             origin: apply::Origin::Log(partitions.collect()),
             task,
-            coordination: Some(job.coordination),
+            coordination: Some(batch.coordination),
         },
-        span: &spans::apply(runner.consumer.name(), &group, &messages, job.attempt),
+        span: &spans::apply(runner.consumer.name(), &group, &messages, batch.attempt),
         crashes: crashes.as_ref().map(|crashes| crashes as &dyn CrashStore),
         cancel: &cancel.subscribe(),
     };
@@ -130,7 +130,7 @@ impl<DB: Store> CrashStore for RowCrashes<'_, DB> {
         self.save(self.marker.before).await
     }
 
-    async fn unmark(&self, _: &JobResult) -> Result<(), Failure> {
+    async fn unmark(&self, _: &BatchResult) -> Result<(), Failure> {
         self.save(self.marker.after).await
     }
 

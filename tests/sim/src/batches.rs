@@ -1,6 +1,6 @@
 use handstamp_flow::{
-    AbortReason, Coordination, Disposition, Intent, JobId, JobRecord, JobReport, Millis, Outcome, Restarts,
-    Step, StepResult, Task,
+    AbortReason, BatchId, BatchRecord, BatchReport, Coordination, Disposition, Intent, Millis, Outcome,
+    Restarts, Step, StepResult, Task,
 };
 
 use super::database::{ClaimItem, Guard, Tracking, Transaction, TransactionId};
@@ -17,8 +17,8 @@ impl World {
         self.phase != Phase::Faults
     }
 
-    pub(super) fn advance(&mut self, index: usize, id: JobId) -> CheckResult {
-        let Some(run) = self.processes[index].jobs.get(&id) else { return Ok(()) };
+    pub(super) fn advance(&mut self, index: usize, id: BatchId) -> CheckResult {
+        let Some(run) = self.processes[index].batches.get(&id) else { return Ok(()) };
         if let Step::End(end) = run.machine.step() {
             self.end(index, id, end);
         } else if let Some(result) = self.run_step(index, id, run.machine.step())? {
@@ -28,11 +28,11 @@ impl World {
     }
 
     /// Advances a step. Returns `None` while the step is in progress.
-    fn run_step(&mut self, index: usize, id: JobId, step: Step) -> Result<Option<StepResult>, Breach> {
-        let Some(run) = self.processes[index].jobs.get(&id) else { return Ok(None) };
+    fn run_step(&mut self, index: usize, id: BatchId, step: Step) -> Result<Option<StepResult>, Breach> {
+        let Some(run) = self.processes[index].batches.get(&id) else { return Ok(None) };
         let open = run.transaction.filter(|&open| self.database.is_open(open));
         if let Some(crash_marker) =
-            run.job.crash_marker.filter(|_| run.job.task == Task::Apply && !run.has_crash_marker)
+            run.batch.crash_marker.filter(|_| run.batch.task == Task::Apply && !run.has_crash_marker)
         {
             return Ok(self.write_crash_marker(index, id, crash_marker.before));
         }
@@ -56,7 +56,7 @@ impl World {
             }
             Step::Call(entry) => return self.call(index, id, open, &[entry]),
             Step::CallTogether | Step::Write => {
-                let run = &self.processes[index].jobs[&id];
+                let run = &self.processes[index].batches[&id];
                 let all: Vec<_> =
                     (0..run.records.len()).filter(|&entry| run.machine.is_handled(entry)).collect();
                 return self.call(index, id, open, &all);
@@ -77,7 +77,7 @@ impl World {
     }
 
     /// Writes the crash marker to the progress row.
-    fn write_crash_marker(&mut self, index: usize, id: JobId, restarts: Restarts) -> Option<StepResult> {
+    fn write_crash_marker(&mut self, index: usize, id: BatchId, restarts: Restarts) -> Option<StepResult> {
         if self.is_down() || self.fails(self.knobs.failure_rates.environment) {
             return Some(StepResult::Failed(AbortReason::Environment));
         }
@@ -86,25 +86,25 @@ impl World {
         }
         self.change(index, id, |run| run.has_crash_marker = true);
         // If the partition was lost before the marker was written, its next owner cannot tell that from a crash.
-        let (lane, offset) = self.processes[index].jobs[&id].first();
+        let (lane, offset) = self.processes[index].batches[&id].first();
         if self.kafka.owners[&lane.tp] != Some(index) {
             self.oracle.interrupted((lane, offset));
         }
         None
     }
 
-    fn save_restarts(&mut self, index: usize, id: JobId, restarts: Restarts) -> bool {
+    fn save_restarts(&mut self, index: usize, id: BatchId, restarts: Restarts) -> bool {
         let process = &self.processes[index];
-        let part = &process.jobs[&id].job.parts[0];
+        let part = &process.batches[&id].batch.parts[0];
         self.database.save_restarts(part.lane, process.tracked(part.lane, part.epoch), restarts, process.id)
     }
 
     /// Returns the effect that the handler writes for a record.
-    fn effect(&self, index: usize, id: JobId, entry: usize) -> Effect {
+    fn effect(&self, index: usize, id: BatchId, entry: usize) -> Effect {
         let process = &self.processes[index];
-        let run = &process.jobs[&id];
-        let (part, JobRecord { offset, handle }) = run.records[entry];
-        let part = &run.job.parts[part];
+        let run = &process.batches[&id];
+        let (part, BatchRecord { offset, handle }) = run.records[entry];
+        let part = &run.batch.parts[part];
         let tracked = process.tracked(part.lane, part.epoch);
         let topic = tracked.map_or(handle.topic, |tracked| tracked.topic);
         Effect {
@@ -118,17 +118,17 @@ impl World {
         }
     }
 
-    fn effects(&self, index: usize, id: JobId, of: impl Fn(&Run, usize) -> bool) -> Vec<Effect> {
-        let run = &self.processes[index].jobs[&id];
+    fn effects(&self, index: usize, id: BatchId, of: impl Fn(&Run, usize) -> bool) -> Vec<Effect> {
+        let run = &self.processes[index].batches[&id];
         let entries = (0..run.records.len()).filter(|&entry| of(run, entry));
         entries.map(|entry| self.effect(index, id, entry)).collect()
     }
 
     /// Returns the progress that a batch writes for each of its partitions, as far as it has run.
-    fn trackings(&self, index: usize, id: JobId) -> Vec<Tracking> {
+    fn trackings(&self, index: usize, id: BatchId) -> Vec<Tracking> {
         let process = &self.processes[index];
-        let Run { job, machine, .. } = &process.jobs[&id];
-        let parts = job.parts.iter().enumerate().map(|(index, part)| {
+        let Run { batch, machine, .. } = &process.batches[&id];
+        let parts = batch.parts.iter().enumerate().map(|(index, part)| {
             let (lane, mut watermark, mut ahead) = (part.lane, part.watermark, part.ahead.clone());
             machine.exclude_postponed(index, &mut watermark.0, &mut ahead);
             Tracking {
@@ -144,10 +144,10 @@ impl World {
         parts.collect()
     }
 
-    fn claim(&mut self, index: usize, id: JobId, open: TransactionId) -> Option<StepResult> {
-        let run = &self.processes[index].jobs[&id];
-        let task = run.job.task;
-        let items = run.records.iter().map(|(part, JobRecord { offset, handle })| ClaimItem {
+    fn claim(&mut self, index: usize, id: BatchId, open: TransactionId) -> Option<StepResult> {
+        let run = &self.processes[index].batches[&id];
+        let task = run.batch.task;
+        let items = run.records.iter().map(|(part, BatchRecord { offset, handle })| ClaimItem {
             part: *part,
             offset: *offset,
             event: is_keyed(handle.kind).then_some(handle.id),
@@ -162,10 +162,10 @@ impl World {
         }
     }
 
-    fn park(&mut self, index: usize, id: JobId, open: TransactionId, entry: usize) -> Option<StepResult> {
+    fn park(&mut self, index: usize, id: BatchId, open: TransactionId, entry: usize) -> Option<StepResult> {
         let effect = self.effect(index, id, entry);
         if let Some(key) = ordered(self.knobs.order, effect.key) {
-            let behind = self.processes[index].jobs[&id].machine.is_blocked(entry);
+            let behind = self.processes[index].batches[&id].machine.is_blocked(entry);
             match self.database.block_order(open, (state::consumer(effect.lane), key), effect.place(), behind)
             {
                 None => return self.wait(),
@@ -177,7 +177,7 @@ impl World {
     }
 
     /// Locks and advances the progress rows in partition order.
-    fn guard(&mut self, index: usize, id: JobId, open: TransactionId) -> Option<StepResult> {
+    fn guard(&mut self, index: usize, id: BatchId, open: TransactionId) -> Option<StepResult> {
         let mut trackings = self.trackings(index, id);
         trackings.sort_by_key(|tracking| tracking.lane);
         for tracking in &trackings {
@@ -190,12 +190,12 @@ impl World {
         Some(StepResult::Done)
     }
 
-    fn begin(&mut self, index: usize, id: JobId, task: Task) -> StepResult {
+    fn begin(&mut self, index: usize, id: BatchId, task: Task) -> StepResult {
         if self.is_down() || self.fails(self.knobs.failure_rates.environment) {
             self.report.environment_errors += 1;
             return StepResult::Failed(AbortReason::Environment);
         }
-        let cancelled = self.processes[index].jobs[&id].cancelled;
+        let cancelled = self.processes[index].batches[&id].cancelled;
         if cancelled && task == Task::Apply && self.random.chance(500) {
             return StepResult::Failed(AbortReason::Cancelled);
         }
@@ -207,11 +207,11 @@ impl World {
     fn call(
         &mut self,
         index: usize,
-        id: JobId,
+        id: BatchId,
         open: TransactionId,
         entries: &[usize],
     ) -> Result<Option<StepResult>, Breach> {
-        let run = &self.processes[index].jobs[&id];
+        let run = &self.processes[index].batches[&id];
         let (cancelled, left) = (run.cancelled, run.work_left);
         let records: Vec<Record> = entries.iter().map(|&entry| run.records[entry].1.handle).collect();
         if cancelled && !self.random.chance(self.knobs.failure_rates.ignores_cancel) {
@@ -244,8 +244,8 @@ impl World {
     }
 
     /// Simulates a synchronous `Effects` handler. It can reject the record now, or its writes can fail later.
-    fn record(&self, index: usize, id: JobId, entry: usize) -> StepResult {
-        let run = &self.processes[index].jobs[&id];
+    fn record(&self, index: usize, id: BatchId, entry: usize) -> StepResult {
+        let run = &self.processes[index].batches[&id];
         match run.records[entry].1.handle.kind {
             _ if run.cancelled => StepResult::Failed(AbortReason::Cancelled),
             Kind::Rejected => StepResult::Failed(AbortReason::Rejected),
@@ -267,7 +267,7 @@ impl World {
         }
     }
 
-    fn commit(&mut self, index: usize, id: JobId, open: TransactionId) -> Result<StepResult, Breach> {
+    fn commit(&mut self, index: usize, id: BatchId, open: TransactionId) -> Result<StepResult, Breach> {
         if self.fails(self.knobs.failure_rates.unknown_commit) {
             self.report.unknown_commits += 1;
             match self.random.below(3) {
@@ -289,7 +289,7 @@ impl World {
         Ok(StepResult::Done)
     }
 
-    fn park_in_doubt(&mut self, index: usize, id: JobId) -> StepResult {
+    fn park_in_doubt(&mut self, index: usize, id: BatchId) -> StepResult {
         if self.is_down() {
             return StepResult::Failed(AbortReason::Environment);
         }
@@ -299,7 +299,7 @@ impl World {
     }
 
     /// Returns a step's result after the connection and its transaction were lost.
-    fn without_connection(&mut self, index: usize, id: JobId, step: Step) -> StepResult {
+    fn without_connection(&mut self, index: usize, id: BatchId, step: Step) -> StepResult {
         match step {
             Step::Commit => {
                 self.report.unknown_commits += 1;
@@ -321,7 +321,7 @@ impl World {
 
     /// Fails a statement for a reason unrelated to the record. Half the time the connection is also lost, which the
     /// server notices only later.
-    fn break_statement(&mut self, index: usize, id: JobId, open: TransactionId, step: Step) -> StepResult {
+    fn break_statement(&mut self, index: usize, id: BatchId, open: TransactionId, step: Step) -> StepResult {
         self.report.environment_errors += 1;
         if self.random.chance(500) {
             self.orphans.push(Orphan { transaction: open, sent: false });
@@ -373,24 +373,24 @@ impl World {
         self.random.chance(20).then_some(StepResult::Failed(AbortReason::Environment))
     }
 
-    fn complete_step(&mut self, index: usize, id: JobId, result: StepResult) {
+    fn complete_step(&mut self, index: usize, id: BatchId, result: StepResult) {
         self.trace(|world| {
-            format!("p{index} {id:?} {:?}: {result:?}", world.processes[index].jobs[&id].machine.step())
+            format!("p{index} {id:?} {:?}: {result:?}", world.processes[index].batches[&id].machine.step())
         });
         self.change(index, id, |run| run.machine.advance(result));
     }
 
-    fn change(&mut self, index: usize, id: JobId, change: impl FnOnce(&mut Run)) {
-        if let Some(run) = self.processes[index].jobs.get_mut(&id) {
+    fn change(&mut self, index: usize, id: BatchId, change: impl FnOnce(&mut Run)) {
+        if let Some(run) = self.processes[index].batches.get_mut(&id) {
             change(run);
         }
     }
 
     /// Ends a batch, and queues its outcome for the scheduler.
-    fn end(&mut self, index: usize, id: JobId, end: Result<(), AbortReason>) {
-        let marked = self.processes[index].jobs.get(&id).filter(|run| run.has_crash_marker);
+    fn end(&mut self, index: usize, id: BatchId, end: Result<(), AbortReason>) {
+        let marked = self.processes[index].batches.get(&id).filter(|run| run.has_crash_marker);
         if let Some(run) = marked
-            && let Some(crash_marker) = run.job.crash_marker
+            && let Some(crash_marker) = run.batch.crash_marker
         {
             let place = run.first();
             if self.is_down() || !self.save_restarts(index, id, crash_marker.after) {
@@ -398,13 +398,13 @@ impl World {
                 self.oracle.interrupted(place);
             }
         }
-        let Some(run) = self.processes[index].jobs.remove(&id) else { return };
+        let Some(run) = self.processes[index].batches.remove(&id) else { return };
         if let Some(open) = run.transaction {
             self.database.roll_back(open);
         }
         let several = u64::from(run.records.len() > 1);
         self.report.batches += several;
-        self.report.shared += u64::from(run.job.parts.len() > 1);
+        self.report.shared += u64::from(run.batch.parts.len() > 1);
         let outcome = match end {
             Ok(()) => {
                 let dispositions: Vec<_> = run.machine.dispositions().collect();
@@ -427,8 +427,8 @@ impl World {
         let handlers = Millis(self.now.0 - run.begun.0);
         let postponed = if end.is_ok() { run.records.len() - run.machine.dispositions().count() } else { 0 };
         self.report.postponed += postponed as u64;
-        self.report.turns += u64::from(run.job.coordination == Coordination::TakeTurn);
-        let report = JobReport {
+        self.report.turns += u64::from(run.batch.coordination == Coordination::TakeTurn);
+        let report = BatchReport {
             // From idle to saturated, so that batches are sometimes spaced apart.
             round_trip: std::time::Duration::from_micros(100 + 1_000 * (handlers.0 % 4)),
             handlers,
@@ -436,7 +436,7 @@ impl World {
             postponed,
             conflict: run.conflict,
             saw_fallback: several > 0 && self.has_fallback(state::consumer(run.first().0)),
-            ..JobReport::default()
+            ..BatchReport::default()
         };
         self.processes[index].outcomes.push((id, outcome, report));
         self.trace(|_| format!("p{index} {id:?} ended: {outcome:?}"));

@@ -3,29 +3,29 @@
 use tokio::time::Instant;
 
 use super::retry::statement;
-use super::{JobRequest, JobResult, JobRunner};
+use super::{BatchRequest, BatchResult, BatchRunner};
 use handstamp_flow::Millis;
-use handstamp_flow::held::{CatchUp, CatchUpJob, CatchUpStep, MessageResult, RetryPage, RunMode};
+use handstamp_flow::held::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RunMode};
 use handstamp_inbox::apply::{Disposition, Job, JobFailure, Task};
 use handstamp_inbox::failure::CancelCause;
 use handstamp_inbox::store::Store;
 use handstamp_inbox::store::retries::{self, EarlierRetries, RetryCursor};
 
-impl<DB: Store> JobRunner<DB> {
+impl<DB: Store> BatchRunner<DB> {
     /// `behind` is the batch's failure, which names the retries.
-    pub(super) async fn catch_up(&self, request: JobRequest<'_>, mut behind: JobFailure) -> JobResult {
+    pub(super) async fn catch_up(&self, request: BatchRequest<'_>, mut behind: JobFailure) -> BatchResult {
         let started = Instant::now();
         let now = || Millis::from(started.elapsed());
-        let job = CatchUpJob {
-            rank: request.job.rank(0),
+        let batch = CatchUpBatch {
+            rank: request.batch.rank(0),
             messages: request.messages.len(),
-            attempt: request.job.attempt,
+            attempt: request.batch.attempt,
             max_batch: self.consumer.held_batch(),
             is_leased: self.consumer.options().lease.is_some(),
             is_suspect: request.crashes.is_some(),
         };
         let mut cursor = None;
-        let mut catch_up = CatchUp::new(now(), job, first_page(&mut behind, &mut cursor));
+        let mut catch_up = CatchUp::new(now(), batch, first_page(&mut behind, &mut cursor));
         let mut result = Err(behind);
         loop {
             match catch_up.step() {
@@ -36,7 +36,7 @@ impl<DB: Store> JobRunner<DB> {
                     Err(failed) => return result.or(Err(failed)),
                 },
                 CatchUpStep::Overtake(ids) => {
-                    match statement(request, retries::overtake(self.connections(), &ids, job.rank)).await {
+                    match statement(request, retries::overtake(self.connections(), &ids, batch.rank)).await {
                         Ok(()) => catch_up.overtook(now()),
                         Err(failed) => return result.or(Err(failed)),
                     }
@@ -72,7 +72,7 @@ impl<DB: Store> JobRunner<DB> {
 
     async fn next_page(
         &self,
-        request: JobRequest<'_>,
+        request: BatchRequest<'_>,
         cursor: Option<&mut RetryCursor>,
         count: usize,
     ) -> Result<RetryPage, JobFailure> {
@@ -81,14 +81,14 @@ impl<DB: Store> JobRunner<DB> {
         Ok(RetryPage { ids, has_more: cursor.has_more() })
     }
 
-    async fn attempt_as(&self, request: JobRequest<'_>, mode: RunMode) -> JobResult {
+    async fn attempt_as(&self, request: BatchRequest<'_>, mode: RunMode) -> BatchResult {
         let task = match mode {
             RunMode::Apply | RunMode::Retry => Task::Apply,
             RunMode::Pass => Task::Pass,
             RunMode::Rehearse => Task::Rehearse,
         };
-        let job = &Job { task, ..request.job.clone() };
-        self.attempt(JobRequest { job, ..request }, self.connections()).await
+        let batch = &Job { task, ..request.batch.clone() };
+        self.attempt(BatchRequest { batch, ..request }, self.connections()).await
     }
 }
 

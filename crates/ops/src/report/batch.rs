@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::counters::{self, Attempt};
-use super::log::JobLog;
-use super::metrics::JobMetrics;
+use super::log::BatchLog;
+use super::metrics::BatchMetrics;
 use super::outcomes::Outcomes;
 use super::scheduler::SchedulerReport;
 use super::{ConsumerReport, lock};
@@ -16,7 +16,7 @@ use handstamp_inbox::store::dead_letters::DeadLetter;
 
 /// Where a reporter's batches get their messages.
 #[derive(Clone, Debug)]
-pub enum JobSource {
+pub enum BatchSource {
     Topic {
         group: Arc<str>,
         topic: Arc<str>,
@@ -28,7 +28,7 @@ pub enum JobSource {
     Direct(&'static str),
 }
 
-impl JobSource {
+impl BatchSource {
     /// Returns the value of the label `topic`.
     pub fn name(&self) -> Arc<str> {
         match self {
@@ -49,7 +49,7 @@ impl JobSource {
 
 /// A batch that has ended.
 #[derive(Clone, Copy)]
-pub struct JobInfo<'a> {
+pub struct BatchInfo<'a> {
     pub messages: usize,
     pub attempt: u32,
     pub took: Duration,
@@ -60,26 +60,26 @@ pub struct JobInfo<'a> {
 }
 
 /// Reports the batches of one consumer from one source. Dropping it withdraws its scheduler's problems.
-pub struct JobReporter {
+pub struct BatchReporter {
     pub(super) consumer: Arc<ConsumerReport>,
-    pub(super) source: JobSource,
-    pub(super) log: JobLog,
-    pub(super) metrics: JobMetrics,
+    pub(super) source: BatchSource,
+    pub(super) log: BatchLog,
+    pub(super) metrics: BatchMetrics,
     pub(super) scheduler: Mutex<SchedulerReport>,
     pub(super) outcomes: Mutex<Outcomes>,
 }
 
-impl JobReporter {
-    pub(super) fn new(consumer: Arc<ConsumerReport>, source: JobSource) -> Self {
+impl BatchReporter {
+    pub(super) fn new(consumer: Arc<ConsumerReport>, source: BatchSource) -> Self {
         let log = match &source {
-            JobSource::Topic { group, .. } => {
-                JobLog::new(consumer.name, Some(Arc::clone(group)), Arc::clone(&consumer.topic_log))
+            BatchSource::Topic { group, .. } => {
+                BatchLog::new(consumer.name, Some(Arc::clone(group)), Arc::clone(&consumer.topic_log))
             }
-            _ => JobLog::new(consumer.name, None, Arc::default()),
+            _ => BatchLog::new(consumer.name, None, Arc::default()),
         };
         Self {
             log,
-            metrics: JobMetrics::new(consumer.name, &source),
+            metrics: BatchMetrics::new(consumer.name, &source),
             scheduler: Mutex::new(SchedulerReport::new(consumer.name, &source.name())),
             outcomes: Mutex::new(Outcomes::new(consumer.name, &source.name())),
             consumer,
@@ -95,18 +95,18 @@ impl JobReporter {
     /// not: the batch is reported once the message runs alone.
     ///
     /// What then happens to a waiting message's row is reported separately, such as with [`Self::held_closed`].
-    pub fn job_ended(&self, job: JobInfo<'_>, result: &Result<JobDone, JobFailure>) -> bool {
+    pub fn batch_ended(&self, batch: BatchInfo<'_>, result: &Result<JobDone, JobFailure>) -> bool {
         match result {
             Ok(done) => {
-                self.done(job, done);
+                self.done(batch, done);
                 false
             }
-            Err(failed) => self.failed(job, failed),
+            Err(failed) => self.failed(batch, failed),
         }
     }
 
-    fn done(&self, job: JobInfo<'_>, done: &JobDone) {
-        self.metrics.record_job(done.dispositions.len(), job.took);
+    fn done(&self, batch: BatchInfo<'_>, done: &JobDone) {
+        self.metrics.record_batch(done.dispositions.len(), batch.took);
         self.metrics.done(done);
         self.count(done.dispositions.iter().copied().map(Ok));
         // A batch without a transaction proves nothing about the database's health.
@@ -117,16 +117,16 @@ impl JobReporter {
         // A waiting message was counted and checked when it arrived.
         if !self.source.is_database() {
             self.metrics.received(done);
-            self.log.received(job, done);
+            self.log.received(batch, done);
         }
-        self.log.parked(job, done);
-        lock(&self.outcomes).done(job, done);
+        self.log.parked(batch, done);
+        lock(&self.outcomes).done(batch, done);
     }
 
-    fn failed(&self, job: JobInfo<'_>, failed: &JobFailure) -> bool {
+    fn failed(&self, batch: BatchInfo<'_>, failed: &JobFailure) -> bool {
         let JobFailure { at, failure, sharing, .. } = failed;
         let kind = failure.kind();
-        self.metrics.record_job(job.messages, job.took);
+        self.metrics.record_batch(batch.messages, batch.took);
         if let Some(CancelCause::LeftState(state)) = failure.cancel_cause() {
             self.left_state(state);
         }
@@ -134,21 +134,21 @@ impl JobReporter {
         {
             return false;
         }
-        let position = (job.position)(*at);
-        if job.messages > 1
+        let position = (batch.position)(*at);
+        if batch.messages > 1
             && (sharing.conflict || matches!(kind, FailureKind::Handler | FailureKind::Rejected))
         {
             self.metrics.split();
-            self.log.split(&position, job.messages, failure);
+            self.log.split(&position, batch.messages, failure);
             return false;
         }
         self.metrics.failed(kind);
         self.count([Err(kind)]);
-        lock(&self.outcomes).failed(job, failed, self.source.is_direct());
+        lock(&self.outcomes).failed(batch, failed, self.source.is_direct());
         // The executor has parked it outside the batch's transaction.
         if kind == FailureKind::TransactionEnded
-            && job.letters.is_empty()
-            && !matches!(self.source, JobSource::Direct("request"))
+            && batch.letters.is_empty()
+            && !matches!(self.source, BatchSource::Direct("request"))
         {
             self.metrics.parked(Reason::TransactionEnded);
         }
@@ -167,8 +167,8 @@ impl JobReporter {
         if !(self.source.is_database() && is_final) {
             self.attempt_failed(
                 &position,
-                job.letters.get(*at).map(|letter| letter.id),
-                job.attempt,
+                batch.letters.get(*at).map(|letter| letter.id),
+                batch.attempt,
                 failure,
             );
         }

@@ -1,6 +1,6 @@
 //! Runs scheduled retries ahead of their schedule, inside the batch of a later message.
 
-use super::{CrashStore, HeldJob, HeldMessage, JobRequest, JobResult, JobRunner, ParkRequest};
+use super::{BatchRequest, BatchResult, BatchRunner, CrashStore, HeldBatch, HeldMessage, ParkRequest};
 use crate::context::until_abandoned;
 use handstamp_core::source::async_trait;
 use handstamp_flow::held::{CatchUp, RetryCost, RetryResult};
@@ -9,12 +9,12 @@ use handstamp_inbox::apply::{JobFailure, Task, Tenure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason, report};
 use handstamp_inbox::store::{Store, queues, retries};
 
-impl<DB: Store> JobRunner<DB> {
+impl<DB: Store> BatchRunner<DB> {
     /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. An error ends the
     /// batch.
     pub(super) async fn retry(
         &self,
-        request: JobRequest<'_>,
+        request: BatchRequest<'_>,
         catch_up: &CatchUp,
         ids: &[i64],
         task: Task,
@@ -38,11 +38,12 @@ impl<DB: Store> JobRunner<DB> {
                 return statement(request, marker.set(0)).await.map(|()| RetryResult::Finished(1));
             }
         }
-        let mut retry = HeldJob::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
-        retry.job.task = task;
+        let mut retry =
+            HeldBatch::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
+        retry.batch.task = task;
         let crashes = suspect.as_ref().map(|suspect| suspect as &dyn CrashStore);
         let result = self.attempt(retry.request(crashes, request.cancel), self.connections()).await;
-        self.held_job_ended(&retry, &result);
+        self.held_batch_ended(&retry, &result);
         let cost = result.as_ref().err().map(|failed| RetryCost {
             took: retry.elapsed().into(),
             retry_after: failed.failure.retry_after().map(Into::into),
@@ -61,11 +62,11 @@ impl<DB: Store> JobRunner<DB> {
     /// Records a failure in the retry's row, and classifies the result.
     async fn record_retry(
         &self,
-        request: JobRequest<'_>,
+        request: BatchRequest<'_>,
         ids: &[i64],
         messages: &[&HeldMessage],
-        retry: &HeldJob<'_>,
-        result: JobResult,
+        retry: &HeldBatch<'_>,
+        result: BatchResult,
     ) -> Result<RetryResult, JobFailure> {
         let failed = match result {
             Ok(done) => {
@@ -101,7 +102,7 @@ impl<DB: Store> JobRunner<DB> {
 }
 
 pub(super) async fn statement<T>(
-    request: JobRequest<'_>,
+    request: BatchRequest<'_>,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, JobFailure> {
     until_abandoned(request.cancel, work).await.map_err(JobFailure::elsewhere)
@@ -109,7 +110,7 @@ pub(super) async fn statement<T>(
 
 /// Counts a retry's crashes apart from its row, whose count belongs to the worker that leases it.
 struct RetryCrashes<'a, DB: Store> {
-    runner: &'a JobRunner<DB>,
+    runner: &'a BatchRunner<DB>,
     ids: &'a [i64],
     crashes: u32,
 }
@@ -126,7 +127,7 @@ impl<DB: Store> CrashStore for RetryCrashes<'_, DB> {
         self.set(self.crashes + 1).await
     }
 
-    async fn unmark(&self, _: &JobResult) -> Result<(), Failure> {
+    async fn unmark(&self, _: &BatchResult) -> Result<(), Failure> {
         self.set(0).await
     }
 
