@@ -115,21 +115,21 @@ fn scheduler(messages: Vec<Message>, batch_size: usize) {
     };
     let assigned = Event::Assigned { tp, epoch, start: Some(NextOffset(0)), lanes: vec![lane] };
     scheduler.step(Millis(0), assigned, &mut actions);
-    let (mut running, mut held, mut now) = (None, 0_usize, 0);
+    let (mut running, mut buffered, mut now) = (None, 0_usize, 0);
     let mut messages = (0..).zip(messages).peekable();
-    while messages.peek().is_some() || held > 0 {
+    while messages.peek().is_some() || buffered > 0 {
         now += 1;
-        while held < AHEAD
+        while buffered < AHEAD
             && let Some((offset, handle)) = messages.next()
         {
             let record =
                 Event::Record { tp, epoch, offset: Offset(offset), key: None, bytes: handle.size(), handle };
             scheduler.step(Millis(now), record, &mut actions);
-            held += 1;
+            buffered += 1;
             running = running.or_else(|| started(&mut actions));
         }
         let (batch, records) = running.take().expect("a batch runs while records are buffered");
-        held -= records;
+        buffered -= records;
         let finished = Event::Finished {
             batch,
             outcome: Outcome::Done,

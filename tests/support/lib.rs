@@ -7,7 +7,6 @@ mod cluster;
 mod database;
 mod election;
 mod eventually;
-mod held;
 mod instance;
 mod introduce;
 mod pooler;
@@ -20,6 +19,7 @@ mod replay;
 mod services;
 mod template;
 mod topic;
+mod waiting;
 mod worker;
 
 use uuid::Uuid;
@@ -27,7 +27,6 @@ use uuid::Uuid;
 pub use cluster::{KafkaCluster, ReplicaState};
 pub use database::TestDatabase;
 pub use eventually::{eventually, reached};
-pub use held::lease_next;
 pub use instance::{PrivateKafka, PrivatePostgres, PrivateRabbitMq};
 pub use introduce::introduce;
 pub use pooler::Pooler;
@@ -39,6 +38,7 @@ pub use replay::replay_all;
 pub use services::{kafka_brokers, postgres_direct_url, postgres_url};
 pub use template::create_with_inbox;
 pub use topic::TestTopic;
+pub use waiting::lease_next;
 pub use worker::Running;
 
 /// A name that no other test uses: for topics, groups, databases, consumers.

@@ -183,7 +183,7 @@ fn document(job: &DeadLetter) -> Value {
         "attempts": attempts(job),
         "error": Some(last_error(job)).filter(|error| !error.is_empty()),
         "enqueued_at": utc(job.parked_at),
-        "due_at": job.replay_at.filter(|_| !matches!(job.state, HeldState::Leased | HeldState::Closed)).map(utc),
+        "due_at": job.replay_at.filter(|_| !matches!(job.state, WaitingState::Leased | WaitingState::Closed)).map(utc),
         "cancelled_at": job.closed_at.filter(|_| job_state(job) == "cancelled").map(utc),
     })
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `log` | What runs and what is committed on Kafka: [`LogScheduler`] |
 //! | `queue` | The same for sources that acknowledge single messages: [`queue::QueueScheduler`] |
-//! | `held` | How messages that wait in the database run beside live ones |
+//! | `waiting` | How messages that wait in the database run beside live ones |
 //! | `transaction` | The steps of one batch's transaction: [`TransactionMachine`] |
 //! | `handler` | Retries, batch sizes and failure limits, for both schedulers |
 //! | `health` | Whether a consumer's calls succeed and its due work finishes |
@@ -17,7 +17,6 @@ mod batch;
 mod declaration;
 mod handler;
 pub mod health;
-pub mod held;
 mod ids;
 mod log;
 mod offsets;
@@ -29,6 +28,7 @@ pub mod relay;
 mod tests;
 mod time;
 mod transaction;
+pub mod waiting;
 
 pub use self::batch::{BatchReport, Outcome, Task};
 pub use self::declaration::{DeclarationStep, StoredDeclaration};

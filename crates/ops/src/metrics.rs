@@ -44,7 +44,7 @@ impl<K: Copy + PartialEq> CounterFamily<K> {
 /// The metrics of one consumer on one queue, beyond those of its batches.
 pub struct QueueMetrics {
     labels: [Label; 2],
-    held: Gauge,
+    in_flight: Gauge,
     pub stalled: Gauge,
     /// Absent until the broker reports one.
     backlog: std::sync::OnceLock<Gauge>,
@@ -56,7 +56,7 @@ impl QueueMetrics {
     pub fn new(consumer: &'static str, source: &Arc<str>) -> Self {
         let labels = [Label::new("consumer", consumer), Label::new("source", Arc::clone(source))];
         Self {
-            held: names::SOURCE_HELD.gauge(&labels),
+            in_flight: names::SOURCE_HELD.gauge(&labels),
             failures: names::SOURCE_FAILURES.counter(&labels),
             lost: names::SOURCE_LOST.counter(&labels),
             stalled: names::SOURCE_STALLED.gauge(&labels),
@@ -65,8 +65,8 @@ impl QueueMetrics {
         }
     }
 
-    pub fn set_held(&self, messages: usize) {
-        self.held.set(float(messages));
+    pub fn set_in_flight(&self, messages: usize) {
+        self.in_flight.set(float(messages));
     }
 
     /// A broker that does not tell its backlog gets no series, which would claim that it is empty.
@@ -112,8 +112,8 @@ pub struct PartitionCounts {
 pub struct GroupMetrics {
     group: Arc<str>,
     lags: BTreeMap<TopicPartition, Gauge>,
-    held_messages: Gauge,
-    held_bytes: Gauge,
+    buffered_messages: Gauge,
+    buffered_bytes: Gauge,
     running: Gauge,
     reading: Gauge,
     paused: Gauge,
@@ -139,8 +139,8 @@ impl GroupMetrics {
         Self {
             group: Arc::clone(group),
             lags: BTreeMap::new(),
-            held_messages: names::HELD_MESSAGES.gauge(&labels),
-            held_bytes: names::HELD_BYTES.gauge(&labels),
+            buffered_messages: names::HELD_MESSAGES.gauge(&labels),
+            buffered_bytes: names::HELD_BYTES.gauge(&labels),
             running: names::RUNNING.gauge(&labels),
             reading: partitions("reading"),
             paused: partitions("paused"),
@@ -214,10 +214,10 @@ impl GroupMetrics {
         end: impl Fn(TopicPartition) -> Option<i64>,
     ) {
         let paused = snapshot.partitions.iter().filter(|partition| partition.paused).count();
-        let held = snapshot.partitions.iter().map(|partition| partition.records).sum();
+        let in_flight = snapshot.partitions.iter().map(|partition| partition.records).sum();
         for (gauge, value) in [
-            (&self.held_messages, held),
-            (&self.held_bytes, snapshot.bytes),
+            (&self.buffered_messages, in_flight),
+            (&self.buffered_bytes, snapshot.bytes),
             (&self.running, snapshot.running),
             (&self.reading, snapshot.partitions.len() - paused),
             (&self.paused, paused),

@@ -156,11 +156,11 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         }
         let now = self.now();
         let round = self.scheduler.start(now);
-        let mut held =
+        let mut locked =
             match LockedEvents::next_above(&self.pool, &self.destination, &round, &mut self.position, now)
                 .await?
             {
-                Ok(held) => held,
+                Ok(locked) => locked,
                 Err(NotLocked::Empty) => {
                     self.position.turns.rest(&round, now);
                     return Ok(self.finish_round(&round, &RoundResult::Empty));
@@ -169,18 +169,18 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             };
         let resolved = self.route.resolve(&mut self.sender).await;
         if let Some(own) = self.route.own() {
-            let agreement = held.agree_route(own).await?;
+            let agreement = locked.agree_route(own).await?;
             if !self.route.compare(agreement) {
-                return held.done(&[], &[]).await.map(|()| CONFLICT_DELAY);
+                return locked.done(&[], &[]).await.map(|()| CONFLICT_DELAY);
             }
         }
-        let (waiting, shape, sending) = (std::mem::take(&mut held.events), held.shape, Instant::now());
+        let (waiting, shape, sending) = (std::mem::take(&mut locked.events), locked.shape, Instant::now());
         let results = match resolved {
             Ok(()) => self.send_own(&waiting).await,
             Err(error) => waiting.iter().map(|_| Sent::Unknown(error.clone())).collect(),
         };
         let send_time = sending.elapsed().into();
-        let is_held_back = self.record(&waiting, &results);
+        let is_blocked = self.record(&waiting, &results);
         let (mut sent, mut refused, mut outcomes, mut failed) = (Vec::new(), Vec::new(), Vec::new(), None);
         for (waiting, result) in waiting.iter().zip(results) {
             let topic = waiting.event.topic.as_str();
@@ -190,7 +190,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 Sent::Refused { error, .. } => refused.push(self.refused(waiting, &error)),
                 Sent::Pending => {}
                 // The scheduler still sees an unknown outcome, and backs off.
-                Sent::Unknown(error) if is_held_back => {
+                Sent::Unknown(error) if is_blocked => {
                     refused.push(self.refused(waiting, &format!("{UNANSWERED}{error}")));
                 }
                 Sent::Unknown(error) => {
@@ -202,7 +202,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         if let Some((event, error)) = failed {
             self.failed(event, error);
         }
-        held.done(&sent, &refused).await?;
+        locked.done(&sent, &refused).await?;
         self.metrics.sent(RelayResult::Copied, sent.len());
         if !sent.is_empty() {
             self.acknowledged_at = Instant::now();

@@ -41,7 +41,7 @@ pub(crate) struct Pull {
     sender: mpsc::Sender<Pulled>,
     pulled: Mutex<mpsc::Receiver<Pulled>>,
     /// The handlers of every delivery of each message id. Dropping a handler nacks, so receipts do not own them.
-    held: Mutex<HashMap<String, Vec<(Handler, Usage)>>>,
+    in_flight: Mutex<HashMap<String, Vec<(Handler, Usage)>>>,
     streams: Mutex<Vec<Stream>>,
     /// When the connection was made, or a message was last delivered or acknowledged.
     last_activity: Mutex<Instant>,
@@ -58,7 +58,7 @@ impl Pull {
             demand,
             sender,
             pulled,
-            held: Mutex::default(),
+            in_flight: Mutex::default(),
             streams,
             last_activity: Instant::now().into(),
         }
@@ -66,7 +66,8 @@ impl Pull {
 
     /// Returns for how long it has delivered nothing, if the streams have room for most of `prefetch`.
     pub async fn silence(&self, prefetch: usize) -> Option<Duration> {
-        let has_room = self.held.lock().await.len() <= prefetch / 2 && self.pulled.lock().await.is_empty();
+        let has_room =
+            self.in_flight.lock().await.len() <= prefetch / 2 && self.pulled.lock().await.is_empty();
         has_room.then_some(self.last_activity.lock().await.elapsed())
     }
 
@@ -141,13 +142,13 @@ impl Pull {
         let mut pulled = self.pulled.lock().await;
         let Ok(Some(first)) = timeout(wait, pulled.recv()).await else { return Ok(Vec::new()) };
         *self.last_activity.lock().await = Instant::now();
-        let mut held = self.held.lock().await;
+        let mut in_flight = self.in_flight.lock().await;
         let (mut received, mut bytes) = (Vec::new(), 0);
         for next in [first].into_iter().chain(std::iter::from_fn(|| pulled.try_recv().ok())) {
             let (message, handler, usage) = next?;
             bytes += message.data.len();
             received.push(delivery(&message, &handler));
-            held.entry(message.message_id).or_default().push((handler, usage));
+            in_flight.entry(message.message_id).or_default().push((handler, usage));
             if received.len() >= room || bytes >= self.demand.max_bytes {
                 break;
             }
@@ -156,7 +157,7 @@ impl Pull {
     }
 
     pub async fn acknowledge(&self, id: &str) -> Settled {
-        let handlers = self.held.lock().await.remove(id).unwrap_or_default();
+        let handlers = self.in_flight.lock().await.remove(id).unwrap_or_default();
         let mut confirms = Vec::new();
         *self.last_activity.lock().await = Instant::now();
         for (handler, _) in handlers {
@@ -183,7 +184,7 @@ impl Pull {
             let mut pulled = self.pulled.lock().await;
             pulled.close();
             while pulled.try_recv().is_ok() {}
-            self.held.lock().await.clear();
+            self.in_flight.lock().await.clear();
         };
         let _unreachable = timeout(CLOSE_TIMEOUT, join(ended, nacked)).await;
     }

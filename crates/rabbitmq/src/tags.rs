@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Tags {
     /// The deliveries that the worker has not finished.
-    held: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
     /// Those that it has finished, and the broker has not been told of.
     finished: Vec<u64>,
     pub last: u64,
@@ -45,7 +45,7 @@ pub(crate) enum Step {
 impl Tags {
     pub fn new(count: u16) -> Self {
         Self {
-            held: BTreeSet::new(),
+            in_flight: BTreeSet::new(),
             finished: Vec::new(),
             last: 0,
             count,
@@ -67,7 +67,7 @@ impl Tags {
     }
 
     pub fn delivered(&mut self, tag: u64) {
-        self.held.insert(tag);
+        self.in_flight.insert(tag);
         (self.last, self.changed) = (tag, Instant::now());
         self.outstanding += 1;
         self.was_full |= self.outstanding >= self.count.into();
@@ -75,7 +75,7 @@ impl Tags {
 
     /// Ignores repeated tags, because a second acknowledgement closes the channel.
     pub fn finish(&mut self, tags: Vec<u64>) {
-        self.finished.extend(tags.into_iter().filter(|tag| self.held.remove(tag)));
+        self.finished.extend(tags.into_iter().filter(|tag| self.in_flight.remove(tag)));
         self.changed = Instant::now();
     }
 
@@ -84,16 +84,16 @@ impl Tags {
         if self.withheld_since.is_some() {
             return Vec::new();
         }
-        let (finished, oldest_held) =
-            (std::mem::take(&mut self.finished), self.held.first().copied().unwrap_or(u64::MAX));
+        let (finished, oldest_in_flight) =
+            (std::mem::take(&mut self.finished), self.in_flight.first().copied().unwrap_or(u64::MAX));
         self.outstanding -= finished.iter().filter(|tag| **tag > self.consumer_start).count();
-        let prefix = finished.iter().copied().filter(|tag| *tag < oldest_held).max();
-        let single = finished.into_iter().filter(|tag| *tag > oldest_held).map(|tag| (tag, false));
+        let prefix = finished.iter().copied().filter(|tag| *tag < oldest_in_flight).max();
+        let single = finished.into_iter().filter(|tag| *tag > oldest_in_flight).map(|tag| (tag, false));
         single.chain(prefix.map(|tag| (tag, true))).collect()
     }
 
     pub fn is_acknowledged_through(&self, tag: u64) -> bool {
-        self.last >= tag && self.held.first().into_iter().chain(&self.finished).all(|other| *other > tag)
+        self.last >= tag && self.in_flight.first().into_iter().chain(&self.finished).all(|other| *other > tag)
     }
 
     /// A cancel hands a single active consumer's queue to a standby, so an `ordered` consumer finishes everything first.
@@ -104,7 +104,7 @@ impl Tags {
             return Step::Wait(needs_change.then_some(self.retry_at));
         }
         let since = *self.withheld_since.get_or_insert(now);
-        if self.outstanding >= self.count.into() && (!ordered || self.held.is_empty()) {
+        if self.outstanding >= self.count.into() && (!ordered || self.in_flight.is_empty()) {
             return Step::Replace;
         }
         let deadline = (self.changed.max(since) + MAX_SILENCE).min(since + MAX_WITHHELD);

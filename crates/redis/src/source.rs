@@ -184,15 +184,15 @@ impl Source for RedisStream {
             .collect();
         for chunk in current.chunks(MAX_IDS_PER_CALL) {
             let ids: Vec<_> = chunk.iter().map(|&index| receipts[index].id.as_str()).collect();
-            let held = match how {
+            let owned = match how {
                 Settle::Ack => session.run::<u64>("acknowledge", ids).await.map(|_| vec![true; chunk.len()]),
                 Settle::Extend(_) => session.run("extend", ids).await,
                 // `close` releases the entries and the lease in one step.
                 Settle::Release => Ok(vec![true; chunk.len()]),
             };
             for (position, &index) in chunk.iter().enumerate() {
-                results[index] = match &held {
-                    Ok(held) if held.get(position) == Some(&true) => Settled::Done,
+                results[index] = match &owned {
+                    Ok(owned) if owned.get(position) == Some(&true) => Settled::Done,
                     // A retry cannot succeed if only reopening cures the error.
                     Err(error)
                         if !error.is_unrecoverable_error()

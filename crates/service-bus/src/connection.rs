@@ -173,10 +173,10 @@ impl Connection {
                 .buffer
                 .push_error(SourceError::unavailable("reconnecting, because the settings became readable"));
         }
-        let held = u64::try_from(self.reader.ledger.borrow().held()).unwrap_or(u64::MAX);
+        let in_flight = u64::try_from(self.reader.ledger.borrow().in_flight()).unwrap_or(u64::MAX);
         let mut backlog = Backlog::default();
         backlog.messages =
-            settings.and_then(|settings| Some(settings.active_messages()?.saturating_sub(held)));
+            settings.and_then(|settings| Some(settings.active_messages()?.saturating_sub(in_flight)));
         // It includes the messages and sessions that other workers, or dead ones, have locked.
         backlog.is_approximate = true;
         Ok(backlog)

@@ -36,8 +36,8 @@ struct LinkUsage {
     /// How many more messages the broker may send.
     credit: usize,
     /// How many messages are in the buffer or with the worker.
-    held: usize,
-    held_bytes: usize,
+    in_flight: usize,
+    in_flight_bytes: usize,
 }
 
 impl CreditLedger {
@@ -59,41 +59,42 @@ impl CreditLedger {
         self.phase != Phase::Closing && self.links.contains_key(&link)
     }
 
-    pub fn held_by(&self, link: LinkId) -> usize {
-        self.links.get(&link).map_or(0, |usage| usage.held)
+    pub fn in_flight_on(&self, link: LinkId) -> usize {
+        self.links.get(&link).map_or(0, |usage| usage.in_flight)
     }
 
     pub fn credit_of(&self, link: LinkId) -> usize {
         self.links.get(&link).map_or(0, |usage| usage.credit)
     }
 
-    pub fn held(&self) -> usize {
-        self.links.values().map(|usage| usage.held).sum()
+    pub fn in_flight(&self) -> usize {
+        self.links.values().map(|usage| usage.in_flight).sum()
     }
 
     pub fn record_arrival(&mut self, link: LinkId, bytes: usize) {
         self.recent_bytes = bytes.max(self.recent_bytes - self.recent_bytes / 64);
         if let Some(usage) = self.links.get_mut(&link) {
-            (usage.credit, usage.held) = (usage.credit.saturating_sub(1), usage.held + 1);
-            usage.held_bytes += bytes;
+            (usage.credit, usage.in_flight) = (usage.credit.saturating_sub(1), usage.in_flight + 1);
+            usage.in_flight_bytes += bytes;
         }
     }
 
     pub fn record_settlement(&mut self, link: LinkId, bytes: usize) {
         if let Some(usage) = self.links.get_mut(&link) {
-            usage.held = usage.held.saturating_sub(1);
-            usage.held_bytes = usage.held_bytes.saturating_sub(bytes);
+            usage.in_flight = usage.in_flight.saturating_sub(1);
+            usage.in_flight_bytes = usage.in_flight_bytes.saturating_sub(bytes);
         }
     }
 
     /// Returns the most credit that the byte budget allows a link, which gets one of this many `parts`.
     fn max_credit(&self, link: LinkId, parts: usize) -> usize {
-        let held_bytes: usize = self.links.values().map(|usage| usage.held_bytes).sum();
-        let fitting = self.max_bytes.saturating_sub(held_bytes) / self.recent_bytes.max(MIN_RESERVED_BYTES);
+        let in_flight_bytes: usize = self.links.values().map(|usage| usage.in_flight_bytes).sum();
+        let fitting =
+            self.max_bytes.saturating_sub(in_flight_bytes) / self.recent_bytes.max(MIN_RESERVED_BYTES);
         let others = self.links.values().map(|usage| usage.credit).sum::<usize>() - self.credit_of(link);
         // The credit of idle links must not stop a busy one from filling a batch. After a huge message, a small one
         // that waits for a retry must not stop the queue.
-        let has_room = fitting > 0 || held_bytes < self.max_bytes / 2;
+        let has_room = fitting > 0 || in_flight_bytes < self.max_bytes / 2;
         (fitting / parts).min(fitting.saturating_sub(others)).max(usize::from(has_room))
     }
 
@@ -105,11 +106,11 @@ impl CreditLedger {
         // A blocked session must leave room for the sessions that are not accepted yet.
         let parts = if is_session { self.links.len().max(2) } else { 1 };
         let (share, max_credit) = (self.prefetch / parts, self.max_credit(link, parts));
-        let reserved: usize = self.links.values().map(|usage| usage.credit + usage.held).sum();
+        let reserved: usize = self.links.values().map(|usage| usage.credit + usage.in_flight).sum();
         let free =
             self.prefetch.saturating_sub(reserved).min(max_credit.saturating_sub(self.credit_of(link)));
         let usage = self.links.get_mut(&link)?;
-        let own = usage.credit + usage.held;
+        let own = usage.credit + usage.in_flight;
         // Every link may have one message, because idle links can hold all the credit.
         let extra = share.saturating_sub(own).min(free).max(usize::from(own == 0));
         if extra == 0 || (usage.credit > 0 && extra < share.min(max_credit) / 4) {

@@ -127,14 +127,14 @@ impl Link {
         let mut changes = reader.ledger.subscribe();
         let mut idle_at = Some(started + FIRST_MESSAGE_TIMEOUT);
         loop {
-            let (phase, held, links) = {
+            let (phase, in_flight, links) = {
                 let ledger = changes.borrow_and_update();
-                (ledger.phase, ledger.held_by(handle.id), ledger.links())
+                (ledger.phase, ledger.in_flight_on(handle.id), ledger.links())
             };
             if phase == Phase::Closing {
                 return Ok(());
             }
-            if held == 0 {
+            if in_flight == 0 {
                 let is_crowded = 2 * links > reader.max_sessions;
                 let idle = if is_crowded {
                     CROWDED_IDLE_TIMEOUT + 2 * self.round_trip

@@ -58,7 +58,7 @@ struct SessionState {
     /// The partitions that the broker fetches for this session.
     partitions: BTreeSet<i32>,
     /// The partition and offset of each acquired record, with the earliest time at which its lock can have started.
-    held: BTreeMap<(i32, i64), Instant>,
+    in_flight: BTreeMap<(i32, i64), Instant>,
 }
 
 impl SessionState {
@@ -73,7 +73,8 @@ impl ShareSession {
     pub async fn connect(member: Arc<Member>, address: &str) -> Result<Self, KrafkaError> {
         let connection = member.client.dial(address).await?;
         require(&connection, ApiKey::ShareFetch, VERSION)?;
-        let state = SessionState { connection, epoch: 0, partitions: BTreeSet::new(), held: BTreeMap::new() };
+        let state =
+            SessionState { connection, epoch: 0, partitions: BTreeSet::new(), in_flight: BTreeMap::new() };
         Ok(Self { member, has_ended: AtomicBool::new(false), state: Mutex::new(state) })
     }
 
@@ -103,17 +104,17 @@ impl ShareSession {
         let task = tokio::spawn(async move {
             let mut state = self.state.lock().await;
             // One offset that the member does not hold would make the broker refuse its whole partition.
-            let held: BTreeSet<_> =
-                records.iter().copied().filter(|record| state.held.contains_key(record)).collect();
+            let in_flight: BTreeSet<_> =
+                records.iter().copied().filter(|record| state.in_flight.contains_key(record)).collect();
             let mut errors = BTreeMap::new();
-            if !held.is_empty() {
-                match self.settle_held(&mut state, &held, kind).await {
+            if !in_flight.is_empty() {
+                match self.settle_in_flight(&mut state, &in_flight, kind).await {
                     Ok(transient) => errors = transient,
                     Err(error) => self.abandon(&mut state, &error).await,
                 }
             }
             let result = |record: &(i32, i64)| match errors.get(&record.0) {
-                _ if self.has_ended() || !held.contains(record) => Settled::Expired,
+                _ if self.has_ended() || !in_flight.contains(record) => Settled::Expired,
                 Some(error) if has_moved(error) => Settled::Expired,
                 Some(error) => Settled::Failed(SourceError::unavailable(KrafkaError::clone(error))),
                 None => Settled::Done,
@@ -128,20 +129,20 @@ impl ShareSession {
         let mut state = self.state.lock().await;
         if !self.has_ended.swap(true, Ordering::Relaxed) && state.epoch != 0 {
             // The broker releases only the records of partitions that are still in the session.
-            let ranges = Ranges::of(state.held.keys());
+            let ranges = Ranges::of(state.in_flight.keys());
             let _released_on_disconnect =
                 self.acknowledge(&state.connection, FINAL_EPOCH, &ranges, AckType::Release).await;
         }
-        state.held.clear();
+        state.in_flight.clear();
         state.connection.close().await;
     }
 
     /// Disconnects, which makes the broker release the session's records.
     async fn abandon(&self, state: &mut SessionState, error: &KrafkaError) {
-        let (topic, held) = (&*self.member.client.topic, state.held.len());
+        let (topic, held) = (&*self.member.client.topic, state.in_flight.len());
         warn!(topic, held, %error, "a share session failed; the broker will redeliver its records");
         self.has_ended.store(true, Ordering::Relaxed);
-        state.held.clear();
+        state.in_flight.clear();
         state.connection.close().await;
         // Even a session with nothing in flight may have lost the response to a fetch.
         self.member.report_loss();
@@ -174,10 +175,12 @@ impl ShareSession {
                 )?);
             }
         }
-        let expected = state.held.len() + fetched.records.len();
-        state.held.extend(fetched.records.iter().map(|record| ((record.partition, record.offset), sent)));
+        let expected = state.in_flight.len() + fetched.records.len();
+        state
+            .in_flight
+            .extend(fetched.records.iter().map(|record| ((record.partition, record.offset), sent)));
         // A record that arrives again had lost its lock.
-        let mut has_lost = state.held.len() < expected;
+        let mut has_lost = state.in_flight.len() < expected;
         if !gaps.0.is_empty() {
             let epoch = state.next_epoch();
             has_lost |= !self.acknowledge(&state.connection, epoch, &gaps, AckType::Gap).await?.is_empty();
@@ -189,7 +192,7 @@ impl ShareSession {
     }
 
     /// Returns the errors of the partitions that moved or need a retry. Fails if a lock is lost, because the broker does not say which.
-    async fn settle_held(
+    async fn settle_in_flight(
         &self,
         state: &mut SessionState,
         records: &BTreeSet<(i32, i64)>,
@@ -203,15 +206,15 @@ impl ShareSession {
         }
         let mut is_late = false;
         // The new leader knows nothing of these deliveries, unless their locks had expired.
-        state.held.retain(|(partition, _), locked| {
+        state.in_flight.retain(|(partition, _), locked| {
             let is_gone = errors.get(partition).is_some_and(has_moved);
             is_late |= is_gone && locked.elapsed() >= self.member.lock;
             !is_gone
         });
         for record in records.iter().filter(|record| !errors.contains_key(&record.0)) {
             if kind == AckType::Accept {
-                state.held.remove(record);
-            } else if let Some(locked) = state.held.insert(*record, sent) {
+                state.in_flight.remove(record);
+            } else if let Some(locked) = state.in_flight.insert(*record, sent) {
                 is_late |= locked.elapsed() >= self.member.lock;
             }
         }

@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use super::retry::statement;
 use super::{BatchRequest, BatchResult, BatchRunner};
 use handstamp_flow::Millis;
-use handstamp_flow::held::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RunMode};
+use handstamp_flow::waiting::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RunMode};
 use handstamp_inbox::apply::{Disposition, Job, JobFailure, Task};
 use handstamp_inbox::failure::CancelCause;
 use handstamp_inbox::store::Store;

@@ -19,7 +19,7 @@ pub(crate) enum Slot<'a> {
     /// The one that its Kafka group or queue has to itself, or else a shared one.
     Live(&'a Semaphore),
     /// One that live and waiting messages share.
-    Held,
+    Waiting,
     /// The same, but retries that keep failing get at most half of them, however many consumers have some.
     Failing,
     /// One that is reserved for the consumer's `workers`. An external call takes its slots statement by statement instead.
@@ -34,11 +34,11 @@ pub(crate) struct BatchResources<DB: Store> {
     pub(super) slots: Arc<Semaphore>,
     failing_slots: Semaphore,
     pub(super) writer: SingleWriter,
-    held: Mutex<BTreeMap<&'static str, Arc<HeldWork>>>,
+    waiting: Mutex<BTreeMap<&'static str, Arc<WaitingWork>>>,
 }
 
 /// What a consumer's sources share about its waiting messages.
-pub(crate) struct HeldWork {
+pub(crate) struct WaitingWork {
     pub(crate) reporter: Arc<BatchReporter>,
     /// Signals that this process has stored messages or made them due.
     pub(crate) added: Notify,
@@ -60,7 +60,7 @@ impl<DB: Store> BatchResources<DB> {
             slots: Arc::new(Semaphore::new(slots)),
             writer: SingleWriter::new(),
             failing_slots: Semaphore::new((slots / 2).max(1)),
-            held: Mutex::default(),
+            waiting: Mutex::default(),
         }
     }
 
@@ -71,15 +71,15 @@ impl<DB: Store> BatchResources<DB> {
                 own = own.acquire() => [own.ok(), None],
                 shared = self.slots.acquire() => [None, shared.ok()],
             },
-            Slot::Held => [None, self.slots.acquire().await.ok()],
+            Slot::Waiting => [None, self.slots.acquire().await.ok()],
             Slot::Failing => [self.failing_slots.acquire().await.ok(), self.slots.acquire().await.ok()],
             Slot::Reserved => [None, None],
         }
     }
 
-    pub(super) fn held(&self, consumer: &'static str, reporters: &Reporters) -> Arc<HeldWork> {
-        Arc::clone(lock(&self.held).entry(consumer).or_insert_with(|| {
-            Arc::new(HeldWork {
+    pub(super) fn waiting(&self, consumer: &'static str, reporters: &Reporters) -> Arc<WaitingWork> {
+        Arc::clone(lock(&self.waiting).entry(consumer).or_insert_with(|| {
+            Arc::new(WaitingWork {
                 reporter: reporters.reporter(consumer, BatchSource::Database),
                 added: Notify::new(),
                 has_backlog: AtomicBool::default(),

@@ -1,9 +1,9 @@
 //! Runs scheduled retries ahead of their schedule, inside the batch of a later message.
 
-use super::{BatchRequest, BatchResult, BatchRunner, CrashStore, HeldBatch, HeldMessage, ParkRequest};
+use super::{BatchRequest, BatchResult, BatchRunner, CrashStore, ParkRequest, WaitingBatch, WaitingMessage};
 use crate::context::until_abandoned;
 use handstamp_core::source::async_trait;
-use handstamp_flow::held::{CatchUp, RetryCost, RetryResult};
+use handstamp_flow::waiting::{CatchUp, RetryCost, RetryResult};
 use handstamp_flow::{Coordination, MAX_CRASHES};
 use handstamp_inbox::apply::{JobFailure, Task, Tenure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason, report};
@@ -21,7 +21,7 @@ impl<DB: Store> BatchRunner<DB> {
     ) -> Result<RetryResult, JobFailure> {
         let letters = statement(request, retries::load(self.connections(), ids)).await?;
         let loaded: Vec<_> =
-            letters.into_iter().map(|letter| HeldMessage::new(&self.consumer, letter)).collect();
+            letters.into_iter().map(|letter| WaitingMessage::new(&self.consumer, letter)).collect();
         let messages: Vec<_> = loaded.iter().collect();
         let Some(&first) = messages.first() else { return Ok(RetryResult::Finished(ids.len())) };
         let rank = first.letter.rank;
@@ -39,11 +39,11 @@ impl<DB: Store> BatchRunner<DB> {
             }
         }
         let mut retry =
-            HeldBatch::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
+            WaitingBatch::new(&self.consumer, &messages, Tenure::Preceding, Coordination::Independent);
         retry.batch.task = task;
         let crashes = suspect.as_ref().map(|suspect| suspect as &dyn CrashStore);
         let result = self.attempt(retry.request(crashes, request.cancel), self.connections()).await;
-        self.held_batch_ended(&retry, &result);
+        self.waiting_batch_ended(&retry, &result);
         let cost = result.as_ref().err().map(|failed| RetryCost {
             took: retry.elapsed().into(),
             retry_after: failed.failure.retry_after().map(Into::into),
@@ -64,8 +64,8 @@ impl<DB: Store> BatchRunner<DB> {
         &self,
         request: BatchRequest<'_>,
         ids: &[i64],
-        messages: &[&HeldMessage],
-        retry: &HeldBatch<'_>,
+        messages: &[&WaitingMessage],
+        retry: &WaitingBatch<'_>,
         result: BatchResult,
     ) -> Result<RetryResult, JobFailure> {
         let failed = match result {

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tracing::{Instrument as _, Span, debug};
 
 use super::isolation::Permit;
-use super::resources::{HeldWork, Slot};
+use super::resources::{Slot, WaitingWork};
 use crate::context::{WorkerContext, stopped, until_abandoned};
 use handstamp_core::message::Message;
 use handstamp_core::source::async_trait;
@@ -55,7 +55,7 @@ pub(crate) struct BatchRunner<DB: Store> {
     pub(crate) context: Arc<WorkerContext<DB>>,
     pub(crate) consumer: Arc<Consumer<DB>>,
     pub(super) id: ConsumerId,
-    pub(crate) held: Arc<HeldWork>,
+    pub(crate) waiting: Arc<WaitingWork>,
     connections: Connections<DB>,
 }
 
@@ -65,9 +65,9 @@ impl<DB: Store> BatchRunner<DB> {
         consumer: &Arc<Consumer<DB>>,
         id: ConsumerId,
     ) -> Self {
-        let held = context.resources.held(consumer.name(), &context.reporters);
+        let waiting = context.resources.waiting(consumer.name(), &context.reporters);
         let connections = context.resources.connections.clone();
-        Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, held, connections }
+        Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, waiting, connections }
     }
 
     /// Lets its batches outnumber the connections, by taking a slot only while they use the database.
@@ -94,7 +94,7 @@ impl<DB: Store> BatchRunner<DB> {
         // A rescue calls no handler. It must not wait for handlers, or for a suspect that may crash the process.
         if let Task::Store { .. } = request.batch.task {
             let result = self.attempt(request, &Connections::of(&self.context.pool)).await;
-            self.held.added.notify_one();
+            self.waiting.added.notify_one();
             return result;
         }
         let isolated = request.crashes.filter(|crashes| crashes.is_isolated());

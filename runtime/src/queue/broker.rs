@@ -270,7 +270,7 @@ impl<DB: Store> BrokerFeed<DB> {
         let may_wait = self.is_rescuing.load(Ordering::Relaxed) && self.limits().prefetch.is_none();
         // The backlog may be of other messages, such as enqueued ones.
         let deadline = Instant::now() + LONG_POLL;
-        while may_wait && Instant::now() < deadline && runner.held.has_backlog.load(Ordering::Relaxed) {
+        while may_wait && Instant::now() < deadline && runner.waiting.has_backlog.load(Ordering::Relaxed) {
             tokio::time::sleep(context.intervals.stored_poll).await;
         }
     }
@@ -539,7 +539,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
         self.is_rescuing.store(batch.store.is_some() && attempt == 0, Ordering::Relaxed);
         if batch.store.is_some() {
             let redelivered = items.iter().filter(|item| item.arrival.redelivered).count();
-            runner.held.suspects.fetch_add(redelivered, Ordering::Relaxed);
+            runner.waiting.suspects.fetch_add(redelivered, Ordering::Relaxed);
         }
         let batch = Job {
             attempt,
@@ -580,7 +580,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     fn report_state(&self, snapshot: QueueSnapshot, stuck: Option<String>) {
-        self.metrics.set_held(snapshot.messages);
+        self.metrics.set_in_flight(snapshot.messages);
         self.update_health(|queue| (queue.held, queue.stuck) = (snapshot.messages, stuck));
     }
 }

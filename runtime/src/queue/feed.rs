@@ -65,7 +65,7 @@ impl<DB: Store> Binding<DB> {
             context: Arc::clone(context),
             name: source.name(),
             reporter: match source {
-                BatchSource::Database => Arc::clone(&runner.held.reporter),
+                BatchSource::Database => Arc::clone(&runner.waiting.reporter),
                 source => context.reporters.reporter(consumer.name(), source),
             },
             runner,

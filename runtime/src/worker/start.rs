@@ -18,7 +18,7 @@ use super::tasks::Tasks;
 use crate::context::WorkerContext;
 use crate::error::WorkerError;
 use crate::notice::{Notice, Observers};
-use crate::queue::{self, HeldFeed, QueueMonitor};
+use crate::queue::{self, QueueMonitor, WaitingFeed};
 use crate::startup;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::store::{SharedConnection, Store};
@@ -119,7 +119,7 @@ pub(super) async fn start<DB: Store>(
         log: config.log,
         queues: config.queues,
     };
-    let mut startup = Startup { context, consumers, scopes, tasks, runs_held: false };
+    let mut startup = Startup { context, consumers, scopes, tasks, runs_waiting: false };
     startup.start_drivers(brokers).await?;
     let sweeps = SweeperConfig {
         ends,
@@ -172,7 +172,7 @@ struct Startup<'a, DB: Store> {
     scopes: ScopeSender,
     tasks: &'a mut Tasks,
     /// Whether the drivers of waiting messages have started.
-    runs_held: bool,
+    runs_waiting: bool,
 }
 
 impl<DB: Store> Startup<'_, DB> {
@@ -188,8 +188,8 @@ impl<DB: Store> Startup<'_, DB> {
             connected = connecting => connected,
             Err(failure) = self.work_without_brokers() => Err(WorkerError::startup(failure)),
         };
-        if result.is_ok() && !self.runs_held {
-            result = self.start_held().await.map_err(WorkerError::startup);
+        if result.is_ok() && !self.runs_waiting {
+            result = self.start_waiting().await.map_err(WorkerError::startup);
         }
         if result.is_err() {
             open.close().await;
@@ -215,7 +215,7 @@ impl<DB: Store> Startup<'_, DB> {
         while !self.context.health.is_serving() {
             sleep(self.context.intervals.stored_poll).await;
         }
-        while let Err(failure) = self.start_held().await {
+        while let Err(failure) = self.start_waiting().await {
             if !failure.is_retryable() {
                 return Err(failure);
             }
@@ -228,7 +228,7 @@ impl<DB: Store> Startup<'_, DB> {
 
     /// Starts the drivers of waiting messages, and adds the tasks that need only the database. If it fails or is
     /// cancelled, it has started nothing.
-    async fn start_held(&mut self) -> Result<(), Failure> {
+    async fn start_waiting(&mut self) -> Result<(), Failure> {
         let Self { context, consumers, scopes, tasks, .. } = self;
         let WorkerContext { pool, shared, known, pauses, health, reporters, intervals, .. } = &**context;
         for consumer in consumers.iter() {
@@ -243,8 +243,8 @@ impl<DB: Store> Startup<'_, DB> {
         tasks.maintain(monitor);
 
         for (consumer, id) in consumers.iter().filter_map(|consumer| Some((consumer, consumer.id(scopes)?))) {
-            let held = HeldFeed::new(context, Arc::clone(&consumer.handler), id, consumer.workers);
-            tasks.drive(|stopping| queue::run(held, stopping));
+            let waiting = WaitingFeed::new(context, Arc::clone(&consumer.handler), id, consumer.workers);
+            tasks.drive(|stopping| queue::run(waiting, stopping));
         }
         let mut heartbeat =
             Heartbeat::new(shared, scopes.subscribe(), health, reporters.clone(), intervals.inspect);
@@ -261,7 +261,7 @@ impl<DB: Store> Startup<'_, DB> {
         tasks.maintain(BacklogMonitor::new(pool, known, &registered, stores, *intervals));
         tasks.maintain(OutcomeMonitor::new(pool, known, &registered, health, reporters, pauses, *intervals));
         tasks.maintain(UnattendedMonitor::new(pool, health, intervals.catch_up));
-        self.runs_held = true;
+        self.runs_waiting = true;
         Ok(())
     }
 }

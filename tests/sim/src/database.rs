@@ -255,8 +255,8 @@ impl Database {
         if self.others(id).any(|other| other.blocked.contains_key(&order)) {
             return None;
         }
-        let is_held = |held: &BTreeMap<OrderKey, _>| held.contains_key(&order);
-        if behind && !is_held(&self.state.blocked) && !is_held(&self.transaction(id).blocked) {
+        let is_blocked = |blocked: &BTreeMap<OrderKey, _>| blocked.contains_key(&order);
+        if behind && !is_blocked(&self.state.blocked) && !is_blocked(&self.transaction(id).blocked) {
             return Some(false);
         }
         self.transaction_mut(id).blocked.entry(order).or_default().insert(letter);

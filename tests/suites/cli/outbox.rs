@@ -131,7 +131,7 @@ async fn an_invalid_selection_drops_nothing() {
 #[tokio::test]
 async fn an_event_that_a_relay_is_publishing_is_not_reported_as_dropped() {
     let (database, cli) = published_to("invoices").await;
-    let held = LockedEvents::next(database.pool(), "kafka", &Round::default())
+    let locked = LockedEvents::next(database.pool(), "kafka", &Round::default())
         .await
         .expect("read the outbox")
         .expect("events are queued");
@@ -142,8 +142,8 @@ async fn an_event_that_a_relay_is_publishing_is_not_reported_as_dropped() {
             Ok(())
         })
         .await;
-        let sent = [(held.events[0].shard, held.events[0].id)];
-        held.done(&sent, &[]).await.expect("finish the pass");
+        let sent = [(locked.events[0].shard, locked.events[0].id)];
+        locked.done(&sent, &[]).await.expect("finish the pass");
     };
     let (dropped, ()) = tokio::join!(cli.json(["outbox", "drop", "1", "2", "--yes", "--json"]), relay);
     assert_eq!(dropped["events"], json!([2]));

@@ -152,15 +152,15 @@ on_both! {
         let expired = next().await.unwrap();
         assert!(matches!(next().await, Err(NotLocked::Busy)));
         fixture.execute("UPDATE handstamp.relay_leases SET expires_at = LONG_AGO").await;
-        let held = next().await.unwrap();
+        let locked = next().await.unwrap();
         expired.done(&[], &[]).await.unwrap();
         assert!(matches!(next().await, Err(NotLocked::Busy)), "an expired holder cannot release its successor's lease");
 
-        let [sent, unsent] = [0, 1].map(|index| held.events[index].id);
+        let [sent, unsent] = [0, 1].map(|index| locked.events[index].id);
         let dropping = fixture.cli.json(["outbox", "drop", "--via", "billing", "--all", "--yes", "--json"]);
         let (dropped, ()) = tokio::join!(dropping, async {
             tokio::time::sleep(Duration::from_secs(2)).await;
-            held.done(&[(0, sent)], &[]).await.unwrap();
+            locked.done(&[(0, sent)], &[]).await.unwrap();
         });
         assert_eq!(dropped["events"], json!([unsent]));
     }

@@ -29,7 +29,7 @@ async fn recovering_key(fixture: &mut Fixture) -> TestWorker {
     let worker = fixture.start(ONCE_BY_KEY).await;
     fixture.send_keyed(&["a"], Fail).await;
     fixture.send_keyed(&["a"; BACKLOG], Succeed).await;
-    fixture.until_held("reason = 'blocked'", BACKLOG).await;
+    fixture.until_waiting("reason = 'blocked'", BACKLOG).await;
     fixture.script.set_all(Succeed);
     fixture.make_retries_due().await;
     worker
@@ -53,8 +53,8 @@ async fn under_traffic() {
         let transactions = fixture.count(TRANSACTIONS).await;
         fixture.send_keyed(&vec!["a"; transactions - sent], Succeed).await;
         sent = transactions;
-        let held = fixture.held("true").await;
-        ensure!(held == 0, "{held} events are blocked after {transactions} transactions");
+        let waiting = fixture.waiting("true").await;
+        ensure!(waiting == 0, "{waiting} events are blocked after {transactions} transactions");
         Ok(())
     })
     .await;
@@ -67,7 +67,7 @@ async fn concurrent_keys() {
     let _worker = fixture.start(UNBATCHED_ONCE_BY_KEY).await;
     let failed = fixture.send_keyed(&keys, Fail).await;
     let blocked = fixture.send_keyed(&keys, Hang).await;
-    fixture.until_held("reason = 'blocked'", keys.len()).await;
+    fixture.until_waiting("reason = 'blocked'", keys.len()).await;
     for event in &failed {
         fixture.script.set(event, Succeed);
     }
@@ -82,7 +82,7 @@ async fn concurrent_rescues() {
     let mut fixture = Fixture::queue_with(|terms| terms.delivery_limit = Some(1)).await;
     let events = fixture.send_unrelated(3, Hang).await;
     let _worker = fixture.start(UNBATCHED_UNORDERED).await;
-    fixture.until_held("reason = 'stored'", events.len()).await;
+    fixture.until_waiting("reason = 'stored'", events.len()).await;
     fixture.until_running(&events).await;
     fixture.script.set_all(Succeed);
     fixture.send_unrelated(20, Succeed).await;
@@ -101,7 +101,7 @@ async fn failing_tenant(failure: Behaviour) {
 
     let later = fixture.send_unrelated(1, Succeed).await;
     fixture.until_applied(&later).await;
-    assert_eq!(fixture.held("replay_at IS NOT NULL").await, BACKLOG, "the failing jobs stay scheduled");
+    assert_eq!(fixture.waiting("replay_at IS NOT NULL").await, BACKLOG, "the failing jobs stay scheduled");
 }
 
 async fn deferred() {
@@ -118,7 +118,7 @@ async fn after_a_gap() {
     let _worker = fixture.start(SEQUENCE).await;
     let first = fixture.event(Some("a"), Some("a"), None);
     fixture.send_keyed(&["a"; BACKLOG], Succeed).await;
-    fixture.until_held("reason = 'early'", BACKLOG).await;
+    fixture.until_waiting("reason = 'early'", BACKLOG).await;
     fixture.send(&[first]).await;
     fixture.assert_applied_in_order().await;
     assert!(fixture.count(TRANSACTIONS).await < BACKLOG);
@@ -131,7 +131,7 @@ async fn slow_among_fast() {
     fixture.script.set(&fast.remove(BACKLOG / 2), Hang);
     let _worker = fixture.start(STORED).await;
     fixture.until_applied(&fast).await;
-    assert_eq!(fixture.held("attempts = 0").await, 1, "the others waited for its timeout");
+    assert_eq!(fixture.waiting("attempts = 0").await, 1, "the others waited for its timeout");
     fixture.script.set_all(Succeed);
     fixture.assert_applied_once().await;
 }

@@ -81,7 +81,7 @@ impl Row {
             Order::None => handlers::ONCE_UNORDERED,
         };
         let worker = fixture.start(handler).await;
-        fixture.until_held("true", fixture.events.len()).await;
+        fixture.until_waiting("true", fixture.events.len()).await;
         worker.stop().await;
         fixture.postpone_retries().await;
         fixture.script.set_all(Behaviour::Succeed);

@@ -127,7 +127,12 @@ impl History {
         for letter in &self.applied {
             assert_eq!(self.service.effects(letter).await, 1, "effects of event {}", letter.event.number);
         }
-        assert_eq!(self.service.fixture.held("true").await, 0, "{}", self.service.fixture.describe().await);
+        assert_eq!(
+            self.service.fixture.waiting("true").await,
+            0,
+            "{}",
+            self.service.fixture.describe().await
+        );
     }
 }
 
@@ -330,7 +335,7 @@ async fn remove_retention() {
         service.deploy(keeping).await.expect("the change is accepted");
         service.send(&old).await;
         service.settle().await;
-        assert_eq!((service.effects(&old).await, service.fixture.held("reason = 'late'").await), (1, 1));
+        assert_eq!((service.effects(&old).await, service.fixture.waiting("reason = 'late'").await), (1, 1));
         service.stop().await;
     }
 }
@@ -392,7 +397,7 @@ async fn remove_effect() {
         let mut history = History::new(entry, leased).await;
         let unanswered = history.service.letter(None, Behaviour::Hang);
         history.service.send(&unanswered).await;
-        history.service.fixture.until_held("reason = 'unknown'", 1).await;
+        history.service.fixture.until_waiting("reason = 'unknown'", 1).await;
         history.refuse(next, "unanswered external calls").await;
         let output = history.service.run("handstamp dlq drop accounts --yes").await;
         assert!(output.is_success, "{output:?}");
@@ -426,12 +431,12 @@ async fn remove_sequence() {
         if !history.service.entry.has_worker() {
             return history.accept(next).await;
         }
-        history.service.fixture.until_held("reason = 'early'", 1).await;
+        history.service.fixture.until_waiting("reason = 'early'", 1).await;
         let refusal = history.refuse(next, "handstamp dlq replay").await;
         let line = refusal.split('`').find(|quoted| quoted.starts_with("handstamp")).expect("a command");
         assert!(history.service.run(line).await.is_success);
         history.deploy(next).await.expect("the change is accepted");
-        history.service.fixture.until_held("true", 0).await;
+        history.service.fixture.until_waiting("true", 0).await;
         history.assert_applied_once().await;
     })
     .await;

@@ -186,7 +186,7 @@ async fn pause_and_resume(service: &mut Service) {
 async fn rename(service: &mut Service) {
     let rejected = next(service, Reject);
     service.send(&rejected).await;
-    service.fixture.until_held("reason = 'rejected'", usize::from(service.entry != Entry::Request)).await;
+    service.fixture.until_waiting("reason = 'rejected'", usize::from(service.entry != Entry::Request)).await;
     service.stop().await;
     succeed(service, "consumers rename accounts credits").await;
     let letter = next(service, Succeed);

@@ -65,7 +65,7 @@ async fn on_a_queue() {
 async fn retry_with_successor(fixture: &mut Fixture) -> Event {
     let worker = fixture.start(ONCE).await;
     let retry = fixture.send_keyed(&["a"], Fail).await.remove(0);
-    fixture.until_held("reason = 'failed'", 1).await;
+    fixture.until_waiting("reason = 'failed'", 1).await;
     worker.stop().await;
     fixture.postpone_retries().await;
     fixture.send_keyed(&["a"], Succeed).await;
@@ -75,7 +75,7 @@ async fn retry_with_successor(fixture: &mut Fixture) -> Event {
 async fn restart_until_parked(fixture: &Fixture, run_worker: impl AsyncFn()) {
     for _ in 0..MAX_STARTS {
         run_worker().await;
-        assert_eq!(fixture.held("reason <> 'stored'").await, 1, "the successor was parked");
+        assert_eq!(fixture.waiting("reason <> 'stored'").await, 1, "the successor was parked");
         if is_settled(fixture).await {
             return;
         }
@@ -101,5 +101,5 @@ async fn until_crashed_or_settled(fixture: &Fixture, has_crashed: impl Fn() -> b
 }
 
 async fn is_settled(fixture: &Fixture) -> bool {
-    fixture.applied().await == [1] && fixture.held("replay_at IS NULL").await == 1
+    fixture.applied().await == [1] && fixture.waiting("replay_at IS NULL").await == 1
 }

@@ -40,7 +40,7 @@ async fn excludes(
     for is_live_first in [false, true] {
         let [parked, live] = keys.map(|key| [fixture.event(key, Some("shared"), None)]);
         fixture.send_as(&parked, fault).await;
-        fixture.until_held("true", 1).await;
+        fixture.until_waiting("true", 1).await;
         if is_live_first {
             fixture.send_as(&live, Hang).await;
             fixture.until_running(&live).await;
@@ -67,7 +67,7 @@ async fn replay_without_a_reader() {
     let mut fixture = Fixture::kafka().await;
     let reader = fixture.start(DEFAULT).await;
     fixture.send_keyed(&["a", "b", "a"], Reject).await;
-    fixture.until_held("reason = 'rejected'", 3).await;
+    fixture.until_waiting("reason = 'rejected'", 3).await;
     reader.stop().await;
 
     fixture.script.set_all(Succeed);

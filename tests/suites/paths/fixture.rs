@@ -202,16 +202,16 @@ impl Fixture {
     }
 
     /// Counts the open rows of `dead_letters` that meet an SQL condition.
-    pub async fn held(&self, condition: &str) -> usize {
+    pub async fn waiting(&self, condition: &str) -> usize {
         let sql =
             format!("SELECT count(*) FROM handstamp.dead_letters WHERE closed_at IS NULL AND {condition}");
         self.count(&sql).await
     }
 
     #[track_caller]
-    pub fn until_held(&self, condition: &str, expected: usize) -> impl Future<Output = ()> {
+    pub fn until_waiting(&self, condition: &str, expected: usize) -> impl Future<Output = ()> {
         eventually(SOON, async move || {
-            let found = self.held(condition).await;
+            let found = self.waiting(condition).await;
             ensure!(
                 found == expected,
                 "{found} rows have {condition}, not {expected}: {}",
@@ -250,8 +250,8 @@ impl Fixture {
             if missing.is_empty() {
                 return Ok(());
             }
-            let held = self.describe().await;
-            reached(missing.len(), 0).with_context(|| format!("{missing:?} are not applied: {held}"))
+            let waiting = self.describe().await;
+            reached(missing.len(), 0).with_context(|| format!("{missing:?} are not applied: {waiting}"))
         })
     }
 
@@ -267,7 +267,7 @@ impl Fixture {
     /// Waits until nothing is left anywhere, and checks that each event was applied once and alone in its unit.
     pub async fn assert_applied_once(&self) {
         self.until_applied(&self.events).await;
-        self.until_held("true", 0).await;
+        self.until_waiting("true", 0).await;
         eventually(SOON, async || {
             ensure!(self.count("SELECT count(*) FROM handstamp.blocked").await == 0, "a key stays blocked");
             ensure!(

@@ -165,7 +165,7 @@ async fn is_skipped(service: &mut Service, letter: &Letter, effects: usize) {
         _ => service.offer(letter).await.expect("it is accepted"),
     }
     service.settle().await;
-    assert_eq!((service.effects(letter).await, service.fixture.held("true").await), (effects, 0));
+    assert_eq!((service.effects(letter).await, service.fixture.waiting("true").await), (effects, 0));
 }
 
 async fn is_named(service: &mut Service) {
@@ -218,7 +218,7 @@ async fn filters(service: &mut Service) {
     let other = service.letter(None, Succeed).with("type", "refund");
     if matches!(service.entry, Entry::Job | Entry::Timer) {
         service.send(&other).await;
-        return service.fixture.until_held("reason = 'filter'", 1).await;
+        return service.fixture.until_waiting("reason = 'filter'", 1).await;
     }
     is_skipped(service, &other, 0).await;
 }
@@ -236,7 +236,7 @@ async fn parks_a_tombstone(service: &mut Service) {
     }
     service.send(&tombstone).await;
     service.settle().await;
-    assert_eq!(service.fixture.held("true").await, 1);
+    assert_eq!(service.fixture.waiting("true").await, 1);
 }
 
 async fn passes_a_gap(service: &mut Service) {
@@ -252,7 +252,7 @@ async fn passes_a_gap(service: &mut Service) {
 
 async fn tries_twice_and_says_what_is_off(service: &mut Service) {
     let failing = send(service, None, Fail).await;
-    service.fixture.until_held("reason = 'failed' AND replay_at IS NULL", 1).await;
+    service.fixture.until_waiting("reason = 'failed' AND replay_at IS NULL", 1).await;
     assert_eq!(service.calls(&failing), 2);
     let log = service.log();
     assert!(
@@ -265,7 +265,7 @@ async fn tries_twice_and_says_what_is_off(service: &mut Service) {
 
 async fn schedules_a_retry(service: &mut Service) {
     send(service, None, Fail).await;
-    service.fixture.until_held("reason = 'failed' AND replay_at IS NOT NULL", 1).await;
+    service.fixture.until_waiting("reason = 'failed' AND replay_at IS NOT NULL", 1).await;
 }
 
 async fn stops(service: &mut Service) {
@@ -277,7 +277,7 @@ async fn stops(service: &mut Service) {
 async fn blocks(service: &mut Service) {
     let rejected = send(service, None, Reject).await;
     service.until_called(&rejected, 3).await;
-    assert_eq!(service.fixture.held("true").await, 0);
+    assert_eq!(service.fixture.waiting("true").await, 0);
 }
 
 async fn parks_a_stuck_message(service: &mut Service) {
@@ -290,7 +290,7 @@ async fn parks_a_stuck_message(service: &mut Service) {
         .await;
     let stuck = send(service, None, Succeed).await;
     assert_eq!(stuck.event.number, 0, "only a worker counts failures");
-    let parked = async || reached(service.fixture.held("reason <> 'stored'").await, 1);
+    let parked = async || reached(service.fixture.waiting("reason <> 'stored'").await, 1);
     eventually(Duration::from_mins(5), parked).await;
 }
 
@@ -377,7 +377,7 @@ async fn skips_a_late_event(service: &mut Service) {
 async fn parks_a_late_event(service: &mut Service) {
     let late = late_event(service).await;
     service.send(&late).await;
-    service.fixture.until_held("reason = 'late'", 1).await;
+    service.fixture.until_waiting("reason = 'late'", 1).await;
 }
 
 async fn uses_daily_tables(service: &mut Service) {
@@ -397,7 +397,7 @@ async fn holds_a_lease(service: &mut Service) {
 
 async fn parks_an_unknown_outcome(service: &mut Service) {
     let unanswered = send(service, None, Hang).await;
-    service.fixture.until_held("reason = 'unknown'", 1).await;
+    service.fixture.until_waiting("reason = 'unknown'", 1).await;
     assert_eq!(service.calls(&unanswered), 1);
 }
 

@@ -32,7 +32,7 @@ async fn only_parks() {
     fixture.break_schema().await;
     eventually(SOON, async || {
         fixture.send_keyed(&ACCOUNTS, Succeed).await;
-        fixture.until_held("reason = 'failed'", fixture.events.len()).await;
+        fixture.until_waiting("reason = 'failed'", fixture.events.len()).await;
         worker.check_ready(false)
     })
     .await;
@@ -47,7 +47,7 @@ async fn after_a_bad_migration() -> Fixture {
     fixture.break_schema().await;
     let events = fixture.send_keyed(&ACCOUNTS.repeat(4), Succeed).await;
     let worker = fixture.start(ONCE).await;
-    fixture.until_held("reason = 'failed'", events.len()).await;
+    fixture.until_waiting("reason = 'failed'", events.len()).await;
     worker.stop().await;
     fixture.repair_schema().await;
     fixture.postpone_retries().await;
@@ -70,7 +70,7 @@ async fn with_a_further_event() {
     let worker = fixture.start(ONCE).await;
     let live = fixture.send_keyed(&ACCOUNTS, Succeed).await;
     fixture.until_applied(&live).await;
-    assert_eq!(fixture.held("true").await, 0, "retries were overtaken");
+    assert_eq!(fixture.waiting("true").await, 0, "retries were overtaken");
     fixture.assert_applied_in_order().await;
     worker.stop().await;
     assert_eq!(Metrics::now().sum("handstamp_overtaken_total"), 0);
@@ -93,7 +93,7 @@ async fn overtaken(handler: Consume) {
     let mut fixture = Fixture::kafka().await;
     let worker = fixture.start(handler).await;
     let failed = fixture.send_keyed(&["a", "a"], Fail).await;
-    fixture.until_held("reason = 'failed'", 2).await;
+    fixture.until_waiting("reason = 'failed'", 2).await;
     fixture.script.set(&failed[1], Succeed);
     let live = fixture.send_keyed(&["a", "a"], Succeed).await;
     fixture.until_applied(&live).await;
@@ -111,9 +111,9 @@ async fn drop_first(handler: Consume) {
     let mut fixture = Fixture::kafka().await;
     let worker = fixture.start(handler).await;
     fixture.send_keyed(&["a"], Reject).await;
-    fixture.until_held("reason = 'rejected'", 1).await;
+    fixture.until_waiting("reason = 'rejected'", 1).await;
     let corrected = fixture.send_keyed(&["a"], Succeed).await;
-    fixture.until_held("true", 2).await;
+    fixture.until_waiting("true", 2).await;
 
     let rejected = Selection { reason: Some("rejected".into()), ..Selection::default() };
     replays::drop_letters(fixture.pool(), &rejected).await.expect("a drop");
@@ -129,7 +129,7 @@ async fn behind_a_slow_failure() {
     let mut fixture = Fixture::kafka().await;
     let _worker = fixture.start(ONCE).await;
     let failed = fixture.send_keyed(&["a", "a"], FailSlowly).await;
-    fixture.until_held("reason = 'failed'", 2).await;
+    fixture.until_waiting("reason = 'failed'", 2).await;
     fixture.script.set(&failed[1], Succeed);
     fixture.until_applied(&failed[1..]).await;
 }

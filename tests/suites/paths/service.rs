@@ -245,7 +245,7 @@ impl Service {
         // A job stays stored while it waits behind a parked one of its key.
         let may_run = "reason = 'stored' AND (order_key IN (SELECT order_key FROM handstamp.dead_letters
                                                             WHERE reason = 'rejected' AND closed_at IS NULL)) IS NOT TRUE";
-        self.fixture.until_held(may_run, 0).await;
+        self.fixture.until_waiting(may_run, 0).await;
         eventually(SOON, async || {
             ensure!(
                 !matches!(&self.fixture.broker, Broker::Queue(queue) if !queue.is_empty()),

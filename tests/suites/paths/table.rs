@@ -75,7 +75,7 @@ async fn reject(row: Row) {
     cell.send_first().await;
     let is_request = row.path == Path::Request;
     assert_eq!(cell.failed_requests().await, usize::from(is_request));
-    cell.fixture.until_held(NEEDS_OPERATOR, (!is_request).into()).await;
+    cell.fixture.until_waiting(NEEDS_OPERATOR, (!is_request).into()).await;
     cell.send(&KEYS).await;
     assert_contained(&cell, row).await;
 
@@ -127,7 +127,7 @@ async fn recover_from_one_failure(mut cell: Cell, row: Row) {
     let (bad, is_replay) = (cell.first[0].clone(), row.path == Path::Replayed);
     let parked = if is_replay { NEEDS_OPERATOR } else { WILL_BE_RETRIED };
     assert_contained(&cell, row).await;
-    cell.fixture.until_held(parked, (!row.path.is_direct()).into()).await;
+    cell.fixture.until_waiting(parked, (!row.path.is_direct()).into()).await;
     cell.worker.until_ready(true).await;
     assert_eq!(cell.failed_requests().await, usize::from(row.path.is_direct()));
     if row.order == Order::Partition && !is_replay {
@@ -196,7 +196,7 @@ async fn schema_change(row: Row) {
     send_until_unready(&mut cell, row).await;
     let parks = !row.path.is_direct() && !row.path.starts_parked();
     eventually(SOON, async || {
-        ensure!(!parks || cell.fixture.held(WILL_BE_RETRIED).await > 0, "nothing is parked");
+        ensure!(!parks || cell.fixture.waiting(WILL_BE_RETRIED).await > 0, "nothing is parked");
         Ok(())
     })
     .await;
@@ -208,7 +208,7 @@ async fn send_until_unready(cell: &mut Cell, row: Row) {
     cell.send_first().await;
     if row.path == Path::Replayed {
         let tried = if row.order == Order::Key { KEYS.len() } else { cell.first.len() };
-        cell.fixture.until_held(NEEDS_OPERATOR, tried).await;
+        cell.fixture.until_waiting(NEEDS_OPERATOR, tried).await;
     }
     let mut keys = KEYS.chunks(1).cycle();
     let mut sent_at = Instant::now();

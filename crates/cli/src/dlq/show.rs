@@ -69,7 +69,7 @@ fn page(letter: &DeadLetter, states: &LetterStates, full: bool) -> String {
     }
     if let Some(error) = &letter.replay_error {
         details.field("replay", format!("failed {} time(s), last error: {error}", letter.replays));
-    } else if letter.state == dead_letters::HeldState::Stopped {
+    } else if letter.state == dead_letters::WaitingState::Stopped {
         details.field("replay", STOPPED);
     }
     if let Some(replay_at) = letter.replay_at.filter(|_| letter.retry_at().is_none()) {

@@ -17,9 +17,9 @@ use handstamp_inbox::store::{Store, consumers, heartbeats};
 pub(crate) fn job_state(job: &DeadLetter) -> &'static str {
     match job.state {
         // A job that finishes is deleted, unless it had been parked.
-        HeldState::Closed if job.is_job() || job.outcome.as_deref() == Some(DROPPED) => "cancelled",
-        HeldState::Closed => "finished",
-        HeldState::Leased => "running",
+        WaitingState::Closed if job.is_job() || job.outcome.as_deref() == Some(DROPPED) => "cancelled",
+        WaitingState::Closed => "finished",
+        WaitingState::Leased => "running",
         _ if job.needs_operator() && job.has_failed() => "failed",
         _ if job.needs_operator() => "stopped",
         _ if job.was_tried() || job.has_failed() => "retrying",
@@ -28,7 +28,7 @@ pub(crate) fn job_state(job: &DeadLetter) -> &'static str {
 }
 
 fn is_delayed(job: &DeadLetter) -> bool {
-    !job.is_due && !matches!(job.state, HeldState::Leased | HeldState::Closed)
+    !job.is_due && !matches!(job.state, WaitingState::Leased | WaitingState::Closed)
 }
 
 /// A state for people, which may end with a time.

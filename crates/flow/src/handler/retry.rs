@@ -87,7 +87,7 @@ impl RetryState {
             return RetryDecision::After(delay);
         }
         let cause = match outcome {
-            _ if report.is_behind_stored => RetryCause::BehindHeld,
+            _ if report.is_behind_stored => RetryCause::BehindWaiting,
             Outcome::Unknown | Outcome::Cancelled => RetryCause::Unknown,
             Outcome::Failed | Outcome::Rejected if !self.park => {
                 self.failures = self.failures.saturating_add(1);
@@ -126,7 +126,7 @@ pub(crate) enum RetryCause {
     Unknown,
     Failure,
     /// Waiting messages of its ordering unit must run first.
-    BehindHeld,
+    BehindWaiting,
     /// The circuit breaker is open, and the message waits in the database.
     OpenCircuit,
 }
@@ -139,7 +139,7 @@ pub(crate) fn delay(cause: RetryCause, failed: u32, seed: u64, batch: BatchId) -
         RetryCause::Environment => (100, 10_000),
         RetryCause::Unknown => (50, 10_000),
         RetryCause::Failure => (100, 30_000),
-        RetryCause::BehindHeld => (10, 500),
+        RetryCause::BehindWaiting => (10, 500),
         RetryCause::OpenCircuit => (1_000, 5_000),
     };
     let doublings = failed.saturating_sub(1).min(20);

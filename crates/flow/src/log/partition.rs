@@ -20,7 +20,7 @@ pub(crate) struct Partition<R> {
     pub(crate) paused: bool,
     lanes: Vec<Lane>,
     committed: Option<NextOffset>,
-    held: BTreeMap<Offset, BufferedRecord<R>>,
+    buffered: BTreeMap<Offset, BufferedRecord<R>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl<R> Partition<R> {
             phase: Phase::Open,
             paused: false,
             committed: None,
-            held: BTreeMap::new(),
+            buffered: BTreeMap::new(),
         }
     }
 
@@ -96,7 +96,7 @@ impl<R> Partition<R> {
         if self.attached().all(|lane| lane.has_passed(offset)) {
             return None;
         }
-        self.held
+        self.buffered
             .insert(offset, BufferedRecord { key, bytes, handle, handlers_left: self.attached().count() });
         let runnable =
             self.lanes_mut().filter(|(_, state)| !state.is_detached).filter_map(|(lane, state)| {
@@ -113,8 +113,8 @@ impl<R> Partition<R> {
 
     /// Returns whether the record that a sub-lane runs next is no larger than this.
     pub(crate) fn fits(&self, SubLaneId { lane, number }: SubLaneId, bytes: usize) -> bool {
-        let head = self.lane_ref(lane).and_then(|lane| self.held.get(&lane.head(number)?));
-        head.is_some_and(|held| held.bytes <= bytes)
+        let head = self.lane_ref(lane).and_then(|lane| self.buffered.get(&lane.head(number)?));
+        head.is_some_and(|buffered| buffered.bytes <= bytes)
     }
 
     /// Starts the next batch of a ready sub-lane, and subtracts its bytes from `limits`.
@@ -132,14 +132,14 @@ impl<R> Partition<R> {
         let SubLaneId { lane, number } = sub_lane;
         let epoch = self.epoch;
         let state = self.lanes.get_mut(usize::from(lane.handler))?;
-        let held = &self.held;
-        let bytes = |offset| held.get(&offset).map_or(usize::MAX, |held| held.bytes);
+        let buffered = &self.buffered;
+        let bytes = |offset| buffered.get(&offset).map_or(usize::MAX, |buffered| buffered.bytes);
         let LaneBatch { records: next, watermark, acknowledged, ahead } =
             state.start(number, &joined, id, bytes, *limits)?;
         limits.bytes =
             next.offsets.iter().fold(limits.bytes, |left, offset| left.saturating_sub(bytes(*offset)));
         let records = next.offsets.iter().filter_map(|&offset| {
-            let handle = held.get(&offset)?.handle.clone();
+            let handle = buffered.get(&offset)?.handle.clone();
             Some(BatchRecord { offset, handle })
         });
         let part = BatchPart {
@@ -182,7 +182,7 @@ impl<R> Partition<R> {
     /// See [`Lane::set_aside`].
     pub(crate) fn set_aside(&mut self, SubLaneId { lane, number }: SubLaneId) -> Option<SubLaneId> {
         let state = self.lanes.get_mut(usize::from(lane.handler))?;
-        let number = state.set_aside(number, |offset| self.held.get(&offset)?.key)?;
+        let number = state.set_aside(number, |offset| self.buffered.get(&offset)?.key)?;
         Some(SubLaneId { lane, number })
     }
 
@@ -197,12 +197,12 @@ impl<R> Partition<R> {
     }
 
     fn release_record(&mut self, offset: Offset) -> usize {
-        let Some(held) = self.held.get_mut(&offset) else { return 0 };
-        held.handlers_left -= 1;
-        if held.handlers_left > 0 {
+        let Some(buffered) = self.buffered.get_mut(&offset) else { return 0 };
+        buffered.handlers_left -= 1;
+        if buffered.handlers_left > 0 {
             return 0;
         }
-        self.held.remove(&offset).map_or(0, |held| held.bytes)
+        self.buffered.remove(&offset).map_or(0, |buffered| buffered.bytes)
     }
 
     /// Advances the fetch position. Every record before it must have been passed to `fetched`.
@@ -215,7 +215,7 @@ impl<R> Partition<R> {
     /// Pauses or resumes fetching. `is_memory_full` means that the scheduler has reached its memory limit.
     pub(crate) fn apply_backpressure(&mut self, config: &Config, is_memory_full: bool) -> Option<Action<R>> {
         let Self { tp, epoch, .. } = *self;
-        let records = self.held.len();
+        let records = self.buffered.len();
         let threshold = if self.paused { config.records_low + 1 } else { config.records_high };
         let pause =
             records >= threshold || (is_memory_full && records > 0) || self.attached().next().is_none();
@@ -239,7 +239,7 @@ impl<R> Partition<R> {
 
     /// Drops the payloads, and returns the number of bytes freed.
     pub(crate) fn drop_payloads(&mut self) -> usize {
-        std::mem::take(&mut self.held).into_values().map(|held| held.bytes).sum()
+        std::mem::take(&mut self.buffered).into_values().map(|buffered| buffered.bytes).sum()
     }
 
     /// Marks the drain as timed out. Returns `false` if there is no drain or it has already timed out.
@@ -286,7 +286,7 @@ impl<R> Partition<R> {
         PartitionSnapshot {
             tp: self.tp,
             epoch: self.epoch,
-            records: self.held.len(),
+            records: self.buffered.len(),
             paused: self.paused,
             draining: !self.is_open(),
             durable: self.durable(),

@@ -63,7 +63,7 @@ struct Gate<R> {
     probed_leader: i32,
     state: State,
     /// Signs keep their place, because a check vouches only for what was accepted before it.
-    held: VecDeque<GatedInput<R>>,
+    buffered: VecDeque<GatedInput<R>>,
     was_paused: bool,
 }
 
@@ -99,7 +99,7 @@ impl<R> TruncationGate<R> {
             verified_leader: leader_epoch,
             probed_leader: leader_epoch,
             state: State::Open,
-            held: VecDeque::new(),
+            buffered: VecDeque::new(),
             was_paused: false,
         };
         self.partitions.insert(tp, gate);
@@ -107,8 +107,8 @@ impl<R> TruncationGate<R> {
 
     /// Drops a partition's buffered records, and those that arrive later.
     pub fn close(&mut self, tp: TopicPartition) {
-        for held in self.partitions.remove(&tp).into_iter().flat_map(|gate| gate.held) {
-            if let GatedInput::Record(record) = held {
+        for buffered in self.partitions.remove(&tp).into_iter().flat_map(|gate| gate.buffered) {
+            if let GatedInput::Record(record) = buffered {
                 self.bytes -= record.bytes;
             }
         }
@@ -125,7 +125,7 @@ impl<R> TruncationGate<R> {
             gate.state = State::Due;
         }
         self.bytes += record.bytes;
-        gate.held.push_back(GatedInput::Record(record));
+        gate.buffered.push_back(GatedInput::Record(record));
         None
     }
 
@@ -136,8 +136,8 @@ impl<R> TruncationGate<R> {
             gate.next = position;
             return true;
         }
-        gate.held.pop_back_if(|last| matches!(last, GatedInput::Position(_)));
-        gate.held.push_back(GatedInput::Position(position));
+        gate.buffered.pop_back_if(|last| matches!(last, GatedInput::Position(_)));
+        gate.buffered.push_back(GatedInput::Position(position));
         false
     }
 
@@ -158,7 +158,7 @@ impl<R> TruncationGate<R> {
     pub fn due(&mut self) -> Vec<Check> {
         let due = self.partitions.iter_mut().filter(|(_, gate)| gate.state == State::Due);
         due.map(|(tp, gate)| {
-            let leader = match gate.held.front() {
+            let leader = match gate.buffered.front() {
                 Some(GatedInput::Record(first)) => first.leader_epoch,
                 _ => gate.verified_leader,
             };
@@ -191,11 +191,11 @@ impl<R> TruncationGate<R> {
         let was_paused = std::mem::take(&mut gate.was_paused);
         let mut cleared = Cleared { was_paused, records: Vec::new(), position: None };
         while gate.state == State::Open
-            && let Some(held) = gate.held.pop_front()
+            && let Some(buffered) = gate.buffered.pop_front()
         {
-            match held {
+            match buffered {
                 GatedInput::Record(record) if record.leader_epoch > gate.verified_leader => {
-                    gate.held.push_front(GatedInput::Record(record));
+                    gate.buffered.push_front(GatedInput::Record(record));
                     gate.state = State::Due;
                 }
                 GatedInput::Record(record) => {
@@ -220,7 +220,7 @@ impl<R> TruncationGate<R> {
             return Vec::new();
         }
         let holds_records =
-            |gate: &Gate<R>| gate.held.iter().any(|held| matches!(held, GatedInput::Record(_)));
+            |gate: &Gate<R>| gate.buffered.iter().any(|buffered| matches!(buffered, GatedInput::Record(_)));
         let full = self.partitions.iter_mut().filter(|(_, gate)| holds_records(gate));
         full.map(|(tp, gate)| {
             gate.was_paused = true;
@@ -237,11 +237,11 @@ impl<R> TruncationGate<R> {
 impl<R> Gate<R> {
     fn suspect(&mut self) {
         // One check covers all signs with no record between them.
-        let newest = self.held.iter().rev().find(|held| !matches!(held, GatedInput::Position(_)));
+        let newest = self.buffered.iter().rev().find(|buffered| !matches!(buffered, GatedInput::Position(_)));
         match (self.state, newest) {
             (State::Open, _) => self.state = State::Due,
             (State::Due | State::Failed, None) | (_, Some(GatedInput::Sign)) => {}
-            _ => self.held.push_back(GatedInput::Sign),
+            _ => self.buffered.push_back(GatedInput::Sign),
         }
     }
 }
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn only_partitions_with_held_records_stop_fetching() {
+    fn only_partitions_with_buffered_records_stop_fetching() {
         let mut gate = gate();
         gate.suspect_all();
         for offset in 10..18 {

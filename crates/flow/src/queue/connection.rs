@@ -81,7 +81,7 @@ impl QueueScheduler {
                 Settlement::Expired if entry.arrival.unit.is_none() && !entry.is_running => {
                     self.backlog.remove(ticket);
                     self.batcher.remove(&[ticket]);
-                    self.policy.withdraw(|held| *held == ticket);
+                    self.policy.withdraw(|in_flight| *in_flight == ticket);
                     self.actions.push(QueueAction::Forget(ticket));
                 }
                 Settlement::Done | Settlement::Expired => entry.extended = self.extend_sent,
@@ -219,7 +219,7 @@ impl QueueScheduler {
         if self.probe.is_some()
             || self.now < self.busy_until
             || self.receive == Request::Pending
-            || self.held_bytes() >= self.config.max_bytes
+            || self.in_flight_bytes() >= self.config.max_bytes
         {
             return;
         }
@@ -234,7 +234,7 @@ impl QueueScheduler {
         // The hold and the delivery count of a prefetched message run whether or not it is received.
         let is_pushed = self.limits.prefetch.is_some();
         let wanted = if is_pushed { usize::MAX } else { wanted.max(usize::from(is_starved)) };
-        let room = wanted.min(self.config.max_messages.saturating_sub(self.held_messages()));
+        let room = wanted.min(self.config.max_messages.saturating_sub(self.in_flight_messages()));
         let is_low = room >= self.window / 4 && self.backlog.ready.len() <= self.config.refill_at;
         if room > 0 && (is_pushed || is_starved || is_low) && self.receive.start(self.now) {
             self.actions.push(QueueAction::Receive(room));

@@ -6,7 +6,7 @@ use crate::handler::circuit::OPEN_AT;
 use crate::handler::retry::RetryState;
 use crate::handler::throttle::Throttle;
 use crate::handler::verdict::{AtParkLimit, CommittedBatch, FinishedBatch, Verdict};
-use crate::held::local_rest;
+use crate::waiting::local_rest;
 use crate::{BatchId, BatchReport, Millis, Outcome};
 
 impl QueueScheduler {
@@ -191,7 +191,7 @@ impl QueueScheduler {
                 self.batcher.remove(&[ticket]);
             }
             Verdict::Hold if entry.is_rescued => {
-                self.policy.withdraw(|held| *held == ticket);
+                self.policy.withdraw(|in_flight| *in_flight == ticket);
                 self.backlog.schedule(ticket, self.now);
             }
             Verdict::Hold | Verdict::Done { .. } => {}

@@ -21,9 +21,11 @@ pub fn first_prefetch(config: &QueueConfig) -> usize {
 impl QueueScheduler {
     /// A change may interrupt the flow of messages, so only a large one is made.
     pub(super) fn adjust_prefetch(&mut self) {
-        let (Some(current), held @ 1..) = (self.limits.prefetch, self.held_messages()) else { return };
-        let (bytes, budget) = (self.held_bytes(), self.config.max_bytes / 2);
-        let fitting = (budget / (bytes / held).max(1)).max(MIN_LARGE);
+        let (Some(current), in_flight @ 1..) = (self.limits.prefetch, self.in_flight_messages()) else {
+            return;
+        };
+        let (bytes, budget) = (self.in_flight_bytes(), self.config.max_bytes / 2);
+        let fitting = (budget / (bytes / in_flight).max(1)).max(MIN_LARGE);
         let runnable = (2 * self.window).max(first_prefetch(&self.config));
         // A brief failure is no reason to take more of its unit.
         let waiting: usize =

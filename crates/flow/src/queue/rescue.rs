@@ -61,6 +61,6 @@ impl QueueScheduler {
     /// Rescues a message, and those that must precede it.
     pub(super) fn rescue(&mut self, ticket: Ticket) {
         let rescued = self.backlog.rescue(ticket);
-        self.policy.withdraw(|held| rescued.contains(held));
+        self.policy.withdraw(|in_flight| rescued.contains(in_flight));
     }
 }

@@ -226,8 +226,8 @@ impl QueueScheduler {
     pub fn snapshot(&self) -> QueueSnapshot {
         let mut entries = self.backlog.entries.iter();
         QueueSnapshot {
-            messages: self.held_messages(),
-            bytes: self.held_bytes(),
+            messages: self.in_flight_messages(),
+            bytes: self.in_flight_bytes(),
             running: self.batches.len(),
             is_circuit_open: self.policy.is_circuit_holding(
                 self.now,
@@ -241,7 +241,7 @@ impl QueueScheduler {
         }
     }
 
-    pub(super) fn held_messages(&self) -> usize {
+    pub(super) fn in_flight_messages(&self) -> usize {
         self.backlog.entries.len() + self.committed.len()
     }
 
@@ -249,7 +249,7 @@ impl QueueScheduler {
         self.batches.values().map(|batch| batch.tickets.len()).sum()
     }
 
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(super) fn in_flight_bytes(&self) -> usize {
         self.backlog.bytes + self.committed.values().sum::<usize>()
     }
 }

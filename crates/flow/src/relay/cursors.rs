@@ -39,12 +39,12 @@ pub(super) struct Cursor {
     /// How many rows a read that starts here is likely to use.
     pub(super) width: u16,
     /// Whether its first event waits for a retry.
-    pub(super) is_held: bool,
+    pub(super) is_blocked: bool,
 }
 
 impl Cursor {
     fn at(id: i64) -> Self {
-        Self { id, turn: Turn::Waiting, width: u16::MAX, is_held: false }
+        Self { id, turn: Turn::Waiting, width: u16::MAX, is_blocked: false }
     }
 }
 

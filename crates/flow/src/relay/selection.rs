@@ -54,7 +54,7 @@ pub struct ShardRead {
     /// The most rows. The read may return fewer, but returns none only if there are none.
     pub limit: u16,
     /// Whether to leave out blocked events.
-    pub skips_held: bool,
+    pub skips_blocked: bool,
 }
 
 /// Whether a round may send an event.
@@ -64,7 +64,7 @@ pub enum Readiness {
     /// It was blocked because it got no answer, and is due again.
     Unanswered,
     /// It waits for its retry, or follows a refused event of its key.
-    Held,
+    Blocked,
     /// Its topic or key has had its share. The row only shows how far the read got.
     Passed,
 }
@@ -105,7 +105,7 @@ struct Budget {
     events: u16,
     bytes: usize,
     /// The blocked keys that the round has met. Beyond the limit of keys, the database skips them instead.
-    held: usize,
+    blocked: usize,
     scans: u8,
     /// Whether the reads must reach the end of the shard, because the round has found nothing else.
     is_exhaustive: bool,
@@ -120,8 +120,8 @@ struct KeyRows<'a> {
 }
 
 impl KeyRows<'_> {
-    fn is_held(&self) -> bool {
-        self.first.readiness == Readiness::Held
+    fn is_blocked(&self) -> bool {
+        self.first.readiness == Readiness::Blocked
     }
 }
 
@@ -147,7 +147,7 @@ impl<'a> Selection<'a> {
             let floor = floors.get(usize::from(shard.unsigned_abs())).copied().unwrap_or(0);
             // A read that ends on bytes returns at least half of them, or stops before a large event.
             let (events, bytes) = (share.clamp(1, limits.events), limits.bytes / 2);
-            open.insert(shard, Budget { floor, events, bytes, held: 0, scans: 0, is_exhaustive: false });
+            open.insert(shard, Budget { floor, events, bytes, blocked: 0, scans: 0, is_exhaustive: false });
         }
         Self {
             turns,
@@ -192,16 +192,16 @@ impl<'a> Selection<'a> {
                     }
                 }
             };
-            let (from, skips_held) = (from.max(budget.floor), budget.held > self.limits.keys);
-            let until = if from + SCAN_IDS <= horizon && !skips_held {
+            let (from, skips_blocked) = (from.max(budget.floor), budget.blocked > self.limits.keys);
+            let until = if from + SCAN_IDS <= horizon && !skips_blocked {
                 from + SCAN_IDS
             } else if budget.is_exhaustive {
                 i64::MAX
             } else {
-                cursors.last_read.max(if skips_held { from } else { horizon }) + RESCAN_IDS
+                cursors.last_read.max(if skips_blocked { from } else { horizon }) + RESCAN_IDS
             };
-            let limit = if skips_held { budget.events } else { width.min(budget.events) }.max(MIN_READ);
-            read.shards.push(ShardRead { shard, from, until, limit, skips_held });
+            let limit = if skips_blocked { budget.events } else { width.min(budget.events) }.max(MIN_READ);
+            read.shards.push(ShardRead { shard, from, until, limit, skips_blocked });
             for (name, topic) in cursors.topics(&self.scope) {
                 if topic.rest.turn == Turn::Waiting {
                     let passed = topic.keys.iter().filter(|(_, cursor)| cursor.turn != Turn::Waiting);
@@ -253,7 +253,7 @@ impl<'a> Selection<'a> {
                 suspect_keys.insert(key);
             }
             if row.readiness != Readiness::Passed && suspect_keys.contains(&key) {
-                row.readiness = Readiness::Held;
+                row.readiness = Readiness::Blocked;
             }
             shards.entry(row.shard).or_default().push((index, row));
         }
@@ -297,14 +297,14 @@ impl<'a> Selection<'a> {
             .next(&self.scope)
             .filter(|_| self.round.probes && !self.turns.missed_suspect)?;
         self.probe = Some(id);
-        let part = ShardRead { shard, from: id, until: i64::MAX, limit: 1, skips_held: false };
+        let part = ShardRead { shard, from: id, until: i64::MAX, limit: 1, skips_blocked: false };
         Some(Read { shards: vec![part], ..Read::default() })
     }
 
     /// Records a read that found no event up to the id `reached`, or up to the end. Returns whether to read on.
     fn pass(&mut self, shard: i16, reached: Option<i64>, budget: &mut Budget) -> bool {
         let (horizon, cursors) = (self.turns.horizon(), self.turns.shard(shard));
-        let is_complete = budget.held <= self.limits.keys;
+        let is_complete = budget.blocked <= self.limits.keys;
         if is_complete {
             cursors.advance(&self.scope, std::iter::empty(), reached.map_or(horizon, |id| id.min(horizon)));
         }
@@ -329,19 +329,19 @@ impl<'a> Selection<'a> {
                 keys.push(KeyRows { first: row, ready: 0, taken: 0 });
                 keys.len() - 1
             });
-            keys[owner].ready += u16::from(row.readiness != Readiness::Held);
+            keys[owner].ready += u16::from(row.readiness != Readiness::Blocked);
             owners.push(owner);
         }
-        let held = keys.iter().filter(|key| key.is_held()).count();
+        let blocked = keys.iter().filter(|key| key.is_blocked()).count();
         let has_surplus = keys.iter().any(|key| key.ready > self.round.turn);
         // The rows of a blocked or busy key crowd out the others, which therefore get a read without them.
-        let was_complete = budget.held <= self.limits.keys;
+        let was_complete = budget.blocked <= self.limits.keys;
         let minimum =
             if has_surplus && was_complete && keys.len() <= self.limits.keys { self.round.turn } else { 1 };
-        for (&(index, row), owner) in rows.iter().zip(owners).filter(|_| held == 0) {
+        for (&(index, row), owner) in rows.iter().zip(owners).filter(|_| blocked == 0) {
             let key = &mut keys[owner];
             let has_turn = key.ready >= minimum && key.taken < self.round.turn;
-            if has_turn && row.readiness != Readiness::Held && budget.events > 0 {
+            if has_turn && row.readiness != Readiness::Blocked && budget.events > 0 {
                 (taken[index], key.taken) = (true, key.taken + 1);
                 (budget.events, budget.bytes) = (budget.events - 1, budget.bytes.saturating_sub(row.bytes));
                 self.shape.depth = self.shape.depth.max(key.taken);
@@ -349,20 +349,20 @@ impl<'a> Selection<'a> {
         }
         self.shape.has_more |= has_surplus;
         let usable: usize = keys.iter().map(|key| usize::from(key.ready.clamp(1, self.round.turn))).sum();
-        let width = match (held, has_surplus) {
+        let width = match (blocked, has_surplus) {
             (0, false) => usize::MAX,
             (0, true) => 2 * usable,
-            _ => 2 * held,
+            _ => 2 * blocked,
         };
         // Cursors cannot follow a read that skips blocked events, so each further read would scan those again.
-        if !was_complete && held == 0 {
+        if !was_complete && blocked == 0 {
             budget.events = 0;
         }
-        budget.held += held;
-        let passes_held = !was_complete || budget.held <= self.limits.keys;
+        budget.blocked += blocked;
+        let passes_blocked = !was_complete || budget.blocked <= self.limits.keys;
 
         let mut topics = BTreeMap::<_, Vec<_>>::new();
-        for key in keys.iter().filter(|key| key.taken > 0 || (key.is_held() && passes_held)) {
+        for key in keys.iter().filter(|key| key.taken > 0 || (key.is_blocked() && passes_blocked)) {
             topics.entry(key.first.topic).or_default().push(key);
         }
         let (_, last) = rows[rows.len() - 1];
@@ -371,13 +371,14 @@ impl<'a> Selection<'a> {
         // A topic without keys here has its share as a whole.
         for (name, served) in &mut topics {
             let topic = cursors.topic(name);
-            let passed = topic.keys.values().filter(|key| key.turn != Turn::Waiting && !key.is_held);
-            if held == 0 && passed.count() + served.len() > self.limits.keys {
+            let passed = topic.keys.values().filter(|key| key.turn != Turn::Waiting && !key.is_blocked);
+            if blocked == 0 && passed.count() + served.len() > self.limits.keys {
                 served.clear();
             }
             for key in served {
                 let cursor = topic.key(key.first.key);
-                (cursor.width, cursor.is_held) = (u16::try_from(width).unwrap_or(u16::MAX), key.is_held());
+                (cursor.width, cursor.is_blocked) =
+                    (u16::try_from(width).unwrap_or(u16::MAX), key.is_blocked());
             }
         }
         if was_complete {

@@ -64,7 +64,7 @@ impl Turns {
     pub fn first_events(&mut self, round: &Round, floors: &[i64]) -> Option<Read> {
         (!round.is_isolated && !round.topics.is_empty()).then(|| {
             let first =
-                |(shard, from)| ShardRead { shard, from, until: i64::MAX, limit: 1, skips_held: false };
+                |(shard, from)| ShardRead { shard, from, until: i64::MAX, limit: 1, skips_blocked: false };
             Read { shards: (0..).zip(self.floors(round, floors)).map(first).collect(), ..Read::default() }
         })
     }

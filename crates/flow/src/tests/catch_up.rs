@@ -1,9 +1,9 @@
 //! The steps that [`CatchUp`] asks for. The simulation checks the order that results from them.
 
 use crate::Millis;
-use crate::held::CatchUpStep::{End, Overtake, Read, RehearseRetry, Restart, Retry, Run};
-use crate::held::RetryResult::{Failed, Finished, Rehearsed};
-use crate::held::{
+use crate::waiting::CatchUpStep::{End, Overtake, Read, RehearseRetry, Restart, Retry, Run};
+use crate::waiting::RetryResult::{Failed, Finished, Rehearsed};
+use crate::waiting::{
     CatchUp, CatchUpBatch, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryPage, RetryResult,
     RunMode,
 };
@@ -196,7 +196,7 @@ fn an_external_call_that_succeeds_has_overtaken_the_unread_retries_too() {
 }
 
 #[test]
-fn a_batch_returns_to_its_scheduler_if_it_is_held_or_needs_a_rehearsal() {
+fn a_batch_returns_to_its_scheduler_if_it_is_waiting_or_needs_a_rehearsal() {
     let batch = CatchUpBatch { messages: 2, ..LIVE };
     Script::new(CatchUpBatch { rank: waiting(5), ..batch }, &[1]).expect(&End);
     Script::new(batch, &[1]).retry(&[1], Failed(waiting(1))).expect(&End);

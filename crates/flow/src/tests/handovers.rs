@@ -24,7 +24,9 @@ fn returned_at(limits: HoldLimits, deliveries: Option<u32>, late: Vec<(Ticket, A
     scheduler.step(Millis(0), QueueEvent::Received(late));
     (0..100).find(|second| {
         let actions = scheduler.step(Millis(second * 1_000), QueueEvent::Probed(false));
-        actions.iter().any(|action| matches!(action, QueueAction::Close(held) if held.contains(&Ticket(0))))
+        actions
+            .iter()
+            .any(|action| matches!(action, QueueAction::Close(in_flight) if in_flight.contains(&Ticket(0))))
     })
 }
 

@@ -283,7 +283,8 @@ impl Outbox {
                     break;
                 }
                 self.rows_read += 1;
-                let is_held = !is_due(event, round, self.now) || blocked.contains(&(event.topic, event.key));
+                let is_blocked =
+                    !is_due(event, round, self.now) || blocked.contains(&(event.topic, event.key));
                 blocked.extend(event.retry_at.map(|_| (event.topic, event.key)));
                 let topic = TOPICS[event.topic];
                 let is_passed = topics.contains(&(part.shard, topic))
@@ -292,9 +293,9 @@ impl Outbox {
                     found.push((*event, Readiness::Passed));
                     break;
                 }
-                if is_selected(event, round) && !is_passed && !(is_held && part.skips_held) {
+                if is_selected(event, round) && !is_passed && !(is_blocked && part.skips_blocked) {
                     let due = if event.is_unanswered { Readiness::Unanswered } else { Readiness::Ready };
-                    found.push((*event, if is_held { Readiness::Held } else { due }));
+                    found.push((*event, if is_blocked { Readiness::Blocked } else { due }));
                 }
             }
         }

@@ -16,7 +16,7 @@ fn silent(events: &[Event]) -> (u64, Vec<SendOutcome>) {
 }
 
 #[test]
-fn an_unanswered_event_is_held_back_and_blocks_only_its_key() {
+fn an_unanswered_event_is_blocked_and_blocks_only_its_key() {
     for (id, timeouts) in [(1, 3), (2, 4), (30, 8), (51, 6)] {
         for mut outbox in Outbox::both() {
             let (ids, key) = ([id], u32::try_from(id).unwrap());
@@ -34,7 +34,7 @@ fn an_unanswered_event_is_held_back_and_blocks_only_its_key() {
 }
 
 #[test]
-fn it_is_held_back_while_new_events_keep_coming() {
+fn it_is_blocked_while_new_events_keep_coming() {
     for mut outbox in Outbox::both() {
         let broker = stepwise(20, |event| if event.id == 7 { Unknown } else { Acknowledged });
         for _ in 0..30 {
@@ -47,7 +47,7 @@ fn it_is_held_back_while_new_events_keep_coming() {
 }
 
 #[test]
-fn it_is_held_back_although_another_relay_often_has_its_shard() {
+fn it_is_blocked_although_another_relay_often_has_its_shard() {
     for period in [12, 14, 16, 18, 25] {
         let (mut outbox, broker) = (Outbox::with_shards(64), choking_on(&[1]));
         outbox.write(0, [7]);
@@ -92,7 +92,7 @@ fn several_unanswered_events_leave_most_of_the_time_to_the_others() {
 }
 
 #[test]
-fn outages_hold_back_no_event_and_end_at_once() {
+fn outages_block_no_event_and_end_at_once() {
     for (topics, keys, took) in [(1, 1, TIMEOUT), (1, 500, TIMEOUT), (1, 500, 1), (4, 1, 1), (4, 7, TIMEOUT)]
     {
         for mut outbox in Outbox::both() {
@@ -109,7 +109,7 @@ fn outages_hold_back_no_event_and_end_at_once() {
 }
 
 #[test]
-fn an_outage_that_returns_holds_back_no_event() {
+fn an_outage_that_returns_blocks_no_event() {
     for working_rounds in 1..8 {
         for mut outbox in Outbox::both() {
             outbox.write(0, 0..9_000);
@@ -125,7 +125,7 @@ fn an_outage_that_returns_holds_back_no_event() {
 }
 
 #[test]
-fn a_topics_outage_holds_back_none_of_its_events() {
+fn a_topics_outage_blocks_none_of_its_events() {
     for mut outbox in Outbox::both() {
         let broker = stepwise(20, |event| if event.topic == 0 { Unknown } else { Acknowledged });
         outbox.write(0, 0..3);
@@ -161,7 +161,7 @@ fn events_that_failed_in_an_outage_pass_one_that_keeps_failing() {
 }
 
 #[test]
-fn a_short_partial_outage_holds_back_no_event() {
+fn a_short_partial_outage_blocks_no_event() {
     // The events that work belong to the same topic, or to another.
     for topic in [0, 1] {
         for mut outbox in Outbox::both() {
@@ -180,7 +180,7 @@ fn a_short_partial_outage_holds_back_no_event() {
 }
 
 #[test]
-fn an_outage_after_one_answer_holds_back_no_event() {
+fn an_outage_after_one_answer_blocks_no_event() {
     for failures in 1..4 {
         for mut outbox in Outbox::both() {
             outbox.write(0, [0, 1]);
@@ -223,18 +223,18 @@ fn retries_take_a_quarter_of_the_time_and_reach_every_event() {
 }
 
 #[test]
-fn a_held_back_event_is_retried_behind_many_refused_keys() {
+fn a_blocked_event_is_retried_behind_many_refused_keys() {
     let mut outbox = Outbox::with_shards(64);
     outbox.write(0, (1..=30).map(|n| n * 64));
     outbox.refuse_all(u64::MAX, false);
-    let held = outbox.write(0, [0]);
+    let blocked = outbox.write(0, [0]);
     outbox.refuse_all(0, true);
     let healthy = outbox.write(0, [6_400]);
     for _ in 0..10 {
         outbox.write(0, [1, 2]);
         outbox.round(0, &pipelined(20));
     }
-    assert!(!outbox.has(held) && !outbox.has(healthy));
+    assert!(!outbox.has(blocked) && !outbox.has(healthy));
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn a_deleted_suspect_is_forgotten() {
 }
 
 #[test]
-fn a_new_relay_sends_a_held_back_event_in_its_first_round() {
+fn a_new_relay_sends_a_blocked_event_in_its_first_round() {
     for mut outbox in Outbox::both() {
         outbox.write(0, [0]);
         outbox.refuse_all(0, true);

@@ -94,7 +94,7 @@ impl BatchReporter {
     /// Reports a batch's result, and returns whether it is a failure that counts. That of several messages usually does
     /// not: the batch is reported once the message runs alone.
     ///
-    /// What then happens to a waiting message's row is reported separately, such as with [`Self::held_closed`].
+    /// What then happens to a waiting message's row is reported separately, such as with [`Self::waiting_closed`].
     pub fn batch_ended(&self, batch: BatchInfo<'_>, result: &Result<JobDone, JobFailure>) -> bool {
         match result {
             Ok(done) => {

@@ -116,14 +116,14 @@ impl BatchMetrics {
 }
 
 /// Metrics for a consumer's messages in the database.
-pub(super) struct HeldMetrics {
+pub(super) struct WaitingMetrics {
     pub(super) closed: Counter,
     pub(super) failed: Counter,
     pub(super) duplicates: Counter,
     pub(super) overtaken: Counter,
 }
 
-impl HeldMetrics {
+impl WaitingMetrics {
     pub(super) fn new(consumer: &'static str) -> Self {
         let labels = |name, value| [Label::new("consumer", consumer), Label::from_static_parts(name, value)];
         Self {

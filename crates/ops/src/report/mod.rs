@@ -3,11 +3,11 @@
 mod batch;
 mod counters;
 mod direct;
-mod held;
 mod log;
 mod metrics;
 mod outcomes;
 mod scheduler;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -16,11 +16,11 @@ pub use batch::{BatchInfo, BatchReporter, BatchSource};
 pub(crate) use counters::PRUNE_INTERVAL;
 pub(crate) use direct::DirectCalls;
 pub use direct::DirectReporter;
-pub use held::HeldFailure;
 pub(crate) use outcomes::{ProblemGauge, now};
+pub use waiting::WaitingFailure;
 
 use self::log::LogState;
-use self::metrics::HeldMetrics;
+use self::metrics::WaitingMetrics;
 use crate::health::Health;
 use handstamp_inbox::store::heartbeats::MessageCounts;
 
@@ -40,7 +40,7 @@ struct ConsumerReport {
     counts: Mutex<MessageCounts>,
     /// Shared by its Kafka topics, so that an outage logs one line.
     topic_log: Arc<Mutex<LogState>>,
-    held: HeldMetrics,
+    waiting: WaitingMetrics,
 }
 
 impl Reporters {
@@ -56,7 +56,7 @@ impl Reporters {
                 health: self.health.clone(),
                 counts: Mutex::default(),
                 topic_log: Arc::default(),
-                held: HeldMetrics::new(consumer),
+                waiting: WaitingMetrics::new(consumer),
             })
         }));
         let reporter = Arc::new(BatchReporter::new(shared, source));

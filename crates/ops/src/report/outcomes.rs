@@ -86,7 +86,7 @@ pub(super) struct Outcomes {
     acks: AckHealth,
     ack_error: String,
     /// When a call for a waiting message last ended.
-    held_ran_at: Option<Millis>,
+    waiting_ran_at: Option<Millis>,
     failing: ProblemGauge,
     unacknowledged: ProblemGauge,
 }
@@ -100,7 +100,7 @@ impl Outcomes {
             interrupted_at: None,
             acks: AckHealth::default(),
             ack_error: String::new(),
-            held_ran_at: None,
+            waiting_ran_at: None,
             failing: ProblemGauge::new(consumer, source, "failing"),
             unacknowledged: ProblemGauge::new(consumer, source, "unacknowledged"),
         }
@@ -108,7 +108,7 @@ impl Outcomes {
 
     pub(super) fn done(&mut self, batch: BatchInfo<'_>, done: &JobDone) {
         if !batch.letters.is_empty() {
-            self.held_ran_at = Some(now());
+            self.waiting_ran_at = Some(now());
         }
         let mut parked = done.parked.iter();
         for (disposition, key) in done.dispositions.iter().zip(&done.keys) {
@@ -136,7 +136,7 @@ impl Outcomes {
             return;
         }
         if let Some(letter) = letter {
-            self.held_ran_at = Some(now());
+            self.waiting_ran_at = Some(now());
             // A dead letter is expected to fail again.
             if !WAITING.iter().any(|reason| reason.as_str() == letter.reason) {
                 return;
@@ -168,8 +168,8 @@ impl BatchReporter {
         outcomes.ack_error = error.to_string();
     }
 
-    pub(crate) fn held_ran_at(&self) -> Option<Millis> {
-        lock(&self.outcomes).held_ran_at
+    pub(crate) fn waiting_ran_at(&self) -> Option<Millis> {
+        lock(&self.outcomes).waiting_ran_at
     }
 
     pub(super) fn is_suspect(&self) -> bool {

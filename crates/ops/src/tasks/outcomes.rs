@@ -76,7 +76,7 @@ impl<DB: Store> OutcomeMonitor<DB> {
             let mut ran_at = None;
             for reporter in reporters.iter().filter(|reporter| reporter.consumer() == consumer.name) {
                 reporter.check_recovery(&self.pool, consumer.id, self.intervals.retrying).await?;
-                ran_at = ran_at.max(reporter.held_ran_at());
+                ran_at = ran_at.max(reporter.waiting_ran_at());
             }
             let is_paused = self.paused.borrow().contains_key(consumer.name);
             let has_rested = consumer.sampled_at

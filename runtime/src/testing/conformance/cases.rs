@@ -321,7 +321,7 @@ pub async fn a_backlog_is_bounded_and_batched(queue: &impl TestQueue) {
     {
         let record = worker.controls.lock();
         assert!(record.receives - receives < 20, "`receive` does not wait for messages");
-        assert!(record.max_held <= 1_000, "the worker held {} messages", record.max_held);
+        assert!(record.max_in_flight <= 1_000, "the worker held {} messages", record.max_in_flight);
         assert!(record.acks.iter().any(|batch| batch.len() >= 10), "no batch formed");
     }
     scene.verify(worker, &sent, &[]).await;

@@ -42,7 +42,7 @@ pub(super) struct Record {
     pub(super) received: Vec<Message>,
     /// The events of each request to acknowledge.
     pub(super) acks: Vec<Vec<String>>,
-    pub(super) max_held: usize,
+    pub(super) max_in_flight: usize,
 }
 
 impl Record {
@@ -91,7 +91,8 @@ impl Source for Tap {
         {
             let mut record = self.1.lock();
             record.received.extend(deliveries.iter().map(|delivery| delivery.message.clone()));
-            record.max_held = record.max_held.max(record.received.len().saturating_sub(record.acked()));
+            record.max_in_flight =
+                record.max_in_flight.max(record.received.len().saturating_sub(record.acked()));
             if record.fault == Fault::Disconnect && !deliveries.is_empty() {
                 record.fault = Fault::None;
                 return Err(SourceError::unavailable("an injected disconnect"));

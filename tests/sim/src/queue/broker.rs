@@ -85,18 +85,18 @@ impl Broker {
 
     /// Counts the messages that a process has been sent and has not settled.
     pub(super) fn outstanding(&self, now: u64, process: u64) -> usize {
-        let is_held =
+        let is_in_flight =
             |slot: &&Slot| slot.holder == Some(process) && !slot.is_removed && slot.hidden_until > now;
-        self.slots.iter().filter(is_held).count()
+        self.slots.iter().filter(is_in_flight).count()
     }
 
-    fn held(&mut self, now: u64, receipt: Receipt) -> Option<&mut Slot> {
+    fn in_flight(&mut self, now: u64, receipt: Receipt) -> Option<&mut Slot> {
         Some(&mut self.slots[receipt.message])
             .filter(|slot| !slot.is_removed && slot.deliveries == receipt.delivery && slot.hidden_until > now)
     }
 
     pub(super) fn ack(&mut self, now: u64, receipt: Receipt) -> Settlement {
-        let Some(slot) = self.held(now, receipt) else { return Settlement::Expired };
+        let Some(slot) = self.in_flight(now, receipt) else { return Settlement::Expired };
         slot.is_removed = true;
         self.remaining -= 1;
         self.has_changed = true;
@@ -104,7 +104,7 @@ impl Broker {
     }
 
     pub(super) fn extend(&mut self, now: u64, receipt: Receipt, hold: Millis) -> Settlement {
-        let Some(slot) = self.held(now, receipt) else { return Settlement::Expired };
+        let Some(slot) = self.in_flight(now, receipt) else { return Settlement::Expired };
         slot.hidden_until = slot.deadline.min(now + hold.0);
         Settlement::Done
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use handstamp_flow::held::{DuePosition, Page, Rank, RetryPage, Scan, Turn, TurnKey, TurnResult};
+use handstamp_flow::waiting::{DuePosition, Page, Rank, RetryPage, Scan, Turn, TurnKey, TurnResult};
 use handstamp_flow::{Millis, Order, RetrySchedule};
 
 use super::handlers::Handlers;

@@ -1,6 +1,6 @@
 //! Simulates retries from the database beside live Kafka records, with handlers whose effects do not commute.
 //!
-//! It runs both schedulers and the decisions of [`handstamp_flow::held`]. Traffic continues through and after each fault.
+//! It runs both schedulers and the decisions of [`handstamp_flow::waiting`]. Traffic continues through and after each fault.
 
 mod database;
 mod handlers;

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use handstamp_flow::Order;
-use handstamp_flow::held::{CatchUpBatch, RetryCost};
+use handstamp_flow::waiting::{CatchUpBatch, RetryCost};
 
 use super::runner::Environment;
 use super::scenario::MessageId;

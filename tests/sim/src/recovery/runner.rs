@@ -1,7 +1,7 @@
 //! Runs a batch as the runtime does: it tries the batch's messages, and executes the steps of [`CatchUp`] if they are
 //! behind.
 
-use handstamp_flow::held::{
+use handstamp_flow::waiting::{
     CatchUp, CatchUpBatch, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryResult, RunMode,
     unit_rest,
 };
@@ -29,7 +29,7 @@ pub(super) struct Environment {
 pub(super) struct Request {
     pub(super) worker: u32,
     pub(super) id: BatchId,
-    pub(super) is_held: bool,
+    pub(super) is_waiting: bool,
     pub(super) task: Task,
     pub(super) attempt: u32,
     pub(super) messages: Vec<MessageId>,
@@ -57,20 +57,21 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn new(env: &Environment, request: Request) -> Self {
-        let row = |id: &MessageId| (*id, env.database.letters.get(id).copied().filter(|_| request.is_held));
+        let row =
+            |id: &MessageId| (*id, env.database.letters.get(id).copied().filter(|_| request.is_waiting));
         let rows: Vec<_> = request.messages.iter().map(row).collect();
         let batch = CatchUpBatch {
-            rank: if request.is_held { env.database.rank(request.messages[0]) } else { Rank::LIVE },
+            rank: if request.is_waiting { env.database.rank(request.messages[0]) } else { Rank::LIVE },
             messages: rows.len(),
             // A dead letter's attempts include those before it was parked.
-            attempt: request.attempt + u32::from(request.is_held),
+            attempt: request.attempt + u32::from(request.is_waiting),
             max_batch: env.scenario.batch_size,
             is_leased: env.scenario.is_leased,
             is_suspect: false,
         };
         let transaction = match request.task {
             Task::Park => Transaction::statement(env.now),
-            Task::Apply => Transaction::new(env, RunMode::Apply, request.is_held, rows.clone()),
+            Task::Apply => Transaction::new(env, RunMode::Apply, request.is_waiting, rows.clone()),
         };
         let (step, history) = (CatchUpStep::Run(RunMode::Apply), BatchHistory::new(batch));
         Self { request, batch, rows, catch_up: None, step, transaction, result: waiting(0), history }
@@ -140,7 +141,9 @@ impl Run {
             CatchUpStep::Read(_) | CatchUpStep::Overtake(_) => Transaction::statement(env.now),
             CatchUpStep::Retry(ids) => retries(RunMode::Retry, ids),
             CatchUpStep::RehearseRetry(id) => retries(RunMode::Rehearse, &[*id]),
-            CatchUpStep::Run(mode) => Transaction::new(env, *mode, self.request.is_held, self.rows.clone()),
+            CatchUpStep::Run(mode) => {
+                Transaction::new(env, *mode, self.request.is_waiting, self.rows.clone())
+            }
             CatchUpStep::Restart => {
                 env.report.witnesses_finished += 1;
                 return Ok(Some(waiting(0)));
@@ -231,7 +234,7 @@ impl Run {
             Ending::Failed(index) => {
                 self.rest_unit(env, self.request.messages[0]);
                 // A dead letter gets one attempt.
-                let outcome = if self.request.is_held { Outcome::Rejected } else { Outcome::Failed };
+                let outcome = if self.request.is_waiting { Outcome::Rejected } else { Outcome::Failed };
                 let retry_after = env.scenario.retry_after;
                 (outcome, BatchReport { in_handler: true, culprit: Some(index), retry_after, ..report })
             }

@@ -1,6 +1,6 @@
 //! One transaction of a batch: it locks its units, looks for retries that precede its messages, and calls the handler.
 
-use handstamp_flow::held::{Rank, Route, RunMode, UnitLocks};
+use handstamp_flow::waiting::{Rank, Route, RunMode, UnitLocks};
 use handstamp_flow::{Millis, Order};
 
 use super::database::{Cursor, Letter};
@@ -42,7 +42,7 @@ enum Stage {
 #[derive(Debug)]
 pub(super) struct Transaction {
     mode: RunMode,
-    is_held: bool,
+    is_waiting: bool,
     /// Whether its messages are retries that precede those of the batch.
     has_retries: bool,
     /// Its messages, each with its row as it was read if it is waiting.
@@ -57,25 +57,25 @@ impl Transaction {
     pub(super) fn new(
         env: &Environment,
         mode: RunMode,
-        is_held: bool,
+        is_waiting: bool,
         rows: Vec<(MessageId, Option<Letter>)>,
     ) -> Self {
         let route = match env.scenario.order {
-            _ if !is_held => Route::Live,
-            Order::Key => Route::HeldWithItsKey,
-            _ => Route::Held,
+            _ if !is_waiting => Route::Live,
+            Order::Key => Route::WaitingWithItsKey,
+            _ => Route::Waiting,
         };
         let partitions = rows.iter().map(|(id, _)| Some(env.scenario.partition(*id)));
         let locks = partitions.fold(UnitLocks::default(), |locks, unit| locks.with(0, unit, route.access()));
         let ends = env.now + PATIENCE[usize::from(locks.is_exclusive)];
-        Self { mode, is_held, rows, locks, ends, ..Self::statement(env.now) }
+        Self { mode, is_waiting, rows, locks, ends, ..Self::statement(env.now) }
     }
 
     /// Returns a transaction without messages, which only takes time.
     pub(super) fn statement(now: u64) -> Self {
         Self {
             mode: RunMode::Retry,
-            is_held: false,
+            is_waiting: false,
             has_retries: false,
             rows: Vec::new(),
             locks: UnitLocks::default(),
@@ -138,7 +138,7 @@ impl Transaction {
         let (mut calls, mut blocked) = (Vec::new(), Vec::new());
         for (index, &(id, row)) in self.rows.iter().enumerate() {
             let current = database.letters.get(&id).map(Letter::tries);
-            if self.is_held && (current.is_none() || current != row.as_ref().map(Letter::tries)) {
+            if self.is_waiting && (current.is_none() || current != row.as_ref().map(Letter::tries)) {
                 if self.has_retries {
                     history.superseded(id);
                 }
@@ -148,9 +148,9 @@ impl Transaction {
             let mut preceding = database.preceding(scenario, cursor);
             preceding.retain(|earlier| !calls.contains(earlier));
             match scenario.order {
-                _ if !self.is_held && database.is_processed(id) => {}
+                _ if !self.is_waiting && database.is_processed(id) => {}
                 _ if preceding.is_empty() || !self.mode.waits_for_retries() => calls.push(id),
-                Order::Key if self.is_held => return Stage::RollingBack(Ending::Superseded),
+                Order::Key if self.is_waiting => return Stage::RollingBack(Ending::Superseded),
                 Order::Key => blocked.push(id),
                 _ => return Stage::RollingBack(Ending::Behind(index, cursor, preceding)),
             }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use handstamp_flow::held::{HeldSearch, LeasePace, TurnKey};
 use handstamp_flow::queue::{
     Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
 };
+use handstamp_flow::waiting::{LeasePace, TurnKey, WaitingSearch};
 use handstamp_flow::{
     Action, BatchReport, Config, Epoch, Event, LaneStart, LogScheduler, Millis, NextOffset, Offset,
     OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task,
@@ -25,9 +25,9 @@ pub(super) struct Worker {
     live: LogScheduler<()>,
     /// The next message to fetch. A restarted worker reads from the oldest unapplied one, and the inbox deduplicates.
     position: MessageId,
-    held: QueueScheduler,
+    waiting: QueueScheduler,
     pace: LeasePace,
-    search: HeldSearch,
+    search: WaitingSearch,
     /// The room of the pending receive, or 0.
     room: usize,
     /// Each leased dead letter, and whether it has failed before.
@@ -46,7 +46,7 @@ impl Worker {
         let Scenario { order, workers, partitions, slots, batch_size, attempts, circuit_breaker, .. } =
             env.scenario;
         let on_failure = OnFailure::Park;
-        let held = QueueConfig {
+        let waiting = QueueConfig {
             max_running: slots,
             batch_size,
             max_messages: MAX_LEASED,
@@ -67,9 +67,9 @@ impl Worker {
             number,
             live: LogScheduler::new(Config { max_running: slots, seed, ..Config::default() }),
             position: env.database.handlers.unapplied.first().copied().unwrap_or_default(),
-            held: QueueScheduler::new(held, HoldLimits::default()),
+            waiting: QueueScheduler::new(waiting, HoldLimits::default()),
             pace: LeasePace::new(slots, MAX_LEASED),
-            search: HeldSearch::new(POLL),
+            search: WaitingSearch::new(POLL),
             room: 0,
             leased: BTreeMap::new(),
             next_ticket: 0,
@@ -99,14 +99,14 @@ impl Worker {
             env,
             (0..partitions).filter(|partition| partition % workers == number).map(assign).collect(),
         );
-        worker.step_held(env, QueueEvent::Tick);
+        worker.step_waiting(env, QueueEvent::Tick);
         worker
     }
 
     pub(super) fn next_wakeup(&self, scenario: &Scenario) -> Option<u64> {
         let record = scenario.message(self.position).map(|message| Millis(message.sent));
         let lease = (self.room > 0).then(|| self.search.due(self.pace.retries_at()));
-        [record, lease, self.live.next_wakeup(), self.held.next_wakeup()]
+        [record, lease, self.live.next_wakeup(), self.waiting.next_wakeup()]
             .into_iter()
             .flatten()
             .min()
@@ -132,7 +132,7 @@ impl Worker {
             self.position += 1;
         }
         self.step_live(env, events);
-        self.step_held(env, QueueEvent::Tick);
+        self.step_waiting(env, QueueEvent::Tick);
         self.lease(env);
     }
 
@@ -144,7 +144,7 @@ impl Worker {
         report: BatchReport,
     ) {
         let batch = request.id;
-        if !request.is_held {
+        if !request.is_waiting {
             return self.step_live(env, vec![Event::Finished { batch, outcome, report }]);
         }
         let retries =
@@ -154,7 +154,7 @@ impl Worker {
         } else if outcome == Outcome::Rejected && retries > 0 {
             self.pace.retry_failed();
         }
-        self.step_held(env, QueueEvent::Finished { batch, outcome, report });
+        self.step_waiting(env, QueueEvent::Finished { batch, outcome, report });
         self.lease(env);
     }
 
@@ -191,7 +191,7 @@ impl Worker {
         }
         if !arrivals.is_empty() {
             self.room = 0;
-            self.step_held(env, QueueEvent::Received(arrivals));
+            self.step_waiting(env, QueueEvent::Received(arrivals));
         }
     }
 
@@ -222,7 +222,7 @@ impl Worker {
                     self.started.push(Request {
                         worker: self.number,
                         id: batch.id,
-                        is_held: false,
+                        is_waiting: false,
                         task: batch.task,
                         attempt: batch.attempt,
                         messages,
@@ -251,8 +251,8 @@ impl Worker {
         }
     }
 
-    fn step_held(&mut self, env: &mut Environment, event: QueueEvent) {
-        for action in self.held.step(Millis(env.now), event) {
+    fn step_waiting(&mut self, env: &mut Environment, event: QueueEvent) {
+        for action in self.waiting.step(Millis(env.now), event) {
             match action {
                 QueueAction::Receive(room) => self.room = room,
                 QueueAction::Start(batch) => {
@@ -261,7 +261,7 @@ impl Worker {
                     self.started.push(Request {
                         worker: self.number,
                         id: batch.id,
-                        is_held: true,
+                        is_waiting: true,
                         task,
                         attempt: batch.attempt,
                         messages,
@@ -270,7 +270,7 @@ impl Worker {
                 QueueAction::GiveBack(tickets) => self.release(env, &tickets),
                 QueueAction::Ack(tickets) => {
                     self.release(env, &tickets);
-                    self.step_held(
+                    self.step_waiting(
                         env,
                         QueueEvent::Acked(
                             tickets.into_iter().map(|ticket| (ticket, Settlement::Done)).collect(),

@@ -23,7 +23,7 @@ async fn is_renewed(database: &Database<Store>, lease: Lease) -> bool {
 
 async fn ask(database: &Database<Store>, on_unknown: OnUnknown) -> CallLeaseResult {
     let asked = CallLeaseRequest {
-        units: handstamp_flow::held::UnitLocks::default(),
+        units: handstamp_flow::waiting::UnitLocks::default(),
         rate_limit: None,
         is_cancelled: None,
         consumer: "Credits",

@@ -53,9 +53,10 @@ async fn keyed(inbox: &mut Inbox<Store>) -> Result<(), BoxError> {
 /// Publishes four events and marks the first as refused.
 async fn refuse_first(pool: &sqlx::Pool<Store>) {
     apply::<keyed>(pool, &message("a")).await.unwrap();
-    let held = LockedEvents::next(pool, "kafka", &Round::default()).await.unwrap().unwrap();
-    let (shard, id) = (held.events[0].shard, held.events[0].id);
-    held.done(&[], &[RefusedEvent { shard, id, error: "too large".to_owned(), retry_in_seconds: 3_600 }])
+    let locked = LockedEvents::next(pool, "kafka", &Round::default()).await.unwrap().unwrap();
+    let (shard, id) = (locked.events[0].shard, locked.events[0].id);
+    locked
+        .done(&[], &[RefusedEvent { shard, id, error: "too large".to_owned(), retry_in_seconds: 3_600 }])
         .await
         .unwrap();
 }
@@ -78,6 +79,6 @@ async fn a_retried_event_is_due_and_still_blocks_its_key() {
     let database = new_database().await;
     refuse_first(&database.pool).await;
     assert_eq!(outbox_admin::change(&database.pool, OutboxChange::Retry, &[1, 2]).await.unwrap(), [1]);
-    let held = LockedEvents::next(&database.pool, "kafka", &Round::default()).await.unwrap().unwrap();
-    assert_eq!(held.events.iter().map(|event| event.id).collect::<Vec<_>>(), [1, 3, 4]);
+    let locked = LockedEvents::next(&database.pool, "kafka", &Round::default()).await.unwrap().unwrap();
+    assert_eq!(locked.events.iter().map(|event| event.id).collect::<Vec<_>>(), [1, 3, 4]);
 }

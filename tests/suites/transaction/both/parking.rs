@@ -283,7 +283,7 @@ async fn a_dropped_dead_letter_gets_no_lease() {
         duration: std::time::Duration::ZERO,
         on_unknown: handstamp_flow::OnUnknown::Retry,
         letter,
-        units: handstamp_flow::held::UnitLocks::default(),
+        units: handstamp_flow::waiting::UnitLocks::default(),
         rate_limit: None,
         is_cancelled: None,
     };

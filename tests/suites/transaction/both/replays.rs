@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{Disposition, Failure, FailureKind, Message, Position};
-use handstamp_flow::held::HeldState::{
+use handstamp_flow::waiting::WaitingState::{
     self, Blocked, Closed, Dead, Leased, Queued, Replaying, Retrying, Stopped,
 };
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
@@ -51,7 +51,7 @@ async fn letters(database: &Database<Store>) -> Vec<DeadLetter> {
     letters
 }
 
-async fn states(database: &Database<Store>) -> Vec<HeldState> {
+async fn states(database: &Database<Store>) -> Vec<WaitingState> {
     letters(database).await.iter().map(|letter| letter.state).collect()
 }
 

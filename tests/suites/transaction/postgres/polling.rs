@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handstamp::{Outbox, Record, Timer, TimerName};
 use handstamp_flow::Millis;
-use handstamp_flow::held::HeldSearch;
+use handstamp_flow::waiting::WaitingSearch;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::store::dead_letters::{self, NewDeadLetter, Selection};
@@ -93,23 +93,23 @@ impl Fixture {
     /// Sends all events, and returns their ids.
     async fn relay(&self, destination: &str, position: &mut RelayPosition) -> Vec<String> {
         let mut ids = Vec::new();
-        while let Ok(held) =
+        while let Ok(locked) =
             LockedEvents::next_above(&self.pool, destination, &Round::default(), position, Millis(0))
                 .await
                 .unwrap()
         {
-            let sent: Vec<_> = held.events.iter().map(|event| (event.shard, event.id)).collect();
-            ids.extend(held.events.iter().map(|event| event.event.event_id.clone()));
-            held.done(&sent, &[]).await.unwrap();
+            let sent: Vec<_> = locked.events.iter().map(|event| (event.shard, event.id)).collect();
+            ids.extend(locked.events.iter().map(|event| event.event.event_id.clone()));
+            locked.done(&sent, &[]).await.unwrap();
         }
         ids
     }
 
-    async fn lease(&self, search: &mut HeldSearch, finished: &[Vec<u8>]) -> usize {
+    async fn lease(&self, search: &mut WaitingSearch, finished: &[Vec<u8>]) -> usize {
         self.lease_up_to(10, search, finished).await
     }
 
-    async fn lease_up_to(&self, count: usize, search: &mut HeldSearch, finished: &[Vec<u8>]) -> usize {
+    async fn lease_up_to(&self, count: usize, search: &mut WaitingSearch, finished: &[Vec<u8>]) -> usize {
         for key in finished {
             search.finished(Some(key.clone()), true);
         }
@@ -168,8 +168,8 @@ fn sha256_of_nothing() -> Vec<u8> {
 }
 
 /// Returns a search whose poller has found many deleted rows.
-fn resting_search() -> HeldSearch {
-    let mut search = HeldSearch::new(Millis(250));
+fn resting_search() -> WaitingSearch {
+    let mut search = WaitingSearch::new(Millis(250));
     search.set_rest(Millis(5_000));
     search
 }
@@ -186,7 +186,7 @@ async fn plans_for_empty_tables_suit_a_burst() {
                 Ok(rows)
             );
         };
-        let mut search = HeldSearch::new(Millis(250));
+        let mut search = WaitingSearch::new(Millis(250));
         let reads = [
             ("poll", 100, fixture.reads(fixture.poll(None)).await),
             ("claim", 100, fixture.reads(fixture.claim(offset..offset + 5)).await),
@@ -335,11 +335,11 @@ async fn a_relay_passes_a_keys_backlog_once() {
     };
     let round = async |destination, position: &mut RelayPosition| {
         let round = Round { turn: 25, ..Round::default() };
-        let held = LockedEvents::next_above(&fixture.pool, destination, &round, position, Millis(0));
-        let held = held.await.unwrap().unwrap();
-        let sent: Vec<_> = held.events.iter().map(|event| (event.shard, event.id)).collect();
+        let locked = LockedEvents::next_above(&fixture.pool, destination, &round, position, Millis(0));
+        let locked = locked.await.unwrap().unwrap();
+        let sent: Vec<_> = locked.events.iter().map(|event| (event.shard, event.id)).collect();
         assert_eq!(sent.len(), 25 + 1);
-        held.done(&sent, &[]).await.unwrap();
+        locked.done(&sent, &[]).await.unwrap();
     };
     write(0, ROWS).await;
     let mut positions = DESTINATIONS.map(|_| RelayPosition::default());
@@ -489,7 +489,7 @@ async fn large_jobs_are_leased_in_smaller_numbers() {
                 "UPDATE handstamp.dead_letters SET order_key = NULL, payload = repeat('x', {bytes})::bytea"
             ))
             .await;
-        let mut search = HeldSearch::default();
+        let mut search = WaitingSearch::default();
         assert_eq!((fixture.lease_up_to(256, &mut search, &[]).await, search.has_backlog()), expected);
     }
 }
@@ -561,13 +561,17 @@ async fn a_unit_rests_without_a_write_to_each_of_its_retries() {
         execute(database, &format!("UPDATE {{dead_letters}} SET {change}")).await;
         // Health hides no other unit's retries.
         assert_eq!(waiting::sample(pool, id).await.unwrap().backlog.due.is_some(), leased > 0, "{change}");
-        assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, leased, "{change}");
+        assert_eq!(fixture.lease(&mut WaitingSearch::default(), &[]).await, leased, "{change}");
     }
     replays::request(pool, &Selection { letters: vec![4_999], ..Selection::default() }).await.unwrap();
-    assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, 6, "an operator's replay ends the rest");
+    assert_eq!(
+        fixture.lease(&mut WaitingSearch::default(), &[]).await,
+        6,
+        "an operator's replay ends the rest"
+    );
     transitions::rest_unit(pool, 1, Duration::from_hours(1)).await.unwrap();
     transitions::retry_now(pool, id).await.unwrap();
-    assert_eq!(fixture.lease(&mut HeldSearch::default(), &[]).await, 6);
+    assert_eq!(fixture.lease(&mut WaitingSearch::default(), &[]).await, 6);
 }
 
 #[tokio::test]
@@ -580,7 +584,7 @@ async fn a_lease_reads_neither_postponed_rows_nor_a_backlog_of_retries() {
                             order_key = CASE WHEN id % 2 = 0 THEN int8send(id) END WHERE reason = 'stored'";
         fixture.execute(postpone.to_owned()).await;
         fixture.execute("VACUUM handstamp.dead_letters".to_owned()).await;
-        let mut search = HeldSearch::new(Millis(250));
+        let mut search = WaitingSearch::new(Millis(250));
         fixture.lease(&mut search, &[]).await;
         search.expect_more();
         let work = async {
@@ -600,7 +604,7 @@ async fn a_scan_skips_the_deleted_rows_of_a_key_once() {
     fixture.fill(1_200).await;
     let _snapshot = fixture.snapshot().await;
     fixture.execute("DELETE FROM handstamp.dead_letters WHERE id <= 600".to_owned()).await;
-    let read = fixture.reads(fixture.lease(&mut HeldSearch::default(), &[])).await;
+    let read = fixture.reads(fixture.lease(&mut WaitingSearch::default(), &[])).await;
     // The scan reads each row, and then it, the share and the lease look up the first.
     assert!(read < 1_200 + 3 * 600 + 100, "{read}");
 }

@@ -76,11 +76,11 @@ impl<R: Clone> LogScheduler<R> {
 
     /// Returns the lanes that an open breaker holds back.
     pub(crate) fn circuit_open_lanes(&self) -> Vec<LaneId> {
-        let is_held = |(id, lane): &(LaneId, &Lane)| {
+        let is_suspended = |(id, lane): &(LaneId, &Lane)| {
             self.handlers.get(&id.handler_id()).is_some_and(|TopicHandler { policy, .. }| {
                 policy.is_circuit_holding(self.now, lane.is_retrying())
             })
         };
-        self.partitions.values().flat_map(Partition::lanes).filter(is_held).map(|(id, _)| id).collect()
+        self.partitions.values().flat_map(Partition::lanes).filter(is_suspended).map(|(id, _)| id).collect()
     }
 }

@@ -6,7 +6,7 @@ use crate::Order;
 const ONE_UNIT: Workload = Workload { order: Order::Partition, unit: |_| 0, ..WORKLOAD };
 
 #[test]
-fn a_message_behind_held_ones_runs_alone_and_is_no_failure() {
+fn a_message_behind_waiting_ones_runs_alone_and_is_no_failure() {
     let call = |now, message| if message == 210 && now < 20_000 { Call::IsBehind } else { Call::Works };
     for source in SOURCES {
         assert!(!Workload { call, duration: 10_000, ..ONE_UNIT }.run(source).is_retrying, "{source:?}");

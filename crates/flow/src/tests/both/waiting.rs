@@ -30,7 +30,7 @@ fn delayed_retries_do_not_stop_the_others() {
 }
 
 #[test]
-fn messages_behind_held_ones_do_not_stop_the_others() {
+fn messages_behind_waiting_ones_do_not_stop_the_others() {
     let call = |_, message| if message < 40 { Call::IsBehind } else { Call::Works };
     assert_good_messages_apply(Workload { call, duration: 5_000, ..WORKLOAD }, 4_000);
 }

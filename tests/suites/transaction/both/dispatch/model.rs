@@ -38,7 +38,7 @@ struct Model {
 }
 
 impl Model {
-    fn is_held_up(&self, work: &Work) -> bool {
+    fn is_stuck(&self, work: &Work) -> bool {
         !matches!(work.behaviour, Behaviour::Succeeds | Behaviour::FailsOnce | Behaviour::PostponesOnce)
             && !self.service.script.lock().unwrap().released.contains(&work.number)
     }
@@ -50,7 +50,7 @@ impl Model {
             let key = work.key.filter(|_| work.is_ordered);
             if key.is_some_and(|key| blocked_keys.contains(&key)) {
                 behind.push(*work);
-            } else if self.is_held_up(work) {
+            } else if self.is_stuck(work) {
                 blocked_keys.extend(key);
             } else {
                 runnable.push(*work);
@@ -108,7 +108,7 @@ impl Model {
         let rejected = Selection { reason: Some("rejected".to_owned()), ..Selection::default() };
         let letters = dead_letters::select(pool, &rejected, 100).await.unwrap();
         let work = |letter: &DeadLetter| letter.message().json::<Work>().unwrap();
-        let Some(letter) = letters.iter().rfind(|letter| self.is_held_up(&work(letter))) else { return };
+        let Some(letter) = letters.iter().rfind(|letter| self.is_stuck(&work(letter))) else { return };
         let selection = Selection { letters: vec![letter.id], ..Selection::default() };
         if self.random.random_bool(0.5) {
             self.service.release(&[work(letter)]);

@@ -21,8 +21,8 @@ use super::feed::{BatchEnd, Binding, Feed, Item, Items};
 use crate::batch::CrashStore;
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use handstamp_core::source::{Settle, async_trait};
-use handstamp_flow::held::{HeldEvent, HeldSearch, LeasePace, TurnKey};
 use handstamp_flow::queue::{HoldLimits, QueueBatch, Settlement};
+use handstamp_flow::waiting::{LeasePace, TurnKey, WaitingEvent, WaitingSearch};
 use handstamp_flow::{Millis, OnFailure, Order};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::failure::Failure;
@@ -39,21 +39,21 @@ const READY_PER_WORKER: usize = 8;
 /// How many batches write a failure or a crash count at once. Hundreds of external calls can fail together.
 const MAX_WRITES: usize = 4;
 
-pub(crate) struct HeldFeed<DB: Store> {
+pub(crate) struct WaitingFeed<DB: Store> {
     binding: Binding<DB>,
     /// Whether the consumer has no `workers`, and so runs waiting messages on the connections of live ones.
     shares_slots: bool,
     lease: Duration,
-    search: tokio::sync::Mutex<HeldSearch>,
+    search: tokio::sync::Mutex<WaitingSearch>,
     shared: Arc<SharedPace>,
     clock_origin: Instant,
     /// What the search has yet to learn.
-    events: Mutex<Vec<HeldEvent>>,
+    events: Mutex<Vec<WaitingEvent>>,
     hasher: RandomState,
     writes: Semaphore,
 }
 
-impl<DB: Store> HeldFeed<DB> {
+impl<DB: Store> WaitingFeed<DB> {
     /// `workers` is the number of stored messages that may run concurrently, or 0 if the consumer stores none.
     pub(crate) fn new(
         context: &Arc<WorkerContext<DB>>,
@@ -87,7 +87,7 @@ impl<DB: Store> HeldFeed<DB> {
             binding,
             shares_slots,
             lease: if shares_slots { SHORT_LEASE } else { LEASE },
-            search: HeldSearch::new(poll.into()).into(),
+            search: WaitingSearch::new(poll.into()).into(),
             shared: Arc::new(SharedPace {
                 pace: pace.into(),
                 changed: Notify::new(),
@@ -108,7 +108,7 @@ impl<DB: Store> HeldFeed<DB> {
         lock(&self.shared.pace)
     }
 
-    fn record(&self, events: impl IntoIterator<Item = HeldEvent>) {
+    fn record(&self, events: impl IntoIterator<Item = WaitingEvent>) {
         lock(&self.events).extend(events);
         self.shared.changed.notify_one();
     }
@@ -123,21 +123,22 @@ impl<DB: Store> HeldFeed<DB> {
     async fn give_back(&self, leases: &[&Lease]) -> Result<(), Failure> {
         self.release(leases, Duration::ZERO).await?;
         self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {
-            let letter = &lease.held.letter;
+            let letter = &lease.waiting.letter;
             let key =
                 letter.order_key.clone().map(TurnKey::Ordered).or(letter.turn.map(TurnKey::Unordered))?;
-            Some(HeldEvent::Returned { key, was_retry: letter.was_tried() })
+            Some(WaitingEvent::Returned { key, was_retry: letter.was_tried() })
         }));
         Ok(())
     }
 
     /// Makes messages due after `delay`, with the crash counts that they were leased with.
     async fn release(&self, leases: &[&Lease], delay: Duration) -> Result<(), Failure> {
-        for alike in leases.chunk_by(|one, other| one.held.letter.crashes == other.held.letter.crashes) {
+        for alike in leases.chunk_by(|one, other| one.waiting.letter.crashes == other.waiting.letter.crashes)
+        {
             transitions::reschedule(
                 &self.binding.context.pool,
                 &ids(alike),
-                alike[0].held.letter.crashes,
+                alike[0].waiting.letter.crashes,
                 delay,
             )
             .await?;
@@ -151,11 +152,11 @@ fn valid(items: &[Arc<Item<Lease>>]) -> Vec<&Lease> {
 }
 
 fn ids(leases: &[&Lease]) -> Vec<i64> {
-    leases.iter().map(|lease| lease.held.letter.id).collect()
+    leases.iter().map(|lease| lease.waiting.letter.id).collect()
 }
 
 #[async_trait]
-impl<DB: Store> Feed for HeldFeed<DB> {
+impl<DB: Store> Feed for WaitingFeed<DB> {
     type Database = DB;
     type Receipt = Lease;
 
@@ -178,7 +179,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
         match how {
             Settle::Ack => {
                 let last = items.iter().map(|item| &item.receipt).filter(|lease| lease.is_last());
-                self.record(last.map(|lease| &lease.held.letter).map(|letter| HeldEvent::Finished {
+                self.record(last.map(|lease| &lease.waiting.letter).map(|letter| WaitingEvent::Finished {
                     order_key: letter.order_key.clone(),
                     was_retry: letter.was_tried(),
                 }));
@@ -236,7 +237,7 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     }
 
     async fn defer(&self, item: &Item<Lease>, failures: u32, error: &str, delay: Duration) {
-        let letter = item.receipt.held.letter.id;
+        let letter = item.receipt.waiting.letter.id;
         match self
             .write(transitions::retry_later(&self.binding.context.pool, letter, failures, error, delay))
             .await
@@ -254,6 +255,6 @@ impl<DB: Store> Feed for HeldFeed<DB> {
     }
 
     fn describe(&self, item: &Item<Lease>) -> String {
-        format!("dead letter {}", item.receipt.held.letter.id)
+        format!("dead letter {}", item.receipt.waiting.letter.id)
     }
 }

@@ -9,7 +9,7 @@ use handstamp_inbox::failure::Reason;
 
 /// A failure that was written to a waiting message's row.
 #[derive(Clone, Copy, Debug)]
-pub struct HeldFailure<'a> {
+pub struct WaitingFailure<'a> {
     pub letter: i64,
     /// As `Consumer::logged_key` returns it.
     pub key: Option<&'a str>,
@@ -21,18 +21,21 @@ pub struct HeldFailure<'a> {
 
 impl BatchReporter {
     /// Reports that a waiting message became a new dead letter: it was stored, blocked or early, and has now failed.
-    pub fn held_parked(&self, HeldFailure { letter, key, reason, error, .. }: HeldFailure<'_>) {
+    pub fn waiting_parked(&self, WaitingFailure { letter, key, reason, error, .. }: WaitingFailure<'_>) {
         self.metrics.parked(reason);
-        self.consumer.held.failed.increment(1);
+        self.consumer.waiting.failed.increment(1);
         self.count([Ok(Disposition::Parked)]);
         warn!(consumer = self.consumer(), key, letter, "a waiting message was parked: {}", Escaped(error));
     }
 
     /// Reports that a dead letter's retry or replay failed.
-    pub fn held_failed_again(&self, HeldFailure { letter, key, error, will_retry, .. }: HeldFailure<'_>) {
+    pub fn waiting_failed_again(
+        &self,
+        WaitingFailure { letter, key, error, will_retry, .. }: WaitingFailure<'_>,
+    ) {
         let consumer = self.consumer();
         let error = Escaped(error);
-        self.consumer.held.failed.increment(1);
+        self.consumer.waiting.failed.increment(1);
         if !will_retry {
             warn!(consumer, key, letter, "a replay failed; the dead letter stays open: {error}");
         } else if let Some(repeats) = self.should_log("retry") {
@@ -41,14 +44,14 @@ impl BatchReporter {
     }
 
     /// Reports that a batch closed a waiting message's row.
-    pub fn held_closed(&self, disposition: Disposition) {
-        self.consumer.held.closed.increment(1);
-        self.consumer.held.duplicates.increment(u64::from(disposition == Disposition::Duplicate));
+    pub fn waiting_closed(&self, disposition: Disposition) {
+        self.consumer.waiting.closed.increment(1);
+        self.consumer.waiting.duplicates.increment(u64::from(disposition == Disposition::Duplicate));
     }
 
     /// Reports that a dead letter was applied after a later message with its message key.
     pub fn overtaken_applied(&self, letter: i64, key: Option<&str>) {
-        self.consumer.held.overtaken.increment(1);
+        self.consumer.waiting.overtaken.increment(1);
         if let Some(repeats) = self.should_log("overtaken") {
             warn!(
                 consumer = self.consumer(),

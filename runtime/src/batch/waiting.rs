@@ -11,7 +11,7 @@ use super::{BatchRequest, BatchResult, BatchRunner, CrashStore};
 use crate::context::{lock, seed, until_abandoned};
 use crate::notice::Notice;
 use handstamp_core::message::Message;
-use handstamp_flow::held::{Route, unit_rest};
+use handstamp_flow::waiting::{Route, unit_rest};
 use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
 use handstamp_inbox::apply::{
     Consumer, Disposition, HeldOrigin, HeldRow, Job, JobFailure, Origin, Task, Tenure,
@@ -19,21 +19,21 @@ use handstamp_inbox::apply::{
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::store::dead_letters::DeadLetter;
 use handstamp_inbox::store::{Store, transitions};
-use handstamp_ops::report::{BatchInfo, HeldFailure};
+use handstamp_ops::report::{BatchInfo, WaitingFailure};
 use handstamp_ops::{circuit, spans};
 
 /// The shortest time between two successful retries that each bring the others forward.
 const RETRY_ALL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A message that was read from the database.
-pub(crate) struct HeldMessage {
+pub(crate) struct WaitingMessage {
     /// Its row, without the payload.
     pub(crate) letter: DeadLetter,
     pub(crate) message: Message,
     pub(crate) row: HeldRow,
 }
 
-impl HeldMessage {
+impl WaitingMessage {
     pub(crate) fn new<DB: Store>(consumer: &Consumer<DB>, mut letter: DeadLetter) -> Self {
         let message = letter.message();
         letter.payload = None;
@@ -42,7 +42,7 @@ impl HeldMessage {
 }
 
 /// One attempt at waiting messages.
-pub(crate) struct HeldBatch<'a> {
+pub(crate) struct WaitingBatch<'a> {
     letters: Vec<&'a DeadLetter>,
     messages: Vec<&'a Message>,
     pub(super) batch: Job,
@@ -50,20 +50,20 @@ pub(crate) struct HeldBatch<'a> {
     started: Instant,
 }
 
-impl<'a> HeldBatch<'a> {
+impl<'a> WaitingBatch<'a> {
     pub(crate) fn new<DB: Store>(
         consumer: &Consumer<DB>,
-        held: &[&'a HeldMessage],
+        waiting: &[&'a WaitingMessage],
         tenure: Tenure,
         coordination: Coordination,
     ) -> Self {
         let (letters, messages): (Vec<_>, Vec<_>) =
-            held.iter().map(|held| (&held.letter, &held.message)).unzip();
+            waiting.iter().map(|waiting| (&waiting.letter, &waiting.message)).unzip();
         let tried = letters.iter().map(|letter| letter.attempts.saturating_add(letter.replays)).max();
         let batch = Job {
             attempt: tried.unwrap_or(0).unsigned_abs() + 1,
             origin: Origin::Held(HeldOrigin {
-                rows: held.iter().map(|held| held.row.clone()).collect(),
+                rows: waiting.iter().map(|waiting| waiting.row.clone()).collect(),
                 tenure,
             }),
             task: Task::Apply,
@@ -98,14 +98,14 @@ pub(crate) struct ParkRequest<'a> {
 }
 
 impl<DB: Store> BatchRunner<DB> {
-    pub(crate) fn held_batch_ended(&self, held: &HeldBatch<'_>, result: &BatchResult) {
-        let HeldBatch { letters, messages, batch, .. } = held;
-        let reporter = &self.held.reporter;
+    pub(crate) fn waiting_batch_ended(&self, waiting: &WaitingBatch<'_>, result: &BatchResult) {
+        let WaitingBatch { letters, messages, batch, .. } = waiting;
+        let reporter = &self.waiting.reporter;
         let position = &|index: usize| letters[index].id.to_string();
         let info = BatchInfo {
             messages: messages.len(),
             attempt: batch.attempt,
-            took: held.elapsed(),
+            took: waiting.elapsed(),
             position,
             letters,
         };
@@ -118,7 +118,7 @@ impl<DB: Store> BatchRunner<DB> {
             (Err(_), _) => return,
         };
         for ((letter, message), &disposition) in letters.iter().zip(messages).zip(dispositions) {
-            reporter.held_closed(disposition);
+            reporter.waiting_closed(disposition);
             self.notify(letter, None);
             if disposition == Disposition::Applied {
                 if letter.rank.level > 0 {
@@ -131,7 +131,7 @@ impl<DB: Store> BatchRunner<DB> {
 
     /// With `order = key`, every new message may be blocked, so that only a retry can show that an outage has ended.
     fn retry_others(&self, applied: &DeadLetter) {
-        let mut not_before = lock(&self.held.retry_all_at);
+        let mut not_before = lock(&self.waiting.retry_all_at);
         if applied.retried_for.is_some_and(|age| RetrySchedule::ends_long_outage(age.into()))
             && *not_before <= Instant::now()
         {
@@ -143,37 +143,44 @@ impl<DB: Store> BatchRunner<DB> {
     /// Runs the consumer's scheduled retries now.
     pub(crate) fn retry_parked(&self) -> impl Future<Output = ()> + use<DB> {
         let brought_forward = circuit::retry_parked(self.context.pool.clone(), self.id);
-        let held = Arc::clone(&self.held);
+        let waiting = Arc::clone(&self.waiting);
         async move {
             brought_forward.await;
-            held.added.notify_one();
+            waiting.added.notify_one();
         }
     }
 
     /// Leaves a unit to its live messages after a retry has locked it for long, and failed.
     pub(crate) async fn rest_unit(
         &self,
-        held: &HeldBatch<'_>,
+        waiting: &WaitingBatch<'_>,
         failed: &JobFailure,
         cancel: &watch::Receiver<bool>,
     ) {
-        let is_exclusive = held.batch.held().is_some_and(|held| held.rows[0].route == Some(Route::Held));
+        let is_exclusive =
+            waiting.batch.held().is_some_and(|waiting| waiting.rows[0].route == Some(Route::Waiting));
         let was_called = failed.in_handler || failed.failure.reason().is_some();
         let rest =
-            unit_rest(held.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);
+            unit_rest(waiting.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);
         if let Some(rest) = rest
-            && let Err(error) =
-                until_abandoned(cancel, transitions::rest_unit(&self.context.pool, held.letters[0].id, rest))
-                    .await
+            && let Err(error) = until_abandoned(
+                cancel,
+                transitions::rest_unit(&self.context.pool, waiting.letters[0].id, rest),
+            )
+            .await
         {
             debug!(%error, "failed to postpone a unit's retries; they run as scheduled");
         }
     }
 
     /// Records a failure, and leaves the row open for a scheduled retry or an operator. Returns whether it will be retried.
-    pub(crate) async fn park(&self, held: &HeldMessage, request: ParkRequest<'_>) -> Result<bool, Failure> {
+    pub(crate) async fn park(
+        &self,
+        waiting: &WaitingMessage,
+        request: ParkRequest<'_>,
+    ) -> Result<bool, Failure> {
         let ParkRequest { reason, error, attempts, retry_after } = request;
-        let HeldMessage { letter, message, .. } = held;
+        let WaitingMessage { letter, message, .. } = waiting;
         let options = &self.consumer.spec().options;
         let pool = &self.context.pool;
         // An operator's replay starts no schedule.
@@ -191,7 +198,7 @@ impl<DB: Store> BatchRunner<DB> {
             transitions::replay_failed(pool, letter.id, reason, error, retry_in).await?;
         }
         let key = self.consumer.logged_key(message);
-        let failure = HeldFailure {
+        let failure = WaitingFailure {
             letter: letter.id,
             key: key.as_deref(),
             reason,
@@ -199,9 +206,9 @@ impl<DB: Store> BatchRunner<DB> {
             will_retry: retry_in.is_some(),
         };
         if letter.has_failed() {
-            self.held.reporter.held_failed_again(failure);
+            self.waiting.reporter.waiting_failed_again(failure);
         } else {
-            self.held.reporter.held_parked(failure);
+            self.waiting.reporter.waiting_parked(failure);
         }
         self.notify(letter, Some(error.to_owned()));
         Ok(retry_in.is_some())
@@ -210,17 +217,17 @@ impl<DB: Store> BatchRunner<DB> {
     /// Parks the messages of a transaction that the handler ended. They must not run again, so this outlasts an outage.
     pub(crate) async fn park_in_doubt(
         &self,
-        messages: &[&HeldMessage],
+        messages: &[&WaitingMessage],
         failure: &Failure,
     ) -> Result<(), Failure> {
         let error = &report(failure);
-        for held in messages {
-            let attempts = held.letter.attempts.unsigned_abs() + 1;
+        for waiting in messages {
+            let attempts = waiting.letter.attempts.unsigned_abs() + 1;
             let request =
                 ParkRequest { reason: Reason::TransactionEnded, error, attempts, retry_after: None };
             let mut failures = 0;
-            while let Err(failure) = self.park(held, request).await {
-                self.held.reporter.statement_failed(&failure);
+            while let Err(failure) = self.park(waiting, request).await {
+                self.waiting.reporter.statement_failed(&failure);
                 failures += 1;
                 tokio::time::sleep(outage_delay(failures, seed()).into()).await;
             }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::batch::HeldMessage;
+use crate::batch::WaitingMessage;
 use crate::context::lock;
-use handstamp_flow::held::LeasePace;
+use handstamp_flow::waiting::LeasePace;
 
 /// How many messages that wait for a lock or a schema may stay in the scheduler, which reports them: a tenth of its buffer.
 pub(super) const MAX_STALLED: usize = 100;
@@ -24,7 +24,7 @@ pub(super) struct SharedPace {
 
 /// A leased row, or a successor that was read with it and inherits its lease.
 pub(crate) struct Lease {
-    pub(super) held: HeldMessage,
+    pub(super) waiting: WaitingMessage,
     /// The shortest delay after its last failure.
     pub(super) retry_after: Mutex<Option<Duration>>,
     /// When the lease expires. It stays expired, because another worker may then have taken and parked the row.
@@ -40,19 +40,19 @@ pub(crate) struct Lease {
 impl Lease {
     /// Creates the leases of a row and its successors.
     pub(super) fn chain(
-        mut messages: Vec<HeldMessage>,
+        mut messages: Vec<WaitingMessage>,
         until: Instant,
         shared: &Arc<SharedPace>,
     ) -> Vec<Self> {
         let runnable = Arc::new(AtomicUsize::new(messages.len()));
         let mut successor = None;
-        for held in messages.iter_mut().rev() {
-            held.row.successor = successor.replace(held.letter.id);
-            lock(&shared.pace).leased(held.letter.was_tried());
+        for waiting in messages.iter_mut().rev() {
+            waiting.row.successor = successor.replace(waiting.letter.id);
+            lock(&shared.pace).leased(waiting.letter.was_tried());
         }
-        let lease = |(position, held)| Self {
+        let lease = |(position, waiting)| Self {
             stalled: OnceLock::new(),
-            held,
+            waiting,
             retry_after: Mutex::default(),
             until: Mutex::new(until),
             position,
@@ -87,7 +87,7 @@ impl Lease {
             && self.stalled.set(permit).is_ok()
         {
             let mut pace = lock(&self.shared.pace);
-            pace.released(self.held.letter.was_tried());
+            pace.released(self.waiting.letter.was_tried());
             pace.leased(false);
             self.shared.changed.notify_one();
         }
@@ -106,7 +106,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared.pace).released(self.held.letter.was_tried() && self.stalled.get().is_none());
+        lock(&self.shared.pace).released(self.waiting.letter.was_tried() && self.stalled.get().is_none());
         self.shared.changed.notify_one();
     }
 }

@@ -42,7 +42,7 @@ pub struct Page {
 
 /// What happened to a leased message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HeldEvent {
+pub enum WaitingEvent {
     /// The last of the messages that were leased together has left this process. It had this order key.
     Finished { order_key: Option<Vec<u8>>, was_retry: bool },
     /// It returned to the database untried, so its key keeps its place in the round-robin.
@@ -105,7 +105,7 @@ impl Class {
 
 /// One consumer's search.
 #[derive(Debug, Default)]
-pub struct HeldSearch {
+pub struct WaitingSearch {
     poll: Millis,
     /// The time between reads from the first row, while deleted rows make those expensive.
     rest: Millis,
@@ -119,7 +119,7 @@ pub struct HeldSearch {
     floors: Option<IdFloors>,
 }
 
-impl HeldSearch {
+impl WaitingSearch {
     /// Creates a search that scans every `poll`.
     #[must_use]
     pub fn new(poll: Millis) -> Self {
@@ -231,16 +231,16 @@ impl HeldSearch {
         self.class(turn.is_retry).keys.ended(now, turn, result);
     }
 
-    pub fn record(&mut self, now: Millis, event: HeldEvent) {
+    pub fn record(&mut self, now: Millis, event: WaitingEvent) {
         match event {
-            HeldEvent::Finished { order_key, was_retry } => self.finished(order_key, was_retry),
-            HeldEvent::Returned { key, was_retry } => self.class(was_retry).keys.add_first(key),
-            HeldEvent::Applied(key) => self.failing.succeeded(key),
-            HeldEvent::Failed { key, was_retry } => self.failing.failed(now, key, was_retry),
+            WaitingEvent::Finished { order_key, was_retry } => self.finished(order_key, was_retry),
+            WaitingEvent::Returned { key, was_retry } => self.class(was_retry).keys.add_first(key),
+            WaitingEvent::Applied(key) => self.failing.succeeded(key),
+            WaitingEvent::Failed { key, was_retry } => self.failing.failed(now, key, was_retry),
         }
     }
 
-    /// See [`HeldEvent::Finished`].
+    /// See [`WaitingEvent::Finished`].
     pub fn finished(&mut self, order_key: Option<Vec<u8>>, was_retry: bool) {
         if let Some(key) = order_key.map(TurnKey::Ordered) {
             if was_retry {

@@ -1,4 +1,4 @@
-//! Leases waiting messages once they are due. `HeldSearch` and `LeasePace` make the decisions.
+//! Leases waiting messages once they are due. `WaitingSearch` and `LeasePace` make the decisions.
 
 use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::HeldFeed;
+use super::WaitingFeed;
 use super::lease::Lease;
-use crate::batch::HeldMessage;
+use crate::batch::WaitingMessage;
 use crate::context::{lock, stopped};
 use crate::queue::feed::{Binding, Item};
-use handstamp_flow::held::{HeldSearch, Route};
 use handstamp_flow::queue::Arrival;
+use handstamp_flow::waiting::{Route, WaitingSearch};
 use handstamp_flow::{Millis, Order, OrderKey};
 use handstamp_inbox::apply::RateGate;
 use handstamp_inbox::failure::Failure;
@@ -29,7 +29,7 @@ const MAX_RETRIES: usize = 64;
 /// The delay before polling again after a database error.
 const RETRY_DELAY: Millis = Millis(1_000);
 
-impl<DB: Store> HeldFeed<DB> {
+impl<DB: Store> WaitingFeed<DB> {
     /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
     pub(super) async fn next_items(&self, room: usize, cancel: &watch::Receiver<bool>) -> Vec<Item<Lease>> {
         let Binding { context, consumer, runner, reporter, .. } = &self.binding;
@@ -60,14 +60,14 @@ impl<DB: Store> HeldFeed<DB> {
             tokio::select! {
                 biased;
                 () = stopped(cancel.clone()) => return Vec::new(),
-                () = runner.held.added.notified() => search.expect_more(),
+                () = runner.waiting.added.notified() => search.expect_more(),
                 () = context.known.until_hinted(WorkKind::Due, consumer.name()) => search.expect_new(),
                 () = may_have_work => {}
                 () = self.shared.changed.notified() => continue,
             }
             let until = Instant::now() + self.lease;
             let leased = self.lease(&mut search, room.min(MAX_LEASED)).await;
-            runner.held.has_backlog.store(search.has_backlog(), Ordering::Relaxed);
+            runner.waiting.has_backlog.store(search.has_backlog(), Ordering::Relaxed);
             found_nothing = leased.is_ok();
             match leased {
                 Ok(chains) if chains.is_empty() => {}
@@ -81,7 +81,7 @@ impl<DB: Store> HeldFeed<DB> {
         }
     }
 
-    fn report_events(&self, search: &mut HeldSearch) {
+    fn report_events(&self, search: &mut WaitingSearch) {
         for event in std::mem::take(&mut *lock(&self.events)) {
             search.record(self.now(), event);
             // The next version may have become due.
@@ -91,7 +91,7 @@ impl<DB: Store> HeldFeed<DB> {
         }
     }
 
-    async fn lease(&self, search: &mut HeldSearch, count: usize) -> Result<Vec<Vec<DeadLetter>>, Failure> {
+    async fn lease(&self, search: &mut WaitingSearch, count: usize) -> Result<Vec<Vec<DeadLetter>>, Failure> {
         let Binding { context, consumer, id, .. } = &self.binding;
         let now = self.now();
         search.set_rest(context.known.recent().rest);
@@ -101,7 +101,7 @@ impl<DB: Store> HeldFeed<DB> {
         let retries = self.pace().retries(now, count.min(MAX_RETRIES));
         let is_failing = self.pace().is_circuit_open();
         let almost_due = self.pace().almost_due(now);
-        self.pace().suspect(self.binding.runner.held.suspects.swap(0, Ordering::Relaxed));
+        self.pace().suspect(self.binding.runner.waiting.suspects.swap(0, Ordering::Relaxed));
         let ((count, retries), successors) = match consumer.rate_gate() {
             // A successor would take the permit of another key.
             Some(_) => (self.pace().share(count, retries), (0, 0)),
@@ -128,13 +128,14 @@ impl<DB: Store> HeldFeed<DB> {
 
     fn items(&self, chain: Vec<DeadLetter>, until: Instant) -> impl Iterator<Item = Item<Lease>> {
         let consumer = &self.binding.consumer;
-        let mut chain: Vec<_> = chain.into_iter().map(|letter| HeldMessage::new(consumer, letter)).collect();
+        let mut chain: Vec<_> =
+            chain.into_iter().map(|letter| WaitingMessage::new(consumer, letter)).collect();
         chain[0].row.place = consumer.rate_gate().map(RateGate::place);
         let unit = (chain.len() > 1).then(|| OrderKey(chain[0].letter.id.cast_unsigned()));
         let group = self.group(&chain[0]);
         let is_failing = self.pace().is_failing();
         Lease::chain(chain, until, &self.shared).into_iter().map(move |lease| {
-            let HeldMessage { letter, message, .. } = &lease.held;
+            let WaitingMessage { letter, message, .. } = &lease.waiting;
             let arrival = Arrival {
                 unit,
                 group,
@@ -161,11 +162,11 @@ impl<DB: Store> HeldFeed<DB> {
     }
 
     /// Returns the group of a message that must not run beside others. In it, a batch does not wait for a lock.
-    fn group(&self, HeldMessage { row, .. }: &HeldMessage) -> Option<OrderKey> {
+    fn group(&self, WaitingMessage { row, .. }: &WaitingMessage) -> Option<OrderKey> {
         let order = self.binding.consumer.spec().options.order;
         // Only `workers` or `order = none` says that a handler's jobs may overlap.
         let is_serial = self.shares_slots && order != Order::None && &*row.source == DIRECT_SOURCE;
-        (is_serial || row.route == Some(Route::Held))
+        (is_serial || row.route == Some(Route::Waiting))
             .then(|| OrderKey(self.hasher.hash_one((&row.source, row.unit.filter(|_| !is_serial)))))
     }
 }

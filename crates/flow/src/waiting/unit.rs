@@ -10,9 +10,9 @@ pub enum Route {
     /// From a broker, whose scheduler orders it.
     Live,
     /// From the database, which holds back all other messages with its message key.
-    HeldWithItsKey,
+    WaitingWithItsKey,
     /// From the database, while later messages continue.
-    Held,
+    Waiting,
 }
 
 /// How a transaction locks a message's partition, or its unit at a queue broker.
@@ -27,8 +27,8 @@ impl Route {
     #[must_use]
     pub fn access(self) -> UnitAccess {
         match self {
-            Self::Live | Self::HeldWithItsKey => UnitAccess::Shared,
-            Self::Held => UnitAccess::Exclusive,
+            Self::Live | Self::WaitingWithItsKey => UnitAccess::Shared,
+            Self::Waiting => UnitAccess::Exclusive,
         }
     }
 }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_retry_of_an_unknown_unit_excludes_all() {
-        let locks = UnitLocks::default().with(3, None, Route::Held.access());
+        let locks = UnitLocks::default().with(3, None, Route::Waiting.access());
         assert_eq!((locks.numbers().count(), locks.is_exclusive), (64, true));
     }
 }

@@ -2,7 +2,7 @@
 
 /// What a waiting message waits for. Each open state names what ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeldState {
+pub enum WaitingState {
     /// It has attempts left, and runs once it is due and the first of its order key.
     Queued,
     /// A worker has it, until it records an outcome or its lease expires.
@@ -22,10 +22,10 @@ pub enum HeldState {
     Closed,
 }
 
-/// The columns that imply a [`HeldState`].
+/// The columns that imply a [`WaitingState`].
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "each stands for a column")]
-pub struct HeldColumns<'a> {
+pub struct WaitingColumns<'a> {
     pub reason: &'a str,
     pub is_closed: bool,
     pub is_scheduled: bool,
@@ -35,9 +35,9 @@ pub struct HeldColumns<'a> {
     pub is_stopped: bool,
 }
 
-impl HeldState {
+impl WaitingState {
     #[must_use]
-    pub fn of(row: HeldColumns<'_>) -> Self {
+    pub fn of(row: WaitingColumns<'_>) -> Self {
         match (row.is_scheduled, row.reason) {
             _ if row.is_closed => Self::Closed,
             (true, _) if row.is_taken && !row.is_due => Self::Leased,

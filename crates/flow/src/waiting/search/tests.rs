@@ -72,7 +72,7 @@ impl Table {
     }
 
     fn run(mut self, until: u64) -> Self {
-        let (mut search, mut now) = (HeldSearch::new(Millis(POLL)), 0);
+        let (mut search, mut now) = (WaitingSearch::new(Millis(POLL)), 0);
         while now < until && !self.rows.is_empty() {
             for scan in search.scans(Millis(now), false) {
                 let page = self.page(scan, now);
@@ -159,7 +159,7 @@ fn while_calls_fail_every_other_turn_takes_the_newest() {
 
 #[test]
 fn a_key_that_another_worker_has_is_tried_again() {
-    let (mut search, key) = (HeldSearch::new(Millis(POLL)), ordered(1, 0).key);
+    let (mut search, key) = (WaitingSearch::new(Millis(POLL)), ordered(1, 0).key);
     search.finished(Some(1_i64.to_be_bytes().into()), false);
     let turn = search.turns(Millis(0), 1, 0, false).remove(0);
     search.turn_ended(Millis(0), turn, TurnResult::Busy);
@@ -174,7 +174,7 @@ fn a_key_that_another_worker_has_is_tried_again() {
 
 #[test]
 fn only_its_own_rows_clear_a_key_that_a_worker_died_with() {
-    let mut search = HeldSearch::default();
+    let mut search = WaitingSearch::default();
     assert!(!search.may_read_ahead(b"a", true));
     assert!((0..5_000).all(|_| search.may_read_ahead(b"b", false)));
     assert_eq!((1..5_000).find(|_| search.may_read_ahead(b"a", false)), Some(MAX_READ_AHEAD));
@@ -182,33 +182,33 @@ fn only_its_own_rows_clear_a_key_that_a_worker_died_with() {
 
 #[test]
 fn a_key_that_was_given_back_keeps_its_turn() {
-    let mut search = HeldSearch::default();
+    let mut search = WaitingSearch::default();
     for key in 1..=3 {
         search.finished(Some(vec![key]), false);
     }
-    search.record(Millis(0), HeldEvent::Returned { key: TurnKey::Ordered(vec![3]), was_retry: false });
+    search.record(Millis(0), WaitingEvent::Returned { key: TurnKey::Ordered(vec![3]), was_retry: false });
     let keys: Vec<_> = search.turns(Millis(0), 9, 0, false).into_iter().map(|turn| turn.key).collect();
     assert_eq!(keys, [3, 1, 2].map(|key| TurnKey::Ordered(vec![key])));
 }
 
 #[test]
 fn a_failing_key_gets_few_retries_and_another_all_of_its_own() {
-    let mut search = HeldSearch::default();
-    (0..5).for_each(|_| search.record(Millis(0), HeldEvent::Failed { key: 1, was_retry: false }));
-    let retries = |search: &mut HeldSearch, now, key| {
+    let mut search = WaitingSearch::default();
+    (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: 1, was_retry: false }));
+    let retries = |search: &mut WaitingSearch, now, key| {
         search.add(TurnKey::Unordered(key), true, DuePosition::default());
         search.turns(Millis(now), 0, 8, false).iter().map(|turn| turn.limit).sum::<usize>()
     };
     assert_eq!((0..30_000).map(|now| retries(&mut search, now, 1)).sum::<usize>(), 10);
     assert_eq!(retries(&mut search, 30_000, 2), 8);
-    search.record(Millis(30_000), HeldEvent::Applied(1));
+    search.record(Millis(30_000), WaitingEvent::Applied(1));
     assert_eq!(retries(&mut search, 30_000, 1), 8);
 }
 
 #[test]
 fn a_failing_key_also_tries_its_newest_messages() {
-    let mut search = HeldSearch::default();
-    (0..5).for_each(|_| search.record(Millis(0), HeldEvent::Failed { key: 1, was_retry: false }));
+    let mut search = WaitingSearch::default();
+    (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: 1, was_retry: false }));
     let reversed = [1_000, 2_000, 3_000].map(|now| {
         search.add(TurnKey::Unordered(1), false, DuePosition::default());
         search.turns(Millis(now), 8, 0, false)[0].is_reversed

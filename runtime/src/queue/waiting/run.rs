@@ -7,12 +7,12 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::HeldFeed;
+use super::WaitingFeed;
 use super::lease::Lease;
-use crate::batch::{CrashStore, HeldBatch, ParkRequest, Slot};
+use crate::batch::{CrashStore, ParkRequest, Slot, WaitingBatch};
 use crate::context::{StopSignal, lock, stopped, until_abandoned};
 use crate::queue::feed::{BatchEnd, Binding, Items};
-use handstamp_flow::held::HeldEvent;
+use handstamp_flow::waiting::WaitingEvent;
 use handstamp_flow::{BatchReport, Coordination, Outcome};
 use handstamp_inbox::apply::{Disposition, JobFailure, Tenure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
@@ -22,7 +22,7 @@ use handstamp_inbox::store::{Store, timers, transitions};
 /// can take the rest. A batch without such a message commits in half of this.
 const MAX_STORED_BATCH: Duration = Duration::from_secs(1);
 
-impl<DB: Store> HeldFeed<DB> {
+impl<DB: Store> WaitingFeed<DB> {
     /// Runs those of a batch's messages that the worker still has the right to. The scheduler drops the others.
     pub(super) async fn apply(
         &self,
@@ -41,15 +41,15 @@ impl<DB: Store> HeldFeed<DB> {
                 lease.end_chain();
             }
         }
-        let messages: Vec<_> = leases.iter().map(|lease| &lease.held).collect();
-        let retries = messages.iter().filter(|held| held.letter.was_tried()).count();
+        let messages: Vec<_> = leases.iter().map(|lease| &lease.waiting).collect();
+        let retries = messages.iter().filter(|waiting| waiting.letter.was_tried()).count();
         let slot = match messages.len() {
             0 => return BatchEnd::skipped(),
             _ if !self.shares_slots => Slot::Reserved,
             all if retries == all && self.pace().is_failing() => Slot::Failing,
-            _ => Slot::Held,
+            _ => Slot::Waiting,
         };
-        let batch = HeldBatch::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
+        let batch = WaitingBatch::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
         let result =
             if !self.shares_slots && DB::WRITERS > 1 && messages.len() > 1 && !consumer.takes_batches() {
                 let limit = StopSignal::default();
@@ -65,9 +65,9 @@ impl<DB: Store> HeldFeed<DB> {
             } else {
                 runner.run(batch.request(crashes, cancel), slot).await
             };
-        runner.held_batch_ended(&batch, &result);
-        for held in &messages {
-            held.row.leave_place();
+        runner.waiting_batch_ended(&batch, &result);
+        for waiting in &messages {
+            waiting.row.leave_place();
         }
 
         let mut end = BatchEnd::of(&result, messages.len());
@@ -77,7 +77,9 @@ impl<DB: Store> HeldFeed<DB> {
                 self.pace().succeeded(done.dispositions.len(), retries, batch.elapsed().into());
                 let applied =
                     messages.iter().zip(&done.dispositions).filter(|(_, it)| **it == Disposition::Applied);
-                self.record(applied.filter_map(|(held, _)| held.letter.turn).map(HeldEvent::Applied));
+                self.record(
+                    applied.filter_map(|(waiting, _)| waiting.letter.turn).map(WaitingEvent::Applied),
+                );
                 if end.report.applied > 0 {
                     self.pace().applied(self.now());
                 }
@@ -109,14 +111,14 @@ impl<DB: Store> HeldFeed<DB> {
         cancel: &watch::Receiver<bool>,
     ) -> Option<Outcome> {
         let Binding { context, runner, .. } = &self.binding;
-        let (failure, letter, is_alone) = (&failed.failure, &leases[0].held.letter, leases.len() == 1);
-        let messages: Vec<_> = leases.iter().map(|lease| &lease.held).collect();
+        let (failure, letter, is_alone) = (&failed.failure, &leases[0].waiting.letter, leases.len() == 1);
+        let messages: Vec<_> = leases.iter().map(|lease| &lease.waiting).collect();
         let mut outcome = Outcome::Skipped;
         let write = match (failure.kind(), failure.postponed_for()) {
             // Another worker or an operator changed a row. The next lease finds those that can still run.
             (FailureKind::Superseded, _) => self.release(leases, Duration::ZERO).boxed(),
             (FailureKind::TransactionEnded, _) => {
-                if messages.iter().any(|held| held.letter.has_reason(Reason::Stored)) {
+                if messages.iter().any(|waiting| waiting.letter.has_reason(Reason::Stored)) {
                     outcome = Outcome::TransactionEnded;
                 }
                 runner.park_in_doubt(&messages, failure).boxed()
@@ -145,13 +147,13 @@ impl<DB: Store> HeldFeed<DB> {
         for lease in leases {
             lease.end_chain();
         }
-        self.binding.runner.held.added.notify_one();
+        self.binding.runner.waiting.added.notify_one();
         Some(outcome)
     }
 
     /// Handles a message's failed attempt, after which the scheduler defers or parks it.
     fn failed(&self, lease: &Lease, end: &mut BatchEnd) {
-        let letter = &lease.held.letter;
+        let letter = &lease.waiting.letter;
         lease.end_chain();
 
         if letter.was_tried() {
@@ -161,7 +163,7 @@ impl<DB: Store> HeldFeed<DB> {
         end.report.is_data_error |= self.shares_slots && !letter.has_reason(Reason::Stored);
         if self.binding.config.circuit_breaker && end.outcome == Outcome::Failed && !end.report.is_data_error
         {
-            self.record(letter.turn.map(|key| HeldEvent::Failed { key, was_retry: letter.was_tried() }));
+            self.record(letter.turn.map(|key| WaitingEvent::Failed { key, was_retry: letter.was_tried() }));
         }
         // A replay gets one attempt.
         if letter.has_failed() {
@@ -179,9 +181,9 @@ impl<DB: Store> HeldFeed<DB> {
         lease.end_chain();
         let retry_after = *lock(&lease.retry_after);
         let request = ParkRequest { reason, error: &error, attempts, retry_after };
-        let will_retry = self.binding.runner.park(&lease.held, request).await?;
+        let will_retry = self.binding.runner.park(&lease.waiting, request).await?;
         // A failed replay says nothing about new messages, and `Filter` only means that `when` has changed.
-        let counts = lease.held.letter.has_reason(Reason::Stored) && reason != Reason::Filter;
+        let counts = lease.waiting.letter.has_reason(Reason::Stored) && reason != Reason::Filter;
         let report =
             BatchReport { parked: counts.into(), scheduled: will_retry.into(), ..BatchReport::default() };
         Ok(BatchEnd { outcome: Outcome::Done, report, cause: Some((reason, error)) })

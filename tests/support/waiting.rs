@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use handstamp::Store;
 use handstamp_flow::Millis;
-use handstamp_flow::held::HeldSearch;
+use handstamp_flow::waiting::WaitingSearch;
 use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_inbox::store::dead_letters::DeadLetter;
 use handstamp_inbox::store::held::{self, LeaseRequest};
@@ -31,7 +31,7 @@ pub async fn lease_next<DB: Store>(
     };
     for request in [LeaseRequest { count: 0, ..request }, LeaseRequest { retries: 0, ..request }] {
         // Each request gives one key its turn.
-        let mut search = HeldSearch::new(Millis(1));
+        let mut search = WaitingSearch::new(Millis(1));
         loop {
             if let Some(mut chain) = held::lease(pool, &mut search, request).await.expect("a lease").pop() {
                 return chain.pop();
