@@ -68,7 +68,7 @@ pub struct BatchReport {
     /// Whether it failed because of another transaction's locks or writes, with several messages or in serial mode.
     pub conflict: bool,
     /// How long it waited for the handler's serial lock, if it took that.
-    pub turn_wait: Option<Millis>,
+    pub serial_wait: Option<Millis>,
     /// Whether a peer had fallen back to single messages.
     pub saw_fallback: bool,
     /// Whether the handler left state in the transaction that the next message would see.

@@ -35,7 +35,7 @@ const SESSION_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The same while most of `max_sessions` are in use, in addition to two round trips.
 const CROWDED_IDLE_TIMEOUT: Duration = Duration::from_millis(10);
 /// A session gets no more credit after this time, so that busy sessions cannot starve the others.
-const MAX_SESSION_TURN: Duration = Duration::from_mins(1);
+const MAX_SESSION_SHARE: Duration = Duration::from_mins(1);
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An AMQP session for one link at a time. It is reused, because the client spins while it ends one.
@@ -143,8 +143,8 @@ impl Link {
                 };
                 idle_at.get_or_insert_with(|| Instant::now() + idle.min(SESSION_IDLE_TIMEOUT));
             }
-            let has_turn = !is_session || self.received == 0 || started.elapsed() < MAX_SESSION_TURN;
-            if has_turn
+            let is_within_share = !is_session || self.received == 0 || started.elapsed() < MAX_SESSION_SHARE;
+            if is_within_share
                 && let Some(credit) = reader.update_ledger(|ledger| ledger.grant(handle.id, is_session))
             {
                 // `recv` reports why a link has ended.

@@ -49,12 +49,12 @@ pub(crate) struct Reader {
     audit: Arc<Mutex<Audit>>,
     /// Keeps snapshots in the order in which they were taken.
     observing: tokio::sync::Mutex<()>,
-    turns: Mutex<Turns>,
+    schedule: Mutex<RereadSchedule>,
 }
 
 /// Alternates between fetching and rereading, and among the partitions to reread.
 #[derive(Default)]
-struct Turns {
+struct RereadSchedule {
     count: usize,
     reread_after: Option<Instant>,
     is_rereading: bool,
@@ -112,7 +112,7 @@ impl Reader {
             max_bytes: demand.max_bytes.min(FETCH_BYTES),
             audit: Arc::new(Mutex::new(audit)),
             observing: tokio::sync::Mutex::default(),
-            turns: Mutex::default(),
+            schedule: Mutex::default(),
         };
         reader.observe(&mut snapshot).await?;
         if start::unblock(&reader.member.client, &snapshot, &reader.audit).await {
@@ -236,9 +236,9 @@ impl Reader {
 
     /// Returns the offsets to reread, if this receive rereads instead of fetching.
     fn next_reread(&self) -> Option<(i32, Range<i64>)> {
-        let (mut suspects, mut turns) = (lock(&self.audit).suspects(), lock(&self.turns));
-        let was_rereading = std::mem::replace(&mut turns.is_rereading, !suspects.is_empty());
-        if turns.is_rereading && !was_rereading {
+        let (mut suspects, mut schedule) = (lock(&self.audit).suspects(), lock(&self.schedule));
+        let was_rereading = std::mem::replace(&mut schedule.is_rereading, !suspects.is_empty());
+        if schedule.is_rereading && !was_rereading {
             let topic = &*self.member.client.topic;
             info!(
                 topic,
@@ -246,11 +246,11 @@ impl Reader {
                 "rereading records that the share group may have skipped; expect duplicates"
             );
         }
-        turns.count = turns.count.wrapping_add(1);
+        schedule.count = schedule.count.wrapping_add(1);
         // A fetch from an idle topic waits, so most receives reread.
         let is_due =
-            !turns.count.is_multiple_of(4) && turns.reread_after.is_none_or(|at| at <= Instant::now());
-        let index = (turns.count / 4).checked_rem(suspects.len()).filter(|_| is_due)?;
+            !schedule.count.is_multiple_of(4) && schedule.reread_after.is_none_or(|at| at <= Instant::now());
+        let index = (schedule.count / 4).checked_rem(suspects.len()).filter(|_| is_due)?;
         Some(suspects.swap_remove(index))
     }
 
@@ -269,7 +269,7 @@ impl Reader {
             Err(error) => {
                 warn!(topic = &*client.topic, partition, offset, %error, "failed to reread records; retrying");
                 self.fetcher.refresh_metadata();
-                lock(&self.turns).reread_after = Some(Instant::now() + REREAD_RETRY_DELAY);
+                lock(&self.schedule).reread_after = Some(Instant::now() + REREAD_RETRY_DELAY);
                 return Vec::new();
             }
         };

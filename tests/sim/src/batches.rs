@@ -427,7 +427,7 @@ impl World {
         let handlers = Millis(self.now.0 - run.begun.0);
         let postponed = if end.is_ok() { run.records.len() - run.machine.dispositions().count() } else { 0 };
         self.report.postponed += postponed as u64;
-        self.report.turns += u64::from(run.batch.coordination == Coordination::TakeTurn);
+        self.report.turns += u64::from(run.batch.coordination == Coordination::Serial);
         let report = BatchReport {
             // From idle to saturated, so that batches are sometimes spaced apart.
             round_trip: std::time::Duration::from_micros(100 + 1_000 * (handlers.0 % 4)),

@@ -9,7 +9,7 @@ use super::world::World;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lock {
-    Turn(Consumer),
+    Serial(Consumer),
     Row(u64),
 }
 
@@ -27,20 +27,21 @@ impl World {
         let Some(run) = self.processes[index].batches.get_mut(&id).filter(|_| rows > 0) else {
             return Ok(());
         };
-        let turn =
-            (run.batch.coordination == Coordination::TakeTurn).then(|| Lock::Turn(consumer(run.first().0)));
+        let serial_lock =
+            (run.batch.coordination == Coordination::Serial).then(|| Lock::Serial(consumer(run.first().0)));
         let rows = records.iter().flat_map(|record| {
             let (one, other) = (record.id % rows, record.id / rows % rows);
             [one.min(other), one.max(other)].map(Lock::Row)
         });
-        let Some(blocked) = turn.into_iter().chain(rows).find(|lock| !self.database.lock(open, *lock)) else {
+        let Some(blocked) = serial_lock.into_iter().chain(rows).find(|lock| !self.database.lock(open, *lock))
+        else {
             return Ok(());
         };
         let has_several = run.records.len() > 1;
-        if !self.random.chance(if has_several && Some(blocked) != turn { 300 } else { 5 }) {
+        if !self.random.chance(if has_several && Some(blocked) != serial_lock { 300 } else { 5 }) {
             return Err(None);
         }
-        run.conflict = has_several || turn.is_some();
+        run.conflict = has_several || serial_lock.is_some();
         self.report.conflicts += u64::from(run.conflict);
         let is_ended = self.database.is_ended(open);
         Err(Some(StepResult::Failed(if is_ended {

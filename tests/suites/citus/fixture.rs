@@ -22,7 +22,7 @@ pub const LAYOUTS: [&str; 2] = [LOCAL, BY_KEY];
 const DROP: &str = "DROP SCHEMA IF EXISTS citus_suite CASCADE; DROP SCHEMA IF EXISTS citus_suite_app CASCADE";
 
 /// A cluster has one database and a process has one schema, so the tests take turns.
-static TURN: Mutex<()> = Mutex::const_new(());
+static SERIAL: Mutex<()> = Mutex::const_new(());
 
 /// Fails for the event `bad` while `effects` has the constraint `is_good`. Nothing else there prevents duplicates.
 #[idempotent(consumer = "credits", key = header("event_id"), attempts = 1)]
@@ -49,7 +49,7 @@ pub fn start_worker(pool: &PgPool, topic: &TestTopic) -> Running {
 pub struct CitusFixture {
     pub pool: PgPool,
     pub url: String,
-    _turn: MutexGuard<'static, ()>,
+    _serial: MutexGuard<'static, ()>,
 }
 
 impl CitusFixture {
@@ -57,9 +57,9 @@ impl CitusFixture {
     pub async fn new(layout: &str) -> Self {
         let url = env::var("CITUS_URL").expect("CITUS_URL is set: see `tests/citus`");
         assert_eq!(env::var("HANDSTAMP_SCHEMA").as_deref(), Ok("citus_suite"), "run `tests/citus`");
-        let turn = TURN.lock().await;
+        let serial = SERIAL.lock().await;
         let pool = PgPool::connect(&url).await.expect("the coordinator answers");
-        let fixture = Self { pool, url, _turn: turn };
+        let fixture = Self { pool, url, _serial: serial };
         let nodes = fixture.number("SELECT count(*) FROM pg_dist_node WHERE groupid <> 0").await;
         assert!(nodes >= 2, "the cluster has {nodes} worker node(s), and the tests need two");
         fixture.execute(DROP).await;

@@ -70,9 +70,10 @@ impl WorkerFixture {
         eventually(SOON, async || {
             let mut connection = self.connect().await;
             let mut transaction = connection.begin().await?;
-            let turns = "SELECT sweeper FROM handstamp.sweeps FOR UPDATE";
-            let turns: Vec<Option<String>> = sqlx::query_scalar(turns).fetch_all(&mut *transaction).await?;
-            ensure!(turns.iter().all(Option::is_none), "somebody sweeps: {turns:?}");
+            let sweepers = "SELECT sweeper FROM handstamp.sweeps FOR UPDATE";
+            let sweepers: Vec<Option<String>> =
+                sqlx::query_scalar(sweepers).fetch_all(&mut *transaction).await?;
+            ensure!(sweepers.iter().all(Option::is_none), "somebody sweeps: {sweepers:?}");
             for change in aged {
                 sqlx::query(change).bind(seconds).execute(&mut *transaction).await?;
             }

@@ -75,7 +75,7 @@ impl<M: Copy + Ord> Batcher<M> {
             self.sizer.handler_failed();
         }
         self.remove(own);
-        if report.turn_wait.is_some() {
+        if report.serial_wait.is_some() {
             self.sizer.end_caution();
         }
         self.sizer.done(messages, BatchTimes { all: batch.working_time(), ..took });

@@ -23,7 +23,7 @@ const STRIKES: u32 = 3;
 /// How often a cycle measures serial mode before it settles for single messages.
 const TRIALS: u32 = 4;
 /// How long one batch may keep a handler's other sub-lanes waiting in serial mode.
-pub(crate) const TURN_TIMEOUT: Millis = Millis(2_000);
+pub(crate) const SERIAL_TIMEOUT: Millis = Millis(2_000);
 
 /// How a handler's messages share transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +45,7 @@ pub enum Coordination {
     /// The batch does not coordinate.
     Independent,
     /// It waits for the handler's serial lock.
-    TakeTurn,
+    Serial,
     /// It shows peers that this process has fallen back to single messages.
     SignalFallback,
 }
@@ -88,7 +88,7 @@ enum State {
         records: u64,
         backlog: i64,
     },
-    Turns {
+    Serial {
         /// The rate of single messages, per second.
         baseline: u64,
         /// Whole batches, with their waits and conflicts.
@@ -129,14 +129,14 @@ impl ContentionPolicy {
     pub(crate) fn mode(&self) -> BatchMode {
         match self.state {
             State::Parallel { .. } => BatchMode::Parallel,
-            State::Turns { .. } => BatchMode::Turns,
+            State::Serial { .. } => BatchMode::Turns,
             State::Measuring { .. } | State::Single => BatchMode::Single,
         }
     }
 
     pub(crate) fn coordination(&self) -> Coordination {
         match self.mode() {
-            BatchMode::Turns => Coordination::TakeTurn,
+            BatchMode::Turns => Coordination::Serial,
             BatchMode::Single if self.had_conflicts => Coordination::SignalFallback,
             _ => Coordination::Independent,
         }
@@ -150,7 +150,7 @@ impl ContentionPolicy {
     }
 
     /// Ends serial mode, because one slow transaction is blocking all others.
-    pub(crate) fn turn_overran(&mut self, Millis(now): Millis) {
+    pub(crate) fn serial_overran(&mut self, Millis(now): Millis) {
         (self.state, self.since) = (State::Single, now);
     }
 
@@ -203,12 +203,12 @@ impl ContentionPolicy {
                 }
                 let baseline = *records * 1_000 / (now - *from);
                 Some(if *backlog > 0 {
-                    State::Turns { baseline, batches: Rate::default(), calls: Rate::default() }
+                    State::Serial { baseline, batches: Rate::default(), calls: Rate::default() }
                 } else {
                     MEASURING
                 })
             }
-            State::Turns { baseline, batches, calls } => {
+            State::Serial { baseline, batches, calls } => {
                 if committed > 0 {
                     calls.add(committed, handlers);
                 }

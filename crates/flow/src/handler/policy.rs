@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::contention::{ContentionPolicy, Sample, TURN_TIMEOUT};
+use super::contention::{ContentionPolicy, SERIAL_TIMEOUT, Sample};
 use super::pacer::Pacer;
 use super::retry::{RetryCause, RetryDecision, RetryState, delay};
 use super::sizer::BatchTimes;
@@ -31,7 +31,7 @@ pub(crate) struct HandlerPolicy<M> {
     park_limiter: ParkLimiter,
     contention: ContentionPolicy,
     /// When the running batch is overdue in serial mode, if another waits for it.
-    turn_deadline: Option<Millis>,
+    serial_deadline: Option<Millis>,
     /// Whether the handler has ever left state in a transaction.
     leaves_state: bool,
     reported_mode: BatchMode,
@@ -52,7 +52,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             is_skipping: false,
             park_limiter: ParkLimiter::default(),
             contention: ContentionPolicy::default(),
-            turn_deadline: None,
+            serial_deadline: None,
             leaves_state: false,
             reported_mode: BatchMode::default(),
             pacer: Pacer::default(),
@@ -68,19 +68,19 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             self.throttled_until = Some(self.throttled_until.map_or(until, |other| other.min(until)));
             return false;
         }
-        self.limit_turn();
-        self.turn().is_none()
+        self.limit_serial_batch();
+        self.serial_batch().is_none()
     }
 
     /// Returns the running batch, if the handler is in serial mode.
-    pub(crate) fn turn(&self) -> Option<BatchId> {
+    pub(crate) fn serial_batch(&self) -> Option<BatchId> {
         self.running.keys().next().copied().filter(|_| self.mode() == BatchMode::Turns)
     }
 
-    /// Records that another batch waits for the serial one, which must then end within [`TURN_TIMEOUT`].
-    pub(crate) fn limit_turn(&mut self) {
-        let started = self.turn().and_then(|batch| self.running.get(&batch));
-        self.turn_deadline = started.map(|started| *started + TURN_TIMEOUT);
+    /// Records that another batch waits for the serial one, which must then end within [`SERIAL_TIMEOUT`].
+    pub(crate) fn limit_serial_batch(&mut self) {
+        let started = self.serial_batch().and_then(|batch| self.running.get(&batch));
+        self.serial_deadline = started.map(|started| *started + SERIAL_TIMEOUT);
     }
 
     fn throttle(&mut self, retry: RetryState) -> &mut Throttle {
@@ -95,7 +95,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     pub(crate) fn stopped(&mut self, now: Millis, batch: BatchId, report: BatchReport) -> BatchTimes {
         let started = self.running.remove(&batch).unwrap_or(now);
         let took = BatchTimes { all: Millis(now.0 - started.0), handlers: report.handlers };
-        self.turn_deadline = None;
+        self.serial_deadline = None;
         self.leaves_state |= report.left_state;
         if report.conflict {
             let sample = Sample { committed: 0, took, has_backlog: true, saw_fallback: false };
@@ -186,15 +186,15 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     /// Acts on the deadlines that have passed, and returns the batch mode if it has changed.
     pub(crate) fn tick(&mut self, now: Millis) -> Option<BatchMode> {
         self.throttled_until.take_if(|until| *until <= now);
-        if self.turn_deadline.take_if(|deadline| *deadline <= now).is_some() {
-            self.contention.turn_overran(self.unix_time + now);
+        if self.serial_deadline.take_if(|deadline| *deadline <= now).is_some() {
+            self.contention.serial_overran(self.unix_time + now);
         }
         self.contention.tick(self.unix_time + now);
         let mode = self.mode();
         if std::mem::replace(&mut self.reported_mode, mode) == mode {
             return None;
         }
-        self.turn_deadline = None;
+        self.serial_deadline = None;
         Some(mode)
     }
 
@@ -210,7 +210,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
 
     pub(crate) fn next_wakeup(&self) -> Option<Millis> {
         let probe = self.breaker.probe_at().filter(|_| !self.on_hold.is_empty());
-        [probe, self.throttled_until, self.turn_deadline].into_iter().flatten().min()
+        [probe, self.throttled_until, self.serial_deadline].into_iter().flatten().min()
     }
 
     pub(crate) fn is_paused(&self) -> bool {

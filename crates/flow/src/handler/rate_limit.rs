@@ -20,7 +20,7 @@ pub struct RateLimit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateDecision {
     /// The permit to store, if the call may start.
-    pub turn: Option<i64>,
+    pub permit: Option<i64>,
     /// The time until the next call may.
     pub wait_micros: u64,
 }
@@ -40,9 +40,9 @@ impl RateLimit {
     #[must_use]
     pub fn admit(self, last: i64, now: i64) -> RateDecision {
         let next = |last: i64| last.saturating_add_unsigned(self.gap_micros());
-        let turn =
+        let permit =
             (next(last) <= now).then(|| next(last).max(now.saturating_sub_unsigned(self.slack_micros())));
-        RateDecision { turn, wait_micros: u64::try_from(next(turn.unwrap_or(last)) - now).unwrap_or(0) }
+        RateDecision { permit, wait_micros: u64::try_from(next(permit.unwrap_or(last)) - now).unwrap_or(0) }
     }
 
     /// Returns how many messages without a permit a process may have in flight.
@@ -62,9 +62,9 @@ mod tests {
     fn starts(limit: RateLimit, delays: impl IntoIterator<Item = i64>) -> Vec<i64> {
         let (mut last, mut now, mut starts) = (0, 1 << 50, Vec::new());
         for delay in delays {
-            let RateDecision { turn, wait_micros } = limit.admit(last, now);
-            starts.extend(turn.map(|_| now));
-            last = turn.unwrap_or(last);
+            let RateDecision { permit, wait_micros } = limit.admit(last, now);
+            starts.extend(permit.map(|_| now));
+            last = permit.unwrap_or(last);
             now += if delay < 0 { 1 } else { wait_micros.cast_signed() + delay };
         }
         starts
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_that_is_slightly_late_loses_no_turn() {
+    fn a_caller_that_is_slightly_late_loses_no_permit() {
         let starts = starts(RateLimit { calls: 5, period: Millis(1_000) }, [20_000; 101]);
         assert_eq!(starts[100] - starts[1], 99 * 210_000);
     }

@@ -40,7 +40,7 @@ pub(crate) struct CommittedBatch {
 impl CommittedBatch {
     /// Returns its duration without the wait for the serial lock.
     pub(crate) fn working_time(&self) -> Millis {
-        Millis(self.took.all.0.saturating_sub(self.report.turn_wait.unwrap_or_default().0))
+        Millis(self.took.all.0.saturating_sub(self.report.serial_wait.unwrap_or_default().0))
     }
 }
 

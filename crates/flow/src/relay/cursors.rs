@@ -23,19 +23,19 @@ impl<'a> Scope<'a> {
 
 /// Whether a topic or key has had its share in the current cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum ShareState {
     #[default]
-    Waiting,
+    Pending,
     /// It has its share in this round.
     Current,
-    Over,
+    Served,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor {
     /// No event has a lower id, or can still commit with one.
     pub(super) id: i64,
-    pub(super) turn: Turn,
+    pub(super) share: ShareState,
     /// How many rows a read that starts here is likely to use.
     pub(super) width: u16,
     /// Whether its first event waits for a retry.
@@ -44,7 +44,7 @@ pub(super) struct Cursor {
 
 impl Cursor {
     fn at(id: i64) -> Self {
-        Self { id, turn: Turn::Waiting, width: u16::MAX, is_blocked: false }
+        Self { id, share: ShareState::Pending, width: u16::MAX, is_blocked: false }
     }
 }
 
@@ -83,10 +83,11 @@ impl ShardCursors {
     /// Ends the shares of the last round, drops the cursors that have caught up, and adds those of the listed topics.
     pub(super) fn prepare(&mut self, scope: &Scope<'_>) {
         self.topics.retain(|name, topic| {
-            for cursor in topic.all().filter(|cursor| cursor.turn == Turn::Current) {
-                cursor.turn = Turn::Over;
+            for cursor in topic.all().filter(|cursor| cursor.share == ShareState::Current) {
+                cursor.share = ShareState::Served;
             }
-            let is_needed = |cursor: &Cursor, parent| cursor.turn != Turn::Waiting || cursor.id < parent;
+            let is_needed =
+                |cursor: &Cursor, parent| cursor.share != ShareState::Pending || cursor.id < parent;
             topic.keys.retain(|_, cursor| is_needed(cursor, topic.rest.id));
             is_needed(&topic.rest, self.rest) || !topic.keys.is_empty() || scope.listed.contains(&**name)
         });
@@ -104,9 +105,9 @@ impl ShardCursors {
     }
 
     /// Lets the topics and keys in this state have another share. Returns whether there were any.
-    pub(super) fn reopen(&mut self, scope: &Scope<'_>, turn: Turn) -> bool {
-        let cursors = self.all(scope).filter(|cursor| cursor.turn == turn);
-        cursors.map(|cursor| cursor.turn = Turn::Waiting).count() > 0
+    pub(super) fn reopen(&mut self, scope: &Scope<'_>, share: ShareState) -> bool {
+        let cursors = self.all(scope).filter(|cursor| cursor.share == share);
+        cursors.map(|cursor| cursor.share = ShareState::Pending).count() > 0
     }
 
     /// Returns the lowest id that an event of the scope can have.
@@ -127,11 +128,11 @@ impl ShardCursors {
 
     /// Returns the id and width of the lowest cursor that waits for its share.
     pub(super) fn next(&self, scope: &Scope<'_>) -> Option<(i64, u16)> {
-        let topics = self.topics(scope).filter(|(_, topic)| topic.rest.turn == Turn::Waiting);
+        let topics = self.topics(scope).filter(|(_, topic)| topic.rest.share == ShareState::Pending);
         let cursors = topics.flat_map(|(_, topic)| topic.keys.values().chain([&topic.rest]));
-        let waiting = cursors.filter(|cursor| cursor.turn == Turn::Waiting);
+        let pending = cursors.filter(|cursor| cursor.share == ShareState::Pending);
         let rest = (!scope.is_isolated).then_some((self.rest, u16::MAX));
-        waiting.map(|cursor| (cursor.id, cursor.width)).chain(rest).min()
+        pending.map(|cursor| (cursor.id, cursor.width)).chain(rest).min()
     }
 
     /// Moves the waiting cursors through a read that found every event of theirs below `end`. `firsts` has the topic, key
@@ -150,11 +151,13 @@ impl ShardCursors {
         }
         let stop = |owner: Option<(&str, Option<&[u8]>)>| stops.get(&owner).map_or(end, |&id| id.min(end));
         for (name, topic) in &mut self.topics {
-            if !scope.contains(name) || topic.rest.turn != Turn::Waiting {
+            if !scope.contains(name) || topic.rest.share != ShareState::Pending {
                 continue;
             }
             topic.rest.id = topic.rest.id.max(stop(Some((name, None))));
-            for (key, cursor) in topic.keys.iter_mut().filter(|(_, cursor)| cursor.turn == Turn::Waiting) {
+            for (key, cursor) in
+                topic.keys.iter_mut().filter(|(_, cursor)| cursor.share == ShareState::Pending)
+            {
                 cursor.id = cursor.id.max(stop(Some((name, Some(key)))));
             }
         }

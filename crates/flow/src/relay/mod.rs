@@ -10,17 +10,17 @@
 mod cluster;
 mod cursors;
 mod round;
+mod round_robin;
 mod route;
 mod scheduler;
 mod selection;
 mod size;
 mod suspects;
-mod turns;
 
 pub use self::cluster::{Admission, ClusterNames, cluster_of};
 pub use self::round::{Round, RoundResult, RoundShape, SendOutcome};
+pub use self::round_robin::RelayRoundRobin;
 pub use self::route::{RouteDecision, StoredRoute};
 pub use self::scheduler::RelayScheduler;
 pub use self::selection::{EventRow, Read, Readiness, Selection, ShardLimits, ShardRead};
 pub use self::suspects::Attempt;
-pub use self::turns::Turns;

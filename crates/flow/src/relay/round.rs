@@ -17,13 +17,13 @@ pub struct Round {
     /// The maximum number of events.
     pub size: u16,
     /// The maximum number of events of one key.
-    pub turn: u16,
+    pub key_share: u16,
 }
 
 impl Default for Round {
     fn default() -> Self {
         let size = RoundSize::MAX.get();
-        Self { topics: Vec::new(), is_isolated: false, retries: true, probes: true, size, turn: size }
+        Self { topics: Vec::new(), is_isolated: false, retries: true, probes: true, size, key_share: size }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::round::{OutcomeCounts, Round, RoundResult, RoundShape, SendOutcome};
-use super::size::{RoundSize, TurnSize};
+use super::size::{RoundSize, ShareSize};
 use crate::Millis;
 
 /// The delay after a round that the broker did not answer.
@@ -17,7 +17,7 @@ const MAX_BACKOFF: Millis = Millis(30_000);
 pub struct RelayScheduler {
     isolated: BTreeMap<String, IsolatedTopic>,
     shared_size: RoundSize,
-    turn: TurnSize,
+    key_share: ShareSize,
     shared_is_next: bool,
     shared_is_empty: bool,
     /// When a failing topic may have a round again. A sink sends one round at a time, so all such topics share this
@@ -59,7 +59,7 @@ impl Default for RelayScheduler {
         Self {
             isolated: BTreeMap::new(),
             shared_size: RoundSize::MAX,
-            turn: TurnSize::INITIAL,
+            key_share: ShareSize::INITIAL,
             shared_is_next: true,
             shared_is_empty: false,
             failing_at: Millis(0),
@@ -89,14 +89,14 @@ impl RelayScheduler {
                     retries: topic.retries || probes,
                     probes,
                     size: topic.size.get(),
-                    turn: self.turn.get(),
+                    key_share: self.key_share.get(),
                 }
             }
             None => Round {
                 topics: self.isolated.keys().cloned().collect(),
                 probes: now >= self.probe_at,
                 size: self.shared_size.get(),
-                turn: self.turn.get(),
+                key_share: self.key_share.get(),
                 ..Round::default()
             },
         }
@@ -185,7 +185,7 @@ impl RelayScheduler {
             total.add(outcome);
             topics.entry(name).or_default().add(outcome);
         }
-        self.turn = self.turn.after(total, shape.depth, send_time);
+        self.key_share = self.key_share.after(total, shape.depth, send_time);
         let unconfirmed_topics = topics.values().filter(|counts| counts.unknown > 0).count();
         for (name, counts) in topics {
             let topic = if round.is_isolated {

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::cursors::{Scope, ShardCursors, Turn};
+use super::cursors::{Scope, ShardCursors, ShareState};
 use super::round::{Round, RoundShape};
-use super::turns::Turns;
+use super::round_robin::RelayRoundRobin;
 
 /// The fewest rows that a read asks for, so that a small round gets past blocked events quickly.
 const MIN_READ: u16 = 32;
@@ -84,7 +84,7 @@ pub struct EventRow<'a> {
 /// Chooses a round's events. Run each [`Self::next_read`], and pass its rows to [`Self::take`].
 #[derive(Debug)]
 pub struct Selection<'a> {
-    turns: &'a mut Turns,
+    round_robin: &'a mut RelayRoundRobin,
     scope: Scope<'a>,
     round: &'a Round,
     /// In the order of locking.
@@ -128,29 +128,29 @@ impl KeyRows<'_> {
 impl<'a> Selection<'a> {
     /// Starts a round on these shards, in the order of locking. `floors` has each shard's lowest id, if that is known.
     pub fn new(
-        turns: &'a mut Turns,
+        round_robin: &'a mut RelayRoundRobin,
         round: &'a Round,
         shards: &'a [i16],
         floors: &[i64],
         limits: ShardLimits,
     ) -> Self {
         let scope = Scope::of(round);
-        turns.missed_suspect = false;
-        let share = round.size / u16::try_from(shards.len().max(1)).unwrap_or(u16::MAX);
+        round_robin.missed_suspect = false;
+        let per_shard = round.size / u16::try_from(shards.len().max(1)).unwrap_or(u16::MAX);
         let mut open = BTreeMap::new();
         for &shard in shards {
-            let cursors = turns.shard(shard);
+            let cursors = round_robin.shard(shard);
             cursors.prepare(&scope);
-            if cursors.all(&scope).filter(|cursor| cursor.turn == Turn::Over).count() > MAX_PASSED {
-                cursors.reopen(&scope, Turn::Over);
+            if cursors.all(&scope).filter(|cursor| cursor.share == ShareState::Served).count() > MAX_PASSED {
+                cursors.reopen(&scope, ShareState::Served);
             }
             let floor = floors.get(usize::from(shard.unsigned_abs())).copied().unwrap_or(0);
             // A read that ends on bytes returns at least half of them, or stops before a large event.
-            let (events, bytes) = (share.clamp(1, limits.events), limits.bytes / 2);
+            let (events, bytes) = (per_shard.clamp(1, limits.events), limits.bytes / 2);
             open.insert(shard, Budget { floor, events, bytes, blocked: 0, scans: 0, is_exhaustive: false });
         }
         Self {
-            turns,
+            round_robin,
             scope,
             round,
             locked: shards,
@@ -171,16 +171,16 @@ impl<'a> Selection<'a> {
             if let Some(read) = self.probe_read() {
                 return Some(read);
             }
-            self.turns.pass_shards(self.round, self.locked);
+            self.round_robin.pass_shards(self.round, self.locked);
         }
         if self.reads >= MAX_READS && self.shape.depth > 0 {
             self.shape.has_more |= !self.open.is_empty();
             return None;
         }
         self.reads += 1;
-        let (mut read, horizon) = (Read::default(), self.turns.horizon());
+        let (mut read, horizon) = (Read::default(), self.round_robin.horizon());
         self.open.retain(|&shard, budget| {
-            let cursors = self.turns.shard(shard);
+            let cursors = self.round_robin.shard(shard);
             let (from, width) = loop {
                 match cursors.next(&self.scope) {
                     Some(next) => break next,
@@ -203,8 +203,8 @@ impl<'a> Selection<'a> {
             let limit = if skips_blocked { budget.events } else { width.min(budget.events) }.max(MIN_READ);
             read.shards.push(ShardRead { shard, from, until, limit, skips_blocked });
             for (name, topic) in cursors.topics(&self.scope) {
-                if topic.rest.turn == Turn::Waiting {
-                    let passed = topic.keys.iter().filter(|(_, cursor)| cursor.turn != Turn::Waiting);
+                if topic.rest.share == ShareState::Pending {
+                    let passed = topic.keys.iter().filter(|(_, cursor)| cursor.share != ShareState::Pending);
                     read.passed_keys.extend(passed.map(|(key, _)| (shard, name.clone(), key.clone())));
                 } else {
                     read.passed_topics.push((shard, name.clone()));
@@ -232,12 +232,12 @@ impl<'a> Selection<'a> {
                         self.shape = RoundShape { depth: 1, has_more: true, is_probe: true };
                     } else {
                         // Another relay may be waiting for its answer too.
-                        self.turns.suspects.put_last(id);
-                        self.turns.missed_suspect = true;
+                        self.round_robin.suspects.put_last(id);
+                        self.round_robin.missed_suspect = true;
                     }
                 }
                 // Another relay or an operator has sent, refused or dropped it.
-                _ => self.turns.suspects.remove(id),
+                _ => self.round_robin.suspects.remove(id),
             }
             return taken;
         }
@@ -247,9 +247,9 @@ impl<'a> Selection<'a> {
             let key = (row.topic, row.key);
             let is_oldest = keys.insert(key);
             if row.readiness == Readiness::Unanswered && is_oldest {
-                self.turns.suspects.add_due(&row);
+                self.round_robin.suspects.add_due(&row);
             }
-            if row.readiness == Readiness::Unanswered || self.turns.suspects.contains(row.id) {
+            if row.readiness == Readiness::Unanswered || self.round_robin.suspects.contains(row.id) {
                 suspect_keys.insert(key);
             }
             if row.readiness != Readiness::Passed && suspect_keys.contains(&key) {
@@ -292,10 +292,10 @@ impl<'a> Selection<'a> {
     /// Returns the read of the next suspect, if the round may send it.
     fn probe_read(&mut self) -> Option<Read> {
         let (shard, id) = self
-            .turns
+            .round_robin
             .suspects
             .next(&self.scope)
-            .filter(|_| self.round.probes && !self.turns.missed_suspect)?;
+            .filter(|_| self.round.probes && !self.round_robin.missed_suspect)?;
         self.probe = Some(id);
         let part = ShardRead { shard, from: id, until: i64::MAX, limit: 1, skips_blocked: false };
         Some(Read { shards: vec![part], ..Read::default() })
@@ -303,7 +303,7 @@ impl<'a> Selection<'a> {
 
     /// Records a read that found no event up to the id `reached`, or up to the end. Returns whether to read on.
     fn pass(&mut self, shard: i16, reached: Option<i64>, budget: &mut Budget) -> bool {
-        let (horizon, cursors) = (self.turns.horizon(), self.turns.shard(shard));
+        let (horizon, cursors) = (self.round_robin.horizon(), self.round_robin.shard(shard));
         let is_complete = budget.blocked <= self.limits.keys;
         if is_complete {
             cursors.advance(&self.scope, std::iter::empty(), reached.map_or(horizon, |id| id.min(horizon)));
@@ -317,7 +317,7 @@ impl<'a> Selection<'a> {
         if self.shape.depth > 0 {
             return end_cycle(cursors, &self.scope);
         }
-        budget.is_exhaustive = !cursors.reopen(&self.scope, Turn::Over);
+        budget.is_exhaustive = !cursors.reopen(&self.scope, ShareState::Served);
         true
     }
 
@@ -333,22 +333,26 @@ impl<'a> Selection<'a> {
             owners.push(owner);
         }
         let blocked = keys.iter().filter(|key| key.is_blocked()).count();
-        let has_surplus = keys.iter().any(|key| key.ready > self.round.turn);
+        let has_surplus = keys.iter().any(|key| key.ready > self.round.key_share);
         // The rows of a blocked or busy key crowd out the others, which therefore get a read without them.
         let was_complete = budget.blocked <= self.limits.keys;
-        let minimum =
-            if has_surplus && was_complete && keys.len() <= self.limits.keys { self.round.turn } else { 1 };
+        let minimum = if has_surplus && was_complete && keys.len() <= self.limits.keys {
+            self.round.key_share
+        } else {
+            1
+        };
         for (&(index, row), owner) in rows.iter().zip(owners).filter(|_| blocked == 0) {
             let key = &mut keys[owner];
-            let has_turn = key.ready >= minimum && key.taken < self.round.turn;
-            if has_turn && row.readiness != Readiness::Blocked && budget.events > 0 {
+            let is_within_share = key.ready >= minimum && key.taken < self.round.key_share;
+            if is_within_share && row.readiness != Readiness::Blocked && budget.events > 0 {
                 (taken[index], key.taken) = (true, key.taken + 1);
                 (budget.events, budget.bytes) = (budget.events - 1, budget.bytes.saturating_sub(row.bytes));
                 self.shape.depth = self.shape.depth.max(key.taken);
             }
         }
         self.shape.has_more |= has_surplus;
-        let usable: usize = keys.iter().map(|key| usize::from(key.ready.clamp(1, self.round.turn))).sum();
+        let usable: usize =
+            keys.iter().map(|key| usize::from(key.ready.clamp(1, self.round.key_share))).sum();
         let width = match (blocked, has_surplus) {
             (0, false) => usize::MAX,
             (0, true) => 2 * usable,
@@ -366,12 +370,14 @@ impl<'a> Selection<'a> {
             topics.entry(key.first.topic).or_default().push(key);
         }
         let (_, last) = rows[rows.len() - 1];
-        let (end, cursors) = (self.turns.horizon().min(last.id + 1), self.turns.shard(last.shard));
+        let (end, cursors) =
+            (self.round_robin.horizon().min(last.id + 1), self.round_robin.shard(last.shard));
         cursors.last_read = last.id;
         // A topic without keys here has its share as a whole.
         for (name, served) in &mut topics {
             let topic = cursors.topic(name);
-            let passed = topic.keys.values().filter(|key| key.turn != Turn::Waiting && !key.is_blocked);
+            let passed =
+                topic.keys.values().filter(|key| key.share != ShareState::Pending && !key.is_blocked);
             if blocked == 0 && passed.count() + served.len() > self.limits.keys {
                 served.clear();
             }
@@ -388,10 +394,10 @@ impl<'a> Selection<'a> {
         for (name, served) in topics {
             let topic = cursors.topic(name);
             if served.is_empty() {
-                topic.rest.turn = Turn::Current;
+                topic.rest.share = ShareState::Current;
             }
             for key in served {
-                topic.key(key.first.key).turn = Turn::Current;
+                topic.key(key.first.key).share = ShareState::Current;
             }
         }
     }
@@ -399,9 +405,9 @@ impl<'a> Selection<'a> {
 
 /// Starts a new cycle. Returns whether the round can continue, with topics or keys whose share was in an earlier round.
 fn end_cycle(cursors: &mut ShardCursors, scope: &Scope<'_>) -> bool {
-    let continues = cursors.reopen(scope, Turn::Over);
+    let continues = cursors.reopen(scope, ShareState::Served);
     if !continues {
-        cursors.reopen(scope, Turn::Current);
+        cursors.reopen(scope, ShareState::Current);
     }
     continues
 }

@@ -6,7 +6,7 @@ use crate::Millis;
 /// How long a round should take at most. A sink has five seconds.
 const TARGET: Millis = Millis(3_500);
 /// How long sending a key's share should take. A new event waits for the round in progress.
-const TURN_TARGET: Millis = Millis(500);
+const SHARE_TARGET: Millis = Millis(500);
 /// Limits growth per round, because a small round's duration says little about a large one's.
 const MAX_GROWTH: u64 = 4;
 
@@ -42,13 +42,13 @@ impl RoundSize {
 
 /// The maximum number of events of one key in a round. Most sinks need a round trip for each.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TurnSize {
+pub(super) struct ShareSize {
     events: RoundSize,
     /// The duration of a round that smaller shares cannot speed up.
     latency: Millis,
 }
 
-impl TurnSize {
+impl ShareSize {
     pub(super) const INITIAL: Self = Self { events: RoundSize(16), latency: Millis(0) };
 
     pub(super) fn get(self) -> u16 {
@@ -63,7 +63,7 @@ impl TurnSize {
         }
         let latency = if depth == 1 { took } else { self.latency.min(took) };
         // A distant broker that takes a key's events together would otherwise get one at a time.
-        let target = TURN_TARGET.0.max(2 * latency.0);
+        let target = SHARE_TARGET.0.max(2 * latency.0);
         let fitting = RoundSize::of((depth * target / took.0.max(1)).min(depth * MAX_GROWTH));
         Self { events: if took.0 > target { fitting } else { self.events.max(fitting) }, latency }
     }

@@ -84,7 +84,7 @@ impl Bench {
             handlers: Millis(handlers),
             conflict,
             uses_snapshot: self.uses_snapshot,
-            turn_wait: (batch.coordination == Coordination::TakeTurn).then_some(Millis(0)),
+            serial_wait: (batch.coordination == Coordination::Serial).then_some(Millis(0)),
             saw_fallback: has_several && self.peer_fell_back,
             ..BatchReport::default()
         };
@@ -93,7 +93,7 @@ impl Bench {
 }
 
 #[test]
-fn fast_batches_that_conflict_take_turns_and_share_them_fairly() {
+fn fast_batches_that_conflict_run_serially_and_fairly() {
     for (order, uses_snapshot) in
         [(Order::Partition, false), (Order::Partition, true), (Order::Key, false), (Order::Key, true)]
     {
@@ -133,7 +133,7 @@ fn a_process_joins_a_peer_in_fallback_but_does_not_signal_it() {
 }
 
 #[test]
-fn a_turn_that_hangs_does_not_stall_other_partitions() {
+fn a_serial_batch_that_hangs_does_not_stall_other_partitions() {
     let mut bench = Bench::new(1, true);
     bench.run_until(5_000);
     assert_eq!(bench.driver.started().len(), 1);
@@ -144,7 +144,7 @@ fn a_turn_that_hangs_does_not_stall_other_partitions() {
 const OTHER_TOPIC: TopicPartition = TopicPartition { topic: 1, partition: 0 };
 
 /// Returns a worker with two connections, and the first serial batch of key 0's backlog.
-fn taking_turns() -> (TestDriver, Batch<i64>) {
+fn in_serial_mode() -> (TestDriver, Batch<i64>) {
     let mut driver = TestDriver::new(Config { max_running: 2, ..Config::default() });
     (driver.order, driver.on_failure) = (Order::Key, OnFailure::Block);
     for tp in [TP, OTHER_TOPIC] {
@@ -153,7 +153,7 @@ fn taking_turns() -> (TestDriver, Batch<i64>) {
     (0..2_000).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(0)));
     loop {
         let batch = driver.start();
-        if batch.coordination == Coordination::TakeTurn {
+        if batch.coordination == Coordination::Serial {
             return (driver, batch);
         }
         driver.after(100);
@@ -167,9 +167,9 @@ fn taking_turns() -> (TestDriver, Batch<i64>) {
 
 /// Ends the other topic's batches and the serial one alternately, and counts the serial batches before that of offset
 /// 2,000.
-fn turns_ahead(
+fn serial_batches_ahead(
     mut driver: TestDriver,
-    mut turn: Batch<i64>,
+    mut serial_batch: Batch<i64>,
     other: Outcome,
     report: BatchReport,
 ) -> Option<usize> {
@@ -181,31 +181,31 @@ fn turns_ahead(
         }
         others = driver.started();
         driver.after(25);
-        driver.finish(turn.id, Outcome::Done);
-        turn = driver.start();
-        assert_eq!(turn.coordination, Coordination::TakeTurn);
-        turn.offsets() == [2_000]
+        driver.finish(serial_batch.id, Outcome::Done);
+        serial_batch = driver.start();
+        assert_eq!(serial_batch.coordination, Coordination::Serial);
+        serial_batch.offsets() == [2_000]
     })
 }
 
 #[test]
-fn a_key_that_waits_for_the_turn_keeps_its_place() {
-    let (mut driver, turn) = taking_turns();
+fn a_key_that_waits_in_serial_mode_keeps_its_place() {
+    let (mut driver, serial_batch) = in_serial_mode();
     (0..2_000).for_each(|offset| driver.keyed_record_of(OTHER_TOPIC, EPOCH, offset, Some(0)));
     driver.keyed_record_of(TP, EPOCH, 2_000, Some(1));
     (2_001..4_000).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(2)));
-    assert_eq!(turns_ahead(driver, turn, Outcome::Done, BatchReport::default()), Some(0));
+    assert_eq!(serial_batches_ahead(driver, serial_batch, Outcome::Done, BatchReport::default()), Some(0));
 }
 
 #[test]
-fn a_retry_gets_a_turn_while_another_handler_fills_the_retry_slots() {
-    let (mut driver, first) = taking_turns();
+fn a_retry_runs_in_serial_mode_while_another_handler_fills_the_retry_slots() {
+    let (mut driver, first) = in_serial_mode();
     let retry_after = |delay| BatchReport { retry_after: Some(Millis(delay)), ..BatchReport::default() };
     driver.keyed_record_of(TP, EPOCH, 2_000, Some(1));
     driver.finish(first.id, Outcome::Done);
     let failing = driver.start();
     driver.finish_as(failing.id, Outcome::Failed, retry_after(30));
-    let turn = driver.start();
+    let serial_batch = driver.start();
     driver.keyed_record_of(OTHER_TOPIC, EPOCH, 0, Some(0));
-    assert_eq!(turns_ahead(driver, turn, Outcome::Failed, retry_after(0)), Some(1));
+    assert_eq!(serial_batches_ahead(driver, serial_batch, Outcome::Failed, retry_after(0)), Some(1));
 }

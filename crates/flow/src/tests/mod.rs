@@ -18,7 +18,7 @@ mod pressure;
 mod queues;
 mod relay;
 mod relay_model;
-mod relay_turns;
+mod relay_round_robin;
 mod relay_unanswered;
 mod retries;
 mod sharing;

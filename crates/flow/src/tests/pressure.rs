@@ -41,7 +41,7 @@ fn stuck_partition_does_not_starve_the_others_of_memory() {
 }
 
 #[test]
-fn lanes_take_turns_for_a_permit() {
+fn lanes_alternate_for_a_permit() {
     let mut driver = TestDriver::new(Config { max_running: 1, ..Config::default() });
     for partition in 0..3 {
         driver.assign(tp(partition), EPOCH, Some(0), 0);

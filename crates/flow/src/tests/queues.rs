@@ -435,7 +435,7 @@ fn a_long_grace_period_keeps_no_unstarted_message() {
 }
 
 #[test]
-fn a_slow_key_does_not_keep_its_turn() {
+fn a_slow_key_does_not_keep_its_place() {
     let mut scheduler = deferring();
     let chain = Arrival { unit: Some(OrderKey(1)), ..Arrival::default() };
     let batch = started(scheduler.step(Millis(0), received(0..3, chain)))[0].id;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Millis;
 use crate::relay::SendOutcome::{Acknowledged, Pending, RecordRefused, TopicRefused, Unknown};
 use crate::relay::{
-    Attempt, EventRow, Read, Readiness, RelayScheduler, Round, RoundResult, RoundShape, Selection,
-    SendOutcome, ShardLimits, Turns,
+    Attempt, EventRow, Read, Readiness, RelayRoundRobin, RelayScheduler, Round, RoundResult, RoundShape,
+    Selection, SendOutcome, ShardLimits,
 };
 
 pub(super) const TIMEOUT: u64 = 5_000;
@@ -60,7 +60,7 @@ pub(super) struct Outbox {
     shards: Vec<BTreeMap<i64, Event>>,
     uncommitted: Vec<Event>,
     last_id: i64,
-    relays: [(RelayScheduler, Turns); 2],
+    relays: [(RelayScheduler, RelayRoundRobin); 2],
     pub(super) now: u64,
     pub(super) rounds: u64,
     pub(super) rows_read: usize,
@@ -179,10 +179,11 @@ impl Outbox {
 
     /// Runs one round, and checks that it starts at the oldest event of each key and skips none.
     pub(super) fn round(&mut self, relay: usize, broker: &impl Broker) {
-        let (mut scheduler, mut turns) = std::mem::take(&mut self.relays[relay]);
+        let (mut scheduler, mut round_robin) = std::mem::take(&mut self.relays[relay]);
         let round = scheduler.start(Millis(self.now));
-        turns.settle(String::new(), self.uncommitted.first().map_or(self.last_id, |event| event.id - 1));
-        let (events, shape) = self.select(&round, &mut turns);
+        round_robin
+            .settle(String::new(), self.uncommitted.first().map_or(self.last_id, |event| event.id - 1));
+        let (events, shape) = self.select(&round, &mut round_robin);
         let sent: Vec<_> = events.iter().map(|&(event, _)| event).collect();
         assert!(sent.len() <= round.size.into());
         self.check_order(&sent, shape.is_probe);
@@ -195,7 +196,7 @@ impl Outbox {
         let result = if sent.is_empty() && self.busy_shard.is_some() && self.count(is_busy) > 0 {
             RoundResult::Busy
         } else if sent.is_empty() {
-            turns.rest(&round, Millis(self.now));
+            round_robin.rest(&round, Millis(self.now));
             RoundResult::Empty
         } else {
             let (took, outcomes) = broker(&sent);
@@ -204,7 +205,7 @@ impl Outbox {
             let attempt =
                 |(event, &outcome)| Attempt { row: row(event), outcome, is_unanswered: outcome == Unknown };
             let attempts: Vec<_> = events.iter().zip(&outcomes).map(attempt).collect();
-            if turns.finish(&attempts, Millis(self.now)) {
+            if round_robin.finish(&attempts, Millis(self.now)) {
                 self.unanswered.insert(sent[0].id);
                 self.store(&sent, &[RecordRefused], true);
             } else {
@@ -214,23 +215,27 @@ impl Outbox {
             RoundResult::Sent { outcomes, shape, send_time: Millis(took) }
         };
         self.now += scheduler.finish(&round, &result, Millis(self.now)).0;
-        self.relays[relay] = (scheduler, turns);
+        self.relays[relay] = (scheduler, round_robin);
     }
 
     /// Reads a round's events. While the locked shards have none to send, it locks the next ones.
-    fn select(&mut self, round: &Round, turns: &mut Turns) -> (Vec<(Event, Readiness)>, RoundShape) {
+    fn select(
+        &mut self,
+        round: &Round,
+        round_robin: &mut RelayRoundRobin,
+    ) -> (Vec<(Event, Readiness)>, RoundShape) {
         let limits = match self.shards.len() {
             1 => ShardLimits { events: 2_000, bytes: 8 << 20, keys: 100 },
             _ => ShardLimits { events: 1_000, bytes: 1 << 20, keys: 25 },
         };
         let (mut tried, mut events) = (Vec::new(), Vec::new());
         while tried.len() < self.shards.len() {
-            let mut shards = self.lock(round, turns);
+            let mut shards = self.lock(round, round_robin);
             shards.retain(|shard| !tried.contains(shard));
             if shards.is_empty() {
                 break;
             }
-            let mut selection = Selection::new(turns, round, &shards, &[], limits);
+            let mut selection = Selection::new(round_robin, round, &shards, &[], limits);
             while let Some(read) = selection.next_read() {
                 let found = self.read(round, &read);
                 let taken = selection.take(&found.iter().map(row).collect::<Vec<_>>());
@@ -251,21 +256,21 @@ impl Outbox {
     }
 
     /// Picks some of the shards that have events for a round.
-    fn lock(&mut self, round: &Round, turns: &mut Turns) -> Vec<i16> {
+    fn lock(&mut self, round: &Round, round_robin: &mut RelayRoundRobin) -> Vec<i16> {
         let zeros = vec![0; self.shards.len()];
-        if let Some(read) = turns.first_events(round, &zeros) {
+        if let Some(read) = round_robin.first_events(round, &zeros) {
             let found = self.read(round, &read);
-            turns.raise_floors(round, &read, &found.iter().map(row).collect::<Vec<_>>());
+            round_robin.raise_floors(round, &read, &found.iter().map(row).collect::<Vec<_>>());
         }
         let mut shards = Vec::new();
-        for ((number, shard), floor) in (0..).zip(&self.shards).zip(turns.floors(round, &zeros)) {
+        for ((number, shard), floor) in (0..).zip(&self.shards).zip(round_robin.floors(round, &zeros)) {
             let mut events = shard.range(floor..).map(|(_, event)| event).inspect(|_| self.rows_read += 1);
             if events.any(|event| is_selected(event, round) && is_due(event, round, self.now)) {
                 shards.push(number);
             }
         }
         shards.retain(|shard| self.busy_shard != Some(*shard));
-        shards.sort_by_key(|&shard| shard < turns.first_shard(round));
+        shards.sort_by_key(|&shard| shard < round_robin.first_shard(round));
         shards.truncate(round.size.min(16).into());
         shards
     }

@@ -371,7 +371,7 @@ fn a_retry_behind_a_slow_snapshot_batch_reserves_one_slot() {
 }
 
 #[test]
-fn a_batch_of_an_earlier_epoch_gives_its_key_no_extra_turns() {
+fn a_batch_of_an_earlier_epoch_gives_its_key_no_extra_shares() {
     let mut driver = TestDriver { order: Order::Key, ..TestDriver::new(Config::default()) };
     driver.assign(TP, EPOCH, Some(0), 0);
     (0..2).for_each(|offset| driver.keyed_record_of(TP, EPOCH, offset, Some(0)));

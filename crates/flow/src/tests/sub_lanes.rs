@@ -220,7 +220,7 @@ fn an_empty_sub_lane_does_not_block_a_save() {
 }
 
 #[test]
-fn partitions_take_turns_however_many_sub_lanes_they_have() {
+fn partitions_alternate_however_many_sub_lanes_they_have() {
     let mut driver =
         TestDriver { order: Order::None, ..TestDriver::new(Config { max_running: 1, ..Config::default() }) };
     for partition in 0..2 {

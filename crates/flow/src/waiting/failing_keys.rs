@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::{Turn, TurnKey};
+use super::{KeyShare, ShareKey};
 use crate::Millis;
 use crate::handler::circuit::{OPEN_AT, Probes};
 use crate::handler::throttle::Throttle;
@@ -48,21 +48,21 @@ impl FailingKeys {
 
     /// Limits how often a failing key's messages are leased, and its retries to one at a time. Returns the end of its
     /// backoff if it gets no share now.
-    pub(super) fn admit(&mut self, now: Millis, turn: &mut Turn) -> Option<Millis> {
-        let TurnKey::Unordered(key) = turn.key else { return None };
+    pub(super) fn admit(&mut self, now: Millis, share: &mut KeyShare) -> Option<Millis> {
+        let ShareKey::Unordered(key) = share.key else { return None };
         let key = self.0.get_mut(&key).filter(|key| key.failures >= OPEN_AT)?;
-        if !turn.is_retry {
+        if !share.is_retry {
             // Its oldest messages may all be bad, so every other share takes the newest.
             let until = key.untried.until(now);
             key.was_reversed ^= until.is_none();
-            turn.is_reversed = key.was_reversed;
+            share.is_reversed = key.was_reversed;
             return until;
         }
         if now < key.retries.next {
             return Some(key.retries.next);
         }
         key.retries.started(now);
-        turn.limit = 1;
+        share.limit = 1;
         None
     }
 }

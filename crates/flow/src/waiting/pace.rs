@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn untried_messages_and_retries_take_turns_under_a_rate_limit() {
+    fn untried_messages_and_retries_alternate_under_a_rate_limit() {
         let mut pace = LeasePace::new(4, 100);
         let mut search = |(retries, has_leased, has_keys)| {
             let share = pace.share(1, retries);

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use super::failing_keys::FailingKeys;
-use super::turns::{DuePosition, Turn, TurnKey, TurnQueue, TurnResult};
+use super::round_robin::{DuePosition, KeyQueue, KeyShare, ShareKey, ShareResult};
 use crate::Millis;
 use crate::poll::{DueCursor, IdFloors};
 
@@ -33,7 +33,7 @@ pub struct Scan {
 #[derive(Clone, Debug, Default)]
 pub struct Page {
     /// Each key that may run, and the position before its first row.
-    pub keys: Vec<(DuePosition, TurnKey)>,
+    pub keys: Vec<(DuePosition, ShareKey)>,
     pub rows: usize,
     pub last: DuePosition,
     /// The database's time.
@@ -46,7 +46,7 @@ pub enum WaitingEvent {
     /// The last of the messages that were leased together has left this process. It had this order key.
     Finished { order_key: Option<Vec<u8>>, was_retry: bool },
     /// It returned to the database untried, so its key keeps its place in the round-robin.
-    Returned { key: TurnKey, was_retry: bool },
+    Returned { key: ShareKey, was_retry: bool },
     /// The handler applied a message of this unordered key.
     Applied(i32),
     /// Its call failed in a way that an outage could explain.
@@ -64,7 +64,7 @@ struct OpenScan {
 /// Either a consumer's untried messages or its retries. Neither has to pass the other's backlog.
 #[derive(Debug, Default)]
 struct Class {
-    keys: TurnQueue,
+    keys: KeyQueue,
     next_poll: Millis,
     paused_until: Millis,
     scan: Option<OpenScan>,
@@ -166,7 +166,7 @@ impl WaitingSearch {
             // These need no scan. They can all run, so only deleted rows could be in the way.
             self.untried
                 .keys
-                .add(TurnKey::NONE, if self.rest > Millis(0) { new } else { DuePosition::default() });
+                .add(ShareKey::NONE, if self.rest > Millis(0) { new } else { DuePosition::default() });
         }
         if wants_retries && self.retries.next_poll <= now {
             self.retries.poll(now, self.poll);
@@ -198,8 +198,8 @@ impl WaitingSearch {
         }
     }
 
-    fn add(&mut self, key: TurnKey, is_retry: bool, after: DuePosition) {
-        if matches!(key, TurnKey::Ordered(_)) {
+    fn add(&mut self, key: ShareKey, is_retry: bool, after: DuePosition) {
+        if matches!(key, ShareKey::Ordered(_)) {
             self.floors.get_or_insert_default();
         }
         self.class(is_retry).keys.add(key, after);
@@ -209,26 +209,26 @@ impl WaitingSearch {
         if is_retry { &mut self.retries } else { &mut self.untried }
     }
 
-    /// Returns the next shares, for up to this many untried messages and retries. Answer each with [`Self::turn_ended`].
+    /// Returns the next shares, for up to this many untried messages and retries. Answer each with [`Self::share_ended`].
     ///
     /// While calls are failing, the oldest messages without a key may all be one tenant's, so every other share takes the
     /// newest.
-    pub fn turns(&mut self, now: Millis, untried: usize, retries: usize, is_failing: bool) -> Vec<Turn> {
-        let mut turns = self.untried.keys.take(untried, false);
-        if let Some(turn) = turns.iter_mut().find(|turn| turn.key == TurnKey::NONE) {
+    pub fn shares(&mut self, now: Millis, untried: usize, retries: usize, is_failing: bool) -> Vec<KeyShare> {
+        let mut shares = self.untried.keys.take(untried, false);
+        if let Some(share) = shares.iter_mut().find(|share| share.key == ShareKey::NONE) {
             self.was_reversed = is_failing && !self.was_reversed;
-            turn.is_reversed = self.was_reversed;
+            share.is_reversed = self.was_reversed;
         }
-        turns.extend(self.retries.keys.take(retries, true));
-        turns.retain_mut(|turn| {
-            let until = self.failing.admit(now, turn);
-            until.inspect(|until| self.class(turn.is_retry).keys.put_off(turn, *until)).is_none()
+        shares.extend(self.retries.keys.take(retries, true));
+        shares.retain_mut(|share| {
+            let until = self.failing.admit(now, share);
+            until.inspect(|until| self.class(share.is_retry).keys.put_off(share, *until)).is_none()
         });
-        turns
+        shares
     }
 
-    pub fn turn_ended(&mut self, now: Millis, turn: Turn, result: TurnResult) {
-        self.class(turn.is_retry).keys.ended(now, turn, result);
+    pub fn share_ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
+        self.class(share.is_retry).keys.ended(now, share, result);
     }
 
     pub fn record(&mut self, now: Millis, event: WaitingEvent) {
@@ -242,7 +242,7 @@ impl WaitingSearch {
 
     /// See [`WaitingEvent::Finished`].
     pub fn finished(&mut self, order_key: Option<Vec<u8>>, was_retry: bool) {
-        if let Some(key) = order_key.map(TurnKey::Ordered) {
+        if let Some(key) = order_key.map(ShareKey::Ordered) {
             if was_retry {
                 self.add(key.clone(), true, DuePosition::default());
             }

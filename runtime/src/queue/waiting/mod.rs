@@ -22,7 +22,7 @@ use crate::batch::CrashStore;
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{HoldLimits, QueueBatch, Settlement};
-use handstamp_flow::waiting::{LeasePace, TurnKey, WaitingEvent, WaitingSearch};
+use handstamp_flow::waiting::{LeasePace, ShareKey, WaitingEvent, WaitingSearch};
 use handstamp_flow::{Millis, OnFailure, Order};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::failure::Failure;
@@ -125,7 +125,7 @@ impl<DB: Store> WaitingFeed<DB> {
         self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {
             let letter = &lease.waiting.letter;
             let key =
-                letter.order_key.clone().map(TurnKey::Ordered).or(letter.turn.map(TurnKey::Unordered))?;
+                letter.order_key.clone().map(ShareKey::Ordered).or(letter.turn.map(ShareKey::Unordered))?;
             Some(WaitingEvent::Returned { key, was_retry: letter.was_tried() })
         }));
         Ok(())

@@ -35,7 +35,7 @@ impl<DB: Store> WaitingFeed<DB> {
         let Binding { context, consumer, runner, reporter, .. } = &self.binding;
         let room = match consumer.rate_gate() {
             Some(gate) => tokio::select! {
-                turns = gate.room() => room.min(turns),
+                permits = gate.room() => room.min(permits),
                 () = stopped(cancel.clone()) => return Vec::new(),
             },
             None => room,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use handstamp_flow::waiting::{DuePosition, Page, Rank, RetryPage, Scan, Turn, TurnKey, TurnResult};
+use handstamp_flow::waiting::{DuePosition, KeyShare, Page, Rank, RetryPage, Scan, ShareKey, ShareResult};
 use handstamp_flow::{Millis, Order, RetrySchedule};
 
 use super::handlers::Handlers;
@@ -16,12 +16,12 @@ fn micros(time: u64) -> i64 {
     (time.cast_signed() + 1_000_000) * 1_000
 }
 
-pub(super) fn turn_key(scenario: &Scenario, id: MessageId) -> TurnKey {
+pub(super) fn share_key(scenario: &Scenario, id: MessageId) -> ShareKey {
     let unit = scenario.unit(id);
     if scenario.order == Order::Key {
-        TurnKey::Ordered(unit.to_be_bytes().into())
+        ShareKey::Ordered(unit.to_be_bytes().into())
     } else {
-        TurnKey::Unordered(unit.cast_signed())
+        ShareKey::Unordered(unit.cast_signed())
     }
 }
 
@@ -134,7 +134,7 @@ impl Database {
     pub(super) fn scan(&self, scenario: &Scenario, now: u64, scan: Scan) -> Page {
         let mut rows = self.due(now, scan.is_retry);
         rows.retain(|row| *row > scan.after);
-        let before = |row: &DuePosition| (DuePosition { id: -1, ..*row }, turn_key(scenario, row.id));
+        let before = |row: &DuePosition| (DuePosition { id: -1, ..*row }, share_key(scenario, row.id));
         Page {
             keys: rows.iter().map(before).collect(),
             rows: rows.len(),
@@ -144,18 +144,23 @@ impl Database {
     }
 
     /// Returns the dead letters that a share may lease.
-    pub(super) fn turn(&self, scenario: &Scenario, now: u64, turn: &Turn) -> (Vec<MessageId>, TurnResult) {
-        let mut rows = self.due(now, turn.is_retry);
-        rows.retain(|row| turn_key(scenario, row.id) == turn.key);
-        let result = if let TurnKey::Ordered(_) = turn.key {
-            let first = self.letters.iter().find(|(id, _)| turn_key(scenario, **id) == turn.key);
+    pub(super) fn share(
+        &self,
+        scenario: &Scenario,
+        now: u64,
+        share: &KeyShare,
+    ) -> (Vec<MessageId>, ShareResult) {
+        let mut rows = self.due(now, share.is_retry);
+        rows.retain(|row| share_key(scenario, row.id) == share.key);
+        let result = if let ShareKey::Ordered(_) = share.key {
+            let first = self.letters.iter().find(|(id, _)| share_key(scenario, **id) == share.key);
             rows.retain(|row| first.is_some_and(|(id, _)| *id == row.id));
             let is_busy = !rows.is_empty() || first.is_some_and(|(_, letter)| letter.leased_by.is_some());
-            if is_busy { TurnResult::Busy } else { TurnResult::Empty }
+            if is_busy { ShareResult::Busy } else { ShareResult::Empty }
         } else {
-            rows.retain(|row| *row > turn.after);
-            rows.truncate(turn.limit);
-            rows.get(turn.limit - 1).map_or(TurnResult::Empty, |last| TurnResult::More(*last))
+            rows.retain(|row| *row > share.after);
+            rows.truncate(share.limit);
+            rows.get(share.limit - 1).map_or(ShareResult::Empty, |last| ShareResult::More(*last))
         };
         let mut ids: Vec<_> = rows.iter().map(|row| row.id).collect();
         ids.sort_unstable();

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use handstamp_flow::queue::{
     Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
 };
-use handstamp_flow::waiting::{LeasePace, TurnKey, WaitingSearch};
+use handstamp_flow::waiting::{LeasePace, ShareKey, WaitingSearch};
 use handstamp_flow::{
     Action, BatchReport, Config, Epoch, Event, LaneStart, LogScheduler, Millis, NextOffset, Offset,
     OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task,
     TopicPartition,
 };
 
-use super::database::turn_key;
+use super::database::share_key;
 use super::runner::{Environment, Request};
 use super::scenario::{MessageId, Scenario};
 
@@ -168,9 +168,9 @@ impl Worker {
             self.search.scanned(Millis(*now), scan, database.scan(scenario, *now, scan));
         }
         let mut firsts = Vec::new();
-        for turn in self.search.turns(Millis(*now), self.room, retries, false) {
-            let (ids, result) = database.turn(scenario, *now, &turn);
-            self.search.turn_ended(Millis(*now), turn, result);
+        for share in self.search.shares(Millis(*now), self.room, retries, false) {
+            let (ids, result) = database.share(scenario, *now, &share);
+            self.search.share_ended(Millis(*now), share, result);
             firsts.extend(ids);
         }
         let mut arrivals = Vec::new();
@@ -199,9 +199,9 @@ impl Worker {
         for (id, is_retry) in tickets.iter().filter_map(|ticket| self.leased.remove(ticket)) {
             self.pace.released(is_retry);
             env.database.letters.entry(id).and_modify(|letter| letter.leased_by = None);
-            let order_key = match turn_key(&env.scenario, id) {
-                TurnKey::Ordered(key) => Some(key),
-                TurnKey::Unordered(_) => None,
+            let order_key = match share_key(&env.scenario, id) {
+                ShareKey::Ordered(key) => Some(key),
+                ShareKey::Unordered(_) => None,
             };
             self.search.finished(order_key, is_retry);
         }

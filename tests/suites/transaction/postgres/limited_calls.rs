@@ -215,12 +215,12 @@ async fn cancel_while_locked(table: &str, unlocks: bool) -> (Database<Postgres>,
 }
 
 #[tokio::test]
-async fn a_job_that_is_cancelled_during_its_turn_makes_no_call() {
+async fn a_job_that_is_cancelled_during_its_permit_makes_no_call() {
     cancel_while_locked("rate_limits", true).await;
 }
 
 #[tokio::test]
-async fn a_job_that_is_cancelled_before_its_turn_leaves_it_to_the_next() {
+async fn a_job_that_is_cancelled_before_its_permit_leaves_it_to_the_next() {
     let (database, provider) = cancel_while_locked("leases", true).await;
     apply_with_state::<rare>(&database.pool, &provider, &message("b")).await.unwrap();
 }

@@ -334,7 +334,7 @@ async fn a_relay_passes_a_keys_backlog_once() {
         ))
     };
     let round = async |destination, position: &mut RelayPosition| {
-        let round = Round { turn: 25, ..Round::default() };
+        let round = Round { key_share: 25, ..Round::default() };
         let locked = LockedEvents::next_above(&fixture.pool, destination, &round, position, Millis(0));
         let locked = locked.await.unwrap().unwrap();
         let sent: Vec<_> = locked.events.iter().map(|event| (event.shard, event.id)).collect();

@@ -31,15 +31,15 @@ impl<R: Clone> LogScheduler<R> {
     pub(crate) fn blocking_batch(&self, lane: LaneId) -> Option<BatchId> {
         let handler = self.handlers.get(&lane.handler_id())?;
         let own = || self.batches.iter().find(|(_, batch)| batch.lanes().any(|other| other == lane));
-        handler.policy.turn().or_else(|| handler.uses_snapshot.then(own)?.map(|(id, _)| *id))
+        handler.policy.serial_batch().or_else(|| handler.uses_snapshot.then(own)?.map(|(id, _)| *id))
     }
 
     /// Puts a time limit on each serial batch that a queued sub-lane waits for.
-    pub(crate) fn limit_turns(&mut self) {
+    pub(crate) fn limit_serial_batches(&mut self) {
         for (&id, TopicHandler { policy, .. }) in &mut self.handlers {
             let mut queued = self.ready.lanes().chain(self.retries.iter().map(|retry| retry.lane));
-            if policy.turn().is_some() && queued.any(|lane| lane.handler_id() == id) {
-                policy.limit_turn();
+            if policy.serial_batch().is_some() && queued.any(|lane| lane.handler_id() == id) {
+                policy.limit_serial_batch();
             }
         }
     }

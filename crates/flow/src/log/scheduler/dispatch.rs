@@ -170,7 +170,7 @@ impl<R: Clone> LogScheduler<R> {
             paced = None;
         }
         if max_batches > 1 {
-            self.limit_turns();
+            self.limit_serial_batches();
         }
     }
 }

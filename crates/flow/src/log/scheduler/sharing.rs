@@ -41,7 +41,11 @@ impl<R: Clone> LogScheduler<R> {
     /// Returns how many queued lanes could use a free connection.
     fn waiting_lanes(&self) -> usize {
         // A shared batch asks once per lane, so the usual case must not walk the queue.
-        if self.handlers.values().all(|handler| !handler.uses_snapshot && handler.policy.turn().is_none()) {
+        if self
+            .handlers
+            .values()
+            .all(|handler| !handler.uses_snapshot && handler.policy.serial_batch().is_none())
+        {
             return self.ready.len();
         }
         self.ready.lanes().filter(|lane| self.blocking_batch(*lane).is_none()).count()

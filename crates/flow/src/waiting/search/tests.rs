@@ -8,17 +8,17 @@ const EPOCH: u64 = 1_000_000;
 
 #[derive(Clone, Debug)]
 struct Row {
-    key: TurnKey,
+    key: ShareKey,
     due: u64,
     committed: u64,
 }
 
 fn ordered(key: i64, due: u64) -> Row {
-    Row { key: TurnKey::Ordered(key.to_be_bytes().into()), due, committed: 0 }
+    Row { key: ShareKey::Ordered(key.to_be_bytes().into()), due, committed: 0 }
 }
 
 fn unordered(key: i32, due: u64) -> Row {
-    Row { key: TurnKey::Unordered(key), due, committed: 0 }
+    Row { key: ShareKey::Unordered(key), due, committed: 0 }
 }
 
 fn position(due: u64, id: i64) -> DuePosition {
@@ -30,7 +30,7 @@ fn position(due: u64, id: i64) -> DuePosition {
 struct Table {
     rows: BTreeMap<i64, Row>,
     by_due: BTreeSet<DuePosition>,
-    by_key: BTreeMap<TurnKey, BTreeSet<i64>>,
+    by_key: BTreeMap<ShareKey, BTreeSet<i64>>,
     is_failing: bool,
     scanned: usize,
     /// When each row was finished.
@@ -41,20 +41,20 @@ impl Table {
     fn of(rows: i64, row: impl Fn(i64) -> Row) -> Self {
         let mut table = Self::default();
         for (id, row) in (1..=rows).map(|id| (id, row(id))) {
-            table.by_due.extend((row.key != TurnKey::NONE).then(|| position(row.due, id)));
+            table.by_due.extend((row.key != ShareKey::NONE).then(|| position(row.due, id)));
             table.by_key.entry(row.key.clone()).or_default().insert(id);
             table.rows.insert(id, row);
         }
         table
     }
 
-    fn next(&self, key: &TurnKey, is_reversed: bool, now: u64) -> Option<i64> {
+    fn next(&self, key: &ShareKey, is_reversed: bool, now: u64) -> Option<i64> {
         let mut ids = self.by_key.get(key)?.iter().copied().filter(|id| self.rows[id].committed <= now);
         let is_due = |id: &i64| self.rows[id].due <= now;
         match key {
-            TurnKey::Ordered(_) => ids.next().filter(is_due),
-            TurnKey::Unordered(_) if is_reversed => ids.rfind(is_due),
-            TurnKey::Unordered(_) => ids.find(is_due),
+            ShareKey::Ordered(_) => ids.next().filter(is_due),
+            ShareKey::Unordered(_) if is_reversed => ids.rfind(is_due),
+            ShareKey::Unordered(_) => ids.find(is_due),
         }
     }
 
@@ -79,17 +79,17 @@ impl Table {
                 self.scanned += page.rows;
                 search.scanned(Millis(now), scan, page);
             }
-            for turn in search.turns(Millis(now), 1, 0, self.is_failing) {
-                let Some(id) = self.next(&turn.key, turn.is_reversed, now) else { continue };
+            for share in search.shares(Millis(now), 1, 0, self.is_failing) {
+                let Some(id) = self.next(&share.key, share.is_reversed, now) else { continue };
                 let Row { key, due, .. } = self.rows.remove(&id).unwrap();
                 self.by_due.remove(&position(due, id));
                 self.by_key.get_mut(&key).unwrap().remove(&id);
                 self.finished.insert(id, now);
-                if let TurnKey::Ordered(key) = key {
-                    search.turn_ended(Millis(now), turn, TurnResult::Busy);
+                if let ShareKey::Ordered(key) = key {
+                    search.share_ended(Millis(now), share, ShareResult::Busy);
                     search.finished(Some(key), false);
                 } else {
-                    search.turn_ended(Millis(now), turn, TurnResult::More(position(due, id)));
+                    search.share_ended(Millis(now), share, ShareResult::More(position(due, id)));
                 }
             }
             now = search.due(None).0.max(now + 1);
@@ -117,7 +117,7 @@ fn work_is_linear_in_the_backlog() {
 
 #[test]
 fn a_key_does_not_wait_for_anothers_backlog() {
-    for busy in [ordered(1, 0), unordered(1, 0), Row { key: TurnKey::NONE, ..ordered(0, 0) }] {
+    for busy in [ordered(1, 0), unordered(1, 0), Row { key: ShareKey::NONE, ..ordered(0, 0) }] {
         for other in [ordered(2, 0), ordered(2, 3_000), unordered(2, 3_000)] {
             let table =
                 Table::of(50_001, |id| if id <= 50_000 { busy.clone() } else { other.clone() }).run(5_000);
@@ -150,9 +150,9 @@ fn a_row_that_commits_late_is_found() {
 }
 
 #[test]
-fn while_calls_fail_every_other_turn_takes_the_newest() {
+fn while_calls_fail_every_other_share_takes_the_newest() {
     for (is_failing, expected) in [(false, [1, 2, 3, 4]), (true, [1, 2, 99, 100])] {
-        let table = Table { is_failing, ..Table::of(100, |_| Row { key: TurnKey::NONE, ..ordered(0, 0) }) };
+        let table = Table { is_failing, ..Table::of(100, |_| Row { key: ShareKey::NONE, ..ordered(0, 0) }) };
         assert_eq!(table.run(4).finished.into_keys().collect::<Vec<_>>(), expected);
     }
 }
@@ -161,13 +161,13 @@ fn while_calls_fail_every_other_turn_takes_the_newest() {
 fn a_key_that_another_worker_has_is_tried_again() {
     let (mut search, key) = (WaitingSearch::new(Millis(POLL)), ordered(1, 0).key);
     search.finished(Some(1_i64.to_be_bytes().into()), false);
-    let turn = search.turns(Millis(0), 1, 0, false).remove(0);
-    search.turn_ended(Millis(0), turn, TurnResult::Busy);
+    let share = search.shares(Millis(0), 1, 0, false).remove(0);
+    search.share_ended(Millis(0), share, ShareResult::Busy);
     for (now, is_tried) in [(500, false), (1_000, true)] {
         for scan in search.scans(Millis(now), true) {
             search.scanned(Millis(now), scan, Page::default());
         }
-        assert_eq!(search.turns(Millis(now), 9, 0, false).iter().any(|turn| turn.key == key), is_tried);
+        assert_eq!(search.shares(Millis(now), 9, 0, false).iter().any(|share| share.key == key), is_tried);
         assert_eq!(search.is_idle(), is_tried);
     }
 }
@@ -181,14 +181,14 @@ fn only_its_own_rows_clear_a_key_that_a_worker_died_with() {
 }
 
 #[test]
-fn a_key_that_was_given_back_keeps_its_turn() {
+fn a_key_that_was_given_back_keeps_its_place() {
     let mut search = WaitingSearch::default();
     for key in 1..=3 {
         search.finished(Some(vec![key]), false);
     }
-    search.record(Millis(0), WaitingEvent::Returned { key: TurnKey::Ordered(vec![3]), was_retry: false });
-    let keys: Vec<_> = search.turns(Millis(0), 9, 0, false).into_iter().map(|turn| turn.key).collect();
-    assert_eq!(keys, [3, 1, 2].map(|key| TurnKey::Ordered(vec![key])));
+    search.record(Millis(0), WaitingEvent::Returned { key: ShareKey::Ordered(vec![3]), was_retry: false });
+    let keys: Vec<_> = search.shares(Millis(0), 9, 0, false).into_iter().map(|share| share.key).collect();
+    assert_eq!(keys, [3, 1, 2].map(|key| ShareKey::Ordered(vec![key])));
 }
 
 #[test]
@@ -196,8 +196,8 @@ fn a_failing_key_gets_few_retries_and_another_all_of_its_own() {
     let mut search = WaitingSearch::default();
     (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: 1, was_retry: false }));
     let retries = |search: &mut WaitingSearch, now, key| {
-        search.add(TurnKey::Unordered(key), true, DuePosition::default());
-        search.turns(Millis(now), 0, 8, false).iter().map(|turn| turn.limit).sum::<usize>()
+        search.add(ShareKey::Unordered(key), true, DuePosition::default());
+        search.shares(Millis(now), 0, 8, false).iter().map(|share| share.limit).sum::<usize>()
     };
     assert_eq!((0..30_000).map(|now| retries(&mut search, now, 1)).sum::<usize>(), 10);
     assert_eq!(retries(&mut search, 30_000, 2), 8);
@@ -210,8 +210,8 @@ fn a_failing_key_also_tries_its_newest_messages() {
     let mut search = WaitingSearch::default();
     (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: 1, was_retry: false }));
     let reversed = [1_000, 2_000, 3_000].map(|now| {
-        search.add(TurnKey::Unordered(1), false, DuePosition::default());
-        search.turns(Millis(now), 8, 0, false)[0].is_reversed
+        search.add(ShareKey::Unordered(1), false, DuePosition::default());
+        search.shares(Millis(now), 8, 0, false)[0].is_reversed
     });
     assert_eq!(reversed, [true, false, true]);
 }

@@ -1,5 +1,5 @@
 //! Two workers share the jobs that wait in the database.
 
 mod model;
+mod round_robin;
 mod service;
-mod turns;

@@ -59,7 +59,7 @@ fn a_small_backlog_waits_for_no_large_one() {
 }
 
 #[test]
-fn turns_keep_the_throughput() {
+fn shares_keep_the_throughput() {
     // Each limit is a tenth above the time that rounds in write order take.
     for (keys, limit) in [(1, 88_000), (10, 8_800), (4_000, 66)] {
         let mut outbox = Outbox::with_shards(1);
@@ -74,7 +74,7 @@ fn turns_keep_the_throughput() {
 }
 
 #[test]
-fn latency_alone_does_not_keep_turns_short() {
+fn latency_alone_does_not_keep_shares_small() {
     let mut outbox = Outbox::with_shards(1);
     outbox.write(0, vec![0; 20_000]);
     outbox.until(30 * 900, &pipelined(900), |outbox| outbox.left() == 0);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cursors::{Scope, ShardCursors, Turn};
+use super::cursors::{Scope, ShardCursors, ShareState};
 use super::round::{Round, SendOutcome};
 use super::selection::{EventRow, Read, ShardRead};
 use super::suspects::{Attempt, Suspects};
@@ -13,7 +13,7 @@ const LIFETIME: Millis = Millis(60_000);
 
 /// Which topics and keys are served next, where each backlog starts, and which events got no answer.
 #[derive(Debug, Default)]
-pub struct Turns {
+pub struct RelayRoundRobin {
     shards: BTreeMap<i16, ShardCursors>,
     /// The shard that is served next, by [`own_topic`].
     first_shards: BTreeMap<String, i16>,
@@ -27,7 +27,7 @@ pub struct Turns {
     pub(super) missed_suspect: bool,
 }
 
-impl Turns {
+impl RelayRoundRobin {
     /// Records the id up to which later reads see every event. `epoch` changes if the database may have lost commits.
     pub fn settle(&mut self, epoch: String, settled: i64) {
         if epoch != self.epoch || settled < self.settled {
@@ -88,8 +88,10 @@ impl Turns {
         for (shard, topic) in
             failed.map(|Attempt { row, .. }| (row.shard, row.topic)).collect::<BTreeSet<_>>()
         {
-            for cursor in self.shard(shard).topic(topic).all().filter(|cursor| cursor.turn == Turn::Current) {
-                cursor.turn = Turn::Waiting;
+            for cursor in
+                self.shard(shard).topic(topic).all().filter(|cursor| cursor.share == ShareState::Current)
+            {
+                cursor.share = ShareState::Pending;
             }
         }
         self.suspects.record(attempts, now)

@@ -10,14 +10,14 @@ const BUSY_DELAY: Millis = Millis(1_000);
 
 /// Identifies the messages that have one place in the round-robin.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TurnKey {
+pub enum ShareKey {
     /// An order key. A share takes its first message.
     Ordered(Vec<u8>),
     /// The hash of a key that orders nothing, or the ordering unit of a retry. A share takes those that are due longest.
     Unordered(i32),
 }
 
-impl TurnKey {
+impl ShareKey {
     /// Stands for all messages without a key.
     pub const NONE: Self = Self::Unordered(-1);
 }
@@ -31,8 +31,8 @@ pub struct DuePosition {
 
 /// One key's round-robin share: a request for some of its due messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Turn {
-    pub key: TurnKey,
+pub struct KeyShare {
+    pub key: ShareKey,
     pub is_retry: bool,
     /// Only later rows are wanted. An open snapshot keeps the earlier ones in the index.
     pub after: DuePosition,
@@ -43,7 +43,7 @@ pub struct Turn {
 
 /// What a key has left after its share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TurnResult {
+pub enum ShareResult {
     /// It may have more due messages after this position.
     More(DuePosition),
     /// Its first message is leased, or its retries are backing off.
@@ -53,17 +53,17 @@ pub enum TurnResult {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct TurnQueue {
-    queue: VecDeque<TurnKey>,
+pub(super) struct KeyQueue {
+    queue: VecDeque<ShareKey>,
     /// Where each key of `queue` continues.
-    positions: HashMap<TurnKey, DuePosition>,
+    positions: HashMap<ShareKey, DuePosition>,
     /// When each busy key returns to `queue`.
-    busy: HashMap<TurnKey, (Millis, DuePosition)>,
+    busy: HashMap<ShareKey, (Millis, DuePosition)>,
 }
 
-impl TurnQueue {
+impl KeyQueue {
     /// Puts a key last, unless it is queued already.
-    pub(super) fn add(&mut self, key: TurnKey, after: DuePosition) {
+    pub(super) fn add(&mut self, key: ShareKey, after: DuePosition) {
         let after = self.busy.remove(&key).map_or(after, |(_, known)| known.min(after));
         if let Some(known) = self.positions.get_mut(&key) {
             *known = after.min(*known);
@@ -75,7 +75,7 @@ impl TurnQueue {
     }
 
     /// Puts a key first.
-    pub(super) fn add_first(&mut self, key: TurnKey) {
+    pub(super) fn add_first(&mut self, key: ShareKey) {
         if self.positions.insert(key.clone(), DuePosition::default()).is_some() {
             self.queue.retain(|other| *other != key);
         }
@@ -84,8 +84,8 @@ impl TurnQueue {
     }
 
     /// Keeps a key out of the queue until the first poll after `until`.
-    pub(super) fn put_off(&mut self, turn: &Turn, until: Millis) {
-        self.busy.insert(turn.key.clone(), (until, turn.after));
+    pub(super) fn put_off(&mut self, share: &KeyShare, until: Millis) {
+        self.busy.insert(share.key.clone(), (until, share.after));
     }
 
     /// Queues the busy keys whose delay has passed.
@@ -98,25 +98,27 @@ impl TurnQueue {
     }
 
     /// Divides `room` among the next keys.
-    pub(super) fn take(&mut self, room: usize, is_retry: bool) -> Vec<Turn> {
+    pub(super) fn take(&mut self, room: usize, is_retry: bool) -> Vec<KeyShare> {
         let keys: Vec<_> = self.queue.drain(..room.min(self.queue.len())).collect();
-        let ordered = keys.iter().filter(|key| matches!(key, TurnKey::Ordered(_))).count();
-        let share = (room - ordered) / (keys.len() - ordered).max(1);
-        let turn = |key: TurnKey| Turn {
+        let ordered = keys.iter().filter(|key| matches!(key, ShareKey::Ordered(_))).count();
+        let limit = (room - ordered) / (keys.len() - ordered).max(1);
+        let share = |key: ShareKey| KeyShare {
             after: self.positions.remove(&key).unwrap_or_default(),
-            limit: if matches!(key, TurnKey::Ordered(_)) { 1 } else { share },
+            limit: if matches!(key, ShareKey::Ordered(_)) { 1 } else { limit },
             key,
             is_retry,
             is_reversed: false,
         };
-        keys.into_iter().map(turn).collect()
+        keys.into_iter().map(share).collect()
     }
 
-    pub(super) fn ended(&mut self, now: Millis, turn: Turn, result: TurnResult) {
+    pub(super) fn ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
         match result {
-            TurnResult::More(after) => self.add(turn.key, if turn.is_reversed { turn.after } else { after }),
-            TurnResult::Busy => self.put_off(&turn, now + BUSY_DELAY),
-            TurnResult::Empty => {}
+            ShareResult::More(after) => {
+                self.add(share.key, if share.is_reversed { share.after } else { after })
+            }
+            ShareResult::Busy => self.put_off(&share, now + BUSY_DELAY),
+            ShareResult::Empty => {}
         }
     }
 
