@@ -162,7 +162,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             {
                 Ok(locked) => locked,
                 Err(NotLocked::Empty) => {
-                    self.position.turns.rest(&round, now);
+                    self.position.turns.found_nothing(&round, now);
                     return Ok(self.finish_round(&round, &RoundResult::Empty));
                 }
                 Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),

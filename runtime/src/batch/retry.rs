@@ -76,7 +76,7 @@ impl<DB: Store> BatchRunner<DB> {
             Err(failed) => failed,
         };
         let failure = RetryResult::Failed(messages[0].letter.rank);
-        self.rest_unit(retry, &failed, request.cancel).await;
+        self.back_off_unit(retry, &failed, request.cancel).await;
         let retry_after = failed.failure.retry_after();
         match (failed.failure.kind(), failed.failure.reason()) {
             (FailureKind::TransactionEnded, _) => {

@@ -11,7 +11,7 @@ use super::{BatchRequest, BatchResult, BatchRunner, CrashStore};
 use crate::context::{lock, seed, until_abandoned};
 use crate::notice::Notice;
 use handstamp_core::message::Message;
-use handstamp_flow::waiting::{Route, unit_rest};
+use handstamp_flow::waiting::{Route, unit_backoff};
 use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
 use handstamp_inbox::apply::{
     Consumer, Disposition, HeldOrigin, HeldRow, Job, JobFailure, Origin, Task, Tenure,
@@ -151,7 +151,7 @@ impl<DB: Store> BatchRunner<DB> {
     }
 
     /// Leaves a unit to its live messages after a retry has locked it for long, and failed.
-    pub(crate) async fn rest_unit(
+    pub(crate) async fn back_off_unit(
         &self,
         waiting: &WaitingBatch<'_>,
         failed: &JobFailure,
@@ -160,12 +160,12 @@ impl<DB: Store> BatchRunner<DB> {
         let is_exclusive =
             waiting.batch.held().is_some_and(|waiting| waiting.rows[0].route == Some(Route::Waiting));
         let was_called = failed.in_handler || failed.failure.reason().is_some();
-        let rest =
-            unit_rest(waiting.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);
-        if let Some(rest) = rest
+        let backoff =
+            unit_backoff(waiting.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);
+        if let Some(backoff) = backoff
             && let Err(error) = until_abandoned(
                 cancel,
-                transitions::rest_unit(&self.context.pool, waiting.letters[0].id, rest),
+                transitions::rest_unit(&self.context.pool, waiting.letters[0].id, backoff),
             )
             .await
         {

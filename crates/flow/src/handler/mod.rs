@@ -5,7 +5,7 @@ pub(crate) mod circuit;
 pub(crate) mod contention;
 pub(crate) mod crash;
 pub(crate) mod ingest;
-mod pacer;
+mod linger;
 pub(crate) mod park_limit;
 pub(crate) mod policy;
 pub(crate) mod rate_limit;

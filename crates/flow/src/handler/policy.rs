@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::contention::{ContentionPolicy, SERIAL_TIMEOUT, Sample};
-use super::pacer::Pacer;
+use super::linger::Linger;
 use super::retry::{RetryCause, RetryDecision, RetryState, delay};
 use super::sizer::BatchTimes;
 use super::throttle::Throttle;
@@ -35,7 +35,7 @@ pub(crate) struct HandlerPolicy<M> {
     /// Whether the handler has ever left state in a transaction.
     leaves_state: bool,
     reported_mode: BatchMode,
-    pacer: Pacer,
+    linger: Linger,
 }
 
 impl<M: Copy + PartialEq> HandlerPolicy<M> {
@@ -55,7 +55,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             serial_deadline: None,
             leaves_state: false,
             reported_mode: BatchMode::default(),
-            pacer: Pacer::default(),
+            linger: Linger::default(),
         }
     }
 
@@ -180,7 +180,7 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         let sample =
             Sample { committed: messages as u64, took, has_backlog, saw_fallback: report.saw_fallback };
         self.contention.observe(self.unix_time + now, sample);
-        self.pacer.observe(report.round_trip, report.handlers, messages);
+        self.linger.observe(report.round_trip, report.handlers, messages);
     }
 
     /// Acts on the deadlines that have passed, and returns the batch mode if it has changed.
@@ -246,12 +246,12 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
 
     /// Returns the number of messages below which a batch is small.
     pub(crate) fn small_batch(&self) -> usize {
-        self.pacer.min_records()
+        self.linger.min_records()
     }
 
     /// Returns until when a small batch waits for more messages, if it does.
-    pub(crate) fn paced_until(&self, now: Millis) -> Option<Millis> {
-        let until = *self.running.values().next_back()? + self.pacer.gap();
+    pub(crate) fn lingers_until(&self, now: Millis) -> Option<Millis> {
+        let until = *self.running.values().next_back()? + self.linger.gap();
         (now < until && self.small_batch() > 0 && self.mode() == BatchMode::Parallel).then_some(until)
     }
 }

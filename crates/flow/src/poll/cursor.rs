@@ -13,7 +13,7 @@ impl DueCursor {
     /// How long after its due time a row can commit, and still be found before the next full scan.
     pub const RECENT_MS: i64 = 2_000;
 
-    /// Returns the earliest due time to search. It is 0 for a full scan, after which the caller sets a [`Self::rest`].
+    /// Returns the earliest due time to search. It is 0 for a full scan, after which the caller sets a [`Self::back_off`].
     pub fn start(&mut self, now: Millis) -> i64 {
         if self.next_full_scan <= now {
             self.from = 0;
@@ -28,8 +28,8 @@ impl DueCursor {
     }
 
     /// Sets the time until the next full scan.
-    pub fn rest(&mut self, now: Millis, rest: Millis) {
-        self.next_full_scan = now + rest;
+    pub fn back_off(&mut self, now: Millis, backoff: Millis) {
+        self.next_full_scan = now + backoff;
     }
 
     /// Records that a search has seen every visible row that was due before this time.
@@ -44,12 +44,12 @@ mod tests {
 
     #[test]
     fn old_rows_are_skipped_only_between_full_scans() {
-        for (rest, expected) in [(0, [0, 0, 0]), (500, [0, 8_000, 0])] {
+        for (backoff, expected) in [(0, [0, 0, 0]), (500, [0, 8_000, 0])] {
             let mut cursor = DueCursor::default();
             let starts = [0, 499, 500].map(Millis).map(|now| {
                 let from = cursor.start(now);
                 if from == 0 {
-                    cursor.rest(now, Millis(rest));
+                    cursor.back_off(now, Millis(backoff));
                 }
                 cursor.reached(10_000);
                 from

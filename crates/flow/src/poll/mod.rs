@@ -4,11 +4,11 @@
 mod cursor;
 mod early;
 mod floors;
-mod pace;
+mod scan_backoff;
 mod wakeups;
 
 pub use self::cursor::DueCursor;
 pub use self::early::EarlyPolls;
 pub use self::floors::{IdFloors, IdStatus};
-pub use self::pace::{RecentRows, ScanPace};
+pub use self::scan_backoff::{RecentRows, ScanBackoff};
 pub use self::wakeups::{Announcements, Wakeups};

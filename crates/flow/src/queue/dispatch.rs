@@ -15,7 +15,7 @@ impl QueueScheduler {
             self.backlog.schedule(ticket, self.now);
         }
         self.backlog.wake(self.now);
-        self.resting.retain(|_, until| *until > self.now);
+        self.backoffs.retain(|_, until| *until > self.now);
         self.check_rescue();
         self.give_back();
         let slots = if self.policy.mode() == BatchMode::Turns { 1 } else { self.config.max_running };
@@ -36,7 +36,7 @@ impl QueueScheduler {
         // A group is a single slot.
         let yielded = untried.and_then(group).filter(|_| self.retry_slots.yields(self.now));
         let mut retries = retries.iter().filter(|ticket| {
-            group(ticket).is_none_or(|group| Some(group) != yielded && !self.resting.contains_key(&group))
+            group(ticket).is_none_or(|group| Some(group) != yielded && !self.backoffs.contains_key(&group))
         });
         let retry = retries.find(is_free).filter(|ticket| {
             self.retry_slots.admit(self.now, untried.is_some())
@@ -52,7 +52,7 @@ impl QueueScheduler {
             && (self.batches.values().any(|batch| batch.store.is_some())
                 || ready.iter().any(|ticket| entries[ticket].is_rescued));
         let call = match self.source {
-            SourceState::Open if !is_rescuing => retry.or(untried.filter(|_| self.paced_until().is_none())),
+            SourceState::Open if !is_rescuing => retry.or(untried.filter(|_| self.lingers_until().is_none())),
             SourceState::Open => None,
             // Finish parking, or the next worker would call the handler again.
             SourceState::Draining(deadline) if self.now < deadline => None,
@@ -63,8 +63,8 @@ impl QueueScheduler {
     }
 
     /// Returns until when the messages wait for more, if they are too few for another batch.
-    pub(super) fn paced_until(&self) -> Option<Millis> {
-        let until = self.policy.paced_until(self.now).filter(|_| !self.backlog.ready.is_empty())?;
+    pub(super) fn lingers_until(&self) -> Option<Millis> {
+        let until = self.policy.lingers_until(self.now).filter(|_| !self.backlog.ready.is_empty())?;
         let waiting = self.backlog.entries.len().saturating_sub(self.running_messages());
         (waiting < self.policy.small_batch().min(self.batch_limit())).then_some(until)
     }

@@ -6,7 +6,7 @@ use crate::handler::circuit::OPEN_AT;
 use crate::handler::retry::RetryState;
 use crate::handler::throttle::Throttle;
 use crate::handler::verdict::{AtParkLimit, CommittedBatch, FinishedBatch, Verdict};
-use crate::waiting::local_rest;
+use crate::waiting::local_backoff;
 use crate::{BatchId, BatchReport, Millis, Outcome};
 
 impl QueueScheduler {
@@ -65,7 +65,7 @@ impl QueueScheduler {
                 if let Some(Arrival { group: Some(group), is_failing: true, .. }) =
                     self.backlog.entries.get(&first).map(|entry| entry.arrival)
                 {
-                    self.resting.insert(group, self.now + local_rest(took.all));
+                    self.backoffs.insert(group, self.now + local_backoff(took.all));
                 }
                 self.message_failed(&batch, retry, outcome, report);
                 self.follow(&batch, verdict, took.all);

@@ -94,7 +94,7 @@ pub struct QueueScheduler {
     /// Until when it receives nothing, unless a batch ends, because it has given messages back.
     pub(super) busy_until: Millis,
     /// Until when each group's retries leave its unit to live messages, after one has failed.
-    pub(super) resting: HashMap<OrderKey, Millis>,
+    pub(super) backoffs: HashMap<OrderKey, Millis>,
     /// The messages before this one have been rescued for their age.
     pub(super) aged_before: Ticket,
     /// The rate at which messages are rescued to make room, while none applies.
@@ -142,7 +142,7 @@ impl QueueScheduler {
             batcher: Batcher::new(config.batch_size),
             run_alone: 0,
             policy: HandlerPolicy::new(config.seed, config.unix_time),
-            resting: HashMap::new(),
+            backoffs: HashMap::new(),
             parked_keys: RecentKeys::default(),
             parking_keys: RecentKeys::default(),
             busy_until: Millis(0),
@@ -194,13 +194,13 @@ impl QueueScheduler {
             self.receive.due(),
             self.probe.and_then(Request::due),
             self.next_rescue().map(|(_, at)| at),
-            self.paced_until(),
+            self.lingers_until(),
             self.next_give_back(),
             Some(self.busy_until),
             self.rescue_throttle.until(self.now),
             self.retry_slots.next_wakeup(self.now).filter(|_| !self.backlog.retries.is_empty()),
             self.cancel_at,
-            self.resting.values().min().copied(),
+            self.backoffs.values().min().copied(),
             match self.source {
                 SourceState::Open => self.hold_deadline(),
                 SourceState::Draining(at) | SourceState::Closed(at) => Some(at),

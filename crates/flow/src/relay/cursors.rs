@@ -51,24 +51,24 @@ impl Cursor {
 #[derive(Debug)]
 pub(super) struct TopicCursors {
     /// Applies to the keys that have no cursor of their own.
-    pub(super) rest: Cursor,
+    pub(super) others: Cursor,
     pub(super) keys: BTreeMap<Vec<u8>, Cursor>,
 }
 
 impl TopicCursors {
     pub(super) fn key(&mut self, key: &[u8]) -> &mut Cursor {
-        self.keys.entry(key.to_owned()).or_insert(Cursor::at(self.rest.id))
+        self.keys.entry(key.to_owned()).or_insert(Cursor::at(self.others.id))
     }
 
     pub(super) fn all(&mut self) -> impl Iterator<Item = &mut Cursor> {
-        self.keys.values_mut().chain([&mut self.rest])
+        self.keys.values_mut().chain([&mut self.others])
     }
 }
 
-/// The cursors of one shard. An event's cursor is that of its key, or else of its topic, or else `rest`.
+/// The cursors of one shard. An event's cursor is that of its key, or else of its topic, or else `others`.
 #[derive(Debug, Default)]
 pub(super) struct ShardCursors {
-    rest: i64,
+    others: i64,
     topics: BTreeMap<String, TopicCursors>,
     /// The id at which the last read with events ended.
     pub(super) last_read: i64,
@@ -76,8 +76,8 @@ pub(super) struct ShardCursors {
 
 impl ShardCursors {
     pub(super) fn topic(&mut self, name: &str) -> &mut TopicCursors {
-        let rest = Cursor::at(self.rest);
-        self.topics.entry(name.to_owned()).or_insert(TopicCursors { rest, keys: BTreeMap::new() })
+        let others = Cursor::at(self.others);
+        self.topics.entry(name.to_owned()).or_insert(TopicCursors { others, keys: BTreeMap::new() })
     }
 
     /// Ends the shares of the last round, drops the cursors that have caught up, and adds those of the listed topics.
@@ -88,8 +88,8 @@ impl ShardCursors {
             }
             let is_needed =
                 |cursor: &Cursor, parent| cursor.share != ShareState::Pending || cursor.id < parent;
-            topic.keys.retain(|_, cursor| is_needed(cursor, topic.rest.id));
-            is_needed(&topic.rest, self.rest) || !topic.keys.is_empty() || scope.listed.contains(&**name)
+            topic.keys.retain(|_, cursor| is_needed(cursor, topic.others.id));
+            is_needed(&topic.others, self.others) || !topic.keys.is_empty() || scope.listed.contains(&**name)
         });
         for name in &scope.listed {
             self.topic(name);
@@ -112,8 +112,8 @@ impl ShardCursors {
 
     /// Returns the lowest id that an event of the scope can have.
     pub(super) fn floor(&mut self, scope: &Scope<'_>) -> i64 {
-        let rest = (!scope.is_isolated).then_some(self.rest);
-        self.all(scope).map(|cursor| cursor.id).chain(rest).min().unwrap_or(0)
+        let others = (!scope.is_isolated).then_some(self.others);
+        self.all(scope).map(|cursor| cursor.id).chain(others).min().unwrap_or(0)
     }
 
     /// Records that the scope has no event below `id`.
@@ -122,17 +122,17 @@ impl ShardCursors {
             cursor.id = cursor.id.max(id);
         }
         if !scope.is_isolated {
-            self.rest = self.rest.max(id);
+            self.others = self.others.max(id);
         }
     }
 
     /// Returns the id and width of the lowest cursor that waits for its share.
     pub(super) fn next(&self, scope: &Scope<'_>) -> Option<(i64, u16)> {
-        let topics = self.topics(scope).filter(|(_, topic)| topic.rest.share == ShareState::Pending);
-        let cursors = topics.flat_map(|(_, topic)| topic.keys.values().chain([&topic.rest]));
+        let topics = self.topics(scope).filter(|(_, topic)| topic.others.share == ShareState::Pending);
+        let cursors = topics.flat_map(|(_, topic)| topic.keys.values().chain([&topic.others]));
         let pending = cursors.filter(|cursor| cursor.share == ShareState::Pending);
-        let rest = (!scope.is_isolated).then_some((self.rest, u16::MAX));
-        pending.map(|cursor| (cursor.id, cursor.width)).chain(rest).min()
+        let others = (!scope.is_isolated).then_some((self.others, u16::MAX));
+        pending.map(|cursor| (cursor.id, cursor.width)).chain(others).min()
     }
 
     /// Moves the waiting cursors through a read that found every event of theirs below `end`. `firsts` has the topic, key
@@ -151,10 +151,10 @@ impl ShardCursors {
         }
         let stop = |owner: Option<(&str, Option<&[u8]>)>| stops.get(&owner).map_or(end, |&id| id.min(end));
         for (name, topic) in &mut self.topics {
-            if !scope.contains(name) || topic.rest.share != ShareState::Pending {
+            if !scope.contains(name) || topic.others.share != ShareState::Pending {
                 continue;
             }
-            topic.rest.id = topic.rest.id.max(stop(Some((name, None))));
+            topic.others.id = topic.others.id.max(stop(Some((name, None))));
             for (key, cursor) in
                 topic.keys.iter_mut().filter(|(_, cursor)| cursor.share == ShareState::Pending)
             {
@@ -162,7 +162,7 @@ impl ShardCursors {
             }
         }
         if !scope.is_isolated {
-            self.rest = self.rest.max(stop(None));
+            self.others = self.others.max(stop(None));
         }
     }
 }

@@ -38,7 +38,7 @@ impl RelayRoundRobin {
     }
 
     /// Records that a round found nothing to send.
-    pub fn rest(&mut self, round: &Round, now: Millis) {
+    pub fn found_nothing(&mut self, round: &Round, now: Millis) {
         if !std::mem::take(&mut self.missed_suspect) && round.probes {
             self.suspects.remove_unconfirmed(&Scope::of(round));
         }

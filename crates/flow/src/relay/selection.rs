@@ -203,7 +203,7 @@ impl<'a> Selection<'a> {
             let limit = if skips_blocked { budget.events } else { width.min(budget.events) }.max(MIN_READ);
             read.shards.push(ShardRead { shard, from, until, limit, skips_blocked });
             for (name, topic) in cursors.topics(&self.scope) {
-                if topic.rest.share == ShareState::Pending {
+                if topic.others.share == ShareState::Pending {
                     let passed = topic.keys.iter().filter(|(_, cursor)| cursor.share != ShareState::Pending);
                     read.passed_keys.extend(passed.map(|(key, _)| (shard, name.clone(), key.clone())));
                 } else {
@@ -394,7 +394,7 @@ impl<'a> Selection<'a> {
         for (name, served) in topics {
             let topic = cursors.topic(name);
             if served.is_empty() {
-                topic.rest.share = ShareState::Current;
+                topic.others.share = ShareState::Current;
             }
             for key in served {
                 topic.key(key.first.key).share = ShareState::Current;

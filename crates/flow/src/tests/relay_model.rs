@@ -196,7 +196,7 @@ impl Outbox {
         let result = if sent.is_empty() && self.busy_shard.is_some() && self.count(is_busy) > 0 {
             RoundResult::Busy
         } else if sent.is_empty() {
-            round_robin.rest(&round, Millis(self.now));
+            round_robin.found_nothing(&round, Millis(self.now));
             RoundResult::Empty
         } else {
             let (took, outcomes) = broker(&sent);

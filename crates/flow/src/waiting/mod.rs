@@ -11,8 +11,8 @@ mod state;
 mod unit;
 
 pub use catch_up::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RetryResult};
-pub(crate) use pace::local_rest;
-pub use pace::{LeasePace, unit_rest};
+pub(crate) use pace::local_backoff;
+pub use pace::{LeasePace, unit_backoff};
 pub use rank::Rank;
 pub use recall::{RecallBudget, RetryCost, RunMode};
 pub use round_robin::{DuePosition, KeyShare, ShareKey, ShareResult};

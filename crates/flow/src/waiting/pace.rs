@@ -6,7 +6,7 @@ use crate::Millis;
 use crate::handler::circuit::Probes;
 
 /// Failing retries rest for this many times their duration, which leaves other messages three quarters of the time.
-const REST: u64 = 3;
+const BACKOFF: u64 = 3;
 /// A unit's lock is fair, and a live batch may take as long as this. A shorter failure rests only its own process.
 const SLOW_FAILURE: Millis = Millis(250);
 /// How much of one key's work a lease reads ahead. Leasing then costs a few percent of the time.
@@ -16,13 +16,13 @@ const MAX_TIMED_DELAY: Millis = Millis(10_000);
 
 /// Returns how long a unit's retries wait after one has kept its live messages out for `took`, and failed.
 #[must_use]
-pub fn unit_rest(took: Millis) -> Option<Millis> {
-    (took >= SLOW_FAILURE).then_some(Millis(took.0.saturating_mul(REST)))
+pub fn unit_backoff(took: Millis) -> Option<Millis> {
+    (took >= SLOW_FAILURE).then_some(Millis(took.0.saturating_mul(BACKOFF)))
 }
 
 /// Returns the rest after any such failure, which one process keeps without a write.
-pub(crate) fn local_rest(took: Millis) -> Millis {
-    Millis(took.min(SLOW_FAILURE).0 * REST)
+pub(crate) fn local_backoff(took: Millis) -> Millis {
+    Millis(took.min(SLOW_FAILURE).0 * BACKOFF)
 }
 
 /// The pace of one consumer's leases. A retry is any held message that has been tried before.

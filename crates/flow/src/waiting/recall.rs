@@ -52,18 +52,18 @@ pub struct RetryCost {
 pub struct RecallBudget {
     /// When the time spent so far has been earned.
     earned_at: Millis,
-    rests_until: Millis,
+    backoff_until: Millis,
 }
 
 impl RecallBudget {
     fn allows(self, now: Millis) -> bool {
-        self.rests_until <= now && self.earned_at <= now + Millis(BURST * SHARE)
+        self.backoff_until <= now && self.earned_at <= now + Millis(BURST * SHARE)
     }
 
     pub(super) fn failed(&mut self, now: Millis, RetryCost { took, retry_after }: RetryCost) {
         self.earned_at = self.earned_at.max(now) + Millis(took.0.max(1) * SHARE);
-        let rest = (took >= SLOW).then_some(Millis(3 * took.0)).max(retry_after);
-        self.rests_until = self.rests_until.max(now + rest.unwrap_or_default());
+        let backoff = (took >= SLOW).then_some(Millis(3 * took.0)).max(retry_after);
+        self.backoff_until = self.backoff_until.max(now + backoff.unwrap_or_default());
     }
 }
 

@@ -17,7 +17,7 @@ const SCAN_RATE: u64 = 20;
 const MAX_PAUSE: Millis = Millis(1_000);
 /// The same for scans from the first row, which are needed only for a row that committed seconds after it was due.
 const FULL_SCAN_RATE: u64 = 5;
-const MAX_REST: Millis = Millis(60_000);
+const MAX_BACKOFF: Millis = Millis(60_000);
 /// The most rows that a worker reads behind a leased one: a scheduler's buffer.
 const MAX_READ_AHEAD: usize = 1_000;
 
@@ -108,7 +108,7 @@ impl Class {
 pub struct WaitingSearch {
     poll: Millis,
     /// The time between reads from the first row, while deleted rows make those expensive.
-    rest: Millis,
+    backoff: Millis,
     untried: Class,
     retries: Class,
     was_reversed: bool,
@@ -150,13 +150,13 @@ impl WaitingSearch {
     }
 
     /// Sets the time between full scans, which the poller chooses.
-    pub fn set_rest(&mut self, rest: Millis) {
-        self.rest = rest;
+    pub fn set_backoff(&mut self, backoff: Millis) {
+        self.backoff = backoff;
     }
 
     /// Returns the floors for looking up order keys, if deleted rows make that expensive.
     pub fn floors(&mut self) -> Option<&mut IdFloors> {
-        self.floors.as_mut().filter(|_| self.rest > Millis(0))
+        self.floors.as_mut().filter(|_| self.backoff > Millis(0))
     }
 
     /// Returns the pages to scan before the next shares. Answer each with [`Self::scanned`], and ask again.
@@ -166,7 +166,7 @@ impl WaitingSearch {
             // These need no scan. They can all run, so only deleted rows could be in the way.
             self.untried
                 .keys
-                .add(ShareKey::NONE, if self.rest > Millis(0) { new } else { DuePosition::default() });
+                .add(ShareKey::NONE, if self.backoff > Millis(0) { new } else { DuePosition::default() });
         }
         if wants_retries && self.retries.next_poll <= now {
             self.retries.poll(now, self.poll);
@@ -183,7 +183,7 @@ impl WaitingSearch {
         for (after, key) in page.keys {
             self.add(key, scan.is_retry, after);
         }
-        let rest = self.rest;
+        let backoff = self.backoff;
         let class = self.class(scan.is_retry);
         let Some(mut open) = class.scan.take() else { return };
         open.rows += page.rows as u64;
@@ -194,7 +194,7 @@ impl WaitingSearch {
         class.cursor.reached(page.now_micros / 1_000);
         class.paused_until = now + Millis(open.rows / SCAN_RATE).min(MAX_PAUSE);
         if open.is_full {
-            class.cursor.rest(now, rest.max(Millis(open.rows / FULL_SCAN_RATE).min(MAX_REST)));
+            class.cursor.back_off(now, backoff.max(Millis(open.rows / FULL_SCAN_RATE).min(MAX_BACKOFF)));
         }
     }
 
@@ -247,7 +247,7 @@ impl WaitingSearch {
                 self.add(key.clone(), true, DuePosition::default());
             }
             self.add(key, false, DuePosition::default());
-        } else if self.untried.keys.len() == 0 && self.rest == Millis(0) {
+        } else if self.untried.keys.len() == 0 && self.backoff == Millis(0) {
             // While deleted rows make a poll expensive, steady traffic gathers until the next.
             self.expect_new();
         }

@@ -70,11 +70,11 @@ impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
         }
         if self.next_search <= Instant::now() {
             let search = self.search().await;
-            let rest = count_interval(self.intervals.resent_poll.into(), *search.as_ref().unwrap_or(&0));
-            self.next_search = Instant::now() + Duration::from(rest);
+            let backoff = count_interval(self.intervals.resent_poll.into(), *search.as_ref().unwrap_or(&0));
+            self.next_search = Instant::now() + Duration::from(backoff);
             search?;
         }
-        Ok(Duration::from(count_interval(self.intervals.inspect.into(), rows)).max(self.known.rest()))
+        Ok(Duration::from(count_interval(self.intervals.inspect.into(), rows)).max(self.known.backoff()))
     }
 }
 

@@ -45,7 +45,7 @@ impl<DB: Store> MaintenanceTask for JobListener<DB> {
         let Self { pool, known, consumers, clock_origin } = self;
         let wake = |consumer: &str| {
             // While deleted rows make a search expensive, jobs gather until the next poll.
-            if known.rest().is_zero()
+            if known.backoff().is_zero()
                 && consumers
                     .get_mut(consumer)
                     .is_some_and(|wakeups| wakeups.admit(clock_origin.elapsed().into()))

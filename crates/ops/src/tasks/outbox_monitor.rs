@@ -69,6 +69,6 @@ impl<DB: Store> MaintenanceTask for OutboxMonitor<DB> {
         }
         self.health
             .update(|health| health.outbox_counted(pending.unsigned_abs(), refused.unsigned_abs(), delayed));
-        Ok(self.period.max(self.known.rest()))
+        Ok(self.period.max(self.known.backoff()))
     }
 }

@@ -79,10 +79,10 @@ impl<DB: Store> OutcomeMonitor<DB> {
                 ran_at = ran_at.max(reporter.waiting_ran_at());
             }
             let is_paused = self.paused.borrow().contains_key(consumer.name);
-            let has_rested = consumer.sampled_at
-                + consumer.rest(self.intervals.inspect).max(self.known.recent().rest)
+            let is_sample_due = consumer.sampled_at
+                + consumer.backoff(self.intervals.inspect).max(self.known.recent().backoff)
                 <= now();
-            let sample = match (self.known.has(WorkKind::Waiting, Some(consumer.name)), has_rested) {
+            let sample = match (self.known.has(WorkKind::Waiting, Some(consumer.name)), is_sample_due) {
                 (false, _) => waiting::WaitingMessages::default(),
                 (true, true) => waiting::sample(&self.pool, consumer.id).await?,
                 (true, false) => continue,
@@ -143,7 +143,7 @@ impl ConsumerWatch {
     }
 
     /// Returns how long the next sample can wait. The monitor's own interval counts towards it.
-    fn rest(&self, interval: Duration) -> Millis {
+    fn backoff(&self, interval: Duration) -> Millis {
         if self.problem.is_some() || self.backlog.is_in_doubt(self.sampled_at) {
             return Millis(0);
         }

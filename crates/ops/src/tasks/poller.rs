@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 
 use super::MaintenanceTask;
 use handstamp_core::error::BoxError;
-use handstamp_flow::poll::{RecentRows, ScanPace};
+use handstamp_flow::poll::{RecentRows, ScanBackoff};
 use handstamp_flow::relay::RelayScheduler;
 use handstamp_inbox::store::hints::HintListener;
 pub use handstamp_inbox::store::poll::WorkKind;
@@ -57,8 +57,8 @@ impl KnownWork {
     }
 
     /// Returns the least time between two scans of a whole table.
-    pub(crate) fn rest(&self) -> Duration {
-        self.recent().rest.into()
+    pub(crate) fn backoff(&self) -> Duration {
+        self.recent().backoff.into()
     }
 }
 
@@ -75,7 +75,7 @@ pub struct Poller<DB: Store> {
     consumers: Vec<&'static str>,
     has_outbox: bool,
     period: Duration,
-    pace: ScanPace,
+    scan_backoff: ScanBackoff,
     clock_origin: Instant,
     /// What polls have found since the last full scan began. It stands for the older rows until the next.
     work: BTreeSet<(WorkKind, String)>,
@@ -98,7 +98,7 @@ impl<DB: Store> Poller<DB> {
             consumers,
             has_outbox,
             period: period.min(RelayScheduler::POLL_INTERVAL.into()),
-            pace: ScanPace::default(),
+            scan_backoff: ScanBackoff::default(),
             clock_origin: Instant::now(),
             work: BTreeSet::new(),
             last_ids: [i64::MAX; 3],
@@ -107,10 +107,14 @@ impl<DB: Store> Poller<DB> {
 
     async fn poll(&mut self) -> Result<Findings, BoxError> {
         let started = Instant::now();
-        let recent = self.pace.start(self.clock_origin.elapsed().into());
+        let recent = self.scan_backoff.start(self.clock_origin.elapsed().into());
         let polled = poll::run(&self.connection, &self.consumers, self.has_outbox, recent).await?;
         if recent.is_none() {
-            self.pace.scanned(self.clock_origin.elapsed().into(), started.elapsed().into(), polled.rows);
+            self.scan_backoff.scanned(
+                self.clock_origin.elapsed().into(),
+                started.elapsed().into(),
+                polled.rows,
+            );
             self.work.clear();
         }
         // This is the first poll, or the database has moved since the last.
@@ -122,7 +126,7 @@ impl<DB: Store> Poller<DB> {
             self.known.waker(subject).notify_one();
         }
         self.work.extend(polled.work);
-        Ok(Findings { work: self.work.clone(), recent: self.pace.polled(polled.last_ids) })
+        Ok(Findings { work: self.work.clone(), recent: self.scan_backoff.polled(polled.last_ids) })
     }
 }
 

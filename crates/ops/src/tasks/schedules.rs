@@ -71,7 +71,7 @@ impl<DB: Store> ScheduleTask<DB> {
         let from = cursor.start(started);
         let fired = schedules::fire(&self.pool, id, from, unreadable).await?;
         if from == 0 {
-            cursor.rest(started, self.known.recent().rest);
+            cursor.back_off(started, self.known.recent().backoff);
         }
         fired.oldest.inspect(|oldest| cursor.reached(*oldest));
         self.fired.increment(fired.jobs as u64);

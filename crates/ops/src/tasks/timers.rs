@@ -82,7 +82,7 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
         let from = self.cursor.start(started);
         let DueTimers { now, oldest } = timers::oldest_due(&self.pool, from).await?;
         if from == 0 {
-            self.cursor.rest(started, self.known.recent().rest);
+            self.cursor.back_off(started, self.known.recent().backoff);
             self.is_idle = oldest.is_none();
             let schedules = self.schedule_delay().await?;
             self.report_delay(now.abs_diff(oldest.unwrap_or(now)).max(schedules));

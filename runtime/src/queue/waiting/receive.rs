@@ -94,7 +94,7 @@ impl<DB: Store> WaitingFeed<DB> {
     async fn lease(&self, search: &mut WaitingSearch, count: usize) -> Result<Vec<Vec<DeadLetter>>, Failure> {
         let Binding { context, consumer, id, .. } = &self.binding;
         let now = self.now();
-        search.set_rest(context.known.recent().rest);
+        search.set_backoff(context.known.recent().backoff);
         if self.pace().take_deferred(now) {
             search.expect_more();
         }

@@ -93,7 +93,7 @@ impl<DB: Store> WaitingFeed<DB> {
                 if items.len() > 1 {
                     return end;
                 }
-                runner.rest_unit(&batch, &failed, cancel).await;
+                runner.back_off_unit(&batch, &failed, cancel).await;
                 *lock(&leases[0].retry_after) = failed.failure.retry_after();
                 if matches!(end.outcome, Outcome::Failed | Outcome::Rejected) {
                     self.failed(leases[0], &mut end);

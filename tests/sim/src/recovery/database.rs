@@ -102,7 +102,7 @@ impl Database {
     }
 
     /// Postpones the retries of a message's unit that no worker has leased.
-    pub(super) fn rest_unit(&mut self, scenario: &Scenario, message: MessageId, until: u64) {
+    pub(super) fn back_off_unit(&mut self, scenario: &Scenario, message: MessageId, until: u64) {
         for (id, letter) in &mut self.letters {
             if scenario.unit(*id) == scenario.unit(message) && letter.leased_by.is_none() {
                 letter.due = letter.due.max(until);

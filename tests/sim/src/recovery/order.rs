@@ -16,7 +16,7 @@ use crate::report::Invariant;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecallLimit {
     /// Until then they must.
-    rests_until: u64,
+    backoff_until: u64,
     /// The time that failed recalls have taken. After a minute they may.
     spent: u64,
 }
@@ -25,8 +25,8 @@ impl RecallLimit {
     /// `cost` is `None` if the recall succeeded.
     pub(super) fn recalled(&mut self, now: u64, cost: Option<RetryCost>) {
         let Some(RetryCost { took, retry_after }) = cost else { return *self = Self::default() };
-        let rest = if took.0 >= 1_000 { 3 * took.0 } else { 0 };
-        self.rests_until = self.rests_until.max(now + rest.max(retry_after.unwrap_or_default().0));
+        let backoff = if took.0 >= 1_000 { 3 * took.0 } else { 0 };
+        self.backoff_until = self.backoff_until.max(now + backoff.max(retry_after.unwrap_or_default().0));
         self.spent += took.0;
     }
 }
@@ -67,10 +67,10 @@ impl BatchHistory {
 
     /// Records a search for earlier retries, which includes overtaken ones if it `recalls`.
     pub(super) fn searched(&mut self, now: u64, limit: RecallLimit, recalls: bool) -> Checked {
-        let rests = now < limit.rests_until;
+        let backs_off = now < limit.backoff_until;
         // A batch that has tried a retry has seen the overtaken ones, whatever that try has cost.
-        self.may_skip_recall |= self.tried.is_empty() && (rests || limit.spent >= 60_000);
-        ensure(!(rests && recalls), Invariant::Bounded, || format!("a recall at {now} ignores {limit:?}"))
+        self.may_skip_recall |= self.tried.is_empty() && (backs_off || limit.spent >= 60_000);
+        ensure(!(backs_off && recalls), Invariant::Bounded, || format!("a recall at {now} ignores {limit:?}"))
     }
 
     pub(super) fn rehearsed(&mut self, is_retry: bool) {

@@ -3,7 +3,7 @@
 
 use handstamp_flow::waiting::{
     CatchUp, CatchUpBatch, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryResult, RunMode,
-    unit_rest,
+    unit_backoff,
 };
 use handstamp_flow::{BatchId, BatchReport, Millis, Outcome, Task};
 
@@ -204,7 +204,7 @@ impl Run {
             if count == 1 {
                 env.database.park(env.now, first.id);
             }
-            self.rest_unit(env, first.id);
+            self.back_off_unit(env, first.id);
         }
         match ending {
             Ending::Committed { .. } => Some(RetryResult::Finished(count)),
@@ -216,11 +216,11 @@ impl Run {
     }
 
     /// Postpones a unit's retries after one has kept its live messages out for long, and failed.
-    fn rest_unit(&self, env: &mut Environment, failed: MessageId) {
-        if let Some(rest) = unit_rest(self.transaction.elapsed(env.now))
+    fn back_off_unit(&self, env: &mut Environment, failed: MessageId) {
+        if let Some(backoff) = unit_backoff(self.transaction.elapsed(env.now))
             && self.transaction.is_exclusive()
         {
-            env.database.rest_unit(&env.scenario, failed, env.now + rest.0);
+            env.database.back_off_unit(&env.scenario, failed, env.now + backoff.0);
         }
     }
 
@@ -232,7 +232,7 @@ impl Run {
                 (Outcome::Done, BatchReport { handlers, applied, blocked, ..report })
             }
             Ending::Failed(index) => {
-                self.rest_unit(env, self.request.messages[0]);
+                self.back_off_unit(env, self.request.messages[0]);
                 // A dead letter gets one attempt.
                 let outcome = if self.request.is_waiting { Outcome::Rejected } else { Outcome::Failed };
                 let retry_after = env.scenario.retry_after;

@@ -168,9 +168,9 @@ fn sha256_of_nothing() -> Vec<u8> {
 }
 
 /// Returns a search whose poller has found many deleted rows.
-fn resting_search() -> WaitingSearch {
+fn search_with_backoff() -> WaitingSearch {
     let mut search = WaitingSearch::new(Millis(250));
-    search.set_rest(Millis(5_000));
+    search.set_backoff(Millis(5_000));
     search
 }
 
@@ -240,7 +240,7 @@ async fn polls_skip_the_rows_that_a_snapshot_keeps() {
         fixture.relay(destination, position).await;
     }
     let recent = fixture.poll(None).await.last_ids;
-    let mut search = resting_search();
+    let mut search = search_with_backoff();
     assert_eq!(fixture.lease(&mut search, &[vec![0]]).await, 0);
 
     fixture.fill(3).await;
@@ -363,7 +363,7 @@ async fn raising_a_floor_reads_neither_a_backlog_nor_all_other_rows() {
             ))
             .await;
         fixture.execute("VACUUM handstamp.dead_letters".to_owned()).await;
-        let mut search = resting_search();
+        let mut search = search_with_backoff();
         for _ in 0..2 {
             fixture.lease(&mut search, &[]).await;
         }
@@ -532,7 +532,7 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
     park(None).await;
     fixture.fill(300).await;
     fixture.execute("DELETE FROM handstamp.dead_letters WHERE id > 1".to_owned()).await;
-    let (mut search, key) = (resting_search(), [sha256_of_nothing()]);
+    let (mut search, key) = (search_with_backoff(), [sha256_of_nothing()]);
     assert_eq!(fixture.lease(&mut search, &key).await, 0);
     assert_eq!(search.floors().unwrap().get(), [302]);
 
@@ -544,7 +544,7 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
 }
 
 #[tokio::test]
-async fn a_unit_rests_without_a_write_to_each_of_its_retries() {
+async fn a_unit_backs_off_without_a_write_to_each_of_its_retries() {
     let fixture = Fixture::new().await;
     let (database, pool, id) = (&fixture.database, &fixture.pool, fixture.assigned.id);
     park_many(database, &fixture.assigned, 5_000).await;

@@ -122,9 +122,9 @@ impl<R: Clone> LogScheduler<R> {
         let now = self.now;
         let alone = self.is_isolating();
         let max_batches = if alone { 1 } else { self.config.max_running.max(1) };
-        let mut paced = None;
+        let mut lingering = None;
         while self.batches.len() < max_batches {
-            let waits = paced.get_or_insert_with(|| self.paced_handlers());
+            let waits = lingering.get_or_insert_with(|| self.lingering_handlers());
             let Some((sub_lane, retry)) = self.next_ready(|lane| !waits.contains_key(&lane.handler_id()))
             else {
                 break;
@@ -167,7 +167,7 @@ impl<R: Clone> LogScheduler<R> {
             self.batches.insert(id, running);
             self.handler(sub_lane.lane.handler_id()).policy.started(now, id);
             actions.push(Action::Start(batch));
-            paced = None;
+            lingering = None;
         }
         if max_batches > 1 {
             self.limit_serial_batches();

@@ -5,7 +5,7 @@ mod commit;
 mod dispatch;
 mod drain;
 mod finish;
-mod pacing;
+mod linger;
 mod pause;
 mod pending;
 mod ready_queue;
@@ -155,7 +155,7 @@ impl<R: Clone> LogScheduler<R> {
             .into_iter()
             .chain(self.handlers.values().map(|handler| handler.policy.next_wakeup()))
             .flatten()
-            .chain(self.paced_handlers().into_values())
+            .chain(self.lingering_handlers().into_values())
             .min()
     }
 

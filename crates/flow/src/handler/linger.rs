@@ -16,7 +16,7 @@ const MAX_BATCH: u64 = 20_000;
 
 /// Estimates how long a handler's round trips queue, from the duration of BEGIN.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Pacer {
+pub(crate) struct Linger {
     /// The shortest recent round trip, in microseconds. It rises slowly, in case the database has moved.
     fastest: u64,
     /// The moving average of the round trips, in microseconds.
@@ -25,7 +25,7 @@ pub(crate) struct Pacer {
     call: u64,
 }
 
-impl Pacer {
+impl Linger {
     /// Records a committed transaction.
     pub(crate) fn observe(&mut self, round_trip: Duration, handlers: Millis, records: usize) {
         // A batch that skips all its records begins no transaction.

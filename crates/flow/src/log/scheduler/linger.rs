@@ -11,13 +11,13 @@ use crate::{Millis, SubLaneId};
 
 impl<R: Clone> LogScheduler<R> {
     /// Returns the handlers whose ready records are too few for another batch, and until when they wait for more.
-    pub(crate) fn paced_handlers(&self) -> BTreeMap<(u16, u16), Millis> {
-        let until = |(&handler, state)| Some((handler, self.paced_until(handler, state)?));
+    pub(crate) fn lingering_handlers(&self) -> BTreeMap<(u16, u16), Millis> {
+        let until = |(&handler, state)| Some((handler, self.lingers_until(handler, state)?));
         self.handlers.iter().filter_map(until).collect()
     }
 
-    fn paced_until(&self, handler: (u16, u16), state: &TopicHandler) -> Option<Millis> {
-        let until = state.policy.paced_until(self.now)?;
+    fn lingers_until(&self, handler: (u16, u16), state: &TopicHandler) -> Option<Millis> {
+        let until = state.policy.lingers_until(self.now)?;
         let mut min_records = state.policy.small_batch();
         let mut waiting = 0;
         let heads = self.ready.heads().filter(|head| head.lane.handler_id() == handler);
