@@ -9,14 +9,14 @@ use tokio::time::Instant;
 
 use crate::batch::WaitingMessage;
 use crate::context::lock;
-use handstamp_flow::waiting::LeasePace;
+use handstamp_flow::waiting::LeaseLimits;
 
 /// How many messages that wait for a lock or a schema may stay in the scheduler, which reports them: a tenth of its buffer.
 pub(super) const MAX_STALLED: usize = 100;
 
 /// A feed's limits, and the signal that they have changed.
-pub(super) struct SharedPace {
-    pub(super) pace: Mutex<LeasePace>,
+pub(super) struct SharedLimits {
+    pub(super) limits: Mutex<LeaseLimits>,
     pub(super) changed: Notify,
     /// See [`MAX_STALLED`].
     pub(super) stalled: Arc<Semaphore>,
@@ -34,7 +34,7 @@ pub(crate) struct Lease {
     runnable: Arc<AtomicUsize>,
     /// Set once it waits in the scheduler, and so no longer counts as a leased retry.
     stalled: OnceLock<OwnedSemaphorePermit>,
-    shared: Arc<SharedPace>,
+    shared: Arc<SharedLimits>,
 }
 
 impl Lease {
@@ -42,13 +42,13 @@ impl Lease {
     pub(super) fn chain(
         mut messages: Vec<WaitingMessage>,
         until: Instant,
-        shared: &Arc<SharedPace>,
+        shared: &Arc<SharedLimits>,
     ) -> Vec<Self> {
         let runnable = Arc::new(AtomicUsize::new(messages.len()));
         let mut successor = None;
         for waiting in messages.iter_mut().rev() {
             waiting.row.successor = successor.replace(waiting.letter.id);
-            lock(&shared.pace).leased(waiting.letter.was_tried());
+            lock(&shared.limits).leased(waiting.letter.was_tried());
         }
         let lease = |(position, waiting)| Self {
             stalled: OnceLock::new(),
@@ -86,9 +86,9 @@ impl Lease {
         if let Ok(permit) = Arc::clone(&self.shared.stalled).try_acquire_owned()
             && self.stalled.set(permit).is_ok()
         {
-            let mut pace = lock(&self.shared.pace);
-            pace.released(self.waiting.letter.was_tried());
-            pace.leased(false);
+            let mut limits = lock(&self.shared.limits);
+            limits.released(self.waiting.letter.was_tried());
+            limits.leased(false);
             self.shared.changed.notify_one();
         }
         self.stalled.get().is_some()
@@ -106,7 +106,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared.pace).released(self.waiting.letter.was_tried() && self.stalled.get().is_none());
+        lock(&self.shared.limits).released(self.waiting.letter.was_tried() && self.stalled.get().is_none());
         self.shared.changed.notify_one();
     }
 }

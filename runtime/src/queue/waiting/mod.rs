@@ -16,13 +16,15 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use self::lease::{Lease, MAX_STALLED, SharedPace};
+use self::lease::{Lease, MAX_STALLED, SharedLimits};
 use super::feed::{BatchEnd, Binding, Feed, Item, Items};
 use crate::batch::CrashStore;
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{HoldLimits, QueueBatch, Settlement};
-use handstamp_flow::waiting::{LeasePace, ShareKey, WaitingEvent, WaitingSearch};
+use handstamp_flow::waiting::{
+    DeferredRetries, LeaseLimits, PermitRotation, ShareKey, WaitingEvent, WaitingSearch,
+};
 use handstamp_flow::{Millis, OnFailure, Order};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::failure::Failure;
@@ -45,7 +47,9 @@ pub(crate) struct WaitingFeed<DB: Store> {
     shares_slots: bool,
     lease: Duration,
     search: tokio::sync::Mutex<WaitingSearch>,
-    shared: Arc<SharedPace>,
+    shared: Arc<SharedLimits>,
+    deferred: Mutex<DeferredRetries>,
+    permits: Mutex<PermitRotation>,
     clock_origin: Instant,
     /// What the search has yet to learn.
     events: Mutex<Vec<WaitingEvent>>,
@@ -82,17 +86,19 @@ impl<DB: Store> WaitingFeed<DB> {
             config.prefetch = Millis(0);
         }
         let poll = if shares_slots { context.intervals.replay_poll } else { context.intervals.stored_poll };
-        let pace = LeasePace::new(config.max_running, config.max_messages);
+        let limits = LeaseLimits::new(config.max_running, config.max_messages);
         Arc::new(Self {
             binding,
             shares_slots,
             lease: if shares_slots { SHORT_LEASE } else { LEASE },
             search: WaitingSearch::new(poll.into()).into(),
-            shared: Arc::new(SharedPace {
-                pace: pace.into(),
+            shared: Arc::new(SharedLimits {
+                limits: limits.into(),
                 changed: Notify::new(),
                 stalled: Arc::new(Semaphore::new(MAX_STALLED)),
             }),
+            deferred: Mutex::default(),
+            permits: Mutex::default(),
             clock_origin: Instant::now(),
             events: Mutex::default(),
             hasher: RandomState::new(),
@@ -104,8 +110,8 @@ impl<DB: Store> WaitingFeed<DB> {
         self.clock_origin.elapsed().into()
     }
 
-    fn pace(&self) -> MutexGuard<'_, LeasePace> {
-        lock(&self.shared.pace)
+    fn lease_limits(&self) -> MutexGuard<'_, LeaseLimits> {
+        lock(&self.shared.limits)
     }
 
     fn record(&self, events: impl IntoIterator<Item = WaitingEvent>) {
@@ -242,7 +248,7 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
             .write(transitions::retry_later(&self.binding.context.pool, letter, failures, error, delay))
             .await
         {
-            Ok(()) => self.pace().deferred(self.now(), letter, delay.into()),
+            Ok(()) => lock(&self.deferred).insert(self.now(), letter, delay.into()),
             Err(error) => {
                 debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires");
             }
@@ -250,7 +256,7 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
     }
 
     fn set_circuit(&self, is_open: bool) {
-        self.pace().set_circuit(self.now(), is_open);
+        self.lease_limits().retries.set_circuit(self.now(), is_open);
         self.shared.changed.notify_one();
     }
 

@@ -1,4 +1,4 @@
-//! Leases waiting messages once they are due. `WaitingSearch` and `LeasePace` make the decisions.
+//! Leases waiting messages once they are due. [`handstamp_flow::waiting`] makes the decisions.
 
 use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering;
@@ -45,10 +45,8 @@ impl<DB: Store> WaitingFeed<DB> {
         let mut found_nothing = false;
         loop {
             self.report_events(&mut search);
-            let (retries_at, deferred) = {
-                let pace = self.pace();
-                (pace.retries_at(), pace.next_deferred())
-            };
+            let retries_at = self.lease_limits().retries.available_at();
+            let deferred = lock(&self.deferred).next_due();
             let is_idle = found_nothing && search.is_idle() && deferred.is_none();
             let due = search.due(retries_at).min(deferred.unwrap_or(Millis(u64::MAX))).max(not_before);
             let may_have_work = async {
@@ -95,17 +93,19 @@ impl<DB: Store> WaitingFeed<DB> {
         let Binding { context, consumer, id, .. } = &self.binding;
         let now = self.now();
         search.set_backoff(context.known.recent().backoff);
-        if self.pace().take_deferred(now) {
+        if lock(&self.deferred).take_due(now) {
             search.expect_more();
         }
-        let retries = self.pace().retries(now, count.min(MAX_RETRIES));
-        let is_failing = self.pace().is_circuit_open();
-        let almost_due = self.pace().almost_due(now);
-        self.pace().suspect(self.binding.runner.waiting.suspects.swap(0, Ordering::Relaxed));
+        let retries = self.lease_limits().retries.available(now, count.min(MAX_RETRIES));
+        let is_failing = self.lease_limits().retries.is_circuit_open();
+        let almost_due = lock(&self.deferred).almost_due(now);
+        self.lease_limits()
+            .read_ahead
+            .suspect(self.binding.runner.waiting.suspects.swap(0, Ordering::Relaxed));
         let ((count, retries), successors) = match consumer.rate_gate() {
             // A successor would take the permit of another key.
-            Some(_) => (self.pace().share(count, retries), (0, 0)),
-            None => ((count, retries), self.pace().successors()),
+            Some(_) => (lock(&self.permits).assign(count, retries), (0, 0)),
+            None => ((count, retries), self.lease_limits().successors()),
         };
         let request = LeaseRequest {
             consumer: *id,
@@ -119,9 +119,9 @@ impl<DB: Store> WaitingFeed<DB> {
             now,
         };
         let chains = held::lease(&context.pool, search, request).await?;
-        self.pace().searched(!chains.is_empty(), search.has_backlog(), search.has_retries());
+        lock(&self.permits).searched(!chains.is_empty(), search.has_backlog(), search.has_retries());
         if chains.iter().any(|chain| chain[0].was_tried()) {
-            self.pace().retry_found(now);
+            self.lease_limits().retries.found(now);
         }
         Ok(chains)
     }
@@ -133,7 +133,7 @@ impl<DB: Store> WaitingFeed<DB> {
         chain[0].row.place = consumer.rate_gate().map(RateGate::place);
         let unit = (chain.len() > 1).then(|| OrderKey(chain[0].letter.id.cast_unsigned()));
         let group = self.group(&chain[0]);
-        let is_failing = self.pace().is_failing();
+        let is_failing = self.lease_limits().retries.is_failing();
         Lease::chain(chain, until, &self.shared).into_iter().map(move |lease| {
             let WaitingMessage { letter, message, .. } = &lease.waiting;
             let arrival = Arrival {

@@ -46,7 +46,7 @@ impl<DB: Store> WaitingFeed<DB> {
         let slot = match messages.len() {
             0 => return BatchEnd::skipped(),
             _ if !self.shares_slots => Slot::Reserved,
-            all if retries == all && self.pace().is_failing() => Slot::Failing,
+            all if retries == all && self.lease_limits().retries.is_failing() => Slot::Failing,
             _ => Slot::Waiting,
         };
         let batch = WaitingBatch::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
@@ -74,14 +74,14 @@ impl<DB: Store> WaitingFeed<DB> {
         end.report.culprit = end.report.culprit.map(|culprit| indexes[culprit]);
         match result {
             Ok(done) => {
-                self.pace().succeeded(done.dispositions.len(), retries, batch.elapsed().into());
+                self.lease_limits().succeeded(done.dispositions.len(), retries, batch.elapsed().into());
                 let applied =
                     messages.iter().zip(&done.dispositions).filter(|(_, it)| **it == Disposition::Applied);
                 self.record(
                     applied.filter_map(|(waiting, _)| waiting.letter.turn).map(WaitingEvent::Applied),
                 );
                 if end.report.applied > 0 {
-                    self.pace().applied(self.now());
+                    self.lease_limits().retries.applied(self.now());
                 }
                 end.report.postponed =
                     indexes.get(done.dispositions.len()).map_or(0, |first| items.len() - first);
@@ -157,7 +157,7 @@ impl<DB: Store> WaitingFeed<DB> {
         lease.end_chain();
 
         if letter.was_tried() {
-            self.pace().retry_failed();
+            self.lease_limits().retries.failed();
         }
         // A message that was parked before says nothing about an outage.
         end.report.is_data_error |= self.shares_slots && !letter.has_reason(Reason::Stored);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use handstamp_flow::queue::{
     Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
 };
-use handstamp_flow::waiting::{LeasePace, ShareKey, WaitingSearch};
+use handstamp_flow::waiting::{LeaseLimits, ShareKey, WaitingSearch};
 use handstamp_flow::{
     Action, BatchReport, Config, Epoch, Event, LaneStart, LogScheduler, Millis, NextOffset, Offset,
     OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task,
@@ -26,7 +26,7 @@ pub(super) struct Worker {
     /// The next message to fetch. A restarted worker reads from the oldest unapplied one, and the inbox deduplicates.
     position: MessageId,
     waiting: QueueScheduler,
-    pace: LeasePace,
+    limits: LeaseLimits,
     search: WaitingSearch,
     /// The room of the pending receive, or 0.
     room: usize,
@@ -68,7 +68,7 @@ impl Worker {
             live: LogScheduler::new(Config { max_running: slots, seed, ..Config::default() }),
             position: env.database.handlers.unapplied.first().copied().unwrap_or_default(),
             waiting: QueueScheduler::new(waiting, HoldLimits::default()),
-            pace: LeasePace::new(slots, MAX_LEASED),
+            limits: LeaseLimits::new(slots, MAX_LEASED),
             search: WaitingSearch::new(POLL),
             room: 0,
             leased: BTreeMap::new(),
@@ -105,7 +105,7 @@ impl Worker {
 
     pub(super) fn next_wakeup(&self, scenario: &Scenario) -> Option<u64> {
         let record = scenario.message(self.position).map(|message| Millis(message.sent));
-        let lease = (self.room > 0).then(|| self.search.due(self.pace.retries_at()));
+        let lease = (self.room > 0).then(|| self.search.due(self.limits.retries.available_at()));
         [record, lease, self.live.next_wakeup(), self.waiting.next_wakeup()]
             .into_iter()
             .flatten()
@@ -150,9 +150,9 @@ impl Worker {
         let retries =
             self.leased.values().filter(|(id, is_retry)| *is_retry && request.messages.contains(id)).count();
         if report.applied > 0 {
-            self.pace.succeeded(report.applied, retries, report.handlers);
+            self.limits.succeeded(report.applied, retries, report.handlers);
         } else if outcome == Outcome::Rejected && retries > 0 {
-            self.pace.retry_failed();
+            self.limits.retries.failed();
         }
         self.step_waiting(env, QueueEvent::Finished { batch, outcome, report });
         self.lease(env);
@@ -163,7 +163,7 @@ impl Worker {
         if self.room == 0 {
             return;
         }
-        let retries = self.pace.retries(Millis(*now), self.room);
+        let retries = self.limits.retries.available(Millis(*now), self.room);
         for scan in self.search.scans(Millis(*now), retries > 0) {
             self.search.scanned(Millis(*now), scan, database.scan(scenario, *now, scan));
         }
@@ -175,15 +175,15 @@ impl Worker {
         }
         let mut arrivals = Vec::new();
         for first in firsts {
-            let (each, in_all) = self.pace.successors();
+            let (each, in_all) = self.limits.successors();
             let arrival = Arrival {
                 group: Some(OrderKey(scenario.unit(first).into())),
                 unit: Some(OrderKey(first.try_into().unwrap_or_default())),
-                is_failing: self.pace.is_failing(),
+                is_failing: self.limits.retries.is_failing(),
                 ..Arrival::default()
             };
             for (id, is_retry) in database.lease(scenario, self.number, first, each.min(in_all)) {
-                self.pace.leased(is_retry);
+                self.limits.leased(is_retry);
                 self.next_ticket += 1;
                 self.leased.insert(Ticket(self.next_ticket), (id, is_retry));
                 arrivals.push((Ticket(self.next_ticket), arrival));
@@ -197,7 +197,7 @@ impl Worker {
 
     fn release(&mut self, env: &mut Environment, tickets: &[Ticket]) {
         for (id, is_retry) in tickets.iter().filter_map(|ticket| self.leased.remove(ticket)) {
-            self.pace.released(is_retry);
+            self.limits.released(is_retry);
             env.database.letters.entry(id).and_modify(|letter| letter.leased_by = None);
             let order_key = match share_key(&env.scenario, id) {
                 ShareKey::Ordered(key) => Some(key),
