@@ -30,7 +30,7 @@ pub async fn lease_next<DB: Store>(
         now: Millis(0),
     };
     for request in [LeaseRequest { count: 0, ..request }, LeaseRequest { retries: 0, ..request }] {
-        // Each request gives one key its turn.
+        // Each request gives one key its share.
         let mut search = WaitingSearch::new(Millis(1));
         loop {
             if let Some(mut chain) = held::lease(pool, &mut search, request).await.expect("a lease").pop() {

@@ -214,9 +214,9 @@ impl GroupMetrics {
         end: impl Fn(TopicPartition) -> Option<i64>,
     ) {
         let paused = snapshot.partitions.iter().filter(|partition| partition.paused).count();
-        let in_flight = snapshot.partitions.iter().map(|partition| partition.records).sum();
+        let buffered = snapshot.partitions.iter().map(|partition| partition.records).sum();
         for (gauge, value) in [
-            (&self.buffered_messages, in_flight),
+            (&self.buffered_messages, buffered),
             (&self.buffered_bytes, snapshot.bytes),
             (&self.running, snapshot.running),
             (&self.reading, snapshot.partitions.len() - paused),

@@ -1,6 +1,6 @@
 //! The states of a row of `dead_letters`. The architecture page has the table of transitions.
 
-/// What a waiting message waits for. Each open state names what ends it.
+/// The state of a waiting message. Each open state names what ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitingState {
     /// It has attempts left, and runs once it is due and the first of its order key.
