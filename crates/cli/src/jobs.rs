@@ -12,7 +12,7 @@ use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, short_error};
 use crate::utc::utc;
 use handstamp_inbox::store::dead_letters::jobs::CancelledJobs;
-use handstamp_inbox::store::dead_letters::{DeadLetter, HeldState, jobs};
+use handstamp_inbox::store::dead_letters::{DeadLetter, WaitingState, jobs};
 use handstamp_inbox::store::{Store, consumers};
 
 /// How many jobs `cancel` reads at a time.

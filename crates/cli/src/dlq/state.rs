@@ -9,7 +9,7 @@ use sqlx::Pool;
 use crate::utc::{RelativeTime, now, utc};
 use handstamp_flow::health::{is_long_gap, is_overdue};
 use handstamp_inbox::failure::{Failure, Reason};
-use handstamp_inbox::store::dead_letters::{DeadLetter, HeldState};
+use handstamp_inbox::store::dead_letters::{DeadLetter, WaitingState};
 use handstamp_inbox::store::replays::DROPPED;
 use handstamp_inbox::store::{Store, consumers, heartbeats};
 

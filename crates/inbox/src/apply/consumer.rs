@@ -24,8 +24,8 @@ use handstamp_core::escape::Escaped;
 use handstamp_core::message::{Arguments, Message, Provides, Span};
 use handstamp_flow::Millis;
 use handstamp_flow::Versions;
-use handstamp_flow::held::RecallBudget;
 use handstamp_flow::truncation::Hazard;
+use handstamp_flow::waiting::RecallBudget;
 
 /// A handler that is ready to run, with its types erased.
 pub struct Consumer<DB: Store>(HandlerInstance<DB>);

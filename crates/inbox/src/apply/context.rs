@@ -74,7 +74,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
             by_day: self.by_day,
             expects_new: self.expects_new,
             is_lookup: self.only_stores,
-            starts_batch: self.job.coordination != Some(Coordination::TakeTurn)
+            starts_batch: self.job.coordination != Some(Coordination::Serial)
                 && !self.only_stores
                 && messages.len() > 1
                 && messages.iter().all(|message| message.entity.is_none() && message.event_time.is_none()),

@@ -13,7 +13,7 @@ use crate::store::replays::{APPLIED_ELSEWHERE, REPLAYED, STALE, UNIT_KEYS_END};
 use crate::store::transitions;
 use crate::store::{Store, held};
 use handstamp_flow::Order;
-use handstamp_flow::held::{Rank, Route, RunMode};
+use handstamp_flow::waiting::{Rank, Route, RunMode};
 
 /// The rows that a job's messages were read from.
 #[derive(Clone, Debug)]
@@ -72,9 +72,9 @@ impl HeldRow {
             source: source.into(),
             unit: letter.unit,
             route: (!is_unordered).then_some(if by_key && blocks_key {
-                Route::HeldWithItsKey
+                Route::WaitingWithItsKey
             } else {
-                Route::Held
+                Route::Waiting
             }),
             successor: None,
             place: None,
@@ -120,7 +120,7 @@ impl HeldOrigin {
         let first = &self.rows[0];
         // A job that is passing a failed retry has caused the rest itself.
         let may_rest =
-            is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Held);
+            is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Waiting);
         let may_run = held::are_runnable::<DB>(connection, &self.ids(), &tries, is_leased).await?
             && !(may_rest && held::rests::<DB>(connection, consumer, first.rank.id).await?);
         may_run.then_some(()).ok_or_else(superseded)

@@ -17,7 +17,7 @@ use crate::store::footprint::FootprintRecorder;
 use handstamp_core::message::Span;
 use handstamp_flow::DuplicateForecast;
 use handstamp_flow::Millis;
-use handstamp_flow::held::RecallBudget;
+use handstamp_flow::waiting::RecallBudget;
 
 /// A handler, and what its earlier jobs have learned.
 pub(super) struct HandlerInstance<DB: Store> {

@@ -7,12 +7,12 @@ use super::HandlerSpec;
 use super::{HeldOrigin, Tenure};
 use crate::failure::{CancelCause, Condition, Failure, FailureKind};
 use crate::store::retries::EarlierRetries;
-use handstamp_flow::held::{Rank, RunMode};
+use handstamp_flow::waiting::{Rank, RunMode};
 
 use crate::store::dead_letters::Reason;
 use crate::store::progress::Tracking;
 use handstamp_core::key::Key;
-use handstamp_flow::{AbortReason, Cause, Coordination, Disposition, JobReport, Millis, Outcome};
+use handstamp_flow::{AbortReason, BatchReport, Cause, Coordination, Disposition, Millis, Outcome};
 
 /// One attempt to process a message or a batch in a single transaction.
 #[derive(Clone, Debug)]
@@ -292,19 +292,19 @@ impl JobFailure {
 }
 
 /// Summarises the result of a job of this many messages for its scheduler.
-pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outcome, JobReport) {
+pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outcome, BatchReport) {
     let (Ok(JobDone { sharing, .. }) | Err(JobFailure { sharing, .. })) = ended;
-    let report = JobReport {
+    let report = BatchReport {
         uses_snapshot: sharing.uses_snapshot,
         conflict: sharing.conflict,
-        turn_wait: sharing.turn_wait.map(Millis::from),
+        serial_wait: sharing.turn_wait.map(Millis::from),
         saw_fallback: sharing.saw_fallback,
         subtransactions: sharing.subtransactions,
-        ..JobReport::default()
+        ..BatchReport::default()
     };
     match ended {
         Ok(done) => {
-            let report = JobReport {
+            let report = BatchReport {
                 round_trip: done.times.begin,
                 handlers: done.times.handlers.into(),
                 applied: done.dispositions.iter().filter(|it| **it == Disposition::Applied).count(),
@@ -322,7 +322,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
             let retry_after = failure.retry_after().map(Millis::from);
             (
                 AbortReason::from(failure.kind()).into(),
-                JobReport {
+                BatchReport {
                     retry_after,
                     in_handler,
                     culprit: failure.is_behind_held().then_some(at).or(culprit),

@@ -87,7 +87,7 @@ impl RateGate {
         while self.next() <= deadline && Instant::now() <= deadline {
             sleep_until(self.next()).await;
             let result = leases::take(connections, request).await?;
-            let Some(RateDecision { turn, wait_micros }) = result.as_ref().and_then(|result| result.rate)
+            let Some(RateDecision { permit, wait_micros }) = result.as_ref().and_then(|result| result.rate)
             else {
                 return Ok(result);
             };
@@ -95,7 +95,7 @@ impl RateGate {
             let wait = if wait_micros == 0 { 0 } else { wait_micros + jitter };
             *self.next.lock().unwrap_or_else(PoisonError::into_inner) =
                 Instant::now() + Duration::from_micros(wait);
-            if turn.is_some() {
+            if permit.is_some() {
                 return Ok(result);
             }
         }

@@ -71,7 +71,7 @@ impl<'a> BatchMonitor<'a> {
         if std::mem::replace(&mut self.has_entered, true) {
             return Ok(());
         }
-        if self.coordination == Some(Coordination::TakeTurn) {
+        if self.coordination == Some(Coordination::Serial) {
             let started = Instant::now();
             inbox.take_turn().await?;
             self.report.turn_wait = Some(started.elapsed());
@@ -156,7 +156,7 @@ impl<'a> BatchMonitor<'a> {
     pub(super) fn failed(&self, failure: &Failure) -> SharingReport {
         // A claim has the normal `lock_timeout`, and exceeds it behind a frozen worker whatever the batch size.
         let is_blocked_claim = !self.has_entered && failure.condition() == Some(Condition::LockTimeout);
-        let competes = self.is_batch() || self.coordination == Some(Coordination::TakeTurn);
+        let competes = self.is_batch() || self.coordination == Some(Coordination::Serial);
         SharingReport { conflict: competes && failure.is_conflict() && !is_blocked_claim, ..self.report }
     }
 }

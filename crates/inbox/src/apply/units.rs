@@ -14,7 +14,7 @@ use crate::store::transitions;
 use crate::store::{Store, retries};
 use handstamp_core::message::Message;
 use handstamp_flow::Order;
-use handstamp_flow::held::{Rank, Route, UnitLocks};
+use handstamp_flow::waiting::{Rank, Route, UnitLocks};
 
 /// How long a live job keeps its connection while a retry has its unit. That outlasts a batch, and ends before
 /// PostgreSQL looks for a deadlock.

@@ -18,7 +18,7 @@ use super::sql::{FromRow, Row, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 use super::{Connections, Store, keys, rate_limits, transitions};
 use crate::failure::{CancelCause, Failure};
-use handstamp_flow::held::UnitLocks;
+use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateDecision, RateLimit};
 
 /// The lease on one external call.
@@ -214,7 +214,7 @@ pub async fn take<DB: Store>(
     if let Some(limit) = request.rate_limit.filter(|_| decision == CallDecision::Make && !is_unit_busy) {
         rate = Some(rate_limits::take_turn::<DB>(connection, consumer, limit).timed::<DB>(step).await?);
     }
-    let is_early = rate.is_some_and(|rate| rate.turn.is_none());
+    let is_early = rate.is_some_and(|rate| rate.permit.is_none());
     let decision = if is_unit_busy || is_early { CallDecision::Wait } else { decision };
     let token = match decision {
         CallDecision::Wait | CallDecision::Park => None,

@@ -23,7 +23,7 @@ pub(super) async fn take_turn<DB: Store>(
     .fetch_one(connection)
     .await?;
     let decision = limit.admit(last, now);
-    if let Some(turn) = decision.turn {
+    if let Some(turn) = decision.permit {
         let update = sql("UPDATE handstamp.rate_limits SET last_micros = $2 WHERE consumer = $1");
         update.bind(consumer.0).bind(turn).execute(connection).await?;
     }

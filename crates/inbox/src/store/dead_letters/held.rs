@@ -14,7 +14,7 @@ use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::{Store, floors, transitions};
 use handstamp_flow::Millis;
-use handstamp_flow::held::{HeldSearch, Turn, TurnKey, TurnResult};
+use handstamp_flow::waiting::{KeyShare, ShareKey, ShareResult, WaitingSearch};
 
 /// A slow handler leases rarely, so each lease scans a long way. The next one continues the scan.
 const MAX_SCAN_TIME: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ pub struct LeaseRequest<'a> {
 /// After an error, restart the search.
 pub async fn lease<DB: Store>(
     pool: &Pool<DB>,
-    search: &mut HeldSearch,
+    search: &mut WaitingSearch,
     request: LeaseRequest<'_>,
 ) -> Result<Vec<Vec<DeadLetter>>, Failure> {
     let LeaseRequest { consumer, count, retries, is_failing, duration, now, .. } = request;
@@ -67,7 +67,7 @@ pub async fn lease<DB: Store>(
                 break;
             }
         }
-        let turns = search.turns(now, count, retries, is_failing);
+        let turns = search.shares(now, count, retries, is_failing);
         let found = search::turns::<DB>(connection, consumer, &turns, floor).await?;
         let (mut ids, mut bytes) = (Vec::new(), 0);
         for (turn, found) in turns.into_iter().zip(found) {
@@ -75,7 +75,7 @@ pub async fn lease<DB: Store>(
             let result = choose(&turn, &found, &mut ids, &mut bytes);
             // Retries of one message key must run oldest first.
             ids[first..].sort_unstable();
-            search.turn_ended(now, turn, result);
+            search.share_ended(now, turn, result);
         }
         ids.retain(|id| !request.almost_due.contains(id));
         if ids.is_empty() {
@@ -91,19 +91,19 @@ pub async fn lease<DB: Store>(
 }
 
 /// Adds a turn's candidates to `ids` until their payloads reach [`MAX_BYTES`].
-fn choose(turn: &Turn, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -> TurnResult {
+fn choose(turn: &KeyShare, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -> ShareResult {
     let mut after = turn.after;
     for candidate in &found.candidates {
         if *bytes >= MAX_BYTES {
-            return TurnResult::More(after);
+            return ShareResult::More(after);
         }
         ids.push(candidate.position.id);
         (after, *bytes) = (candidate.position, *bytes + candidate.bytes);
     }
     match turn.key {
-        _ if found.is_busy => TurnResult::Busy,
-        TurnKey::Unordered(_) if found.candidates.len() >= turn.limit => TurnResult::More(after),
-        _ => TurnResult::Empty,
+        _ if found.is_busy => ShareResult::Busy,
+        ShareKey::Unordered(_) if found.candidates.len() >= turn.limit => ShareResult::More(after),
+        _ => ShareResult::Empty,
     }
 }
 

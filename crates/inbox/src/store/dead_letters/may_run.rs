@@ -31,7 +31,7 @@ macro_rules! is_untried_with_key {
     };
 }
 
-/// The number of its [`TurnKey::Unordered`](handstamp_flow::held::TurnKey), as `dead_letters_turns` has it.
+/// The number of its [`ShareKey::Unordered`](handstamp_flow::waiting::ShareKey), as `dead_letters_turns` has it.
 macro_rules! turn {
     ($row:literal) => {
         concat!(

@@ -50,14 +50,14 @@ use self::replays::STOPPED;
 use super::Store;
 use super::consumers::ConsumerId;
 use super::dialect::Dialect;
-use handstamp_flow::held::{HeldColumns, Rank};
+use handstamp_flow::waiting::{Rank, WaitingColumns};
 
 use super::sql::{FromRow, Row, Timed as _, sql};
 use super::transaction::{HOUSEKEEPING, Transaction, acquire};
 pub use crate::failure::Reason;
 use crate::failure::{Failure, FailureKind};
 use handstamp_core::message::{Headers, Message, Position};
-pub use handstamp_flow::held::HeldState;
+pub use handstamp_flow::waiting::WaitingState;
 
 /// The `source` of a message that has no tracked position.
 pub const DIRECT_SOURCE: &str = "apply";
@@ -76,7 +76,7 @@ pub struct DeadLetter {
     /// The reason, as returned by [`Reason::as_str`].
     pub reason: String,
     /// What it waits for.
-    pub state: HeldState,
+    pub state: WaitingState,
     /// The error text.
     pub error: String,
     /// The number of attempts.
@@ -238,7 +238,7 @@ impl FromRow for DeadLetter {
         let replay_at: Option<i64> = row.get("replay_at")?;
         let is_due = row.get("is_due")?;
         let crashes = row.get::<i32>("taken")?.unsigned_abs();
-        let state = HeldState::of(HeldColumns {
+        let state = WaitingState::of(WaitingColumns {
             reason: &reason,
             is_closed: closed_at.is_some(),
             is_scheduled: replay_at.is_some(),

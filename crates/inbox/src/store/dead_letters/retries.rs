@@ -6,7 +6,7 @@ use crate::store::consumers::ConsumerId;
 use crate::store::sql::{FromRow, Row, Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::{Connections, Dialect, Store, transitions};
-use handstamp_flow::held::Rank;
+use handstamp_flow::waiting::Rank;
 
 /// How many failed messages a cursor reads at once. A live batch may read a page only to try its first message.
 const PAGE: u16 = 256;

@@ -1,11 +1,11 @@
-//! Runs the scans and turns of a [`HeldSearch`], in a transaction that has called `prepare_search`.
+//! Runs the scans and turns of a [`WaitingSearch`], in a transaction that has called `prepare_search`.
 
 use std::collections::{BTreeSet, HashMap};
 
 use crate::store::consumers::ConsumerId;
 use crate::store::sql::{FromRow, Row, Statement, sql};
 use crate::store::{Dialect, Store};
-use handstamp_flow::held::{DuePosition, Page, Scan, Turn, TurnKey};
+use handstamp_flow::waiting::{DuePosition, KeyShare, Page, Scan, ShareKey};
 
 /// A row that a turn may lease.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +50,7 @@ macro_rules! scan {
 
 /// A key of a page, or its summary.
 struct ScanRow {
-    key: Option<TurnKey>,
+    key: Option<ShareKey>,
     position: DuePosition,
     total: i64,
     now_micros: i64,
@@ -58,9 +58,9 @@ struct ScanRow {
 
 impl FromRow for ScanRow {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
-        let unordered = row.at::<Option<i32>>(1)?.map(TurnKey::Unordered);
+        let unordered = row.at::<Option<i32>>(1)?.map(ShareKey::Unordered);
         Ok(Self {
-            key: row.at::<Option<Vec<u8>>>(0)?.map(TurnKey::Ordered).or(unordered),
+            key: row.at::<Option<Vec<u8>>>(0)?.map(ShareKey::Ordered).or(unordered),
             position: DuePosition { micros: row.at(2)?, id: row.at(3)? },
             total: row.at(4)?,
             now_micros: row.at(5)?,
@@ -97,15 +97,15 @@ pub(super) async fn scan<DB: Store>(
 pub(super) async fn turns<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    turns: &[Turn],
+    turns: &[KeyShare],
     floor: i64,
 ) -> sqlx::Result<Vec<Found>> {
     let mut found: Vec<_> = turns.iter().map(|_| Found::default()).collect();
     ordered::<DB>(connection, consumer, turns, floor, &mut found).await?;
-    let shape = |turn: &Turn| (turn.is_retry, turn.is_reversed, turn.limit);
+    let shape = |turn: &KeyShare| (turn.is_retry, turn.is_reversed, turn.limit);
     for wanted @ (is_retry, ..) in turns.iter().map(shape).collect::<BTreeSet<_>>() {
         let alike = turns.iter().zip(&mut found).filter_map(|(turn, found)| match turn.key {
-            TurnKey::Unordered(key) if shape(turn) == wanted => Some((key, turn, found)),
+            ShareKey::Unordered(key) if shape(turn) == wanted => Some((key, turn, found)),
             _ => None,
         });
         let mut alike: Vec<_> = alike.collect();
@@ -168,13 +168,13 @@ macro_rules! first_rows {
 async fn ordered<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    turns: &[Turn],
+    turns: &[KeyShare],
     floor: i64,
     found: &mut [Found],
 ) -> sqlx::Result<()> {
     let keys = turns.iter().enumerate().filter_map(|(index, turn)| match &turn.key {
-        TurnKey::Ordered(key) => Some((index, key)),
-        TurnKey::Unordered(_) => None,
+        ShareKey::Ordered(key) => Some((index, key)),
+        ShareKey::Unordered(_) => None,
     });
     let keys: Vec<_> = keys.collect();
     if keys.is_empty() {
@@ -255,9 +255,9 @@ impl FromRow for TurnRow {
 async fn unordered<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    turns: Vec<(i32, &Turn, &mut Found)>,
+    turns: Vec<(i32, &KeyShare, &mut Found)>,
 ) -> sqlx::Result<()> {
-    let Some(&(_, &Turn { is_retry, is_reversed, limit, .. }, _)) = turns.first() else { return Ok(()) };
+    let Some(&(_, &KeyShare { is_retry, is_reversed, limit, .. }, _)) = turns.first() else { return Ok(()) };
     let statement: Statement<DB> = if is_reversed { due_in_turns!("DESC") } else { due_in_turns!("ASC") };
     let mut rows: Vec<TurnRow> = statement
         .bind(consumer.0)

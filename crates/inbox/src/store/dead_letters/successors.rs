@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 
 use super::held::LeaseRequest;
-use super::{DeadLetter, HeldState, Reason};
+use super::{DeadLetter, Reason, WaitingState};
 use crate::store::Store;
 use crate::store::sql::{Statement, sql};
-use handstamp_flow::held::HeldSearch;
+use handstamp_flow::waiting::WaitingSearch;
 
 /// The most payload that one statement reads ahead: a quarter of what a scheduler buffers.
 pub(super) const MAX_BYTES: i64 = 8 << 20;
@@ -74,7 +74,7 @@ impl Chain {
 /// Returns each head with the successors that can run right after it.
 pub(super) async fn read<DB: Store>(
     connection: &mut DB::Connection,
-    search: &mut HeldSearch,
+    search: &mut WaitingSearch,
     heads: Vec<DeadLetter>,
     request: LeaseRequest<'_>,
     floor: i64,
@@ -105,9 +105,9 @@ pub(super) async fn read<DB: Store>(
                 continue;
             };
             let can_run = if by_key {
-                next.state == HeldState::Blocked || next.is_due
+                next.state == WaitingState::Blocked || next.is_due
             } else {
-                next.state == HeldState::Early
+                next.state == WaitingState::Early
                     && runs[index].last().and_then(version) == version(&next).map(|next| next - 1)
             };
             // A chain ends at its first row that cannot run.

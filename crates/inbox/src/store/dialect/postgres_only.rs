@@ -19,7 +19,7 @@ use crate::store::outbox::Round;
 use crate::store::role::RoleStore;
 use crate::store::sharing::SharingStore;
 use crate::store::sweep::ProcessedAt;
-use handstamp_flow::held::UnitLocks;
+use handstamp_flow::waiting::UnitLocks;
 
 /// Features and shortcuts that only PostgreSQL has.
 pub trait PostgresOnly: Dialect + LockStore + RoleStore + SharingStore {

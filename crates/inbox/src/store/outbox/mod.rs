@@ -75,7 +75,7 @@ impl FromRow for WaitingEvent {
         let readiness = if row.get("is_passed")? {
             Readiness::Passed
         } else if row.get("is_held")? {
-            Readiness::Held
+            Readiness::Blocked
         } else if row.get::<Option<String>>("error")?.is_some_and(|error| error.starts_with(UNANSWERED)) {
             Readiness::Unanswered
         } else {

@@ -6,7 +6,7 @@ use crate::store::sql::{Syntax, Timed as _, sql};
 use crate::store::{Store, floors};
 use handstamp_flow::Millis;
 use handstamp_flow::poll::IdFloors;
-use handstamp_flow::relay::{RoundShape, Selection, ShardLimits, Turns};
+use handstamp_flow::relay::{RelayRoundRobin, RoundShape, Selection, ShardLimits};
 
 /// A round takes up to 16 of Kafka's shards on PostgreSQL.
 const SHARD_LIMITS: ShardLimits = ShardLimits { events: 1_000, bytes: 1 << 20, keys: 25 };
@@ -17,7 +17,7 @@ const SQLITE_LIMITS: ShardLimits = ShardLimits { events: 1_000, ..POSTGRES_LIMIT
 #[derive(Debug, Default)]
 pub struct RelayPosition {
     floors: IdFloors,
-    pub turns: Turns,
+    pub turns: RelayRoundRobin,
 }
 
 impl RelayPosition {

@@ -133,7 +133,7 @@ pub(super) async fn waiting_events(
         rows.iter().map(value).collect()
     }
     let Read { shards, passed_topics, passed_keys } = read;
-    let skipping: Vec<_> = shards.iter().filter(|part| part.skips_held).map(|part| part.shard).collect();
+    let skipping: Vec<_> = shards.iter().filter(|part| part.skips_blocked).map(|part| part.shard).collect();
     let text = if destination == KAFKA { READ_FOR_KAFKA } else { READ_FOR_SINK };
     let events = bind_round(text, round, &column(shards, |part| part.from))
         .bind_list(column(shards, |part| part.shard))

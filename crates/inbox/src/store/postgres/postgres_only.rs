@@ -14,7 +14,7 @@ use crate::store::effects::{Call, PendingOutput};
 use crate::store::footprint::Footprint;
 use crate::store::outbox::Round;
 use crate::store::sweep::ProcessedAt;
-use handstamp_flow::held::UnitLocks;
+use handstamp_flow::waiting::UnitLocks;
 
 impl PostgresOnly for Postgres {
     type Effects = Effects;

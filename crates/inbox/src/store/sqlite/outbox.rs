@@ -81,7 +81,7 @@ pub(super) async fn waiting_events(
         .map(|(_, topic, key)| format!("{} {topic}", hex::encode_upper(key)))
         .collect();
     let mut rows = bind_round(text, destination, round, part.from)
-        .bind(part.skips_held)
+        .bind(part.skips_blocked)
         .bind(topics.to_string())
         .bind(keys.to_string())
         .bind(part.limit)
@@ -104,7 +104,7 @@ pub(super) async fn waiting_events(
         {
             let key = (waiting.event.topic.clone(), key.clone());
             if blocked.contains(&key) {
-                waiting.readiness = Readiness::Held;
+                waiting.readiness = Readiness::Blocked;
             } else if is_refused {
                 blocked.insert(key);
             }

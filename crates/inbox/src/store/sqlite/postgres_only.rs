@@ -18,7 +18,7 @@ use crate::store::footprint::Footprint;
 use crate::store::keys;
 use crate::store::outbox::Round;
 use crate::store::sweep::ProcessedAt;
-use handstamp_flow::held::UnitLocks;
+use handstamp_flow::waiting::UnitLocks;
 
 impl PostgresOnly for Sqlite {
     /// No handler can take `Effects`.

@@ -5,7 +5,7 @@ use sqlx::{Database, Pool};
 
 use crate::store::consumers::ConsumerId;
 use crate::store::tracking::Tracking;
-use handstamp_flow::held::UnitLocks;
+use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets, Place};
 
 /// The isolation level of a handler's transactions on PostgreSQL. SQLite is always serializable.

@@ -9,7 +9,7 @@ use crate::store::replays::seconds;
 use crate::store::sql::{Timed as _, sql};
 use crate::store::transaction::{HOUSEKEEPING, Transaction};
 use crate::store::{Store, order_keys};
-use handstamp_flow::held::Rank;
+use handstamp_flow::waiting::Rank;
 
 /// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
 ///

@@ -1,4 +1,4 @@
-//! Every write to `dead_letters`, with a function per transition. [`HeldState`](super::HeldState) names the states.
+//! Every write to `dead_letters`, with a function per transition. [`WaitingState`](super::WaitingState) names the states.
 //!
 //! | File | From | To |
 //! |---|---|---|

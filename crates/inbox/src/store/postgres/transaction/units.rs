@@ -7,7 +7,7 @@ use sqlx::PgConnection;
 use super::sharing::lock_id;
 use crate::store::claim::UnitWait;
 use crate::store::schema::query_scalar;
-use handstamp_flow::held::UnitLocks;
+use handstamp_flow::waiting::UnitLocks;
 
 pub(super) fn lock_ids(consumer: &str, locks: UnitLocks) -> Vec<i64> {
     let first = lock_id("unit", consumer);
