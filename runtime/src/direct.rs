@@ -6,11 +6,11 @@ use sqlx::{Pool, Transaction};
 
 use crate::batch::BatchResult;
 use handstamp_core::message::{Arguments, Message, Provides};
-use handstamp_inbox::apply::{Consumer, DatabaseOf, Disposition, JobFailure, NeedsOf};
+use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::api::{DatabaseOf, NeedsOf, Store};
+use handstamp_inbox::apply::{Consumer, Disposition, JobFailure};
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::handler::Handler;
-use handstamp_inbox::precompiled;
-use handstamp_inbox::store::{Connections, Store};
+use handstamp_inbox::transaction::Connections;
 use handstamp_ops::report::DirectReporter;
 
 /// Runs `message` through the handler `H` in one inbox transaction, unless its key was already applied.

@@ -148,34 +148,38 @@ pub use handstamp_http::{
     endpoint_with_state, webhook, webhook_with_state,
 };
 #[doc(inline)]
-pub use handstamp_inbox::apply::{Disposition, Next, stored_result};
+pub use handstamp_inbox::api::Next;
+#[doc(inline)]
+pub use handstamp_inbox::api::effects::Call;
+#[cfg(feature = "postgres")]
+#[doc(inline)]
+pub use handstamp_inbox::api::effects::{Effect, EffectArguments, Effects};
+#[doc(inline)]
+pub use handstamp_inbox::api::follow_up::{
+    AsConnection, AsTransaction, InvalidSchedule, Job, JobHandler, Schedule, Timer, TimerAction,
+};
+#[doc(inline)]
+pub use handstamp_inbox::api::handler::{self, Handler};
+#[cfg(feature = "sea-orm")]
+#[doc(inline)]
+pub use handstamp_inbox::api::orm::SeaOrmConnection;
+#[doc(inline)]
+pub use handstamp_inbox::api::request::{Caller, PathParams, Reply, Request, RequestHandler, Scope};
+#[doc(inline)]
+pub use handstamp_inbox::api::{Access, Inbox, Store};
+#[doc(inline)]
+pub use handstamp_inbox::apply::{Disposition, stored_result};
+#[doc(inline)]
+pub use handstamp_inbox::calls::confirm_call;
 #[doc(inline)]
 pub use handstamp_inbox::failure::{
     BoxError, Failure, FailureKind, MayHaveActed, Postponed, Rejection, RetryAfter, may_have_acted, postpone,
     reject, retry_after,
 };
 #[doc(inline)]
-pub use handstamp_inbox::follow_up::{
-    AsConnection, AsTransaction, InvalidSchedule, Job, JobHandler, Schedule, Timer, TimerAction, TimerName,
-};
-#[doc(inline)]
-pub use handstamp_inbox::handler::{self, Handler};
-#[doc(inline)]
 pub use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
-#[cfg(feature = "sea-orm")]
 #[doc(inline)]
-pub use handstamp_inbox::orm::SeaOrmConnection;
-#[doc(inline)]
-pub use handstamp_inbox::request::{Caller, PathParams, Reply, Request, RequestHandler, Scope};
-#[doc(inline)]
-pub use handstamp_inbox::store::effects::Call;
-#[doc(inline)]
-pub use handstamp_inbox::store::leases::confirm_call;
-#[doc(inline)]
-pub use handstamp_inbox::store::{Access, Inbox, Store};
-#[cfg(feature = "postgres")]
-#[doc(inline)]
-pub use handstamp_inbox::store::{Effect, EffectArguments, Effects};
+pub use handstamp_inbox::timers::TimerName;
 #[cfg(feature = "kafka")]
 #[doc(inline)]
 pub use handstamp_kafka::{Kafka, KafkaConfigError, OAuthToken, Partitioner, Publisher};
@@ -245,11 +249,11 @@ pub mod __private {
 
     #[cfg(feature = "kafka")]
     pub use crate::worker::List;
-    pub use handstamp_inbox::apply::{Hook, hook_state};
-    pub use handstamp_inbox::follow_up::JobArgument;
-    pub use handstamp_inbox::handler::adapter::{Adapter, Savepoint, boxed};
-    pub use handstamp_inbox::handler::generated::{
+    pub use handstamp_inbox::api::follow_up::JobArgument;
+    pub use handstamp_inbox::api::handler::adapter::{Adapter, Savepoint, boxed};
+    pub use handstamp_inbox::api::handler::generated::{
         Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
     };
-    pub use handstamp_inbox::request::returned;
+    pub use handstamp_inbox::api::request::returned;
+    pub use handstamp_inbox::api::{Hook, hook_state};
 }

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use handstamp_core::record::Record;
-use handstamp_inbox::follow_up::{self, AsTransaction, FollowUp, Job, Timer, TimerName};
-use handstamp_inbox::store::outbox::EventWriter;
-use handstamp_inbox::store::outgoing::{APPLICATION, EventOrigin};
-use handstamp_inbox::store::{SharedPool, Store};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::api::follow_up::{self, AsTransaction, FollowUp, Job, Timer};
+use handstamp_inbox::outbox::EventWriter;
+use handstamp_inbox::outbox::publish::{APPLICATION, EventOrigin};
+use handstamp_inbox::timers::TimerName;
+use handstamp_inbox::transaction::SharedPool;
 
 /// Publishes events, enqueues jobs and sets timers inside the application's own transactions.
 ///

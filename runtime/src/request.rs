@@ -3,8 +3,8 @@
 use sqlx::Pool;
 
 use handstamp_core::message::Provides;
-use handstamp_inbox::apply::{DatabaseOf, NeedsOf};
-use handstamp_inbox::request::{Reply, Request, RequestHandler};
+use handstamp_inbox::api::request::{Reply, Request, RequestHandler};
+use handstamp_inbox::api::{DatabaseOf, NeedsOf};
 use handstamp_ops::request::Responder;
 
 /// Runs the handler `H` once for a caller's `Idempotency-Key`, and returns the response to send.

@@ -9,13 +9,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::error::WorkerError;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::consumers::{self, Registration, pending, readers};
+use handstamp_inbox::db::{ConsumerId, acquire, id_sequences};
 use handstamp_inbox::failure::{Failure, describe};
-use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
-use handstamp_inbox::store::server::ServerCheck;
-use handstamp_inbox::store::transaction::acquire;
-use handstamp_inbox::store::{Store, days, id_sequences, pending, readers, server};
-use handstamp_inbox::{migrate, retention};
+use handstamp_inbox::migrate;
+use handstamp_inbox::retention::{self, days};
+use handstamp_inbox::server::{self, ServerCheck};
 use handstamp_ops::tasks::ConsumerScope;
 
 /// The timeout of the direct connection attempt that diagnoses a pool failure.
@@ -94,7 +95,7 @@ pub(crate) async fn register<DB: Store>(
         consumer.learn_retention(retention::record(pool, id).await?.as_ref());
         retention::declare_option(pool, id, options.retention).await?;
         if let Some(schedule) = options.retry_schedule() {
-            handstamp_inbox::store::transitions::resume_retries(pool, id, schedule.window.into()).await?;
+            handstamp_inbox::waiting::transitions::resume_retries(pool, id, schedule.window.into()).await?;
         }
         consumers::declare_job_order(pool, id, consumer.spec().options.order).await?;
         if options.by_day && options.retention.is_some() {

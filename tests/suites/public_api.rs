@@ -62,7 +62,8 @@ fn the_snapshot_matches_the_code() {
     // Rustdoc's JSON does not expand re-exports from other crates, so add the inner items that they name.
     let (outer, inner) = (items("handstamp"), INNER.map(|name| items(&format!("handstamp_{name}"))).concat());
     let reexports = outer.lines().chain(inner.lines()).filter_map(|line| {
-        line.strip_prefix("pub use handstamp::").or(line.strip_prefix("pub use handstamp_inbox::handler::"))
+        line.strip_prefix("pub use handstamp::")
+            .or(line.strip_prefix("pub use handstamp_inbox::api::handler::"))
     });
     let exported: BTreeSet<_> = reexports.filter_map(|path| path.rsplit("::").next()).collect();
     let lines: Vec<_> =
@@ -76,5 +77,5 @@ fn is_exported(line: &str, exported: &BTreeSet<&str>) -> bool {
     let Some(path) = words.find(|word| word.starts_with("handstamp_")) else { return false };
     let segments = || path.split(':').filter(|segment| !segment.is_empty());
     let item = segments().find(|segment| segment.starts_with(char::is_uppercase)).or(segments().next_back());
-    path.starts_with("handstamp_inbox::handler") || item.is_some_and(|item| exported.contains(item))
+    path.starts_with("handstamp_inbox::api::handler") || item.is_some_and(|item| exported.contains(item))
 }

@@ -1,8 +1,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use sqlx::PgPool;
 
 use crate::{eventually, reached};

@@ -5,9 +5,9 @@ use std::time::Duration;
 use handstamp::Store;
 use handstamp_flow::Millis;
 use handstamp_flow::waiting::WaitingSearch;
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::dead_letters::DeadLetter;
-use handstamp_inbox::store::held::{self, LeaseRequest};
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
 
 /// Leases a due retry, or else the oldest untried message.
 ///
@@ -33,7 +33,8 @@ pub async fn lease_next<DB: Store>(
         // Each request gives one key its share.
         let mut search = WaitingSearch::new(Millis(1));
         loop {
-            if let Some(mut chain) = held::lease(pool, &mut search, request).await.expect("a lease").pop() {
+            if let Some(mut chain) = dispatch::lease(pool, &mut search, request).await.expect("a lease").pop()
+            {
                 return chain.pop();
             }
             let has_more = if request.count == 0 { search.has_retries() } else { search.has_backlog() };

@@ -4,8 +4,9 @@ use maud::{Markup, Render, html};
 
 use crate::amounts::count;
 use handstamp_core::duration;
-use handstamp_inbox::store::consumers::Consumer;
-use handstamp_inbox::store::heartbeats::{HEARTBEAT_TIMEOUT, Heartbeat};
+use handstamp_inbox::db::Consumer;
+use handstamp_inbox::db::consumer::HEARTBEAT_TIMEOUT;
+use handstamp_inbox::status::heartbeats::Heartbeat;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConsumerState {
@@ -82,8 +83,8 @@ impl Render for ConsumerState {
 mod tests {
     use super::ConsumerState::*;
     use super::*;
-    use handstamp_inbox::store::consumers::ConsumerId;
-    use handstamp_inbox::store::heartbeats::WorkerStatus;
+    use handstamp_inbox::db::ConsumerId;
+    use handstamp_inbox::status::heartbeats::WorkerStatus;
 
     #[test]
     fn the_state_follows_the_heartbeats() {

@@ -8,9 +8,9 @@ use sqlx::{ConnectOptions, Connection, Pool};
 use tokio::time::timeout;
 
 use super::error::CliError;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::migrate::require_migrated;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::server::CHECK_THE_ADDRESS;
+use handstamp_inbox::server::CHECK_THE_ADDRESS;
 
 /// The timeout for opening or acquiring a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,9 +11,10 @@ use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, short_error};
 use crate::utc::utc;
-use handstamp_inbox::store::dead_letters::jobs::CancelledJobs;
-use handstamp_inbox::store::dead_letters::{DeadLetter, WaitingState, jobs};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::jobs::{self, CancelledJobs};
+use handstamp_inbox::waiting::{DeadLetter, WaitingState};
 
 /// How many jobs `cancel` reads at a time.
 const PAGE_SIZE: u32 = 500;

@@ -6,9 +6,10 @@ use super::database::{self, Database};
 use super::error::CliError;
 use super::output::{self, OutputFormat};
 use super::printable::printable;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
-use handstamp_inbox::store::{Store, server};
+use handstamp_inbox::server;
 
 /// Create or upgrade the tables, or print the SQL to do so
 #[derive(Debug, Args)]

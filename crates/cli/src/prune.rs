@@ -12,12 +12,13 @@ use super::error::CliError;
 use super::utc::utc;
 use super::{database, output};
 use handstamp_core::duration;
-use handstamp_inbox::retention::{self, Horizon, Pass, SweepLease, Window};
-use handstamp_inbox::store::consumers::{self, Consumer};
-use handstamp_inbox::store::days::{self, InboxLayout};
-use handstamp_inbox::store::dead_letters::expiry;
-use handstamp_inbox::store::queues::NO_PARTITION;
-use handstamp_inbox::store::{Store, sweep::ProcessedAt};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::queues::NO_PARTITION;
+use handstamp_inbox::db::Consumer;
+use handstamp_inbox::keys::ProcessedAt;
+use handstamp_inbox::keys::layout::{self, InboxLayout};
+use handstamp_inbox::retention::{Horizon, Pass, SweepLease, Window, expiry};
 use handstamp_kafka::{self as kafka, Kafka};
 
 /// Delete expired event keys and erase expired dead letters now, without throttling
@@ -153,7 +154,7 @@ async fn window<DB: Store>(
     older_than: Option<Window>,
     is_named: bool,
 ) -> Result<Option<Window>, CliError> {
-    let record = retention::record(pool, consumer.id).await?;
+    let record = handstamp_inbox::retention::record(pool, consumer.id).await?;
     let recorded = record.and_then(|record| record.window.map(Window::recorded));
     match (older_than, recorded) {
         (Some(requested), Some(recorded)) if requested < recorded => Err(CliError::failed(format!(
@@ -192,9 +193,9 @@ async fn count<DB: Store>(
         retention::horizon(pool, consumer.id, window, Vec::new()).await?
     };
     let keys = if is_by_day(&consumer) {
-        retention::count_days(pool, consumer.id, horizon.processed_at()).await?
+        handstamp_inbox::retention::count_days(pool, consumer.id, horizon.processed_at()).await?
     } else {
-        retention::count(pool, consumer.id, horizon.processed_at()).await?
+        handstamp_inbox::retention::count(pool, consumer.id, horizon.processed_at()).await?
     };
     Ok(Pruned { consumer: consumer.name, window, horizon, keys })
 }
@@ -240,8 +241,8 @@ async fn acquire_lease<DB: Store>(
     consumer: &Consumer,
 ) -> Result<(SweepLease<DB>, Arc<str>), CliError> {
     let sweeper: Arc<str> = format!("handstamp prune, process {}", std::process::id()).into();
-    if retention::record(pool, consumer.id).await?.is_none() {
-        retention::declare(pool, consumer.id, None).await?;
+    if handstamp_inbox::retention::record(pool, consumer.id).await?.is_none() {
+        handstamp_inbox::retention::declare(pool, consumer.id, None).await?;
     }
     let lease = SweepLease::take(pool, consumer.id, &sweeper, true).await?;
     Ok((lease.map_err(|_| lease_busy(&consumer.name))?, sweeper))
@@ -271,7 +272,7 @@ async fn mark<DB: Store>(
 }
 
 fn is_by_day(consumer: &Consumer) -> bool {
-    days::split(&consumer.key_definition).1 == InboxLayout::ByDay
+    layout::split(&consumer.key_definition).1 == InboxLayout::ByDay
 }
 
 impl Pruned {

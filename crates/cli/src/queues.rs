@@ -9,7 +9,7 @@ use crate::output;
 use crate::printable::one_line;
 use crate::utc::utc;
 use handstamp_core::duration;
-use handstamp_inbox::store::queues::Queue;
+use handstamp_inbox::consumers::queues::Queue;
 
 /// The most characters shown of a queue's name or warning.
 pub(crate) const TEXT_WIDTH: usize = 500;

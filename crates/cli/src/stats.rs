@@ -12,18 +12,21 @@ use super::utc::utc;
 use super::{database, output};
 use handstamp_core::duration;
 use handstamp_core::escape::Escaped;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::calls::{self, AbandonedCall};
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress::{self, Listed};
+use handstamp_inbox::consumers::pruning::SweepRecord;
+use handstamp_inbox::consumers::queues::{self, Queue};
+use handstamp_inbox::db::{Consumer, ConsumerId};
 use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::keys::ProcessedAt;
+use handstamp_inbox::outbox;
+use handstamp_inbox::outbox::admin::OutboxCounts;
 use handstamp_inbox::retention::{self, Window};
-use handstamp_inbox::store::consumers::{self, Consumer, ConsumerId};
-use handstamp_inbox::store::inbox_stats::{ConsumerStats, inbox_stats};
-use handstamp_inbox::store::leases::{self, AbandonedCall};
-use handstamp_inbox::store::outbox_admin::{self, OutboxCounts};
-use handstamp_inbox::store::progress::{self, Listed};
-use handstamp_inbox::store::queues::{self, Queue};
-use handstamp_inbox::store::retention::SweepRecord;
-use handstamp_inbox::store::sweep::ProcessedAt;
-use handstamp_inbox::store::waiting::{self, WaitingMessages};
-use handstamp_inbox::store::{Store, heartbeats};
+use handstamp_inbox::status::heartbeats;
+use handstamp_inbox::status::inbox_stats::{ConsumerStats, inbox_stats};
+use handstamp_inbox::waiting::backlog::{self, WaitingMessages};
 use handstamp_kafka::Kafka;
 
 /// The number of pages to sample from a large inbox: 16 MB, which takes less than a second to read from disk.
@@ -125,13 +128,13 @@ pub(super) async fn collect<DB: Store>(
     consumer: Option<&str>,
 ) -> Result<(Vec<StatsReport>, Option<String>), Failure> {
     let (mut reports, error) = sources(pool, kafka, consumer).await?;
-    let calls = leases::abandoned(pool).await?;
+    let calls = calls::abandoned(pool).await?;
     let mut inbox = inbox_stats(pool, SAMPLE_PAGES).await?;
     let direct = heartbeats::direct(pool).await?;
     for report in &mut reports {
         let own = direct.iter().filter(|heartbeat| heartbeat.consumer == report.id);
         report.direct_problems = own.flat_map(|heartbeat| heartbeat.status.problems.clone()).collect();
-        report.waiting = waiting::sample(pool, report.id).await?;
+        report.waiting = backlog::sample(pool, report.id).await?;
         report.counts = inbox.consumers.remove(&report.id).unwrap_or_default();
         report.counted = inbox.counted;
         report.calls = calls.iter().filter(|call| call.consumer == report.consumer).cloned().collect();
@@ -143,7 +146,7 @@ impl database::Command for Stats {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { consumer, brokers, json } = self;
         let (reports, error) = collect(pool, brokers.kafka()?, consumer.as_deref()).await?;
-        let outbox = outbox_admin::counts(pool).await?;
+        let outbox = outbox::admin::counts(pool).await?;
         let rows =
             reports.iter().map(|report| (report, outbox.get(&report.consumer).copied().unwrap_or_default()));
         if json {
@@ -170,7 +173,7 @@ impl database::Command for Stats {
             if reports.iter().any(|report| !report.counted) {
                 output::text("a key count marked ~ is an estimate from a sample of the table")?;
             }
-            if let Some(OutboxCounts { pending, refused, .. }) = outbox.get(outbox_admin::APPLICATION) {
+            if let Some(OutboxCounts { pending, refused, .. }) = outbox.get(outbox::admin::APPLICATION) {
                 output::text(format!(
                     "application code has {pending} event(s) in the outbox, {refused} refused"
                 ))?;

@@ -4,12 +4,14 @@ use sqlx::Pool;
 
 use crate::consumer_state::ConsumerState;
 use crate::stats::{self, StatsReport};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::{self, pauses};
+use handstamp_inbox::db::Consumer;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::consumers::{self, Consumer};
-use handstamp_inbox::store::heartbeats::{self, HaltedPartition, Heartbeat};
-use handstamp_inbox::store::outbox_admin::{self, Backlog};
-use handstamp_inbox::store::timers::{self, DueTimers};
-use handstamp_inbox::store::{Store, pauses};
+use handstamp_inbox::outbox;
+use handstamp_inbox::outbox::admin::Backlog;
+use handstamp_inbox::status::heartbeats::{self, HaltedPartition, Heartbeat};
+use handstamp_inbox::timers::{self, DueTimers, schedules};
 
 /// The current state of all consumers, the outbox and the timers. A part that fails to load does not hide the others.
 pub(crate) struct SystemStatus {
@@ -43,9 +45,9 @@ impl SystemStatus {
             consumers,
             sources,
             halted: heartbeats::halted_partitions(pool).await,
-            outbox: outbox_admin::backlogs(pool).await,
+            outbox: outbox::admin::backlogs(pool).await,
             timers: timers::oldest_due(pool, 0).await,
-            schedules: timers::schedules::overdue(pool).await,
+            schedules: schedules::overdue(pool).await,
         }
     }
 

@@ -14,9 +14,10 @@ use crate::printable::{lossless, lossless_headers, one_line};
 use crate::utc::utc;
 use handstamp_core::duration;
 use handstamp_core::record::NewEvent;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::timers::admin::{self, TimerEntry, TimerFilter};
-use handstamp_inbox::store::{Store, consumers, timers};
+use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
 
 const CELL_WIDTH: usize = 80;
 pub(super) const DECLARED: &str =
@@ -69,7 +70,7 @@ impl TimerSelection {
         }
         if !ids.is_empty() {
             let by_id = TimerFilter { ids: ids.clone(), ..TimerFilter::default() };
-            let found = admin::list(pool, &by_id, u32::MAX).await?;
+            let found = handstamp_inbox::timers::admin::list(pool, &by_id, u32::MAX).await?;
             if let Some(id) = ids.iter().find(|id| found.iter().all(|timer| timer.id != **id)) {
                 return Err(gone(id, ". You can also select by --name or --consumer"));
             }
@@ -94,7 +95,8 @@ pub(super) struct ListTimers {
 impl database::Command for ListTimers {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let filter = self.selection.resolve(pool).await?;
-        let mut timers = admin::list(pool, &filter, self.limit.saturating_add(1)).await?;
+        let mut timers =
+            handstamp_inbox::timers::admin::list(pool, &filter, self.limit.saturating_add(1)).await?;
         let more = timers.len() > self.limit as usize;
         timers.truncate(self.limit as usize);
         if self.json {
@@ -194,7 +196,7 @@ pub(super) struct CancelTimers {
 impl database::Command for CancelTimers {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let filter = self.selection.resolve(pool).await?;
-        let done = admin::cancel(pool, &filter, !self.yes).await?;
+        let done = handstamp_inbox::timers::admin::cancel(pool, &filter, !self.yes).await?;
         let timers = format!("{}: {}", count(done.count, "timer"), output::ids(&done.ids));
         let text = match done.count {
             0 => "no timers to cancel".to_owned(),
@@ -217,7 +219,10 @@ pub(super) async fn find<DB: Store>(
     id: &str,
 ) -> Result<Option<(TimerEntry, NewEvent)>, Failure> {
     let filter = TimerFilter { ids: vec![id.to_owned()], ..TimerFilter::default() };
-    Ok(admin::list(pool, &filter, 1).await?.pop().zip(timers::contents(pool, id).await?))
+    Ok(handstamp_inbox::timers::admin::list(pool, &filter, 1)
+        .await?
+        .pop()
+        .zip(handstamp_inbox::timers::contents(pool, id).await?))
 }
 
 fn gone(id: &str, advice: &str) -> CliError {

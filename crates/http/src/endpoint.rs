@@ -16,8 +16,8 @@ use sqlx::Pool;
 use crate::receiver::{BODY_LIMIT, is_too_large};
 use crate::target::in_background;
 use handstamp_core::message::Provides;
-use handstamp_inbox::apply::{DatabaseOf, NeedsOf};
-use handstamp_inbox::request::{Reply, Request, RequestHandler, RequestProblem, Scope};
+use handstamp_inbox::api::request::{Reply, Request, RequestHandler, RequestProblem, Scope};
+use handstamp_inbox::api::{DatabaseOf, NeedsOf};
 use handstamp_ops::request::{Responder, count};
 
 /// A handler for `axum::routing::post`, created by [`Endpoint::new`] or [`endpoint`].

@@ -9,9 +9,10 @@ use sqlx::Pool;
 
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
-use handstamp_inbox::apply::{Consumer, Disposition, HandlerSpec};
+use handstamp_inbox::api::{HandlerSpec, Store};
+use handstamp_inbox::apply::{Consumer, Disposition};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::{Connections, Store};
+use handstamp_inbox::transaction::Connections;
 use handstamp_ops::report::DirectReporter;
 
 /// Returns whether a handler's arguments can be extracted from a message.

@@ -13,8 +13,9 @@ use crate::Signature;
 use crate::receiver::WebhookReceiver;
 use crate::target::{BoundTarget, HasArguments};
 use handstamp_core::message::{Arguments, Provides};
-use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
-use handstamp_inbox::handler::Handler;
+use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::api::{DatabaseOf, NeedsOf};
+use handstamp_inbox::apply::Consumer;
 
 /// A handler for `axum::routing::post`, created by [`webhook`].
 pub struct Webhook<H: Handler<Arguments: Arguments>> {

@@ -12,15 +12,24 @@
     allow(dead_code, reason = "no database is enabled")
 )]
 
+#[macro_use]
+pub mod waiting;
+
+pub mod api;
 pub mod apply;
+pub mod calls;
+pub mod consumers;
+pub mod db;
+pub mod dead_letters;
 pub mod failure;
-pub mod follow_up;
-pub mod handler;
-mod inbox;
+pub mod jobs;
+pub mod keys;
 pub mod migrate;
-#[cfg(feature = "sea-orm")]
-pub mod orm;
+pub mod outbox;
 pub mod precompiled;
-pub mod request;
 pub mod retention;
+pub mod server;
+pub mod status;
 pub mod store;
+pub mod timers;
+pub mod transaction;

@@ -3,8 +3,8 @@
 use sqlx::Pool;
 use tracing::warn;
 
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::transaction::within;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::db::within;
 
 /// Warns if row-security policies read settings that can leak between the messages of these consumers' batches.
 pub async fn check_row_security<DB: Store>(pool: &Pool<DB>, consumers: &[&str]) {

@@ -3,8 +3,9 @@
 use sqlx::Pool;
 use tracing::debug;
 
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Store, transitions};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::waiting::transitions;
 
 /// Makes a consumer's scheduled retries due now.
 pub async fn retry_parked<DB: Store>(pool: Pool<DB>, consumer: ConsumerId) {

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use metrics::{Counter, Gauge, Label};
 
 use super::names;
-use handstamp_inbox::store::leases::AbandonedCall;
+use handstamp_inbox::calls::AbandonedCall;
 
 /// A worker's sweep metrics, by consumer.
 pub struct SweepMetrics(BTreeMap<&'static str, Sweeps>);

@@ -21,10 +21,10 @@ use handstamp_core::round::is_unanswered;
 use handstamp_core::sink::{KAFKA, NewEvent, RefusalScope, Sent, Sink};
 use handstamp_flow::Millis;
 use handstamp_flow::relay::{Attempt, RelayScheduler, Round, RoundResult, SendOutcome};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox::route::agree;
-use handstamp_inbox::store::outbox::{
+use handstamp_inbox::outbox::route::agree;
+use handstamp_inbox::outbox::{
     EventWriter, LockedEvents, NotLocked, RefusedEvent, RelayPosition, UNANSWERED, WaitingEvent,
 };
 

@@ -13,10 +13,11 @@ use crate::report::DirectReporter;
 use crate::{names, spans};
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::{Message, Provides};
-use handstamp_inbox::apply::{Consumer, JobFailure, NeedsOf};
+use handstamp_inbox::api::request::{Reply, Request, RequestHandler};
+use handstamp_inbox::api::{Access, NeedsOf, Store};
+use handstamp_inbox::apply::requests::{self, RequestOutcome};
+use handstamp_inbox::apply::{Consumer, JobFailure};
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::request::{self, Reply, Request, RequestHandler, RequestOutcome};
-use handstamp_inbox::store::{Access, Store};
 
 pub struct Responder<DB: Store> {
     consumer: Consumer<DB>,
@@ -66,7 +67,7 @@ impl<DB: Store> Responder<DB> {
         let report = |result| drop(self.reporter.call_ended(&self.pool, message, started, result));
         let abandoned = async { drop(client.await) };
         let outcome =
-            request::run(&self.consumer, &self.pool, message, abandoned, |done| report(Ok(done))).await;
+            requests::run(&self.consumer, &self.pool, message, abandoned, |done| report(Ok(done))).await;
         outcome.inspect_err(|failure| report(Err(JobFailure::elsewhere(failure.clone()))))
     }
 }

@@ -4,17 +4,16 @@ use std::time::{Duration, SystemTime};
 use sqlx::Pool;
 
 use handstamp_core::source::Terms;
-use handstamp_inbox::apply::DatabaseOf;
+use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::api::{DatabaseOf, Store};
+use handstamp_inbox::consumers::pruning::LogEnd;
+use handstamp_inbox::consumers::queues::{self, QueueReport};
+use handstamp_inbox::consumers::{self, progress};
+use handstamp_inbox::db;
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::handler::Handler;
-use handstamp_inbox::retention::{SweepLease, Window, declare};
-use handstamp_inbox::store::SharedConnection;
-use handstamp_inbox::store::queues::QueueReport;
-use handstamp_inbox::store::retention::LogEnd;
-use handstamp_inbox::store::sweep;
-use handstamp_inbox::store::timers::schedules::{self, Unreadable};
-use handstamp_inbox::store::transaction::{HOUSEKEEPING, Transaction};
-use handstamp_inbox::store::{Store, consumers, progress, queues, timers};
+use handstamp_inbox::retention::{SweepLease, Window, declare, sweep};
+use handstamp_inbox::timers::schedules::{self, Unreadable};
+use handstamp_inbox::transaction::{HOUSEKEEPING, SharedConnection, Transaction};
 
 /// Simulates the passage of time for a handler's consumer.
 ///
@@ -130,10 +129,10 @@ async fn age<DB: Store>(
     pool: &Pool<DB>,
     consumer: &str,
     duration: Duration,
-) -> Result<consumers::ConsumerId, Failure> {
+) -> Result<db::ConsumerId, Failure> {
     let seconds = i32::try_from(duration.as_secs()).unwrap_or(i32::MAX);
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let consumer = consumers::find::<DB>(transaction.connection(), consumer).await?.id;
+    let consumer = db::consumer::find::<DB>(transaction.connection(), consumer).await?.id;
     sweep::backdate::<DB>(transaction.connection(), consumer, seconds).await?;
     transaction.commit().await?;
     Ok(consumer)

@@ -5,14 +5,15 @@ use sqlx::Pool;
 
 use handstamp_core::message::Message;
 use handstamp_core::record::EVENT_ID;
-use handstamp_inbox::apply::{DatabaseOf, key_definition};
-use handstamp_inbox::failure::Failure;
-use handstamp_inbox::handler::Handler;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::{self, Registration};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
-use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
-use handstamp_inbox::{migrate, retention};
+use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::api::{DatabaseOf, Store};
+use handstamp_inbox::apply::key_definition;
+use handstamp_inbox::consumers::{self, Registration};
+use handstamp_inbox::dead_letters::{self, Selection};
+use handstamp_inbox::failure::{Failure, Reason};
+use handstamp_inbox::outbox::admin::OutboxFilter;
+use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::{migrate, outbox, retention};
 
 /// An event in the outbox.
 #[derive(Clone, Debug)]
@@ -73,11 +74,11 @@ pub async fn published<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Published>, Fai
 
 /// Returns the unsent events with the ids of their rows.
 pub(crate) async fn outbox_rows<DB: Store>(pool: &Pool<DB>) -> Result<Vec<(i64, Published)>, Failure> {
-    let mut entries = outbox_admin::list(pool, &OutboxFilter::default(), u32::MAX).await?;
+    let mut entries = outbox::admin::list(pool, &OutboxFilter::default(), u32::MAX).await?;
     entries.sort_by_key(|entry| entry.id);
     let mut events = Vec::new();
     for entry in entries {
-        let Some((headers, payload)) = outbox_admin::content(pool, entry.id).await? else { continue };
+        let Some((headers, payload)) = outbox::admin::content(pool, entry.id).await? else { continue };
         let mut message = Message::builder().header(EVENT_ID, entry.event_id);
         for (name, value) in &headers {
             message = message.header(name, value.unwrap_or_default());

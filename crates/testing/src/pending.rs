@@ -10,14 +10,16 @@ use sqlx::Pool;
 use crate::advance::fire_due;
 use crate::inspect::outbox_rows;
 use handstamp_core::record::KAFKA;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::api::handler::OnFailure;
 use handstamp_inbox::apply::{Consumer, Job, JobFailure, Origin};
+use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
-use handstamp_inbox::handler::OnFailure;
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
-use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
-use handstamp_inbox::store::timers::declarations::{Declaration, declare};
-use handstamp_inbox::store::{Connections, Store, consumers, timers, transitions};
-use handstamp_inbox::{migrate, retention};
+use handstamp_inbox::outbox::admin::OutboxChange;
+use handstamp_inbox::timers::declarations::{Declaration, declare};
+use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::waiting::{DeadLetter, transitions};
+use handstamp_inbox::{consumers, migrate, outbox, retention, timers};
 
 /// Ends a chain in which each message causes the next, within seconds.
 const MAX_ROUNDS: usize = 200;
@@ -105,7 +107,7 @@ impl<DB: Store> PendingRun<'_, DB> {
                 }
             }
             if self.messages > before {
-                outbox_admin::change(self.pool, OutboxChange::Drop, &[id]).await?;
+                outbox::admin::change(self.pool, OutboxChange::Drop, &[id]).await?;
             }
         }
         Ok(())

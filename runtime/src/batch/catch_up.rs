@@ -6,10 +6,10 @@ use super::retry::statement;
 use super::{BatchRequest, BatchResult, BatchRunner};
 use handstamp_flow::Millis;
 use handstamp_flow::waiting::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RunMode};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Disposition, Job, JobFailure, Task};
 use handstamp_inbox::failure::CancelCause;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::retries::{self, EarlierRetries, RetryCursor};
+use handstamp_inbox::waiting::retries::{self, EarlierRetries, RetryCursor};
 
 impl<DB: Store> BatchRunner<DB> {
     /// `behind` is the batch's failure, which names the retries.

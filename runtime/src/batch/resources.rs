@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use super::writer::SingleWriter;
 use crate::context::lock;
-use handstamp_inbox::store::{Connections, SharedPool, Store};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::transaction::{Connections, SharedPool};
 use handstamp_ops::report::{BatchReporter, BatchSource, Reporters};
 
 /// Whose connection a batch uses.

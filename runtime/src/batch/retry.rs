@@ -5,9 +5,11 @@ use crate::context::until_abandoned;
 use handstamp_core::source::async_trait;
 use handstamp_flow::waiting::{CatchUp, RetryCost, RetryResult};
 use handstamp_flow::{Coordination, MAX_CRASHES};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{JobFailure, Task, Tenure};
+use handstamp_inbox::consumers::queues;
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason, report};
-use handstamp_inbox::store::{Store, queues, retries};
+use handstamp_inbox::waiting::retries;
 
 impl<DB: Store> BatchRunner<DB> {
     /// Runs retries whether or not a worker has leased them: their unit's lock keeps the two apart. An error ends the

@@ -12,10 +12,11 @@ use super::resources::{Slot, WaitingWork};
 use crate::context::{WorkerContext, stopped, until_abandoned};
 use handstamp_core::message::Message;
 use handstamp_core::source::async_trait;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Task};
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind};
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Connections, Store};
+use handstamp_inbox::transaction::Connections;
 
 /// How a batch ended.
 pub(crate) type BatchResult = Result<JobDone, JobFailure>;

@@ -13,12 +13,12 @@ use crate::notice::Notice;
 use handstamp_core::message::Message;
 use handstamp_flow::waiting::{Route, unit_backoff};
 use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{
     Consumer, Disposition, HeldOrigin, HeldRow, Job, JobFailure, Origin, Task, Tenure,
 };
 use handstamp_inbox::failure::{Failure, Reason, report};
-use handstamp_inbox::store::dead_letters::DeadLetter;
-use handstamp_inbox::store::{Store, transitions};
+use handstamp_inbox::waiting::{DeadLetter, transitions};
 use handstamp_ops::report::{BatchInfo, WaitingFailure};
 use handstamp_ops::{circuit, spans};
 

@@ -14,12 +14,12 @@ use handstamp_core::source::async_trait;
 use handstamp_flow::{
     Batch, CrashMarker, LaneId, Offset, Offsets, OutOfOrderOffsets, Restarts, Save, Saved, SavedResult, Task,
 };
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{self, JobFailure};
-use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::store::SharedConnection;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::dead_letters::Reason;
-use handstamp_inbox::store::progress::{self, RestartUpdate, Tracking};
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress::RestartUpdate;
+use handstamp_inbox::failure::{Failure, FailureKind, Reason};
+use handstamp_inbox::transaction::{SharedConnection, Tracking};
 use handstamp_ops::spans;
 
 pub(super) const UNRECORDED: &str = "the cause was not recorded";
@@ -120,7 +120,8 @@ struct RowCrashes<'a, DB: Store> {
 impl<DB: Store> RowCrashes<'_, DB> {
     async fn save(&self, restarts: Restarts) -> Result<(), Failure> {
         let ProgressRow { consumer, partition, .. } = self.row.clone();
-        progress::save_restarts(self.pool, &[RestartUpdate { consumer, partition, restarts }]).await
+        consumers::progress::save_restarts(self.pool, &[RestartUpdate { consumer, partition, restarts }])
+            .await
     }
 }
 
@@ -167,15 +168,15 @@ pub(super) async fn save<DB: Store>(
                 ahead: OutOfOrderOffsets { relied: save.relied.clone(), added: Offsets::default() },
                 anchor: row.anchor,
             };
-            Some(progress::Save { consumer: row.consumer, tracking })
+            Some(consumers::progress::Save { consumer: row.consumer, tracking })
         })
         .collect();
     failpoint::reached(Point::InProgressSave);
     let saving = async {
         if progress::confirm(&shared, &writes).await? {
-            return Ok(vec![progress::Saved::Written; writes.len()]);
+            return Ok(vec![consumers::progress::Saved::Written; writes.len()]);
         }
-        progress::save(shared.pool(), &writes).await
+        consumers::progress::save(shared.pool(), &writes).await
     };
     let mut written = match saving.await {
         Ok(rows) => rows.into_iter().map(result).collect(),
@@ -197,10 +198,10 @@ pub(super) async fn save<DB: Store>(
     let _closed = completion_sender.send(Completion::Saved(results));
 }
 
-fn result(saved: progress::Saved) -> SavedResult {
+fn result(saved: consumers::progress::Saved) -> SavedResult {
     match saved {
-        progress::Saved::Written => SavedResult::Ok,
-        progress::Saved::WentBack => SavedResult::WentBack,
-        progress::Saved::Superseded => SavedResult::Superseded,
+        consumers::progress::Saved::Written => SavedResult::Ok,
+        consumers::progress::Saved::WentBack => SavedResult::WentBack,
+        consumers::progress::Saved::Superseded => SavedResult::Superseded,
     }
 }

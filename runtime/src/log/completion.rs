@@ -9,8 +9,8 @@ use super::start_error::StartError;
 use crate::batch::BatchResult;
 use handstamp_flow::truncation::{Anchor, LogRange};
 use handstamp_flow::{BatchId, Check, Epoch, Idle, LaneStart, NextOffset, Saved, TopicPartition};
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::progress::TrackedPartition;
+use handstamp_inbox::consumers::progress::TrackedPartition;
+use handstamp_inbox::db::ConsumerId;
 use handstamp_kafka::LookupError;
 
 /// The result of one spawned task.

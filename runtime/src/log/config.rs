@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::Store;
 use handstamp_kafka::Kafka;
 
 pub(crate) struct LogConfig<DB: Store> {

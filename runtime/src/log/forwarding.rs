@@ -10,9 +10,11 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use handstamp_core::error::BoxError;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Refusal};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::dead_letters::copies;
+use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::transitions::Refusal;
 use handstamp_kafka::{self as kafka, DlqForwarder, DlqRecord, Kafka, NotReady, RefusalScope, dlq_topic};
 use handstamp_ops::limiter::Limiter;
 use handstamp_ops::metrics::{RelayMetrics, RelayResult};
@@ -123,7 +125,7 @@ async fn forward_batch<DB: Store>(
     log: &mut Limiter,
     metrics: &RelayMetrics,
 ) -> Result<usize, String> {
-    let batch = dead_letters::Uncopied::take(pool, consumers, cursor.after, MAX_BATCH).await.map_err(text)?;
+    let batch = copies::Uncopied::take(pool, consumers, cursor.after, MAX_BATCH).await.map_err(text)?;
     let letters = batch.letters.len();
     let mut done = Vec::new();
     let mut refusals = Vec::new();

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use handstamp_flow::{LaneId, Order};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::ConsumerId;
+use handstamp_inbox::db::ConsumerId;
 
 /// A type-erased handler and its consumer id.
 pub(super) type Handler<DB> = (Arc<Consumer<DB>>, ConsumerId);

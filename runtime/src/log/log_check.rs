@@ -8,9 +8,9 @@ use sqlx::Pool;
 use super::start_error::StartError;
 use handstamp_flow::truncation::{Anchor, Divergence, Hazard, LogRange, Recovery};
 use handstamp_flow::{Check, TopicPartition};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::progress::{Progress, TrackedPartition};
-use handstamp_inbox::store::{Store, truncation};
+use handstamp_inbox::consumers::progress::{Progress, TrackedPartition, truncation};
 use handstamp_kafka::{Broker, LogRanges, Sampler, spawn_detached};
 
 /// One round of checks, which share a Kafka client.

@@ -6,9 +6,9 @@ use tracing::{error, warn};
 
 use super::config::Subscription;
 use crate::error::WorkerError;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention::{self, RetentionCheck, Window};
-use handstamp_inbox::store::Store;
 use handstamp_kafka::{Kafka, offsets_retention, topic_retention};
 use handstamp_ops::health::Problem;
 

@@ -15,10 +15,11 @@ use handstamp_flow::OutOfRange;
 use handstamp_flow::start::{self, Identity, Place, Refusal};
 use handstamp_flow::truncation::LogRange;
 use handstamp_flow::{Crashed, LaneStart, NextOffset, Order, Restarts, TopicPartition};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::api::handler::{OnOutOfRange, OnStuck, StartAt};
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::handler::{OnOutOfRange, OnStuck, StartAt};
-use handstamp_inbox::store::progress::{self, Progress, RestartUpdate, TrackedPartition};
-use handstamp_inbox::store::{Store, pending};
+use handstamp_inbox::consumers::pending;
+use handstamp_inbox::consumers::progress::{self, Progress, RestartUpdate, TrackedPartition};
 use handstamp_kafka::{Broker, Committed, Kafka, LogRanges, Sampler, Topics};
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);

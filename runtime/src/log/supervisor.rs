@@ -17,8 +17,8 @@ use crate::context::{StopSignal, WorkerContext, seed, stopped, unix_time};
 use crate::error::WorkerError;
 use crate::startup::register;
 use handstamp_flow::{Config, LogScheduler};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::banner;
-use handstamp_inbox::store::Store;
 use handstamp_kafka::{self as kafka, Broker, DlqForwarder, Kafka, NotReady, Topics};
 use handstamp_ops::tasks::{self, ConsumerScope};
 

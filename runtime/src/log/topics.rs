@@ -9,8 +9,8 @@ use regex_lite::Regex;
 use super::config::Subscription;
 use super::retention::{self, ExcludedTopic};
 use crate::error::WorkerError;
-use handstamp_inbox::handler::StartAt;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::api::handler::StartAt;
 use handstamp_kafka::{self as kafka, Kafka, NotReady};
 
 /// Kafka's maximum length for a topic name.

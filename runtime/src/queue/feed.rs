@@ -12,11 +12,11 @@ use handstamp_core::message::Message;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueBatch, QueueConfig, QueueSnapshot, Settlement};
 use handstamp_flow::{BatchReport, Millis, Outcome, RetryPolicy};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::api::handler::OnStuck;
 use handstamp_inbox::apply::{Consumer, JobDone, JobFailure, Task, summarise};
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::{Failure, Reason, report};
-use handstamp_inbox::handler::OnStuck;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::ConsumerId;
 use handstamp_ops::report::{BatchReporter, BatchSource};
 
 /// A handler on one feed.

@@ -13,7 +13,7 @@ use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
 use handstamp_core::source::{Backlog, SourceError};
 use handstamp_flow::queue::{BacklogProbe, QueueStall, QueueStallDetector};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_ops::tasks::MaintenanceTask;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,9 +10,9 @@ use super::erased::AnyReceipt;
 use super::feed::Binding;
 use handstamp_core::message::Message;
 use handstamp_core::source::{Delivery, Settle};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::in_shell;
-use handstamp_inbox::store::dead_letters::rereads::{self, Reread};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::in_shell;
+use handstamp_inbox::dead_letters::rereads::{self, Reread};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Short, because the other deliveries are not extended meanwhile.

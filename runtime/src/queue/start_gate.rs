@@ -14,9 +14,9 @@ use tracing::{debug, warn};
 use super::feed::Binding;
 use crate::context::lock;
 use handstamp_flow::queue::start_delay;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::queues::{self, Starts};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::queues::{self, Starts};
 
 /// How often a waiting worker checks whether the counted ones were only starting.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use handstamp_core::duration;
 use handstamp_core::source::{Demand, Terms};
 use handstamp_flow::{OnFailure, Order};
-use handstamp_inbox::apply::HandlerSpec;
-use handstamp_inbox::handler::{OnOutOfRange, Options, StartAt};
-use handstamp_inbox::store::retention::SweepRecord;
+use handstamp_inbox::api::HandlerSpec;
+use handstamp_inbox::api::handler::{OnOutOfRange, Options, StartAt};
+use handstamp_inbox::consumers::pruning::SweepRecord;
 
 /// A lower delivery limit leaves too few deliveries for a restart during a rescue.
 const MIN_DELIVERIES: u32 = 5;

@@ -8,8 +8,8 @@ use crate::error::WorkerError;
 #[cfg(feature = "kafka")]
 use crate::log::{LogConfig, LogSupervisor};
 use crate::queue::{AnySource, BrokerFeed, Feed as _};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::Store;
 
 /// The sources that a worker is to read.
 pub(super) struct Brokers<DB: Store> {

@@ -17,10 +17,10 @@ use handstamp_core::error::BoxError;
 use handstamp_core::message::{Arguments, Provides};
 use handstamp_core::sink::Sink;
 use handstamp_core::source::Source;
-use handstamp_inbox::apply::{Consumer, DatabaseOf, NeedsOf};
-use handstamp_inbox::handler::Handler;
-use handstamp_inbox::request::RequestHandler;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::api::request::RequestHandler;
+use handstamp_inbox::api::{DatabaseOf, NeedsOf, Store};
+use handstamp_inbox::apply::Consumer;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
 

@@ -11,9 +11,9 @@ use crate::error::WorkerError;
 use crate::notice::Observer;
 use crate::queue::AnySource;
 use handstamp_core::sink::{KAFKA, check_destination};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox::EventWriter;
+use handstamp_inbox::outbox::EventWriter;
 use handstamp_ops::Intervals;
 use handstamp_ops::health::Health;
 

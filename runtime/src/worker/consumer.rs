@@ -8,10 +8,12 @@ use tracing::info;
 
 use super::config::WorkerConfig;
 use crate::startup;
-use handstamp_inbox::apply::{CallPath, Caveat, Consumer, banner, caveats};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::apply::{CallPath, Consumer, banner};
+use handstamp_inbox::consumers;
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::{self, ConsumerId};
+use handstamp_inbox::status::Caveat;
 use handstamp_ops::tasks::ConsumerScope;
 
 pub(super) type ScopeSender = watch::Sender<Vec<ConsumerScope>>;

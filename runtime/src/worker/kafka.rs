@@ -6,9 +6,8 @@ use std::sync::Arc;
 use super::builder::{Serves, WorkerBuilder};
 use crate::log::Subscription;
 use handstamp_core::message::{Arguments, Provides};
-use handstamp_inbox::apply::{DatabaseOf, NeedsOf};
-use handstamp_inbox::handler::Handler;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::api::{DatabaseOf, NeedsOf, Store};
 use handstamp_kafka::Kafka;
 
 impl<DB: Store, S> WorkerBuilder<DB, S> {

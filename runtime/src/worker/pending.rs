@@ -1,8 +1,8 @@
 //! Runs a worker's follow-up work in a test.
 
 use super::WorkerBuilder;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
 use handstamp_testing::{Subscriber, run_until_idle};
 
 /// Runs a worker's follow-up work until none is left, without a broker. Returns the number of messages delivered.

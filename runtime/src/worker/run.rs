@@ -16,8 +16,8 @@ use super::start::start;
 use super::tasks::{Running, Tasks};
 use crate::context::{sleep_until, stopped};
 use crate::error::WorkerError;
-use handstamp_inbox::request;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::apply::requests;
 use handstamp_ops::signal::CLOSING_TIME;
 
 /// The worker's entry point, compiled once per database.
@@ -93,7 +93,7 @@ async fn supervise<DB: Store>(
                 result = WorkerError::joined(ended);
             }
         }
-        if has_server && timeout_at(grace_ends, request::until_finished(&pool)).await.is_err() {
+        if has_server && timeout_at(grace_ends, requests::until_finished(&pool)).await.is_err() {
             warn!("requests are still running after {grace:?}; they roll back when the process exits");
         }
         tasks.stop_maintenance().await;

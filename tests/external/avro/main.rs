@@ -14,8 +14,9 @@ use handstamp::{
 };
 use handstamp_core::format::Datum;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::dead_letters::{Reason, Selection};
-use handstamp_inbox::store::{Connections, replays};
+use handstamp_inbox::dead_letters::{Selection, replays};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::transaction::Connections;
 use handstamp_tests::{Record, Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
 use serde_json::{Value, json};
 use sqlx::{PgPool, Postgres};

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use handstamp::{Outbox, Record, Timer};
-use handstamp_inbox::store::consumers::{self, Registration};
-use handstamp_inbox::store::pauses;
+use handstamp_inbox::consumers::{self, Registration, pauses};
 use handstamp_tests::TestDatabase;
 use serde_json::Value;
 

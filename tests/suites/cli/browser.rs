@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use handstamp::{Job, Outbox, Record, Timer};
 use handstamp_inbox::failure::Reason;
-use handstamp_inbox::store::transitions::mark_dead;
+use handstamp_inbox::waiting::transitions::mark_dead;
 use handstamp_tests::{ChildProcess, Signal, eventually};
 use serde_json::{Value, json};
 use sqlx::PgPool;

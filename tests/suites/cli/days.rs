@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp::{BoxError, FailureKind, Message, apply, idempotent};
+use handstamp_inbox::consumers;
 use handstamp_inbox::retention::{Window, declare};
-use handstamp_inbox::store::consumers;
 use handstamp_tests::TestDatabase;
 use sqlx::PgConnection;
 use uuid::{NoContext, Timestamp, Uuid};

@@ -9,9 +9,9 @@ use handstamp::{
     BoxError, Disposition, EventId, Inbox, Message, Reply, Request, Scope, State, Store, Worker, apply,
     idempotent, reject, respond, stored_result,
 };
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::dead_letters::{self, Selection, Uncopied};
-use handstamp_inbox::store::replays;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::dead_letters::copies::Uncopied;
+use handstamp_inbox::dead_letters::{self, Selection, replays};
 use handstamp_tests::Running;
 use serde_json::json;
 use sqlx::{Database, Pool};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use handstamp::sink::{NewEvent, RefusalScope, Sent, Sink};
 use handstamp::{BoxError, Inbox, Kafka, Message, Record, apply, idempotent};
-use handstamp_inbox::store::{Store, outbox};
+use handstamp_inbox::api::Store;
 use handstamp_ops::outbox::OutboxRelay;
 use handstamp_tests::{TestTopic, unique};
 use rdkafka::mocking::MockCluster;
@@ -237,7 +237,7 @@ on_both! {
             write(&fixture, destination, "bad", 300, &format!("n % {KEYS}")).await;
             let (sink, _stop) = start(&fixture.pool, destination, Fault::Error);
             until("every key has been tried", async || sink.broker().failed_calls > KEYS + 2).await;
-            assert_eq!(outbox::depths(&fixture.pool).await.unwrap()[destination].refused, 0);
+            assert_eq!(handstamp_inbox::outbox::depths(&fixture.pool).await.unwrap()[destination].refused, 0);
             sink.broker().fault = Fault::None;
             sink.expect("bad", 300).await;
         }

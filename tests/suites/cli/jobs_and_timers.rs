@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use handstamp::testing::enqueued;
 use handstamp::{BoxError, Inbox, Job, Message, Outbox, Record, Schedule, Timer, apply, idempotent, reject};
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::failure::Reason;
-use handstamp_inbox::store::dead_letters::{Selection, replays};
-use handstamp_inbox::store::timers::fire;
-use handstamp_inbox::store::transitions::mark_dead;
+use handstamp_inbox::waiting::transitions::mark_dead;
 use serde_json::json;
 
 use crate::both_databases::{Fixture, on_both};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::{EventId, Inbox, Kafka, Message, Record, Warning, Worker, apply, idempotent};
-use handstamp_inbox::store::outbox::{LockedEvents, Round};
+use handstamp_inbox::outbox::{LockedEvents, Round};
 use handstamp_tests::{Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
 use serde_json::{Value, json};
 use sqlx::{Postgres, Sqlite, SqlitePool};

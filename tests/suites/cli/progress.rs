@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
-use handstamp_inbox::store::consumers;
-use handstamp_inbox::store::progress::{self, TrackedPartition};
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress::{self, TrackedPartition};
 use handstamp_tests::{Record, TestTopic, unique};
 use serde_json::json;
 use sqlx::PgPool;

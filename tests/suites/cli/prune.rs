@@ -1,9 +1,9 @@
 //! Manual pruning, and the conditions that retain keys.
 
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress::{self, TrackedPartition};
+use handstamp_inbox::consumers::pruning::LogEnd;
 use handstamp_inbox::retention::{SweepLease, Window, declare};
-use handstamp_inbox::store::consumers;
-use handstamp_inbox::store::progress::{self, TrackedPartition};
-use handstamp_inbox::store::retention::LogEnd;
 use handstamp_tests::TestDatabase;
 use sqlx::AssertSqlSafe;
 use std::time::Duration;

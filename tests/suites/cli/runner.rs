@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::sync::LazyLock;
 
 use handstamp::{Failure, idempotent};
-use handstamp_inbox::store::consumers::{self, Registration};
+use handstamp_inbox::consumers::{self, Registration};
 use handstamp_tests::{TestDatabase, binary, kafka_brokers};
 use serde_json::Value;
 use sqlx::{PgConnection, PgPool};

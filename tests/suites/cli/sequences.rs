@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Parked};
 use handstamp::{Handler, Kafka, Notice, Worker, idempotent};
-use handstamp_inbox::store::dead_letters;
+use handstamp_inbox::dead_letters;
 use handstamp_tests::{Record, Running, TestDatabase, TestTopic, kafka_brokers};
 use sqlx::PgConnection;
 

@@ -8,7 +8,7 @@ use handstamp::{
     BoxError, Effects, Inbox, Json, Kafka, Message, PublishError, Publisher, Record, Warning, Worker, apply,
     idempotent,
 };
-use handstamp_inbox::store::outbox::{LockedEvents, NotLocked, Round};
+use handstamp_inbox::outbox::{LockedEvents, NotLocked, Round};
 use handstamp_tests::{Running, kafka_brokers, unique};
 use serde_json::json;
 use sqlx::Postgres;

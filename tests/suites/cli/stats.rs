@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use handstamp_inbox::consumers;
 use handstamp_inbox::retention::{Window, declare};
-use handstamp_inbox::store::consumers;
 use handstamp_tests::{Record, TestTopic, unique};
 use serde_json::json;
 use sqlx::{Connection as _, SqliteConnection};

@@ -8,7 +8,7 @@ use handstamp::{
     stored_result,
 };
 use handstamp_inbox::apply::{Consumer, Job, Origin};
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 use handstamp_tests::TestDatabase;
 use sha2::{Digest, Sha256};
 use sqlx::{PgConnection, PgPool, Pool, Postgres, Sqlite, SqlitePool};

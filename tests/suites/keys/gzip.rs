@@ -8,8 +8,7 @@ use handstamp::{
     BoxError, FromMessage, Inbox, Json, Kafka, Key, Message, Payload, Protobuf, Text, Worker, apply,
     idempotent, stored_result,
 };
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_tests::{Running, TestTopic, eventually, kafka_brokers, unique};
 use sha2::{Digest, Sha256};
 use sqlx::Postgres;

@@ -10,8 +10,7 @@ use axum::http::Request;
 use handstamp::{
     BoxError, EventId, Inbox, Json, Kafka, Signature, State, Worker, WorkerBuilder, idempotent, reject,
 };
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_ops::names::{ALL, Kind};
 use handstamp_tests::{Record, TestDatabase, TestTopic, eventually, kafka_brokers, postgres_url, unique};
 use hmac::{Hmac, KeyInit as _, Mac as _};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handstamp::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp::{BoxError, Message, Source, State, Worker, idempotent};
-use handstamp_inbox::store::pauses;
+use handstamp_inbox::consumers::pauses;
 use handstamp_ops::Intervals;
 use handstamp_tests::Running;
 use sqlx::PgConnection;

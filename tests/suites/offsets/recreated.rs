@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use handstamp::{Notice, Payload, Position, idempotent};
-use handstamp_inbox::store::progress::{self, TrackedPartition};
+use handstamp_inbox::consumers::progress::{self, TrackedPartition};
 use handstamp_tests::{Record, Running, TestTopic, eventually};
 use sqlx::PgConnection;
 use uuid::Uuid;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use handstamp_inbox::store::progress;
+use handstamp_inbox::consumers::progress;
 use handstamp_tests::Running;
 
 use crate::fixture::{OffsetsFixture, SOON, ids, refused, started};

@@ -1,6 +1,6 @@
 //! Start offsets for each combination of the committed offset and the progress in the database.
 
-use handstamp_inbox::store::progress::{self, TrackedPartition};
+use handstamp_inbox::consumers::progress::{self, TrackedPartition};
 use handstamp_tests::Running;
 use uuid::Uuid;
 

@@ -1,7 +1,6 @@
 //! Recovery keeps a message key's order, and every wait for it ends.
 
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_tests::eventually;
 use tokio::time::sleep;
 

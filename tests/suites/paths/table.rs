@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use axum::http::StatusCode;
-use handstamp_inbox::store::consumers::pauses;
+use handstamp_inbox::consumers::pauses;
 use handstamp_tests::eventually;
 use tokio::time::sleep;
 

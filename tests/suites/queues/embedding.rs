@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use handstamp::sink::{NewEvent, Sent};
 use handstamp::{BoxError, Message, Next, Record, Sink, State, WorkerError, idempotent};
-use handstamp_inbox::store::pauses;
+use handstamp_inbox::consumers::pauses;
 use handstamp_tests::Running;
 use sqlx::{PgConnection, Postgres};
 use tokio::sync::{mpsc, oneshot};

@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use handstamp::testing::MemoryQueue;
 use handstamp::{BoxError, Inbox, Message, Worker, WorkerBuilder, reject};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::waiting::DeadLetter;
 use handstamp_tests::{TestDatabase, eventually, reached};
 use sqlx::{PgPool, Postgres};
 

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use handstamp::{BoxError, Disposition, EventId, Inbox, Message, Notice, Problem, apply, idempotent};
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::retention;
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
 use handstamp_tests::Running;
 use sqlx::Postgres;
 use tokio::time::sleep;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use handstamp::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp::testing::MemoryQueue;
 use handstamp::{Source, WorkerBuilder, WorkerError, idempotent};
-use handstamp_inbox::store::consumers;
+use handstamp_inbox::consumers;
 use handstamp_ops::Intervals;
 use handstamp_tests::Running;
 use sqlx::{PgConnection, Postgres};

@@ -5,8 +5,7 @@ use std::time::Duration;
 use handstamp::source::{Demand, Terms};
 use handstamp::testing::MemoryQueue;
 use handstamp::{Message, Source};
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_tests::Running;
 
 use crate::fixture::{QueueFixture, handler, until};

@@ -4,8 +4,10 @@ use std::future::pending;
 
 use handstamp::Message;
 use handstamp_inbox::apply::{Consumer, Job, Origin, QueueOrigin};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
-use handstamp_inbox::store::{Connections, consumers};
+use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::{self, Selection};
+use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::waiting::DeadLetter;
 
 use crate::fixture::{QueueFixture, handler};
 

@@ -4,8 +4,10 @@ use std::sync::Arc;
 use handstamp::{Disposition, Failure, FailureKind, Message, Position, Store};
 use handstamp_flow::OutOfOrderOffsets;
 use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Origin, Task};
-use handstamp_inbox::store::progress::{self, Progress, TrackedPartition, Tracking};
-use handstamp_inbox::store::{Connections, consumers};
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress::{self, Progress, TrackedPartition};
+use handstamp_inbox::db;
+use handstamp_inbox::transaction::{Connections, Tracking};
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use sqlx::Pool;
 use uuid::Uuid;
@@ -27,7 +29,7 @@ pub fn message_at(event: &str, offset: i64) -> Message {
 /// A partition as a worker would have it assigned.
 pub struct Assigned<DB: Store> {
     pub pool: Pool<DB>,
-    pub id: consumers::ConsumerId,
+    pub id: db::ConsumerId,
     pub partition: Arc<TrackedPartition>,
     pub acknowledged: i64,
 }

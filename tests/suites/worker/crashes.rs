@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use handstamp::Disposition::Stored;
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Record, Running, Signal, eventually};
 

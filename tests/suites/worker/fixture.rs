@@ -2,7 +2,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use handstamp::{Disposition, Kafka, Position, Worker, WorkerBuilder};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter};
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::waiting::DeadLetter;
 use handstamp_tests::{ChildProcess, Record, TestDatabase, TestTopic, kafka_brokers, postgres_url, unique};
 use sqlx::{PgConnection, Postgres};
 use tokio::process::Command;

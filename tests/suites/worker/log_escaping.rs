@@ -1,8 +1,7 @@
 //! An error that quotes its payload cannot forge or flood log lines.
 
 use handstamp::{BoxError, Notice, Text, idempotent};
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_tests::{Record, Running};
 use sqlx::PgConnection;
 

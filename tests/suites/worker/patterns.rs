@@ -123,7 +123,7 @@ async fn enqueued_messages_run_while_no_topic_matches() {
     let registered = fixture.worker().consume::<order>(fixture.topic.name()).consume_enqueued::<charge>();
     let registered = Running::start(registered);
     eventually(SOON, async || {
-        let consumers = handstamp_inbox::store::consumers::list(fixture.database.pool()).await?;
+        let consumers = handstamp_inbox::consumers::list(fixture.database.pool()).await?;
         ensure!(consumers.len() == 2, "{consumers:?}");
         Ok(())
     })

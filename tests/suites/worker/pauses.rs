@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use handstamp::testing::MemoryQueue;
 use handstamp::{EventId, Health, Json, Message, Problem, Worker, WorkerBuilder, idempotent};
-use handstamp_inbox::store::pauses;
+use handstamp_inbox::consumers::pauses;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Record, Running, eventually, reached};
 use sqlx::{PgConnection, Postgres};

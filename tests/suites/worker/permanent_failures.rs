@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use handstamp::Disposition::{Applied, Parked};
 use handstamp::{BoxError, EventId, Inbox, Notice, WorkerError, idempotent, reject, retry_after};
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_tests::{Running, eventually, reached, replay_all};
 use sqlx::{PgConnection, Postgres};
 

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use handstamp::{BoxError, Effects, WorkerError, idempotent, may_have_acted, retry_after};
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_tests::{Running, eventually};
 use sqlx::PgConnection;
 

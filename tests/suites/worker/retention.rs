@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 use anyhow::ensure;
 use handstamp::Disposition::{Applied, Duplicate, LateDuplicate, Parked};
 use handstamp::{BoxError, EventId, Json, Notice, WorkerBuilder, WorkerError, idempotent};
+use handstamp_inbox::consumers::progress;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::retention;
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::{progress, replays};
 use handstamp_tests::{Record, Running, TestTopic, eventually};
 use sqlx::{Connection as _, PgConnection, Postgres};
 use uuid::{NoContext, Timestamp, Uuid};
@@ -294,8 +294,7 @@ async fn a_stopping_worker_releases_the_sweep_lease() {
     first.stop().await.expect("a clean stop");
     second.next(SOON, |notice| matches!(notice, Notice::Swept { .. })).await;
     second.stop().await.expect("a clean stop");
-    let consumers =
-        handstamp_inbox::store::consumers::list(fixture.database.pool()).await.expect("they are listed");
+    let consumers = handstamp_inbox::consumers::list(fixture.database.pool()).await.expect("they are listed");
     let record = retention::record(fixture.database.pool(), consumers[0].id).await.expect("it is read");
     assert_eq!(record.expect("there is one").sweeper, None);
 }

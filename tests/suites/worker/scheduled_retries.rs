@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::ensure;
 use handstamp::testing::MemoryQueue;
 use handstamp::{BoxError, Effects, EventId, Handler, Message, State, idempotent};
-use handstamp_inbox::store::dead_letters::{DeadLetter, Selection};
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
+use handstamp_inbox::waiting::DeadLetter;
 use handstamp_tests::{Running, eventually, reached};
 use sqlx::PgConnection;
 

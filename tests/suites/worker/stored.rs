@@ -6,10 +6,9 @@ use handstamp::Disposition::{Applied, LateDuplicate, Stored};
 use handstamp::{
     BoxError, Effects, EventId, Inbox, Json, Notice, WorkerError, idempotent, reject, retry_after,
 };
-use handstamp_inbox::retention::{Window, horizon, now};
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::dead_letters::{Selection, replays};
+use handstamp_inbox::retention::{Window, now};
 use handstamp_tests::{Record, Running, eventually, reached};
 use sqlx::Postgres;
 use tokio::sync::Notify;

@@ -9,7 +9,7 @@ use crate::consumers::pause::DIRECT_CALLS;
 use crate::stats::StatsReport;
 use crate::status::ConsumerStatus;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::heartbeats::Heartbeat;
+use handstamp_inbox::status::heartbeats::Heartbeat;
 
 const CHECK: &str = "consumer";
 /// For this long, an orderly shutdown counts as part of a deployment.

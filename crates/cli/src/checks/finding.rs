@@ -1,7 +1,7 @@
 use std::fmt;
 
+use handstamp_inbox::calls::AbandonedCall;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::leases::AbandonedCall;
 
 /// How a finding affects the exactly-once guarantee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,4 +1,4 @@
-use handstamp_inbox::store::server_info::{
+use handstamp_inbox::server::server_info::{
     ConnectionLimit, Pooling, PostgresInfo, SchemaVersion, Setting, TableInfo,
 };
 

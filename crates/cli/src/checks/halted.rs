@@ -2,7 +2,7 @@
 
 use super::{Evidence, Finding};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::heartbeats::HaltedPartition;
+use handstamp_inbox::status::heartbeats::HaltedPartition;
 
 const CHECK: &str = "halted";
 

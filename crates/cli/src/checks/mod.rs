@@ -18,7 +18,7 @@ mod timers;
 pub(crate) use finding::{Evidence, Finding, Severity};
 
 use crate::status::SystemStatus;
-use handstamp_inbox::store::server_info::ServerInfo;
+use handstamp_inbox::server::server_info::ServerInfo;
 
 /// Checks a database's configuration and schema.
 pub(crate) fn database(facts: &ServerInfo) -> Vec<Finding> {

@@ -2,7 +2,7 @@
 
 use super::{Evidence, Finding};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::outbox_admin::{Backlog, OutboxCounts};
+use handstamp_inbox::outbox::admin::{Backlog, OutboxCounts};
 use handstamp_ops::health::relay_advice;
 
 const CHECK: &str = "outbox";

@@ -7,7 +7,7 @@ use crate::amounts::count;
 use crate::stats::StatsReport;
 use handstamp_core::duration;
 use handstamp_flow::health::{is_long_gap, is_overdue};
-use handstamp_inbox::store::heartbeats::Heartbeat;
+use handstamp_inbox::status::heartbeats::Heartbeat;
 
 /// `heartbeats` are those of the consumer's workers.
 pub(crate) fn evaluate(stats: &StatsReport, heartbeats: &[Heartbeat]) -> Vec<Finding> {

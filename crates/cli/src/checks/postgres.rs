@@ -1,7 +1,8 @@
 use super::settings::{self, quoted};
 use super::{Finding, replication, schema};
-use handstamp_inbox::store::server::OLDEST;
-use handstamp_inbox::store::server_info::{CitusRefusal, ConnectionLimit, Pooling, PostgresInfo, TableInfo};
+use handstamp_inbox::db::CitusRefusal;
+use handstamp_inbox::server::OLDEST;
+use handstamp_inbox::server::server_info::{ConnectionLimit, Pooling, PostgresInfo, TableInfo};
 
 /// The default size of an sqlx pool.
 const DEFAULT_POOL_SIZE: i64 = 10;
@@ -84,7 +85,7 @@ fn privileges(facts: &PostgresInfo) -> Vec<Finding> {
             "all required privileges on existing tables are granted",
         )];
     }
-    let finding = |missing: &handstamp_inbox::store::server_info::Privilege| {
+    let finding = |missing: &handstamp_inbox::server::server_info::Privilege| {
         Finding::danger(
             CHECK,
             format!("role {role} lacks {} on {}", missing.privilege, missing.object),

@@ -7,9 +7,9 @@ use crate::queues::window;
 use crate::stats::StatsReport;
 use crate::utc::utc;
 use handstamp_core::duration;
+use handstamp_inbox::consumers::in_shell;
+use handstamp_inbox::consumers::queues::{Queue, UNREAD_AFTER};
 use handstamp_inbox::retention::Window;
-use handstamp_inbox::store::consumers::in_shell;
-use handstamp_inbox::store::queues::{Queue, UNREAD_AFTER};
 
 /// `now` is in Unix seconds. A non-empty `only` selects queues and topics.
 pub(super) fn evaluate(report: &StatsReport, only: &[String], now: i64) -> Vec<Finding> {

@@ -2,7 +2,7 @@
 
 use super::Finding;
 use super::settings::quoted;
-use handstamp_inbox::store::server_info::PostgresInfo;
+use handstamp_inbox::server::server_info::PostgresInfo;
 
 pub(super) fn evaluate(facts: &PostgresInfo) -> impl Iterator<Item = Finding> {
     let standbys = facts.asynchronous_standbys.iter().map(|name| {

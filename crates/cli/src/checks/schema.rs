@@ -1,5 +1,5 @@
 use super::Finding;
-use handstamp_inbox::store::server_info::SchemaVersion;
+use handstamp_inbox::server::server_info::SchemaVersion;
 
 /// Checks that the schema version is compatible with this release.
 pub(super) fn evaluate(schema: SchemaVersion) -> Finding {

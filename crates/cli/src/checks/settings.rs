@@ -1,5 +1,5 @@
 use super::Finding;
-use handstamp_inbox::store::server_info::{PostgresInfo, Setting};
+use handstamp_inbox::server::server_info::{PostgresInfo, Setting};
 
 /// The default handler `timeout`, in milliseconds.
 const HANDLER_TIMEOUT_MS: i64 = 30_000;

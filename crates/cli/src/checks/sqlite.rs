@@ -1,5 +1,5 @@
 use super::{Finding, schema};
-use handstamp_inbox::store::server_info::SqliteInfo;
+use handstamp_inbox::server::server_info::SqliteInfo;
 
 /// `PRAGMA synchronous`: 2 is FULL.
 const FULL: i64 = 2;
@@ -72,7 +72,7 @@ fn synchronous(facts: &SqliteInfo) -> Finding {
 mod tests {
     use super::super::Severity::{self, Danger, Ok, Warning};
     use super::*;
-    use handstamp_inbox::store::server_info::SchemaVersion;
+    use handstamp_inbox::server::server_info::SchemaVersion;
 
     fn severity(check: &str, change: impl FnOnce(&mut SqliteInfo)) -> Severity {
         let mut facts = SqliteInfo {

@@ -3,8 +3,8 @@
 use super::Finding;
 use handstamp_core::duration;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::timers::DueTimers;
-use handstamp_inbox::store::timers::admin::OVERDUE_MS;
+use handstamp_inbox::timers::DueTimers;
+use handstamp_inbox::timers::admin::OVERDUE_MS;
 
 const CHECK: &str = "timers";
 

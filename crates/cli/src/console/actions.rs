@@ -12,10 +12,12 @@ use super::format::count;
 use super::layout::Page;
 use super::letter;
 use super::timers::GONE;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::pauses;
+use handstamp_inbox::dead_letters::{Selection, bulk_replay, erasure, replays};
 use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::store::dead_letters::{Selection, erasure, jobs};
-use handstamp_inbox::store::timers::admin::{self, TimerFilter};
-use handstamp_inbox::store::{Store, bulk_replay, pauses, replays, timers};
+use handstamp_inbox::jobs;
+use handstamp_inbox::timers::admin::TimerFilter;
 
 #[derive(Deserialize)]
 pub(super) struct UnlockForm {
@@ -100,7 +102,7 @@ pub(super) async fn cancel_timer<DB: Store>(
 ) -> Result<Redirect, Page> {
     authorize(&context, &headers)?;
     let filter = TimerFilter { ids: vec![form.id], ..TimerFilter::default() };
-    if admin::cancel(&context.pool, &filter, false).await?.count == 0 {
+    if handstamp_inbox::timers::admin::cancel(&context.pool, &filter, false).await?.count == 0 {
         return Err(Page::error(StatusCode::CONFLICT, GONE));
     }
     Ok(Redirect::to(&list_url("/timers", &form.search)))

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use super::format::number;
 use super::lag::ConsumerLag;
 use handstamp_core::duration;
-use handstamp_inbox::store::heartbeats::MessageCounts;
+use handstamp_inbox::status::heartbeats::MessageCounts;
 
 /// The width and height of a plot in SVG units.
 const SIZE: i64 = 1_200;

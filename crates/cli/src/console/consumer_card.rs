@@ -12,7 +12,7 @@ use super::snapshot::ConsumerSnapshot;
 use crate::printable::one_line;
 use crate::queues::{TEXT_WIDTH, window};
 use handstamp_core::duration;
-use handstamp_inbox::store::queues::Queue;
+use handstamp_inbox::consumers::queues::Queue;
 
 #[derive(Default)]
 struct PartitionRow<'a> {

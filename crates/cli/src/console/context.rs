@@ -9,7 +9,7 @@ use sqlx::{PgPool, Pool, SqlitePool};
 
 use super::access::{Permission, Token};
 use super::lag::LagHistory;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_kafka::Kafka;
 
 pub(super) type SharedContext<DB> = State<Arc<ConsoleContext<DB>>>;

@@ -4,8 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::printable::one_line;
-use handstamp_inbox::store::dead_letters::DeadLetter;
-use handstamp_inbox::store::replays::STOPPED;
+use handstamp_inbox::waiting::{DeadLetter, STOPPED};
 
 /// How many characters of an error are compared and shown.
 const ERROR_WIDTH: usize = 300;

@@ -10,8 +10,8 @@ use super::layout::Page;
 use super::letters::consumer_select;
 use crate::dlq::{LetterStates, attempts, last_error};
 use crate::printable::short_error;
-use handstamp_inbox::store::dead_letters::jobs;
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::{consumers, jobs};
 
 const MAX_JOBS: u16 = 200;
 

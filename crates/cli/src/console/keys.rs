@@ -12,11 +12,12 @@ use super::letters::consumer_select;
 use crate::dlq::LetterStates;
 use crate::keys::{KeyEncoding, stored};
 use crate::utc::RelativeTime;
-use handstamp_inbox::failure::Failure;
-use handstamp_inbox::retention;
-use handstamp_inbox::store::consumers::{self, Consumer};
-use handstamp_inbox::store::dead_letters::Reason;
-use handstamp_inbox::store::{Store, days, keys};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::db::Consumer;
+use handstamp_inbox::failure::{Failure, Reason};
+use handstamp_inbox::keys::layout;
+use handstamp_inbox::retention::{self, lookup};
 
 /// The values of `seen --as`, and their labels.
 const FORMATS: [(&str, &str); 5] = [
@@ -79,12 +80,12 @@ async fn look_up<DB: Store>(
     query: &KeyQuery,
     states: &LetterStates,
 ) -> Result<Markup, Failure> {
-    let (definition, _) = days::split(&consumer.key_definition);
+    let (definition, _) = layout::split(&consumer.key_definition);
     let key = match stored(definition, &query.key, KeyEncoding::from_str(&query.format, true).ok()) {
         Ok(key) => key,
         Err(error) => return Ok(html! { span.badge.muted { "Invalid key" } " " (error) }),
     };
-    let known = keys::look_up(pool, consumer.id, &key).await?;
+    let known = lookup::look_up(pool, consumer.id, &key).await?;
     let pruned_before =
         retention::record(pool, consumer.id).await?.and_then(|record| record.forgotten_before);
     Ok(html! {

@@ -10,7 +10,7 @@ use super::format::now;
 use super::lag::WaitingPartition;
 use super::lag_sampler::SAMPLE_INTERVAL;
 use handstamp_flow::TopicPartition;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_kafka::{Kafka, Sampler, Topics};
 
 /// How many of a consumer's partitions are read: those with the most lag, and as many that have been idle for longest.

@@ -10,7 +10,8 @@ use super::context::ConsoleContext;
 use super::format::now;
 use super::lag::{PartitionLags, WaitingPartition};
 use crate::stats;
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 

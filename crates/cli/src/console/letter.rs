@@ -13,9 +13,10 @@ use super::format::url;
 use super::layout::Page;
 use crate::dlq::{LetterStates, event_key, origin};
 use crate::utc::RelativeTime;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, jobs};
+use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::{dead_letters, jobs};
 
 pub(super) async fn show<DB: Store>(
     State(context): SharedContext<DB>,

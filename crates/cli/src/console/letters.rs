@@ -13,10 +13,12 @@ use super::grouping::group;
 use super::layout::Page;
 use crate::dlq::{LetterStates, event_key, origin};
 use crate::utc::RelativeTime;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::{self, Consumer};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
-use handstamp_inbox::store::outbox_admin::APPLICATION;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::db::Consumer;
+use handstamp_inbox::dead_letters::{self, Selection};
+use handstamp_inbox::outbox::admin::APPLICATION;
+use handstamp_inbox::waiting::DeadLetter;
 
 /// How many of the newest dead letters are searched.
 const MAX_LETTERS: u16 = 1_000;

@@ -41,7 +41,7 @@ use self::context::ConsoleContext;
 use super::brokers::Brokers;
 use super::error::CliError;
 use super::{database, output};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_ops::signal::termination_signal;
 
 /// Serve a web console with consumer status, lag, dead letters, jobs, timers and the outbox

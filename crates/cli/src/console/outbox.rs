@@ -9,8 +9,9 @@ use super::format::{RelativeTime, count, prose, short_key};
 use super::layout::Page;
 use super::letters::consumer_select;
 use crate::printable::one_line;
-use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::outbox::admin::OutboxFilter;
+use handstamp_inbox::{consumers, outbox};
 
 const MAX_EVENTS: u16 = 200;
 const TEXT_WIDTH: usize = 500;
@@ -33,7 +34,7 @@ pub(super) async fn show<DB: Store>(
         ..OutboxFilter::default()
     };
     let consumers = consumers::list(&context.pool).await?;
-    let events = outbox_admin::list(&context.pool, &filter, MAX_EVENTS.into()).await?;
+    let events = outbox::admin::list(&context.pool, &filter, MAX_EVENTS.into()).await?;
     let body = html! {
         h1 { "Outbox" }
         form.card {

@@ -15,7 +15,7 @@ use super::snapshot::{self, ConsumerSnapshot};
 use super::{alerts, consumer_card};
 use crate::utc::utc;
 use handstamp_core::duration;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

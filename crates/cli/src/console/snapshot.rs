@@ -9,11 +9,11 @@ use crate::checks::{self, Finding, Severity};
 use crate::consumer_state::ConsumerState;
 use crate::stats::StatsReport;
 use crate::status::{ConsumerStatus, SystemStatus};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::db::Consumer;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::Consumer;
-use handstamp_inbox::store::heartbeats::{self, HaltedPartition, Heartbeat, MessageCounts, WorkerStatus};
-use handstamp_inbox::store::outbox_admin::Backlog;
+use handstamp_inbox::outbox::admin::Backlog;
+use handstamp_inbox::status::heartbeats::{self, HaltedPartition, Heartbeat, MessageCounts, WorkerStatus};
 
 /// Everything that the overview shows about one consumer.
 pub(super) struct ConsumerSnapshot {

@@ -14,8 +14,9 @@ use super::format::count;
 use super::layout::Page;
 use super::letters::consumer_select;
 use crate::timers;
-use handstamp_inbox::store::timers::admin::{self, TimerEntry, TimerFilter};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
 
 const MAX_TIMERS: u16 = 200;
 pub(super) const GONE: &str = "This timer has already fired, or was replaced or cancelled.";
@@ -50,7 +51,8 @@ pub(super) async fn show<DB: Store>(
     headers: HeaderMap,
 ) -> Result<Page, Page> {
     let consumers = consumers::list(&context.pool).await?;
-    let found = admin::list(&context.pool, &query.filter(), MAX_TIMERS.into()).await?;
+    let found =
+        handstamp_inbox::timers::admin::list(&context.pool, &query.filter(), MAX_TIMERS.into()).await?;
     let (permission, search) = (context.permission(&headers), search.unwrap_or_default());
     let body = html! {
         h1 { "Timers" }

@@ -6,7 +6,8 @@ use crate::error::CliError;
 use crate::printable::one_line;
 use crate::queues::TEXT_WIDTH;
 use crate::{database, output};
-use handstamp_inbox::store::{Store, consumers, pauses, queues};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::{self, pauses, queues};
 
 /// List registered consumers
 #[derive(Debug, Args)]

@@ -5,7 +5,8 @@ use sqlx::Pool;
 use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
-use handstamp_inbox::store::{Store, days};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::retention::days;
 
 /// Move a consumer's event keys between the single inbox table and daily tables
 ///

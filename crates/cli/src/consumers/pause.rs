@@ -5,7 +5,8 @@ use sqlx::Pool;
 use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
-use handstamp_inbox::store::{Store, pauses};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::pauses;
 
 /// Some senders of webhooks never resend, so refusing them would lose events.
 pub(crate) const DIRECT_CALLS: &str = "New requests get 503, but webhooks and `apply` calls continue.";

@@ -5,7 +5,8 @@ use sqlx::Pool;
 use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
 
 /// Detach a consumer name from its handler, group and topics, so that another handler can use it
 #[derive(Debug, Args)]

@@ -5,7 +5,8 @@ use sqlx::Pool;
 use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
 
 /// Rename a consumer, keeping its event keys and offsets
 #[derive(Debug, Args)]

@@ -6,7 +6,8 @@ use super::selection::SelectionArgs;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::{database, output};
-use handstamp_inbox::store::{Store, replays};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::dead_letters::replays;
 
 /// Cancel scheduled replays, leaving the dead letters open
 ///

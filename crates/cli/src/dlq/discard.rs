@@ -5,7 +5,8 @@ use sqlx::Pool;
 use super::selection::SelectionArgs;
 use crate::error::CliError;
 use crate::{database, output};
-use handstamp_inbox::store::{Store, replays};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::dead_letters::replays;
 
 /// Close dead letters permanently, without applying their messages
 #[derive(Debug, Args)]

@@ -10,8 +10,9 @@ use crate::keys::{self, KeyEncoding};
 use crate::output::OutputFormat;
 use crate::{database, output};
 use handstamp_core::duration;
-use handstamp_inbox::store::dead_letters::erasure::{self, ErasureFilter, Unerased};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::erasure::{self, ErasureFilter, Unerased};
 
 /// Erase the payload, headers, message key and errors of closed dead letters
 ///

@@ -8,8 +8,9 @@ use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_core::duration;
-use handstamp_inbox::store::dead_letters::expiry;
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::retention::expiry;
 
 /// Show or set how long a consumer's closed dead letters keep their contents
 ///

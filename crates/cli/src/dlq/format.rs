@@ -7,7 +7,7 @@ use super::LetterStates;
 use crate::printable::one_line;
 use crate::utc::utc;
 use handstamp_core::key::Kind;
-use handstamp_inbox::store::dead_letters::DeadLetter;
+use handstamp_inbox::waiting::DeadLetter;
 
 /// The most characters shown of a source's name or a message id.
 const ORIGIN_WIDTH: usize = 200;

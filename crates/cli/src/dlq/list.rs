@@ -7,8 +7,9 @@ use crate::error::CliError;
 use crate::printable::short_error;
 use crate::utc::utc;
 use crate::{database, output};
-use handstamp_inbox::store::dead_letters::{self, Selection};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::{self, Selection};
 
 /// List dead letters, newest first
 #[derive(Debug, Args)]

@@ -14,9 +14,10 @@ use super::selection::SelectionArgs;
 use crate::error::CliError;
 use crate::{database, output};
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays::{self, ReplayLimits, ReplayPlan, ReplayProgress};
-use handstamp_inbox::store::{Store, dead_letters};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::dead_letters::replay_plan::{ReplayLimits, ReplayPlan};
+use handstamp_inbox::dead_letters::replays::{self, ReplayProgress};
+use handstamp_inbox::dead_letters::{self, Selection};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -2,8 +2,9 @@ use clap::Args;
 use sqlx::Pool;
 
 use crate::error::CliError;
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::{Store, consumers, dead_letters};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::{self, Selection};
 
 /// Selects the dead letters that a command acts on.
 #[derive(Debug, Args)]

@@ -9,9 +9,9 @@ use crate::error::CliError;
 use crate::printable::{lossless, lossless_headers};
 use crate::utc::utc;
 use crate::{database, output};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::dead_letters::{self, DeadLetter};
-use handstamp_inbox::store::replays::STOPPED;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::waiting::{self, DeadLetter, STOPPED};
 
 /// Show a dead letter's error, origin, event key, message key, headers and payload
 #[derive(Debug, Args)]
@@ -69,7 +69,7 @@ fn page(letter: &DeadLetter, states: &LetterStates, full: bool) -> String {
     }
     if let Some(error) = &letter.replay_error {
         details.field("replay", format!("failed {} time(s), last error: {error}", letter.replays));
-    } else if letter.state == dead_letters::WaitingState::Stopped {
+    } else if letter.state == waiting::WaitingState::Stopped {
         details.field("replay", STOPPED);
     }
     if let Some(replay_at) = letter.replay_at.filter(|_| letter.retry_at().is_none()) {

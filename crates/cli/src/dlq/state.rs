@@ -8,10 +8,11 @@ use sqlx::Pool;
 
 use crate::utc::{RelativeTime, now, utc};
 use handstamp_flow::health::{is_long_gap, is_overdue};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
 use handstamp_inbox::failure::{Failure, Reason};
-use handstamp_inbox::store::dead_letters::{DeadLetter, WaitingState};
-use handstamp_inbox::store::replays::DROPPED;
-use handstamp_inbox::store::{Store, consumers, heartbeats};
+use handstamp_inbox::status::heartbeats;
+use handstamp_inbox::waiting::{DROPPED, DeadLetter, WaitingState};
 
 /// Returns a job's state in one word, which is also its value in JSON.
 pub(crate) fn job_state(job: &DeadLetter) -> &'static str {

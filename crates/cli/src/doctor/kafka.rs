@@ -8,10 +8,11 @@ use crate::checks::kafka::{
 };
 use handstamp_flow::NextOffset;
 use handstamp_flow::start::{Identity, Row};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress::{self, Progress};
+use handstamp_inbox::db::Consumer;
 use handstamp_inbox::retention::{self, Window};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::{self, Consumer};
-use handstamp_inbox::store::progress::{self, Progress};
 use handstamp_kafka::{Admin, Kafka, MetadataClient, dlq_topic, features};
 
 /// Collects facts about the brokers and the registered consumers' topics. A non-empty `only` selects the topics.

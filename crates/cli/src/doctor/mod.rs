@@ -12,8 +12,9 @@ use super::{database, output};
 use crate::checks::{self, Finding, Severity};
 use crate::status::SystemStatus;
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::store::server_info::server_info;
-use handstamp_inbox::store::{Store, id_sequences};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::db::id_sequences;
+use handstamp_inbox::server::server_info::server_info;
 
 /// Check the database, and Kafka with --brokers, for unsafe settings and current incidents
 ///

@@ -10,11 +10,13 @@ use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::utc::utc;
 use handstamp_core::duration;
-use handstamp_inbox::request::{CALLER, CallerHash};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::api::request::CALLER;
+use handstamp_inbox::consumers::{self, in_shell};
+use handstamp_inbox::db::Consumer;
 use handstamp_inbox::retention;
-use handstamp_inbox::store::consumers::{Consumer, in_shell};
-use handstamp_inbox::store::retention::result_erasure::{self, ResultSelection};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::retention::result_erasure::{self, ResultSelection};
+use handstamp_inbox::retention::results::CallerHash;
 
 /// Delete saved results and replies, and keep their event keys
 ///

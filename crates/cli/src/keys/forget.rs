@@ -8,8 +8,8 @@ use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::utc::utc;
 use crate::{database, output};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::keys::{forget, look_up};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::retention::lookup::{forget, look_up};
 
 /// Delete an event key from the inbox so that its event can be applied again
 ///

@@ -14,10 +14,11 @@ pub(super) use self::set_version::SetVersionArgs;
 use super::error::CliError;
 use super::printable::printable;
 use handstamp_core::key::{Key, KeyError, KeyShape, Kind};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::{self, Consumer};
-use handstamp_inbox::store::days;
-use handstamp_inbox::store::keys::NamedKey;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::db::Consumer;
+use handstamp_inbox::keys::layout;
+use handstamp_inbox::retention::lookup::NamedKey;
 
 /// Selects the key that a command acts on.
 #[derive(Debug, Args)]
@@ -71,7 +72,7 @@ impl KeyArgs {
 
 /// Converts an argument to the stored form of one of a consumer's keys.
 pub(super) fn parse(consumer: &Consumer, key: &str, kind: Option<KeyEncoding>) -> Result<Vec<u8>, CliError> {
-    let (definition, _) = days::split(&consumer.key_definition);
+    let (definition, _) = layout::split(&consumer.key_definition);
     stored(definition, key, kind).map_err(|error| {
         CliError::usage(format!(
             "`{}` is not a valid key for consumer `{}` (key = {}): {error}; use --as to set the key \

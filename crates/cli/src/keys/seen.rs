@@ -7,11 +7,11 @@ use crate::dlq::{self, LetterStates, origin};
 use crate::error::CliError;
 use crate::utc::utc;
 use crate::{database, output};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::retention;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::dead_letters::DeadLetter;
-use handstamp_inbox::store::keys::{KeyStatus, look_up};
-use handstamp_inbox::store::sweep::ProcessedAt;
+use handstamp_inbox::retention::lookup::{KeyStatus, look_up};
+use handstamp_inbox::waiting::DeadLetter;
 
 /// Check whether a consumer has processed an event key, and list the key's dead letters
 ///

@@ -8,8 +8,9 @@ use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::printable::printable;
-use handstamp_inbox::store::sequences::SetVersion;
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::sequences::SetVersion;
 
 /// Set the last applied version of an entity in a `sequence`
 ///

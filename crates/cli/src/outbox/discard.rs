@@ -6,8 +6,9 @@ use super::selection::EventSelection;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::{database, output};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::outbox;
+use handstamp_inbox::outbox::admin::OutboxChange;
 
 /// Delete events without publishing them, which unblocks later events with the same message key
 ///
@@ -30,7 +31,7 @@ impl database::Command for DropEvents {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let mut ids = self.selection.resolve(pool, self.all).await?;
         if self.yes {
-            ids = outbox_admin::change(pool, OutboxChange::Drop, &ids).await?;
+            ids = outbox::admin::change(pool, OutboxChange::Drop, &ids).await?;
         }
         let text = match (ids.len(), output::ids(&ids)) {
             (0, _) => "no events to drop".to_owned(),

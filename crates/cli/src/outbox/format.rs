@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::error::CliError;
 use crate::printable::lossless;
 use crate::utc::utc;
-use handstamp_inbox::store::outbox_admin::OutboxEntry;
+use handstamp_inbox::outbox::admin::OutboxEntry;
 
 pub(super) fn not_found(id: i64) -> CliError {
     CliError::failed(format!(

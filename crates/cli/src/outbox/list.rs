@@ -6,8 +6,9 @@ use crate::error::CliError;
 use crate::printable::{one_line, printable};
 use crate::utc::utc;
 use crate::{database, output};
-use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::outbox::admin::OutboxFilter;
+use handstamp_inbox::{consumers, outbox};
 
 const CELL_WIDTH: usize = 60;
 
@@ -36,12 +37,12 @@ pub(crate) struct ListEvents {
 impl database::Command for ListEvents {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { consumer, via, topic, refused, limit, json } = self;
-        if let Some(consumer) = consumer.as_ref().filter(|name| *name != outbox_admin::APPLICATION) {
+        if let Some(consumer) = consumer.as_ref().filter(|name| *name != outbox::admin::APPLICATION) {
             consumers::get(pool, consumer).await?;
         }
         let filter =
             OutboxFilter { ids: Vec::new(), consumer, destination: via, topic, refused_only: refused };
-        let mut entries = outbox_admin::list(pool, &filter, limit.saturating_add(1)).await?;
+        let mut entries = outbox::admin::list(pool, &filter, limit.saturating_add(1)).await?;
         let more = entries.len() > limit as usize;
         entries.truncate(limit as usize);
         if json {

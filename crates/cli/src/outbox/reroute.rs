@@ -6,8 +6,8 @@ use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox::{KAFKA, route};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::outbox::{KAFKA, route};
 
 /// Send the outbox's events with another partitioner, or to another Kafka cluster
 ///

@@ -6,8 +6,9 @@ use super::selection::EventSelection;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::{database, output};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox_admin::{self, OutboxChange};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::outbox;
+use handstamp_inbox::outbox::admin::OutboxChange;
 
 /// Retry refused events now, without waiting for the next automatic retry
 ///
@@ -23,7 +24,7 @@ pub(crate) struct RetryEvents {
 impl database::Command for RetryEvents {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let selected = self.selection.resolve(pool, false).await?;
-        let ids = outbox_admin::change(pool, OutboxChange::Retry, &selected).await?;
+        let ids = outbox::admin::change(pool, OutboxChange::Retry, &selected).await?;
         let text = match (ids.len(), output::ids(&ids)) {
             (0, _) => "no refused events match".to_owned(),
             (count, list) => format!(

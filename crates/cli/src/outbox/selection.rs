@@ -3,8 +3,9 @@ use sqlx::Pool;
 
 use super::format::not_found;
 use crate::error::CliError;
-use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::outbox::admin::OutboxFilter;
+use handstamp_inbox::{consumers, outbox};
 
 /// The events that a command changes.
 #[derive(Debug, Args)]
@@ -28,12 +29,12 @@ impl EventSelection {
     /// Returns the selected IDs in order. Filters match only refused events unless `all` is set.
     pub(super) async fn resolve<DB: Store>(self, pool: &Pool<DB>, all: bool) -> Result<Vec<i64>, CliError> {
         let Self { ids, consumer, via, topic } = self;
-        if let Some(consumer) = consumer.as_ref().filter(|name| *name != outbox_admin::APPLICATION) {
+        if let Some(consumer) = consumer.as_ref().filter(|name| *name != outbox::admin::APPLICATION) {
             consumers::get(pool, consumer).await?;
         }
         let filter =
             OutboxFilter { refused_only: ids.is_empty() && !all, ids, consumer, destination: via, topic };
-        let entries = outbox_admin::list(pool, &filter, u32::MAX).await?;
+        let entries = outbox::admin::list(pool, &filter, u32::MAX).await?;
         let mut found: Vec<_> = entries.iter().map(|entry| entry.id).collect();
         found.sort_unstable();
         match filter.ids.iter().find(|id| found.binary_search(id).is_err()) {

@@ -8,8 +8,9 @@ use crate::error::CliError;
 use crate::printable::{lossless, lossless_headers};
 use crate::utc::utc;
 use crate::{database, output};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox_admin::{self, OutboxFilter};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::outbox;
+use handstamp_inbox::outbox::admin::OutboxFilter;
 
 /// Show an event's state, error, message key, headers and payload
 #[derive(Debug, Args)]
@@ -28,8 +29,8 @@ impl database::Command for ShowEvent {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { id, full, json } = self;
         let filter = OutboxFilter { ids: vec![id], ..OutboxFilter::default() };
-        let entry = outbox_admin::list(pool, &filter, 1).await?.pop().ok_or_else(|| not_found(id))?;
-        let (headers, payload) = outbox_admin::content(pool, id).await?.ok_or_else(|| not_found(id))?;
+        let entry = outbox::admin::list(pool, &filter, 1).await?.pop().ok_or_else(|| not_found(id))?;
+        let (headers, payload) = outbox::admin::content(pool, id).await?.ok_or_else(|| not_found(id))?;
         if json {
             let mut document = document(&entry);
             document["headers"] = lossless_headers(&headers);

@@ -6,7 +6,7 @@ use crate::brokers::Brokers;
 use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 
 /// Copy a consumer group's committed offsets from Kafka to the database
 #[derive(Debug, Args)]

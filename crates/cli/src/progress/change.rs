@@ -5,9 +5,10 @@ use sqlx::Pool;
 
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::consumers::{self, Consumer};
-use handstamp_inbox::store::progress::{self, Progress, TrackedPartition};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress::{self, Progress, TrackedPartition};
+use handstamp_inbox::db::Consumer;
 use handstamp_kafka::{Admin, Kafka, TopicLog};
 
 /// A consumer's new start offset for one partition.

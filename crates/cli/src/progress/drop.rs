@@ -5,7 +5,8 @@ use sqlx::Pool;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::{database, output};
-use handstamp_inbox::store::{Store, consumers, progress, queues};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::{self, progress, queues};
 
 /// Delete a consumer's progress on a topic or queue it no longer reads, so that it stops blocking pruning
 #[derive(Debug, Args)]

@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use handstamp_inbox::store::consumers::Consumer;
-use handstamp_inbox::store::progress::Listed;
+use handstamp_inbox::consumers::progress::Listed;
+use handstamp_inbox::db::Consumer;
 use handstamp_kafka::{Admin, Kafka, PartitionLog, TopicLog};
 
 /// The placeholder group for consumers that have none. The client never joins it.

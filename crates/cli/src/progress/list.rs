@@ -8,9 +8,10 @@ use crate::brokers::Brokers;
 use crate::error::CliError;
 use crate::utc::utc;
 use crate::{database, output};
-use handstamp_inbox::store::progress::{self, Listed};
-use handstamp_inbox::store::queues::{self, Queue};
-use handstamp_inbox::store::{Store, consumers};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress::{self, Listed};
+use handstamp_inbox::consumers::queues::{self, Queue};
 
 /// List stored offsets per partition and the state of queues, and committed offsets and lag with --brokers
 #[derive(Debug, Args)]

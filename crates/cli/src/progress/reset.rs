@@ -7,8 +7,8 @@ use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_core::key::KeySource;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::progress::{self, UNKNOWN_END};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::progress::{self, UNKNOWN_END};
 use handstamp_kafka::{PartitionLog, TopicLog};
 
 /// Set a consumer's start offsets, overriding Kafka and the database

@@ -1,9 +1,9 @@
 //! The configuration summary that the worker logs at startup.
 
-use crate::handler::{OnCollision, OnTombstone, Options, StartAt};
-use crate::store::Tables;
-use crate::store::consumers::Registration;
-use crate::store::timers::admin::describe_schedule;
+use crate::api::handler::{OnCollision, OnTombstone, Options, StartAt};
+use crate::consumers::Registration;
+use crate::timers::admin::describe_schedule;
+use crate::transaction::claim::Tables;
 use handstamp_core::duration;
 use handstamp_flow::{OnFailure, Order};
 

@@ -6,19 +6,19 @@ use futures_util::FutureExt;
 use tokio::time::sleep;
 
 use super::instance::HandlerInstance;
-use super::spec::{Input, Target};
-use super::{HandlerSpec, hook};
-use crate::failure::{BoxError, CancelCause, Failure, FailureKind, report};
-
-use crate::store::{Inbox, SharedPool, Store};
+use crate::api::spec::{Input, Target};
+use crate::api::{HandlerSpec, Inbox, Store, hook};
+use crate::failure::{CancelCause, Failure, FailureKind, report};
+use crate::transaction::SharedPool;
+use handstamp_core::error::BoxError;
 use handstamp_core::message::Message;
 
 /// Completes when the job is cancelled.
 pub(super) type Cancel<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 
 /// The part of a transaction that belongs to the handler.
-pub(super) struct Work<'a, DB: Store> {
-    pub(super) handler: &'a HandlerInstance<DB>,
+pub(crate) struct Work<'a, DB: Store> {
+    pub(crate) handler: &'a HandlerInstance<DB>,
     pub(super) step: HandlerStep<'a, DB>,
     /// Whether the step runs in a savepoint, whose release removes those that the handler leaves.
     pub(super) has_savepoint: bool,
@@ -58,7 +58,7 @@ impl<DB: Store> Work<'_, DB> {
     }
 
     /// Runs the step for a hook, which sees a panic as an error.
-    pub(super) async fn run_caught(self, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
+    pub(crate) async fn run_caught(self, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
         let spec = &self.handler.spec;
         let ended = AssertUnwindSafe(self.run_bare(inbox)).catch_unwind().await;
         ended.unwrap_or_else(|panic| Err(panicked(spec, &*panic)))

@@ -2,13 +2,9 @@
 //!
 //! The attribute cannot refuse them, because it does not know how the handler is called.
 
-use std::fmt;
-
-use serde::{Deserialize, Serialize};
-
-use super::HandlerSpec;
-use crate::handler::{OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
-use crate::store::Store;
+use crate::api::handler::{OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
+use crate::api::{HandlerSpec, Store};
+use crate::status::Caveat;
 use handstamp_core::message::Span;
 use handstamp_flow::{OnFailure, Order};
 
@@ -20,26 +16,6 @@ pub enum CallPath {
     Jobs,
     /// Webhooks, requests and `apply`.
     Direct,
-}
-
-/// What an option does that its user may not expect. Heartbeats store it as JSON.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-pub struct Caveat {
-    pub option: String,
-    pub impact: String,
-    pub remedy: String,
-}
-
-impl Caveat {
-    fn new(option: &str, impact: &str, remedy: &str) -> Self {
-        Self { option: option.to_owned(), impact: format!("`{option}` {impact}"), remedy: remedy.to_owned() }
-    }
-}
-
-impl fmt::Display for Caveat {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}. {}", self.impact, self.remedy)
-    }
 }
 
 pub fn caveats<DB: Store>(spec: &HandlerSpec, path: CallPath) -> Vec<Caveat> {

@@ -1,12 +1,13 @@
 use super::Job;
 use super::read::DecodedMessage;
 use super::units::BatchUnits;
-use crate::store::claim::UnitEntry;
-use crate::store::effects::PendingOutput;
-use crate::store::leases::Lease;
-use crate::store::progress::TrackedPartition;
-use crate::store::{ClaimItem, ClaimRequest, Connections, Store};
+use crate::api::Store;
+use crate::api::effects::PendingOutput;
+use crate::calls::Lease;
+use crate::transaction::Connections;
+use crate::transaction::claim::{ClaimItem, ClaimRequest, UnitEntry};
 use handstamp_core::message::Message;
+use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::{Coordination, Intent, NextOffset, Offset, Place, RetrySchedule};
 
 /// The context shared by all messages in a batch.

@@ -3,17 +3,8 @@
 use super::call::{Cancel, cancelled};
 use super::{Job, Task};
 use crate::failure::{CancelCause, Failure, FailureKind};
-use crate::handler::Handler;
 use handstamp_core::format::{Format, RegistryError};
 use handstamp_core::message::{Arguments, Message};
-
-/// Returns a handler's format, which covers the message key if the handler reads that.
-pub(super) fn of<H: Handler<Arguments: Arguments>>() -> Option<Format> {
-    let versions = H::VERSIONS.into_iter().flat_map(|guard| [guard.version, guard.per]);
-    let mut sources = versions.chain(H::EVENT_TIME).chain([H::KEY]);
-    let reads_key = H::Arguments::NEEDS_MESSAGE_KEY || sources.any(|source| source.decodes_message_key());
-    H::FORMAT.map(|format| format.with_message_key(reads_key))
-}
 
 /// Decodes a job's messages. Returns `None` if they are to be used as they are.
 pub(super) async fn decode_all(

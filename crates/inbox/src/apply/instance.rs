@@ -4,25 +4,26 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use super::HandlerSpec;
+use super::RateGate;
 use super::ingest::IngestGate;
-use super::rate_gate::RateGate;
 use super::renewals::Renewals;
 use super::sharing::COUNT_INTERVAL;
-use super::spec::Invoke;
-use crate::handler::{Format, KeySource, Options};
-use crate::store::Store;
-use crate::store::days::{BY_DAY, KnownDays};
-use crate::store::footprint::FootprintRecorder;
+use crate::api::handler::Options;
+use crate::api::spec::Invoke;
+use crate::api::{HandlerSpec, Store};
+use crate::keys::layout::BY_DAY;
+use crate::retention::days::KnownDays;
+use crate::transaction::footprint::FootprintRecorder;
+use handstamp_core::format::Format;
+use handstamp_core::key::KeySource;
 use handstamp_core::message::Span;
-use handstamp_flow::DuplicateForecast;
-use handstamp_flow::Millis;
 use handstamp_flow::waiting::RecallBudget;
+use handstamp_flow::{DuplicateForecast, Millis};
 
 /// A handler, and what its earlier jobs have learned.
-pub(super) struct HandlerInstance<DB: Store> {
+pub(crate) struct HandlerInstance<DB: Store> {
     pub(super) spec: HandlerSpec,
-    pub(super) code: Box<dyn Invoke<DB>>,
+    pub(crate) code: Box<dyn Invoke<DB>>,
     /// Includes the inbox layout. Claims fail if it differs from the registered one.
     pub(super) key_definition: String,
     /// A cache of the daily tables known to exist, for `inbox = by_day`.

@@ -15,18 +15,17 @@ use super::call::{Cancel, cancelled, caught, limited};
 use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
-use super::slot;
-use super::spec::{Input, Target};
 use super::units::BatchUnits;
-use super::{Disposition, HeldRow, Job, JobDone, JobFailure, Task};
-use crate::failure::{CancelCause, Failure, FailureKind, report};
-use crate::store::dead_letters::Reason;
-use crate::store::effects::Call;
-use crate::store::leases::{self, CallLeaseRequest, CallLeaseResult, Lease};
-use crate::store::{Connections, Store};
+use super::{HeldRow, Job, JobDone, JobFailure, Task, slot};
+use crate::api::Store;
+use crate::api::effects::Call;
+use crate::api::spec::{Input, Target};
+use crate::calls::{self, CallLeaseRequest, CallLeaseResult, Lease};
+use crate::failure::{CancelCause, Failure, FailureKind, Reason, report};
+use crate::transaction::Connections;
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
-use handstamp_flow::{CallDecision, OnUnknown, outage_delay};
+use handstamp_flow::{CallDecision, Disposition, OnUnknown, outage_delay};
 
 /// How long a cancelled job may still take to record a call that has succeeded.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
@@ -132,7 +131,7 @@ impl<DB: Store> CallJob<'_, DB> {
         };
         let taken = match &handler.rate_gate {
             Some(gate) => gate.take(connections, &request).await,
-            None => leases::take(connections, &request).await,
+            None => calls::take(connections, &request).await,
         };
         job.held().into_iter().flat_map(|held| &held.rows).for_each(HeldRow::leave_place);
         let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy, since, .. }) =
@@ -192,7 +191,7 @@ impl<DB: Store> CallJob<'_, DB> {
                     () = sleep(outage_delay(failures, seed).into()) => true,
                 };
             if !retries {
-                log_failure(leases::release(connections, lease, true).await);
+                log_failure(calls::release(connections, lease, true).await);
                 return result;
             }
             failures = failures.saturating_add(1);
@@ -244,8 +243,8 @@ async fn leave<DB: Store>(connections: &Connections<DB>, lease: Lease, done: Opt
         // Its transaction has deleted the lease.
         Some(Disposition::Applied) => Ok(()),
         // The call is also finished if the message became a duplicate or stale while it ran.
-        Some(Disposition::Duplicate | Disposition::Stale) => leases::finish(connections, lease).await,
-        _ => leases::release(connections, lease, true).await,
+        Some(Disposition::Duplicate | Disposition::Stale) => calls::finish(connections, lease).await,
+        _ => calls::release(connections, lease, true).await,
     });
 }
 
@@ -302,17 +301,17 @@ impl<DB: Store> Leased<'_, DB> {
                 Ok(Some(true)) => return Ok(effects),
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
-                    log_failure(leases::clear(self.connections, self.lease).await);
+                    log_failure(calls::clear(self.connections, self.lease).await);
                     // The check has used the turn, and may have taken long.
                     if let Some(gate) = &self.handler.rate_gate {
-                        log_failure(leases::release(self.connections, self.lease, false).await);
+                        log_failure(calls::release(self.connections, self.lease, false).await);
                         return Err(gate.refusal());
                     }
                 }
                 Ok(None) => {}
                 Err(failure) => {
                     // Only the check ran, so this attempt had no external effect.
-                    log_failure(leases::release(self.connections, self.lease, false).await);
+                    log_failure(calls::release(self.connections, self.lease, false).await);
                     return Err(failure);
                 }
             }
@@ -321,7 +320,7 @@ impl<DB: Store> Leased<'_, DB> {
         DB::set_call(&mut effects, self.call.clone());
         // An interrupted call would need an operator.
         if self.is_cancelled.load(Ordering::Relaxed) {
-            log_failure(leases::release(self.connections, self.lease, false).await);
+            log_failure(calls::release(self.connections, self.lease, false).await);
             return Err(cancelled());
         }
         let mut is_running = false;
@@ -338,10 +337,10 @@ impl<DB: Store> Leased<'_, DB> {
         if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
             // Let the lease expire first: an immediate check could miss a request that the provider is
             // still processing.
-            log_failure(leases::leave_units(self.connections, self.lease).await);
+            log_failure(calls::leave_units(self.connections, self.lease).await);
             return Err(failure);
         }
-        log_failure(leases::release(self.connections, self.lease, may_have_acted).await);
+        log_failure(calls::release(self.connections, self.lease, may_have_acted).await);
         // This may have been its last attempt, and a bulk replay must not include it.
         let is_unknown = may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Park;
         Err(if is_unknown { failure.with_reason(Reason::Unknown) } else { failure })

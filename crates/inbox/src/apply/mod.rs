@@ -3,55 +3,51 @@
 //! This module is independent of the broker. [`handstamp_flow::TransactionMachine`] decides the order of the steps.
 
 pub mod banner;
-mod call;
+mod batch;
+pub(crate) mod call;
 mod cause;
 mod caveats;
 mod consumer;
 mod context;
 mod execute;
 mod format;
-mod held;
-mod hook;
 mod ingest;
 mod instance;
-mod job;
 mod learned;
 mod leased;
 mod park;
 mod rate_gate;
 mod read;
 mod renewals;
+pub mod requests;
 mod rescued;
 mod sharing;
 mod slot;
-mod spec;
 mod startup;
 mod units;
+mod waiting;
 
 use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
-pub use caveats::{CallPath, Caveat, caveats};
-pub use consumer::Consumer;
-pub use held::{HeldOrigin, HeldRow, Tenure};
-pub use hook::{Hook, Next, hook_state};
-pub use instance::key_definition;
-pub use job::{
+pub use self::batch::{
     Duplicate, Job, JobDone, JobFailure, Origin, ParkedMessage, QueueOrigin, SharingReport, Task, Times,
     UnusableValue, summarise,
 };
-pub use rate_gate::RateGate;
-pub use spec::{DatabaseOf, HandlerSpec, NeedsOf};
-
-pub use handstamp_flow::Disposition;
-
+pub use self::caveats::{CallPath, caveats};
+pub use self::consumer::Consumer;
+pub use self::instance::key_definition;
+pub use self::rate_gate::RateGate;
+pub use self::waiting::{HeldOrigin, HeldRow, Tenure};
+use crate::api::DatabaseOf;
+use crate::api::handler::Handler;
+use crate::db::acquire;
 use crate::failure::{Failure, FailureKind};
-use crate::handler::Handler;
-use crate::store::results;
-use crate::store::transaction::acquire;
+use crate::retention::results;
 use handstamp_core::key::fingerprint_without;
 use handstamp_core::message::Message;
 use handstamp_flow::AbortReason;
+pub use handstamp_flow::Disposition;
 
 /// Returns the result that the handler `H` saved with `store_result` when it applied this message.
 ///

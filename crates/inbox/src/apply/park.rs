@@ -4,14 +4,14 @@ use super::cause::ParkCause;
 use super::context::BatchContext;
 use super::read::DecodedMessage;
 use super::{Origin, Task};
-use crate::failure::{CancelCause, Failure, FailureKind, storable};
-use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::{self, NewDeadLetter, Reason};
-use crate::store::sql::Timed as _;
-use crate::store::transaction::{HOUSEKEEPING, Transaction, within};
-use crate::store::{Connections, Store, order_keys};
+use crate::api::Store;
+use crate::db::{ConsumerId, Timed as _, within};
+use crate::failure::{CancelCause, Failure, FailureKind, Reason};
+use crate::keys;
+use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
+use crate::waiting::{self, NewDeadLetter, order_keys};
+use handstamp_core::error::storable;
 use handstamp_core::failpoint::{self, Point};
-
 use handstamp_flow::Millis;
 
 /// Writes dead letters for messages whose handler ended the transaction. Their keys may be committed, so this changes
@@ -65,7 +65,7 @@ impl ParkCause {
             source: if let Origin::Queue(queue) = &context.job.origin {
                 &queue.name
             } else {
-                dead_letters::DIRECT_SOURCE
+                waiting::DIRECT_SOURCE
             },
         }
     }
@@ -99,7 +99,7 @@ async fn block_successors<DB: Store>(
     if letter.reason != Reason::Blocked {
         return order_keys::block::<DB>(connection, letter.consumer, order_key).await;
     }
-    let is_blocked = order_keys::is_blocked::<DB>(connection, letter.consumer, order_key);
+    let is_blocked = keys::is_blocked::<DB>(connection, letter.consumer, order_key);
     if is_blocked.timed::<DB>("blocking messages behind a dead letter").await? {
         return Ok(());
     }
@@ -116,7 +116,7 @@ pub(super) async fn write<DB: Store>(
 ) -> Result<Option<i64>, Failure> {
     let error = storable(letter.error);
     let letter = NewDeadLetter { error: &error, ..*letter };
-    let id = dead_letters::park::<DB>(transaction.connection(), &letter)
+    let id = crate::waiting::park::<DB>(transaction.connection(), &letter)
         .timed::<DB>("writing a dead letter")
         .await?;
     failpoint::reached(Point::InDeadLetter);

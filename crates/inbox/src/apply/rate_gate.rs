@@ -6,9 +6,10 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::api::Store;
+use crate::calls::{self, CallLeaseRequest, CallLeaseResult};
 use crate::failure::{CancelCause, Failure};
-use crate::store::leases::{self, CallLeaseRequest, CallLeaseResult};
-use crate::store::{Connections, Store};
+use crate::transaction::Connections;
 use handstamp_flow::{RateDecision, RateLimit};
 
 /// A message that would wait longer goes back to the table, or to the caller of `apply`.
@@ -86,7 +87,7 @@ impl RateGate {
         let _asking = timeout_at(deadline, self.asking.lock()).await.map_err(|_| self.refusal())?;
         while self.next() <= deadline && Instant::now() <= deadline {
             sleep_until(self.next()).await;
-            let result = leases::take(connections, request).await?;
+            let result = calls::take(connections, request).await?;
             let Some(RateDecision { permit, wait_micros }) = result.as_ref().and_then(|result| result.rate)
             else {
                 return Ok(result);

@@ -10,8 +10,8 @@ use sqlx::Pool;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::store::Store;
-use crate::store::leases::{self, Lease};
+use crate::api::Store;
+use crate::calls::{self, Lease};
 
 #[derive(Default)]
 pub(super) struct Renewals {
@@ -72,7 +72,7 @@ impl Renewals {
         let _sending = timeout(duration / 12, self.sending.lock()).await;
         let waiting = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         let (leases, senders): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
-        if let Ok(results) = leases::renew(&pool, &leases, duration).await {
+        if let Ok(results) = calls::renew(&pool, &leases, duration).await {
             for (sender, result) in senders.into_iter().zip(results) {
                 let _ended = sender.send(result);
             }

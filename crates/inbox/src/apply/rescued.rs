@@ -5,14 +5,13 @@
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
-use super::Origin;
 use super::read::{DecodedMessage, OrderDigest};
+use super::{Origin, units};
+use crate::api::Store;
+use crate::db::{ConsumerId, Timed as _};
 use crate::failure::{CancelCause, Failure};
-use crate::store::consumers::ConsumerId;
-use crate::store::order_keys::{KeyHead, digest};
-use crate::store::replays::UNIT_KEYS_END;
-use crate::store::sql::Timed as _;
-use crate::store::{Store, order_keys};
+use crate::keys;
+use crate::waiting::order_keys::{self, KeyHead, UNIT_KEYS_END, digest};
 use handstamp_flow::{ClaimStatus, Intent};
 
 /// Separates these keys from those of message keys.
@@ -22,7 +21,7 @@ const UNIT_SEPARATOR: u8 = 1;
 pub(super) fn assign_units(batch: &mut [DecodedMessage<'_>], origin: &Origin) {
     let Origin::Queue(queue) = origin else { return };
     for (index, decoded) in batch.iter_mut().enumerate() {
-        decoded.unit = super::units::of_queue(origin, index);
+        decoded.unit = units::of_queue(origin, index);
     }
     if !queue.keeps_order {
         return;
@@ -85,9 +84,7 @@ pub(super) async fn first_waiting<DB: Store>(
     // Parking would lock the keys in message order, and could deadlock with a batch that closes their rows.
     if heads.len() > 1 {
         for key in heads.keys() {
-            order_keys::is_blocked::<DB>(connection, consumer, key)
-                .timed::<DB>("locking a message key")
-                .await?;
+            keys::is_blocked::<DB>(connection, consumer, key).timed::<DB>("locking a message key").await?;
         }
     }
     Ok(None)

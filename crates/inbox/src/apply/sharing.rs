@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use super::call::{Cancel, cancelled};
 use super::instance::HandlerInstance;
-
 use super::{Job, SharingReport};
+use crate::api::{Inbox, Store};
 use crate::failure::{Condition, Failure};
-use crate::store::{GuardFailure, Inbox, Store};
+use crate::transaction::guard::GuardFailure;
 use handstamp_flow::{Coordination, StepResult};
 
 /// How many of a handler's first batched calls are each followed by a check. Later batches are checked at their end,

@@ -6,7 +6,9 @@ use super::call::{Cancel, cancelled};
 use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::{Job, JobDone, JobFailure, Origin, Task, execute};
-use crate::store::{Connections, HandlerSlot, SharedPool, Store};
+use crate::api::Store;
+use crate::transaction::pools::HandlerSlot;
+use crate::transaction::{Connections, SharedPool};
 use handstamp_core::message::Message;
 
 /// Waits for one of the pool's slots, and runs a job's messages. Returns `None` if the consumer is not registered.

@@ -6,13 +6,15 @@ use std::sync::{PoisonError, RwLock};
 
 use tracing::{info, warn};
 
-use super::caveats::{CallPath, caveats};
-use super::{Consumer, HandlerSpec};
+use super::{CallPath, Consumer, caveats};
+use crate::api::{HandlerSpec, Store};
+use crate::consumers::{self, RegistrationStatus, pending, pruning};
+use crate::db::ConsumerId;
 use crate::failure::Failure;
 use crate::retention::Window;
-use crate::store::consumers::{self, ConsumerId, RegistrationStatus};
-use crate::store::transaction::Transaction;
-use crate::store::{Begin, Connections, Store, pending, retention, server};
+use crate::server;
+use crate::transaction::claim::Begin;
+use crate::transaction::{Connections, Transaction};
 
 /// The handlers that have passed, each with its database's address. It is global because `apply` keeps no state.
 static STARTED: RwLock<BTreeSet<(TypeId, String)>> = RwLock::new(BTreeSet::new());
@@ -59,7 +61,7 @@ async fn refresh<DB: Store>(
     if consumer.spec().options.lease.is_none() {
         pending::require_no_calls::<DB>(connection, consumer.name(), id).await?;
     }
-    let record = retention::sweep_record::<DB>(connection, id).await?;
+    let record = pruning::sweep_record::<DB>(connection, id).await?;
     consumer.learn_retention(record.as_ref());
     let stored = record.and_then(|record| record.window);
     Ok(extend_retention::<DB>(connection, id, consumer.spec(), stored).await?
@@ -81,7 +83,7 @@ async fn extend_retention<DB: Store>(
     }
     let is_longer = wanted.unwrap_or(i64::MAX) > stored.unwrap_or(i64::MAX);
     if is_longer {
-        retention::declare_window::<DB>(connection, id, wanted).await?;
+        pruning::declare_window::<DB>(connection, id, wanted).await?;
         info!(consumer, "extended the stored `retention` to that of {}", spec.path);
     } else {
         warn!(

@@ -3,15 +3,13 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use super::{HandlerSpec, Job, Origin, Task};
+use super::{Job, Origin, Task};
+use crate::api::{HandlerSpec, Store};
+use crate::db::{ConsumerId, Timed as _};
 use crate::failure::{CancelCause, Failure};
-use crate::store::claim::{UnitEntry, UnitWait};
-use crate::store::consumers::ConsumerId;
-use crate::store::dead_letters::NO_UNIT;
-use crate::store::retries::{EarlierRetries, RetryCursor};
-use crate::store::sql::Timed as _;
-use crate::store::transitions;
-use crate::store::{Store, retries};
+use crate::transaction::claim::{UnitEntry, UnitWait};
+use crate::waiting::retries::{self, EarlierRetries, RetryCursor};
+use crate::waiting::{NO_UNIT, transitions};
 use handstamp_core::message::Message;
 use handstamp_flow::Order;
 use handstamp_flow::waiting::{Rank, Route, UnitLocks};

@@ -1,6 +1,6 @@
 //! Why a job ended without a commit, although nothing failed.
 
-/// The cause of a [`FailureKind::Cancelled`](super::FailureKind::Cancelled).
+/// The cause of a [`FailureKind::Cancelled`](crate::failure::FailureKind::Cancelled).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CancelCause {
     /// A shutdown, a rebalance, a time limit or a client that left.

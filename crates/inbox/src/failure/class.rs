@@ -9,7 +9,9 @@ use sqlx::error::DatabaseError;
 
 use super::marker::{Instruction, Marker};
 use super::text::chain;
-use super::{BoxError, Failure, FailureKind, LockConflict, UnexpectedRows};
+use super::{Failure, FailureKind, LockConflict, UnexpectedRows};
+use crate::failure;
+use handstamp_core::error::BoxError;
 use handstamp_flow::Interruption;
 
 /// The classification of an error chain.
@@ -234,7 +236,7 @@ impl Failure {
         let Class { kind, breaks_connection, retry_after, may_have_acted } = class.unwrap_or(Class::HANDLER);
         Self {
             kind,
-            cancel_cause: (kind == FailureKind::Cancelled).then_some(super::CancelCause::Postponed),
+            cancel_cause: (kind == FailureKind::Cancelled).then_some(failure::CancelCause::Postponed),
             error: error.into(),
             breaks_connection,
             uncertain: class.is_none(),

@@ -1,7 +1,6 @@
 //! Names the database errors that the inbox handles individually, so that shared logic compares no error codes.
 
-use super::Failure;
-use super::class::sqlstate;
+use super::{Failure, sqlstate};
 
 /// The cause of a database error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

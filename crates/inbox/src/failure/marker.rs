@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt;
 use std::time::Duration;
 
-use super::BoxError;
+use handstamp_core::error::BoxError;
 
 /// The `source()` of each public error here, and the link that the runtime looks for.
 ///

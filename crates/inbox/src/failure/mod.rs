@@ -12,22 +12,21 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use self::cancel_cause::CancelCause;
+#[cfg(feature = "postgres")]
+pub(crate) use self::class::sqlstate;
+pub(crate) use self::class::{Class, outcome_is_open};
+pub(crate) use self::condition::Condition;
+pub use self::marker::{
+    MayHaveActed, Postponed, Rejection, RetryAfter, may_have_acted, postpone, reject, retry_after,
+};
+pub use self::reason::Reason;
+pub use self::text::{describe, report};
+pub use handstamp_core::error::{BoxError, storable};
 use handstamp_core::escape::Escaped;
 use handstamp_core::key::Key;
 use handstamp_flow::Interruption;
-
-#[doc(hidden)]
-pub use cancel_cause::CancelCause;
-#[cfg(feature = "postgres")]
-pub(crate) use class::sqlstate;
-pub(crate) use class::{Class, outcome_is_open};
-pub(crate) use condition::Condition;
-pub use handstamp_core::error::{BoxError, storable};
-pub use marker::{
-    MayHaveActed, Postponed, Rejection, RetryAfter, may_have_acted, postpone, reject, retry_after,
-};
-pub use reason::Reason;
-pub use text::{describe, report};
 
 /// An error processing a message. Nothing was committed, unless the kind is `CommitUnknown` or `TransactionEnded`.
 #[derive(Clone)]

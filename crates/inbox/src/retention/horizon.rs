@@ -1,9 +1,9 @@
 use std::fmt;
 
 use super::Window;
-use crate::store::queues::NO_PARTITION;
-use crate::store::retention::CatchUpStatus;
-use crate::store::sweep::ProcessedAt;
+use crate::consumers::pruning::CatchUpStatus;
+use crate::consumers::queues::NO_PARTITION;
+use crate::keys::ProcessedAt;
 
 /// A cutoff earlier than any processing time, so that no key expires.
 const NEVER: ProcessedAt = ProcessedAt(i32::MIN);
@@ -101,7 +101,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::store::progress::TrackedPartition;
+    use crate::consumers::progress::TrackedPartition;
 
     const NOW: ProcessedAt = ProcessedAt(200 * DAY);
     const DAY: i32 = 86_400;

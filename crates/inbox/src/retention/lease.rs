@@ -1,7 +1,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::store::retention::SweepRecord;
-use crate::store::sweep::ProcessedAt;
+use crate::consumers::pruning::SweepRecord;
+use crate::keys::ProcessedAt;
 
 /// The sweep lease's duration in seconds. It is renewed by each batch, and outlasts a batch plus the following pause.
 const HOLD: i64 = 120;

@@ -1,37 +1,38 @@
 //! Key retention and pruning.
 
-mod days;
+pub mod days;
+pub mod expiry;
 mod horizon;
 mod lease;
+pub mod lookup;
 mod pass;
 mod redelivery;
-mod sweep;
+pub mod result_erasure;
+pub mod results;
+pub mod sweep;
 mod throttle;
 mod topics;
 mod window;
 
 use sqlx::Pool;
 
+pub use self::days::pass::{DayPass, count_days};
+pub use self::horizon::Horizon;
+pub use self::lease::LeaseRefusal;
+pub use self::pass::{Pass, Step, SweepLease, SweepReport};
+pub use self::redelivery::{MARGIN, redelivery, sources};
+pub use self::sweep::{Batch, Sweep, count};
+pub use self::throttle::SweepThrottle;
+pub use self::topics::{LONGEST_OUTAGE, RetentionCheck, evaluate, offsets_expire};
+pub use self::window::Window;
+use crate::api::Store;
+use crate::consumers::pruning::{self, CatchUpStatus, SweepRecord};
+use crate::consumers::queues;
+use crate::db::{ConsumerId, acquire};
 use crate::failure::Failure;
-use crate::store::consumers::ConsumerId;
-use crate::store::inbox_stats;
-use crate::store::retention::{self, CatchUpStatus, SweepRecord};
-use crate::store::sweep::ProcessedAt;
-use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
-use crate::store::{self, Store, queues};
-
-pub use days::DayPass;
-pub use days::count_days;
-pub use horizon::Horizon;
-pub use lease::LeaseRefusal;
-pub use pass::{Pass, Step, SweepLease, SweepReport};
-pub use redelivery::{MARGIN, redelivery, sources};
-pub use sweep::{Batch, Sweep, count};
-pub use throttle::SweepThrottle;
-pub use topics::LONGEST_OUTAGE;
-pub use topics::offsets_expire;
-pub use topics::{RetentionCheck, SourceRetention, evaluate};
-pub use window::Window;
+use crate::keys::{self, ProcessedAt};
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::waiting::backlog;
 
 /// Records a consumer's retention window. `None` retains keys indefinitely.
 ///
@@ -48,7 +49,7 @@ pub async fn declare<DB: Store>(
         return Ok(());
     }
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    retention::declare_window::<DB>(transaction.connection(), consumer, seconds).await?;
+    pruning::declare_window::<DB>(transaction.connection(), consumer, seconds).await?;
     transaction.commit().await
 }
 
@@ -74,7 +75,7 @@ pub async fn record<DB: Store>(
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
     let mut connection = acquire(pool).await?;
-    retention::sweep_record::<DB>(&mut connection, consumer).await
+    pruning::sweep_record::<DB>(&mut connection, consumer).await
 }
 
 /// Reads the database's clock, which timestamps keys.
@@ -83,7 +84,7 @@ pub async fn record<DB: Store>(
 /// Fails with `Environment` on a database error.
 pub async fn now<DB: Store>(pool: &Pool<DB>) -> Result<ProcessedAt, Failure> {
     let mut connection = acquire(pool).await?;
-    store::sweep::now::<DB>(&mut connection).await
+    keys::now::<DB>(&mut connection).await
 }
 
 /// Computes a consumer's current retention cutoff. `unread` lists partitions that have no progress row yet.
@@ -98,13 +99,13 @@ pub async fn horizon<DB: Store>(
 ) -> Result<Horizon, Failure> {
     let mut connection = acquire(pool).await?;
     // Read the clock first, so that it caps the catch-up times read afterwards.
-    let now = store::sweep::now::<DB>(&mut connection).await?;
-    let mut statuses = retention::catch_up_status::<DB>(&mut connection, consumer).await?;
+    let now = keys::now::<DB>(&mut connection).await?;
+    let mut statuses = pruning::catch_up_status::<DB>(&mut connection, consumer).await?;
     statuses.extend(unread);
     drop(connection);
     statuses.extend(queues::list(pool, consumer).await?.into_iter().map(CatchUpStatus::from));
     // Stored messages hold back the cutoff too: they are still unprocessed, and may duplicate an applied event.
-    let waiting = inbox_stats::stored(pool, consumer).await?.oldest;
+    let waiting = backlog::stored(pool, consumer).await?.oldest;
     let now = waiting.map_or(now, |oldest| now.before(now.unix().saturating_sub(oldest).max(0)));
     Ok(Horizon::of(now, window, &statuses))
 }

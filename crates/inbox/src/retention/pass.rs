@@ -4,18 +4,17 @@ use std::time::{Duration, Instant, SystemTime};
 use sqlx::Pool;
 use tokio::time::sleep;
 
-use super::lease::{LeaseRefusal, clock_skew};
+use super::days::Day;
+use super::lease::clock_skew;
 use super::sweep::BATCH_TIMEOUT;
-use super::{Horizon, Sweep, SweepThrottle, Window, horizon};
+use super::{Horizon, LeaseRefusal, Sweep, SweepThrottle, Window, horizon, results};
+use crate::api::Store;
+use crate::consumers::pruning::{self, CatchUpStatus, SweepRecord};
+use crate::db::{ConsumerId, acquire};
 use crate::failure::{Condition, Failure, FailureKind};
-use crate::store::Store;
-use crate::store::consumers::ConsumerId;
-use crate::store::days::Day;
-use crate::store::progress::TrackedPartition;
-use crate::store::results;
-use crate::store::retention::{self, CatchUpStatus, LogEnd, SweepRecord};
-use crate::store::sweep::{self, ProcessedAt};
-use crate::store::transaction::{HOUSEKEEPING, Transaction, acquire};
+use crate::keys::{self, ProcessedAt};
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use handstamp_core::partition::{LogEnd, TrackedPartition};
 
 /// The default interval between sweeps. A sweep scans the whole table, and an hour is under 5% of the shortest window.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
@@ -100,12 +99,12 @@ impl<DB: Store> SweepLease<DB> {
     ) -> Result<Result<Self, LeaseRefusal>, Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
-        let record = retention::try_lock_sweep::<DB>(connection, consumer).await?;
+        let record = pruning::try_lock_sweep::<DB>(connection, consumer).await?;
         let Some(before) = record else {
             transaction.commit().await?;
             return Ok(Err(LeaseRefusal::HeldElsewhere));
         };
-        let now = sweep::now::<DB>(connection).await?;
+        let now = keys::now::<DB>(connection).await?;
         if let Err(refusal) = before.decide(sweeper, now, early) {
             transaction.commit().await?;
             return Ok(Err(refusal));
@@ -116,7 +115,7 @@ impl<DB: Store> SweepLease<DB> {
         }
         let mut record = before.clone();
         record.hold(sweeper, now);
-        retention::write_sweep::<DB>(connection, consumer, &record).await?;
+        pruning::write_sweep::<DB>(connection, consumer, &record).await?;
         transaction.commit().await?;
         let (pool, sweeper) = (pool.clone(), Arc::clone(sweeper));
         Ok(Ok(Self { pool, consumer, sweeper, now, before, unread: Vec::new() }))
@@ -128,7 +127,7 @@ impl<DB: Store> SweepLease<DB> {
     /// Fails with `Environment` on a database error.
     pub async fn partitions(&self) -> Result<Vec<TrackedPartition>, Failure> {
         let mut connection = acquire(&self.pool).await?;
-        let statuses = retention::catch_up_status::<DB>(&mut connection, self.consumer).await?;
+        let statuses = pruning::catch_up_status::<DB>(&mut connection, self.consumer).await?;
         Ok(statuses.into_iter().map(|status| status.partition).collect())
     }
 
@@ -140,9 +139,9 @@ impl<DB: Store> SweepLease<DB> {
         let mut transaction = Transaction::begin(&self.pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
         // Resolve the previous sweep's marks first, because a pending mark is not overwritten.
-        retention::reach_marks::<DB>(connection, self.consumer).await?;
-        retention::mark::<DB>(connection, self.consumer, self.now, ends).await?;
-        retention::reach_marks::<DB>(connection, self.consumer).await?;
+        pruning::reach_marks::<DB>(connection, self.consumer).await?;
+        pruning::mark::<DB>(connection, self.consumer, self.now, ends).await?;
+        pruning::reach_marks::<DB>(connection, self.consumer).await?;
         transaction.commit().await
     }
 
@@ -194,7 +193,7 @@ impl<DB: Store> Pass<DB> {
         let mut transaction = Transaction::begin(&self.pool, BATCH_TIMEOUT).await?;
         let connection = transaction.connection();
         // Wait for the row lock: another process holds it briefly when it checks the lease.
-        let record = retention::lock_sweep::<DB>(connection, self.consumer).await?;
+        let record = pruning::lock_sweep::<DB>(connection, self.consumer).await?;
         let ours = |record: &SweepRecord| record.sweeper.as_deref() == Some(&*self.sweeper);
         let Some(mut record) = record.filter(ours) else {
             transaction.commit().await?;
@@ -212,7 +211,7 @@ impl<DB: Store> Pass<DB> {
         if let Some(youngest) = swept.youngest {
             record.forget(youngest);
         }
-        let now = sweep::now::<DB>(connection).await?;
+        let now = keys::now::<DB>(connection).await?;
         let over = swept.ended && swept.deleted == 0;
         let oldest = self.sweep.oldest_with(&swept);
         if over {
@@ -220,7 +219,7 @@ impl<DB: Store> Pass<DB> {
         } else {
             record.hold(&self.sweeper, now);
         }
-        retention::write_sweep::<DB>(connection, self.consumer, &record).await?;
+        pruning::write_sweep::<DB>(connection, self.consumer, &record).await?;
         transaction.commit().await?;
         self.deleted += swept.deleted;
         self.sweep.advance(&swept);
@@ -269,10 +268,10 @@ impl<DB: Store> Pass<DB> {
     pub async fn release_lease(pool: &Pool<DB>, consumer: ConsumerId, sweeper: &str) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
-        let record = retention::lock_sweep::<DB>(connection, consumer).await?;
+        let record = pruning::lock_sweep::<DB>(connection, consumer).await?;
         if let Some(mut record) = record.filter(|record| record.sweeper.as_deref() == Some(sweeper)) {
             record.release();
-            retention::write_sweep::<DB>(connection, consumer, &record).await?;
+            pruning::write_sweep::<DB>(connection, consumer, &record).await?;
         }
         transaction.commit().await
     }

@@ -402,7 +402,7 @@ impl fmt::Display for Problem {
                 f,
                 "other relays use the partitioner and cluster {other}, so this one with {own} sends nothing; use the \
                  same settings, give this service its own HANDSTAMP_SCHEMA, or run `handstamp outbox reroute {}`",
-                handstamp_inbox::store::consumers::in_shell(own)
+                handstamp_inbox::consumers::in_shell(own)
             ),
             Self::AwaitingBroker { error } => write!(f, "the worker is waiting to start: {error}"),
             Self::Stopping { error: None } => {
@@ -495,7 +495,7 @@ impl fmt::Display for Warning {
             Self::NoWorker { consumer } => write!(
                 f,
                 "jobs wait that no running worker handles; {}, or run `handstamp jobs cancel --consumer {consumer}`",
-                handstamp_inbox::store::unattended::remedy(consumer)
+                handstamp_inbox::jobs::unattended::remedy(consumer)
             ),
             Self::SchemaRegistry { error } => write!(f, "{}", Escaped(error)),
             Self::OpenTransaction { topic, partition, offset } => {

@@ -9,9 +9,9 @@ use handstamp_core::error::report;
 use handstamp_core::escape::Escaped;
 use handstamp_core::sink::{RefusalScope, Sent, Sink};
 use handstamp_flow::relay::{Admission, ClusterNames, cluster_of};
-use handstamp_inbox::store::consumers::in_shell;
-use handstamp_inbox::store::outbox::route::{Agreement, OwnRoute};
-use handstamp_inbox::store::outbox::{EventWriter, WaitingEvent};
+use handstamp_inbox::consumers::in_shell;
+use handstamp_inbox::outbox::route::{Agreement, OwnRoute};
+use handstamp_inbox::outbox::{EventWriter, WaitingEvent};
 
 #[derive(Default)]
 pub(super) struct RouteCheck {

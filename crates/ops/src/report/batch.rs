@@ -12,7 +12,7 @@ use super::scheduler::SchedulerReport;
 use super::{ConsumerReport, lock};
 use handstamp_inbox::apply::{JobDone, JobFailure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
-use handstamp_inbox::store::dead_letters::DeadLetter;
+use handstamp_inbox::waiting::DeadLetter;
 
 /// Where a reporter's batches get their messages.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use handstamp_inbox::apply::Disposition;
 use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::store::heartbeats::MessageCounts;
+use handstamp_inbox::status::heartbeats::MessageCounts;
 
 /// How often old heartbeats and counts are deleted.
 pub(crate) const PRUNE_INTERVAL: Duration = Duration::from_mins(10);

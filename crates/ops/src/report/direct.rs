@@ -15,10 +15,12 @@ use crate::health::{Health, Problem};
 use crate::tasks::heartbeat::truncate;
 use crate::{Intervals, names};
 use handstamp_core::message::Message;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Disposition, JobDone, JobFailure};
+use handstamp_inbox::db::audit;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::heartbeats::{self, MessageCounts, WorkerStatus};
-use handstamp_inbox::store::{Store, audit, consumers, dead_letters, server};
+use handstamp_inbox::status::heartbeats::{self, MessageCounts, WorkerStatus};
+use handstamp_inbox::{consumers, server, waiting};
 
 /// How long counts are collected before they are written.
 const WRITE_DELAY: Duration = Duration::from_secs(2);
@@ -91,7 +93,7 @@ impl DirectReporter {
     ) -> Result<Disposition, Failure> {
         // Only the payload identifies a resent message that has no key.
         let position = &|_| {
-            let [a, b, c, d, ..] = dead_letters::digest(message, Some(&[]));
+            let [a, b, c, d, ..] = waiting::digest(message, Some(&[]));
             format!("{}@{:08x}", self.reporter.source.name(), u32::from_be_bytes([a, b, c, d]))
         };
         self.reporter.batch_ended(

@@ -22,7 +22,7 @@ pub use waiting::WaitingFailure;
 use self::log::LogState;
 use self::metrics::WaitingMetrics;
 use crate::health::Health;
-use handstamp_inbox::store::heartbeats::MessageCounts;
+use handstamp_inbox::status::heartbeats::MessageCounts;
 
 /// Creates a worker's [`BatchReporter`]s, and keeps what those of one consumer share.
 #[derive(Clone)]

@@ -15,10 +15,12 @@ use crate::names;
 use handstamp_core::escape::Escaped;
 use handstamp_flow::Millis;
 use handstamp_flow::health::{AckHealth, CallHealth};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Disposition, JobDone, JobFailure};
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Store, heartbeats, waiting};
+use handstamp_inbox::status::heartbeats;
+use handstamp_inbox::waiting::backlog;
 
 /// The reasons of messages that wait without having failed.
 const WAITING: [Reason; 3] = [Reason::Stored, Reason::Blocked, Reason::Early];
@@ -188,7 +190,7 @@ impl BatchReporter {
         }
         let letter = lock(&self.outcomes).letter;
         if let Some(letter) = letter
-            && !waiting::is_open(pool, letter).await?
+            && !backlog::is_open(pool, letter).await?
         {
             lock(&self.outcomes).calls.succeeded();
         } else if let Some([earliest, latest]) = last_applied(pool, consumer).await? {

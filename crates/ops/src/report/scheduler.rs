@@ -13,8 +13,8 @@ use crate::health::Problem;
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::Message;
 use handstamp_flow::BatchMode;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::Store;
 
 /// How long a batch may exceed twice its handler's timeout before it is reported.
 const OVERDUE_MARGIN: Duration = Duration::from_secs(10);

@@ -12,9 +12,12 @@ use crate::Intervals;
 use crate::maintenance::{CallMetrics, StoredMetrics, unretried_gauge};
 use handstamp_core::error::BoxError;
 use handstamp_flow::health::count_interval;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::calls;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::dead_letters::replays;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Store, inbox_stats, leases, replays};
+use handstamp_inbox::waiting::backlog;
 
 /// Counts stored messages, abandoned calls and ended retries, and schedules replays of dead letters whose events have since been
 /// applied. Such a replay finds a duplicate and closes its dead letter.
@@ -61,7 +64,7 @@ impl<DB: Store> MaintenanceTask for BacklogMonitor<DB> {
         let mut rows = 0;
         for (id, name, metrics) in &self.stored {
             if self.known.has(WorkKind::Waiting, Some(name)) {
-                let waiting = inbox_stats::stored(&self.pool, *id).await?;
+                let waiting = backlog::stored(&self.pool, *id).await?;
                 metrics.set_backlog(waiting.messages, waiting.oldest);
                 rows += waiting.messages.unsigned_abs();
             } else {
@@ -89,7 +92,7 @@ impl<DB: Store> BacklogMonitor<DB> {
                 info!(letters, "closing dead letters whose events were republished and applied");
             }
         }
-        self.calls.set_abandoned(&leases::abandoned(&self.pool).await?);
+        self.calls.set_abandoned(&calls::abandoned(&self.pool).await?);
         for (id, name, unretried) in &self.retries {
             let has_any = self.known.has(WorkKind::Unretried, Some(name));
             let count = if has_any { replays::count_unretried(&self.pool, *id).await? } else { 0 };

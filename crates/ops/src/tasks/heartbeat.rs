@@ -14,10 +14,12 @@ use crate::health::{Health, HealthReport, PartitionHealth, Problem, Warning};
 use crate::maintenance::heartbeat_written;
 use crate::report::{PRUNE_INTERVAL, Reporters};
 use handstamp_core::error::BoxError;
-use handstamp_inbox::apply::Caveat;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::db::audit;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::heartbeats::{self, AssignedPartition, WorkerStatus};
-use handstamp_inbox::store::{SharedConnection, Store, audit};
+use handstamp_inbox::status::Caveat;
+use handstamp_inbox::status::heartbeats::{self, AssignedPartition, WorkerStatus};
+use handstamp_inbox::transaction::SharedConnection;
 
 /// How long a shutdown waits for the last heartbeat.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -193,8 +195,8 @@ pub(crate) fn truncate(text: &impl ToString) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use handstamp_inbox::handler::Options;
-    use handstamp_inbox::store::consumers::ConsumerId;
+    use handstamp_inbox::api::handler::Options;
+    use handstamp_inbox::db::ConsumerId;
 
     #[test]
     fn a_consumer_reports_only_its_own_problems() {

@@ -10,7 +10,7 @@ use super::MaintenanceTask;
 use super::poller::{KnownWork, WorkKind};
 use handstamp_core::error::BoxError;
 use handstamp_flow::poll::Wakeups;
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 

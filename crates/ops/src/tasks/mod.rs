@@ -21,9 +21,9 @@ use tracing::{info, warn};
 use crate::limiter::Limiter;
 use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
+use handstamp_inbox::api::handler::Options;
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::report;
-use handstamp_inbox::handler::Options;
-use handstamp_inbox::store::consumers::ConsumerId;
 
 /// A consumer, and the Kafka topics that this worker reads for it.
 #[derive(Clone, Debug)]

@@ -11,9 +11,9 @@ use crate::health::{Health, Warning};
 use crate::limiter::Limiter;
 use crate::metrics::OutboxMetrics;
 use handstamp_core::error::BoxError;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::outbox::{self, Depth};
 use handstamp_inbox::retention;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::outbox::{self, Depth};
 
 /// The age in seconds at which an unsent event is reported.
 const MAX_AGE: i64 = 60;

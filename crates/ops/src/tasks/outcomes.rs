@@ -16,9 +16,11 @@ use crate::{Intervals, names};
 use handstamp_core::error::BoxError;
 use handstamp_flow::health::{BacklogFault, BacklogHealth, BacklogSample, count_interval, is_long_gap};
 use handstamp_flow::{Millis, RateLimit};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Store, heartbeats, waiting};
+use handstamp_inbox::status::heartbeats;
+use handstamp_inbox::waiting::backlog;
 
 /// Publishes the problems of a worker's consumers, and of the webhooks and `apply` calls in its process and database.
 pub struct OutcomeMonitor<DB: Store> {
@@ -83,8 +85,8 @@ impl<DB: Store> OutcomeMonitor<DB> {
                 + consumer.backoff(self.intervals.inspect).max(self.known.recent().backoff)
                 <= now();
             let sample = match (self.known.has(WorkKind::Waiting, Some(consumer.name)), is_sample_due) {
-                (false, _) => waiting::WaitingMessages::default(),
-                (true, true) => waiting::sample(&self.pool, consumer.id).await?,
+                (false, _) => backlog::WaitingMessages::default(),
+                (true, true) => backlog::sample(&self.pool, consumer.id).await?,
                 (true, false) => continue,
             };
             consumer.evaluate(&self.pool, sample, ran_at, is_paused).await?;
@@ -153,7 +155,7 @@ impl ConsumerWatch {
     async fn evaluate<DB: Store>(
         &mut self,
         pool: &Pool<DB>,
-        sample: waiting::WaitingMessages,
+        sample: backlog::WaitingMessages,
         ran_at: Option<Millis>,
         is_paused: bool,
     ) -> Result<(), Failure> {

@@ -15,9 +15,10 @@ use crate::health::Health;
 use crate::names;
 use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::pauses;
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Store, pauses};
 
 /// How long a shutdown waits to store a pause.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,9 +10,12 @@ use super::MaintenanceTask;
 use handstamp_core::error::BoxError;
 use handstamp_flow::poll::{RecentRows, ScanBackoff};
 use handstamp_flow::relay::RelayScheduler;
-use handstamp_inbox::store::hints::HintListener;
-pub use handstamp_inbox::store::poll::WorkKind;
-use handstamp_inbox::store::{SharedConnection, Store, id_sequences, poll};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::db::hints::HintListener;
+pub use handstamp_inbox::db::hints::WorkKind;
+use handstamp_inbox::db::id_sequences;
+use handstamp_inbox::status::poll;
+use handstamp_inbox::transaction::SharedConnection;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Findings {

@@ -16,10 +16,10 @@ use crate::names;
 use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
 use handstamp_flow::poll::DueCursor;
+use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::timers::declarations::{self, Declaration};
-use handstamp_inbox::store::timers::schedules::{self, Unreadable};
+use handstamp_inbox::timers::declarations::{self, Declaration};
+use handstamp_inbox::timers::schedules::{self, Unreadable};
 
 pub struct ScheduleTask<DB: Store> {
     pool: Pool<DB>,

@@ -18,11 +18,11 @@ use crate::maintenance::SweepMetrics;
 use handstamp_core::duration;
 use handstamp_core::error::BoxError;
 use handstamp_core::partition::{EndOffsets, TrackedPartition};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::in_shell;
+use handstamp_inbox::db::{ConsumerId, audit};
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::retention::{Pass, SweepLease, SweepReport};
-use handstamp_inbox::store::consumers::{ConsumerId, in_shell};
-use handstamp_inbox::store::dead_letters::expiry;
-use handstamp_inbox::store::{Store, audit};
+use handstamp_inbox::retention::{Pass, SweepLease, SweepReport, expiry};
 
 /// How often to check whether a sweep is due. Each check costs one small statement per consumer.
 const POLL_INTERVAL: Duration = Duration::from_mins(1);

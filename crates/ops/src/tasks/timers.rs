@@ -13,9 +13,10 @@ use crate::limiter::Limiter;
 use crate::names;
 use handstamp_core::error::BoxError;
 use handstamp_flow::poll::DueCursor;
-use handstamp_inbox::store::timers::admin::OVERDUE_MS;
-use handstamp_inbox::store::timers::{self, DueTimers};
-use handstamp_inbox::store::{SharedPool, Store};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::timers::admin::OVERDUE_MS;
+use handstamp_inbox::timers::{DueTimers, schedules};
+use handstamp_inbox::transaction::SharedPool;
 
 /// Lets the next timers gather. It is also SQLite's longest sleep between a waiting writer's attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
@@ -56,7 +57,7 @@ impl<DB: Store> TimerTask<DB> {
     /// Returns how long a schedule has been overdue. No worker that could fire it may be running to say so.
     async fn schedule_delay(&mut self) -> Result<u64, BoxError> {
         if self.schedules.0.elapsed() >= SCHEDULE_CHECK {
-            let overdue = timers::schedules::overdue(&self.pool).await?;
+            let overdue = schedules::overdue(&self.pool).await?;
             let longest = overdue.iter().map(|(_, delay_ms)| delay_ms.unsigned_abs()).max();
             self.schedules = (Instant::now(), longest.unwrap_or(0));
         }
@@ -80,7 +81,7 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
     async fn pass(&mut self) -> Result<Duration, BoxError> {
         let started = self.clock_origin.elapsed().into();
         let from = self.cursor.start(started);
-        let DueTimers { now, oldest } = timers::oldest_due(&self.pool, from).await?;
+        let DueTimers { now, oldest } = handstamp_inbox::timers::oldest_due(&self.pool, from).await?;
         if from == 0 {
             self.cursor.back_off(started, self.known.recent().backoff);
             self.is_idle = oldest.is_none();

@@ -9,7 +9,8 @@ use super::MaintenanceTask;
 use crate::health::{Health, Warning};
 use crate::limiter::Limiter;
 use handstamp_core::error::BoxError;
-use handstamp_inbox::store::{Store, unattended};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::jobs::unattended;
 
 pub struct UnattendedMonitor<DB: Store> {
     pool: Pool<DB>,

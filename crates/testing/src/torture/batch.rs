@@ -10,11 +10,12 @@ use std::time::Duration;
 use sqlx::Pool;
 
 use handstamp_core::message::{Arguments, Message};
-use handstamp_inbox::apply::{Consumer, DatabaseOf, Job, Origin};
+use handstamp_inbox::api::DatabaseOf;
+use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::apply::{Consumer, Job, Origin};
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::handler::Handler;
-use handstamp_inbox::store::Connections;
-use handstamp_inbox::store::footprint::{Footprint, Row};
+use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::transaction::footprint::{Footprint, Row};
 
 /// An id that no dead letter has. Replaying it makes the transaction roll back after the handler has run.
 pub(super) const NO_DEAD_LETTER: i64 = -1;

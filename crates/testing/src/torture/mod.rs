@@ -16,12 +16,14 @@ use batch::NO_DEAD_LETTER;
 pub use report::{Fault, TortureError, Trial};
 
 use handstamp_core::message::{Arguments, Message, Provides};
-use handstamp_inbox::apply::{Consumer, DatabaseOf, Disposition, Job, JobFailure, NeedsOf, Origin};
+use handstamp_inbox::api::handler::Handler;
+use handstamp_inbox::api::{DatabaseOf, NeedsOf};
+use handstamp_inbox::apply::requests::{self, RequestOutcome};
+use handstamp_inbox::apply::{Consumer, Disposition, Job, JobFailure, Origin};
+use handstamp_inbox::consumers;
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::handler::Handler;
-use handstamp_inbox::request::{self, RequestOutcome};
-use handstamp_inbox::store::footprint::Footprint;
-use handstamp_inbox::store::{Connections, consumers};
+use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::transaction::footprint::Footprint;
 
 /// The maximum number of cancellation trials per message, spread evenly over its await points.
 const MAX_CANCELLATIONS: usize = 50;
@@ -274,7 +276,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
 
     /// Answers a request as an endpoint does.
     async fn respond(&self, message: &Message) -> Result<Disposition, Failure> {
-        match request::run(&self.handler, self.pool, message, pending(), drop).await? {
+        match requests::run(&self.handler, self.pool, message, pending(), drop).await? {
             RequestOutcome::Applied(_) => Ok(Disposition::Applied),
             RequestOutcome::Repeated(_) | RequestOutcome::InProgress => Ok(Disposition::Duplicate),
             other => {

@@ -13,8 +13,8 @@ use crate::log::running::RunningBatch;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::{Message, Position};
 use handstamp_flow::{Action, Batch, LaneId, StopReason, Task, TopicPartition};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply;
-use handstamp_inbox::store::Store;
 use handstamp_kafka::Command;
 
 impl<DB: Store> Driver<DB> {

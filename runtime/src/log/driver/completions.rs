@@ -6,9 +6,9 @@ use crate::error::WorkerError;
 use crate::log::completion::Completion;
 use crate::log::running::RunningBatch;
 use handstamp_flow::{BatchId, Event, Saved, SavedResult};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{JobFailure, summarise};
 use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::store::Store;
 
 impl<DB: Store> Driver<DB> {
     pub(super) fn complete(&mut self, completion: Completion) {

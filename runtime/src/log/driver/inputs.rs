@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::Driver;
 use handstamp_flow::truncation::Anchor;
 use handstamp_flow::{Epoch, Event, NextOffset, Offset, OrderKey, TopicPartition};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_kafka::{Fetched, Input};
 
 /// The delay before reopening partitions that librdkafka failed to assign.

@@ -7,7 +7,7 @@ use crate::log::completion::Completion;
 use crate::log::start;
 use handstamp_flow::truncation::LogRange;
 use handstamp_flow::{Event, Idle, IdleCause, LaneId, Snapshot};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_kafka::{Command, Denial, LookupError};
 
 impl<DB: Store> Driver<DB> {

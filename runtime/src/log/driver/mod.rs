@@ -31,7 +31,7 @@ use handstamp_core::message::Message;
 use handstamp_flow::{
     Action, BatchId, Event, LogScheduler, Millis, StallDetector, TopicPartition, TruncationGate,
 };
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_kafka::{Broker, Command, Fetched, Input, Kafka, Topics};
 use handstamp_ops::tasks::pauses::{Paused, Pauses};
 

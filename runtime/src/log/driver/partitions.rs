@@ -8,7 +8,8 @@ use uuid::Uuid;
 use super::Driver;
 use crate::log::completion::{ResolvedStarts, StartOutcome};
 use handstamp_flow::{Epoch, Event, NextOffset, TopicPartition};
-use handstamp_inbox::store::{Store, progress};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::progress;
 use handstamp_kafka::{Command, Start};
 
 /// How long a handover waits for the database to record it.

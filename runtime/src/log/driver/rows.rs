@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::log::completion::ProgressRow;
 use handstamp_flow::truncation::Anchor;
 use handstamp_flow::{Epoch, LaneId, TopicPartition};
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::progress::TrackedPartition;
+use handstamp_inbox::consumers::progress::TrackedPartition;
+use handstamp_inbox::db::ConsumerId;
 
 /// The rows of each partition's latest epoch, one per lane.
 #[derive(Default)]

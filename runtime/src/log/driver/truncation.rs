@@ -6,7 +6,7 @@ use super::Driver;
 use crate::log::completion::Completion;
 use crate::log::start_error::StartError;
 use handstamp_flow::{Arriving, Check, Epoch, TopicPartition};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_kafka::{Command, Fetched};
 
 /// The most rounds of checks that run at once. Each has a Kafka client of its own.

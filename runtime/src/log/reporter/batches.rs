@@ -10,9 +10,9 @@ use crate::log::running::RunningBatch;
 use crate::notice::Notice;
 use handstamp_core::message::Position;
 use handstamp_flow::{BatchMode, Epoch, NextOffset, TopicPartition};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Consumer, JobFailure};
 use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::store::Store;
 use handstamp_kafka::LookupError;
 use handstamp_ops::report::BatchInfo;
 

@@ -18,7 +18,7 @@ use crate::error::WorkerError;
 use crate::notice::{Notice, Observers};
 use handstamp_core::message::Position;
 use handstamp_flow::{LaneId, TopicPartition};
-use handstamp_inbox::store::Store;
+use handstamp_inbox::api::Store;
 use handstamp_kafka::{ClientError, Denial, Topics};
 use handstamp_ops::health::Health;
 use handstamp_ops::metrics::{GroupMetrics, Rebalance};

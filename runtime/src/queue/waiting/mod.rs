@@ -26,10 +26,11 @@ use handstamp_flow::waiting::{
     DeferredRetries, LeaseLimits, PermitRotation, ShareKey, WaitingEvent, WaitingSearch,
 };
 use handstamp_flow::{Millis, OnFailure, Order};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Consumer, Task};
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::{Store, transitions};
+use handstamp_inbox::waiting::transitions;
 use handstamp_ops::report::BatchSource;
 
 /// How long other workers leave a message alone after its lease was last renewed.

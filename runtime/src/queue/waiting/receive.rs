@@ -15,11 +15,11 @@ use crate::queue::feed::{Binding, Item};
 use handstamp_flow::queue::Arrival;
 use handstamp_flow::waiting::{Route, WaitingSearch};
 use handstamp_flow::{Millis, Order, OrderKey};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::RateGate;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::store::Store;
-use handstamp_inbox::store::dead_letters::{DIRECT_SOURCE, DeadLetter};
-use handstamp_inbox::store::held::{self, LeaseRequest};
+use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
+use handstamp_inbox::waiting::{DIRECT_SOURCE, DeadLetter};
 use handstamp_ops::tasks::poller::WorkKind;
 
 /// The most messages leased in one statement. The statements around it then cost little beside it.
@@ -118,7 +118,7 @@ impl<DB: Store> WaitingFeed<DB> {
             duration: self.lease,
             now,
         };
-        let chains = held::lease(&context.pool, search, request).await?;
+        let chains = dispatch::lease(&context.pool, search, request).await?;
         lock(&self.permits).searched(!chains.is_empty(), search.has_backlog(), search.has_retries());
         if chains.iter().any(|chain| chain[0].was_tried()) {
             self.lease_limits().retries.found(now);

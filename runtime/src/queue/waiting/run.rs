@@ -14,9 +14,11 @@ use crate::context::{StopSignal, lock, stopped, until_abandoned};
 use crate::queue::feed::{BatchEnd, Binding, Items};
 use handstamp_flow::waiting::WaitingEvent;
 use handstamp_flow::{BatchReport, Coordination, Outcome};
+use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Disposition, JobFailure, Tenure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
-use handstamp_inbox::store::{Store, timers, transitions};
+use handstamp_inbox::timers;
+use handstamp_inbox::waiting::transitions;
 
 /// How long a batch of stored messages may run. One of them may take hours, and then reruns alone so that other workers
 /// can take the rest. A batch without such a message commits in half of this.

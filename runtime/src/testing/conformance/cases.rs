@@ -11,8 +11,7 @@ use super::tap::{Fault, event_id};
 use crate::queue::erase;
 use crate::{Message, WorkerError};
 use handstamp_core::source::{Delivery, Settle, Source};
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
 
 /// Payloads and headers arrive as published, and a malformed message is parked whole.
 pub async fn messages_arrive_unchanged(queue: &impl TestQueue) {

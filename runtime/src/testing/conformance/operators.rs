@@ -5,8 +5,7 @@ use std::time::Duration;
 use super::scene::{Process, Scene, event, events, until};
 use super::tap::Fault;
 use super::{CanDeleteGroup, CanExpire, CanFilter, CanPurge, TestQueue};
-use handstamp_inbox::store::dead_letters::{Selection, erasure};
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, erasure, replays};
 
 /// Starts a worker, and waits until it has stored its first bookmark.
 async fn started(scene: &Scene<'_, impl TestQueue>) -> Process {

@@ -14,7 +14,8 @@ use super::tap::{Controls, Fault, TICK, Tap, event_id};
 use crate::queue::{AnySource, erase};
 use crate::{Message, Worker, WorkerError};
 use handstamp_core::source::{Delivery, Demand, Source, SourceError, Terms};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter};
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::waiting::DeadLetter;
 use handstamp_ops::Intervals;
 
 const PATIENCE: Duration = Duration::from_mins(2);

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use clap::Args;
+use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::retention::{Pass, Step, SweepLease, SweepThrottle, Window, declare};
-use handstamp_inbox::store::consumers::ConsumerId;
 use indicatif::ProgressBar;
 use serde_json::json;
 use sqlx::postgres::PgPoolOptions;

@@ -4,11 +4,11 @@ use std::fmt;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::keys::ProcessedAt;
+use handstamp_inbox::retention::days::Day;
 use handstamp_inbox::retention::{Sweep, now};
-use handstamp_inbox::store::PostgresOnly as _;
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::days::Day;
-use handstamp_inbox::store::sweep::ProcessedAt;
+use handstamp_inbox::store::postgres_only::PostgresOnly as _;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::json;

@@ -1,8 +1,8 @@
 use std::time::Duration;
 
 use handstamp::{Kafka, Notice, Worker};
+use handstamp_inbox::consumers;
 use handstamp_inbox::retention::{Window, declare};
-use handstamp_inbox::store::consumers;
 use handstamp_tests::{PrivateKafka, Record, Running, TestDatabase, TestTopic, kafka_brokers, unique};
 
 use super::Findings;

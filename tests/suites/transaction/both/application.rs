@@ -4,7 +4,7 @@ use handstamp::testing::{enqueued, json_message, parked, published, register};
 use handstamp::{
     BoxError, Disposition, EventId, FailureKind, Inbox, Outbox, Record, apply_in, idempotent, reject,
 };
-use handstamp_inbox::store::outbox_admin;
+use handstamp_inbox::outbox;
 use sqlx::{Connection as _, Pool, Transaction};
 use tokio::sync::Notify;
 
@@ -66,7 +66,7 @@ async fn events_and_jobs_commit_with_the_transaction_or_not_at_all() {
     assert_eq!(routes, [("kafka", "orders"), ("sqs", "mail")]);
     assert_eq!((events[0].message.key(), events[0].message.json::<bool>().unwrap()), (Some(&b"a"[..]), true));
     assert_eq!(jobs.iter().map(|job| job.json::<[bool; 1]>().unwrap()).collect::<Vec<_>>(), [[true]]);
-    assert_eq!(outbox_admin::counts(pool).await.unwrap()[outbox_admin::APPLICATION].pending, 2);
+    assert_eq!(outbox::admin::counts(pool).await.unwrap()[outbox::admin::APPLICATION].pending, 2);
     assert!(parked(pool).await.unwrap().is_empty());
 }
 

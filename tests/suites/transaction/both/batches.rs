@@ -3,7 +3,8 @@
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, LateDuplicate, Parked, Skipped};
 use handstamp::{FailureKind, Message, Position};
 use handstamp_inbox::apply::{Consumer, JobFailure, Task};
-use handstamp_inbox::store::dead_letters::{self, Reason};
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::failure::Reason;
 
 use super::handlers::{Decodes, Obeys, ParksTombstones, SeesInbox};
 use super::{effects, execute, keys, new_database};

@@ -3,8 +3,9 @@
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, Parked};
 use handstamp::{FailureKind, Message, Position, apply};
 use handstamp_inbox::apply::{Consumer, Task};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::waiting::DeadLetter;
 
 use super::handlers::{Blocks, ByKey};
 use super::{Store, effects, execute, keys, new_database};

@@ -3,7 +3,7 @@
 use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{FailureKind, Message, Position};
 use handstamp_inbox::apply::{Consumer, JobFailure};
-use handstamp_inbox::store::dead_letters;
+use handstamp_inbox::dead_letters;
 
 use super::handlers::{DecodesMany, TakesMany};
 use super::{effects, keys, new_database};

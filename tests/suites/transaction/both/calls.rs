@@ -5,10 +5,8 @@ use std::time::Duration;
 use handstamp::confirm_call;
 use handstamp_flow::{CallDecision, OnUnknown};
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::Connections;
-use handstamp_inbox::store::leases::{
-    CallLeaseRequest, CallLeaseResult, Lease, abandoned, release, renew, take,
-};
+use handstamp_inbox::calls::{CallLeaseRequest, CallLeaseResult, Lease, abandoned, release, renew, take};
+use handstamp_inbox::transaction::Connections;
 
 use super::handlers::Credits;
 use super::{Store, new_database};

@@ -4,7 +4,8 @@ use handstamp::Disposition::{AlreadyParked, Applied, Collision, Duplicate, Filte
 use handstamp::handler::Filter;
 use handstamp::{Handler, Message, Position, apply};
 use handstamp_inbox::apply::{Consumer, Task};
-use handstamp_inbox::store::dead_letters::{self, Reason};
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::failure::Reason;
 
 use super::handlers::{Decodes, ForDeposits, IgnoresCollisions, Obeys, SkipsCollisions, TakesMany};
 use super::{effects, execute, keys, new_database, payloads};

@@ -1,6 +1,6 @@
 use handstamp::{Disposition, FailureKind, apply, apply_with_state};
 use handstamp_inbox::apply::{Consumer, Job};
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 
 use super::handlers::{
     BreaksDeferred, Credits, Dawdles, DropsNested, Fails, ForgetsNested, Gate, Panics, SeesInbox, Waits,

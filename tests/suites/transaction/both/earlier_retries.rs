@@ -2,8 +2,8 @@
 
 use handstamp::{Message, Position};
 use handstamp_inbox::apply::{Consumer, Task};
-use handstamp_inbox::store::Connections;
-use handstamp_inbox::store::retries::EarlierRetries;
+use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::waiting::retries::EarlierRetries;
 
 use super::handlers::Credits;
 use super::{Store, execute, new_database, number};

@@ -1,7 +1,7 @@
 //! Heartbeats, message counts and halted partitions.
 
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::heartbeats::{self, AssignedPartition, MessageCounts, WorkerStatus};
+use handstamp_inbox::status::heartbeats::{self, AssignedPartition, MessageCounts, WorkerStatus};
 use uuid::Uuid;
 
 use super::handlers::Credits;

@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use handstamp::Disposition::{Applied, Duplicate, Expired, Parked};
 use handstamp::{Disposition, EventId, Failure, Message, Position, apply, idempotent};
 use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::dead_letters;
 use handstamp_inbox::retention::declare;
-use handstamp_inbox::store::{Connections, dead_letters};
+use handstamp_inbox::transaction::Connections;
 use uuid::{Timestamp, Uuid};
 
 use super::handlers::{AppliesLate, ParksLate, SkipsLate, record};

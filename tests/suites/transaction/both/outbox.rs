@@ -1,8 +1,8 @@
 //! Published events commit atomically with the handler's other effects.
 
 use handstamp::{BoxError, Disposition, EventId, Inbox, Message, Record, apply, idempotent};
-use handstamp_inbox::store::outbox::{Depth, LockedEvents, RefusedEvent, Round, depth};
-use handstamp_inbox::store::outbox_admin::{self, OutboxChange, OutboxFilter};
+use handstamp_inbox::outbox::admin::{OutboxChange, OutboxFilter};
+use handstamp_inbox::outbox::{self, Depth, LockedEvents, RefusedEvent, Round};
 
 use super::{Store, new_database};
 use crate::messages::message;
@@ -65,10 +65,10 @@ async fn refuse_first(pool: &sqlx::Pool<Store>) {
 async fn a_refused_event_is_listed_as_blocking_only_its_topic_and_key() {
     let database = new_database().await;
     refuse_first(&database.pool).await;
-    let entries = outbox_admin::list(&database.pool, &OutboxFilter::default(), 10).await.unwrap();
+    let entries = outbox::admin::list(&database.pool, &OutboxFilter::default(), 10).await.unwrap();
     let states: Vec<_> = entries.iter().map(|entry| (entry.state(), entry.blocked_by)).collect();
     assert_eq!(states, [("refused", None), ("blocked", Some(1)), ("queued", None), ("queued", None)]);
-    let counts = outbox_admin::counts(&database.pool).await.unwrap()["keyed"];
+    let counts = outbox::admin::counts(&database.pool).await.unwrap()["keyed"];
     assert_eq!((counts.pending, counts.refused, counts.blocked), (4, 1, 1));
     assert_eq!(depth(&database.pool).await.unwrap().refused, 1);
     assert_eq!(counts.oldest, Some(entries[0].written_at));
@@ -78,7 +78,7 @@ async fn a_refused_event_is_listed_as_blocking_only_its_topic_and_key() {
 async fn a_retried_event_is_due_and_still_blocks_its_key() {
     let database = new_database().await;
     refuse_first(&database.pool).await;
-    assert_eq!(outbox_admin::change(&database.pool, OutboxChange::Retry, &[1, 2]).await.unwrap(), [1]);
+    assert_eq!(outbox::admin::change(&database.pool, OutboxChange::Retry, &[1, 2]).await.unwrap(), [1]);
     let locked = LockedEvents::next(&database.pool, "kafka", &Round::default()).await.unwrap().unwrap();
     assert_eq!(locked.events.iter().map(|event| event.id).collect::<Vec<_>>(), [1, 3, 4]);
 }

@@ -1,7 +1,11 @@
 use handstamp::{Disposition, FailureKind, Message, MessageBuilder, Position, apply};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Uncopied};
-use handstamp_inbox::store::{Connections, leases, replays};
+use handstamp_inbox::calls;
+use handstamp_inbox::dead_letters::copies::Uncopied;
+use handstamp_inbox::dead_letters::replays;
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::waiting::{self, DeadLetter};
 
 use super::handlers::{
     Commits, CommitsAndBegins, CommitsAndDawdles, CommitsAndFails, CommitsAndLosesAnother, CommitsAndWaits,
@@ -12,7 +16,7 @@ use crate::database::Database;
 use crate::messages::{Assigned, TOPIC, kind, message, message_at, run_alone};
 
 async fn letters(database: &Database<Store>) -> Vec<DeadLetter> {
-    dead_letters::list(&database.pool, None, false, 100).await.unwrap()
+    handstamp_inbox::dead_letters::list(&database.pool, None, false, 100).await.unwrap()
 }
 
 fn at(builder: MessageBuilder, offset: i64) -> Message {
@@ -223,17 +227,22 @@ async fn a_dead_letter_is_found_by_id() {
     apply::<Credits>(&database.pool, &Message::builder().payload("5").build()).await.unwrap();
     let listed = letters(&database).await.remove(0);
     assert_eq!(
-        dead_letters::show(&database.pool, listed.id).await.unwrap().payload.as_deref(),
+        handstamp_inbox::dead_letters::show(&database.pool, listed.id).await.unwrap().payload.as_deref(),
         Some(&b"5"[..])
     );
-    assert_eq!(kind(dead_letters::show(&database.pool, listed.id + 1).await), FailureKind::Configuration);
+    assert_eq!(
+        kind(handstamp_inbox::dead_letters::show(&database.pool, listed.id + 1).await),
+        FailureKind::Configuration
+    );
 }
 
 #[tokio::test]
 async fn dead_letters_are_listed_by_consumer() {
     let database = new_database().await;
     apply::<Credits>(&database.pool, &Message::builder().payload("5").build()).await.unwrap();
-    let of = async |name| dead_letters::list(&database.pool, Some(name), false, 10).await.unwrap().len();
+    let of = async |name| {
+        handstamp_inbox::dead_letters::list(&database.pool, Some(name), false, 10).await.unwrap().len()
+    };
     assert_eq!((of("Credits").await, of("Others").await), (1, 0));
     assert_eq!(apply::<Credits>(&database.pool, &message("evt-1")).await.unwrap(), Disposition::Applied);
 }
@@ -245,12 +254,12 @@ async fn keyless_messages_with_one_payload_each_get_a_dead_letter() {
         let message = Message::builder().header("eventid", id).key(account).payload("{}").build();
         assert_eq!(apply::<Credits>(&database.pool, &message).await.unwrap(), Disposition::Parked);
     }
-    assert_eq!(dead_letters::list(&database.pool, None, false, 9).await.unwrap().len(), 3);
+    assert_eq!(handstamp_inbox::dead_letters::list(&database.pool, None, false, 9).await.unwrap().len(), 3);
 }
 
 async fn park(database: &Database<Store>, reason: Reason, payload: &'static str) -> Option<i64> {
     let consumer = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
-    let letter = dead_letters::NewDeadLetter {
+    let letter = waiting::NewDeadLetter {
         consumer,
         reason,
         error: "",
@@ -275,7 +284,7 @@ async fn a_dropped_dead_letter_gets_no_lease() {
     let database = new_database().await;
     let letter = park(&database, Reason::Failed, "a").await;
     let consumer = Consumer::of::<Credits>(&());
-    let request = leases::CallLeaseRequest {
+    let request = calls::CallLeaseRequest {
         consumer: consumer.name(),
         key_definition: consumer.registration(None, &[]).key_definition,
         key: b"a",
@@ -287,9 +296,11 @@ async fn a_dropped_dead_letter_gets_no_lease() {
         rate_limit: None,
         is_cancelled: None,
     };
-    assert!(leases::take(&Connections::of(&database.pool), &request).await.unwrap().is_some());
-    replays::drop_letters(&database.pool, &dead_letters::Selection::default()).await.unwrap();
-    assert!(leases::take(&Connections::of(&database.pool), &request).await.unwrap().is_none());
+    assert!(calls::take(&Connections::of(&database.pool), &request).await.unwrap().is_some());
+    replays::drop_letters(&database.pool, &handstamp_inbox::dead_letters::Selection::default())
+        .await
+        .unwrap();
+    assert!(calls::take(&Connections::of(&database.pool), &request).await.unwrap().is_none());
 }
 
 #[tokio::test]

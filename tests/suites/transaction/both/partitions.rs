@@ -6,8 +6,9 @@ use std::sync::Arc;
 use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{Disposition, FailureKind, Message, Position};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::progress::{self, TrackedPartition, Tracking};
-use handstamp_inbox::store::{Connections, dead_letters};
+use handstamp_inbox::consumers::progress::{self, TrackedPartition};
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::transaction::{Connections, Tracking};
 
 use super::handlers::Credits;
 use super::{Store, effects, new_database};

@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::consumers::progress;
+use handstamp_inbox::consumers::pruning::LogEnd;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::retention::{
-    LeaseRefusal, Pass, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, horizon, now,
-    record,
+    LeaseRefusal, Pass, Step, SweepLease, SweepReport, SweepThrottle, Window, count, declare, now, record,
 };
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::progress;
-use handstamp_inbox::store::retention::LogEnd;
-use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::handlers::Credits;
 use super::{Store, execute, insert_keys, keys, new_database, processed_times};

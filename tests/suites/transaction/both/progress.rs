@@ -3,8 +3,9 @@ use std::sync::Arc;
 use handstamp::{Disposition, FailureKind, Message, Position};
 use handstamp_flow::{Crashed, NextOffset, Offset, OutOfOrderOffsets, Restarts};
 use handstamp_inbox::apply::{Consumer, Task};
-use handstamp_inbox::store::dead_letters::{self, Reason};
-use handstamp_inbox::store::progress::{self, RestartUpdate, Save, Saved, TrackedPartition};
+use handstamp_inbox::consumers::progress::{self, RestartUpdate, Save, Saved, TrackedPartition};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::{dead_letters, transaction};
 use uuid::Uuid;
 
 use super::handlers::{Credits, Fails};
@@ -208,7 +209,7 @@ async fn watermarks_are_saved_under_the_conditions_of_the_guard() {
     progress::create(&database.pool, assigned.id, &elsewhere, 0).await.unwrap();
     let save = |partition: &TrackedPartition, watermark, acknowledged| Save {
         consumer: assigned.id,
-        tracking: progress::Tracking {
+        tracking: transaction::Tracking {
             partition: Arc::new(partition.clone()),
             watermark,
             acknowledged,

@@ -1,5 +1,6 @@
 use handstamp::{Disposition, FailureKind, apply};
-use handstamp_inbox::store::consumers::{self, ConsumerId, Registration};
+use handstamp_inbox::consumers::{self, Registration};
+use handstamp_inbox::db::ConsumerId;
 
 use super::handlers::Credits;
 use super::{effects, new_database};

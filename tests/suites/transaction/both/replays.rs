@@ -9,10 +9,12 @@ use handstamp_flow::waiting::WaitingState::{
     self, Blocked, Closed, Dead, Leased, Queued, Replaying, Retrying, Stopped,
 };
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
-use handstamp_inbox::store::replays::ReplayLimits;
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{Connections, consumers, replays};
+use handstamp_inbox::dead_letters::replay_plan::ReplayLimits;
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::waiting::{DeadLetter, transitions};
+use handstamp_inbox::{consumers, db};
 
 use super::handlers::{ByKey, CommitsAndFails, Credits};
 use super::{Store, effects, execute, keys, new_database};
@@ -303,11 +305,7 @@ async fn operator_actions_are_audited() {
 }
 
 /// As a worker does it from time to time.
-async fn close_resent(
-    database: &Database<Store>,
-    consumer: &Consumer<Store>,
-    id: consumers::ConsumerId,
-) -> usize {
+async fn close_resent(database: &Database<Store>, consumer: &Consumer<Store>, id: db::ConsumerId) -> usize {
     let resent = replays::request_applied(&database.pool, &[id]).await.unwrap();
     while let Some(letter) = handstamp_tests::lease_next(&database.pool, id, LEASE).await {
         if let Err(failure) = replay(database, consumer, &letter).await {

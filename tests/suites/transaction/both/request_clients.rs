@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use handstamp::{Reply, Worker, respond, respond_with_state};
-use handstamp_inbox::store::pauses;
+use handstamp_inbox::consumers::pauses;
 use sqlx::pool::PoolConnection;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};

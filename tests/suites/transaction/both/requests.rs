@@ -9,7 +9,7 @@ use handstamp::{
     SeaOrmConnection, State, Worker, idempotent, postpone, reject, respond, respond_with_state,
 };
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use sea_orm::ConnectionTrait as _;

@@ -314,15 +314,20 @@ async fn a_swallowed_database_error_is_the_handlers_failure() {
     let database = new_database().await;
     let message = request("a", "").body(r#"{"seat":"swallowed"}"#).into_message().unwrap();
     let consumer = handstamp_inbox::apply::Consumer::of::<problems>(&());
-    let outcome =
-        handstamp_inbox::request::run(&consumer, &database.pool, &message, std::future::pending(), drop)
-            .await;
+    let outcome = handstamp_inbox::apply::requests::run(
+        &consumer,
+        &database.pool,
+        &message,
+        std::future::pending(),
+        drop,
+    )
+    .await;
     // SQLite continues after a failed statement.
     assert_eq!(outcome.is_err(), CONCURRENT_WRITERS, "{outcome:?}");
     if let Err(failure) = &outcome {
         assert!(failure.to_string().contains("swallowed a database error"), "{failure}");
     }
-    let (_, reply) = handstamp_inbox::request::RequestOutcome::into_reply(outcome);
+    let (_, reply) = handstamp_inbox::apply::requests::RequestOutcome::into_reply(outcome);
     assert_eq!(reply.status, if CONCURRENT_WRITERS { 500 } else { 409 });
 }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use handstamp::{
     BoxError, Disposition, EventId, FailureKind, Inbox, Message, apply, idempotent, stored_result,
 };
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::retention::lookup::{NamedKey, forget};
 use handstamp_inbox::retention::{SweepLease, declare};
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::keys::{NamedKey, forget};
 
 use super::passes::week;
 use super::{Store, execute, keys, new_database};

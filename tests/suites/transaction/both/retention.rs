@@ -2,9 +2,9 @@ use std::num::NonZeroU32;
 
 use handstamp::{Disposition, apply};
 use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::retention::{Batch, Sweep, now};
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::sweep::ProcessedAt;
 
 use super::handlers::Credits;
 use super::{Store, effects, execute, insert_keys, keys, new_database, processed_times};

@@ -7,7 +7,8 @@ use handstamp::testing::{advance, advance_timers, enqueued, register, run_pendin
 use handstamp::{
     BoxError, Job, Json, Period, Schedule, Timer, TimerName, Worker, WorkerBuilder, idempotent, reject,
 };
-use handstamp_inbox::store::timers::admin::{self, TimerEntry, TimerFilter};
+use handstamp_inbox::timers;
+use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use sqlx::pool::PoolOptions;
@@ -65,7 +66,7 @@ async fn periods(database: &Database<Store>, interval: Duration) -> Vec<(u128, u
 }
 
 async fn timers(database: &Database<Store>) -> Vec<TimerEntry> {
-    admin::list(&database.pool, &TimerFilter::default(), 100).await.unwrap()
+    timers::admin::list(&database.pool, &TimerFilter::default(), 100).await.unwrap()
 }
 
 async fn until_schedule(database: &Database<Store>, expected: Option<&str>) {
@@ -115,7 +116,7 @@ async fn after_downtime_only_the_latest_period_runs_whoever_else_was_up() {
     until_count(&database, "effect", 1).await;
     let due = u128::try_from(timers(&database).await[0].due_ms).unwrap() + 3 * HOUR.as_millis();
     assert_eq!(
-        admin::list(&database.pool, &TimerFilter { overdue_only: true, ..TimerFilter::default() }, 9)
+        timers::admin::list(&database.pool, &TimerFilter { overdue_only: true, ..TimerFilter::default() }, 9)
             .await
             .unwrap()
             .len(),
@@ -153,7 +154,7 @@ async fn a_deploy_changes_or_removes_a_schedule_once_its_last_worker_has_stopped
     until_schedule(&database, Some("at 30 2 * * * in Asia/Kolkata")).await;
     periods(&database, Duration::from_secs(1)).await;
 
-    let kept = admin::cancel(&database.pool, &TimerFilter::default(), false).await.unwrap();
+    let kept = timers::admin::cancel(&database.pool, &TimerFilter::default(), false).await.unwrap();
     assert_eq!((kept.count, kept.declared), (0, 1));
     let last = start(builder(&database).consume_enqueued::<unscheduled>());
     new.stop().await.unwrap();

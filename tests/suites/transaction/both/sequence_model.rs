@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use handstamp::{Disposition, EventId, Message, Position, idempotent};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Reason, Selection};
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{Connections, replays};
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::waiting::{DeadLetter, transitions};
 use proptest::prelude::RngExt as _;
 
 use super::{Connection, Store, execute, new_database};

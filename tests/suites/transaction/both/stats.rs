@@ -1,10 +1,10 @@
 //! Table statistics for operators.
 
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::inbox_stats::{ConsumerStats, inbox_stats};
-use handstamp_inbox::store::replays::drop_letters;
-use handstamp_inbox::store::sweep::ProcessedAt;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::dead_letters::Selection;
+use handstamp_inbox::dead_letters::replays::drop_letters;
+use handstamp_inbox::keys::ProcessedAt;
+use handstamp_inbox::status::inbox_stats::{ConsumerStats, inbox_stats};
 
 use super::{execute, in_dialect, insert_keys, new_database};
 

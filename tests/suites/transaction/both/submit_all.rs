@@ -2,7 +2,7 @@
 
 use handstamp::testing::{enqueued, register, run_pending};
 use handstamp::{BoxError, Inbox, Job, Json, Worker, apply, idempotent};
-use handstamp_inbox::store::dead_letters::jobs;
+use handstamp_inbox::jobs;
 use handstamp_tests::Running;
 use sea_orm::{DatabaseConnection, TransactionTrait as _};
 

@@ -7,7 +7,6 @@ use handstamp::{
     BoxError, EventId, Job, Json, Outbox, Record, SeaOrmConnection, Timer, TimerName, Worker, apply,
     idempotent,
 };
-use handstamp_inbox::store::timers::fire;
 use handstamp_tests::{Running, eventually};
 use sea_orm::{DatabaseConnection, TransactionTrait as _};
 use tokio::time::sleep;

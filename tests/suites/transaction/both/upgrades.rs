@@ -6,7 +6,9 @@ use std::future::pending;
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate};
 use handstamp::{migrate, require_migrated};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::{Connections, dead_letters, outbox, progress};
+use handstamp_inbox::consumers::progress;
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::transaction::Connections;
 use sqlx::{AssertSqlSafe, Pool, raw_sql};
 use tokio::sync::watch;
 

@@ -5,8 +5,9 @@ use std::fmt::Display;
 use handstamp::Disposition::{Applied, Parked, Stale};
 use handstamp::{EventId, Handler, Message, Position, apply, idempotent};
 use handstamp_inbox::apply::{Consumer, Job, Origin};
-use handstamp_inbox::store::Connections;
-use handstamp_inbox::store::dead_letters::{self, Reason};
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::transaction::Connections;
 
 use super::handlers::record;
 use super::{Connection, Store, effects, new_database};
@@ -170,9 +171,10 @@ async fn an_entity_that_an_earlier_release_gave_a_counter_and_a_date_continues()
     let date = latest::VERSIONS.unwrap().read(&event("a", TIMES[1][DATE])).unwrap();
     let reached = [(date.entity, date.number)].into();
     let mut connection = database.pool.acquire().await.unwrap();
-    let (consumer, rule) =
-        (handstamp_inbox::store::consumers::ConsumerId(1), latest::VERSIONS.unwrap().versions);
-    handstamp_inbox::store::versions::raise::<Store>(&mut connection, consumer, rule, reached).await.unwrap();
+    let (consumer, rule) = (handstamp_inbox::db::ConsumerId(1), latest::VERSIONS.unwrap().versions);
+    handstamp_inbox::waiting::versions::raise::<Store>(&mut connection, consumer, rule, reached)
+        .await
+        .unwrap();
     drop(connection);
     assert_eq!((deliver(TIMES[0][DATE]).await, deliver(TIMES[2][DATE]).await), (Stale, Applied));
 }

@@ -3,8 +3,8 @@
 use handstamp::Disposition::{Applied, Duplicate, Parked, Stale};
 use handstamp::{EventId, FailureKind, Message, Position, apply, idempotent};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::failure::Reason;
 
 use super::handlers::record;
 use super::{Connection, Store, effects, execute, in_dialect, new_database};
@@ -50,9 +50,9 @@ fn event_at(name: &str, version: i64, offset: i64) -> Message {
 async fn replay_due(
     database: &Database<Store>,
     consumer: &Consumer<Store>,
-    id: handstamp_inbox::store::consumers::ConsumerId,
+    id: handstamp_inbox::db::ConsumerId,
 ) {
-    use handstamp_inbox::store::Connections;
+    use handstamp_inbox::transaction::Connections;
     let lease = std::time::Duration::from_mins(1);
     while let Some(taken) = handstamp_tests::lease_next(&database.pool, id, lease).await {
         let letter = taken;

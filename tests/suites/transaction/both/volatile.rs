@@ -3,7 +3,7 @@
 use handstamp::Disposition::{Applied, Duplicate, Parked, Skipped};
 use handstamp::{BoxError, Inbox, Message, Position, apply, idempotent, stored_result};
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::store::dead_letters;
+use handstamp_inbox::dead_letters;
 
 use super::{Store, execute, new_database};
 use crate::messages::{Assigned, TOPIC};

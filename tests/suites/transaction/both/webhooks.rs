@@ -5,7 +5,7 @@ use axum::http::{Request, StatusCode};
 use axum::routing::post;
 use axum::{Router, body};
 use handstamp::{Disposition, EventId, Json, Message, Signature, apply, idempotent, webhook};
-use handstamp_inbox::store::dead_letters;
+use handstamp_inbox::dead_letters;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 use sqlx::Pool;

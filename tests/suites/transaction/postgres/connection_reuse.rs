@@ -4,7 +4,7 @@ use std::time::Duration;
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, Handler};
 use handstamp_inbox::apply::{Consumer, Job};
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 
 use sqlx::postgres::PgPoolOptions;
 use tokio::time;

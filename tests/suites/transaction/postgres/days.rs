@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, Message, Position, apply};
 use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::db;
+use handstamp_inbox::retention::days::{Day, move_keys};
 use handstamp_inbox::retention::{SweepLease, SweepReport, Window, declare, record};
-use handstamp_inbox::store::PostgresOnly as _;
-use handstamp_inbox::store::consumers;
-use handstamp_inbox::store::days::{Day, move_keys};
+use handstamp_inbox::store::postgres_only::PostgresOnly as _;
 use sqlx::{PgConnection, PgPool, Postgres};
 use uuid::Uuid;
 
@@ -82,12 +82,12 @@ fn week() -> Window {
     Window::new(Duration::from_millis(WEEK_MS)).unwrap()
 }
 
-async fn days(pool: &PgPool, consumer: consumers::ConsumerId) -> Vec<Day> {
+async fn days(pool: &PgPool, consumer: db::ConsumerId) -> Vec<Day> {
     Postgres::days(&mut pool.acquire().await.unwrap(), consumer).await.unwrap()
 }
 
 /// A whole pass of a consumer that nobody calls but by `apply`.
-async fn pass(database: &Database<Postgres>, id: consumers::ConsumerId) -> SweepReport {
+async fn pass(database: &Database<Postgres>, id: db::ConsumerId) -> SweepReport {
     execute(database, "DELETE FROM {progress}").await;
     execute(database, "UPDATE {sweeps} SET due = 0").await;
     let sweep_lease = SweepLease::take(&database.pool, id, &Arc::from("pass"), false)

@@ -5,7 +5,7 @@ use handstamp::{
     BoxError, Effects, EventId, FailureKind, Message, Record, idempotent, reject, stored_result,
 };
 use handstamp_inbox::apply::{Consumer, Job, JobFailure, Origin, Task};
-use handstamp_inbox::store::dead_letters;
+use handstamp_inbox::dead_letters;
 use sqlx::Row as _;
 use uuid::Uuid;
 
@@ -204,7 +204,7 @@ async fn cancelled_messages_write_nothing() {
         task: Task::Apply,
     };
     let message = message_at("a", 0);
-    let connections = handstamp_inbox::store::Connections::of(&database.pool);
+    let connections = handstamp_inbox::transaction::Connections::of(&database.pool);
     let cancelled_run = Box::pin(std::future::ready(()));
     let ended = Consumer::run(&handler, &connections, &[&message], &job, cancelled_run).await;
     assert_eq!(ended.expect_err("it was called off").failure.kind(), FailureKind::Cancelled);

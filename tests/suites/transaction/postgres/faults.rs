@@ -1,7 +1,7 @@
 use handstamp::{Disposition, Failure, FailureKind, apply};
 use handstamp_inbox::apply::{Consumer, Task};
-use handstamp_inbox::store::dead_letters::Reason;
-use handstamp_inbox::store::progress::{self, TrackedPartition};
+use handstamp_inbox::consumers::progress::{self, TrackedPartition};
+use handstamp_inbox::failure::Reason;
 use handstamp_tests::{Cut, Proxy};
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinHandle;

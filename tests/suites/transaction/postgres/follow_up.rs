@@ -7,7 +7,6 @@ use handstamp::testing::{enqueued, register};
 use handstamp::{
     BoxError, Effects, Job, Json, Reply, State, Timer, TimerName, Worker, idempotent, postpone, respond,
 };
-use handstamp_inbox::store::timers::fire;
 use handstamp_tests::Running;
 
 use super::both::handlers::Gate;

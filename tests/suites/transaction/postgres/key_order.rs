@@ -1,8 +1,8 @@
 use handstamp::Disposition::{Applied, Parked};
 use handstamp::{FailureKind, Message, Position};
 use handstamp_inbox::apply::{Consumer, Task};
-use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::failure::Reason;
 
 use super::both::handlers::ByKey;
 use super::faults::{blocked, holding};

@@ -14,9 +14,10 @@ use handstamp::{
     confirm_call, idempotent, may_have_acted, reject, stored_result,
 };
 use handstamp_inbox::apply::{Consumer, Job, Origin};
-use handstamp_inbox::store::dead_letters::Selection;
-use handstamp_inbox::store::leases::abandoned;
-use handstamp_inbox::store::{Connections, consumers, dead_letters, outbox, replays};
+use handstamp_inbox::calls::abandoned;
+use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::transaction::Connections;
 use sqlx::{PgPool, Postgres};
 use tokio::sync::Semaphore;
 

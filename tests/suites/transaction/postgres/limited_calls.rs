@@ -9,7 +9,7 @@ use handstamp::{
     may_have_acted,
 };
 use handstamp_inbox::apply::{self, Consumer};
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually, reached};
 use sqlx::Postgres;

@@ -5,9 +5,9 @@ use std::future::pending;
 use handstamp::{Disposition, Failure, FailureKind};
 use handstamp_flow::{NextOffset, Offset, Offsets, OutOfOrderOffsets};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::Connections;
-use handstamp_inbox::store::dead_letters::Reason;
-use handstamp_inbox::store::progress::{self, Save, Saved, Tracking};
+use handstamp_inbox::consumers::progress::{self, Save, Saved};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::transaction::{Connections, Tracking};
 
 use super::both::handlers::{Commits, Credits};
 use super::faults::{blocked, blocked_except, holding};

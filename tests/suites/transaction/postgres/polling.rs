@@ -7,14 +7,15 @@ use handstamp::{Outbox, Record, Timer, TimerName};
 use handstamp_flow::Millis;
 use handstamp_flow::waiting::WaitingSearch;
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::db::{hints, id_sequences};
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::failure::Reason;
-use handstamp_inbox::store::dead_letters::{self, NewDeadLetter, Selection};
-use handstamp_inbox::store::held::{self, LeaseRequest};
-use handstamp_inbox::store::outbox::{self, LockedEvents, RelayPosition, Round};
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{
-    Connections, SharedConnection, id_sequences, inbox_stats, poll, replays, timers, waiting,
-};
+use handstamp_inbox::outbox::{self, LockedEvents, RelayPosition, Round};
+use handstamp_inbox::status::poll;
+use handstamp_inbox::timers::schedules;
+use handstamp_inbox::transaction::{Connections, SharedConnection};
+use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
+use handstamp_inbox::waiting::{NewDeadLetter, backlog, transitions};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgConnection, PgPool};
 
@@ -124,7 +125,7 @@ impl Fixture {
             duration: Duration::ZERO,
             now: Millis(0),
         };
-        held::lease(&self.pool, search, request).await.unwrap().concat().len()
+        dispatch::lease(&self.pool, search, request).await.unwrap().concat().len()
     }
 
     async fn poll(&self, recent: Option<[i64; 3]>) -> poll::Polled {
@@ -215,8 +216,8 @@ async fn plans_for_empty_tables_suit_a_burst() {
                 100,
                 fixture.reads(async { replays::count_unretried(pool, id).await.unwrap() }).await,
             ),
-            ("stored", 2 * ROWS, fixture.reads(async { inbox_stats::stored(pool, id).await.unwrap() }).await),
-            ("sample", 2 * ROWS, fixture.reads(async { waiting::sample(pool, id).await.unwrap() }).await),
+            ("stored", 2 * ROWS, fixture.reads(async { backlog::stored(pool, id).await.unwrap() }).await),
+            ("sample", 2 * ROWS, fixture.reads(async { backlog::sample(pool, id).await.unwrap() }).await),
             ("depths", 3 * ROWS, fixture.reads(async { outbox::depths(pool).await.unwrap() }).await),
             ("kafka", 5 * ROWS, fixture.reads(relay("kafka")).await),
             ("sink", 5 * ROWS, fixture.reads(relay("billing")).await),
@@ -308,7 +309,7 @@ async fn the_check_for_overdue_schedules_reads_one_per_consumer() {
     let fixture = Fixture::new().await;
     fixture.execute("ALTER TABLE handstamp.timers SET (autovacuum_enabled = off)".to_owned()).await;
     fixture.execute("VACUUM ANALYZE handstamp.timers".to_owned()).await;
-    assert_eq!(timers::schedules::overdue(&fixture.pool).await.unwrap(), []);
+    assert_eq!(schedules::overdue(&fixture.pool).await.unwrap(), []);
     fixture
         .execute(format!(
             "INSERT INTO handstamp.timers (due_ms, next_ms, id, name, consumer, publisher, destination, topic, event_id, headers)
@@ -316,7 +317,7 @@ async fn the_check_for_overdue_schedules_reads_one_per_consumer() {
             fixture.assigned.id.0
         ))
         .await;
-    let check = async { assert_eq!(timers::schedules::overdue(&fixture.pool).await.unwrap().len(), 1) };
+    let check = async { assert_eq!(schedules::overdue(&fixture.pool).await.unwrap().len(), 1) };
     let read = fixture.reads(check).await;
     assert!(read < 100, "{read}");
 }
@@ -447,7 +448,7 @@ async fn timers_pass_neither_waiting_ones_nor_those_that_a_snapshot_keeps() {
     fixture.execute("ALTER TABLE handstamp.timers SET (autovacuum_enabled = off)".to_owned()).await;
     fixture.execute("VACUUM ANALYZE handstamp.timers".to_owned()).await;
     let round = async |recent: Option<[i64; 3]>, from: i64| {
-        assert!(fixture.poll(recent).await.work.iter().all(|(kind, _)| *kind != poll::WorkKind::Timers));
+        assert!(fixture.poll(recent).await.work.iter().all(|(kind, _)| *kind != hints::WorkKind::Timers));
         let mut connection = pool.acquire().await.unwrap();
         for name in ["replaced", "replaced", "cancelled"] {
             let timer = Timer::after(Duration::ZERO, Record::to("events")).name(name);
@@ -457,10 +458,10 @@ async fn timers_pass_neither_waiting_ones_nor_those_that_a_snapshot_keeps() {
             outbox.cancel_timer(&mut *connection, TimerName::event("events", "cancelled")).await.unwrap()
         );
         drop(connection);
-        let oldest = timers::oldest_due(pool, from).await.unwrap().oldest.unwrap();
+        let oldest = handstamp_inbox::timers::oldest_due(pool, from).await.unwrap().oldest.unwrap();
         assert_eq!(timers::fire(pool, oldest).await.unwrap(), [oldest]);
     };
-    let now = timers::oldest_due(pool, 0).await.unwrap().now;
+    let now = handstamp_inbox::timers::oldest_due(pool, 0).await.unwrap().now;
     let fill = |due: i64| {
         fixture.execute(format!(
             "INSERT INTO handstamp.timers (due_ms, id, name, consumer, publisher, destination, topic, event_id, headers)
@@ -560,7 +561,7 @@ async fn a_unit_backs_off_without_a_write_to_each_of_its_retries() {
     ] {
         execute(database, &format!("UPDATE {{dead_letters}} SET {change}")).await;
         // Health hides no other unit's retries.
-        assert_eq!(waiting::sample(pool, id).await.unwrap().backlog.due.is_some(), leased > 0, "{change}");
+        assert_eq!(backlog::sample(pool, id).await.unwrap().backlog.due.is_some(), leased > 0, "{change}");
         assert_eq!(fixture.lease(&mut WaitingSearch::default(), &[]).await, leased, "{change}");
     }
     replays::request(pool, &Selection { letters: vec![4_999], ..Selection::default() }).await.unwrap();

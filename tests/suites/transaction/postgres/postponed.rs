@@ -5,7 +5,7 @@ use std::future::pending;
 use handstamp::{Disposition, Message, Position, idempotent};
 use handstamp_flow::Coordination;
 use handstamp_inbox::apply::{Consumer, Job, Origin};
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 
 use super::{Connection, new_database};
 use crate::messages::{Assigned, TOPIC};

@@ -2,11 +2,11 @@ use std::time::Duration;
 
 use handstamp::{Disposition, FailureKind, Message, Position, migrate, migration_sql, require_migrated};
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::retention::{SweepLease, SweepThrottle, Window, declare};
-use handstamp_inbox::store::dead_letters::{self, Uncopied};
-use handstamp_inbox::store::heartbeats::{self, MessageCounts, WorkerStatus};
-use handstamp_inbox::store::retention::LogEnd;
-use handstamp_inbox::store::{consumers, days};
+use handstamp_inbox::consumers::pruning::LogEnd;
+use handstamp_inbox::dead_letters::copies::Uncopied;
+use handstamp_inbox::retention::{SweepLease, SweepThrottle, Window, days, declare};
+use handstamp_inbox::status::heartbeats::{self, MessageCounts, WorkerStatus};
+use handstamp_inbox::{consumers, db, dead_letters};
 use sqlx::{AssertSqlSafe, PgPool, Postgres};
 use uuid::Uuid;
 
@@ -143,7 +143,7 @@ async fn an_existing_role_can_use_the_heartbeat_tables_without_a_new_grant() {
     .await;
     migrate(owner).await.unwrap();
 
-    let (id, totals) = (consumers::ConsumerId(1), MessageCounts { applied: 1, ..MessageCounts::default() });
+    let (id, totals) = (db::ConsumerId(1), MessageCounts { applied: 1, ..MessageCounts::default() });
     heartbeats::write(&service.pool, id, Uuid::nil(), totals, &WorkerStatus::default()).await.unwrap();
     heartbeats::prune(&service.pool, id).await.unwrap();
 }

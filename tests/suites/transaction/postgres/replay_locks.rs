@@ -3,8 +3,8 @@
 use anyhow::ensure;
 use handstamp::{Message, Position, idempotent};
 use handstamp_inbox::apply::{Consumer, Task};
-use handstamp_inbox::store::dead_letters::{Reason, Selection};
-use handstamp_inbox::store::replays;
+use handstamp_inbox::dead_letters::{Selection, replays};
+use handstamp_inbox::failure::Reason;
 use handstamp_tests::eventually;
 
 use super::{Connection, new_database};

@@ -2,7 +2,7 @@ use std::future::pending;
 
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 use handstamp_tests::Proxy;
 use sqlx::postgres::PgPoolOptions;
 

@@ -1,8 +1,8 @@
 //! Estimating inbox counts from a sample.
 
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::inbox_stats::inbox_stats;
-use handstamp_inbox::store::sweep::ProcessedAt;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::keys::ProcessedAt;
+use handstamp_inbox::status::inbox_stats::inbox_stats;
 
 use super::{execute, insert_keys, new_database};
 

@@ -1,5 +1,5 @@
 use handstamp::FailureKind;
-use handstamp_inbox::store::server::examine;
+use handstamp_inbox::server::examine;
 use sqlx::PgPool;
 use uuid::Uuid;
 

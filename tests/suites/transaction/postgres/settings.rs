@@ -3,7 +3,7 @@ use std::future::pending;
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, Handler, apply};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 use handstamp_tests::eventually;
 use sqlx::postgres::PgPoolOptions;
 

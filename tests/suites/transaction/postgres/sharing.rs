@@ -4,7 +4,7 @@ use std::future::pending;
 
 use handstamp::{FailureKind, Inbox, idempotent};
 use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Origin, Task};
-use handstamp_inbox::store::Connections;
+use handstamp_inbox::transaction::Connections;
 use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::sync::Notify;
 

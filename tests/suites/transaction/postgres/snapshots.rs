@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use handstamp::{Disposition, EventId, Message, Position, State, idempotent};
 use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
-use handstamp_inbox::store::dead_letters::{self, Reason, Selection};
-use handstamp_inbox::store::{Connections, replays};
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::transaction::Connections;
 use tokio::time::{sleep, timeout};
 
 use super::both::handlers::{Gate, record};
@@ -44,7 +45,7 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
 
     let meanwhile = async {
         gate.wait_until_entered().await;
-        handstamp_inbox::store::transitions::renew(pool, &[leased.id], WAIT_TIMEOUT).await.unwrap();
+        handstamp_inbox::waiting::transitions::renew(pool, &[leased.id], WAIT_TIMEOUT).await.unwrap();
         let open = async {
             let waits = "SELECT EXISTS (SELECT FROM pg_stat_activity
                          WHERE datname = current_database() AND wait_event_type = 'Lock')";

@@ -4,9 +4,9 @@ use std::num::NonZeroU32;
 
 use handstamp::{Disposition, FailureKind};
 use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::retention::{Sweep, now};
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::sweep::ProcessedAt;
 use handstamp_tests::{Cut, Proxy};
 use sqlx::{Connection as _, PgPool};
 use tokio::time::timeout;

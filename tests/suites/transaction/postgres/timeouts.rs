@@ -23,7 +23,7 @@ const SLOW_DELETIONS: &str = "
 
 /// Sweeps until a pass completes. Returns how often another sweeper held the lease.
 async fn sweep(pool: &PgPool, database: &Database<Store>, who: &str) -> (Option<SweepReport>, usize) {
-    let consumer = handstamp_inbox::store::consumers::get(pool, "Credits").await.unwrap().id;
+    let consumer = handstamp_inbox::consumers::get(pool, "Credits").await.unwrap().id;
     let mut theirs = 0;
     loop {
         match SweepLease::take(pool, consumer, &Arc::from(who), false).await.unwrap() {
@@ -94,7 +94,7 @@ async fn a_lease_check_does_not_end_a_running_pass() {
 #[tokio::test]
 async fn the_server_ends_a_reading_transaction_that_its_worker_abandons() {
     let database = new_database().await;
-    let mut reading = handstamp_inbox::store::transaction::begin_reading(&database.pool).await.unwrap();
+    let mut reading = handstamp_inbox::transaction::begin_reading(&database.pool).await.unwrap();
     let timeout = sqlx::query_scalar::<_, String>("SHOW idle_in_transaction_session_timeout");
     assert_eq!(timeout.fetch_one(&mut *reading).await.unwrap(), "30s");
 }

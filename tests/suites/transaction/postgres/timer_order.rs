@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use handstamp::testing::published;
 use handstamp::{Record, Timer, TimerName};
-use handstamp_inbox::store::timers::{fire, oldest_due};
+use handstamp_inbox::timers::oldest_due;
 
 use super::both::timers::OUTBOX;
 use super::{Store, execute, new_database};

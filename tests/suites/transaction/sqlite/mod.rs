@@ -1,5 +1,5 @@
-use handstamp_inbox::store::consumers::ConsumerId;
-use handstamp_inbox::store::sweep::ProcessedAt;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::keys::ProcessedAt;
 use sqlx::AssertSqlSafe;
 
 use crate::database::Database;

@@ -3,14 +3,14 @@
 use futures_util::FutureExt as _;
 
 use super::Executor;
+use crate::api::{Inbox, Store};
 use crate::apply::call::cancelled;
 use crate::apply::context::CallPhase;
 use crate::apply::{Task, rescued, units};
+use crate::db::ConsumerId;
 use crate::failure::{CancelCause, Failure};
-use crate::store::claim::{Claim, UnitWait};
-use crate::store::consumers::ConsumerId;
-use crate::store::transitions;
-use crate::store::{Inbox, Store};
+use crate::transaction::claim::{Claim, UnitWait};
+use crate::waiting::transitions;
 use handstamp_flow::TransactionMachine;
 
 impl<DB: Store> Executor<'_, DB> {

@@ -6,13 +6,18 @@
 
 use std::sync::atomic::Ordering;
 
-use handstamp_flow::{StepResult, TransactionMachine};
 use sqlx::Connection as _;
 use sqlx_core::transaction::TransactionManager as _;
 
-use super::{Executor, Failure, HandlerInstance, Inbox, Input, Span, Store, out_of_order};
+use super::{Executor, out_of_order};
+use crate::api::handler::adapter;
+use crate::api::spec::Input;
+use crate::api::{Inbox, Store};
 use crate::apply::call::limited;
-use crate::handler::adapter;
+use crate::apply::instance::HandlerInstance;
+use crate::failure::Failure;
+use handstamp_core::message::Span;
+use handstamp_flow::{StepResult, TransactionMachine};
 
 /// Releasing the savepoint behind `&mut Transaction` would hide the nested ones that are left. So the calls run in one
 /// with their name, whose release leaves a savepoint defined if they have. A rollback to it closes the cursor.

@@ -3,24 +3,24 @@ use std::borrow::Cow;
 use sqlx::{PgConnection, Pool, Postgres};
 use uuid::Uuid;
 
-use super::sweep::Place;
-use super::{
-    footprint, heartbeats, inbox_stats, migrations, outbox, progress, server, server_info, sweep, versions,
-};
+use crate::consumers::progress::{self, RestartUpdate, Save};
+use crate::db::{ConsumerId, schema};
 use crate::failure::Failure;
-use crate::store::consumers::ConsumerId;
-use crate::store::dialect::MaintenanceStore;
-use crate::store::footprint::Footprint;
-use crate::store::heartbeats::MessageCounts;
-use crate::store::inbox_stats::KeyCount;
-use crate::store::migrations::Migration;
-use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
-use crate::store::progress::{RestartUpdate, Save};
-use crate::store::schema;
-use crate::store::server::ServerCheck;
-use crate::store::server_info::ServerInfo;
-use crate::store::sweep::{Scope, Swept};
-use crate::store::versions::InSequence;
+use crate::migrate::history::Migration;
+use crate::outbox::{self, RefusedEvent, WaitingEvent};
+use crate::retention::sweep::postgres::Place;
+use crate::retention::sweep::{self, Scope, Swept};
+use crate::server::postgres::info;
+use crate::server::server_info::ServerInfo;
+use crate::server::{self, ServerCheck};
+use crate::status::heartbeats::MessageCounts;
+use crate::status::inbox_stats::KeyCount;
+use crate::store::maintenance::MaintenanceStore;
+use crate::transaction::footprint::Footprint;
+use crate::transaction::postgres::footprint;
+use crate::waiting::versions::{self, InSequence};
+use crate::{migrate, status};
+use handstamp_flow::relay::{Read, Round};
 
 impl MaintenanceStore for Postgres {
     type Place = Place;
@@ -30,7 +30,7 @@ impl MaintenanceStore for Postgres {
         scope: &Scope,
         place: &Place,
     ) -> sqlx::Result<Swept<Place>> {
-        sweep::sweep(connection, scope, place).await
+        sweep::postgres::sweep(connection, scope, place).await
     }
 
     async fn count_expired(
@@ -38,11 +38,11 @@ impl MaintenanceStore for Postgres {
         scope: &Scope,
         place: &Place,
     ) -> sqlx::Result<Swept<Place>> {
-        sweep::count(connection, scope, place).await
+        sweep::postgres::count(connection, scope, place).await
     }
 
     async fn key_counts(connection: &mut PgConnection, pages: u32) -> sqlx::Result<(bool, Vec<KeyCount>)> {
-        inbox_stats::key_counts(connection, pages).await
+        status::postgres::key_counts(connection, pages).await
     }
 
     async fn has_events(
@@ -51,7 +51,7 @@ impl MaintenanceStore for Postgres {
         round: &Round,
         floors: &[i64],
     ) -> sqlx::Result<bool> {
-        outbox::has_events(connection, destination, round, floors).await
+        outbox::postgres::has_events(connection, destination, round, floors).await
     }
 
     async fn waiting_events(
@@ -61,7 +61,7 @@ impl MaintenanceStore for Postgres {
         read: &Read,
         bytes: usize,
     ) -> sqlx::Result<Vec<WaitingEvent>> {
-        outbox::waiting_events(connection, destination, round, read, bytes).await
+        outbox::postgres::waiting_events(connection, destination, round, read, bytes).await
     }
 
     async fn delete_events(
@@ -69,7 +69,7 @@ impl MaintenanceStore for Postgres {
         destination: &str,
         events: &[(i16, i64)],
     ) -> sqlx::Result<()> {
-        outbox::delete_events(connection, destination, events).await
+        outbox::postgres::delete_events(connection, destination, events).await
     }
 
     async fn defer_events(
@@ -77,15 +77,15 @@ impl MaintenanceStore for Postgres {
         destination: &str,
         events: &[RefusedEvent],
     ) -> sqlx::Result<()> {
-        outbox::defer_events(connection, destination, events).await
+        outbox::postgres::defer_events(connection, destination, events).await
     }
 
     async fn save_progress(connection: &mut PgConnection, saves: &[Save]) -> sqlx::Result<Vec<bool>> {
-        progress::save_progress(connection, saves).await
+        progress::postgres::save_progress(connection, saves).await
     }
 
     async fn save_restarts(connection: &mut PgConnection, rows: &[RestartUpdate]) -> sqlx::Result<()> {
-        progress::save_restarts(connection, rows).await
+        progress::postgres::save_restarts(connection, rows).await
     }
 
     async fn hold_versions(
@@ -94,7 +94,7 @@ impl MaintenanceStore for Postgres {
         entities: &[&[u8]],
         start: Option<i64>,
     ) -> sqlx::Result<Vec<Option<i64>>> {
-        versions::hold_versions(connection, consumer, entities, start).await
+        versions::postgres::hold_versions(connection, consumer, entities, start).await
     }
 
     async fn raise_versions(
@@ -102,7 +102,7 @@ impl MaintenanceStore for Postgres {
         consumer: ConsumerId,
         reached: &[(&[u8], i64)],
     ) -> sqlx::Result<()> {
-        versions::raise_versions(connection, consumer, reached).await
+        versions::postgres::raise_versions(connection, consumer, reached).await
     }
 
     async fn letters_in_sequence(
@@ -110,7 +110,7 @@ impl MaintenanceStore for Postgres {
         consumer: ConsumerId,
         reached: &[(Vec<u8>, i64)],
     ) -> sqlx::Result<Vec<InSequence>> {
-        versions::letters_in_sequence(connection, consumer, reached).await
+        versions::postgres::letters_in_sequence(connection, consumer, reached).await
     }
 
     async fn write_heartbeats(
@@ -118,7 +118,7 @@ impl MaintenanceStore for Postgres {
         worker: Uuid,
         rows: &[(ConsumerId, MessageCounts, String)],
     ) -> sqlx::Result<()> {
-        heartbeats::write_heartbeats(connection, worker, rows).await
+        status::postgres::write_heartbeats(connection, worker, rows).await
     }
 
     async fn add_activity(
@@ -126,14 +126,14 @@ impl MaintenanceStore for Postgres {
         consumer: ConsumerId,
         counts: MessageCounts,
     ) -> sqlx::Result<()> {
-        heartbeats::add_activity(connection, consumer, counts).await
+        status::postgres::add_activity(connection, consumer, counts).await
     }
 
     async fn extend_footprint(connection: &mut PgConnection, footprint: &mut Footprint) -> sqlx::Result<()> {
         footprint::extend_footprint(connection, footprint).await
     }
 
-    const MIGRATIONS: &'static [Migration] = migrations::ALL;
+    const MIGRATIONS: &'static [Migration] = migrate::postgres::ALL;
 
     const BEGIN: &'static str = "BEGIN";
 
@@ -142,35 +142,35 @@ impl MaintenanceStore for Postgres {
     }
 
     fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
-        migrations::text(migration)
+        migrate::postgres::text(migration)
     }
 
     async fn try_lock_migrations(connection: &mut PgConnection) -> sqlx::Result<bool> {
-        migrations::try_lock_migrations(connection).await
+        migrate::postgres::try_lock_migrations(connection).await
     }
 
     async fn run_migration(connection: &mut PgConnection, migration: &'static Migration) -> sqlx::Result<()> {
-        migrations::run(connection, migration).await
+        migrate::postgres::run(connection, migration).await
     }
 
     async fn missing_privilege(connection: &mut PgConnection) -> sqlx::Result<String> {
-        migrations::missing_privilege(connection).await
+        migrate::postgres::missing_privilege(connection).await
     }
 
     fn grants(role: &str) -> String {
-        migrations::grants(role)
+        migrate::postgres::grants(role)
     }
 
     async fn examine(pool: &Pool<Postgres>) -> Result<ServerCheck, Failure> {
-        server::examine(pool).await
+        server::postgres::examine(pool).await
     }
 
     fn advice(refused: &sqlx::Error) -> &'static str {
-        server::advice(refused)
+        server::postgres::advice(refused)
     }
 
     async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
-        server_info::server_info(pool).await
+        info::server_info(pool).await
     }
 
     async fn prepare_migrations(_: &mut PgConnection) -> sqlx::Result<()> {

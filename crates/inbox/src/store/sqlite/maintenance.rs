@@ -3,23 +3,24 @@ use std::borrow::Cow;
 use sqlx::{Pool, Sqlite, SqliteConnection};
 use uuid::Uuid;
 
-use super::sweep::Rowid;
-use super::{
-    footprint, heartbeats, inbox_stats, migrations, outbox, progress, server, server_info, sweep, versions,
-};
+use crate::consumers::progress::{self, RestartUpdate, Save};
+use crate::db::ConsumerId;
 use crate::failure::Failure;
-use crate::store::consumers::ConsumerId;
-use crate::store::dialect::MaintenanceStore;
-use crate::store::footprint::Footprint;
-use crate::store::heartbeats::MessageCounts;
-use crate::store::inbox_stats::KeyCount;
-use crate::store::migrations::Migration;
-use crate::store::outbox::{Read, RefusedEvent, Round, WaitingEvent};
-use crate::store::progress::{RestartUpdate, Save};
-use crate::store::server::{CHECK_THE_ADDRESS, ServerCheck};
-use crate::store::server_info::ServerInfo;
-use crate::store::sweep::{Scope, Swept};
-use crate::store::versions::InSequence;
+use crate::migrate::history::Migration;
+use crate::outbox::{self, RefusedEvent, WaitingEvent};
+use crate::retention::sweep::sqlite::Rowid;
+use crate::retention::sweep::{self, Scope, Swept};
+use crate::server::server_info::ServerInfo;
+use crate::server::sqlite::info;
+use crate::server::{self, CHECK_THE_ADDRESS, ServerCheck};
+use crate::status::heartbeats::MessageCounts;
+use crate::status::inbox_stats::KeyCount;
+use crate::store::maintenance::MaintenanceStore;
+use crate::transaction::footprint::Footprint;
+use crate::transaction::sqlite::footprint;
+use crate::waiting::versions::{self, InSequence};
+use crate::{migrate, status};
+use handstamp_flow::relay::{Read, Round};
 
 impl MaintenanceStore for Sqlite {
     type Place = Rowid;
@@ -29,7 +30,7 @@ impl MaintenanceStore for Sqlite {
         scope: &Scope,
         from: &Rowid,
     ) -> sqlx::Result<Swept<Rowid>> {
-        sweep::sweep(connection, scope, *from).await
+        sweep::sqlite::sweep(connection, scope, *from).await
     }
 
     async fn count_expired(
@@ -37,14 +38,14 @@ impl MaintenanceStore for Sqlite {
         scope: &Scope,
         from: &Rowid,
     ) -> sqlx::Result<Swept<Rowid>> {
-        sweep::count(connection, scope, *from).await
+        sweep::sqlite::count(connection, scope, *from).await
     }
 
     async fn key_counts(
         connection: &mut SqliteConnection,
         _pages: u32,
     ) -> sqlx::Result<(bool, Vec<KeyCount>)> {
-        inbox_stats::key_counts(connection).await
+        status::sqlite::key_counts(connection).await
     }
 
     async fn has_events(
@@ -53,7 +54,7 @@ impl MaintenanceStore for Sqlite {
         round: &Round,
         floors: &[i64],
     ) -> sqlx::Result<bool> {
-        outbox::has_events(connection, destination, round, floors).await
+        outbox::sqlite::has_events(connection, destination, round, floors).await
     }
 
     async fn waiting_events(
@@ -63,7 +64,7 @@ impl MaintenanceStore for Sqlite {
         read: &Read,
         bytes: usize,
     ) -> sqlx::Result<Vec<WaitingEvent>> {
-        outbox::waiting_events(connection, destination, round, read, bytes).await
+        outbox::sqlite::waiting_events(connection, destination, round, read, bytes).await
     }
 
     async fn delete_events(
@@ -71,7 +72,7 @@ impl MaintenanceStore for Sqlite {
         destination: &str,
         events: &[(i16, i64)],
     ) -> sqlx::Result<()> {
-        outbox::delete_events(connection, destination, events).await
+        outbox::sqlite::delete_events(connection, destination, events).await
     }
 
     async fn defer_events(
@@ -79,15 +80,15 @@ impl MaintenanceStore for Sqlite {
         destination: &str,
         events: &[RefusedEvent],
     ) -> sqlx::Result<()> {
-        outbox::defer_events(connection, destination, events).await
+        outbox::sqlite::defer_events(connection, destination, events).await
     }
 
     async fn save_progress(connection: &mut SqliteConnection, saves: &[Save]) -> sqlx::Result<Vec<bool>> {
-        progress::save_progress(connection, saves).await
+        progress::sqlite::save_progress(connection, saves).await
     }
 
     async fn save_restarts(connection: &mut SqliteConnection, rows: &[RestartUpdate]) -> sqlx::Result<()> {
-        progress::save_restarts(connection, rows).await
+        progress::sqlite::save_restarts(connection, rows).await
     }
 
     async fn hold_versions(
@@ -96,7 +97,7 @@ impl MaintenanceStore for Sqlite {
         entities: &[&[u8]],
         start: Option<i64>,
     ) -> sqlx::Result<Vec<Option<i64>>> {
-        versions::hold_versions(connection, consumer, entities, start).await
+        versions::sqlite::hold_versions(connection, consumer, entities, start).await
     }
 
     async fn raise_versions(
@@ -104,7 +105,7 @@ impl MaintenanceStore for Sqlite {
         consumer: ConsumerId,
         reached: &[(&[u8], i64)],
     ) -> sqlx::Result<()> {
-        versions::raise_versions(connection, consumer, reached).await
+        versions::sqlite::raise_versions(connection, consumer, reached).await
     }
 
     async fn letters_in_sequence(
@@ -112,7 +113,7 @@ impl MaintenanceStore for Sqlite {
         consumer: ConsumerId,
         reached: &[(Vec<u8>, i64)],
     ) -> sqlx::Result<Vec<InSequence>> {
-        versions::letters_in_sequence(connection, consumer, reached).await
+        versions::sqlite::letters_in_sequence(connection, consumer, reached).await
     }
 
     async fn write_heartbeats(
@@ -121,7 +122,7 @@ impl MaintenanceStore for Sqlite {
         rows: &[(ConsumerId, MessageCounts, String)],
     ) -> sqlx::Result<()> {
         for (consumer, totals, status) in rows {
-            heartbeats::write_heartbeat(connection, *consumer, worker, *totals, status).await?;
+            status::sqlite::write_heartbeat(connection, *consumer, worker, *totals, status).await?;
         }
         Ok(())
     }
@@ -131,7 +132,7 @@ impl MaintenanceStore for Sqlite {
         consumer: ConsumerId,
         counts: MessageCounts,
     ) -> sqlx::Result<()> {
-        heartbeats::add_activity(connection, consumer, counts).await
+        status::sqlite::add_activity(connection, consumer, counts).await
     }
 
     async fn extend_footprint(
@@ -141,19 +142,19 @@ impl MaintenanceStore for Sqlite {
         footprint::extend_footprint(connection, footprint).await
     }
 
-    const MIGRATIONS: &'static [Migration] = migrations::ALL;
+    const MIGRATIONS: &'static [Migration] = migrate::sqlite::ALL;
 
     const BEGIN: &'static str = "BEGIN IMMEDIATE";
 
     async fn prepare_migrations(connection: &mut SqliteConnection) -> sqlx::Result<()> {
-        migrations::prepare(connection).await
+        migrate::sqlite::prepare(connection).await
     }
 
     async fn run_migration(
         connection: &mut SqliteConnection,
         migration: &'static Migration,
     ) -> sqlx::Result<()> {
-        migrations::run(connection, migration).await
+        migrate::sqlite::run(connection, migration).await
     }
 
     async fn missing_privilege(_: &mut SqliteConnection) -> sqlx::Result<String> {
@@ -161,11 +162,11 @@ impl MaintenanceStore for Sqlite {
     }
 
     async fn examine(pool: &Pool<Sqlite>) -> Result<ServerCheck, Failure> {
-        server::examine(pool).await
+        server::sqlite::examine(pool).await
     }
 
     async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
-        server_info::server_info(pool).await
+        info::server_info(pool).await
     }
 
     fn schema_error() -> Option<String> {

@@ -3,21 +3,5 @@
 //! A failed statement does not abort an SQLite transaction, so a handler that swallows a database error is detected
 //! only on PostgreSQL.
 
-mod footprint;
-mod heartbeats;
-mod inbox_stats;
-
-mod migrations;
-mod outbox;
-
-mod progress;
-
-mod dialect;
-mod isolation;
 mod maintenance;
 mod postgres_only;
-mod server;
-mod server_info;
-mod sweep;
-mod transaction;
-mod versions;

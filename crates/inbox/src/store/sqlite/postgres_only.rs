@@ -7,17 +7,16 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use sqlx::{Pool, Sqlite, SqliteConnection};
 
+use crate::api::effects::{Call, PendingOutput};
+use crate::db::ConsumerId;
 use crate::failure::Failure;
-use crate::store::claim::UnitWait;
-use crate::store::consumers::ConsumerId;
-use crate::store::days::{Closed, Day};
-use crate::store::dead_letters::NewDeadLetter;
-use crate::store::dialect::PostgresOnly;
-use crate::store::effects::{Call, PendingOutput};
-use crate::store::footprint::Footprint;
-use crate::store::keys;
-use crate::store::outbox::Round;
-use crate::store::sweep::ProcessedAt;
+use crate::keys::{self, ProcessedAt};
+use crate::retention::days::{Closed, Day};
+use crate::store::postgres_only::PostgresOnly;
+use crate::transaction::claim::UnitWait;
+use crate::transaction::footprint::Footprint;
+use crate::waiting::NewDeadLetter;
+use handstamp_flow::relay::Round;
 use handstamp_flow::waiting::UnitLocks;
 
 impl PostgresOnly for Sqlite {

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use handstamp_inbox::store::progress as store;
+use handstamp_inbox::consumers;
 use handstamp_tests::Signal;
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions};
@@ -199,10 +199,10 @@ impl DeletedOffsetsRun {
     /// Resets the progress, like `handstamp progress reset`.
     async fn resume_at(&self, cut: &Cut) -> Result<()> {
         let pool = self.testbed.database.pool();
-        let rows = store::list(pool).await?;
+        let rows = consumers::progress::list(pool).await?;
         let row = rows.iter().find(|row| row.progress.partition.partition == cut.partition);
         let row = row.context("the partition has a row")?;
-        store::reset(pool, &row.consumer, &row.progress.partition, cut.start).await?;
+        consumers::progress::reset(pool, &row.consumer, &row.progress.partition, cut.start).await?;
         Ok(())
     }
 }

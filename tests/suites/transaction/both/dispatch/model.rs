@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::{Job, Schedule, Timer, TimerName};
-use handstamp_inbox::store::dead_letters::{self, DeadLetter, Selection};
-use handstamp_inbox::store::{consumers, replays, waiting};
+use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::waiting::{DeadLetter, backlog};
 use handstamp_tests::eventually;
 use proptest::prelude::RngExt as _;
 use proptest::test_runner::{RngAlgorithm, TestRng};
@@ -95,7 +96,7 @@ impl Model {
         let id = consumers::list(pool).await.unwrap().iter().find(|it| it.name == "ordered").unwrap().id;
         let behind = self.expected().1.len() as u64;
         eventually(WAIT_TIMEOUT, async || {
-            let sample = waiting::sample(pool, id).await?.backlog;
+            let sample = backlog::sample(pool, id).await?.backlog;
             ensure!(sample.due.is_none() && sample.obstructed == behind, "{behind} wait: {sample:?}");
             Ok(())
         })

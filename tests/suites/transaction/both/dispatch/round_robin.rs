@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use handstamp::testing::{advance_timers, enqueued, published, register, run_pending};
 use handstamp::{Job, Problem, Record, Timer, Worker};
-use handstamp_inbox::store::timers::fire;
-use handstamp_inbox::store::transitions;
-use handstamp_inbox::store::{consumers, waiting};
+use handstamp_inbox::consumers;
+use handstamp_inbox::waiting::{backlog, transitions};
 use handstamp_ops::Intervals;
 use handstamp_tests::{eventually, lease_next};
 use tokio::time::sleep;
@@ -65,9 +64,9 @@ async fn a_job_whose_lease_is_overdue_still_counts_as_running() {
     let database = prepared().await;
     let (pool, id) = (&database.pool, consumers::get(&database.pool, "notes").await.unwrap().id);
     OUTBOX.submit(&mut *pool.acquire().await.unwrap(), job("slow")).await.unwrap();
-    assert!(!waiting::sample(pool, id).await.unwrap().backlog.is_leased);
+    assert!(!backlog::sample(pool, id).await.unwrap().backlog.is_leased);
     lease_next(pool, id, Duration::ZERO).await.unwrap();
-    assert!(waiting::sample(pool, id).await.unwrap().backlog.is_leased);
+    assert!(backlog::sample(pool, id).await.unwrap().backlog.is_leased);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,7 @@ use std::ops::Range;
 use anyhow::{Context, Result, bail, ensure};
 use handstamp::{Json, Message, Source, Worker, WorkerError, idempotent};
 use handstamp_brokers::Queue;
-use handstamp_inbox::store::consumers::accept_key;
+use handstamp_inbox::consumers::accept_key;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{SqliteConnection, SqlitePool};
 use tempfile::TempDir;

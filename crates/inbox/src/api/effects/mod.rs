@@ -1,0 +1,34 @@
+#[cfg(feature = "postgres")]
+pub(crate) mod postgres;
+
+use std::fmt::Debug;
+
+#[cfg(feature = "postgres")]
+pub use self::postgres::{Effect, EffectArguments, Effects};
+use super::follow_up::RecordedStep;
+use handstamp_core::record::Record;
+
+/// Information about the current message, for a handler that takes `&mut Effects`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Call {
+    /// `consumer:key`, which is the same on every delivery. Pass it to the provider so that it acts only once. With
+    /// `effect = lease(…)`, a key longer than 255 bytes is replaced by `sha256=` and its hash. Empty in a batch
+    /// handler.
+    pub idempotency_key: String,
+    /// The attempt number, starting at 1.
+    pub attempt: u32,
+    /// With `effect = lease(…)`, whether an earlier call may have taken effect because its process crashed or was
+    /// stopped. `false` if a `check` found that it had not.
+    pub may_have_acted: bool,
+}
+
+/// The result and events that an `Effects` handler produced for one message.
+#[derive(Debug, Default)]
+pub struct PendingOutput {
+    /// The JSON result for callers that resubmit the message.
+    pub result: Option<String>,
+    /// Events to publish.
+    pub records: Vec<Record>,
+    /// Jobs and timers.
+    pub steps: Vec<RecordedStep>,
+}

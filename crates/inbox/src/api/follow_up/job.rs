@@ -1,0 +1,139 @@
+use serde::Serialize;
+
+use super::FollowUp;
+use crate::api::handler::Handler;
+use crate::timers::timing::Recipient;
+use handstamp_core::message::{Arguments, Json};
+use handstamp_core::record::Record;
+
+/// A message for a handler, which a worker runs after your transaction commits. It needs no broker.
+///
+/// ```
+/// use handstamp::{Inbox, Job, Json, idempotent};
+/// use sqlx::{PgConnection, Postgres};
+/// # #[derive(serde::Deserialize, serde::Serialize)] struct Order { id: i64 }
+///
+/// #[idempotent(consumer = "orders", key = header("event_id"))]
+/// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> sqlx::Result<()> {
+///     inbox.submit(Job::new::<invoice>(&order).header("locale", "de")).await.map(drop)
+/// }
+///
+/// #[idempotent(consumer = "invoices", key = header("event_id"), workers = 4)]
+/// async fn invoice(Json(order): Json<Order>, conn: &mut PgConnection) -> sqlx::Result<()> {
+///     sqlx::query("INSERT INTO invoices (id) VALUES ($1)").bind(order.id).execute(conn).await.map(drop)
+/// }
+/// ```
+///
+/// The message has an `event_id` header and, with the feature `opentelemetry`, the trace context.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "a job does nothing until it is passed to `submit` or a `Timer`"]
+pub struct Job {
+    pub(super) consumer: String,
+    /// Its contents, or the error of serializing them.
+    pub(super) record: Result<Record, String>,
+}
+
+impl Job {
+    /// Creates a job for the handler `H`. The payload is the `T` of its `Json<T>`, or `()` if it reads none. If the payload
+    /// cannot be serialized, submitting the job fails.
+    pub fn new<H: JobHandler<Payload: Serialize>>(payload: &H::Payload) -> Self {
+        const {
+            assert!(
+                !H::OPTIONS.is_request,
+                "a handler with `key = idempotency_key` answers requests, and runs no jobs"
+            );
+            assert!(
+                H::IS_TYPED,
+                "this handler reads its payload through another type than `Json<T>`; use `Job::untyped`"
+            );
+        }
+        Self::untyped(H::CONSUMER, payload)
+    }
+
+    /// Creates a job for a consumer whose handler this program cannot name. Nothing checks the payload's type.
+    pub fn untyped(consumer: &str, payload: &impl Serialize) -> Self {
+        let record = Record::to("")
+            .json(payload)
+            .map_err(|error| format!("failed to serialize a job for `{consumer}`: {error}"));
+        Self { consumer: consumer.to_owned(), record }
+    }
+
+    /// Sets its id, which becomes its `event_id`. A handler with that key applies it once, however often it is submitted.
+    ///
+    /// That holds for as long as the consumer retains keys. A later job with the same id and another payload is a
+    /// collision, which is parked unless the handler has `on_collision = skip`.
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.record = self.record.map(|record| record.event_id(id));
+        self
+    }
+
+    /// Sets its key, such as an account or a tenant. Keys take turns, so one key's backlog or failures delay no other.
+    ///
+    /// A key's jobs run one at a time, in the order of their submission, and wait behind one that is failing, postponed or
+    /// parked. If the handler has `order = none`, the key only shares turns.
+    pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
+        self.record = self.record.map(|record| record.key(key));
+        self
+    }
+
+    /// Adds a header. The name `event_id` is reserved.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+        self.record = self.record.map(|record| record.header(name, value));
+        self
+    }
+
+    pub(crate) fn inherit(mut self, headers: &[(&str, Vec<u8>)]) -> Self {
+        self.record.iter_mut().for_each(|record| record.inherit(headers));
+        self
+    }
+}
+
+#[doc(hidden)]
+impl From<Job> for FollowUp {
+    fn from(Job { consumer, record }: Job) -> Self {
+        Self { recipient: Recipient::Consumer(consumer), record, timing: None }
+    }
+}
+
+/// A handler that a [`Job`] can name. `#[idempotent]` provides this.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a handler that a job can name",
+    label = "expected an `#[idempotent]` function that takes `handstamp::Json<T>`, or no payload",
+    note = "`Job::untyped` takes a consumer's name and any payload"
+)]
+pub trait JobHandler: Handler {
+    /// The `T` of its `Json<T>`, or `()`.
+    type Payload;
+    #[doc(hidden)]
+    const IS_TYPED: bool;
+}
+
+/// Names a handler's `Json<T>` or `Vec<Json<T>>` argument, or `()`.
+#[doc(hidden)]
+pub trait JobArgument {
+    type Argument;
+}
+
+#[diagnostic::do_not_recommend]
+impl<H: Handler<Arguments: Arguments> + JobArgument<Argument: JsonArgument>> JobHandler for H {
+    type Payload = <H::Argument as JsonArgument>::Value;
+    const IS_TYPED: bool = H::Argument::IS_PRESENT || !H::Arguments::NEEDS_PAYLOAD;
+}
+
+pub trait JsonArgument {
+    type Value;
+    const IS_PRESENT: bool = true;
+}
+
+impl<T> JsonArgument for Json<T> {
+    type Value = T;
+}
+
+impl<T> JsonArgument for Vec<Json<T>> {
+    type Value = T;
+}
+
+impl JsonArgument for () {
+    type Value = ();
+    const IS_PRESENT: bool = false;
+}

@@ -1,0 +1,156 @@
+//! What a transaction leaves to be done after its commit: events, jobs and timers.
+
+mod job;
+mod timer;
+mod transaction;
+
+use uuid::Uuid;
+
+pub use self::job::{Job, JobArgument, JobHandler};
+pub use self::timer::{Timer, TimerAction};
+pub use self::transaction::{AsConnection, AsTransaction};
+use crate::db::Session;
+use crate::jobs::submit::{NewJob, NewJobs};
+use crate::outbox::publish::{self, EventOrigin};
+use crate::timers::timing::{self, Recipient, Timing, invalid};
+use crate::timers::{self, TimerName};
+use handstamp_core::record::{KAFKA, NewEvent, PublishError, Record};
+pub use handstamp_schedule::{InvalidSchedule, Schedule};
+
+/// A job or an event, for now or for later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FollowUp {
+    recipient: Recipient,
+    /// Its contents, or the error of serializing them.
+    record: Result<Record, String>,
+    /// Set for a timer.
+    timing: Option<Timing>,
+}
+
+impl From<Record> for FollowUp {
+    fn from(record: Record) -> Self {
+        let recipient = Recipient::Topic {
+            destination: record.destination().to_owned(),
+            topic: record.topic().to_owned(),
+        };
+        Self { recipient, record: Ok(record), timing: None }
+    }
+}
+
+impl FollowUp {
+    pub fn is_for_kafka(&self) -> bool {
+        matches!(&self.recipient, Recipient::Topic { destination, .. } if destination == KAFKA)
+    }
+
+    /// Adds the headers whose names it does not have yet.
+    pub(crate) fn inherit(mut self, headers: &[(&str, Vec<u8>)]) -> Self {
+        if let Ok(record) = &mut self.record {
+            record.inherit(headers);
+        }
+        self
+    }
+
+    /// Writes it, and returns its event id: the record's own, `derived_id`, or a version 7 UUID.
+    pub async fn write(
+        self,
+        session: &mut dyn Session,
+        origin: EventOrigin<'_>,
+        derived_id: Option<Uuid>,
+    ) -> sqlx::Result<String> {
+        let Self { recipient, record, timing } = self;
+        if let Some(timing) = timing {
+            timing.check(record.as_ref().is_ok_and(Record::has_event_id))?;
+            let event = recipient.event(record, || derived_id.unwrap_or_else(|| timing.event_id()))?;
+            return timers::set(session, origin, &recipient, event, &timing).await;
+        }
+        let event = recipient.event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
+        let id = event.event_id.clone();
+        match recipient {
+            Recipient::Consumer(consumer) => {
+                let mut jobs = NewJobs::default();
+                jobs.push(consumer, NewJob::new(event, 0)?);
+                jobs.insert(session).await
+            }
+            Recipient::Topic { destination, .. } => {
+                publish::publish(session, origin, &destination, &event).await
+            }
+        }
+        .map(|()| id)
+    }
+}
+
+impl Recipient {
+    /// Validates a record for it. Calls `id` if the record has none.
+    fn event(&self, record: Result<Record, String>, id: impl FnOnce() -> Uuid) -> sqlx::Result<NewEvent> {
+        record.map_err(invalid)?.into_event(|| id().to_string()).map_err(|error| match (self, error) {
+            (Self::Consumer(consumer), PublishError::Invalid { reason, .. }) => {
+                invalid(format!("a job for `{consumer}` is invalid: {reason}"))
+            }
+            (_, error) => sqlx::Error::Encode(error.into()),
+        })
+    }
+}
+
+/// Submits jobs, each with its derived id, and returns their ids. It writes none if one is invalid.
+pub async fn submit_all(
+    session: &mut dyn Session,
+    jobs: Vec<(Job, Option<Uuid>)>,
+) -> sqlx::Result<Vec<String>> {
+    let (mut rows, mut ids) = (NewJobs::default(), Vec::with_capacity(jobs.len()));
+    for (Job { consumer, record }, derived_id) in jobs {
+        let event = Recipient::Consumer(consumer.clone())
+            .event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
+        ids.push(event.event_id.clone());
+        rows.push(consumer, NewJob::new(event, 0)?);
+    }
+    rows.insert(session).await.map(|()| ids)
+}
+
+/// Cancels a timer, and returns whether it was still waiting.
+pub async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx::Result<bool> {
+    timing::check_name(&timer.name)?;
+    timers::cancel(session, timer).await
+}
+
+/// A step that a handler recorded through `Effects`.
+#[derive(Clone, Debug)]
+pub enum RecordedStep {
+    Write(Box<FollowUp>),
+    Cancel(TimerName),
+}
+
+impl RecordedStep {
+    pub(crate) fn write(follow_up: impl Into<FollowUp>) -> Self {
+        Self::Write(Box::new(follow_up.into()))
+    }
+
+    /// Returns its job, if it submits one.
+    pub(crate) fn into_job(self) -> Result<Job, Self> {
+        match self {
+            Self::Write(follow_up) => match *follow_up {
+                FollowUp { recipient: Recipient::Consumer(consumer), record, timing: None } => {
+                    Ok(Job { consumer, record })
+                }
+                other => Err(Self::write(other)),
+            },
+            cancel @ Self::Cancel(_) => Err(cancel),
+        }
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl RecordedStep {
+    pub(crate) fn job(&self) -> Option<Job> {
+        self.clone().into_job().ok()
+    }
+
+    pub(crate) fn timer(&self) -> Option<Timer> {
+        let Self::Write(follow_up) = self else { return None };
+        follow_up.timing.is_some().then(|| Timer(FollowUp::clone(follow_up)))
+    }
+
+    pub(crate) fn cancelled_timer(&self) -> Option<TimerName> {
+        let Self::Cancel(name) = self else { return None };
+        Some(name.clone())
+    }
+}

@@ -1,0 +1,128 @@
+//! The traits and options behind `#[idempotent]`.
+//!
+//! Applications do not need to name these items. See the attribute's documentation instead.
+
+#[doc(hidden)]
+pub mod adapter;
+#[doc(hidden)]
+pub mod generated;
+mod options;
+
+use self::generated::Checked;
+pub(crate) use self::options::BULK;
+pub use self::options::{OnCollision, OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
+use super::request::Reply;
+use super::{Access, Hook};
+use crate::failure::Failure;
+pub use crate::transaction::claim::Isolation;
+use handstamp_core::error::BoxError;
+pub use handstamp_core::filter::{Filter, FilterFunction, JsonScalar};
+pub use handstamp_core::format::Format;
+pub use handstamp_core::key::{KeyFunction, KeySource};
+pub use handstamp_core::version::VersionGuard;
+pub use handstamp_flow::{OnEqual, OnFailure, OnGap, OnUnknown, Order, Versions};
+
+/// A message handler. `#[idempotent]` implements this trait for a struct with the function's name.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an idempotent handler",
+    label = "put `#[idempotent(consumer = \"…\", key = …)]` on the function"
+)]
+pub trait Handler: Send + Sync + 'static {
+    /// The consumer's name: the scope of deduplication, and by default the Kafka group.
+    const CONSUMER: &'static str;
+    /// Where a message's key comes from.
+    const KEY: KeySource;
+    /// The declared payload format, if any.
+    const FORMAT: Option<Format> = None;
+    /// The `when` filter.
+    const FILTER: Filter = Filter::Everything;
+    /// Where the event time is read from. `None` uses the time in the key or `CloudEvent`, if any.
+    const EVENT_TIME: Option<KeySource> = None;
+    /// The `newer` or `sequence` check, if any.
+    const VERSIONS: Option<VersionGuard> = None;
+    /// The other options of the attribute.
+    const OPTIONS: Options = Options::new();
+    /// The `around` hook, if any.
+    #[doc(hidden)]
+    const AROUND: Option<Hook<<Self::Access as Access>::Database>> = None;
+    /// Whether it takes `&mut Transaction`, and so implements [`Self::call_in_savepoint`].
+    #[doc(hidden)]
+    const TAKES_SAVEPOINT: bool = false;
+
+    /// The by-value arguments, as a list `(A, (B, ()))`. It has no `Arguments` bound, so that the compiler reports an
+    /// error at the offending argument.
+    type Arguments: Send;
+    /// The type of the handler's `&mut` argument.
+    type Access: Access;
+    /// The handler's return type.
+    type Output: Outcome;
+
+    /// Returns the function's path, for diagnostics.
+    #[must_use]
+    fn path() -> &'static str {
+        std::any::type_name::<Self>()
+    }
+
+    /// Calls the function.
+    fn call(
+        arguments: Self::Arguments,
+        access: &mut Self::Access,
+    ) -> impl Future<Output = Self::Output> + Send;
+
+    /// Calls the function in a savepoint that other calls share.
+    #[doc(hidden)]
+    #[must_use]
+    fn call_in_savepoint(
+        _: Self::Arguments,
+        _: &mut adapter::Savepoint<'_, Self::Access>,
+    ) -> impl Future<Output = Option<Self::Output>> + Send {
+        std::future::ready(None)
+    }
+
+    /// Checks whether an earlier external call took effect. Returns `None` if the handler has no `check`.
+    #[doc(hidden)]
+    #[must_use]
+    fn check(_: Self::Arguments, _: &mut Self::Access) -> impl Future<Output = Checked> + Send {
+        std::future::ready(None)
+    }
+}
+
+/// A valid return type for a handler.
+#[diagnostic::on_unimplemented(
+    message = "an idempotent handler cannot return `{Self}`",
+    label = "expected `Result<(), E>` where `E: Into<Box<dyn Error + Send + Sync>>`",
+    note = "only a handler with `key = idempotency_key` returns a response"
+)]
+pub trait Outcome: Send {
+    /// Classifies an error by its concrete type, before boxing hides it.
+    ///
+    /// # Errors
+    /// Returns the handler's error.
+    fn into_result(self) -> Result<(), Failure>;
+
+    #[doc(hidden)]
+    fn into_reply(self) -> Result<Option<Reply>, Failure>
+    where
+        Self: Sized,
+    {
+        self.into_result().map(|()| None)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<E: Into<BoxError> + Send + 'static> Outcome for Result<(), E> {
+    fn into_result(self) -> Result<(), Failure> {
+        self.map_err(Failure::from_handler)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<E: Into<BoxError> + Send + 'static> Outcome for Result<Reply, E> {
+    fn into_result(self) -> Result<(), Failure> {
+        self.into_reply().map(drop)
+    }
+
+    fn into_reply(self) -> Result<Option<Reply>, Failure> {
+        self.map(Some).map_err(Failure::from_handler)
+    }
+}

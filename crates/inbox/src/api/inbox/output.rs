@@ -1,0 +1,262 @@
+//! What a handler writes through its inbox: events, jobs, timers and a result.
+
+use uuid::Uuid;
+
+use super::id_seed::IdSeed;
+use crate::api::effects::PendingOutput;
+use crate::api::follow_up::{self, FollowUp, Job, RecordedStep, Timer};
+use crate::api::request::{Identity, Reply};
+use crate::api::{HandlerSpec, Inbox, Store};
+use crate::db::{SqlxSession, within};
+use crate::failure::{Condition, Failure};
+use crate::jobs::submit::MAX_JOBS;
+use crate::outbox::publish::EventOrigin;
+use crate::outbox::{self, EventWriter};
+use crate::retention::results::{self, CallerHash};
+use crate::timers::TimerName;
+use crate::transaction::role::Role;
+use handstamp_core::key::Key;
+use handstamp_core::message::Message;
+use handstamp_core::record::Record;
+
+impl<DB: Store> Inbox<DB> {
+    /// Publishes an event if and only if the transaction commits. Returns the event's id.
+    ///
+    /// The event is written to the outbox in this transaction. After the commit, it is sent to Kafka by a worker whose
+    /// handlers take an `Inbox` or `Effects`, or by `handstamp relay`. All of these need write access to the topics.
+    /// [`Record::via`] selects another broker.
+    /// Delivery is at least once. Events with the same topic and key are sent in the order they were written, except
+    /// that an event whose transaction commits late is sent later.
+    ///
+    /// The id is derived from the consumer, the message's key and the number of events already published for the
+    /// message, so it is the same on every delivery. The handler of a batch or a request gets a new version 7 UUID instead.
+    /// With `mode = upsert` and a key that may repeat, the id is derived from the broker's copy of the message, and is new if
+    /// that has neither a position nor an id.
+    ///
+    /// A derived id is a version 8 UUID and contains no timestamp. If a downstream consumer uses daily tables or
+    /// detects late events by the time in the key, set a version 7 id with `Record::event_id`.
+    ///
+    /// ```no_run
+    /// use handstamp::{BoxError, Inbox, Json, Record, idempotent};
+    /// use sqlx::Postgres;
+    /// # #[derive(serde::Deserialize)] struct Order { id: i64 }
+    ///
+    /// #[idempotent(consumer = "orders", key = header("event_id"))]
+    /// async fn order(Json(order): Json<Order>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    ///     sqlx::query("INSERT INTO orders (id) VALUES ($1)").bind(order.id).execute(&mut **inbox).await?;
+    ///     let invoice = serde_json::json!({ "order": order.id });
+    ///     inbox.publish(Record::to("invoices").key(order.id.to_string()).json(&invoice)?).await?;
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the record is invalid or the database fails.
+    pub async fn publish(&mut self, record: Record) -> sqlx::Result<String> {
+        self.add(record.into()).await
+    }
+
+    /// Enqueues a job if and only if the transaction commits. Returns its id, which is derived as in
+    /// [`publish`](Self::publish).
+    ///
+    /// A worker that has the job's handler (`WorkerBuilder::consume_enqueued`) runs it through that consumer's inbox, with its
+    /// own retries and dead letters.
+    ///
+    /// # Errors
+    /// Fails if no worker has registered the consumer, the job is invalid, or the database fails.
+    pub async fn submit(&mut self, job: Job) -> sqlx::Result<String> {
+        self.add(job.into()).await
+    }
+
+    /// Submits jobs as [`submit`](Self::submit) does, with one statement for every thousand. Returns their ids.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    pub async fn submit_all(&mut self, jobs: impl IntoIterator<Item = Job>) -> sqlx::Result<Vec<String>> {
+        let jobs = jobs.into_iter().map(|job| {
+            let id = self.next_id();
+            self.published = self.published.saturating_add(1);
+            (job.inherit(&self.forwarded), id)
+        });
+        let jobs = jobs.collect();
+        self.write_jobs(jobs).await
+    }
+
+    async fn write_jobs(&mut self, jobs: Vec<(Job, Option<Uuid>)>) -> sqlx::Result<Vec<String>> {
+        self.switch_role(Role::Worker).await?;
+        let written =
+            follow_up::submit_all(&mut SqlxSession::<DB>(self.transaction.connection()), jobs).await;
+        self.return_to_handler(written).await
+    }
+
+    /// Submits a [`Job::untyped`]. Prefer [`submit`](Self::submit), where the compiler checks the handler and the payload.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    pub async fn enqueue(&mut self, consumer: &str, payload: &impl serde::Serialize) -> sqlx::Result<String> {
+        self.submit(Job::untyped(consumer, payload)).await
+    }
+
+    /// Sets a timer if and only if the transaction commits. Returns the id of its job or event.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit) or [`publish`](Self::publish), and if the timer's name or time is invalid.
+    pub async fn schedule(&mut self, timer: Timer) -> sqlx::Result<String> {
+        self.add(timer.into()).await
+    }
+
+    /// Cancels a timer if and only if the transaction commits. Returns `false` if none was waiting. It may then have fired,
+    /// so its handler must check that the work is still wanted.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or the database fails.
+    pub async fn cancel_timer(&mut self, timer: TimerName) -> sqlx::Result<bool> {
+        self.switch_role(Role::Worker).await?;
+        let cancelled =
+            follow_up::cancel(&mut SqlxSession::<DB>(self.transaction.connection()), &timer).await;
+        self.return_to_handler(cancelled).await
+    }
+
+    pub(crate) async fn add(&mut self, follow_up: FollowUp) -> sqlx::Result<String> {
+        let id = self.write_follow_up(follow_up.inherit(&self.forwarded), self.next_id()).await?;
+        self.published = self.published.saturating_add(1);
+        Ok(id)
+    }
+
+    async fn write_follow_up(&mut self, follow_up: FollowUp, id: Option<Uuid>) -> sqlx::Result<String> {
+        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
+        self.switch_role(Role::Worker).await?;
+        let cluster = follow_up
+            .is_for_kafka()
+            .then(|| EventWriter::of(self.transaction.pool(), self.consumer)?.publish())
+            .flatten();
+        let origin = EventOrigin { consumer, cluster: cluster.as_deref() };
+        let written =
+            follow_up.write(&mut SqlxSession::<DB>(self.transaction.connection()), origin, id).await;
+        self.return_to_handler(written).await
+    }
+
+    /// Takes from a message what the output of its call inherits.
+    pub(crate) fn inherit(&mut self, spec: &HandlerSpec, message: &Message) {
+        self.id_seed = IdSeed::of(spec, message);
+        if spec.options.is_request {
+            self.request = Identity::of(message, spec.options.volatile);
+            self.caller = CallerHash::of(message);
+        }
+        self.forwarded.clear();
+        for &name in spec.options.forward {
+            self.forwarded
+                .extend(message.headers().get_all(name).flatten().map(|value| (name, value.to_vec())));
+        }
+    }
+
+    /// Stores a result for callers that resubmit this message. Read it with `stored_result`.
+    ///
+    /// The result commits with the message, is kept for the `retention` period, and costs one extra statement.
+    ///
+    /// # Errors
+    /// Fails in a batch handler, with `mode = upsert`, if `result` cannot be serialized as JSON, or if the database
+    /// fails.
+    pub async fn store_result(&mut self, result: &impl serde::Serialize) -> sqlx::Result<()> {
+        let result = serde_json::to_string(result).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        self.write_result(&result).await
+    }
+
+    async fn write_result(&mut self, result: &str) -> sqlx::Result<()> {
+        let refused = |text: &str| Err(sqlx::Error::Configuration(text.into()));
+        let Some(key) = self.key.as_ref().map(Key::stored) else {
+            return refused("cannot store a result from a handler that takes a batch of messages");
+        };
+        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
+        self.switch_role(Role::Worker).await?;
+        let written =
+            results::write::<DB>(self.transaction.connection(), consumer, &key, result, self.caller).await;
+        if self.return_to_handler(written).await? {
+            return Ok(());
+        }
+        refused("cannot store a result with `mode = upsert`, which stores no keys")
+    }
+
+    /// Passes on the last call's reply, and what it recorded if the handler takes `Effects`.
+    pub(crate) async fn write_output(&mut self, reply: Option<Reply>) -> Result<(), Failure> {
+        let mut output = DB::take_output(&mut self.effects);
+        output.result =
+            reply.clone().map(|reply| reply.encode(self.request.clone())).transpose()?.or(output.result);
+        self.reply = reply;
+        self.write_pending(&output).await
+    }
+
+    /// Writes a handler's result for the current message, and keeps its events for [`Self::write`].
+    pub(crate) async fn write_pending(&mut self, output: &PendingOutput) -> Result<(), Failure> {
+        if let Some(result) = &output.result {
+            // Box this rare path so that it does not enlarge every message's future.
+            Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_result(result)))
+                .await
+                .map_err(|error| self.output_failed(error))?;
+        }
+        for mut step in
+            output.records.iter().cloned().map(RecordedStep::write).chain(output.steps.iter().cloned())
+        {
+            let id = self.next_id();
+            if let RecordedStep::Write(follow_up) = step {
+                step = RecordedStep::write(follow_up.inherit(&self.forwarded));
+                self.published = self.published.saturating_add(1);
+            }
+            self.unwritten.push((step, id));
+        }
+        Ok(())
+    }
+
+    /// Writes what handlers have recorded. Jobs are submitted together, because no other step depends on them.
+    pub(super) async fn write_steps(
+        &mut self,
+        steps: Vec<(RecordedStep, Option<Uuid>)>,
+    ) -> Result<(), Failure> {
+        let mut jobs = Vec::new();
+        for (step, id) in steps {
+            match step.into_job() {
+                Ok(job) => jobs.push((job, id)),
+                Err(step) => self.write_step(step, id).await?,
+            }
+        }
+        while !jobs.is_empty() {
+            let next = jobs.drain(..jobs.len().min(MAX_JOBS)).collect();
+            within(DB::STATEMENT_TIMEOUT, self.write_jobs(next))
+                .await
+                .map_err(|error| self.output_failed(error))?;
+        }
+        Ok(())
+    }
+
+    async fn write_step(&mut self, step: RecordedStep, id: Option<Uuid>) -> Result<(), Failure> {
+        let write = async {
+            match step {
+                RecordedStep::Write(follow_up) => self.write_follow_up(*follow_up, id).await.map(drop),
+                RecordedStep::Cancel(timer) => self.cancel_timer(timer).await.map(drop),
+            }
+        };
+        within(DB::STATEMENT_TIMEOUT, write).await.map_err(|error| self.output_failed(error))
+    }
+
+    /// Derives the id of the handler's next event or job. A batch handler has no key to derive it from.
+    fn next_id(&self) -> Option<Uuid> {
+        let key = self.key.as_ref()?;
+        let seed = match self.id_seed {
+            IdSeed::Key => key.stored(),
+            IdSeed::Delivery(hash) => hash.to_vec(),
+            IdSeed::None => return None,
+        };
+        Some(outbox::event_id(self.consumer, &seed, self.published))
+    }
+
+    fn output_failed(&self, error: sqlx::Error) -> Failure {
+        match (&error, Condition::of(&error)) {
+            // The handler's output cannot be stored, for example text that contains NUL.
+            (sqlx::Error::Configuration(_) | sqlx::Error::Encode(_), _)
+            | (_, Some(Condition::InvalidData)) => Failure::from_handler(error),
+            // These statements run before the guard, and so are the first to notice what the handler did.
+            (_, Some(Condition::TransactionAborted | Condition::IdleTimeout)) => self.guard_failed(error),
+            _ => Failure::environment("writing the handler's output", error),
+        }
+    }
+}

@@ -1,0 +1,19 @@
+//! What a handler's code names: its traits and options, its transaction, and what it can write there.
+
+mod access;
+pub mod effects;
+pub mod follow_up;
+pub mod handler;
+pub(crate) mod hook;
+mod inbox;
+#[cfg(feature = "sea-orm")]
+pub mod orm;
+pub mod request;
+pub(crate) mod spec;
+mod store;
+
+pub use self::access::Access;
+pub use self::hook::{Hook, Next, hook_state};
+pub use self::inbox::Inbox;
+pub use self::spec::{DatabaseOf, HandlerSpec, NeedsOf};
+pub use self::store::Store;

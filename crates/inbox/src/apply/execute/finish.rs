@@ -1,0 +1,150 @@
+//! The executor's last steps: the guard, or a rollback.
+
+use std::sync::atomic::Ordering;
+
+use futures_util::FutureExt as _;
+use tokio::time::Instant;
+
+use super::savepoint::Savepoints;
+use super::{Executor, out_of_order};
+use crate::api::{Inbox, Store};
+use crate::apply::call::cancelled;
+use crate::apply::cause::blocked;
+use crate::apply::learned::CHANGES_ROLE;
+use crate::apply::read::DecodedMessage;
+use crate::apply::{Duplicate, JobDone, UnusableValue};
+use crate::db::{ConsumerId, Timed as _};
+use crate::failure::{Condition, FailureKind, Reason};
+use crate::transaction::guard::{Guard, GuardedPartition};
+use crate::transaction::role::Role;
+use crate::waiting::versions::Reached;
+use handstamp_core::version::VersionGuard;
+use handstamp_flow::{StepResult, TransactionMachine};
+
+impl<DB: Store> Executor<'_, DB> {
+    pub(super) async fn guard(
+        &mut self,
+        machine: &TransactionMachine,
+        consumer: ConsumerId,
+        inbox: &mut Inbox<DB>,
+    ) -> StepResult {
+        if let Err(failure) = self.end_rehearsal(machine, inbox).await {
+            return self.failed(failure);
+        }
+        // Recording a footprint leaves savepoints of its own.
+        if self.savepoints == Savepoints::Refused && self.monitor.has_entered && self.footprint.is_none() {
+            DB::refuse_savepoints(inbox.transaction().parts().1);
+        }
+        let partitions = self.guarded_partitions(machine);
+        // The guard runs under the worker's role, so it cannot see whether the handler has changed its own.
+        let can_delegate = !partitions.is_empty() && !self.restores_role;
+        let checks_state = match self.monitor.before_guard(inbox, can_delegate, self.cancel.as_mut()).await {
+            Ok(checks_state) => checks_state,
+            Err(failure) => {
+                // Deferred triggers count as the handler's work.
+                self.in_handler = failure.kind() == FailureKind::Cancelled;
+                return self.failed(failure);
+            }
+        };
+        if self.batch.len() > 1 && self.handler.leaves_savepoints.load(Ordering::Relaxed) {
+            // Each call has a savepoint, which PostgreSQL 15 cannot count.
+            let counted = &mut self.monitor.report.subtransactions;
+            *counted = counted.or(u32::try_from(self.batch.len()).ok());
+        }
+        if let Some(footprint) = self.footprint.take().filter(|_| self.monitor.has_entered) {
+            self.handler.footprint.finish::<DB>(inbox.transaction().connection(), footprint).await;
+        }
+        if let Err(failure) = inbox.use_role(Role::Worker).await {
+            return self.failed(failure);
+        }
+        if let Some(VersionGuard { versions, .. }) = self.handler.spec.versions
+            && let Err(failure) = inbox.raise_versions(consumer, versions, self.reached(machine)).await
+        {
+            return self.failed(failure);
+        }
+        let begun = Instant::now();
+        let mut guarded = inbox.guard(&Guard { consumer, partitions: &partitions, checks_state }).await;
+        self.times.commit += begun.elapsed();
+        if let (Ok(()), Some(held)) = (&guarded, self.context.job.held()) {
+            guarded =
+                held.close::<DB>(inbox.transaction().connection(), machine.dispositions().collect()).await;
+        }
+        self.answer(guarded)
+    }
+
+    /// Returns the progress to write, in partition order, so that transactions cannot deadlock over the rows.
+    fn guarded_partitions(&self, machine: &TransactionMachine) -> Vec<GuardedPartition> {
+        let partitions =
+            self.context.job.partitions().iter().cloned().enumerate().map(|(part, mut tracking)| {
+                machine.exclude_postponed(part, &mut tracking.watermark, &mut tracking.ahead);
+                let ceiling = machine.ceiling(part).map_or(i64::MAX, |offset| offset.0);
+                GuardedPartition { tracking, ceiling, applied: machine.applied(part) }
+            });
+        let mut partitions: Vec<_> = partitions.collect();
+        partitions.sort_by_key(|guarded| guarded.tracking.partition.partition);
+        partitions
+    }
+
+    /// Returns the version that each entity reaches in this batch.
+    fn reached(&self, machine: &TransactionMachine) -> Reached {
+        let applied = self.batch.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
+        let versions = applied.filter_map(|(_, decoded)| decoded.version.as_ref());
+        // Versions were checked in batch order, so an entity's last version is its highest.
+        versions.map(|version| (version.entity.clone(), version.number)).collect()
+    }
+
+    pub(super) async fn roll_back(&mut self, inbox: Inbox<DB>) -> StepResult {
+        let failure = self.failure.take().unwrap_or_else(out_of_order);
+        let is_ours = self.monitor.has_entered && !self.in_handler;
+        let was_denied =
+            inbox.was_denied || (is_ours && failure.condition() == Some(Condition::InsufficientPrivilege));
+        let failure = inbox.rollback(failure).await;
+        // A worker that may not run the check assumes the worst.
+        let may_have_savepoint =
+            failure.condition() == Some(Condition::ActiveTransaction) || (was_denied && self.restores_role);
+        if is_ours && self.savepoints == Savepoints::Refused && may_have_savepoint {
+            self.handler.leaves_savepoints.store(true, Ordering::Relaxed);
+            self.monitor.report.needs_precaution = true;
+            return self.failed(cancelled());
+        }
+        if was_denied && !self.restores_role {
+            CHANGES_ROLE.insert(self.handler.spec.type_id);
+            self.monitor.report.needs_precaution = true;
+            return self.failed(cancelled());
+        }
+        self.note_rejection(&failure);
+        self.failed(failure)
+    }
+
+    /// Builds the result of a successful job.
+    pub(super) fn into_done(self, machine: &TransactionMachine) -> JobDone {
+        let Self { handler, batch, parked, crowded, ages, times, monitor, reply, .. } = self;
+        let dispositions: Vec<_> = machine.dispositions().collect();
+        // Postponed messages have no disposition. The job that processes them counts them.
+        let processed = &batch[..dispositions.len()];
+        let keys = processed.iter().filter_map(|decoded| decoded.key.as_ref());
+        let mixed =
+            (0..processed.len()).filter_map(|index| machine.form_conflict(index)).map(|_| UnusableValue {
+                option: "newer",
+                problem: "an entity's versions arrive in different forms; such events are parked".to_owned(),
+            });
+        let unusable = processed.iter().flat_map(DecodedMessage::unusable).chain(mixed);
+        let duplicates =
+            (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: machine.cause(index)?, age }));
+        let has_schedule = handler.spec.options.retry_schedule().is_some();
+        JobDone {
+            dispositions,
+            scheduled: parked.iter().filter(|parked| has_schedule && parked.reason == Reason::Failed).count(),
+            parked,
+            given_up: machine.count_towards_park_limit(crowded == Some(true)),
+            blocked: machine.count_blocked(),
+            duplicates: duplicates.collect(),
+            quoted: keys.filter(|key| key.is_quoted()).count(),
+            unusable: unusable.collect(),
+            times,
+            reply,
+            sharing: monitor.report,
+            keys: batch.into_iter().map(|decoded| decoded.key).collect(),
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The executor's steps that call the handler.
+
+use futures_util::FutureExt as _;
+use tokio::time::Instant;
+
+use super::savepoint::Savepoints;
+use super::{Executor, out_of_order};
+use crate::api::spec::Input;
+use crate::api::{Inbox, Store};
+use crate::apply::call::{HandlerStep, Work};
+use crate::apply::context::CallPhase;
+use crate::db::Timed as _;
+use crate::failure::{CancelCause, Failure};
+use handstamp_flow::{Step, StepResult, TransactionMachine};
+
+impl<DB: Store> Executor<'_, DB> {
+    /// Executes a step that calls the handler or writes its recorded effects.
+    pub(super) async fn handle(
+        &mut self,
+        step: Step,
+        machine: &mut TransactionMachine,
+        inbox: &mut Inbox<DB>,
+    ) -> Result<StepResult, Failure> {
+        let writes = step == Step::Write || !self.handler.spec.records;
+        if writes {
+            self.monitor.enter(inbox).await?;
+        }
+        let begun = Instant::now();
+        let answer = match step {
+            Step::Call(index) if self.shares_savepoint(index, machine) => {
+                Box::pin(self.call_in_savepoint(index, machine, inbox)).await
+            }
+            Step::Call(index) => self.call(index, inbox).await,
+            Step::CallTogether => self.call_together(machine, inbox).await,
+            _ => {
+                let before =
+                    if let CallPhase::Made { effects, .. } = &*self.phase { Some(effects) } else { None };
+                let work =
+                    Work { handler: self.handler, step: HandlerStep::Write(before), has_savepoint: false };
+                let written = work.run(None, inbox, self.cancel.as_mut()).await;
+                self.answer(written)
+            }
+        };
+        self.times.handlers += begun.elapsed();
+        self.in_handler = answer != StepResult::Done;
+        match (step, answer) {
+            (Step::Call(_), StepResult::Done) if writes => self.monitor.after_call(inbox).await,
+            (_, answer) => Ok(answer),
+        }
+    }
+
+    async fn call(&mut self, index: usize, inbox: &mut Inbox<DB>) -> StepResult {
+        self.at = index;
+        match self.phase {
+            CallPhase::None => {}
+            CallPhase::Made { lease, output, .. } => {
+                let key = self.batch.get(index).and_then(|decoded| decoded.key.clone());
+                let Some(key) = key else { return self.failed(out_of_order()) };
+                inbox.select_message(key);
+                inbox.inherit(&self.handler.spec, self.batch[index].message);
+                let finished = match inbox.finish_call(*lease).await {
+                    Ok(()) => inbox.write_pending(output).await,
+                    Err(failure) => Err(failure),
+                };
+                return self.answer(finished);
+            }
+            CallPhase::Before | CallPhase::Due => {
+                *self.phase = CallPhase::Due;
+                let text = "the external call must run before the transaction";
+                return self.failed(Failure::cancelled(CancelCause::CallDue, text));
+            }
+        }
+        let arguments = self.batch.get_mut(index).and_then(|decoded| {
+            let arguments = Input::One(decoded.each.take()?);
+            Some((decoded.key.clone()?, arguments))
+        });
+        let Some((key, arguments)) = arguments else { return self.failed(out_of_order()) };
+        inbox.select_message(key);
+        let called = self.call_handler(arguments, inbox).await;
+        if let Err(failure) = &called {
+            inbox.discard_call();
+            self.note_rejection(failure);
+        }
+        self.answer(called)
+    }
+
+    async fn call_together(&mut self, machine: &TransactionMachine, inbox: &mut Inbox<DB>) -> StepResult {
+        let (mut first, mut each) = (None, Vec::new());
+        for (index, decoded) in (0..).zip(&mut self.batch).filter(|(index, _)| machine.is_handled(*index)) {
+            if first.is_none() {
+                first = decoded.key.clone().map(|key| (index, key));
+            }
+            each.extend(decoded.each.take());
+        }
+        let arguments = Input::Many(each);
+        let Some((at, key)) = first else {
+            return self.failed(out_of_order());
+        };
+        self.at = at;
+        inbox.select_batch(key);
+        let called = self.call_handler(arguments, inbox).await;
+        self.answer(called)
+    }
+
+    async fn call_handler(&mut self, arguments: Input, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
+        inbox.inherit(&self.handler.spec, self.batch[self.at].message);
+        let work = Work {
+            handler: self.handler,
+            step: HandlerStep::Call(arguments),
+            has_savepoint: self.savepoints == Savepoints::PerCall,
+        };
+        work.run(Some(self.batch[self.at].message), inbox, self.cancel.as_mut()).await
+    }
+}

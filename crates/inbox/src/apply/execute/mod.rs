@@ -1,0 +1,180 @@
+mod claim;
+mod finish;
+mod handle;
+mod order;
+mod parking;
+mod prepare;
+mod rerun;
+mod savepoint;
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::time::Instant;
+
+pub(super) use self::rerun::execute;
+use self::savepoint::Savepoints;
+use super::call::Cancel;
+use super::context::{BatchContext, CallPhase};
+use super::instance::HandlerInstance;
+use super::read::DecodedMessage;
+use super::sharing::BatchMonitor;
+use super::{JobDone, JobFailure, ParkedMessage, Times};
+use crate::api::{Inbox, Store};
+use crate::db::Timed as _;
+use crate::failure::{Failure, FailureKind};
+use crate::transaction::footprint::Footprint;
+use crate::transaction::role::Role;
+use crate::waiting::retries::EarlierRetries;
+use handstamp_core::message::Span;
+use handstamp_flow::{AbortReason, Step, StepResult, TransactionMachine};
+
+/// Executes the transaction machine's steps and reports their results. The machine makes the decisions.
+struct Executor<'a, DB: Store> {
+    context: &'a BatchContext<'a, DB>,
+    handler: &'a HandlerInstance<DB>,
+    batch: Vec<DecodedMessage<'a>>,
+    cancel: Cancel<'a>,
+    /// Takes the place of `cancel` for a request, and counts only until that holds its key.
+    abandoned: Option<Cancel<'a>>,
+    phase: &'a mut CallPhase<DB>,
+    /// The error of the last failed step.
+    failure: Option<Failure>,
+    /// See [`JobFailure::earlier_retries`].
+    earlier_retries: EarlierRetries,
+    /// The index of the most recently processed message.
+    at: usize,
+    /// Whether the last step that failed was a handler's.
+    in_handler: bool,
+    /// The messages parked in the current transaction.
+    parked: Vec<ParkedMessage>,
+    /// Whether too many early messages are waiting. Queried at most once per transaction.
+    crowded: Option<bool>,
+    /// The age of each message's key, if it was already in the inbox.
+    ages: Vec<Option<Duration>>,
+    times: Times,
+    reply: Option<crate::api::request::Reply>,
+    footprint: Option<Footprint>,
+    /// Whether the inbox's statements switch back to the worker's role.
+    restores_role: bool,
+    clears_statements: bool,
+    savepoints: Savepoints,
+    monitor: BatchMonitor<'a>,
+}
+
+impl<DB: Store> Executor<'_, DB> {
+    /// Runs the machine to completion. Returns `None` if the consumer is not registered.
+    async fn execute(mut self, mut machine: TransactionMachine) -> Result<Option<JobDone>, JobFailure> {
+        loop {
+            match machine.step() {
+                Step::Begin(task) => match self.begin(task).await {
+                    Ok(inbox) => {
+                        machine.advance(StepResult::Done);
+                        self.run_transaction(&mut machine, inbox).await;
+                    }
+                    Err(failure) => machine.advance(self.failed(failure)),
+                },
+                Step::End(Ok(())) => return Ok(Some(self.into_done(&machine))),
+                Step::End(Err(AbortReason::Unregistered)) => return Ok(None),
+                Step::End(Err(_)) => {
+                    let key = self.batch.get(self.at).and_then(|decoded| decoded.key.as_ref());
+                    let failure = self.failure.take().unwrap_or_else(out_of_order).with_key(key);
+                    let is_postponed =
+                        failure.postponed_for().is_some() && self.handler.spec.span != Span::Many;
+                    return Err(JobFailure {
+                        at: self.at,
+                        sharing: self.monitor.failed(&failure),
+                        failure,
+                        in_handler: self.in_handler,
+                        culprit: is_postponed.then_some(self.at).or(machine.culprit()),
+                        earlier_retries: self.earlier_retries,
+                    });
+                }
+                _ => machine.advance(self.failed(out_of_order())),
+            }
+        }
+    }
+
+    /// Runs the steps from the claim to the end of the transaction. This task ends it even if the handler fails.
+    async fn run_transaction(&mut self, machine: &mut TransactionMachine, mut inbox: Inbox<DB>) {
+        self.parked.clear();
+        self.crowded = None;
+        self.in_handler = false;
+        let begun = Instant::now();
+        let claimed = self.claim(machine, &mut inbox).await;
+        self.times.claim += begun.elapsed();
+        let consumer = match claimed {
+            Ok(Some(consumer)) => consumer,
+            Ok(None) => {
+                machine.advance(StepResult::Failed(AbortReason::Unregistered));
+                inbox.abandon().await;
+                return machine.advance(StepResult::Done);
+            }
+            Err(failure) => {
+                machine.advance(self.failed(failure));
+                return machine.advance(self.roll_back(inbox).await);
+            }
+        };
+        loop {
+            if let Some(role) = role_for(machine.step()).filter(|_| self.restores_role)
+                && let Err(failure) = inbox.use_role(role).await
+            {
+                machine.advance(self.failed(failure));
+            }
+            let answer = match machine.step() {
+                Step::ReleaseClaims => self.release_claims(machine, consumer, &mut inbox).await,
+                step @ (Step::Call(_) | Step::CallTogether | Step::Write) => self
+                    .handle(step, machine, &mut inbox)
+                    .await
+                    .unwrap_or_else(|failure| self.failed(failure)),
+                Step::Park(index) => self.park(machine, index, consumer, &mut inbox).await,
+                Step::Guard => self.guard(machine, consumer, &mut inbox).await,
+                Step::Commit => {
+                    let begun = Instant::now();
+                    self.reply = inbox.reply.take();
+                    let committed = inbox.commit().await;
+                    self.times.commit += begun.elapsed();
+                    return machine.advance(self.answer(committed));
+                }
+                Step::RollBack(_) => return machine.advance(self.roll_back(inbox).await),
+                Step::ParkInDoubt => {
+                    drop(inbox);
+                    self.park_in_doubt(machine, consumer).await;
+                    return machine.advance(StepResult::Done);
+                }
+                Step::Begin(_) | Step::Claim | Step::End(_) => return,
+            };
+            machine.advance(answer);
+        }
+    }
+
+    fn answer(&mut self, result: Result<(), Failure>) -> StepResult {
+        match result {
+            Ok(()) => StepResult::Done,
+            Err(failure) => self.failed(failure),
+        }
+    }
+
+    fn failed(&mut self, failure: Failure) -> StepResult {
+        let abort_reason = AbortReason::from(failure.kind());
+        self.failure = Some(failure);
+        StepResult::Failed(abort_reason)
+    }
+}
+
+/// Returns the role that a step runs under. The guard chooses its own, after it has inspected the handler's.
+fn role_for(step: Step) -> Option<Role> {
+    match step {
+        Step::ReleaseClaims | Step::Park(_) => Some(Role::Worker),
+        Step::Call(_) | Step::CallTogether | Step::Write | Step::Commit => Some(Role::Handler),
+        _ => None,
+    }
+}
+
+/// The failure for an impossible step from the transaction machine. The job is rolled back and retried.
+fn out_of_order() -> Failure {
+    Failure::new(
+        FailureKind::Environment,
+        "transaction steps ran out of order; this is a bug in handstamp, please report it",
+    )
+}

@@ -1,0 +1,151 @@
+//! Decodes a batch, and configures its state machine from the handler's options.
+
+use std::collections::HashMap;
+use std::pin::pin;
+
+use futures_util::FutureExt as _;
+
+use super::Executor;
+use super::rerun::Precautions;
+use super::savepoint::Savepoints;
+use crate::api::handler::{OnCollision, OnLate};
+use crate::api::{HandlerSpec, Store};
+use crate::apply::call::Cancel;
+use crate::apply::context::{BatchContext, CallPhase};
+use crate::apply::instance::HandlerInstance;
+use crate::apply::learned::CHANGES_ROLE;
+use crate::apply::read::{DecodedMessage, OrderDigest};
+use crate::apply::sharing::BatchMonitor;
+use crate::apply::units::BatchUnits;
+use crate::apply::{Job, JobDone, JobFailure, Origin, Times, rescued};
+use crate::db::Timed as _;
+use crate::transaction::Connections;
+use crate::waiting::retries::EarlierRetries;
+use handstamp_core::key::{EventTime, Key};
+use handstamp_core::message::{Message, Span};
+use handstamp_flow::{BatchEntry, OnFailure, TransactionMachine, Version};
+
+pub(super) async fn execute_once<DB: Store>(
+    handler: &HandlerInstance<DB>,
+    connections: &Connections<DB>,
+    messages: &[&Message],
+    job: &Job,
+    cancel: Cancel<'_>,
+    phase: &mut CallPhase<DB>,
+    Precautions { is_unobserved, clears_statements }: Precautions,
+) -> Result<Option<JobDone>, JobFailure> {
+    let HandlerInstance { spec, key_definition, .. } = handler;
+    let by_day = spec.options.by_day;
+    let start = spec.versions.and_then(|guard| guard.versions.start());
+    let expects_new = handler.forecast().expects_new(messages.len());
+    let context = BatchContext {
+        connections,
+        consumer: spec.consumer,
+        key_definition,
+        by_day,
+        expects_new,
+        retries: spec.options.retry_schedule(),
+        only_stores: job.only_stores(spec),
+        stored_block: spec.options.workers.is_none(),
+        start,
+        job,
+        // After an external call, its lease holds the units.
+        units: if matches!(phase, CallPhase::Made { .. }) {
+            BatchUnits::default()
+        } else {
+            BatchUnits::of(spec, job, messages)
+                .recalling_overtaken(handler.with_recalls(|budget, now| job.run_mode().recalls(*budget, now)))
+        },
+    };
+    let mut batch: Vec<_> =
+        messages.iter().map(|message| DecodedMessage::of(&handler.spec, message, job)).collect();
+    rescued::assign_units(&mut batch, &job.origin);
+    if by_day {
+        let stored = batch.iter().filter_map(|decoded| decoded.stored.as_deref());
+        let missing = handler.days.missing(stored);
+        handler.days.make(connections, spec.consumer, missing).await.map_err(JobFailure::elsewhere)?;
+    }
+    let entries = entries(spec, &context, &batch);
+    let machine = match spec.span {
+        Span::Many => TransactionMachine::together(entries),
+        Span::One | Span::Any => TransactionMachine::new(entries),
+    };
+    let machine = if spec.records { machine.recorded() } else { machine };
+    let machine = if context.only_stores { machine.without_claims() } else { machine };
+    let machine = match spec.options.on_collision {
+        OnCollision::Park | OnCollision::Off => machine,
+        OnCollision::Skip => machine.skipping_collisions(),
+    };
+    let machine = match spec.options.on_late {
+        OnLate::Park | OnLate::Apply => machine,
+        OnLate::Skip => {
+            let undated = (0..)
+                .zip(&batch)
+                .filter(|(_, decoded)| matches!(decoded.event_time, EventTime::Unreadable { .. }));
+            machine.skipping_expired().with_undated(undated.map(|(index, _)| index).collect())
+        }
+    };
+    let machine = match spec.options.on_failure {
+        OnFailure::Park if job.letter().is_none() => machine,
+        _ => machine.without_parking(),
+    };
+    let machine = match spec.versions {
+        Some(guard) => machine.versioned(guard.versions),
+        None => machine,
+    };
+    // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
+    let direct = matches!(job.origin, Origin::Direct);
+    let machine = if direct { machine.returning_early() } else { machine };
+    let mut never = pin!(std::future::pending());
+    let (cancel, abandoned): (Cancel<'_>, Option<Cancel<'_>>) =
+        if spec.options.is_request { (never.as_mut(), Some(cancel)) } else { (cancel, None) };
+    let executor = Executor {
+        context: &context,
+        handler,
+        batch,
+        cancel,
+        abandoned,
+        phase,
+        failure: None,
+        earlier_retries: EarlierRetries::default(),
+        at: 0,
+        in_handler: false,
+        parked: Vec::new(),
+        crowded: None,
+        ages: Vec::new(),
+        times: Times::default(),
+        reply: None,
+        footprint: None,
+        clears_statements,
+        savepoints: Savepoints::of(handler, messages.len()),
+        restores_role: CHANGES_ROLE.contains(spec.type_id),
+        monitor: BatchMonitor::new(job, messages.len(), handler, is_unobserved),
+    };
+    executor.execute(machine).await
+}
+
+fn entries<DB: Store>(
+    spec: &HandlerSpec,
+    context: &BatchContext<'_, DB>,
+    batch: &[DecodedMessage<'_>],
+) -> Vec<BatchEntry> {
+    let mut first: HashMap<&Key, usize> = HashMap::with_capacity(batch.len());
+    let mut orders: HashMap<&OrderDigest, usize> = HashMap::new();
+    let mut entities: HashMap<&[u8], usize> = HashMap::new();
+    let entries = batch.iter().enumerate().map(|(index, decoded)| BatchEntry {
+        intent: decoded.intent,
+        place: context.place(decoded.message),
+        key: decoded
+            .key
+            .as_ref()
+            .filter(|_| !spec.options.upsert)
+            .map(|key| *first.entry(key).or_insert(index)),
+        order: decoded.order_key.as_ref().map(|order_key| *orders.entry(order_key).or_insert(index)),
+        fingerprint: decoded.fingerprint,
+        version: decoded.version.as_ref().zip(spec.versions).map(|(version, guard)| Version {
+            entity: *entities.entry(version.id()).or_insert(index),
+            written: guard.written(version),
+        }),
+    });
+    entries.collect()
+}

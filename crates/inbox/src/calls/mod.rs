@@ -1,0 +1,180 @@
+//! Leases for external calls. While a worker holds a message's lease, no other process makes its call.
+//!
+//! The lease row is committed before the call and deleted in the transaction that applies the message. A call is *open*
+//! while it is running or may have taken effect. All times use the database's clock.
+
+mod begin;
+mod open;
+mod rate_limits;
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+use sqlx::Pool;
+
+pub use self::begin::{CallLeaseRequest, CallLeaseResult, take};
+pub use self::open::{AbandonedCall, abandoned, confirm_call};
+pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
+use crate::api::Store;
+use crate::db::{Dialect, Row, Timed as _, sql};
+use crate::failure::Failure;
+use crate::transaction::Connections;
+
+/// The lease on one external call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// The SHA-256 of the idempotency key.
+    pub effect: [u8; 32],
+    /// The holder's fencing token, which is higher than that of any earlier holder of the row.
+    pub token: i64,
+}
+
+/// The prefix of an idempotency key that was replaced by its hash. No consumer name contains `=`.
+const HASHED: &str = "sha256=";
+
+/// Returns the id of a lease, which is the same for a key and for its hashed form.
+fn effect(idempotency_key: &str) -> [u8; 32] {
+    let hash = idempotency_key.strip_prefix(HASHED).and_then(|hash| hex::FromHex::from_hex(hash).ok());
+    hash.unwrap_or_else(|| Sha256::digest(idempotency_key).into())
+}
+
+/// Frees the units of a call that has ended, while its lease runs on.
+pub(crate) async fn leave_units<DB: Store>(
+    connections: &Connections<DB>,
+    lease: Lease,
+) -> Result<(), Failure> {
+    update(connections, lease, &["UPDATE handstamp.leases SET units = NULL WHERE effect = $1 AND token = $2"])
+        .await
+}
+
+/// Runs statements whose parameters are a lease's id and token. They must be safe to repeat.
+async fn update<DB: Store>(
+    connections: &Connections<DB>,
+    lease: Lease,
+    statements: &[&'static str],
+) -> Result<(), Failure> {
+    let run = |connections: Connections<DB>| async move {
+        let mut connection = connections.acquire().await?;
+        for statement in statements {
+            let statement = sql(statement).bind(lease.effect.as_slice()).bind(lease.token);
+            if let Err(failure) = statement.execute(&mut **connection).timed::<DB>("releasing a lease").await
+            {
+                connections.uncached().give_back(connection);
+                return Err(failure);
+            }
+        }
+        connections.give_back(connection);
+        Ok(())
+    };
+    // A call that stays open although it failed would need an operator.
+    if run(connections.clone()).await.is_ok() { Ok(()) } else { run(connections.uncached()).await }
+}
+
+/// Extends leases to `duration` from now. Returns for each whether it is still held, or `None` if its row is locked: one
+/// transaction must not delay the other renewals.
+///
+/// # Errors
+/// `Environment`.
+pub async fn renew<DB: Store>(
+    pool: &Pool<DB>,
+    leases: &[Lease],
+    duration: Duration,
+) -> Result<Vec<Option<bool>>, Failure> {
+    let connections = Connections::of(pool);
+    let mut connection = connections.acquire().await?;
+    let held: Result<Vec<(Vec<u8>, i64, bool)>, _> = sql("
+        WITH asked AS (
+            SELECT decode(effect, 'hex') AS effect, token FROM unnest($1::text[], $2::int8[]) AS asked (effect, token)
+        ), renewed AS (
+            UPDATE handstamp.leases SET locked_until = {clock + $3}
+            WHERE effect = ANY (ARRAY(SELECT effect FROM handstamp.leases l JOIN asked USING (effect, token)
+                                      WHERE locked_until IS NOT NULL FOR UPDATE OF l SKIP LOCKED))
+            RETURNING effect
+        )
+        SELECT effect, token, effect IN (SELECT effect FROM renewed) FROM handstamp.leases JOIN asked USING (effect, token)
+        WHERE locked_until IS NOT NULL")
+    .sqlite(
+        "UPDATE handstamp.leases SET locked_until = {clock + $3}
+         WHERE (lower(hex(effect)), token) IN (SELECT value, $2 ->> key FROM json_each($1)) AND locked_until IS NOT NULL
+         RETURNING effect, token, true",
+    )
+    .bind_list(leases.iter().map(|lease| hex::encode(lease.effect)).collect::<Vec<_>>())
+    .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
+    .bind(milliseconds(duration))
+    .fetch_all(&mut **connection)
+    .timed::<DB>("renewing a lease")
+    .await;
+    // A connection that has gone silent would keep its place in the pool if it were only dropped.
+    connections.give_back(connection);
+    let held = held?;
+    let held: HashMap<_, _> =
+        held.iter().map(|(effect, token, is_renewed)| ((&effect[..], *token), *is_renewed)).collect();
+    let result = |lease: &Lease| match held.get(&(&lease.effect[..], lease.token)) {
+        Some(is_renewed) => is_renewed.then_some(true),
+        None => Some(false),
+    };
+    Ok(leases.iter().map(result).collect())
+}
+
+/// Releases a lease. The call stays open if `may_have_acted` is set.
+///
+/// # Errors
+/// `Environment`. The lease then expires on its own.
+pub async fn release<DB: Store>(
+    connections: &Connections<DB>,
+    lease: Lease,
+    may_have_acted: bool,
+) -> Result<(), Failure> {
+    let release = if may_have_acted {
+        "UPDATE handstamp.leases SET locked_until = NULL WHERE effect = $1 AND token = $2"
+    } else {
+        "UPDATE handstamp.leases SET locked_until = NULL, open_calls = open_calls - 1
+         WHERE effect = $1 AND token = $2 AND locked_until IS NOT NULL"
+    };
+    // Delete the row if it has no open or confirmed call, unless another worker has since taken the lease.
+    let delete =
+        "DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2 AND open_calls = 0 AND NOT confirmed";
+    update(connections, lease, &[release, delete]).await
+}
+
+/// Records that no earlier call took effect.
+///
+/// # Errors
+/// `Environment`.
+pub async fn clear<DB: Store>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
+    update(
+        connections,
+        lease,
+        &["UPDATE handstamp.leases SET open_calls = 1 WHERE effect = $1 AND token = $2"],
+    )
+    .await
+}
+
+/// Deletes the lease of a message that another transaction has applied.
+///
+/// # Errors
+/// `Environment`.
+pub async fn finish<DB: Store>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
+    update(connections, lease, &[DELETE]).await
+}
+
+const DELETE: &str = "DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2";
+
+/// Deletes a lease. Returns `false` if another worker has taken it.
+pub(crate) async fn delete<DB: Store>(
+    connection: &mut DB::Connection,
+    lease: Lease,
+) -> Result<bool, Failure> {
+    let deleted = sql(DELETE)
+        .bind(lease.effect.as_slice())
+        .bind(lease.token)
+        .execute(connection)
+        .timed::<DB>("releasing a lease")
+        .await?;
+    Ok(deleted == 1)
+}
+
+fn milliseconds(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}

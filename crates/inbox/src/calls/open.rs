@@ -1,0 +1,127 @@
+//! Finds and resolves the calls that may have taken effect.
+
+use sqlx::Pool;
+
+use super::effect;
+use crate::api::Store;
+use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
+use crate::failure::Failure;
+
+/// A call that may have taken effect and whose lease has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AbandonedCall {
+    /// The name of the consumer whose handler made it.
+    pub consumer: String,
+    /// The key that was sent to the provider.
+    pub idempotency_key: String,
+    /// When it was made, in Unix seconds.
+    pub called_at: i64,
+}
+
+impl FromRow for AbandonedCall {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self { consumer: row.at(0)?, idempotency_key: row.at(1)?, called_at: row.at(2)? })
+    }
+}
+
+/// Records that the call with this idempotency key took effect. Returns whether such a call is open.
+///
+/// A provider's webhook may report success before the calling process learns of it. If that process crashed, the
+/// message is then applied without another call and without the statements that its handler would have recorded.
+/// Perform those writes in the code that confirms the call.
+///
+/// ```no_run
+/// # async fn f(pool: &sqlx::PgPool, event: &serde_json::Value) -> Result<(), handstamp::Failure> {
+/// if let Some(key) = event["data"]["object"]["metadata"]["idempotency_key"].as_str() {
+///     handstamp::confirm_call(pool, key).await?;
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+/// `Environment`. Retry the confirmation.
+pub async fn confirm_call<DB: Store>(pool: &Pool<DB>, idempotency_key: &str) -> Result<bool, Failure> {
+    let confirmed = sql("UPDATE handstamp.leases SET confirmed = true WHERE effect = $1")
+        .bind(effect(idempotency_key).as_slice())
+        .execute(&mut *acquire(pool).await?)
+        .timed::<DB>("confirming a call")
+        .await?;
+    Ok(confirmed == 1)
+}
+
+/// Returns up to 100 open calls whose lease has ended, oldest first. Omits calls whose dead letters were dropped.
+///
+/// # Errors
+/// `Environment`.
+pub async fn abandoned<DB: Store>(pool: &Pool<DB>) -> Result<Vec<AbandonedCall>, Failure> {
+    sql("
+        SELECT c.name, l.idempotency_key, extract(epoch FROM l.called_at)::int8
+        FROM handstamp.leases l JOIN handstamp.consumers c ON c.id = l.consumer
+        WHERE l.open_calls > 0 AND NOT l.dropped AND coalesce(l.locked_until <= clock_timestamp(), true)
+        ORDER BY l.called_at LIMIT 100")
+    .sqlite(
+        "SELECT c.name, l.idempotency_key, l.called_at / 1000
+         FROM handstamp.leases l JOIN handstamp.consumers c ON c.id = l.consumer
+         WHERE l.open_calls > 0 AND NOT l.dropped
+           AND coalesce(l.locked_until <= {clock}, 1)
+         ORDER BY l.called_at LIMIT 100",
+    )
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading leases")
+    .await
+}
+
+/// Returns whether a consumer has calls that are running or may have taken effect.
+pub(crate) async fn has_open_calls<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+) -> Result<bool, Failure> {
+    sql("
+        SELECT EXISTS (SELECT 1 FROM handstamp.leases
+                       WHERE consumer = $1 AND open_calls > 0 AND NOT dropped)")
+    .bind(consumer.0)
+    .fetch_one(connection)
+    .timed::<DB>("reading leases")
+    .await
+}
+
+/// Selects among the calls that may have taken effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OpenCalls {
+    All,
+    InProgress,
+}
+
+/// Returns those of these dead letters that have such a call.
+pub(crate) async fn with_calls<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+    calls: OpenCalls,
+) -> Result<Vec<i64>, Failure> {
+    // With a join, SQLite would read every lease for each dead letter.
+    sql("
+        SELECT id FROM handstamp.dead_letters
+        WHERE id {in $1} AND (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases
+                                                       WHERE open_calls > 0 AND ($2 OR locked_until > {clock}))
+        ORDER BY id")
+    .bind_list(letters)
+    .bind(calls == OpenCalls::All)
+    .fetch_all(connection)
+    .timed::<DB>("reading leases")
+    .await
+}
+
+/// Marks the calls of these dead letters as dropped.
+pub(crate) async fn drop_calls<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.leases SET dropped = true
+        WHERE (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.dead_letters WHERE id {in $1})")
+    .bind_list(letters)
+    .execute(connection)
+    .timed::<DB>("resolving the external calls of dead letters")
+    .await
+    .map(drop)
+}

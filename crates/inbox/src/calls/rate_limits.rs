@@ -1,0 +1,30 @@
+//! Stores the last turn of each consumer that has a rate limit.
+
+use crate::api::Store;
+use crate::db::{ConsumerId, sql};
+use handstamp_flow::{RateDecision, RateLimit};
+
+/// Takes the next turn if it has come. Other processes wait until the transaction ends.
+pub(super) async fn take_turn<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    limit: RateLimit,
+) -> sqlx::Result<RateDecision> {
+    // The upsert locks the row, and only then reads the clock.
+    let (last, now) = sql("
+        INSERT INTO handstamp.rate_limits AS known (consumer, last_micros) VALUES ($1, 0)
+        ON CONFLICT (consumer) DO UPDATE SET last_micros = known.last_micros RETURNING last_micros, {micros {clock}}")
+    .sqlite(
+        "INSERT INTO handstamp.rate_limits AS known (consumer, last_micros) VALUES ($1, 0)
+         ON CONFLICT (consumer) DO UPDATE SET last_micros = known.last_micros RETURNING last_micros, {clock} * 1000",
+    )
+    .bind(consumer.0)
+    .fetch_one(connection)
+    .await?;
+    let decision = limit.admit(last, now);
+    if let Some(turn) = decision.permit {
+        let update = sql("UPDATE handstamp.rate_limits SET last_micros = $2 WHERE consumer = $1");
+        update.bind(consumer.0).bind(turn).execute(connection).await?;
+    }
+    Ok(decision)
+}

@@ -1,0 +1,46 @@
+//! The audit log of operator actions. Each entry is written in the transaction that performs the action.
+
+use serde_json::Value;
+
+use super::{Timed as _, id_sequences, sql};
+use crate::api::Store;
+use crate::failure::Failure;
+
+/// Writes an audit entry in an open transaction. `details` must be a JSON object.
+///
+/// # Errors
+/// `Environment`.
+pub async fn record<DB: Store>(
+    connection: &mut DB::Connection,
+    action: &str,
+    consumer: Option<&str>,
+    details: &Value,
+) -> Result<(), Failure> {
+    id_sequences::repair_on::<DB>(connection).timed::<DB>("writing the audit log").await?;
+    sql("
+        INSERT INTO handstamp.audit (operator, action, consumer, details) VALUES ($1, $2, $3, $4)")
+    .bind(operator())
+    .bind(action)
+    .bind(consumer)
+    .bind(details.to_string())
+    .execute(connection)
+    .timed::<DB>("writing the audit log")
+    .await
+    .map(drop)
+}
+
+/// Returns `user@host` for the operating system user who runs this process.
+fn operator() -> String {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let user = variable("SUDO_USER").or_else(|| variable("USER")).or_else(|| variable("LOGNAME"));
+    format!("{}@{}", user.as_deref().unwrap_or("unknown"), hostname())
+}
+
+/// Returns the name of this machine.
+pub fn hostname() -> String {
+    let host = std::env::var("HOSTNAME").ok().filter(|name| !name.is_empty()).or_else(|| {
+        let name = std::fs::read_to_string("/etc/hostname").ok()?;
+        Some(name.trim().to_owned())
+    });
+    host.unwrap_or_else(|| "unknown".to_owned())
+}

@@ -1,0 +1,40 @@
+//! Runs statements that are written once for all databases.
+//!
+//! A statement is literal PostgreSQL text in the function that uses it, with [`markers`] for the expressions
+//! that differ. Where more than that differs, `Statement::sqlite` gives a second text with the same parameters and
+//! columns.
+
+pub mod audit;
+#[cfg(feature = "postgres")]
+pub(crate) mod citus;
+mod citus_refusal;
+pub mod consumer;
+mod dialect;
+pub(crate) mod floors;
+pub mod hints;
+pub mod id_sequences;
+mod markers;
+#[cfg(feature = "postgres")]
+pub(crate) mod planner;
+#[cfg(feature = "postgres")]
+mod postgres;
+mod row;
+#[cfg(feature = "postgres")]
+pub(crate) mod schema;
+mod session;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+mod statement;
+mod timeout;
+mod types;
+
+pub use self::citus_refusal::CitusRefusal;
+pub use self::consumer::{Consumer, ConsumerId};
+pub use self::dialect::Dialect;
+pub use self::markers::{REPEATS, Syntax};
+pub use self::row::{FromRow, Row};
+pub use self::session::{Session, SqlxSession, Value};
+pub use self::statement::{Rendered, Statement, sql};
+pub use self::timeout::{Timed, acquire, within};
+pub(crate) use self::types::seconds;
+pub use self::types::{Column, List, Parameter};

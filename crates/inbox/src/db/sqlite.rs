@@ -1,0 +1,56 @@
+use sqlx::error::BoxDynError;
+use sqlx::query::Query;
+use sqlx::sqlite::{SqliteArguments, SqliteRow};
+use sqlx::{Arguments as _, Row as _, Sqlite, SqliteConnection};
+
+use super::{Column, Dialect, List, Parameter, Rendered, Syntax};
+
+impl Dialect for Sqlite {
+    const SYNTAX: Syntax = Syntax::Sqlite;
+
+    fn qualify(text: &str) -> String {
+        text.replace("handstamp.", "handstamp_")
+    }
+
+    fn bind<'t>(arguments: &mut SqliteArguments, value: impl Parameter<'t>) -> Result<(), BoxDynError> {
+        arguments.add(value)
+    }
+
+    fn bind_list<'t>(arguments: &mut SqliteArguments, list: impl List<'t>) -> Result<(), BoxDynError> {
+        arguments.add(serde_json::to_string(&list)?)
+    }
+
+    fn column<T: Column>(row: &SqliteRow, position: usize) -> sqlx::Result<T> {
+        row.try_get(position)
+    }
+
+    fn list_column(row: &SqliteRow, position: usize) -> sqlx::Result<Vec<String>> {
+        serde_json::from_str(row.try_get(position)?).map_err(sqlx::Error::decode)
+    }
+
+    async fn execute(
+        connection: &mut SqliteConnection,
+        statement: Rendered<SqliteArguments>,
+    ) -> sqlx::Result<u64> {
+        Ok(query(statement).execute(connection).await?.rows_affected())
+    }
+
+    async fn fetch_all(
+        connection: &mut SqliteConnection,
+        statement: Rendered<SqliteArguments>,
+    ) -> sqlx::Result<Vec<SqliteRow>> {
+        query(statement).fetch_all(connection).await
+    }
+
+    async fn fetch_optional(
+        connection: &mut SqliteConnection,
+        statement: Rendered<SqliteArguments>,
+    ) -> sqlx::Result<Option<SqliteRow>> {
+        query(statement).fetch_optional(connection).await
+    }
+}
+
+/// Caches every statement, because SQLite's plans do not depend on the size of a table.
+fn query<'q>(statement: Rendered<SqliteArguments>) -> Query<'q, Sqlite, SqliteArguments> {
+    sqlx::query_with(statement.text, statement.arguments)
+}

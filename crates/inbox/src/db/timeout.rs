@@ -1,0 +1,39 @@
+//! Client-side timeouts, which detect a database that does not respond.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use sqlx::pool::PoolConnection;
+use sqlx::{Database, Pool};
+use tokio::time::timeout;
+
+use crate::failure::Failure;
+use crate::transaction::claim::ClaimStore;
+
+/// Runs a statement with a timeout. The caller must close the connection on an error of kind `TimedOut`.
+pub async fn within<T>(limit: Duration, statement: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
+    timeout(limit, statement).await.unwrap_or_else(|_| {
+        let text = format!("the database did not respond within {limit:?}");
+        Err(io::Error::new(io::ErrorKind::TimedOut, text).into())
+    })
+}
+
+/// Gives one or more statements a timeout, and reports their error as an `Environment` failure of `step`.
+pub trait Timed<T>: Future<Output = sqlx::Result<T>> + Sized {
+    /// Applies the database's statement timeout.
+    fn timed<DB: ClaimStore>(self, step: &'static str) -> impl Future<Output = Result<T, Failure>> {
+        self.timed_by(DB::STATEMENT_TIMEOUT, step)
+    }
+
+    /// Applies another timeout.
+    fn timed_by(self, limit: Duration, step: &'static str) -> impl Future<Output = Result<T, Failure>> {
+        within(limit, self).map(move |result| result.map_err(|error| Failure::environment(step, error)))
+    }
+}
+
+impl<T, F: Future<Output = sqlx::Result<T>>> Timed<T> for F {}
+
+pub async fn acquire<DB: Database>(pool: &Pool<DB>) -> Result<PoolConnection<DB>, Failure> {
+    pool.acquire().await.map_err(|error| Failure::environment("acquiring a connection from the pool", error))
+}

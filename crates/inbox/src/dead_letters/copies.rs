@@ -1,0 +1,59 @@
+//! Finds the dead letters to copy to Kafka.
+
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::{ConsumerId, Timed as _, sql};
+use crate::failure::Failure;
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::waiting::DeadLetter;
+use crate::waiting::transitions::{self, Refusal};
+
+/// Dead letters that have a topic and are not yet forwarded to Kafka. They stay locked until [`Uncopied::done`].
+#[derive(Debug)]
+pub struct Uncopied<DB: Store> {
+    transaction: Transaction<DB>,
+    /// The dead letters, oldest first.
+    pub letters: Vec<DeadLetter>,
+}
+
+impl<DB: Store> Uncopied<DB> {
+    /// Locks up to `limit` open dead letters of `consumers` with ids above `after`. Dropping the result unlocks them.
+    ///
+    /// # Errors
+    /// `Environment`.
+    pub async fn take(
+        pool: &Pool<DB>,
+        consumers: &[ConsumerId],
+        after: i64,
+        limit: u32,
+    ) -> Result<Self, Failure> {
+        let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+        let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
+        DB::prepare_search(transaction.connection()).timed::<DB>("reading the dead letters").await?;
+        let letters = sql(concat!(
+            letters!(),
+            r#"WHERE d.relayed_at IS NULL AND d.closed_at IS NULL AND d.reason <> 'stored'
+                 AND d."offset" IS NOT NULL
+                 AND (d.relay_at IS NULL OR d.relay_at <= {now})
+                 AND d.consumer {in $1} AND d.id > $2
+               ORDER BY d.id LIMIT $3 {FOR UPDATE OF d SKIP LOCKED}"#
+        ))
+        .bind_list(consumers)
+        .bind(after)
+        .bind(i64::from(limit))
+        .fetch_all(transaction.connection())
+        .timed::<DB>("reading the dead letters")
+        .await?;
+        Ok(Self { transaction, letters })
+    }
+
+    /// Records which dead letters were forwarded or refused, and unlocks the rest.
+    ///
+    /// # Errors
+    /// `Environment` or `CommitUnknown`: they will be copied again.
+    pub async fn done(mut self, copied: &[i64], refusals: &[Refusal]) -> Result<(), Failure> {
+        transitions::record_copies::<DB>(self.transaction.connection(), copied, refusals).await?;
+        self.transaction.commit().await
+    }
+}

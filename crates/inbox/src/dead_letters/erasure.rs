@@ -1,0 +1,98 @@
+//! Erases the contents of closed dead letters.
+//!
+//! No statement reopens, runs or forwards a closed row, so its missing payload is never taken for a tombstone. The row
+//! stays, because sequences and truncation recovery look for dropped messages.
+
+use std::time::Duration;
+
+use serde_json::json;
+use sqlx::Pool;
+
+use super::Selection;
+use crate::api::Store;
+use crate::db::{Timed as _, acquire, audit, seconds, sql};
+use crate::failure::Failure;
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::waiting::transitions;
+
+/// The most dead letters per transaction. Each may free megabytes.
+pub(crate) const BATCH: u16 = 200;
+
+/// Narrows a [`Selection`] to the dead letters that match every field that is set.
+#[derive(Clone, Debug, Default)]
+pub struct ErasureFilter {
+    /// The stored form of the idempotency key.
+    pub event_key: Option<Vec<u8>>,
+    pub message_key: Option<Vec<u8>>,
+    /// The minimum time since it was closed.
+    pub closed_for: Option<Duration>,
+}
+
+/// The ids of matching rows that still have their contents, in ascending order.
+#[derive(Clone, Debug, Default)]
+pub struct Unerased {
+    pub closed: Vec<i64>,
+    /// These cannot be erased yet.
+    pub open: Vec<i64>,
+}
+
+/// Finds the matching rows, open or closed. Unlike a listing, it includes stored and enqueued messages.
+///
+/// # Errors
+/// `Environment`.
+pub async fn find<DB: Store>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    filter: &ErasureFilter,
+) -> Result<Unerased, Failure> {
+    let rows: Vec<(i64, bool)> = sql("
+        SELECT d.id, d.closed_at IS NOT NULL
+        FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
+        WHERE d.erased_at IS NULL AND ($1::int8[] = {empty} OR d.id {in $1})
+          AND ($2::text IS NULL OR c.name = $2) AND ($3::text IS NULL OR d.reason = $3)
+          AND ($4::text IS NULL OR coalesce(d.topic, d.source) = $4)
+          AND ($5::bytea IS NULL OR d.event_key = $5) AND ($6::bytea IS NULL OR d.message_key = $6)
+          AND ($7::int4 IS NULL OR d.closed_at <= {now + -$7})
+        ORDER BY d.id")
+    .bind_list(&selection.letters)
+    .bind(&selection.consumer)
+    .bind(&selection.reason)
+    .bind(&selection.topic)
+    .bind(filter.event_key.as_deref())
+    .bind(filter.message_key.as_deref())
+    .bind(filter.closed_for.map(seconds))
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed_by(HOUSEKEEPING, "reading the dead letters")
+    .await?;
+    let mut found = Unerased::default();
+    for (id, is_closed) in rows {
+        let ids = if is_closed { &mut found.closed } else { &mut found.open };
+        ids.push(id);
+    }
+    Ok(found)
+}
+
+/// Erases the closed dead letters among `ids`, and returns those that it changed.
+///
+/// Each batch commits with an audit entry for `consumer`. It lists only ids, because a key can be personal data.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`. Earlier batches stay erased, and retrying is safe.
+pub async fn erase<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: Option<&str>,
+    ids: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    let mut erased = Vec::new();
+    for batch in ids.chunks(usize::from(BATCH)) {
+        let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+        let connection = transaction.connection();
+        let letters = transitions::erase::<DB>(connection, batch).await?;
+        if !letters.is_empty() {
+            audit::record::<DB>(connection, "dlq erase", consumer, &json!({ "letters": letters })).await?;
+        }
+        transaction.commit().await?;
+        erased.extend(letters);
+    }
+    Ok(erased)
+}

@@ -1,0 +1,89 @@
+//! What operators do with messages that have failed: list, replay, drop, copy and erase them.
+
+pub mod bulk_replay;
+pub mod copies;
+pub mod erasure;
+pub mod replay_plan;
+pub mod replays;
+pub mod rereads;
+pub mod sequences;
+
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::{Timed as _, acquire, sql};
+use crate::failure::{Failure, FailureKind};
+use crate::waiting::DeadLetter;
+use crate::waiting::selected;
+
+/// Selects the dead letters that match every field that is set. Stored messages match only when selected by id or
+/// reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// Dead letter ids. Empty matches any.
+    pub letters: Vec<i64>,
+    /// Their consumer.
+    pub consumer: Option<String>,
+    /// Why they were parked.
+    pub reason: Option<String>,
+    /// Their topic.
+    pub topic: Option<String>,
+    /// Whether to include closed dead letters.
+    pub closed: bool,
+}
+
+/// Lists the newest dead letters, optionally of one consumer. Includes closed ones only if `closed` is set.
+///
+/// # Errors
+/// `Environment`.
+pub async fn list<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: Option<&str>,
+    closed: bool,
+    limit: u32,
+) -> Result<Vec<DeadLetter>, Failure> {
+    let consumer = consumer.map(str::to_owned);
+    select(pool, &Selection { consumer, closed, ..Selection::default() }, limit).await
+}
+
+/// Returns the newest dead letters that match a selection.
+///
+/// # Errors
+/// `Environment`.
+pub async fn select<DB: Store>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    limit: u32,
+) -> Result<Vec<DeadLetter>, Failure> {
+    sql(concat!(
+        letters!(),
+        "WHERE ",
+        selected!(),
+        " AND ($5 OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT $6"
+    ))
+    .bind_list(&selection.letters)
+    .bind(&selection.consumer)
+    .bind(&selection.reason)
+    .bind(&selection.topic)
+    .bind(selection.closed)
+    .bind(i64::from(limit))
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the dead letters")
+    .await
+}
+
+/// Looks up a dead letter by id.
+///
+/// # Errors
+/// `Configuration` if it does not exist; `Environment`.
+pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
+    let letter: Option<DeadLetter> = sql(concat!(letters!(), "WHERE d.id = $1"))
+        .bind(id)
+        .fetch_optional(&mut *acquire(pool).await?)
+        .timed::<DB>("reading the dead letters")
+        .await?;
+    letter.ok_or_else(|| {
+        let text = format!("there is no dead letter {id}; `handstamp dlq list` shows them");
+        Failure::new(FailureKind::Configuration, text)
+    })
+}

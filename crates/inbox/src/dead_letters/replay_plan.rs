@@ -1,0 +1,193 @@
+//! Decides which dead letters a replay request schedules, and in which order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Selection;
+use crate::db::{ConsumerId, Dialect, FromRow, Row};
+use crate::failure::Reason;
+
+/// Returns whether a dead letter's effects may already exist, so that a replay could apply or charge twice. An operator
+/// must select such dead letters by id or reason.
+fn may_be_done(reason: &str) -> bool {
+    [Reason::Late, Reason::Unknown, Reason::TransactionEnded].map(Reason::as_str).contains(&reason)
+}
+
+/// The properties of an open dead letter that determine when it can be replayed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplayCandidate {
+    /// The dead letter's id.
+    pub id: i64,
+    /// Its consumer.
+    pub consumer: ConsumerId,
+    /// The order key, if messages that share it wait for each other.
+    pub order_key: Option<Vec<u8>>,
+    /// Whether it was parked behind an earlier dead letter.
+    pub is_blocked: bool,
+    /// Whether its effects may already exist.
+    pub may_be_done: bool,
+}
+
+/// The dead letters that a replay request schedules or leaves out.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplayPlan {
+    /// The ids to replay, in order. Includes dead letters that were parked behind a requested one.
+    pub letters: Vec<i64>,
+    /// Requested dead letters that must wait, each paired with the earlier, unrequested one that blocks it.
+    pub waiting: Vec<(i64, i64)>,
+    /// Matching dead letters whose effects may already exist. They must be requested by id or reason.
+    pub undecided: Vec<i64>,
+    /// Dead letters that exceed [`ReplayLimits::count`].
+    pub over_limit: Vec<i64>,
+}
+
+/// Bounds on one replay request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReplayLimits {
+    /// The most dead letters to replay. The oldest are chosen, which preserves key order.
+    pub count: Option<usize>,
+    /// How many dead letters become due per second.
+    pub rate: Option<f64>,
+}
+
+impl ReplayLimits {
+    /// Returns how long after the request the dead letter at `index` becomes due.
+    #[must_use]
+    pub fn delay(self, index: u32) -> Duration {
+        let seconds = self.rate.map_or(0.0, |rate| f64::from(index) / rate);
+        Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
+    }
+}
+
+impl Selection {
+    /// Returns whether the selection is explicit enough to count as the operator's decision to repeat an effect.
+    pub(super) fn is_decided(&self) -> bool {
+        !self.letters.is_empty() || self.reason.as_deref().is_some_and(may_be_done)
+    }
+}
+
+impl ReplayPlan {
+    /// Plans the replay of the dead letters in `requested`.
+    ///
+    /// `open` holds those and all other open dead letters with the same order keys. `decided` is whether the operator
+    /// selected them by id or reason.
+    #[must_use]
+    pub fn of(requested: &BTreeSet<i64>, open: &[ReplayCandidate], decided: bool) -> Self {
+        let is_undecided =
+            |letter: &&ReplayCandidate| letter.may_be_done && !decided && requested.contains(&letter.id);
+        let undecided: Vec<_> = open.iter().filter(is_undecided).map(|letter| letter.id).collect();
+        let requested: BTreeSet<_> = requested.iter().copied().filter(|id| !undecided.contains(id)).collect();
+        let mut orders: BTreeMap<_, Vec<&ReplayCandidate>> = BTreeMap::new();
+        let mut plan = Self { undecided, ..Self::default() };
+        for letter in open {
+            match &letter.order_key {
+                Some(order_key) => orders.entry((letter.consumer, order_key)).or_default().push(letter),
+                None if requested.contains(&letter.id) => plan.letters.push(letter.id),
+                None => {}
+            }
+        }
+        for letters in orders.values_mut() {
+            letters.sort_by_key(|letter| letter.id);
+            // A blocked dead letter follows its predecessor. One that failed on its own must be requested.
+            let (mut is_replaying, mut left) = (false, None);
+            for letter in letters {
+                let is_requested = requested.contains(&letter.id);
+                match left {
+                    None if is_requested || (is_replaying && letter.is_blocked) => {
+                        plan.letters.push(letter.id);
+                        is_replaying = true;
+                    }
+                    None => left = Some(letter.id),
+                    Some(first) if is_requested => plan.waiting.push((letter.id, first)),
+                    Some(_) => {}
+                }
+            }
+        }
+        plan.letters.sort_unstable();
+        plan
+    }
+
+    /// Moves all but the first `count` dead letters to `over_limit`.
+    pub fn limit(&mut self, count: Option<usize>) {
+        if let Some(count) = count.filter(|count| *count < self.letters.len()) {
+            self.over_limit = self.letters.split_off(count);
+        }
+    }
+}
+
+impl FromRow for ReplayCandidate {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let reason: String = row.get("reason")?;
+        Ok(Self {
+            id: row.get("id")?,
+            consumer: ConsumerId(row.get("consumer")?),
+            order_key: row.get("order_key")?,
+            is_blocked: reason == Reason::Blocked.as_str(),
+            may_be_done: may_be_done(&reason),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn letter(id: i64, order: Option<u8>, is_blocked: bool) -> ReplayCandidate {
+        let order_key = order.map(|order| vec![order]);
+        ReplayCandidate { id, consumer: ConsumerId(1), order_key, is_blocked, may_be_done: false }
+    }
+
+    fn plan(requested: &[i64], open: &[ReplayCandidate]) -> (Vec<i64>, Vec<(i64, i64)>) {
+        let plan = ReplayPlan::of(&requested.iter().copied().collect(), open, false);
+        (plan.letters, plan.waiting)
+    }
+
+    #[test]
+    fn unordered_dead_letters_replay_as_requested() {
+        let open = [letter(3, None, false), letter(1, None, false)];
+        assert_eq!(plan(&[3, 1], &open), (vec![1, 3], vec![]));
+        assert_eq!(plan(&[3], &open), (vec![3], vec![]));
+    }
+
+    #[test]
+    fn blocked_dead_letters_follow_their_predecessor() {
+        let open = [letter(1, Some(7), false), letter(2, Some(7), true), letter(3, Some(7), true)];
+        assert_eq!(plan(&[1], &open), (vec![1, 2, 3], vec![]));
+    }
+
+    #[test]
+    fn unrequested_failure_blocks_its_successors() {
+        let open = [
+            letter(1, Some(7), false),
+            letter(2, Some(7), true),
+            letter(3, Some(7), false),
+            letter(4, Some(7), true),
+        ];
+        assert_eq!(plan(&[1], &open), (vec![1, 2], vec![]));
+        assert_eq!(plan(&[1, 4], &open), (vec![1, 2], vec![(4, 3)]));
+        assert_eq!(plan(&[1, 3], &open), (vec![1, 2, 3, 4], vec![]));
+    }
+
+    #[test]
+    fn dead_letter_waits_for_its_predecessor() {
+        let open = [letter(1, Some(7), false), letter(2, Some(7), true), letter(5, Some(8), false)];
+        assert_eq!(plan(&[2, 5], &open), (vec![5], vec![(2, 1)]));
+    }
+
+    #[test]
+    fn possible_repeat_needs_an_explicit_request() {
+        let late = ReplayCandidate { may_be_done: true, ..letter(1, Some(7), false) };
+        let open = [late, letter(2, Some(7), true), letter(3, None, false)];
+        let requested = BTreeSet::from([1, 2, 3]);
+        let unnamed = ReplayPlan::of(&requested, &open, false);
+        assert_eq!((unnamed.letters, unnamed.waiting, unnamed.undecided), (vec![3], vec![(2, 1)], vec![1]));
+        let named = ReplayPlan::of(&requested, &open, true);
+        assert_eq!((named.letters, named.waiting, named.undecided), (vec![1, 2, 3], vec![], vec![]));
+    }
+
+    #[test]
+    fn order_keys_are_per_consumer() {
+        let other = ReplayCandidate { consumer: ConsumerId(2), ..letter(1, Some(7), false) };
+        assert_eq!(plan(&[2], &[other, letter(2, Some(7), false)]), (vec![2], vec![]));
+    }
+}

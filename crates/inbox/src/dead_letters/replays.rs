@@ -1,0 +1,413 @@
+//! Replaying and dropping dead letters: operators' requests and how workers process them.
+//!
+//! A request is stored in the dead letter's row. A worker leases the row, runs the message through its consumer's inbox
+//! transaction, and closes the dead letter atomically in that transaction. If the worker crashes, another takes over
+//! the request.
+//!
+//! Statements that look up one row are not cached (`persistent(false)`). The table grows from empty faster than its
+//! statistics are updated, so a cached plan would scan it.
+
+use serde_json::{Value, json};
+use sqlx::Pool;
+
+use super::Selection;
+use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
+use crate::api::Store;
+use crate::calls;
+use crate::db::{ConsumerId, Statement, Syntax, Timed as _, acquire, audit, seconds, sql};
+use crate::failure::{Failure, FailureKind, Reason};
+use crate::transaction::{HOUSEKEEPING, Transaction, begin_reading};
+use crate::waiting::{
+    self, APPLIED_ELSEWHERE, DROPPED, REPLAYED, STALE, STOPPED, selected, transitions, versions,
+};
+
+/// The reasons whose dead letters are closed once their key is applied. Excludes `collision`, whose key is applied from
+/// the start, and handlers that ended their transaction, whose key may be.
+const CLOSED_BY_RESENDING: [Reason; 9] = [
+    Reason::Early,
+    Reason::Failed,
+    Reason::Rejected,
+    Reason::Decode,
+    Reason::Late,
+    Reason::Tombstone,
+    Reason::Blocked,
+    Reason::Crashed,
+    Reason::Stuck,
+];
+
+/// The progress of a replay request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplayProgress {
+    /// Dead letters that are still to be replayed.
+    pub waiting: u64,
+    /// Dead letters that a handler applied.
+    pub replayed: u64,
+    /// Dead letters whose key was already in the inbox.
+    pub elsewhere: u64,
+    /// Dead letters that were skipped as out of date.
+    pub stale: u64,
+    /// Dead letters that stay open until earlier versions are applied.
+    pub early: u64,
+    /// Dead letters that were closed with another outcome.
+    pub closed: u64,
+    /// Dead letters that stay open because their replay failed.
+    pub failed: u64,
+    /// Dead letters that stay open because an operator cancelled their replay.
+    pub cancelled: u64,
+}
+
+/// Counts rows of `(is closed, is requested, state)`. The state is a closed dead letter's outcome, or an open one's
+/// reason or [`STOPPED`].
+impl FromIterator<(bool, bool, String)> for ReplayProgress {
+    fn from_iter<I: IntoIterator<Item = (bool, bool, String)>>(letters: I) -> Self {
+        let mut progress = Self::default();
+        for (is_closed, is_asked, outcome) in letters {
+            *match (is_closed, outcome.as_str()) {
+                (true, REPLAYED) => &mut progress.replayed,
+                (true, STALE) => &mut progress.stale,
+                (true, APPLIED_ELSEWHERE) => &mut progress.elsewhere,
+                (true, _) => &mut progress.closed,
+                (false, _) if is_asked => &mut progress.waiting,
+                (false, STOPPED) => &mut progress.cancelled,
+                (false, reason) if reason == Reason::Early.as_str() => &mut progress.early,
+                (false, _) => &mut progress.failed,
+            } += 1;
+        }
+        progress
+    }
+}
+
+/// Returns the ids of the open dead letters that match a selection, in ascending order.
+///
+/// # Errors
+/// `Environment`.
+pub async fn selected<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+    open_ids::<DB>(&mut *acquire(pool).await?, selection).await
+}
+
+async fn open_ids<DB: Store>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+) -> Result<Vec<i64>, Failure> {
+    sql(concat!(
+        "SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE ",
+        selected!(),
+        " AND d.closed_at IS NULL ORDER BY d.id"
+    ))
+    .bind_list(&selection.letters)
+    .bind(&selection.consumer)
+    .bind(&selection.reason)
+    .bind(&selection.topic)
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await
+}
+
+/// Returns the open dead letters among `letters`, and all other open ones with the same order keys.
+pub(crate) async fn candidates<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Vec<ReplayCandidate>, Failure> {
+    sql("
+        WITH asked AS (
+            SELECT id, consumer, order_key FROM handstamp.dead_letters WHERE id {in $1} AND closed_at IS NULL
+        )
+        SELECT id, consumer, order_key, reason FROM handstamp.dead_letters
+        WHERE closed_at IS NULL
+          AND (id IN (SELECT id FROM asked)
+               OR (consumer, order_key) IN (SELECT consumer, order_key FROM asked
+                                            WHERE order_key IS NOT NULL))
+        ORDER BY id")
+    .bind_list(letters)
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await
+}
+
+/// Returns those of `letters` that are scheduled, and the dead letters that would be replayed after them in key order.
+async fn cancellable<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    sql("
+        WITH scheduled AS (
+            SELECT id, consumer, order_key FROM handstamp.dead_letters
+            WHERE id {in $1} AND closed_at IS NULL AND replay_at IS NOT NULL
+              AND reason NOT IN ('stored', 'early')
+        )
+        SELECT id FROM scheduled
+        UNION
+        SELECT d.id FROM handstamp.dead_letters d
+        JOIN (SELECT consumer, order_key, min(id) AS id FROM scheduled GROUP BY consumer, order_key) AS head
+          ON d.consumer = head.consumer AND d.order_key = head.order_key AND d.id > head.id
+        WHERE d.closed_at IS NULL AND d.reason NOT IN ('stored', 'early')
+          AND (d.replay_at IS NOT NULL OR (d.reason = 'blocked' AND d.replay_error IS DISTINCT FROM $2))")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(connection)
+    .timed::<DB>("cancelling replays")
+    .await
+}
+
+/// Plans a replay without scheduling it.
+///
+/// # Errors
+/// `Environment`.
+pub async fn plan<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<ReplayPlan, Failure> {
+    let mut connection = acquire(pool).await?;
+    planned::<DB>(&mut connection, selection).await
+}
+
+async fn planned<DB: Store>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+) -> Result<ReplayPlan, Failure> {
+    let requested = open_ids::<DB>(connection, selection).await?;
+    let open = candidates::<DB>(connection, &requested).await?;
+    let decided = !selection.letters.is_empty() || selection.reason.is_some();
+    Ok(ReplayPlan::of(&requested.into_iter().collect(), &open, decided))
+}
+
+/// Schedules the selected dead letters for replay.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`. Retrying is safe.
+pub async fn request<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<ReplayPlan, Failure> {
+    request_limited(pool, selection, ReplayLimits::default()).await
+}
+
+/// Schedules replays within `limits`.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn request_limited<DB: Store>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    limits: ReplayLimits,
+) -> Result<ReplayPlan, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let mut plan = planned::<DB>(connection, selection).await?;
+    plan.limit(limits.count);
+    if plan.letters.is_empty() {
+        transaction.commit().await?;
+        return Ok(plan);
+    }
+    let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
+    waiting::transitions::schedule::<DB>(connection, &plan.letters, &delays).await?;
+    waiting::transitions::end_rests::<DB>(connection, &plan.letters).await?;
+    if !plan.over_limit.is_empty() {
+        // Workers would otherwise continue past the limit with the blocked messages of the same keys.
+        let mut following = cancellable::<DB>(connection, &plan.letters).await?;
+        following.retain(|id| plan.letters.binary_search(id).is_err());
+        waiting::transitions::stop::<DB>(connection, &following).await?;
+    }
+    // Selecting a whole consumer does not confirm that any external call is safe to repeat.
+    if selection.is_decided() {
+        waiting::transitions::confirm_calls::<DB>(connection, &plan.letters).await?;
+    }
+    record::<DB>(connection, "dlq replay", selection, &plan.letters).await?;
+    transaction.commit().await?;
+    Ok(plan)
+}
+
+/// Cancels the selected replays and those queued behind them, and returns their IDs. A running handler still finishes.
+///
+/// `stored` and `early` messages stay scheduled: that is how they are normally processed, and nothing would reschedule
+/// them.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn cancel<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let selected = open_ids::<DB>(connection, selection).await?;
+    let scheduled = cancellable::<DB>(connection, &selected).await?;
+    let mut cancelled = waiting::transitions::stop::<DB>(connection, &scheduled).await?;
+    cancelled.sort_unstable();
+    if !cancelled.is_empty() {
+        record::<DB>(connection, "dlq cancel", selection, &cancelled).await?;
+    }
+    transaction.commit().await?;
+    Ok(cancelled)
+}
+
+/// Schedules replays of dead letters whose events have since been republished and applied.
+///
+/// The replay closes each as a duplicate, unless its payload differs from the applied one. Returns their count,
+/// excluding the blocked dead letters that are replayed with them.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId]) -> Result<usize, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
+    DB::prepare_search(connection).timed::<DB>("reading the dead letters").await?;
+    match DB::SYNTAX {
+        // `prepare_search` forces generic plans, and Citus cannot make one for a search of a distributed inbox.
+        Syntax::Postgres => {
+            sql("SET LOCAL plan_cache_mode = force_custom_plan")
+                .execute(connection)
+                .timed::<DB>("reading the dead letters")
+                .await?;
+        }
+        Syntax::Sqlite => {}
+    }
+    // Finds dead letters that were never replayed or only retried automatically, and whose key was claimed in the last
+    // hour. Keys are retained for at least a day, so the replay still finds the key. Citus cannot join a distributed
+    // inbox with the dead letters, but it can send a materialized result to its nodes.
+    let applied: Vec<i64> = sql("
+        WITH letters AS MATERIALIZED (
+            SELECT id, consumer, event_key,
+                   date_part('epoch', now() - timestamptz '2020-01-01 00:00:00+00')::int4 - 3600 AS since
+            FROM handstamp.dead_letters d
+            WHERE d.consumer = ANY ($1) AND d.closed_at IS NULL
+              AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL
+              AND d.replays = 0 ELSE d.taken = 0 END
+              AND d.reason = ANY ($2)
+              AND d.reason <> 'stored' AND d.event_key IS NOT NULL -- Selects the partial index.
+        )
+        SELECT d.id FROM letters d JOIN handstamp.inbox i
+          ON i.consumer = d.consumer AND i.key = d.event_key AND i.at > since
+        UNION
+        SELECT d.id FROM letters d JOIN handstamp.inbox_by_day i
+          ON i.consumer = d.consumer AND i.key = d.event_key AND i.at > since
+        ORDER BY id LIMIT 1000")
+    .sqlite(
+        "SELECT d.id FROM handstamp.dead_letters d
+         WHERE d.consumer {in $1} AND d.closed_at IS NULL
+           AND CASE WHEN d.retrying_since IS NULL THEN d.replay_at IS NULL
+           AND d.replays = 0 ELSE d.taken = 0 END
+           AND d.reason {in $2} AND d.reason <> 'stored' AND d.event_key IS NOT NULL
+           AND EXISTS (SELECT 1 FROM handstamp.inbox i
+                       WHERE i.consumer = d.consumer AND i.key = d.event_key
+                         AND i.at > unixepoch() - 1577836800 - 3600)
+         ORDER BY d.id LIMIT 1000",
+    )
+    .bind_list(consumers)
+    .persistent(false)
+    .bind_list(CLOSED_BY_RESENDING.map(Reason::as_str).as_slice())
+    .fetch_all(connection)
+    .timed::<DB>("reading the dead letters")
+    .await?;
+    if applied.is_empty() {
+        transaction.commit().await?;
+        return Ok(0);
+    }
+    let open = candidates::<DB>(connection, &applied).await?;
+    let plan = ReplayPlan::of(&applied.iter().copied().collect(), &open, true);
+    waiting::transitions::schedule_now::<DB>(connection, &plan.letters).await?;
+    transaction.commit().await?;
+    Ok(applied.len())
+}
+
+/// Counts the dead letters that [`request_applied`] reads.
+///
+/// # Errors
+/// `Environment`.
+pub async fn count_parked<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId]) -> Result<i64, Failure> {
+    let statement = sql("
+        SELECT count(*) FROM handstamp.dead_letters
+        WHERE consumer {in $1} AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL");
+    count(pool, statement.bind_list(consumers.iter().map(|consumer| consumer.0).collect::<Vec<_>>())).await
+}
+
+/// Counts the `failed` dead letters that have no retry.
+///
+/// # Errors
+/// `Environment`.
+pub async fn count_unretried<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<i64, Failure> {
+    let statement = sql("
+        SELECT count(*) FROM (SELECT 1 FROM handstamp.dead_letters
+                              WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
+                              ORDER BY parked_at) AS unretried")
+    .sqlite(
+        "SELECT count(*) FROM handstamp.dead_letters
+         WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
+           AND reason <> 'stored' AND event_key IS NOT NULL",
+    );
+    count(pool, statement.bind(consumer.0)).await
+}
+
+async fn count<DB: Store>(pool: &Pool<DB>, statement: Statement<DB>) -> Result<i64, Failure> {
+    let count = async {
+        let mut transaction = begin_reading(pool).await?;
+        DB::prepare_search(&mut transaction).await?;
+        let count = statement.fetch_one(&mut *transaction).await?;
+        transaction.commit().await.map(|()| count)
+    };
+    count.timed_by(HOUSEKEEPING, "reading the dead letters").await
+}
+
+/// Closes dead letters permanently without applying them. The messages that they blocked run next.
+///
+/// # Errors
+/// `Configuration` if one has an external call in progress, which would go unrecorded. Nothing is dropped in that case.
+/// Otherwise `Environment` or `CommitUnknown`.
+pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let dropped = drop_in::<DB>(transaction.connection(), selection).await?;
+    transaction.commit().await.map(|()| dropped)
+}
+
+/// Like [`drop_letters`], in the caller's transaction.
+pub(crate) async fn drop_in<DB: Store>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+) -> Result<Vec<i64>, Failure> {
+    let selected = open_ids::<DB>(connection, selection).await?;
+    let mut dropped = Vec::new();
+    for id in selected {
+        if transitions::close::<DB>(connection, id, DROPPED).await? {
+            versions::skip_dropped::<DB>(connection, id).await?;
+            dropped.push(id);
+        }
+    }
+    // The rows are locked now, so no further call can begin.
+    let called = calls::with_calls::<DB>(connection, &dropped, calls::OpenCalls::InProgress).await?;
+    if let Some(letter) = called.first() {
+        let text = format!(
+            "dead letter {letter} has an external call in progress, so nothing was dropped; retry when its \
+             lease expires"
+        );
+        return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    calls::drop_calls::<DB>(connection, &dropped).await?;
+    record::<DB>(connection, "dlq drop", selection, &dropped).await?;
+    Ok(dropped)
+}
+
+async fn record<DB: Store>(
+    connection: &mut DB::Connection,
+    action: &str,
+    selection: &Selection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    let Selection { consumer, reason, topic, .. } = selection;
+    let details: Value = json!({ "letters": letters, "reason": reason, "topic": topic });
+    audit::record::<DB>(connection, action, consumer.as_deref(), &details).await
+}
+
+/// Returns the replay progress of these dead letters.
+///
+/// # Errors
+/// `Environment`.
+pub async fn progress<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<ReplayProgress, Failure> {
+    let rows: Vec<(bool, bool, String)> = sql("
+        SELECT closed_at IS NOT NULL, replay_at IS NOT NULL
+          AND (retrying_since IS NULL OR replay_error IS NULL),
+               coalesce(outcome, CASE WHEN replay_error = $2 THEN $2 ELSE reason END)
+        FROM handstamp.dead_letters WHERE id {in $1}")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>("reading the dead letters")
+    .await?;
+    let mut progress: ReplayProgress = rows.into_iter().collect();
+    // Stored messages are deleted once applied, so count missing rows as replayed.
+    let ReplayProgress { waiting, replayed, elsewhere, stale, early, closed, failed, cancelled } = progress;
+    let found = waiting + replayed + elsewhere + stale + early + closed + failed + cancelled;
+    progress.replayed += u64::try_from(letters.len()).unwrap_or(u64::MAX).saturating_sub(found);
+    Ok(progress)
+}

@@ -1,0 +1,97 @@
+//! Lists and cancels jobs for operators. See [`DeadLetter::began_as_job`].
+
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::calls;
+use crate::db::{Timed as _, acquire, sql};
+use crate::dead_letters::{self, Selection, replays};
+use crate::failure::{Failure, FailureKind};
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::waiting::{DIRECT_SOURCE, DeadLetter, transitions};
+
+/// How many jobs, with their payloads, a cancellation holds in memory.
+const PAGE_SIZE: usize = 500;
+
+/// Returns the oldest jobs, including failed ones, with ids above `after`.
+pub async fn list<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: Option<&str>,
+    mut after: i64,
+    limit: u32,
+) -> Result<Vec<DeadLetter>, Failure> {
+    let mut jobs = Vec::new();
+    // Only the decoded headers tell a job from another stored message.
+    while jobs.len() < limit as usize {
+        let page: Vec<DeadLetter> = sql(concat!(
+            letters!(),
+            "WHERE (d.reason = 'stored' OR d.was_stored) AND d.source = $1 AND d.closed_at IS NULL
+               AND ($2::text IS NULL OR c.name = $2) AND d.id > $3
+             ORDER BY d.id LIMIT $4"
+        ))
+        .bind(DIRECT_SOURCE)
+        .bind(consumer)
+        .bind(after)
+        .bind(i64::from(limit))
+        .fetch_all(&mut *acquire(pool).await?)
+        .timed::<DB>("reading jobs")
+        .await?;
+        let Some(last) = page.last() else { break };
+        after = last.id;
+        jobs.extend(page.into_iter().filter(DeadLetter::began_as_job));
+    }
+    jobs.truncate(limit as usize);
+    Ok(jobs)
+}
+
+/// Looks up a job. Fails with `Configuration` if there is none.
+pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
+    let text = match dead_letters::show(pool, id).await {
+        Ok(row) if row.began_as_job() => return Ok(row),
+        Ok(_) => format!("{id} is a dead letter or stored message; see `handstamp dlq show {id}`"),
+        Err(failure) if failure.kind() == FailureKind::Configuration => {
+            format!("there is no job {id}; it may have finished, or been postponed to a timer")
+        }
+        Err(failure) => return Err(failure),
+    };
+    Err(Failure::new(FailureKind::Configuration, text))
+}
+
+/// The result of [`cancel`].
+#[derive(Debug, Default)]
+pub struct CancelledJobs {
+    pub ids: Vec<i64>,
+    /// Those with an external call whose outcome is unknown. No other report lists such a call afterwards.
+    pub may_have_acted: Vec<i64>,
+}
+
+/// Drops those of these jobs that pass [`can_cancel`], in one transaction.
+pub async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJobs, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    // A worker could otherwise park a job between the check and the drop.
+    transitions::lock_for_closing::<DB>(connection, &ids).await?;
+    let mut selection = Selection::default();
+    for page in ids.chunks(PAGE_SIZE) {
+        let jobs: Vec<DeadLetter> = sql(concat!(letters!(), "WHERE d.id {in $1}"))
+            .bind_list(page)
+            .fetch_all(connection)
+            .timed::<DB>("reading jobs")
+            .await?;
+        selection.letters.extend(jobs.iter().filter(|job| can_cancel(job)).map(|job| job.id));
+    }
+    let mut cancelled = CancelledJobs::default();
+    // A selection without ids matches every row.
+    if !selection.letters.is_empty() {
+        cancelled.ids = replays::drop_in::<DB>(connection, &selection).await?;
+        cancelled.may_have_acted =
+            calls::with_calls::<DB>(connection, &cancelled.ids, calls::OpenCalls::All).await?;
+    }
+    transaction.commit().await.map(|()| cancelled)
+}
+
+/// Returns whether [`cancel`] is the way to end a job. Otherwise it has ended, or has failed and is dropped as a dead letter.
+#[must_use]
+pub fn can_cancel(job: &DeadLetter) -> bool {
+    job.closed_at.is_none() && (job.is_job() || !job.needs_operator())
+}

@@ -1,0 +1,140 @@
+//! Inserts jobs. Each function starts with a write, because SQLite may refuse one after a read.
+
+use std::collections::BTreeMap;
+
+use super::{insert, unattended, wakeups};
+use crate::db::{self, Session, Syntax, id_sequences};
+use crate::failure::{Failure, FailureKind};
+use crate::waiting::{DIRECT_SOURCE, digest, order_keys, turn};
+use handstamp_core::key::Key;
+use handstamp_core::message::Message;
+use handstamp_core::record::{EVENT_ID, NewEvent};
+
+/// The limits of one statement.
+pub(crate) const MAX_JOBS: usize = 1_000;
+const MAX_BYTES: usize = 4 << 20;
+/// How often a job's insert is tried. Each can meet another submission of its id, which finishes before the next check.
+const ATTEMPTS: usize = 20;
+
+/// The columns of a job's row.
+pub(crate) struct NewJob {
+    pub(super) digest: [u8; 32],
+    pub(super) event_key: Vec<u8>,
+    pub(super) payload: Vec<u8>,
+    pub(super) headers: Vec<u8>,
+    /// Its earlier failures.
+    pub(super) attempts: i32,
+    pub(super) key: Option<Vec<u8>>,
+    pub(super) order_key: Option<[u8; 16]>,
+    /// -1 without a key.
+    pub(super) turn: i32,
+}
+
+impl NewJob {
+    pub(crate) fn new(job: NewEvent, attempts: i32) -> sqlx::Result<Self> {
+        let event_key = Key::text(&job.event_id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
+        let payload = job.payload.unwrap_or_default();
+        let message = Message::builder().header(EVENT_ID, &job.event_id).payload(&payload).build();
+        Ok(Self {
+            digest: digest(&message, Some(&event_key)),
+            headers: [message.headers().as_encoded(), job.headers.as_encoded()].concat(),
+            order_key: job.key.as_deref().and_then(|key| order_keys::digest(DIRECT_SOURCE, 0, key)),
+            turn: job.key.as_deref().map_or(-1, turn),
+            key: job.key,
+            event_key,
+            payload,
+            attempts,
+        })
+    }
+
+    fn size(&self) -> usize {
+        self.payload.len() + self.headers.len() + self.key.as_ref().map_or(0, Vec::len)
+    }
+}
+
+/// Each consumer's jobs, in the order of their submission.
+#[derive(Default)]
+pub(crate) struct NewJobs(BTreeMap<String, Vec<NewJob>>);
+
+impl NewJobs {
+    pub(crate) fn push(&mut self, consumer: String, job: NewJob) {
+        self.0.entry(consumer).or_default().push(job);
+    }
+
+    /// Stores the jobs, except those that already wait.
+    pub(crate) async fn insert(&self, session: &mut dyn Session) -> sqlx::Result<()> {
+        for (consumer, jobs) in &self.0 {
+            let mut rest = &jobs[..];
+            while !rest.is_empty() {
+                let mut bytes = 0;
+                let fitting = rest.iter().take(MAX_JOBS).take_while(|job| {
+                    bytes += job.size();
+                    bytes <= MAX_BYTES
+                });
+                let (jobs, later) = rest.split_at(fitting.count().max(1));
+                let is_bulk = match session.syntax() {
+                    Syntax::Postgres => jobs.len() > 1,
+                    // It has no round trips to save.
+                    Syntax::Sqlite => false,
+                };
+                if !(is_bulk && insert::insert_jobs(session, consumer, jobs).await?) {
+                    for job in jobs {
+                        insert_one(session, consumer, job).await?;
+                    }
+                }
+                rest = later;
+            }
+            if let Some(last) = jobs.last() {
+                wakeups::announce_jobs(session.syntax(), consumer, last.digest);
+            }
+            unattended::check(session, consumer).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether each of these digests has an open row. On SQLite, there is only one.
+pub(super) async fn are_open(
+    session: &mut dyn Session,
+    consumer: &str,
+    digests: &[u8],
+) -> sqlx::Result<bool> {
+    let find = match session.syntax() {
+        Syntax::Postgres => "SELECT * FROM handstamp.find_open($1, $2, $3)",
+        Syntax::Sqlite => {
+            r#"SELECT '' FROM handstamp.dead_letters
+               WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
+                 AND "offset" IS NULL AND closed_at IS NULL"#
+        }
+    };
+    session.has_rows(find, &[consumer.into(), DIRECT_SOURCE.into(), digests.into()]).await
+}
+
+async fn insert_one(session: &mut dyn Session, consumer: &str, job: &NewJob) -> sqlx::Result<()> {
+    let identity = [consumer.into(), DIRECT_SOURCE.into(), job.digest[..].into()];
+    for _ in 0..ATTEMPTS {
+        if insert::insert_job(session, consumer, job).await?
+            || are_open(session, consumer, &job.digest).await?
+        {
+            return Ok(());
+        }
+        require_consumer(session, consumer).await?;
+        if !insert::remove_closed_job(session, &identity).await? {
+            id_sequences::repair_in(session).await?;
+        }
+    }
+    Err(id_sequences::unwritten("dead_letters"))
+}
+
+pub(crate) async fn require_consumer(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
+    let names = session.fetch("SELECT name FROM handstamp.consumers ORDER BY name", &[]).await?;
+    if names.iter().any(|name| name == consumer) {
+        return Ok(());
+    }
+    let text = format!(
+        "{}. To register it, {}",
+        db::consumer::unknown(consumer, &names),
+        unattended::remedy(consumer)
+    );
+    Err(sqlx::Error::Configuration(Failure::new(FailureKind::Configuration, text).into()))
+}

@@ -1,0 +1,81 @@
+//! Finds jobs that no worker runs, such as those of a forgotten or renamed handler.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::consumer::HEARTBEAT_TIMEOUT;
+use crate::db::{Session, Syntax, Timed as _, Value, hints, sql};
+use crate::failure::Failure;
+use crate::transaction::{HOUSEKEEPING, begin_reading};
+use crate::waiting::DIRECT_SOURCE;
+
+/// How often a process checks a consumer for which it submits.
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Explains how to get a consumer's jobs run.
+#[must_use]
+pub fn remedy(consumer: &str) -> String {
+    format!("start a worker that adds the handler of `{consumer}` with `consume_enqueued`")
+}
+
+/// Warns if no worker runs a consumer that has just been given a job or a timer. The submitter may have no worker and no pool,
+/// so this uses its transaction.
+pub(crate) async fn check(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
+    if hints::is_polled_here(consumer) || !is_check_due(consumer) {
+        return Ok(());
+    }
+    let lacks_worker = match session.syntax() {
+        Syntax::Postgres => "SELECT * FROM handstamp.lacks_worker($1, $2)",
+        Syntax::Sqlite => {
+            r#"SELECT '' WHERE NOT EXISTS (
+                   SELECT 1 FROM handstamp.heartbeats WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1)
+                     AND seen_at > {unix_now} - $2 AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%')"#
+        }
+    };
+    if session.has_rows(lacks_worker, &[consumer.into(), Value::Integer(HEARTBEAT_TIMEOUT)]).await? {
+        tracing::warn!(consumer, "submitted a job that no running worker handles; {}", remedy(consumer));
+    }
+    Ok(())
+}
+
+fn is_check_due(consumer: &str) -> bool {
+    static CHECKED: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
+    let mut checked = CHECKED.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_due = checked.get(consumer).is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
+    if is_due {
+        checked.insert(consumer.to_owned(), Instant::now());
+    }
+    is_due
+}
+
+/// Returns the consumers that have no running worker, and a job that has been due for [`HEARTBEAT_TIMEOUT`].
+///
+/// # Errors
+/// `Environment`.
+pub async fn consumers<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
+    let read = async {
+        let mut transaction = begin_reading(pool).await?;
+        DB::prepare_search(&mut transaction).await?;
+        // CASE keeps the search from running for a consumer that has a worker.
+        let names = sql(r#"
+            SELECT name FROM handstamp.consumers c
+            WHERE CASE WHEN NOT EXISTS (SELECT 1 FROM handstamp.heartbeats WHERE consumer = c.id
+                                          AND seen_at > {unix_now} - $1 AND status NOT LIKE '%"direct":true%' AND status NOT LIKE '%"exited":true%')
+                  THEN (SELECT {unix {now} - min(replay_at)} >= $1
+                        FROM (SELECT replay_at, source FROM handstamp.dead_letters
+                              WHERE consumer BETWEEN c.id AND c.id AND replay_at IS NOT NULL AND closed_at IS NULL
+                              ORDER BY consumer, id LIMIT 1000) AS scheduled
+                        WHERE source = $2) END
+            ORDER BY name"#)
+        .bind(HEARTBEAT_TIMEOUT)
+        .bind(DIRECT_SOURCE)
+        .fetch_all(&mut *transaction)
+        .await?;
+        transaction.commit().await.map(|()| names)
+    };
+    read.timed_by(HOUSEKEEPING, "searching for jobs without a worker").await
+}

@@ -1,0 +1,146 @@
+//! The migrations, and a database's record of them.
+
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+
+use crate::api::Store;
+use crate::db::{Dialect, FromRow, Row, Timed as _, sql};
+use crate::failure::Failure;
+
+/// How long a migration retries a lock that other transactions hold.
+pub(crate) const LOCK_DEADLINE: Duration = Duration::from_mins(1);
+
+/// Includes one database's migrations from its folder in `migrations`.
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+macro_rules! include_migrations {
+    ($folder:literal) => {
+        include_migrations!(
+            $folder:
+            "0001_inbox"
+            "0002_ahead"
+            "0003_operations"
+            "0004_sweeps"
+            "0005_days"
+            "0006_versions"
+            "0007_outbox"
+            "0008_leases"
+            "0009_results"
+            "0010_early"
+            "0011_restarts"
+            "0012_taken"
+            "0013_skipped"
+            "0014_decided"
+            "0015_first_call"
+            "0016_anchor"
+            "0017_guard"
+            "0018_heartbeats"
+            "0019_queues"
+            "0020_canonical"
+            "0021_canonical_days"
+            "0022_sinks"
+            "0023_retries"
+            "0024_pauses"
+            "0025_readers"
+            "0026_application"
+            "0027_failures"
+            "0028_partitions"
+            "0029_units"
+            "0030_erasure"
+            "0031_shared"
+            "0032_timers"
+            "0033_limits"
+            "0034_backlogs"
+            "0035_handlers"
+            "0036_timed_events"
+            "0037_clusters"
+            "0038_turns"
+            "0039_rate_limits"
+            "0040_schedules"
+            "0041_lookups"
+            "0042_callers"
+            "0043_failed_jobs"
+            "0044_small_guard"
+        )
+    };
+    ($folder:literal: $($stem:literal)*) => {
+        &[$(Migration::new(
+            $stem,
+            include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/migrations/", $folder, "/", $stem, ".sql")),
+        )),*]
+    };
+}
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub(super) use include_migrations;
+
+/// A schema migration.
+#[derive(Clone, Copy, Debug)]
+pub struct Migration {
+    /// The version, starting at 1.
+    pub version: i32,
+    /// A short descriptive name.
+    pub name: &'static str,
+    /// The SQL. Its final statements record the version in the migrations table.
+    pub sql: &'static str,
+}
+
+impl Migration {
+    /// Describes a migration from its file's stem, such as `0001_inbox`.
+    pub(super) const fn new(stem: &'static str, sql: &'static str) -> Self {
+        let (number, rest) = stem.split_at(4);
+        let Ok(version) = i32::from_str_radix(number, 10) else {
+            panic!("a file name starts with its version")
+        };
+        Self { version, name: rest.split_at(1).1, sql }
+    }
+
+    pub(crate) fn checksum(&self) -> [u8; 32] {
+        Sha256::digest(self.sql).into()
+    }
+}
+
+/// A migration that has been applied to a database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Migrated {
+    /// The migration's version.
+    pub version: i32,
+    /// The file's SHA-256, or `None` if it was applied outside `migrate`.
+    pub checksum: Option<Vec<u8>>,
+}
+
+impl FromRow for Migrated {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self { version: row.get("version")?, checksum: row.get("checksum")? })
+    }
+}
+
+/// Returns the applied migrations. Empty if the database has never been migrated.
+pub(crate) async fn migrated<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Migrated>> {
+    let exists: bool = sql("
+        SELECT EXISTS (SELECT FROM pg_catalog.pg_class c
+        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = 'handstamp' AND c.relname = 'migrations')")
+    .sqlite(
+        "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'handstamp_migrations')",
+    )
+    .fetch_one(connection)
+    .await?;
+    if !exists {
+        return Ok(Vec::new());
+    }
+    sql("SELECT version, checksum FROM handstamp.migrations ORDER BY version").fetch_all(connection).await
+}
+
+/// Records the checksum of a migration's file.
+pub(crate) async fn record_checksum<DB: Store>(
+    connection: &mut DB::Connection,
+    migration: &Migration,
+) -> Result<(), Failure> {
+    sql("UPDATE handstamp.migrations SET checksum = $2 WHERE version = $1")
+        .bind(migration.version)
+        .bind(migration.checksum().as_slice())
+        .execute(connection)
+        .timed::<DB>("migrating")
+        .await
+        .map(drop)
+}

@@ -1,0 +1,198 @@
+//! Schema migrations for the inbox tables.
+
+pub(crate) mod history;
+#[cfg(feature = "postgres")]
+pub(crate) mod postgres;
+#[cfg(feature = "sqlite")]
+pub(crate) mod sqlite;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use sqlx::Pool;
+use tokio::time::{Instant, sleep};
+
+use self::history::{LOCK_DEADLINE, Migrated, Migration};
+use crate::api::Store;
+use crate::db::{Timed as _, acquire, within};
+use crate::failure::{Condition, Failure, FailureKind, describe};
+use crate::transaction::{HOUSEKEEPING, Transaction};
+
+/// How often a process checks whether another has finished its migration.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Applies pending migrations to the inbox tables.
+///
+/// Safe to call from several processes concurrently. If the schema is current, it changes nothing and
+/// needs no `CREATE` privilege. A migration retries for a minute if its tables are in use, and has no time limit once
+/// it has locked them.
+///
+/// # Errors
+/// Fails with `Configuration` if the role lacks a privilege, which the error names, or an applied migration has
+/// changed. Fails with `Environment` or `CommitUnknown` if the database fails or the tables stay in use.
+pub async fn migrate<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+    crate::precompiled!(Migrate<DB>).0(pool).await
+}
+
+struct Migrate<DB: Store>(fn(&Pool<DB>) -> BoxFuture<'_, Result<(), Failure>>);
+
+impl<DB: Store> Migrate<DB> {
+    const NEW: Self = Self(|pool| Box::pin(run_pending(pool)));
+}
+
+async fn run_pending<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+    if pending::<DB>(&migrated(pool).await?)?.is_empty() {
+        return Ok(());
+    }
+    DB::prepare_migrations(&mut *acquire(pool).await?).timed::<DB>("migrating").await?;
+    // Use one transaction per migration. A single transaction would hold one table's lock while waiting for another,
+    // and could deadlock with a running worker.
+    while run_next(pool).await? {}
+    Ok(())
+}
+
+/// Runs the first pending migration. Returns `false` if there is none.
+async fn run_next<DB: Store>(pool: &Pool<DB>) -> Result<bool, Failure> {
+    let mut transaction = begin_locked(pool).await?;
+    let connection = transaction.connection();
+    let migrated = history::migrated::<DB>(connection).timed::<DB>("migrating").await?;
+    let pending = pending::<DB>(&migrated)?;
+    let Some(migration) = pending.first() else {
+        transaction.rollback().await.map_err(failed)?;
+        return Ok(false);
+    };
+    // No timeout: an index build that exceeded it once would exceed it on every attempt.
+    if let Err(error) = DB::run_migration(connection, migration).await {
+        drop(transaction);
+        return Err(refused(pool, error).await);
+    }
+    history::record_checksum::<DB>(connection, migration).await?;
+    transaction.commit().await?;
+    Ok(true)
+}
+
+/// Opens a transaction that holds the migration lock.
+async fn begin_locked<DB: Store>(pool: &Pool<DB>) -> Result<Transaction<DB>, Failure> {
+    let deadline = Instant::now() + LOCK_DEADLINE;
+    loop {
+        match Transaction::begin(pool, HOUSEKEEPING).await {
+            Ok(mut transaction) => {
+                let lock = DB::try_lock_migrations(transaction.connection());
+                if lock.timed::<DB>("migrating").await? {
+                    return Ok(transaction);
+                }
+                transaction.rollback().await.map_err(failed)?;
+            }
+            // SQLite's write lock, which another process may hold for longer than the busy timeout.
+            Err(failure) if is_busy(&failure) && Instant::now() < deadline => {}
+            Err(failure) => return Err(failure),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Checks, without writing, that the inbox tables are recent enough for this program. A newer schema is accepted: old
+/// and new programs run together during a deploy.
+///
+/// # Errors
+/// Fails with `Configuration` if the schema is too old, or `Environment` if the database fails.
+pub async fn require_migrated<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+    let have = migrated(pool).await?.iter().map(|migration| migration.version).max().unwrap_or(0);
+    let need = DB::MIGRATIONS.iter().map(|migration| migration.version).max().unwrap_or(0);
+    if have >= need {
+        return Ok(());
+    }
+    let text = format!(
+        "the inbox tables are at version {have} and this program needs {need}: run `handstamp migrate` (or \
+         call `handstamp::migrate(&pool)`) with a role that may create tables"
+    );
+    Err(Failure::new(FailureKind::Configuration, text))
+}
+
+/// Returns the SQL of all migrations after version `above`, and the grants for `role`, which services connect as.
+///
+/// Use this when an administrator must apply schema changes. Pass 0 for all migrations, or the database's current
+/// version: `SELECT max(version) FROM handstamp.migrations`. Each migration has its own transaction, so do not wrap
+/// the script in another. An empty `role` omits the grants. The script also works as an sqlx migration file.
+#[must_use]
+pub fn migration_sql<DB: Store>(role: &str, above: i32) -> String {
+    let migrations =
+        DB::MIGRATIONS.iter().filter(|migration| migration.version > above).map(DB::migration_text);
+    let grants =
+        Some(DB::grants(role).into()).filter(|grants: &Cow<'_, str>| !role.is_empty() && !grants.is_empty());
+    // sqlx reads the first line as a directive.
+    let mut sql = String::from("-- no-transaction\n");
+    for statements in migrations.chain(grants) {
+        sql.extend(["\n", DB::BEGIN, ";\n", statements.trim(), "\nCOMMIT;\n"]);
+    }
+    sql
+}
+
+async fn migrated<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Migrated>, Failure> {
+    if let Some(text) = DB::schema_error() {
+        return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    let mut connection = acquire(pool).await?;
+    within(DB::STATEMENT_TIMEOUT, history::migrated::<DB>(&mut connection)).await.map_err(unread)
+}
+
+fn unread(error: sqlx::Error) -> Failure {
+    if !is_denied(&error) {
+        return Failure::environment("reading the version of the inbox tables", error);
+    }
+    let error = describe(&error);
+    let text = format!(
+        "this role lacks privileges on the inbox tables; have their owner run the GRANTs at the end of \
+         `handstamp migrate --print --role NAME`: {error}"
+    );
+    Failure::new(FailureKind::Configuration, text)
+}
+
+fn is_busy(failure: &Failure) -> bool {
+    failure.condition() == Some(Condition::Busy)
+}
+
+fn is_denied(error: &sqlx::Error) -> bool {
+    Condition::of(error) == Some(Condition::InsufficientPrivilege)
+}
+
+fn pending<DB: Store>(migrated: &[Migrated]) -> Result<Vec<&'static Migration>, Failure> {
+    let mut pending = Vec::new();
+    for migration in DB::MIGRATIONS {
+        let Some(done) = migrated.iter().find(|done| done.version == migration.version) else {
+            pending.push(migration);
+            continue;
+        };
+        if done.checksum.as_deref().is_some_and(|checksum| checksum != migration.checksum()) {
+            let Migration { version, name, .. } = migration;
+            let text = format!(
+                "migration {version} ({name}) differs from the one applied to this database; use a released \
+                 version of handstamp"
+            );
+            return Err(Failure::new(FailureKind::Configuration, text));
+        }
+    }
+    Ok(pending)
+}
+
+fn failed(error: sqlx::Error) -> Failure {
+    Failure::environment("migrating", error)
+}
+
+async fn refused<DB: Store>(pool: &Pool<DB>, error: sqlx::Error) -> Failure {
+    if !is_denied(&error) {
+        return failed(error);
+    }
+    let privilege = match acquire(pool).await {
+        Ok(mut connection) => DB::missing_privilege(&mut connection).await,
+        Err(failure) => return failure,
+    };
+    let privilege = privilege.unwrap_or_else(|_| "a privilege that this role lacks".to_owned());
+    let error = describe(&error);
+    let text = format!(
+        "migrate needs {privilege}. Use a role with that privilege, or have an administrator run the output of \
+         `handstamp migrate --print --role NAME`: {error}"
+    );
+    Failure::new(FailureKind::Configuration, text)
+}

@@ -1,0 +1,141 @@
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+
+use super::history::{LOCK_DEADLINE, Migration, include_migrations};
+use crate::db::schema::{self, here, query_scalar};
+
+/// The migration lock's key, "handstmp" in ASCII. The lock is advisory because there may be no table to lock yet.
+const LOCK: i64 = 0x6861_6e64_7374_6d70;
+
+pub(crate) const ALL: &[Migration] = include_migrations!("postgres");
+
+pub(crate) fn text(migration: &'static Migration) -> Cow<'static, str> {
+    let text = TRANSACTION
+        .replace("{version}", &migration.version.to_string())
+        .replace("{lock}", &schema::number(LOCK).to_string())
+        .replace("{seconds}", &LOCK_DEADLINE.as_secs().to_string())
+        .replace("{tables}", &changed_tables(migration.sql).join(","))
+        .replace("{sql}", migration.sql);
+    Cow::Owned(here(&text).into_owned())
+}
+
+/// Does not wait, because behind a pooler every waiting process would take a connection from the workers.
+pub(crate) async fn try_lock_migrations(connection: &mut PgConnection) -> sqlx::Result<bool> {
+    let lock = query_scalar("SELECT pg_try_advisory_xact_lock($1)");
+    lock.bind(schema::number(LOCK)).fetch_one(connection).await
+}
+
+pub(crate) async fn run(connection: &mut PgConnection, migration: &'static Migration) -> sqlx::Result<()> {
+    connection.execute(AssertSqlSafe(text(migration))).await.map(drop)
+}
+
+pub(crate) async fn missing_privilege(connection: &mut PgConnection) -> sqlx::Result<String> {
+    query_scalar(
+        "SELECT CASE
+             WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = 'handstamp')
+             THEN format('CREATE on database %I, which role %I lacks', current_database(), current_user)
+             WHEN NOT has_schema_privilege('handstamp', 'CREATE')
+             THEN format('CREATE on schema handstamp, which role %I lacks', current_user)
+             ELSE format('to own the tables in schema handstamp, which role %I does not', current_user)
+         END",
+    )
+    .fetch_one(connection)
+    .await
+}
+
+pub(crate) fn grants(role: &str) -> String {
+    here(GRANTS).replace("{role}", &role.replace('"', "\"\""))
+}
+
+/// Returns the existing tables that a migration alters, indexes or locks.
+fn changed_tables(sql: &str) -> Vec<&str> {
+    let changes = sql.lines().filter(|line| {
+        ["ALTER TABLE ", "CREATE INDEX ", "LOCK TABLE "].iter().any(|verb| line.starts_with(verb))
+    });
+    let tables = changes.filter_map(|line| line.split(' ').find(|word| word.starts_with("handstamp.")));
+    let existing = tables.filter(|table| !sql.contains(&format!("CREATE TABLE {table} ")));
+    existing.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// The statements around a migration, for both `migrate` and printed scripts.
+///
+/// - A request for a table lock blocks every statement that arrives after it, so it waits briefly and is retried. The
+///   exception block releases the table locks and keeps the advisory lock, so only one process at a time retries.
+/// - If the transactions that were in the way end within seconds, they are handlers and not a report. Handlers may
+///   overlap without a gap, so the next request waits long enough for them to finish.
+/// - Autovacuum yields only to a request that has waited for `deadlock_timeout`. `SHARE UPDATE EXCLUSIVE` can wait that
+///   long, because it blocks neither reads nor writes.
+/// - The version checks let a script run again after a failure, and stop psql from continuing past one.
+const TRANSACTION: &str = "\
+SET LOCAL statement_timeout = 0;
+SET LOCAL lock_timeout = 0;
+DO $migration$
+DECLARE
+    latest   int4 := 0;
+    deadline timestamptz;
+    changed  regclass;
+    patience interval := '300 ms';
+    gave_up  timestamptz;
+    holders  text[];
+BEGIN
+    PERFORM pg_advisory_xact_lock({lock});
+    IF to_regclass('handstamp.migrations') IS NOT NULL THEN
+        IF EXISTS (SELECT FROM handstamp.migrations WHERE version = {version}) THEN
+            RETURN;
+        END IF;
+        SELECT coalesce(max(version), 0) INTO latest FROM handstamp.migrations;
+    END IF;
+    IF latest < {version} - 1 THEN
+        RAISE 'migration {version} cannot follow version %: apply the migrations in between first', latest;
+    END IF;
+    deadline := clock_timestamp() + interval '{seconds} seconds';
+    LOOP
+        BEGIN
+            PERFORM set_config('lock_timeout', '5s', true);
+            FOREACH changed IN ARRAY '{{tables}}'::text[] LOOP
+                EXECUTE format('LOCK TABLE %s IN SHARE UPDATE EXCLUSIVE MODE', changed);
+            END LOOP;
+            PERFORM set_config('lock_timeout', (extract(epoch FROM patience) * 1000)::int4::text, true);
+            EXECUTE $sql$
+{sql}$sql$;
+            RETURN;
+        EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+            IF clock_timestamp() >= deadline THEN
+                RAISE 'migration {version} could not lock its tables within {seconds} seconds: end the long transactions '
+                      'in pg_stat_activity or stop the workers, then migrate again' USING ERRCODE = 'lock_not_available';
+            END IF;
+        END;
+        gave_up := clock_timestamp();
+        holders := ARRAY(SELECT virtualtransaction FROM pg_locks
+                         WHERE granted AND pid <> pg_backend_pid()
+                           AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                           AND relation = ANY ('{{tables}}'::text[]::regclass[]::oid[]));
+        LOOP
+            PERFORM pg_sleep(0.25);
+            IF NOT EXISTS (SELECT FROM pg_locks WHERE virtualtransaction = ANY (holders)) THEN
+                patience := least(patience + 2 * (clock_timestamp() - gave_up), '5 s');
+                EXIT;
+            ELSIF clock_timestamp() > gave_up + interval '5 s' THEN
+                patience := '300 ms';
+                EXIT;
+            END IF;
+        END LOOP;
+    END LOOP;
+END $migration$;
+";
+
+const GRANTS: &str = r#"
+GRANT USAGE ON SCHEMA handstamp TO "{role}";
+GRANT SELECT ON handstamp.migrations, handstamp.processed_messages TO "{role}";
+GRANT SELECT, INSERT, UPDATE, DELETE
+    ON handstamp.consumers, handstamp.inbox, handstamp.progress, handstamp.dead_letters, handstamp.blocked,
+       handstamp.versions, handstamp.outbox, handstamp.outbox_shards,
+       handstamp.leases, handstamp.results, handstamp.heartbeats, handstamp.activity, handstamp.queues,
+       handstamp.crashes, handstamp.sink_outbox, handstamp.relay_leases, handstamp.timers, handstamp.rate_limits
+    TO "{role}";
+GRANT SELECT, INSERT ON handstamp.audit TO "{role}";
+GRANT SELECT, INSERT, UPDATE, DELETE ON handstamp.sweeps, handstamp.caught_up, handstamp.inbox_by_day TO "{role}";
+GRANT EXECUTE ON FUNCTION handstamp.make_day, handstamp.close_day, handstamp.empty_day, handstamp.drop_day TO "{role}";
+"#;

@@ -1,0 +1,41 @@
+use std::time::{Duration, Instant};
+
+use sqlx::SqliteConnection;
+
+use super::history::{Migration, include_migrations};
+
+const MODE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) const ALL: &[Migration] = include_migrations!("sqlite");
+
+/// Enables WAL mode, in which readers and the writer do not block each other. The mode persists in the file.
+///
+/// The busy timeout does not cover concurrent mode changes, so this function retries them itself.
+pub(crate) async fn prepare(connection: &mut SqliteConnection) -> sqlx::Result<()> {
+    let deadline = Instant::now() + MODE_TIMEOUT;
+    loop {
+        let Err(error) = sqlx::query("PRAGMA journal_mode = WAL").execute(&mut *connection).await else {
+            return Ok(());
+        };
+        if !is_busy(&error) || Instant::now() >= deadline {
+            return Err(error);
+        }
+        // Add jitter so that the retries do not collide again.
+        let apart = u64::from(deadline.saturating_duration_since(Instant::now()).subsec_nanos() % 20);
+        tokio::time::sleep(Duration::from_millis(5 + apart)).await;
+    }
+}
+
+pub(crate) async fn run(
+    connection: &mut SqliteConnection,
+    migration: &'static Migration,
+) -> sqlx::Result<()> {
+    sqlx::raw_sql(migration.sql).execute(connection).await?;
+    Ok(())
+}
+
+/// Returns whether the error's primary result code is `SQLITE_BUSY`.
+fn is_busy(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
+    code.and_then(|code| code.parse::<u32>().ok()).is_some_and(|code| code & 0xff == 5)
+}

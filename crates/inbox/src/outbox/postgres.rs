@@ -1,0 +1,227 @@
+use sqlx::{PgConnection, Postgres};
+
+use super::{RefusedEvent, WaitingEvent};
+use crate::db::schema::query;
+use crate::db::{Statement, sql};
+use handstamp_core::sink::KAFKA;
+use handstamp_flow::relay::{Read, Round};
+
+/// Whether a round selects the event `e`. `$1`, `$2` and `$3` are its `topics`, `is_isolated` and `retries`.
+///
+/// An outbox grows faster than its statistics. `CASE` hides the conditions from the planner, which could otherwise expect
+/// a handful of rows, and sort the whole backlog instead of reading its head.
+macro_rules! is_selected {
+    () => {
+        " CASE WHEN (e.topic IN (SELECT unnest($1::text[]))) <> $2 THEN false
+               WHEN e.retry_at IS NOT NULL AND NOT ($3 AND e.retry_at <= now()) THEN false ELSE true END "
+    };
+}
+
+/// Binds a round as the first three parameters, and the lowest id of each shard as the fourth.
+fn bind_round(text: &'static str, round: &Round, floors: &[i64]) -> Statement<Postgres> {
+    sql(text).bind_list(&round.topics).bind(round.is_isolated).bind(round.retries).bind_list(floors)
+}
+
+/// Selects the shards `s` that have events for the round.
+macro_rules! shards_with_events { () => { concat!(
+            "SELECT s.shard FROM handstamp.outbox_shards s
+             WHERE (SELECT id FROM handstamp.outbox e WHERE e.shard = s.shard AND e.id >= coalesce($4[s.shard + 1], 0) AND",
+is_selected!(), "ORDER BY id LIMIT 1) IS NOT NULL") }; }
+
+/// Selects a sink's events `e`. With `=`, the planner might walk the primary key through other destinations' backlogs.
+macro_rules! of_sink { () => { " FROM handstamp.sink_outbox e WHERE (e.destination, e.id) >= ($5, coalesce($4[1], 0)) AND e.destination <= $5 AND" }; }
+
+const ANY_FOR_KAFKA: &str = concat!("SELECT EXISTS (", shards_with_events!(), ")");
+
+const ANY_FOR_SINK: &str = concat!(
+    "SELECT (SELECT id",
+    of_sink!(),
+    is_selected!(),
+    "ORDER BY e.destination, e.id LIMIT 1) IS NOT NULL"
+);
+
+/// Shards take turns, starting at `$6`.
+const HOLD_SHARDS: &str = concat!(
+    shards_with_events!(),
+    " ORDER BY s.shard < $6, s.shard LIMIT least($5, 16) FOR UPDATE OF s SKIP LOCKED"
+);
+
+/// Whether the event `e` waits for its retry.
+macro_rules! is_deferred {
+    () => {
+        " (e.retry_at IS NOT NULL AND NOT ($3 AND e.retry_at <= now())) "
+    };
+}
+
+/// Whether a read leaves out the event `e`. `$8` to `$12` list the passed topics and keys.
+macro_rules! is_passed {
+    () => {
+        " ((part.shard, e.topic) IN (SELECT * FROM unnest($8::int2[], $9::text[]))
+       OR (part.shard, e.topic, coalesce(e.message_key, convert_to(e.event_id, 'UTF8')))
+          IN (SELECT * FROM unnest($10::int2[], $11::text[], $12::bytea[]))) "
+    };
+}
+
+/// Runs a [`Read`]. `$4`, `$5`, `$6` and `$14` list each shard's `from`, number, `limit` and `until`, and `$7` the shards
+/// that skip held events. A shard returns up to `$13` bytes, or a single larger event.
+///
+/// A read starts at each key's oldest event, so only a row after a refused one can be blocked.
+macro_rules! read_events {
+    (cluster: $cluster:literal, from: $from:literal, order: $order:literal, is_blocked: $is_blocked:literal) => {
+        concat!(
+            "SELECT part.shard, id, event_id, topic, message_key,
+                    CASE WHEN NOT (is_held OR is_passed) THEN payload END AS payload, headers, cluster, error, is_held, is_passed
+             FROM unnest($4::int8[], $5::int2[], $6::int8[], $14::int8[]) AS part (lowest, shard, size, until),
+                  LATERAL (SELECT e.*, row_number() OVER batch AS place, count(*) FILTER (WHERE is_passed) OVER batch AS passed,
+                                  sum(octet_length(payload)) FILTER (WHERE NOT", is_deferred!(), ") OVER batch AS bytes,
+                                  count(retry_at) OVER batch > 0 AND (", is_deferred!(), " OR ", $is_blocked, ") AS is_held
+                           FROM (SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers, e.error, e.retry_at, ",
+                                        $cluster, " AS cluster, e.id >= part.until AND", is_passed!(), "AS is_passed
+                                 FROM ", $from, "
+                                   AND CASE WHEN (e.topic IN (SELECT unnest($1::text[]))) <> $2 THEN false
+                                            WHEN", is_passed!(), "THEN e.id >= part.until
+                                            WHEN part.shard = ANY ($7::int2[]) THEN NOT (", is_deferred!(), " OR ", $is_blocked, ")
+                                            ELSE true END
+                                 ORDER BY ", $order, " LIMIT part.size) AS e
+                           WINDOW batch AS (ORDER BY e.id)) AS o
+             WHERE place = 1 OR (passed = 0 AND coalesce(bytes, 0) <= $13)
+             ORDER BY id"
+        )
+    };
+}
+
+/// The subquery's order leaves the planner only the index of refused events.
+const READ_FOR_KAFKA: &str = read_events!(
+    cluster: "e.cluster",
+    from: "handstamp.outbox e WHERE e.shard = part.shard AND e.id >= part.lowest",
+    order: "e.id",
+    is_blocked: "(SELECT true FROM handstamp.outbox refused
+                  WHERE refused.retry_at IS NOT NULL AND refused.shard = part.shard AND refused.topic = e.topic
+                    AND refused.message_key BETWEEN e.message_key AND e.message_key AND refused.id < e.id
+                  ORDER BY refused.message_key LIMIT 1) IS NOT NULL"
+);
+
+/// The cast has the same purpose. `$15` is the destination.
+const READ_FOR_SINK: &str = read_events!(
+    cluster: "NULL::text",
+    from: "handstamp.sink_outbox e WHERE (e.destination, e.id) >= ($15, part.lowest) AND e.destination <= $15",
+    order: "e.destination, e.id",
+    is_blocked: "EXISTS (SELECT FROM handstamp.sink_outbox refused
+                         WHERE refused.retry_at IS NOT NULL AND refused.message_key = e.message_key
+                           AND (refused.destination = $15 AND refused.topic = e.topic AND refused.id < e.id)::int4 = 1)"
+);
+
+pub(crate) async fn has_events(
+    connection: &mut PgConnection,
+    destination: &str,
+    round: &Round,
+    floors: &[i64],
+) -> sqlx::Result<bool> {
+    let exists = match destination {
+        KAFKA => bind_round(ANY_FOR_KAFKA, round, floors),
+        sink => bind_round(ANY_FOR_SINK, round, floors).bind(sink),
+    };
+    exists.fetch_one(connection).await
+}
+
+pub(crate) async fn waiting_events(
+    connection: &mut PgConnection,
+    destination: &str,
+    round: &Round,
+    read: &Read,
+    bytes: usize,
+) -> sqlx::Result<Vec<WaitingEvent>> {
+    fn column<T, C>(rows: &[T], value: impl Fn(&T) -> C) -> Vec<C> {
+        rows.iter().map(value).collect()
+    }
+    let Read { shards, passed_topics, passed_keys } = read;
+    let skipping: Vec<_> = shards.iter().filter(|part| part.skips_blocked).map(|part| part.shard).collect();
+    let text = if destination == KAFKA { READ_FOR_KAFKA } else { READ_FOR_SINK };
+    let events = bind_round(text, round, &column(shards, |part| part.from))
+        .bind_list(column(shards, |part| part.shard))
+        .bind_list(column(shards, |part| i64::from(part.limit)))
+        .bind_list(skipping)
+        .bind_list(column(passed_topics, |(shard, _)| *shard))
+        .bind_list(column(passed_topics, |(_, topic)| topic.clone()))
+        .bind_list(column(passed_keys, |(shard, ..)| *shard))
+        .bind_list(column(passed_keys, |(_, topic, _)| topic.clone()))
+        .bind_list(column(passed_keys, |(.., key)| key.clone()))
+        .bind(i64::try_from(bytes).unwrap_or(i64::MAX))
+        .bind_list(column(shards, |part| part.until));
+    if destination == KAFKA { events } else { events.bind(destination) }.fetch_all(connection).await
+}
+
+pub(crate) async fn delete_events(
+    connection: &mut PgConnection,
+    destination: &str,
+    events: &[(i16, i64)],
+) -> sqlx::Result<()> {
+    let (shards, ids): (Vec<_>, Vec<_>) = events.iter().copied().unzip();
+    let delete = match destination {
+        KAFKA => query(
+            "DELETE FROM handstamp.outbox WHERE ctid = ANY (ARRAY(
+                 SELECT (SELECT ctid FROM handstamp.outbox WHERE shard = sent.shard AND id = sent.id)
+                 FROM unnest($1::int2[], $2::int8[]) AS sent (shard, id)))",
+        )
+        .bind(shards),
+        _ => query("DELETE FROM handstamp.sink_outbox WHERE id = ANY ($1)").persistent(false),
+    };
+    delete.bind(ids).execute(connection).await.map(drop)
+}
+
+pub(crate) async fn defer_events(
+    connection: &mut PgConnection,
+    destination: &str,
+    events: &[RefusedEvent],
+) -> sqlx::Result<()> {
+    let update = match destination {
+        KAFKA => query(
+            "UPDATE handstamp.outbox o SET error = refused.error, retry_at = now() + make_interval(secs => again_in)
+             FROM unnest($1::int2[], $2::int8[], $3::text[], $4::int4[]) AS refused (shard, id, error, again_in)
+             WHERE o.shard = refused.shard AND o.id = refused.id",
+        )
+        .bind(events.iter().map(|event| event.shard).collect::<Vec<_>>()),
+        _ => query(
+            "UPDATE handstamp.sink_outbox o SET error = refused.error, retry_at = now() + make_interval(secs => again_in)
+             FROM unnest($1::int8[], $2::text[], $3::int4[]) AS refused (id, error, again_in)
+             WHERE o.id = refused.id",
+        ),
+    };
+    let update = update
+        .persistent(false)
+        .bind(events.iter().map(|event| event.id).collect::<Vec<_>>())
+        .bind(events.iter().map(|event| event.error.as_str()).collect::<Vec<_>>())
+        .bind(events.iter().map(|event| event.retry_in_seconds).collect::<Vec<_>>());
+    update.execute(connection).await.map(drop)
+}
+
+pub(crate) async fn hold_shards(
+    connection: &mut PgConnection,
+    destination: &str,
+    round: &Round,
+    floors: &[i64],
+    first: i16,
+) -> sqlx::Result<Option<Vec<i16>>> {
+    if destination != KAFKA {
+        return Ok(None);
+    }
+    bind_round(HOLD_SHARDS, round, floors)
+        .bind(i64::from(round.size))
+        .bind(first)
+        .fetch_all(connection)
+        .await
+        .map(Some)
+}
+
+pub(crate) async fn lock_shards(connection: &mut PgConnection, ids: &[i64]) -> sqlx::Result<()> {
+    // A relay that waits for a broker holds its shards for longer than the usual lock timeout.
+    query("SET LOCAL lock_timeout = '20s'").execute(&mut *connection).await?;
+    query(
+        "SELECT shard FROM handstamp.outbox_shards
+         WHERE shard IN (SELECT shard FROM handstamp.outbox WHERE id = ANY ($1)) ORDER BY shard FOR UPDATE",
+    )
+    .bind(ids)
+    .execute(&mut *connection)
+    .await?;
+    Ok(())
+}

@@ -1,0 +1,172 @@
+//! Handler results, stored for callers that resubmit a message. A result is returned only while the key that was
+//! claimed with it is retained.
+
+use sha2::{Digest as _, Sha256};
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::{ConsumerId, Syntax, Timed as _, acquire, sql};
+use crate::failure::Failure;
+use crate::keys::ProcessedAt;
+use handstamp_flow::Fingerprint;
+
+/// The number of results deleted per statement.
+pub(super) const BATCH: u32 = 10_000;
+
+/// Writes the result for a claimed key, replacing any left from a pruned claim. Returns `false` if the key is not in the
+/// inbox.
+pub(crate) async fn write<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    key: &[u8],
+    result: &str,
+    caller: Option<CallerHash>,
+) -> sqlx::Result<bool> {
+    let written = sql("
+        INSERT INTO handstamp.results (at, consumer, event_key, result, caller)
+        SELECT at, consumer, key, $3, $4 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+        UNION ALL
+        SELECT at, consumer, key, $3, $4 FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2
+        ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result, caller = $4")
+    .sqlite(
+        "INSERT INTO handstamp.results (at, consumer, event_key, result, caller)
+         SELECT at, consumer, key, $3, $4 FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+         ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result, caller = $4",
+    )
+    .bind(consumer.0)
+    .bind(key)
+    .bind(result)
+    .bind(caller.as_ref().map(|caller| &caller.0[..]))
+    .execute(connection)
+    .await?;
+    Ok(written == 1)
+}
+
+/// Takes the right to produce a key's result until the transaction ends, unless another has it.
+pub(crate) async fn try_lock<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: &str,
+    key: &[u8],
+) -> Result<bool, Failure> {
+    match DB::SYNTAX {
+        Syntax::Sqlite => {
+            return Ok(true);
+        }
+        Syntax::Postgres => {}
+    }
+    sql("SELECT pg_try_advisory_xact_lock(hashtextextended('handstamp.results ' || $1 || sha256($2)::text, 0))").bind(consumer).bind(key).fetch_one(connection).timed::<DB>("locking a request").await
+}
+
+/// What the database has for a consumer's key.
+#[derive(Debug, Default)]
+pub(crate) struct StoredResult {
+    pub(crate) json: Option<String>,
+    /// Whether the key was applied with the given fingerprint.
+    pub(crate) is_same: bool,
+    pub(crate) is_paused: bool,
+}
+
+/// Reads a key's result, and in the same round trip whether its consumer is paused.
+pub(crate) async fn read<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: &str,
+    key: &[u8],
+    fingerprint: Fingerprint,
+) -> Result<StoredResult, Failure> {
+    // Citus cannot join a distributed inbox with the other tables, so the key is looked up first.
+    const POSTGRES: &str = "
+        WITH consumer AS MATERIALIZED (
+            SELECT id, paused FROM handstamp.consumers WHERE name = $1
+        ), claimed AS MATERIALIZED (
+            SELECT at, fingerprint, canonical FROM handstamp.inbox
+            WHERE consumer = (SELECT id FROM consumer) AND key = $2
+        ), keys AS (
+            SELECT * FROM claimed
+            UNION ALL
+            SELECT at, fingerprint, canonical FROM handstamp.inbox_by_day
+            WHERE consumer = (SELECT id FROM consumer) AND key = $2
+        )
+        SELECT (SELECT result FROM handstamp.results
+                WHERE consumer = (SELECT id FROM consumer) AND event_key = $2 AND at IN (SELECT at FROM keys)),
+               EXISTS (SELECT FROM keys
+                       WHERE coalesce(fingerprint IN ($3, $5) OR coalesce(canonical, fingerprint) = $4, true)),
+               paused IS NOT NULL
+        FROM consumer";
+    const SQLITE: &str = "
+        SELECT r.result,
+               coalesce(i.fingerprint IN ($3, $5) OR coalesce(i.canonical, i.fingerprint) = $4, i.at IS NOT NULL),
+               c.paused IS NOT NULL
+        FROM handstamp.consumers c
+        LEFT JOIN handstamp.inbox i ON i.consumer = c.id AND i.key = $2
+        LEFT JOIN handstamp.results r ON r.consumer = c.id AND r.event_key = $2 AND r.at = i.at
+        WHERE c.name = $1";
+    let row = sql(POSTGRES)
+        .sqlite(SQLITE)
+        .bind(consumer)
+        .bind(key)
+        .bind(fingerprint.raw)
+        .bind(fingerprint.canonical)
+        .bind(fingerprint.primary())
+        .fetch_optional(connection)
+        .timed::<DB>("reading a stored result")
+        .await?;
+    Ok(row.map(|(json, is_same, is_paused)| StoredResult { json, is_same, is_paused }).unwrap_or_default())
+}
+
+/// Deletes the results of pruned keys. Only logs a failure: a result is unreadable without its key, and the next sweep
+/// deletes it.
+pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, forgotten_before: Option<ProcessedAt>) {
+    if let Some(before) = forgotten_before
+        && let Err(failure) = prune_before(pool, consumer, before).await
+    {
+        tracing::warn!("failed to prune the stored results of expired keys: {failure}");
+    }
+}
+
+async fn prune_before<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    before: ProcessedAt,
+) -> Result<(), Failure> {
+    loop {
+        let deleted = delete_batch::<DB>(&mut *acquire(pool).await?, consumer, before).await?;
+        if deleted < u64::from(BATCH) {
+            return Ok(());
+        }
+    }
+}
+
+/// Deletes one batch of the results of keys that were processed before `before`, and returns their number.
+pub(super) async fn delete_batch<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    before: ProcessedAt,
+) -> Result<u64, Failure> {
+    sql("
+        DELETE FROM handstamp.results WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM handstamp.results WHERE consumer = $1 AND at < $2 ORDER BY at LIMIT $3))
+            -- Checked again, for a result that was rewritten while this waited for it.
+            AND consumer = $1 AND at < $2")
+    .sqlite(
+        "DELETE FROM handstamp.results WHERE (consumer, event_key) IN (
+         SELECT consumer, event_key FROM handstamp.results WHERE consumer = $1 AND at < $2
+         ORDER BY at LIMIT $3)",
+    )
+    .bind(consumer.0)
+    .bind(before.0)
+    .bind(i64::from(BATCH))
+    .execute(connection)
+    .timed::<DB>("deleting stored results")
+    .await
+}
+
+/// What a stored reply keeps of its caller's id, so that an operator can erase it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CallerHash(pub(crate) [u8; 16]);
+
+impl CallerHash {
+    #[must_use]
+    pub fn new(caller: &str) -> Self {
+        Self(Sha256::digest(caller).first_chunk().copied().unwrap_or_default())
+    }
+}

@@ -1,0 +1,252 @@
+use sqlx::postgres::PgRow;
+use sqlx::{FromRow, PgConnection, Pool, Postgres, Row as _};
+
+use crate::db::citus::Cluster;
+use crate::db::schema::{here, query_as, query_scalar};
+use crate::db::{acquire, within};
+use crate::failure::Failure;
+use crate::keys::layout::BY_DAY;
+use crate::migrate::history::migrated;
+use crate::migrate::postgres::grants;
+use crate::server::server_info::{
+    ConnectionLimit, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, Setting, TableInfo,
+};
+use crate::store::maintenance::MaintenanceStore as _;
+use crate::transaction::HOUSEKEEPING;
+
+const SETTINGS: [&str; 12] = [
+    "autovacuum",
+    "default_transaction_isolation",
+    "default_transaction_read_only",
+    "fsync",
+    "full_page_writes",
+    "idle_in_transaction_session_timeout",
+    "idle_session_timeout",
+    "lock_timeout",
+    "statement_timeout",
+    "synchronous_commit",
+    "transaction_timeout",
+    "zero_damaged_pages",
+];
+
+/// The server, and who is connected to it.
+struct Session {
+    version: i32,
+    encoding: String,
+    recovering: bool,
+    role: String,
+    superuser: bool,
+    database: String,
+}
+
+impl FromRow<'_, PgRow> for Session {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            version: row.try_get(0)?,
+            encoding: row.try_get(1)?,
+            recovering: row.try_get(2)?,
+            role: row.try_get(3)?,
+            superuser: row.try_get(4)?,
+            database: row.try_get(5)?,
+        })
+    }
+}
+
+impl FromRow<'_, PgRow> for TableInfo {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            name: row.try_get(0)?,
+            unlogged: row.try_get(1)?,
+            row_security: row.try_get(2)?,
+            autovacuum_off: row.try_get(3)?,
+        })
+    }
+}
+
+pub(crate) async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
+    let mut connection = acquire(pool).await?;
+    let info = within(HOUSEKEEPING, read(&mut connection));
+    let mut info = info.await.map_err(|error| Failure::environment("reading server information", error))?;
+    drop(connection);
+    // The probe opens a read-write transaction, which a standby rejects.
+    if !info.recovering {
+        info.pooling = super::pooler::detect(pool).await?;
+    }
+    Ok(ServerInfo::Postgres(Box::new(info)))
+}
+
+async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
+    let Session { version, encoding, recovering, role, superuser, database } = query_as(
+        "SELECT current_setting('server_version_num')::int4, current_setting('server_encoding'),
+                    pg_is_in_recovery(), current_user::text, rolsuper, current_database()::text
+             FROM pg_catalog.pg_roles WHERE rolname = current_user",
+    )
+    .fetch_one(&mut *connection)
+    .await?;
+    let settings: Vec<(String, String, String)> = query_as(
+        "SELECT name, setting, source FROM pg_catalog.pg_settings WHERE name = ANY ($1) ORDER BY name",
+    )
+    .bind(SETTINGS.as_slice())
+    .fetch_all(&mut *connection)
+    .await?;
+    let settings = settings.into_iter().map(|(name, value, source)| Setting { name, value, source });
+    let connection_limits: Vec<(String, i64, i64)> =
+        query_as(CONNECTION_LIMITS).fetch_all(&mut *connection).await?;
+    let connection_limits =
+        connection_limits.into_iter().map(|(whose, limit, used)| ConnectionLimit { whose, limit, used });
+    let tables = query_as(TABLES).fetch_all(&mut *connection).await?;
+    let missing_privileges = missing_privileges(connection).await?;
+    let schema = schema(connection, &missing_privileges).await?;
+    let citus = match Cluster::detect(connection).await? {
+        Some(cluster) => {
+            let is_readable = missing_privileges.is_empty() && schema.have.is_some_and(|version| version > 0);
+            Some(cluster.refusals(is_readable && has_daily_consumer(connection).await?))
+        }
+        None => None,
+    };
+    Ok(PostgresInfo {
+        version,
+        encoding,
+        recovering,
+        role,
+        superuser,
+        database,
+        settings: settings.collect(),
+        connection_limits: connection_limits.collect(),
+        schema,
+        tables,
+        missing_privileges,
+        asynchronous_standbys: query_scalar(ASYNCHRONOUS_STANDBYS).fetch_all(&mut *connection).await?,
+        daily_table_publications: query_scalar(DAILY_TABLE_PUBLICATIONS).fetch_all(connection).await?,
+        pooling: Pooling::Own,
+        citus,
+    })
+}
+
+async fn has_daily_consumer(connection: &mut PgConnection) -> sqlx::Result<bool> {
+    query_scalar("SELECT EXISTS (SELECT FROM handstamp.consumers WHERE key_definition LIKE '%' || $1)")
+        .bind(BY_DAY)
+        .fetch_one(connection)
+        .await
+}
+
+/// Reads the connection limits of the server, role and database. Superusers are exempt from the last two. Most roles
+/// cannot see other connections' activity, but can count them.
+const CONNECTION_LIMITS: &str = "
+SELECT 'the server'::text,
+       current_setting('max_connections')::int8 - current_setting('superuser_reserved_connections')::int8
+           - coalesce(current_setting('reserved_connections', true), '0')::int8,
+       (SELECT coalesce(sum(numbackends), 0)::int8 FROM pg_catalog.pg_stat_database)
+UNION ALL
+SELECT format('role %I', rolname), rolconnlimit::int8,
+       (SELECT count(*) FROM pg_catalog.pg_stat_activity WHERE usesysid = r.oid)
+FROM pg_catalog.pg_roles r WHERE rolname = current_user AND rolconnlimit >= 0 AND NOT rolsuper
+UNION ALL
+SELECT format('database %I', datname), datconnlimit::int8,
+       (SELECT coalesce(sum(numbackends), 0)::int8 FROM pg_catalog.pg_stat_database s WHERE s.datid = d.oid)
+FROM pg_catalog.pg_database d WHERE datname = current_database() AND datconnlimit >= 0
+     AND NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user)";
+
+const TABLES: &str = "
+SELECT 'handstamp.' || c.relname, c.relpersistence = 'u', row_security_active(c.oid),
+       EXISTS (SELECT FROM pg_options_to_table(c.reloptions)
+               WHERE option_name = 'autovacuum_enabled' AND NOT option_value::bool)
+FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+WHERE n.nspname = 'handstamp' AND c.relkind IN ('r', 'p')
+ORDER BY c.relname";
+
+/// Physical WAL senders have no database. `sync_state` is null without `pg_read_all_stats`; the setting is then the
+/// only evidence.
+const ASYNCHRONOUS_STANDBYS: &str = "
+SELECT DISTINCT r.application_name
+FROM pg_catalog.pg_stat_replication r JOIN pg_catalog.pg_stat_activity a USING (pid)
+WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
+  AND coalesce(r.sync_state = 'async', current_setting('synchronous_standby_names') = '')
+ORDER BY 1";
+
+const DAILY_TABLE_PUBLICATIONS: &str = "
+SELECT DISTINCT p.pubname::text
+FROM pg_catalog.pg_class parent
+JOIN pg_catalog.pg_namespace n ON n.oid = parent.relnamespace
+JOIN pg_catalog.pg_inherits i ON i.inhparent = parent.oid
+JOIN pg_catalog.pg_class child ON child.oid = i.inhrelid
+JOIN pg_catalog.pg_publication_tables p
+  ON p.schemaname = n.nspname AND (p.tablename = parent.relname OR starts_with(p.tablename, child.relname))
+WHERE n.nspname = 'handstamp' AND parent.relname = 'inbox_by_day'
+ORDER BY 1";
+
+/// Returns the required privileges that the role lacks. Ignores objects that do not exist.
+async fn missing_privileges(connection: &mut PgConnection) -> sqlx::Result<Vec<Privilege>> {
+    let needed = parse_grants(&grants("services"));
+    let missing: Vec<(String, String)> = query_as(
+        "SELECT needed.privilege, needed.object
+         FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS needed (privilege, object, place)
+         LEFT JOIN pg_catalog.pg_namespace s ON 'SCHEMA ' || s.nspname = needed.object
+         LEFT JOIN (pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace)
+              ON n.nspname || '.' || c.relname = needed.object
+         LEFT JOIN (pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace o ON o.oid = p.pronamespace)
+              ON needed.privilege = 'EXECUTE' AND o.nspname || '.' || p.proname = replace(needed.object, 'FUNCTION ', '')
+         WHERE CASE WHEN p.oid IS NOT NULL THEN NOT has_function_privilege(p.oid, needed.privilege)
+                    WHEN s.oid IS NOT NULL THEN NOT has_schema_privilege(s.oid, needed.privilege)
+                    WHEN c.oid IS NOT NULL THEN NOT has_table_privilege(c.oid, needed.privilege)
+                    ELSE false END
+         ORDER BY place",
+    )
+    .bind(needed.iter().map(|needed| &*needed.privilege).collect::<Vec<_>>())
+    .bind(needed.iter().map(|needed| &*needed.object).collect::<Vec<_>>())
+    .fetch_all(connection)
+    .await?;
+    Ok(missing.into_iter().map(|(privilege, object)| Privilege { privilege, object }).collect())
+}
+
+/// Parses GRANT statements into individual privileges, so that there is only one list to maintain.
+fn parse_grants(grants: &str) -> Vec<Privilege> {
+    let mut parsed = Vec::new();
+    for grant in grants.split(';') {
+        let grant = grant.split_whitespace().collect::<Vec<_>>().join(" ");
+        let parts = grant.strip_prefix("GRANT ").and_then(|rest| rest.split_once(" ON "));
+        let Some((privileges, rest)) = parts else { continue };
+        let Some((objects, _)) = rest.rsplit_once(" TO ") else { continue };
+        for object in objects.split(", ") {
+            parsed.extend(
+                privileges.split(", ").map(|privilege| Privilege {
+                    privilege: privilege.to_owned(),
+                    object: object.to_owned(),
+                }),
+            );
+        }
+    }
+    parsed
+}
+
+async fn schema(connection: &mut PgConnection, missing: &[Privilege]) -> sqlx::Result<SchemaVersion> {
+    let hidden = missing.iter().any(|needed| {
+        ["SCHEMA handstamp", "handstamp.migrations"].map(here).contains(&needed.object.as_str().into())
+    });
+    let have = if hidden { None } else { Some(migrated::<Postgres>(connection).await?) };
+    let have =
+        have.map(|migrated| migrated.iter().map(|migration| migration.version).max().unwrap_or_default());
+    let need = Postgres::MIGRATIONS.iter().map(|migration| migration.version).max().unwrap_or_default();
+    Ok(SchemaVersion { have, need })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The parser would silently skip a GRANT with different syntax.
+    #[test]
+    fn parses_every_privilege_of_the_grants() {
+        let grants = grants("app");
+        let parsed = parse_grants(&grants);
+        let found = |privilege: &str, object: &str| {
+            parsed.iter().any(|needed| needed.privilege == privilege && needed.object == object)
+        };
+        assert!(found("USAGE", "SCHEMA handstamp"), "{parsed:?}");
+        assert!(found("SELECT", "handstamp.processed_messages"), "{parsed:?}");
+        assert!(found("DELETE", "handstamp.progress"), "{parsed:?}");
+        assert!(!found("DELETE", "handstamp.audit"), "{parsed:?}");
+        let objects: std::collections::BTreeSet<_> = parsed.iter().map(|needed| &needed.object).collect();
+        assert_eq!(objects.len(), 1 + grants.matches("handstamp.").count(), "{objects:?}");
+    }
+}

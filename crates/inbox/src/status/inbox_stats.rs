@@ -1,0 +1,134 @@
+//! Per-consumer table statistics for operators.
+
+use std::collections::BTreeMap;
+
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
+use crate::failure::{Failure, Reason};
+use crate::keys::ProcessedAt;
+use crate::transaction::HOUSEKEEPING;
+use crate::waiting::DIRECT_SOURCE;
+use crate::waiting::backlog::stored;
+
+/// The encoded name of a job's first header.
+const JOB_HEADER: &[u8] = b"\0\0\0\x08event_id";
+
+/// Row counts of the inbox tables.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InboxStats {
+    /// Whether the key counts are exact. Otherwise they are estimated from a sample.
+    pub counted: bool,
+    /// The counts per consumer. Consumers without rows are omitted.
+    pub consumers: BTreeMap<ConsumerId, ConsumerStats>,
+}
+
+/// Row counts for one consumer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConsumerStats {
+    /// The number of stored keys.
+    pub keys: u64,
+    /// When the oldest key was claimed. `None` if the count is an estimate.
+    pub oldest: Option<ProcessedAt>,
+    /// The number of open dead letters, by reason.
+    pub letters: BTreeMap<String, u64>,
+    /// How many of those will be retried automatically.
+    pub retrying: u64,
+    /// The number of jobs, and of messages stored for background processing (`mode = stored`).
+    pub stored: u64,
+    /// How many of those are jobs.
+    pub stored_jobs: u64,
+    /// The number of jobs, including those that are dead letters too.
+    pub jobs: u64,
+    /// The number of stored, enqueued, blocked and scheduled messages.
+    pub waiting: u64,
+    /// The number of order keys blocked by a dead letter.
+    pub blocked: u64,
+}
+
+/// One consumer's key count.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyCount {
+    /// The consumer.
+    pub consumer: ConsumerId,
+    /// The number of keys.
+    pub keys: u64,
+    /// When the oldest sampled key was claimed.
+    pub oldest: Option<ProcessedAt>,
+}
+
+/// One consumer's open rows of `dead_letters` with one reason.
+#[derive(Clone, Debug)]
+struct LetterCount {
+    consumer: ConsumerId,
+    reason: String,
+    open: u64,
+    /// How many of them will be retried automatically.
+    retrying: u64,
+    /// How many of them are scheduled or blocked.
+    waiting: u64,
+    /// How many of them began as jobs.
+    jobs: u64,
+}
+
+impl FromRow for LetterCount {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let count = |position| row.at(position).map(i64::unsigned_abs);
+        Ok(Self {
+            consumer: ConsumerId(row.at(0)?),
+            reason: row.at(1)?,
+            open: count(2)?,
+            retrying: count(3)?,
+            waiting: count(4)?,
+            jobs: count(5)?,
+        })
+    }
+}
+
+/// Collects table statistics. On PostgreSQL, reads at most about `pages` pages of keys.
+///
+/// # Errors
+/// `Environment`.
+pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
+    let step = "reading inbox statistics";
+    let mut connection = acquire(pool).await?;
+    let (counted, keys) = DB::key_counts(&mut connection, pages).timed_by(HOUSEKEEPING, step).await?;
+    let letters: Vec<LetterCount> = sql("
+        SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL
+                                                              AND replay_at IS NOT NULL),
+               count(*) FILTER (WHERE replay_at IS NOT NULL OR reason = 'blocked'),
+               count(*) FILTER (WHERE (reason = 'stored' OR was_stored) AND source = $1
+                                  AND substr(headers, 1, length($2::bytea)) = $2)
+        FROM handstamp.dead_letters WHERE closed_at IS NULL
+        GROUP BY consumer, reason")
+    .bind(DIRECT_SOURCE)
+    .bind(JOB_HEADER)
+    .fetch_all(&mut *connection)
+    .timed::<DB>(step)
+    .await?;
+    let blocked: Vec<(i16, i64)> = sql("SELECT consumer, count(*) FROM handstamp.blocked GROUP BY consumer")
+        .fetch_all(&mut *connection)
+        .timed::<DB>(step)
+        .await?;
+    let mut consumers: BTreeMap<ConsumerId, ConsumerStats> = BTreeMap::new();
+    for KeyCount { consumer, keys, oldest } in keys {
+        let stats = consumers.entry(consumer).or_default();
+        (stats.keys, stats.oldest) = (keys, oldest.filter(|_| counted));
+    }
+    for LetterCount { consumer, reason, open: count, retrying, waiting, jobs } in letters {
+        let stats = consumers.entry(consumer).or_default();
+        stats.jobs += jobs;
+        stats.waiting += waiting;
+        stats.retrying += retrying;
+        if reason == Reason::Stored.as_str() {
+            (stats.stored, stats.stored_jobs) = (count, jobs);
+        } else {
+            stats.letters.insert(reason, count);
+        }
+    }
+    for (consumer, count) in blocked {
+        consumers.entry(ConsumerId(consumer)).or_default().blocked = count.unsigned_abs();
+    }
+    Ok(InboxStats { counted, consumers })
+}

@@ -1,0 +1,230 @@
+//! Lists and cancels timers for operators.
+
+use std::time::Duration;
+
+use serde_json::json;
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::{Dialect, FromRow, Row, Timed as _, audit, sql};
+use crate::failure::Failure;
+use crate::transaction::{HOUSEKEEPING, Transaction, begin_reading};
+use handstamp_core::duration;
+use handstamp_schedule::Schedule;
+
+/// How long after its due time a timer is reported as overdue.
+pub const OVERDUE_MS: i64 = 60_000;
+/// The most timers that one transaction cancels.
+const BATCH_SIZE: u32 = 1_000;
+/// SQLite's longest sleep between a waiting writer's attempts.
+const WRITER_PAUSE: Duration = Duration::from_millis(100);
+
+/// Selects the timers that match every field that is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TimerFilter {
+    pub ids: Vec<String>,
+    pub name: Option<String>,
+    /// The consumer of a job.
+    pub consumer: Option<String>,
+    /// The topic of an event.
+    pub topic: Option<String>,
+    pub overdue_only: bool,
+}
+
+/// A waiting timer, without its contents.
+#[derive(Clone, Debug)]
+pub struct TimerEntry {
+    pub id: String,
+    pub name: Option<String>,
+    /// `None` for an event, or if the job's consumer was deleted.
+    pub consumer: Option<String>,
+    /// The destination and topic of an event.
+    pub route: Option<(String, String)>,
+    pub event_id: String,
+    pub payload_bytes: i64,
+    /// Unix milliseconds.
+    pub due_ms: i64,
+    /// Negative once it is due, by the database's clock.
+    pub remaining_ms: i64,
+    /// A description of its schedule, if it repeats.
+    pub schedule: Option<String>,
+    /// How many of its periods never ran.
+    pub missed: i64,
+    /// Whether a running worker declares it in an attribute. It then cannot be cancelled.
+    pub is_declared: bool,
+}
+
+/// Describes a stored schedule for people.
+#[must_use]
+pub fn describe_schedule(stored: &str) -> String {
+    Schedule::decode(stored).map_or_else(|_| stored.to_owned(), |schedule| schedule.describe(duration::exact))
+}
+
+impl TimerEntry {
+    #[must_use]
+    pub fn is_overdue(&self) -> bool {
+        self.remaining_ms <= -OVERDUE_MS
+    }
+}
+
+impl FromRow for TimerEntry {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let route = (row.get("destination")?, row.get("topic")?);
+        Ok(Self {
+            id: row.get("id")?,
+            name: row.get::<Option<String>>("name")?.filter(|name| !name.is_empty()),
+            consumer: row.get("recipient")?,
+            route: (row.get::<i16>("consumer")? == 0).then_some(route),
+            event_id: row.get("event_id")?,
+            payload_bytes: row.get("payload_bytes")?,
+            due_ms: row.get("fires_ms")?,
+            remaining_ms: row.get("remaining_ms")?,
+            schedule: row.get::<Option<String>>("schedule")?.as_deref().map(describe_schedule),
+            missed: row.get("missed")?,
+            is_declared: row.get("is_declared")?,
+        })
+    }
+}
+
+/// The timers that were cancelled, or would be.
+#[derive(Clone, Debug, Default)]
+pub struct Cancellation {
+    pub count: usize,
+    /// The ids of the first 1,000.
+    pub ids: Vec<String>,
+    /// How many matching schedules stay, because workers declare them.
+    pub declared: usize,
+}
+
+/// Returns the matching timers that are due first.
+pub async fn list<DB: Store>(
+    pool: &Pool<DB>,
+    filter: &TimerFilter,
+    limit: u32,
+) -> Result<Vec<TimerEntry>, Failure> {
+    page(pool, filter, None, limit).await
+}
+
+/// Cancels the matching timers in audited batches, which stay cancelled if a later one fails. It skips a timer that has
+/// been fired for the last time or replaced meanwhile.
+pub async fn cancel<DB: Store>(
+    pool: &Pool<DB>,
+    filter: &TimerFilter,
+    is_preview: bool,
+) -> Result<Cancellation, Failure> {
+    // A schedule is overdue whenever its consumer is paused or down, which is no reason to end it.
+    let ends_schedules = !filter.ids.is_empty() || filter.name.is_some() || filter.consumer.is_some();
+    let mut done = Cancellation::default();
+    let mut batch = Vec::new();
+    loop {
+        batch = page(pool, filter, batch.last(), BATCH_SIZE).await?;
+        let cancelled =
+            batch.iter().filter(|timer| !timer.is_declared && (ends_schedules || timer.schedule.is_none()));
+        let mut ids: Vec<_> = cancelled.map(|timer| timer.id.clone()).collect();
+        done.declared += batch.iter().filter(|timer| timer.is_declared).count();
+        if !is_preview && !ids.is_empty() {
+            ids = delete(pool, ids, filter).await?;
+        }
+        done.count += ids.len();
+        done.ids.append(&mut ids);
+        done.ids.truncate(BATCH_SIZE as usize);
+        if batch.len() < BATCH_SIZE as usize {
+            return Ok(done);
+        }
+        if !is_preview && DB::WRITERS == 1 {
+            tokio::time::sleep(WRITER_PAUSE).await;
+        }
+    }
+}
+
+/// Selects a page of the timers that fire once, or of those that repeat.
+macro_rules! select_kind {
+    ($indexed:literal, $kind:literal, $due:literal, $repeating:literal) => {
+        concat!(
+            "SELECT * FROM (
+             SELECT id, name, consumer, destination, topic, event_id, ", $due, " AS fires_ms, ", $due, " - {unix_ms} AS remaining_ms,
+                    coalesce(length(payload), 0)::int8 AS payload_bytes, ", $repeating, ",
+                    declared_until >= {unix_ms} AS is_declared,
+                    (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
+             FROM handstamp.timers t WHERE ", $indexed, " AND ", $kind, "
+              AND ($3::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = $3))
+              AND ($4::text IS NULL OR (topic = $4 AND consumer = 0))
+              AND ", $due, " <= {unix_ms} + $5 AND (", $due, ", id) > ($6, $7)
+             ORDER BY ", $due, ", id LIMIT $8) AS page"
+        )
+    };
+}
+
+/// SQLite uses no index for an optional condition, so each index has its own statement.
+macro_rules! select_where {
+    ($indexed:literal) => {
+        concat!(
+            select_kind!(
+                $indexed,
+                "due_ms < {repeats}",
+                "due_ms",
+                "NULL::text AS schedule, 0::int8 AS missed"
+            ),
+            " UNION ALL ",
+            select_kind!($indexed, "due_ms = {repeats}", "next_ms", "schedule, missed"),
+            " ORDER BY fires_ms, id LIMIT $8"
+        )
+    };
+}
+
+async fn page<DB: Store>(
+    pool: &Pool<DB>,
+    filter: &TimerFilter,
+    after: Option<&TimerEntry>,
+    limit: u32,
+) -> Result<Vec<TimerEntry>, Failure> {
+    let text = match (filter.ids.is_empty(), &filter.name) {
+        (false, _) => select_where!("id {in $1} AND ($2::text IS NULL OR name = $2)"),
+        (true, Some(_)) => select_where!("$1::text[] = {empty} AND name = $2"),
+        (true, None) => select_where!("$1::text[] = {empty} AND $2::text IS NULL"),
+    };
+    let (due_ms, id) = after.map_or((i64::MIN, ""), |timer| (timer.due_ms, timer.id.as_str()));
+    let read = async {
+        let mut transaction = begin_reading(pool).await?;
+        let timers: Vec<TimerEntry> = sql(text)
+            .persistent(false)
+            .bind_list(&filter.ids)
+            .bind(&filter.name)
+            .bind(&filter.consumer)
+            .bind(&filter.topic)
+            .bind(if filter.overdue_only { -OVERDUE_MS } else { i64::MAX / 2 })
+            .bind(due_ms)
+            .bind(id)
+            .bind(i64::from(limit))
+            .fetch_all(&mut *transaction)
+            .await?;
+        transaction.commit().await.map(|()| timers)
+    };
+    read.timed_by(HOUSEKEEPING, "reading timers").await
+}
+
+async fn delete<DB: Store>(
+    pool: &Pool<DB>,
+    ids: Vec<String>,
+    filter: &TimerFilter,
+) -> Result<Vec<String>, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let mut deleted: Vec<(i64, String, String)> =
+        sql("DELETE FROM handstamp.timers WHERE id {in $1} RETURNING due_ms, id, event_id")
+            .persistent(false)
+            .bind_list(ids)
+            .fetch_all(connection)
+            .timed_by(HOUSEKEEPING, "cancelling timers")
+            .await?;
+    deleted.sort_unstable();
+    if !deleted.is_empty() {
+        // Names are left out, because they can hold personal data.
+        let timers: Vec<_> =
+            deleted.iter().map(|(_, id, event_id)| json!({ "id": id, "event_id": event_id })).collect();
+        let details = json!({ "timers": timers, "topic": filter.topic });
+        audit::record::<DB>(connection, "timers cancel", filter.consumer.as_deref(), &details).await?;
+    }
+    transaction.commit().await?;
+    Ok(deleted.into_iter().map(|(_, id, _)| id).collect())
+}

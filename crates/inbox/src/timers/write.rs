@@ -1,0 +1,221 @@
+//! Sets and cancels timers.
+
+use std::time::Duration;
+
+use sha2::{Digest as _, Sha256};
+use sqlx::Pool;
+use uuid::Uuid;
+
+use super::TimerName;
+use super::timing::{Due, DueTime, Recipient, Timing};
+use crate::api::Store;
+use crate::db::{REPEATS, Session, Syntax, Timed as _, Value, id_sequences, sql};
+use crate::failure::Failure;
+use crate::jobs::{submit, unattended};
+use crate::outbox::publish::EventOrigin;
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::waiting::{self, DeadLetter, transitions};
+use handstamp_core::message::Message;
+use handstamp_core::record::{EVENT_ID, NewEvent};
+use handstamp_schedule::Occurrence;
+
+/// A timer to write.
+pub(super) struct NewTimer<'a> {
+    pub(super) origin: EventOrigin<'a>,
+    pub(super) recipient: &'a Recipient,
+    pub(super) event: NewEvent,
+    pub(super) timing: &'a Timing,
+    /// For the schedule of an attribute, how long no other may replace it.
+    pub(super) declared_for: Option<Duration>,
+}
+
+/// Sets a timer, which replaces one with the same recipient and name. Returns the id of its next job or event.
+pub(crate) async fn set(
+    session: &mut dyn Session,
+    origin: EventOrigin<'_>,
+    recipient: &Recipient,
+    event: NewEvent,
+    timing: &Timing,
+) -> sqlx::Result<String> {
+    let id = NewTimer { origin, recipient, event, timing, declared_for: None }.write(session).await?;
+    if let Recipient::Consumer(consumer) = recipient {
+        unattended::check(session, consumer).await?;
+    }
+    Ok(id)
+}
+
+/// Selects the old value if a repeating timer `t` keeps its next period: its schedule is the same, that period is due, or a
+/// new interval would postpone it.
+macro_rules! if_period_stays {
+    ($column:literal) => {
+        if_period_stays!($column, concat!("t.", $column))
+    };
+    ($column:literal, $kept:expr) => {
+        concat!(
+            $column,
+            " = CASE WHEN t.due_ms = {repeats} AND excluded.due_ms = {repeats}
+                          AND (t.schedule = excluded.schedule OR t.next_ms <= {unix_ms}
+                               OR (excluded.schedule LIKE 'every%' AND t.next_ms <= excluded.next_ms))
+                     THEN ",
+            $kept,
+            " ELSE excluded.",
+            $column,
+            " END, "
+        )
+    };
+}
+
+const UPSERT: &str = concat!(
+    "INSERT INTO handstamp.timers AS t
+         (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster, turn,
+          schedule, next_ms, local_ms, declared_until)
+     SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18
+     FROM (SELECT id FROM handstamp.consumers WHERE name = $2 UNION ALL SELECT 0 WHERE $2 IS NULL) AS recipient
+     WHERE true
+     ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE SET ",
+    if_period_stays!("id"),
+    if_period_stays!("event_id"),
+    if_period_stays!("next_ms"),
+    if_period_stays!("ahead_ms"),
+    if_period_stays!("missed"),
+    // Another schedule may be on another zone's clock.
+    if_period_stays!("local_ms", "CASE WHEN t.schedule = excluded.schedule THEN t.local_ms ELSE 0 END"),
+    "due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,
+     payload = excluded.payload, headers = excluded.headers, cluster = excluded.cluster, turn = excluded.turn,
+     schedule = excluded.schedule, declared_until = excluded.declared_until
+     WHERE $19 = 0 AND (t.declared_until < {unix_ms} OR t.schedule = excluded.schedule)
+     RETURNING event_id"
+);
+
+impl NewTimer<'_> {
+    pub(super) async fn write(self, session: &mut dyn Session) -> sqlx::Result<String> {
+        let Self { origin, recipient, mut event, timing, declared_for } = self;
+        let name = timing.name.as_deref();
+        let (mut schedule, mut next, mut declared_until) = (None, Occurrence::default(), 0);
+        let (due, turn) = match &timing.due {
+            Due::Once(due) => (*due, turn(event.key.as_deref())),
+            Due::Repeats(repeats) => {
+                let calendar = repeats.calendar().map_err(|error| sqlx::Error::Encode(error.into()))?;
+                let now = now(session).await?;
+                (schedule, next) = (Some(repeats.encode()), calendar.after(now));
+                declared_until = declared_for.map_or(0, |lease| now + DueTime::after(lease).delay_ms);
+                event.event_id = period_id(name.unwrap_or_default(), next.at);
+                // It takes no turn among the other timers.
+                (DueTime { delay_ms: 0, unix_ms: REPEATS }, -1)
+            }
+        };
+        let [consumer, destination, topic] = columns(recipient);
+        let id = Uuid::now_v7().to_string();
+        let values = [
+            Value::Text(name),
+            consumer,
+            destination,
+            topic,
+            id.as_str().into(),
+            Value::Integer(due.delay_ms),
+            Value::Integer(due.unix_ms),
+            Value::Integer(origin.consumer.0.into()),
+            event.event_id.as_str().into(),
+            Value::Bytes(event.key.as_deref()),
+            Value::Bytes(event.payload.as_deref()),
+            event.headers.as_encoded().into(),
+            Value::Text(origin.cluster),
+            Value::Integer(turn.into()),
+            Value::Text(schedule.as_deref()),
+            Value::Integer(next.at),
+            Value::Integer(next.local),
+            Value::Integer(declared_until),
+            Value::Integer(timing.if_absent.into()),
+        ];
+        let find = match session.syntax() {
+            Syntax::Postgres => "SELECT * FROM handstamp.find_timer($1, $2, $3, $4)",
+            Syntax::Sqlite => {
+                "SELECT event_id FROM handstamp.timers WHERE name = $1 AND destination = $3 AND topic = $4
+                   AND consumer = iif($2 IS NULL, 0, (SELECT id FROM handstamp.consumers WHERE name = $2))"
+            }
+        };
+        // The consumer may be registered between the statements.
+        for _ in 0..2 {
+            for (statement, values) in [(UPSERT, &values[..]), (find, &values[..4])] {
+                if let Some(event_id) = session.fetch(statement, values).await?.pop() {
+                    return Ok(event_id);
+                }
+            }
+            if let Recipient::Consumer(consumer) = recipient {
+                submit::require_consumer(session, consumer).await?;
+            }
+        }
+        Err(id_sequences::unwritten("timers"))
+    }
+}
+
+/// Reads the database's clock. That reads no table, so SQLite allows a write afterwards.
+async fn now(session: &mut dyn Session) -> sqlx::Result<i64> {
+    let now = session.fetch("SELECT CAST({unix_ms} AS TEXT)", &[]).await?.concat();
+    now.parse().map_err(|error| sqlx::Error::Decode(Box::new(error)))
+}
+
+/// Returns the id of a period's job: a version 7 UUID with its due time. A timer that is set again cannot repeat it.
+pub(super) fn period_id(name: &str, due_ms: i64) -> String {
+    let hash = Sha256::digest(name).first_chunk().copied().unwrap_or_default();
+    uuid::Builder::from_unix_timestamp_millis(due_ms.unsigned_abs(), &hash).into_uuid().to_string()
+}
+
+/// Returns whether the timer was still waiting.
+pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx::Result<bool> {
+    let delete = match session.syntax() {
+        Syntax::Postgres => "SELECT * FROM handstamp.cancel_timer($1, $2, $3, $4)",
+        Syntax::Sqlite => {
+            "DELETE FROM handstamp.timers WHERE name = $1 AND destination = $3 AND topic = $4
+               AND consumer = iif($2 IS NULL, 0, (SELECT id FROM handstamp.consumers WHERE name = $2)) RETURNING ''"
+        }
+    };
+    let [consumer, destination, topic] = columns(&timer.recipient);
+    session.has_rows(delete, &[timer.name.as_str().into(), consumer, destination, topic]).await
+}
+
+/// Spreads a recipient's keys over a few turns, so that a search can visit them all.
+fn turn(key: Option<&[u8]>) -> i32 {
+    key.map_or(0, |key| 1 + waiting::turn(key) % 63)
+}
+
+fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
+    match recipient {
+        Recipient::Consumer(name) => [name.as_str(), "", ""].map(Value::from),
+        Recipient::Topic { destination, topic } => {
+            [Value::Text(None), destination.as_str().into(), topic.as_str().into()]
+        }
+    }
+}
+
+/// Turns a job into a timer, unless an operator or another worker has ended it. An ordered job stays, so that its
+/// successors wait. See [`DeadLetter::is_job`].
+pub async fn postpone<DB: Store>(pool: &Pool<DB>, job: &DeadLetter, delay: Duration) -> Result<(), Failure> {
+    if job.order_key.is_some() {
+        return transitions::postpone(pool, job.id, delay).await;
+    }
+    let event_id =
+        String::from_utf8_lossy(job.headers.get_all(EVENT_ID).flatten().next().unwrap_or_default());
+    let headers = job.headers.iter().filter(|(name, _)| *name != EVENT_ID.as_bytes());
+    let headers = headers
+        .fold(Message::builder(), |all, (name, value)| all.header(name, value.unwrap_or_default()))
+        .build()
+        .headers();
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let moved = async {
+        let copied = sql("
+            INSERT INTO handstamp.timers
+                (id, due_ms, event_id, headers, consumer, publisher, attempts, payload, destination, topic, message_key, turn)
+            SELECT $2, {unix_ms} + $3, $4, $5, consumer, consumer, attempts, payload, '', '', message_key, $6
+            FROM handstamp.dead_letters
+            WHERE id = $1 AND (reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL) IS TRUE {FOR UPDATE}")
+        .persistent(false).bind(job.id).bind(Uuid::now_v7().to_string()).bind(DueTime::after(delay).delay_ms).bind(&*event_id).bind(headers.as_encoded()).bind(turn(job.message_key.as_deref())).execute(connection).await?;
+        if copied == 1 {
+            transitions::remove::<DB>(connection, job.id).await?;
+        }
+        Ok(())
+    };
+    moved.timed::<DB>("postponing a job").await?;
+    transaction.commit().await
+}

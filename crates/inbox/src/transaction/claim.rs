@@ -1,0 +1,265 @@
+use std::borrow::Cow;
+use std::time::Duration;
+
+use sqlx::{Database, Pool};
+
+use super::Tracking;
+use super::guard::{Guard, GuardFailure, Guarded};
+use crate::db::ConsumerId;
+use handstamp_flow::waiting::UnitLocks;
+use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Place};
+
+/// The isolation level of a handler's transactions on PostgreSQL. SQLite is always serializable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Isolation {
+    /// `READ COMMITTED`.
+    ReadCommitted,
+    /// `REPEATABLE READ`.
+    RepeatableRead,
+    /// `SERIALIZABLE`.
+    Serializable,
+}
+
+/// Options for opening a transaction.
+#[derive(Clone, Copy, Debug)]
+pub struct Begin {
+    /// The handler's timeout.
+    pub limit: Duration,
+    /// The isolation level, or `None` for the database's default.
+    pub isolation: Option<Isolation>,
+    /// The consumer whose other processes should see that this one has fallen back to single messages.
+    pub signals_fallback: Option<&'static str>,
+    /// Whether a claim comes before any other use of the transaction.
+    pub claims: bool,
+}
+
+/// Creates the options for a transaction without a handler, from its statement timeout.
+impl From<Duration> for Begin {
+    fn from(limit: Duration) -> Self {
+        Self { limit, isolation: Some(Isolation::ReadCommitted), signals_fallback: None, claims: false }
+    }
+}
+
+/// A request to claim the keys of a job's messages.
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
+pub struct ClaimRequest<'a> {
+    /// The consumer's name.
+    pub consumer: &'a str,
+    /// The consumer's key definition. It is part of the lookup, so a worker with a different one cannot claim.
+    pub definition: &'a str,
+    /// The messages' partitions, all of one topic. Empty if progress is not tracked.
+    pub partitions: &'a [Tracking],
+    /// Whether the consumer uses daily tables.
+    pub by_day: bool,
+    /// Whether the claim may fail with a unique violation if a key is not new.
+    pub expects_new: bool,
+    /// Whether the keys are only looked up, because no message is applied. That waits for no running handler.
+    pub is_lookup: bool,
+    /// Whether a batch's handler calls follow, with no statement in between that needs the normal lock timeout.
+    pub starts_batch: bool,
+    /// The initial version of an entity with no applied events.
+    pub start: Option<i64>,
+    /// The messages.
+    pub messages: &'a [ClaimItem<'a>],
+    /// The units to enter in the same round trip, if nothing is in the way.
+    pub units: Option<&'a UnitEntry<'a>>,
+}
+
+/// The ordering units of messages from one source.
+#[derive(Clone, Debug)]
+pub struct UnitEntry<'a> {
+    pub locks: UnitLocks,
+    pub source: &'a str,
+    /// The message keys. An empty one stands for none.
+    pub keys: Vec<&'a [u8]>,
+    /// The units of the messages without a key.
+    pub keyless: Vec<i32>,
+    /// The highest level of a retry that can precede the messages.
+    pub level: i32,
+}
+
+/// How a request for unit locks ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnitWait {
+    None,
+    Waited,
+    /// It did not get the lock with this number.
+    TimedOut(u32),
+}
+
+/// One message in a `ClaimRequest`.
+#[derive(Clone, Copy, Debug)]
+pub struct ClaimItem<'a> {
+    /// The stored form of the key, or `None` to read the message's status without claiming.
+    pub key: Option<&'a [u8]>,
+    /// The message's position in [`ClaimRequest::partitions`].
+    pub place: Option<Place>,
+    /// The order key, if the message must wait behind a dead letter with the same one.
+    pub order_key: Option<&'a [u8]>,
+    /// The payload hash to compare with the stored one if the key already exists.
+    pub fingerprint: Option<Fingerprint>,
+    /// The event time in Unix milliseconds, if the event is old enough for its key to have been pruned.
+    pub event_time: Option<i64>,
+    /// The message's entity, if the handler tracks versions.
+    pub entity: Option<&'a [u8]>,
+    /// Whether the message is to be applied under this key. Only then is its fingerprint stored.
+    pub applies: bool,
+}
+
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+impl ClaimItem<'_> {
+    /// Returns the fingerprint to store if the key is new.
+    pub(crate) fn remembered(&self) -> Option<Fingerprint> {
+        self.fingerprint.filter(|_| self.applies)
+    }
+
+    /// Returns the key if it was in the inbox before this claim.
+    pub(crate) fn known_key(&self, found: ClaimStatus) -> Option<&[u8]> {
+        self.key.filter(|_| !found.inserted && !found.parked)
+    }
+}
+
+/// The result of a [`ClaimRequest`].
+#[derive(Clone, Debug)]
+pub struct Claim {
+    /// The consumer's id, or `None` if no consumer with that name and key definition is registered.
+    pub consumer: Option<ConsumerId>,
+    /// The status of each message, in request order.
+    pub found: Vec<ClaimStatus>,
+    /// The age of each message's key, if it existed before this claim and is still stored.
+    pub ages: Vec<Option<Duration>>,
+    /// Each partition's progress row, if its cluster, topic id and incarnation match.
+    pub rows: Vec<Option<ClaimedRow>>,
+    /// Whether the transaction reads from one snapshot, and so fails if another updates the same progress row.
+    pub uses_snapshot: bool,
+    /// Whether it has locked the request's units, and no failed message precedes its messages.
+    pub has_entered_units: bool,
+}
+
+/// What the server does for a transaction whose connection is silent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// Nothing, so the connection or the server has failed.
+    None,
+    /// It executes a statement.
+    Executing,
+    /// A statement waits for a lock.
+    LockWait,
+}
+
+/// Table names for display.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tables {
+    /// The table of processed keys.
+    pub inbox: Cow<'static, str>,
+    /// The table of processed keys for consumers with `inbox = by_day`.
+    pub by_day: Cow<'static, str>,
+    /// The table of dead letters.
+    pub dead_letters: Cow<'static, str>,
+}
+
+/// The statements of one inbox transaction, in the order they are run.
+pub trait ClaimStore: Database {
+    /// Per-transaction state, which distinguishes a transaction from later ones on its connection.
+    type Mark: Default + Send + Sync + std::fmt::Debug;
+
+    /// Connection settings cached between transactions.
+    type SessionCache: Default + Send + Sync + std::fmt::Debug;
+
+    /// How many transactions can write at a time.
+    const WRITERS: usize;
+
+    /// The timeout for BEGIN. The connection is closed when it expires.
+    const BEGIN_TIMEOUT: Duration;
+    /// The client-side timeout for the inbox's other statements. It exceeds the lock timeout, and is meant to detect a
+    /// database that does not respond.
+    const STATEMENT_TIMEOUT: Duration;
+
+    /// Returns the table names for display.
+    fn tables() -> Tables;
+
+    /// Opens a transaction.
+    fn begin(
+        connection: &mut Self::Connection,
+        session: &mut Self::SessionCache,
+        mark: &mut Self::Mark,
+        options: Begin,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Opens the savepoint `handstamp` in the application's transaction, whose settings and timeouts stay in force.
+    /// sqlx does not count it, so that dropping that transaction still rolls back all of it.
+    fn join(
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+        options: Begin,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Runs statements that are the same on every database.
+    fn run_script(
+        connection: &mut Self::Connection,
+        script: &'static str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Claims the keys, waiting for any transaction that holds one. A consistent lock order prevents deadlocks.
+    fn claim(
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+        request: &ClaimRequest<'_>,
+    ) -> impl Future<Output = sqlx::Result<Claim>> + Send;
+
+    /// Reads the committed keys of the messages that were not stamped. Stores their fingerprints in `found`, and
+    /// returns their ages.
+    fn recall(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        request: &ClaimRequest<'_>,
+        found: &mut [ClaimStatus],
+    ) -> impl Future<Output = sqlx::Result<Vec<Option<Duration>>>> + Send;
+
+    /// Returns whether the handler ended the transaction that claimed `key`.
+    ///
+    /// Returns `false` if the database itself aborted or rolled back the transaction. May roll back an aborted one.
+    fn was_ended(
+        connection: &mut Self::Connection,
+        mark: &Self::Mark,
+        consumer: ConsumerId,
+        key: &[u8],
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
+    /// Returns what the server does for this transaction. Asks over a new connection, because the
+    /// transaction's own is not answering.
+    fn backend_activity(
+        pool: &Pool<Self>,
+        mark: &Self::Mark,
+    ) -> impl Future<Output = sqlx::Result<Activity>> + Send;
+
+    /// Releases claims by deleting their keys.
+    fn unclaim(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        by_day: bool,
+        keys: &[&[u8]],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Discards the connection's prepared statements.
+    fn clear_statements(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Prepares a connection whose transactions have ended for its return to the pool.
+    fn release(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Writes the progress if every condition holds. With progress to write, it may also commit.
+    fn guard(
+        connection: &mut Self::Connection,
+        mark: &mut Self::Mark,
+        guard: &Guard<'_>,
+    ) -> impl Future<Output = sqlx::Result<Guarded>> + Send;
+
+    /// Determines why the guard failed.
+    fn diagnose(
+        connection: &mut Self::Connection,
+        mark: &Self::Mark,
+        guard: &Guard<'_>,
+    ) -> impl Future<Output = sqlx::Result<GuardFailure>> + Send;
+}

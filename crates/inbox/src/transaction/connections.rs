@@ -1,0 +1,223 @@
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use sqlx::Pool;
+use sqlx::pool::PoolConnection;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use super::claim::Begin;
+use super::link::{InboxConnection, JoinedTransaction};
+use super::pools::ConnectionCache;
+use super::{CheckedOutConnection, HOUSEKEEPING};
+use crate::api::Store;
+use crate::db::acquire;
+use crate::failure::{Failure, FailureKind};
+
+/// How long after its last use a connection can be reused without a ping.
+const MAX_IDLE: Duration = Duration::from_secs(1);
+/// The maximum time a connection is cached outside its pool. The pool applies `max_lifetime` and its hooks only to
+/// returned connections.
+pub(super) const MAX_CHECKOUT: Duration = Duration::from_secs(10);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A pool with an optional cache of recently used connections.
+///
+/// The pool pings a connection on checkout and on return, which costs two round trips per message. A cached connection
+/// skips both. If it has died, BEGIN fails before any work is done.
+#[derive(Debug)]
+pub struct Connections<DB: Store> {
+    pool: Pool<DB>,
+    idle: Option<IdleConnections<DB>>,
+    /// A user takes a permit from either, preferably the first.
+    slots: Option<[Arc<Semaphore>; 2]>,
+    /// The application's transaction, if inbox transactions run inside it. Empty while one does, or once it is lost.
+    joined: Option<Arc<Mutex<Option<JoinedTransaction<DB>>>>>,
+}
+
+/// The cached connections, least recently used first.
+type IdleConnections<DB> = Arc<Mutex<Vec<(CheckedOutConnection<DB>, Instant)>>>;
+
+impl<DB: Store> ConnectionCache for Mutex<Vec<(CheckedOutConnection<DB>, Instant)>> {
+    fn trim(&self, most: usize) -> usize {
+        let mut idle = self.lock().unwrap_or_else(PoisonError::into_inner);
+        let excess = idle.len().saturating_sub(most);
+        for (checkout, _) in idle.drain(..excess) {
+            return_to_pool(checkout.into_inner());
+        }
+        idle.len()
+    }
+}
+
+impl<DB: Store> Clone for Connections<DB> {
+    fn clone(&self) -> Self {
+        let Self { pool, idle, slots, joined } = self;
+        Self { pool: pool.clone(), idle: idle.clone(), slots: slots.clone(), joined: joined.clone() }
+    }
+}
+
+impl<DB: Store> Connections<DB> {
+    /// Wraps a pool without caching connections.
+    #[must_use]
+    pub fn of(pool: &Pool<DB>) -> Self {
+        Self { pool: pool.clone(), idle: None, slots: None, joined: None }
+    }
+
+    /// Wraps a pool and caches as many connections as were in use at once. Each stays until [`Self::release_idle`]
+    /// finds it idle or it has been out of the pool for too long.
+    #[must_use]
+    pub fn keeping(pool: &Pool<DB>) -> Self {
+        Self { idle: Some(Arc::default()), ..Self::of(pool) }
+    }
+
+    /// Shares the cache with users that may outnumber the pool. Each holds a slot for as long as it has a connection: their
+    /// own one, or else one of `shared`.
+    #[must_use]
+    pub fn limited(&self, shared: &Arc<Semaphore>) -> Self {
+        Self { slots: Some([Arc::new(Semaphore::new(1)), Arc::clone(shared)]), ..self.clone() }
+    }
+
+    /// Returns the same slots without the cache, whose connections may have died.
+    pub(crate) fn uncached(&self) -> Self {
+        Self { idle: None, ..self.clone() }
+    }
+
+    /// Runs inbox transactions as savepoints in `transaction`.
+    pub(crate) fn joining(pool: &Pool<DB>, transaction: sqlx::Transaction<'static, DB>) -> Self {
+        Self {
+            joined: Some(Arc::new(Mutex::new(Some(JoinedTransaction::new(transaction))))),
+            ..Self::of(pool)
+        }
+    }
+
+    pub(crate) fn is_joined(&self) -> bool {
+        self.joined.is_some()
+    }
+
+    /// Returns the options of a transaction without a handler. A savepoint cannot choose its isolation level.
+    pub(crate) fn housekeeping(&self) -> Begin {
+        let own = Begin::from(HOUSEKEEPING);
+        Begin { isolation: own.isolation.filter(|_| !self.is_joined()), ..own }
+    }
+
+    /// Returns the transaction that was passed to [`Self::joining`].
+    pub(crate) fn leave(self) -> Result<sqlx::Transaction<'static, DB>, Failure> {
+        self.take_joined().map(JoinedTransaction::into_inner)
+    }
+
+    fn take_joined(&self) -> Result<JoinedTransaction<DB>, Failure> {
+        let joined =
+            self.joined.as_ref().and_then(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).take());
+        joined.ok_or_else(|| {
+            Failure::new(FailureKind::Environment, "the application's transaction was rolled back")
+        })
+    }
+
+    /// Returns what the next inbox transaction runs on.
+    pub(crate) async fn link(&self) -> Result<InboxConnection<DB>, Failure> {
+        if self.is_joined() {
+            self.take_joined().map(InboxConnection::Joined)
+        } else {
+            self.acquire().await.map(InboxConnection::Pooled)
+        }
+    }
+
+    /// Takes back a link whose inbox transaction has ended cleanly.
+    pub(crate) fn unlink(&self, link: InboxConnection<DB>) {
+        match (link, &self.joined) {
+            (InboxConnection::Pooled(checkout), _) => self.give_back(checkout),
+            (InboxConnection::Joined(joined), Some(slot)) => {
+                *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(joined);
+            }
+            (InboxConnection::Joined(_), None) => {}
+        }
+    }
+
+    pub fn pool(&self) -> &Pool<DB> {
+        &self.pool
+    }
+
+    pub async fn acquire(&self) -> Result<CheckedOutConnection<DB>, Failure> {
+        let slot = match self.slots.clone() {
+            Some([own, shared]) => tokio::select! {
+                biased;
+                slot = own.acquire_owned() => slot.ok(),
+                slot = shared.acquire_owned() => slot.ok(),
+            },
+            None => None,
+        };
+        let mut checkout = self.take().await?;
+        checkout.slot = slot;
+        Ok(checkout)
+    }
+
+    async fn take(&self) -> Result<CheckedOutConnection<DB>, Failure> {
+        match self.take_cached() {
+            Some(checkout) => Ok(checkout),
+            None => acquire(&self.pool).await.map(CheckedOutConnection::of),
+        }
+    }
+
+    /// Takes the connection that was used last, unless it has been idle for too long.
+    pub(crate) fn take_cached(&self) -> Option<CheckedOutConnection<DB>> {
+        let (checkout, used) = self.idle.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
+        if used.elapsed() < MAX_IDLE {
+            return Some(checkout);
+        }
+        return_to_pool(checkout.into_inner());
+        None
+    }
+
+    /// Returns a healthy connection to the cache or the pool.
+    pub fn give_back(&self, mut checkout: CheckedOutConnection<DB>) {
+        // The slot's next holder must find this connection.
+        let _slot = checkout.slot.take();
+        match &self.idle {
+            Some(idle) if checkout.age() < MAX_CHECKOUT => {
+                idle.lock().unwrap_or_else(PoisonError::into_inner).push((checkout, Instant::now()));
+            }
+            _ => return_to_pool(checkout.into_inner()),
+        }
+    }
+
+    /// Creates a cache with one connection, so that the next transaction does not wait for the pool.
+    pub async fn prepare(pool: &Pool<DB>) -> Result<Self, Failure> {
+        let this = Self::keeping(pool);
+        let checkout = CheckedOutConnection::of(acquire(pool).await?);
+        this.give_back(checkout);
+        Ok(this)
+    }
+
+    /// Returns all cached connections to the pool.
+    pub fn release(&self) {
+        if let Some(idle) = &self.idle {
+            idle.trim(0);
+        }
+    }
+
+    pub(super) fn cache(&self) -> Option<Weak<dyn ConnectionCache>> {
+        self.idle.as_ref().map(|idle| Arc::downgrade(idle) as _)
+    }
+
+    /// Returns the cached connections that were not used recently to the pool.
+    pub fn release_idle(&self) {
+        let Some(idle) = &self.idle else { return };
+        let mut idle = idle.lock().unwrap_or_else(PoisonError::into_inner);
+        // The most recently used connections are last.
+        let stale = idle.iter().take_while(|(_, used)| used.elapsed() >= MAX_IDLE).count();
+        for (checkout, _) in idle.drain(..stale) {
+            return_to_pool(checkout.into_inner());
+        }
+    }
+}
+
+/// Returns a connection to the pool, with a timeout. The pool pings it first without one, so a half-open connection
+/// would leak its permit (launchbadge/sqlx#4349).
+fn return_to_pool<DB: Store>(mut connection: PoolConnection<DB>) {
+    tokio::spawn(timeout(RETURN_TIMEOUT, async move {
+        // If the release fails, dropping the connection closes it.
+        if DB::release(&mut connection).await.is_ok() {
+            connection.return_to_pool().await;
+        }
+    }));
+}

@@ -1,0 +1,48 @@
+//! Reads what handlers wrote, from inside their transaction, so that `testing::torture` can compare runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
+
+use crate::api::Store;
+
+/// A row's values by column, without timestamps.
+pub type Row = serde_json::Map<String, serde_json::Value>;
+
+/// The combined writes of one or more transactions to the application's tables.
+#[derive(Clone, Debug, Default)]
+pub struct Footprint {
+    /// The current rows by table: those that the transactions wrote, where the database can tell.
+    pub rows: BTreeMap<String, Vec<Row>>,
+    /// The number of deleted rows by table, if `rows` does not show deletions.
+    pub deleted: BTreeMap<String, i64>,
+    /// The ids of the transactions and their subtransactions.
+    pub writers: BTreeSet<String>,
+}
+
+/// Holds a footprint while one is being recorded. A failed read ends the recording; the guard then reports whatever is
+/// wrong with the transaction.
+#[derive(Debug, Default)]
+pub struct FootprintRecorder(Mutex<Option<Footprint>>);
+
+impl FootprintRecorder {
+    pub fn replace(&self, footprint: Option<Footprint>) -> Option<Footprint> {
+        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), footprint)
+    }
+
+    /// Returns a transaction's working copy, if a footprint is being recorded.
+    pub async fn start<DB: Store>(&self, connection: &mut DB::Connection) -> Option<Footprint> {
+        let mut footprint = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        Box::pin(DB::start_footprint(connection, &mut footprint)).await.ok().map(|()| footprint)
+    }
+
+    pub async fn finish<DB: Store>(&self, connection: &mut DB::Connection, mut footprint: Footprint) {
+        let read = Box::pin(DB::extend_footprint(connection, &mut footprint)).await;
+        self.replace(
+            read.inspect_err(|error| {
+                tracing::warn!("failed to read what the handler wrote: {}", crate::failure::describe(error));
+            })
+            .ok()
+            .map(|()| footprint),
+        );
+    }
+}

@@ -1,0 +1,231 @@
+//! Claims messages that arrive in partition order and for the first time, as nearly all do.
+//!
+//! Plan nodes dominate the cost of a small statement, so this one has only the parts that its request needs.
+
+use std::collections::HashSet;
+
+use sha2::{Digest as _, Sha256};
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::{Arguments as _, Encode, PgConnection, Postgres, Row as _, Type};
+
+use super::claim::{Claimed, IS_CITUS, NOW, Scans, TRANSACTION, columns, progress_row, table, uses_snapshot};
+use super::sharing::{BatchBaseline, entry_columns, fallback_lock};
+use super::units;
+use crate::db::ConsumerId;
+use crate::db::schema::in_schema;
+use crate::transaction::Tracking;
+use crate::transaction::claim::{Claim, ClaimRequest, UnitEntry};
+use handstamp_flow::{ClaimStatus, ClaimedRow, NextOffset};
+
+/// Claims the keys, if each progress row is as expected, has no offset of the request and nothing in `ahead`, no order
+/// key is blocked, the units are free and some key is new. Otherwise writes nothing and returns `None`.
+pub(super) async fn claim(
+    connection: &mut PgConnection,
+    request: &ClaimRequest<'_>,
+    scans: Scans,
+) -> sqlx::Result<Option<(Claimed, Claim)>> {
+    let ClaimRequest { partitions, messages, .. } = *request;
+    let is_ordered = partitions.iter().all(|tracking| tracking.ahead.relied.is_empty());
+    if !is_ordered || messages.iter().all(|message| message.key.is_none()) {
+        return Ok(None);
+    }
+    let mut parameters = Parameters::default();
+    let statement = if let [_] = messages {
+        one(request, scans, &mut parameters)
+    } else {
+        many(request, scans, &mut parameters)
+    }?;
+    let row = sqlx::query_with(in_schema(statement), parameters.0).fetch_optional(&mut *connection).await?;
+    let Some(row) = row else { return Ok(None) };
+    let claimed = if let [_] = messages {
+        Claimed::verify(connection, &row, request.by_day).await?
+    } else {
+        Claimed::read(&row)?
+    };
+    read(request, &row, claimed).map(Some)
+}
+
+fn read(request: &ClaimRequest<'_>, row: &PgRow, mut claimed: Claimed) -> sqlx::Result<(Claimed, Claim)> {
+    // `None` if all keys are new.
+    let mut new: Option<HashSet<Vec<u8>>> = None;
+    if request.messages.len() > 1 {
+        new = row.try_get::<Option<Vec<_>>, _>("stamped")?.map(HashSet::from_iter);
+        claimed.batch = request.starts_batch.then(|| BatchBaseline::read(row)).transpose()?;
+    }
+    let found = request.messages.iter().map(|message| ClaimStatus {
+        inserted: message.key.is_some_and(|key| new.as_ref().is_none_or(|new| new.contains(key))),
+        ..ClaimStatus::default()
+    });
+    // The statement has shown that the real rows lead to the same decisions.
+    let rows = request.partitions.iter().map(|tracking| {
+        Some(ClaimedRow {
+            next: NextOffset(tracking.acknowledged),
+            passed: NextOffset(i64::MIN),
+            lost_ahead: false,
+        })
+    });
+    let claim = Claim {
+        consumer: Some(ConsumerId(row.try_get("consumer")?)),
+        found: found.collect(),
+        ages: Vec::new(),
+        rows: rows.collect(),
+        uses_snapshot: uses_snapshot(row)?,
+        has_entered_units: request.units.is_some(),
+    };
+    Ok((claimed, claim))
+}
+
+fn one(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
+    let (table, conditions, message) =
+        (table(request), conditions(request, scans, parameters)?, request.messages[0]);
+    let (key, fingerprint) = (parameters.add(message.key)?, message.remembered());
+    let raw = parameters.add(fingerprint.map(handstamp_flow::Fingerprint::primary))?;
+    let canonical = parameters.add(fingerprint.and_then(handstamp_flow::Fingerprint::distinct_canonical))?;
+    Ok(format!(
+        "INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
+         SELECT {NOW}, id, {key}, {raw}, {canonical} FROM handstamp.consumers WHERE {conditions}
+         ON CONFLICT DO NOTHING RETURNING consumer, {TRANSACTION}, {IS_CITUS}{}",
+        scans.restore()
+    ))
+}
+
+/// Keys are inserted in sorted order, so transactions that claim the same keys cannot deadlock. The aggregates make the
+/// batch's lock timeout start only after the last insert.
+fn many(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
+    let (table, conditions) = (table(request), conditions(request, scans, parameters)?);
+    let keyed = request.messages.iter().filter_map(|message| Some((message.key?, message.remembered())));
+    let mut keyed: Vec<_> = keyed.collect();
+    // Of an in-batch duplicate, the first fingerprint is stored.
+    keyed.sort_by_key(|(key, fingerprint)| (*key, fingerprint.is_none()));
+    keyed.dedup_by_key(|(key, _)| *key);
+    let (keys, fingerprints): (Vec<_>, Vec<_>) = keyed.into_iter().unzip();
+    let (raw, canonical) = columns(&fingerprints);
+    let (keys, raw, canonical) = (parameters.add(keys)?, parameters.add(raw)?, parameters.add(canonical)?);
+    let (on_conflict, stamped) = if request.expects_new {
+        ("", "NULL::bytea[]".to_owned())
+    } else {
+        (
+            "ON CONFLICT DO NOTHING",
+            format!("CASE WHEN count(*) < cardinality({keys}) THEN array_agg(key) END"),
+        )
+    };
+    let entry = if request.starts_batch {
+        format!(", {}", entry_columns(&parameters.add(fallback_lock(request.consumer))?))
+    } else {
+        String::new()
+    };
+    Ok(format!(
+        "WITH stamped AS (
+             INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
+             SELECT {NOW}, id, unnest({keys}), unnest({raw}), unnest({canonical}) FROM handstamp.consumers WHERE {conditions}
+             {on_conflict} RETURNING consumer, key
+         )
+         SELECT min(consumer) AS consumer, {stamped} AS stamped, {TRANSACTION}{entry}{} FROM stamped HAVING count(*) > 0", scans.restore()
+    ))
+}
+
+/// Returns the conditions on the consumer's row.
+fn conditions(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
+    let (name, definition) = (parameters.add(request.consumer)?, parameters.add(request.definition)?);
+    let mut conditions = vec![format!("name = {name} AND key_definition = {definition}")];
+    conditions.extend(progress(request, parameters)?);
+    let order_keys: Vec<_> = request.messages.iter().filter_map(|message| message.order_key).collect();
+    if !order_keys.is_empty() {
+        let keys = parameters.add(order_keys)?;
+        conditions.push(format!(
+            "NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = id AND order_key = ANY ({keys}))"
+        ));
+    }
+    if let Some(units) = request.units {
+        let arguments = [
+            parameters.add(units::lock_ids(request.consumer, units.locks))?,
+            parameters.add(units.source)?,
+            parameters.add(&units.keys)?,
+            parameters.add(&units.keyless)?,
+            parameters.add(units.level)?,
+        ];
+        let enter = format!("handstamp.enter_units(id, {})", arguments.join(", "));
+        // A PL/pgSQL call costs more than the rest of a small claim, so its usual case is repeated here.
+        conditions.push(if scans == Scans::OffForClaim {
+            format!("CASE WHEN {} THEN true ELSE {enter} END", are_free(units, &arguments[0], parameters)?)
+        } else {
+            enter
+        });
+    }
+    Ok(conditions.join(" AND "))
+}
+
+/// Returns the condition that takes the units' `locks`, and holds if no failed message can precede their keys.
+fn are_free(units: &UnitEntry<'_>, locks: &str, parameters: &mut Parameters) -> sqlx::Result<String> {
+    // The subquery hides the array's size, which could make PostgreSQL plan each execution again.
+    let locked = match units.locks.numbers().count() {
+        1 => format!("pg_try_advisory_xact_lock_shared({locks}[1])"),
+        _ => format!("true = ALL (SELECT pg_try_advisory_xact_lock_shared(unnest((SELECT {locks}))))"),
+    };
+    let none_failed = |condition: &str| {
+        format!(
+            " AND NOT EXISTS (SELECT FROM handstamp.dead_letters
+                              WHERE consumer = consumers.id AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+                                AND (overtaken = 0 OR replay_at IS NOT NULL) {condition} OFFSET 0)"
+        )
+    };
+    // As in `enter_units`, a few keys are cheaper to look up than the rows that an old snapshot keeps in the index.
+    if units.keys.len() > 4 {
+        return Ok(locked + &none_failed(""));
+    }
+    // Before PostgreSQL 17, `= ANY` on this column of the index could read all of the consumer's entries.
+    units.keys.iter().try_fold(locked, |all, key| {
+        let digest = parameters.add(&Sha256::digest(key)[..])?;
+        Ok(all + &none_failed(&format!("AND sha256(coalesce(message_key, '')) = {digest}")))
+    })
+}
+
+/// Returns the condition on the progress rows, if there are any.
+fn progress(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<Option<String>> {
+    let ClaimRequest { partitions, messages, .. } = *request;
+    let Some(Tracking { partition: first, acknowledged, .. }) = partitions.first() else { return Ok(None) };
+    let mut lowest = vec![i64::MAX; partitions.len()];
+    for place in messages.iter().filter_map(|message| message.place) {
+        lowest[place.part] = lowest[place.part].min(place.offset.0);
+    }
+    let (topic, cluster) = (parameters.add(&*first.topic)?, parameters.add(&*first.cluster)?);
+    let topic_id = parameters.add(first.topic_id)?;
+    let is_ordered = format!("cluster = {cluster} AND topic_id = {topic_id} AND isempty(ahead)");
+    if let [_] = partitions {
+        let (partition, incarnation) = (parameters.add(first.partition)?, parameters.add(first.incarnation)?);
+        let (acknowledged, lowest) = (parameters.add(acknowledged)?, parameters.add(lowest[0])?);
+        return Ok(Some(format!(
+            "(SELECT {is_ordered} AND incarnation = {incarnation} AND next >= {acknowledged} AND passed <= {lowest} {})",
+            progress_row("id", &topic, &partition)
+        )));
+    }
+    // A partition that was opened under another topic id matches no row.
+    let numbers = partitions.iter().map(|Tracking { partition, .. }| {
+        ((&partition.cluster, partition.topic_id) == (&first.cluster, first.topic_id))
+            .then_some(partition.partition)
+    });
+    let numbers = parameters.add(numbers.collect::<Vec<_>>())?;
+    let incarnations =
+        parameters.add(partitions.iter().map(|it| it.partition.incarnation).collect::<Vec<_>>())?;
+    let acknowledged = parameters.add(partitions.iter().map(|it| it.acknowledged).collect::<Vec<_>>())?;
+    let lowest = parameters.add(lowest)?;
+    let row = progress_row("id", &topic, "wanted");
+    // The subquery hides the array's size, which could make PostgreSQL plan each execution again.
+    Ok(Some(format!(
+        "cardinality({numbers}) = (
+             SELECT count(*) FROM unnest((SELECT {numbers})) WITH ORDINALITY AS parts (wanted, part)
+             WHERE (SELECT {is_ordered} AND incarnation = ({incarnations})[part] AND next >= ({acknowledged})[part]
+                           AND passed <= ({lowest})[part] {row}))"
+)))
+}
+
+#[derive(Default)]
+struct Parameters(PgArguments);
+
+impl Parameters {
+    /// Binds a value, and returns its placeholder.
+    fn add<'q>(&mut self, value: impl Encode<'q, Postgres> + Type<Postgres>) -> sqlx::Result<String> {
+        self.0.add(value).map_err(sqlx::Error::Encode)?;
+        Ok(format!("${}", self.0.len()))
+    }
+}

@@ -1,0 +1,297 @@
+mod claim;
+mod claim_in_order;
+pub(crate) mod footprint;
+mod guard;
+mod locks;
+mod role;
+mod settings;
+mod sharing;
+pub(crate) mod units;
+
+use std::time::Duration;
+
+use sqlx::{
+    AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, Postgres, Row as _, SqlSafeStr,
+};
+use sqlx_core::transaction::TransactionManager;
+
+use self::claim::{Claimed, Scans};
+use self::settings::SessionCache;
+use self::sharing::BatchBaseline;
+use super::Isolation;
+use super::claim::{Activity, Begin, Claim, ClaimRequest, ClaimStore, Tables};
+use super::guard::{Guard, GuardFailure, Guarded};
+use crate::db::ConsumerId;
+use crate::db::schema::{here, query, query_scalar, raw_sql};
+use handstamp_flow::{ClaimStatus, LockLimits, Millis};
+
+/// The state of one inbox transaction.
+#[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
+pub struct TransactionState {
+    /// Its id, as text. `None` until it has claimed.
+    xid: Option<String>,
+    /// Whether the guard aborted it because of a progress row.
+    row_changed: bool,
+    /// The transaction-scoped state that the guard aborted it for.
+    left_state: Option<&'static str>,
+    has_no_deferred_triggers: bool,
+    /// Whether its last inspection or its guard has yet to check that no savepoint is defined.
+    refuses_savepoints: bool,
+    scans: Scans,
+    /// The role that it began with, if the handler may change it.
+    worker_role: Option<String>,
+    /// Whether the worker's role has temporarily replaced the handler's.
+    role_is_switched: bool,
+    /// The lock timeout that it began with.
+    lock_timeout: Option<Millis>,
+    /// The deadlock timeout, while a deferred trigger may still run at COMMIT.
+    commit_deadlock: Option<Millis>,
+    /// The limits on its lock waits now.
+    locks: LockLimits,
+    /// Set once it has a batch's lock timeout.
+    batch: Option<BatchBaseline>,
+    /// Whether it is a savepoint in the application's transaction, which handles its own lock waits.
+    is_joined: bool,
+}
+
+type Manager = <Postgres as sqlx::Database>::TransactionManager;
+
+impl ClaimStore for Postgres {
+    type Mark = TransactionState;
+    type SessionCache = SessionCache;
+
+    const WRITERS: usize = usize::MAX;
+
+    const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
+    const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+
+    fn tables() -> Tables {
+        Tables {
+            inbox: here("handstamp.inbox"),
+            by_day: here("handstamp.inbox_by_day"),
+            dead_letters: here("handstamp.dead_letters"),
+        }
+    }
+
+    async fn begin(
+        connection: &mut PgConnection,
+        session: &mut SessionCache,
+        mark: &mut TransactionState,
+        options: Begin,
+    ) -> sqlx::Result<()> {
+        let is_reused = !matches!(session, SessionCache::None);
+        let level = options.isolation.map_or("", isolation_clause);
+        let mut script =
+            vec![format!("BEGIN {level}READ WRITE"), session.settings(connection, options).await?];
+        // Under SERIALIZABLE, a sequential scan of the small progress table would make all partitions conflict.
+        let is_serializable =
+            options.isolation.map_or(session.is_serializable(), |level| level == Isolation::Serializable);
+        mark.scans = match (options.claims && session.can_restore_scans(), is_serializable) {
+            (true, _) => Scans::OffForClaim,
+            (false, true) => Scans::Off,
+            (false, false) => Scans::Unchanged,
+        };
+        mark.has_no_deferred_triggers = session.has_no_deferred_triggers();
+        script.extend(
+            (mark.scans != Scans::Unchanged)
+                .then(|| "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off".to_owned()),
+        );
+        script.extend(options.signals_fallback.map(sharing::signal_fallback));
+        let begin = AssertSqlSafe(script.join("; ")).into_sql_str();
+        // sqlx did not see the COMMIT that followed the last guard, so it already counts one open transaction.
+        if is_reused && Manager::get_transaction_depth(connection) == 1 {
+            return connection.execute(begin).await.map(drop);
+        }
+        Manager::begin(connection, Some(begin)).await
+    }
+
+    async fn join(
+        connection: &mut PgConnection,
+        mark: &mut TransactionState,
+        options: Begin,
+    ) -> sqlx::Result<()> {
+        mark.is_joined = true;
+        // The server refuses this if the transaction has already run a query at another level.
+        let level = options.isolation.map(|level| format!("SET TRANSACTION {}; ", isolation_clause(level)));
+        connection.execute(AssertSqlSafe(level.unwrap_or_default() + "SAVEPOINT handstamp")).await.map(drop)
+    }
+
+    async fn clear_statements(connection: &mut PgConnection) -> sqlx::Result<()> {
+        sqlx::Connection::clear_cached_statements(connection).await
+    }
+
+    async fn run_script(connection: &mut PgConnection, script: &'static str) -> sqlx::Result<()> {
+        connection.execute(script).await.map(drop)
+    }
+
+    async fn release(connection: &mut PgConnection) -> sqlx::Result<()> {
+        if Manager::get_transaction_depth(connection) > 0 {
+            // Only COMMIT and ROLLBACK lower sqlx's count, and the server logs a warning for either outside a
+            // transaction.
+            raw_sql("BEGIN").execute(&mut *connection).await?;
+            Manager::rollback(connection).await?;
+        }
+        Ok(())
+    }
+
+    async fn claim(
+        connection: &mut PgConnection,
+        mark: &mut TransactionState,
+        request: &ClaimRequest<'_>,
+    ) -> sqlx::Result<Claim> {
+        let (Claimed { xid, lock_timeout, deadlock_timeout, batch }, claim) =
+            claim::claim(connection, request, mark.scans).await?;
+        (mark.xid, mark.batch) = (Some(xid), batch);
+        if !mark.is_joined {
+            mark.lock_timeout = settings::milliseconds(&lock_timeout);
+            mark.commit_deadlock = settings::milliseconds(&deadlock_timeout);
+            mark.locks =
+                LockLimits { timeout: mark.lock_timeout, patience: None, deadlock: mark.commit_deadlock };
+        }
+        // A sweep may have pruned a key since the snapshot, which then lacks the new cutoff. The lock fails in that
+        // case.
+        if claim.uses_snapshot && request.messages.iter().any(|message| message.event_time.is_some()) {
+            // Holding the lock would starve the sweeper.
+            raw_sql("SAVEPOINT sweep_lock").execute(&mut *connection).await?;
+            let lock = query("SELECT FROM handstamp.sweeps WHERE consumer = $1 FOR SHARE");
+            lock.bind(claim.consumer.map(|id| id.0)).execute(&mut *connection).await?;
+            raw_sql("ROLLBACK TO sweep_lock; RELEASE sweep_lock").execute(&mut *connection).await?;
+        }
+        if mark.scans == Scans::Off {
+            raw_sql("SET LOCAL enable_seqscan TO DEFAULT; SET LOCAL enable_bitmapscan TO DEFAULT")
+                .execute(&mut *connection)
+                .await?;
+        }
+        // COMMIT waits for a synchronous standby only if the transaction wrote WAL. A duplicate without a progress row
+        // writes none, and would be acknowledged before the original is replicated. Taking a row lock writes WAL.
+        if request.partitions.is_empty() && !claim.found.iter().any(|found| found.inserted) {
+            let lock = query("SELECT FROM handstamp.consumers WHERE name = $1 FOR KEY SHARE");
+            lock.bind(request.consumer).execute(connection).await?;
+        }
+        Ok(claim)
+    }
+
+    async fn recall(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        request: &ClaimRequest<'_>,
+        found: &mut [ClaimStatus],
+    ) -> sqlx::Result<Vec<Option<Duration>>> {
+        claim::recall(connection, consumer, request, found).await
+    }
+
+    async fn was_ended(
+        connection: &mut PgConnection,
+        mark: &TransactionState,
+        _: ConsumerId,
+        _: &[u8],
+    ) -> sqlx::Result<bool> {
+        match is_open(connection, mark).await {
+            Ok(open) => Ok(!open),
+            // The current transaction is aborted, or a statement that was still running has failed. Roll back, then ask
+            // the server for the status of the transaction that claimed.
+            Err(sqlx::Error::Database(_)) => {
+                if mark.is_joined && connection.execute("ROLLBACK TO SAVEPOINT handstamp").await.is_ok() {
+                    return Ok(false);
+                }
+                // Begin again because the caller also rolls back, and the server warns if no transaction is open.
+                raw_sql("ROLLBACK; BEGIN").execute(&mut *connection).await?;
+                Ok(was_committed(connection, mark).await? == Some(true))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn backend_activity(pool: &PgPool, mark: &TransactionState) -> sqlx::Result<Activity> {
+        let Some(xid) = mark.xid.as_deref().and_then(|xid| xid.parse().ok()) else {
+            return Ok(Activity::None);
+        };
+        let mut connection = PgConnection::connect_with(&pool.connect_options()).await?;
+        let columns = "coalesce(state, '') NOT LIKE 'idle%', wait_event_type IS NOT DISTINCT FROM 'Lock'";
+        let rows =
+            connection.fetch_all(locks::of_backend(&format!("{columns}, {}", locks::IS_HIDDEN), xid)).await?;
+        connection.close().await?;
+        Ok(match rows.first() {
+            Some(row) if row.try_get(2)? => Activity::None,
+            Some(row) if row.try_get(1)? => Activity::LockWait,
+            Some(row) if row.try_get(0)? => Activity::Executing,
+            _ => Activity::None,
+        })
+    }
+
+    async fn unclaim(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        by_day: bool,
+        keys: &[&[u8]],
+    ) -> sqlx::Result<()> {
+        let unclaim = if by_day {
+            "DELETE FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = ANY ($2)"
+        } else {
+            "DELETE FROM handstamp.inbox WHERE consumer = $1 AND key = ANY ($2)"
+        };
+        query(unclaim).bind(consumer.0).bind(keys).execute(connection).await?;
+        Ok(())
+    }
+
+    async fn guard(
+        connection: &mut PgConnection,
+        mark: &mut TransactionState,
+        guard: &Guard<'_>,
+    ) -> sqlx::Result<Guarded> {
+        if !guard.partitions.is_empty() {
+            return guard::commit(connection, mark, guard).await;
+        }
+        if mark.is_joined {
+            return Ok(if is_open(connection, mark).await? { Guarded::Held } else { Guarded::Broken });
+        }
+        // A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
+        // COMMIT must outlast the connection, as in `guard::commit`.
+        let current: Option<String> = query_scalar(
+            "SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true),
+                    set_config('client_connection_check_interval', '0', true)",
+        )
+        .fetch_one(connection)
+        .await?;
+        Ok(if current == mark.xid { Guarded::Held } else { Guarded::Broken })
+    }
+
+    async fn diagnose(
+        connection: &mut PgConnection,
+        mark: &TransactionState,
+        guard: &Guard<'_>,
+    ) -> sqlx::Result<GuardFailure> {
+        if let Some(state) = mark.left_state {
+            return Ok(GuardFailure::LeftState(state));
+        }
+        if !mark.row_changed {
+            return Ok(GuardFailure::Ended { committed: was_committed(connection, mark).await? });
+        }
+        guard::diagnose(connection, guard).await
+    }
+}
+
+fn isolation_clause(level: Isolation) -> &'static str {
+    match level {
+        Isolation::ReadCommitted => "ISOLATION LEVEL READ COMMITTED ",
+        Isolation::RepeatableRead => "ISOLATION LEVEL REPEATABLE READ ",
+        Isolation::Serializable => "ISOLATION LEVEL SERIALIZABLE ",
+    }
+}
+
+/// Returns whether the current transaction is the one that claimed.
+async fn is_open(connection: &mut PgConnection, mark: &TransactionState) -> sqlx::Result<bool> {
+    let current: Option<String> =
+        query_scalar("SELECT pg_current_xact_id_if_assigned()::text").fetch_one(connection).await?;
+    Ok(current == mark.xid)
+}
+
+/// Returns whether the transaction that claimed has committed, or `None` if the server no longer knows.
+async fn was_committed(connection: &mut PgConnection, mark: &TransactionState) -> sqlx::Result<Option<bool>> {
+    let status: Option<String> = query_scalar("SELECT pg_xact_status($1::text::xid8)")
+        .bind(mark.xid.as_deref())
+        .fetch_one(connection)
+        .await?;
+    Ok(status.map(|status| status == "committed"))
+}

@@ -1,0 +1,70 @@
+//! Why a transaction on SQLite needs no protection from others: it takes its only lock at BEGIN, and has no roles or settings.
+
+use std::time::Duration;
+
+use sqlx::{Sqlite, SqliteConnection};
+
+use crate::transaction::locks::{LockStore, Watched};
+use crate::transaction::role::{Role, RoleStore};
+use crate::transaction::sharing::{BatchStart, Inspection, SharingStore};
+use handstamp_flow::LockProbe;
+
+impl LockStore for Sqlite {
+    fn watched(_: &Self::Mark) -> Option<Watched> {
+        None
+    }
+
+    async fn lift_lock_timeout(_: &mut SqliteConnection, _: &mut Self::Mark) -> sqlx::Result<()> {
+        Ok(())
+    }
+
+    async fn probe_locks(_: &mut SqliteConnection, _: u64) -> sqlx::Result<LockProbe> {
+        Ok(LockProbe::Free)
+    }
+
+    async fn has_deferred_triggers(_: &mut SqliteConnection) -> sqlx::Result<bool> {
+        Ok(false)
+    }
+
+    async fn cancel_lock_wait(_: &mut SqliteConnection, _: u64) -> sqlx::Result<()> {
+        Ok(())
+    }
+
+    async fn cancel_statement(_: &mut SqliteConnection, _: u64) -> sqlx::Result<()> {
+        Ok(())
+    }
+}
+
+impl RoleStore for Sqlite {
+    async fn save_role(_: &mut SqliteConnection, _: &mut Self::Mark) -> sqlx::Result<()> {
+        Ok(())
+    }
+
+    async fn use_role(_: &mut SqliteConnection, _: &mut Self::Mark, _: Role) -> sqlx::Result<()> {
+        Ok(())
+    }
+}
+
+impl SharingStore for Sqlite {
+    async fn policy_settings(_: &mut SqliteConnection) -> sqlx::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    async fn take_turn(_: &mut SqliteConnection, _: &str) -> sqlx::Result<()> {
+        Ok(())
+    }
+
+    async fn enter_batch(_: &mut SqliteConnection, _: &mut Self::Mark, _: &str) -> sqlx::Result<BatchStart> {
+        Ok(BatchStart { budget: Duration::MAX, saw_fallback: false, guard_inspects: true })
+    }
+
+    fn refuse_savepoints(_: &mut Self::Mark) {}
+
+    async fn inspect_batch(
+        _: &mut SqliteConnection,
+        _: &mut Self::Mark,
+        _: bool,
+    ) -> sqlx::Result<Inspection> {
+        Ok(Inspection::default())
+    }
+}

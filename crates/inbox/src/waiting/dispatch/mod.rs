@@ -1,0 +1,143 @@
+//! Chooses and leases held messages: stored ones, jobs, and dead letters that are due for a retry or a replay.
+
+mod search;
+mod successors;
+
+use std::time::{Duration, Instant};
+
+use sqlx::Pool;
+
+use self::search::Found;
+use self::successors::MAX_BYTES;
+use super::{DeadLetter, STOPPED, transitions};
+use crate::api::Store;
+use crate::db::{ConsumerId, Timed as _, floors, sql};
+use crate::failure::Failure;
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use handstamp_flow::Millis;
+use handstamp_flow::waiting::{KeyShare, ShareKey, ShareResult, WaitingSearch};
+
+/// A slow handler leases rarely, so each lease scans a long way. The next one continues the scan.
+const MAX_SCAN_TIME: Duration = Duration::from_millis(500);
+
+/// Which messages to lease.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseRequest<'a> {
+    pub consumer: ConsumerId,
+    pub count: usize,
+    /// How many messages that were tried before to lease besides.
+    pub retries: usize,
+    /// Whether the consumer's circuit breaker is open.
+    pub is_failing: bool,
+    /// Retries that are due within a second. SQLite stores whole seconds, and would take them as due now.
+    pub almost_due: &'a [i64],
+    /// How many successors to read behind each message, and how many in all.
+    pub successors: (usize, usize),
+    /// Whether an early message is followed by the next versions of its entity.
+    pub follows_versions: bool,
+    pub duration: Duration,
+    /// The time on the search's clock.
+    pub now: Millis,
+}
+
+/// Leases messages that may run, from the keys whose turn it is. Each is followed by successors that can run after it.
+/// Those need no lease, because no worker can lease them until their predecessor closes.
+///
+/// After an error, restart the search.
+pub async fn lease<DB: Store>(
+    pool: &Pool<DB>,
+    search: &mut WaitingSearch,
+    request: LeaseRequest<'_>,
+) -> Result<Vec<Vec<DeadLetter>>, Failure> {
+    let LeaseRequest { consumer, count, retries, is_failing, duration, now, .. } = request;
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let leased = async {
+        DB::prepare_search(connection).await?;
+        let floor = match search.floors() {
+            Some(floors) => floors::of_held::<DB>(connection, consumer, floors, now).await?,
+            None => 0,
+        };
+        let started = Instant::now();
+        loop {
+            let scans = search.scans(now, retries > 0);
+            for &scan in &scans {
+                search.scanned(now, scan, search::scan::<DB>(connection, consumer, scan, floor).await?);
+            }
+            if scans.is_empty() || !search.is_scanning() || started.elapsed() >= MAX_SCAN_TIME {
+                break;
+            }
+        }
+        let turns = search.shares(now, count, retries, is_failing);
+        let found = search::turns::<DB>(connection, consumer, &turns, floor).await?;
+        let (mut ids, mut bytes) = (Vec::new(), 0);
+        for (turn, found) in turns.into_iter().zip(found) {
+            let first = ids.len();
+            let result = choose(&turn, &found, &mut ids, &mut bytes);
+            // Retries of one message key must run oldest first.
+            ids[first..].sort_unstable();
+            search.share_ended(now, turn, result);
+        }
+        ids.retain(|id| !request.almost_due.contains(id));
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut heads = transitions::lease::<DB>(connection, consumer, &ids, duration, floor).await?;
+        heads.sort_by_cached_key(|head| ids.iter().position(|id| *id == head.id));
+        successors::read::<DB>(connection, search, heads, request, floor).await
+    };
+    let leased = leased.timed::<DB>("leasing held messages").await?;
+    transaction.commit().await?;
+    Ok(leased)
+}
+
+/// Adds a turn's candidates to `ids` until their payloads reach [`MAX_BYTES`].
+fn choose(turn: &KeyShare, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -> ShareResult {
+    let mut after = turn.after;
+    for candidate in &found.candidates {
+        if *bytes >= MAX_BYTES {
+            return ShareResult::More(after);
+        }
+        ids.push(candidate.position.id);
+        (after, *bytes) = (candidate.position, *bytes + candidate.bytes);
+    }
+    match turn.key {
+        _ if found.is_busy => ShareResult::Busy,
+        ShareKey::Unordered(_) if found.candidates.len() >= turn.limit => ShareResult::More(after),
+        _ => ShareResult::Empty,
+    }
+}
+
+/// Returns whether a row is a retry whose unit has begun to rest since it was leased.
+pub(crate) async fn rests<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    id: i64,
+) -> Result<bool, Failure> {
+    sql(concat!("SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d WHERE d.id = $2 AND ", rests!(), ")"))
+        .persistent(false)
+        .bind(consumer.0)
+        .bind(id)
+        .fetch_one(connection)
+        .timed::<DB>("checking held messages")
+        .await
+}
+
+/// Returns whether messages may still run: no operator has stopped or postponed them, and no other worker has tried them.
+/// `tries` holds the sum of each one's `replays` and `overtaken` when it was read.
+pub(crate) async fn are_runnable<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+    tries: &[i32],
+    is_leased: bool,
+) -> Result<bool, Failure> {
+    let count: i64 = sql("SELECT handstamp.count_runnable($1, $2, $3, $4)")
+    .sqlite(
+        "SELECT count(*) FROM json_each($1) AS expected CROSS JOIN handstamp.dead_letters d ON d.id = expected.value
+         WHERE closed_at IS NULL AND replays + overtaken = $2 ->> expected.key
+           AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS NOT $4
+                    ELSE taken > 0 OR replay_at <= {now} OR NOT $3 END",
+    )
+    .bind_list(ids).bind_list(tries).bind(is_leased).bind(STOPPED).fetch_one(connection).timed::<DB>("checking held messages").await?;
+    Ok(usize::try_from(count) == Ok(ids.len()))
+}

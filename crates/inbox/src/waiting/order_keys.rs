@@ -1,0 +1,145 @@
+//! Blocked order keys. While a key has an open dead letter or stored message, later messages with that key wait.
+
+use sha2::{Digest as _, Sha256};
+
+use super::transitions;
+use crate::api::Store;
+use crate::db::{ConsumerId, Timed as _, sql};
+use crate::failure::Failure;
+use crate::keys::is_blocked;
+
+/// The id of the first open row of consumer `$1` and order key `$2`. With `=`, `min` or `EXISTS`, the planner may walk the
+/// table, and read other keys' backlogs.
+macro_rules! first_open {
+    () => {
+        "(SELECT id FROM handstamp.dead_letters
+          WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL ORDER BY order_key, id LIMIT 1)"
+    };
+}
+pub(crate) use first_open;
+
+/// A blocked order key that this transaction has locked.
+pub(crate) struct LockedKey {
+    consumer: ConsumerId,
+    order_key: Vec<u8>,
+}
+
+/// Blocks an order key. No other transaction can unblock it until this one ends.
+pub(crate) async fn block<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    order_key: &[u8],
+) -> Result<(), Failure> {
+    // The no-op update locks an existing row, and so waits for a transaction that is about to delete it.
+    sql("
+        INSERT INTO handstamp.blocked AS held (consumer, order_key) VALUES ($1, $2)
+        ON CONFLICT (consumer, order_key) DO UPDATE SET blocked_at = held.blocked_at")
+    .bind(consumer.0)
+    .bind(order_key)
+    .execute(connection)
+    .timed::<DB>("blocking messages behind a dead letter")
+    .await
+    .map(drop)
+}
+
+/// Unblocks an order key unless it has an open row.
+pub(crate) async fn unblock_if_unused<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    order_key: &[u8],
+) -> Result<(), Failure> {
+    sql(concat!(
+        "DELETE FROM handstamp.blocked WHERE consumer = $1 AND order_key = $2 AND ",
+        first_open!(),
+        " IS NULL"
+    ))
+    .persistent(false)
+    .bind(consumer.0)
+    .bind(order_key)
+    .execute(connection)
+    .timed::<DB>("unblocking a message key")
+    .await
+    .map(drop)
+}
+
+/// What the first open row of a blocked key means for a new message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyHead {
+    /// A stored message that has not failed, and so will run soon.
+    Stored,
+    /// A worker is applying the key's blocked messages, and has nearly caught up.
+    CatchingUp,
+    Other,
+}
+
+/// How many seconds a key may be behind and count as nearly caught up. New messages then wait for at most that long.
+const NEARLY_CAUGHT_UP: f64 = 5.0;
+
+pub(crate) async fn head<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    order_key: &[u8],
+) -> Result<KeyHead, Failure> {
+    let head: Option<(bool, bool)> = sql("
+        SELECT reason = 'stored' AND attempts = 0, reason = 'blocked' AND attempts = 0 AND taken > 0 AND parked_at > {now + $3}
+        FROM handstamp.dead_letters
+        WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL ORDER BY order_key, id LIMIT 1")
+    .persistent(false).bind(consumer.0).bind(order_key).bind(-NEARLY_CAUGHT_UP).fetch_optional(connection).timed::<DB>("looking for held messages").await?;
+    Ok(match head {
+        Some((true, _)) => KeyHead::Stored,
+        Some((_, true)) => KeyHead::CatchingUp,
+        _ => KeyHead::Other,
+    })
+}
+
+/// Locks the blocked order key of an open dead letter, if it has one, against workers that park behind it.
+pub(crate) async fn lock<DB: Store>(
+    connection: &mut DB::Connection,
+    id: i64,
+) -> Result<Option<LockedKey>, Failure> {
+    Ok(lock_all::<DB>(connection, &[id]).await?.pop())
+}
+
+/// Locks the blocked order keys of open dead letters in sorted order, as every transaction with several does.
+pub(crate) async fn lock_all<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<Vec<LockedKey>, Failure> {
+    let step = "locking a message key";
+    let keys: Vec<(i16, Vec<u8>)> = sql("
+        SELECT DISTINCT consumer, order_key FROM handstamp.dead_letters
+        WHERE id {in $1} AND (order_key IS NOT NULL AND closed_at IS NULL) IS TRUE ORDER BY order_key")
+    .persistent(false)
+    .bind_list(ids)
+    .fetch_all(connection)
+    .timed::<DB>(step)
+    .await?;
+    let mut locked = Vec::new();
+    for (consumer, order_key) in keys {
+        let consumer = ConsumerId(consumer);
+        if is_blocked::<DB>(connection, consumer, &order_key).timed::<DB>(step).await? {
+            locked.push(LockedKey { consumer, order_key });
+        }
+    }
+    Ok(locked)
+}
+
+/// Unblocks a locked key that has no open dead letter left, or queues its next one.
+pub(crate) async fn release<DB: Store>(
+    connection: &mut DB::Connection,
+    locked: Option<LockedKey>,
+) -> Result<(), Failure> {
+    let Some(LockedKey { consumer, order_key }) = locked else { return Ok(()) };
+    unblock_if_unused::<DB>(connection, consumer, &order_key).await?;
+    transitions::queue_blocked::<DB>(connection, consumer, &order_key).await
+}
+
+/// Returns the order key of a message key or unit from this source.
+pub(crate) fn digest(source: &str, separator: u8, key: &[u8]) -> Option<[u8; 16]> {
+    let digest: [u8; 32] =
+        Sha256::new().chain_update(source).chain_update([separator]).chain_update(key).finalize().into();
+    digest.first_chunk().copied()
+}
+
+/// The order keys of a broker's ordering units sort below this, and those of message keys above it.
+pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];

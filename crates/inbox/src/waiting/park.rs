@@ -1,0 +1,157 @@
+//! Writes a message to the `dead_letters` table.
+
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+use super::transitions;
+use crate::api::Store;
+use crate::db::{self, ConsumerId, id_sequences, sql};
+use crate::failure::Reason;
+use handstamp_core::message::Message;
+use handstamp_core::partition::TrackedPartition;
+
+/// How much of a stored digest always comes from its message.
+pub(crate) const PREFIX_BYTES: usize = 16;
+
+/// A message to insert into the `dead_letters` table.
+#[derive(Clone, Copy, Debug)]
+pub struct NewDeadLetter<'a> {
+    /// The consumer that parks the message.
+    pub consumer: ConsumerId,
+    /// The reason for parking it.
+    pub reason: Reason,
+    /// The error text, sanitized for storage.
+    pub error: &'a str,
+    /// The number of attempts.
+    pub attempts: u32,
+    /// The message.
+    pub message: &'a Message,
+    /// The stored form of its key, if it has one.
+    pub key: Option<&'a [u8]>,
+    /// The order key. Later messages with the same one wait behind this message.
+    pub order_key: Option<&'a [u8]>,
+    /// The entity and version, if versions must be applied in sequence.
+    pub sequence: Option<(&'a [u8], i64)>,
+    /// The partition and offset. They are unique per consumer, so a redelivery adds no row. Without them,
+    /// [`digest`](Self::digest) identifies the message.
+    pub position: Option<(&'a TrackedPartition, i64)>,
+    /// The queue's name, or [`DIRECT_SOURCE`](crate::waiting::DIRECT_SOURCE). Unused if the message has a position.
+    pub source: &'a str,
+    /// A hash of its ordering unit at a queue broker, or [`NO_UNIT`](crate::waiting::NO_UNIT).
+    pub unit: i32,
+    /// The delay of its first automatic retry, if it gets one.
+    pub retry_in: Option<Duration>,
+}
+
+impl NewDeadLetter<'_> {
+    /// Returns in how many seconds a worker is to run it.
+    pub(super) fn due_in(&self) -> Option<i32> {
+        self.retry_in.map(db::seconds).or((self.reason == Reason::Stored).then_some(0))
+    }
+
+    /// Returns the turn of a stored message whose key orders nothing.
+    pub(crate) fn turn(&self) -> Option<i32> {
+        self.message.key().filter(|_| self.reason == Reason::Stored && self.order_key.is_none()).map(turn)
+    }
+
+    /// Returns whether it starts a schedule of retries.
+    pub(super) fn is_retrying(&self) -> bool {
+        self.retry_in.is_some() && self.reason != Reason::Stored
+    }
+
+    /// Returns the [`digest`] of the message, or a unique one if it waits without a key. With `mode = upsert`, an
+    /// equal message may undo one in between.
+    #[must_use]
+    pub fn digest(&self) -> [u8; 32] {
+        let waits =
+            self.reason == Reason::Stored || (self.reason == Reason::Blocked && self.message.id().is_none());
+        let mut digest = digest(self.message, self.key);
+        if waits && self.key.is_none() {
+            // A reread finds the row by the first half.
+            digest[PREFIX_BYTES..].copy_from_slice(Uuid::now_v7().as_bytes());
+        }
+        digest
+    }
+}
+
+/// Hashes a key for the column `turn`. Keys that collide only share their turns.
+pub(crate) fn turn(key: &[u8]) -> i32 {
+    i32::from_be_bytes(Sha256::digest(key).first_chunk().copied().unwrap_or_default()) & i32::MAX
+}
+
+/// Identifies a message that has no position by its payload and event key. Headers differ between deliveries of one
+/// webhook, so they, the message key and its id count only when there is no event key.
+#[must_use]
+pub fn digest(message: &Message, key: Option<&[u8]>) -> [u8; 32] {
+    let part = |bytes: Option<&[u8]>| bytes.map(Sha256::digest);
+    let mut digest = Sha256::new();
+    let mut parts = vec![part(message.payload()), part(key)];
+    if key.is_none() {
+        parts.extend([part(message.key()), part(Some(message.headers().as_encoded()))]);
+        parts.extend(message.id().map(|id| part(Some(id.as_bytes()))));
+    }
+    for part in parts {
+        digest.update([u8::from(part.is_some())]);
+        digest.update(part.unwrap_or_default());
+    }
+    digest.finalize().into()
+}
+
+/// Writes a dead letter, unless the message already has an open one. Replaces a closed one, because the message was
+/// redelivered and parked again. Returns the id of a new row.
+///
+/// # Errors
+/// Any database error.
+pub async fn park<DB: Store>(
+    connection: &mut DB::Connection,
+    letter: &NewDeadLetter<'_>,
+) -> sqlx::Result<Option<i64>> {
+    for _ in 0..id_sequences::INSERT_ATTEMPTS {
+        if let Some(id) = transitions::insert::<DB>(connection, letter).await? {
+            return Ok(Some(id));
+        }
+        if transitions::remove_closed::<DB>(connection, letter).await? {
+            continue;
+        }
+        let Some(id) = open_id::<DB>(connection, letter).await? else {
+            id_sequences::repair_on::<DB>(connection).await?;
+            continue;
+        };
+        if letter.reason == Reason::TransactionEnded {
+            // With its earlier reason, the row would close as soon as a worker saw the committed key.
+            transitions::put_in_doubt::<DB>(connection, id, letter).await?;
+        }
+        if letter.reason != Reason::Stored && (letter.order_key.is_some() || letter.sequence.is_some()) {
+            // The existing row has neither if its handler ended the transaction, because that message was to be run again.
+            transitions::complete_order::<DB>(connection, letter).await?;
+        }
+        return Ok(None);
+    }
+    Err(id_sequences::unwritten("dead_letters"))
+}
+
+/// Returns the id of the message's row, if that is open.
+async fn open_id<DB: Store>(
+    connection: &mut DB::Connection,
+    letter: &NewDeadLetter<'_>,
+) -> sqlx::Result<Option<i64>> {
+    const BY_POSITION: &str = r#"
+        SELECT CASE WHEN closed_at IS NULL THEN id END FROM handstamp.dead_letters
+        WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5 AND "offset" = $6"#;
+    const BY_DIGEST: &str = r#"
+        SELECT CASE WHEN closed_at IS NULL THEN id END FROM handstamp.dead_letters
+        WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL"#;
+    let find = match letter.position {
+        Some((partition, offset)) => sql(BY_POSITION)
+            .bind(letter.consumer.0)
+            .bind(&*partition.cluster)
+            .bind(partition.topic_id)
+            .bind(&*partition.topic)
+            .bind(partition.partition)
+            .bind(offset),
+        None => sql(BY_DIGEST).bind(letter.consumer.0).bind(letter.source).bind(letter.digest().as_slice()),
+    };
+    Ok(find.persistent(false).fetch_optional(connection).await?.flatten())
+}

@@ -1,0 +1,223 @@
+//! Decodes a row of `dead_letters`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::{DIRECT_SOURCE, STOPPED, turn};
+use crate::db::{Dialect, FromRow, Row, Timed as _};
+use crate::failure::Reason;
+use handstamp_core::message::{Headers, Message, Position};
+use handstamp_flow::waiting::{Rank, WaitingColumns, WaitingState};
+
+/// A stored dead letter.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DeadLetter {
+    /// The dead letter's id.
+    pub id: i64,
+    /// The consumer's name.
+    pub consumer: String,
+    /// The reason, as returned by [`Reason::as_str`].
+    pub reason: String,
+    /// What it waits for.
+    pub state: WaitingState,
+    /// The error text.
+    pub error: String,
+    /// The number of attempts.
+    pub attempts: i32,
+    /// The topic, for messages with a position.
+    pub topic: Option<String>,
+    /// The topic's id; all zeros where the broker has none.
+    pub topic_id: Option<Uuid>,
+    /// The partition.
+    pub partition: Option<i32>,
+    /// The offset.
+    pub offset: Option<i64>,
+    /// Where it came from, for messages without a position.
+    pub source: Option<String>,
+    /// The stored form of the idempotency key.
+    pub event_key: Option<Bytes>,
+    /// The id that a queue broker gave the message.
+    pub message_id: Option<String>,
+    /// The Kafka message key.
+    pub message_key: Option<Bytes>,
+    /// The payload; `None` for a tombstone, or if it was erased.
+    pub payload: Option<Bytes>,
+    /// The headers.
+    pub headers: Headers,
+    /// The record's time in Unix milliseconds.
+    pub timestamp: Option<i64>,
+    /// When the message was parked, in Unix seconds.
+    pub parked_at: i64,
+    /// When it was closed.
+    pub closed_at: Option<i64>,
+    /// When its contents were erased.
+    pub erased_at: Option<i64>,
+    /// How it was closed.
+    pub outcome: Option<String>,
+    /// When its replay is due, in Unix seconds, if one is scheduled.
+    pub replay_at: Option<i64>,
+    /// The time since its automatic retries began, if they did. They have ended if no replay is scheduled.
+    pub retried_for: Option<Duration>,
+    /// Rows with the same order key are processed in order.
+    pub order_key: Option<Vec<u8>>,
+    /// How many workers in a row leased it and reported no outcome.
+    pub crashes: u32,
+    /// The number of failed replays.
+    pub replays: i32,
+    /// The error of the last failed replay.
+    pub replay_error: Option<String>,
+    /// Whether its replay is scheduled for now or earlier.
+    pub is_due: bool,
+    /// Its partition, or a hash of its ordering unit at a queue broker. [`NO_UNIT`] if it has none, and `None` if unknown.
+    pub unit: Option<i32>,
+    /// A hash of its key, if that only shares turns.
+    pub turn: Option<i32>,
+    /// Its place among the failed messages with its message key.
+    pub rank: Rank,
+    /// Its entity and version, if it belongs to a sequence.
+    pub sequence: Option<(Vec<u8>, i64)>,
+    /// The error of the last failed attempt to forward it to Kafka.
+    pub relay_error: Option<String>,
+    /// Whether its reason was once [`Reason::Stored`]. Version 0.1.3 does not record that.
+    was_stored: bool,
+}
+
+impl DeadLetter {
+    #[must_use]
+    pub fn has_reason(&self, reason: Reason) -> bool {
+        self.reason == reason.as_str()
+    }
+
+    /// Returns whether it was enqueued, and has not been parked.
+    #[must_use]
+    pub fn is_job(&self) -> bool {
+        self.has_reason(Reason::Stored) && self.began_as_job()
+    }
+
+    /// Returns whether it was enqueued, even if it has since been parked.
+    #[must_use]
+    pub fn began_as_job(&self) -> bool {
+        (self.has_reason(Reason::Stored) || self.was_stored)
+            && self.source.as_deref() == Some(DIRECT_SOURCE)
+            && (self.headers.get_all(handstamp_core::record::EVENT_ID).count() == 1
+                || self.erased_at.is_some())
+    }
+
+    /// Returns whether it was parked for a failure of its own, and not merely to wait.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        ![Reason::Stored, Reason::Blocked, Reason::Early].into_iter().any(|reason| self.has_reason(reason))
+    }
+
+    #[must_use]
+    pub fn was_tried(&self) -> bool {
+        self.attempts > 0 || self.replays > 0
+    }
+
+    /// Returns when it is retried automatically, in Unix seconds.
+    #[must_use]
+    pub fn retry_at(&self) -> Option<i64> {
+        self.retried_for.and(self.replay_at)
+    }
+
+    /// Returns whether it stays parked until an operator replays or drops it.
+    #[must_use]
+    pub fn needs_operator(&self) -> bool {
+        self.state.needs_operator()
+    }
+
+    /// Reconstructs the original message.
+    #[must_use]
+    pub fn message(&self) -> Message {
+        let mut message = Message::builder();
+        if let Some(id) = &self.message_id {
+            message = message.id(id);
+        }
+        if let Some(key) = &self.message_key {
+            message = message.key(key);
+        }
+        if let Some(payload) = &self.payload {
+            message = message.payload(payload);
+        }
+        for (name, value) in &self.headers {
+            message = match value {
+                Some(value) => message.header(name, value),
+                None => message.null_header(name),
+            };
+        }
+        if let (Some(topic), Some(partition), Some(offset)) = (&self.topic, self.partition, self.offset) {
+            let position = Position::new(topic.as_str(), partition, offset);
+            message = message.position(match self.topic_id.filter(|id| !id.is_nil()) {
+                Some(topic_id) => position.with_topic_id(topic_id),
+                None => position,
+            });
+        }
+        if let Some(milliseconds) = self.timestamp {
+            message = message.timestamp(milliseconds);
+        }
+        message.build()
+    }
+}
+
+impl FromRow for DeadLetter {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let bytes = |column| row.get::<Option<Vec<u8>>>(column).map(|bytes| bytes.map(Bytes::from));
+        let mut replay_error: Option<String> = row.get("replay_error")?;
+        let is_stopped = replay_error.take_if(|error| error == STOPPED).is_some();
+        let retried_for: Option<i64> = row.get("retried_for")?;
+        let id = row.get("id")?;
+        let reason: String = row.get("reason")?;
+        let closed_at: Option<i64> = row.get("closed_at")?;
+        let replay_at: Option<i64> = row.get("replay_at")?;
+        let is_due = row.get("is_due")?;
+        let crashes = row.get::<i32>("taken")?.unsigned_abs();
+        let state = WaitingState::of(WaitingColumns {
+            reason: &reason,
+            is_closed: closed_at.is_some(),
+            is_scheduled: replay_at.is_some(),
+            is_due,
+            is_taken: crashes > 0,
+            has_retry_schedule: retried_for.is_some(),
+            is_stopped,
+        });
+        Ok(Self {
+            id,
+            consumer: row.get("name")?,
+            reason,
+            state,
+            message_id: bytes("message_id")?.map(|id| String::from_utf8_lossy(&id).into_owned()),
+            order_key: row.get("order_key")?,
+            crashes,
+            error: row.get("error")?,
+            attempts: row.get("attempts")?,
+            topic: row.get("topic")?,
+            topic_id: row.get("topic_id")?,
+            partition: row.get("partition")?,
+            offset: row.get("offset")?,
+            source: row.get("source")?,
+            event_key: bytes("event_key")?,
+            message_key: bytes("message_key")?,
+            payload: bytes("payload")?,
+            headers: Headers::from_encoded(bytes("headers")?.unwrap_or_default()),
+            timestamp: row.get("timestamp_ms")?,
+            parked_at: row.get("parked_at")?,
+            closed_at,
+            erased_at: row.get("erased_at")?,
+            outcome: row.get("outcome")?,
+            replay_at,
+            retried_for: retried_for.map(|seconds| Duration::from_secs(seconds.try_into().unwrap_or(0))),
+            replays: row.get("replays")?,
+            replay_error,
+            is_due,
+            unit: row.get("unit")?,
+            turn: row.get("turn")?,
+            rank: Rank { id, level: row.get("overtaken")? },
+            sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
+            relay_error: row.get("relay_error")?,
+            was_stored: row.get("was_stored")?,
+        })
+    }
+}

@@ -1,0 +1,147 @@
+//! Closes held messages, in the transaction that applies or drops them.
+
+use std::time::Duration;
+
+use crate::api::Store;
+use crate::db::{ConsumerId, Syntax, Timed as _, seconds, sql};
+use crate::failure::Failure;
+use crate::waiting::{STOPPED, order_keys};
+
+/// Closes applied messages, each with its outcome. Returns `false` if one was already closed.
+///
+/// `kept` are their successors that this worker has read ahead. They are leased, so that no other worker takes them.
+pub(crate) async fn close_applied<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+    outcomes: &[&str],
+    kept: &[i64],
+    lease: Duration,
+) -> Result<bool, Failure> {
+    let step = "closing held messages";
+    match DB::SYNTAX {
+        Syntax::Postgres => {
+            return sql("SELECT handstamp.close_held($1, $2, $3, $4, $5)")
+                .bind_list(ids)
+                .bind_list(outcomes)
+                .bind_list(kept)
+                .bind(lease.as_secs_f64())
+                .bind(STOPPED)
+                .fetch_one(connection)
+                .timed::<DB>(step)
+                .await;
+        }
+        Syntax::Sqlite => {}
+    }
+    let mut locked = order_keys::lock_all::<DB>(connection, ids).await?;
+    let mut rest = ids;
+    for equal in outcomes.chunk_by(PartialEq::eq) {
+        let ids = rest.split_off(..equal.len()).unwrap_or_default();
+        if !rows::<DB>(connection, ids, equal[0]).await? {
+            return Ok(false);
+        }
+    }
+    while let key @ Some(_) = locked.pop() {
+        order_keys::release::<DB>(connection, key).await?;
+    }
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = {greatest taken, 1}
+        WHERE id {in $1} AND replay_at <= {now}")
+    .bind_list(kept)
+    .bind(seconds(lease))
+    .execute(connection)
+    .timed::<DB>(step)
+    .await
+    .map(|_| true)
+}
+
+/// Closes one message, and queues its successor or unblocks its order key. Returns `false` if it was already closed.
+pub(crate) async fn close<DB: Store>(
+    connection: &mut DB::Connection,
+    id: i64,
+    outcome: &str,
+) -> Result<bool, Failure> {
+    let locked = order_keys::lock::<DB>(connection, id).await?;
+    let was_open = rows::<DB>(connection, &[id], outcome).await?;
+    // No worker follows this key, so the next row needs a new due time for a scan to find it soon.
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {statement_time}
+        WHERE id = (SELECT (SELECT b.id FROM handstamp.dead_letters b
+                            WHERE b.consumer = d.consumer AND (b.order_key, b.id) > (d.order_key, d.id)
+                              AND b.order_key <= d.order_key AND b.closed_at IS NULL
+                            ORDER BY b.order_key, b.id LIMIT 1)
+                    FROM handstamp.dead_letters d WHERE d.id = $1 AND d.order_key IS NOT NULL)
+          AND (replay_at <= {now} AND taken = 0) IS TRUE")
+    .persistent(false)
+    .bind(id)
+    .execute(connection)
+    .timed::<DB>("closing a dead letter")
+    .await?;
+    order_keys::release::<DB>(connection, locked).await?;
+    Ok(was_open)
+}
+
+/// Returns whether all rows were open. A stored message is deleted once it is applied.
+async fn rows<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+    outcome: &str,
+) -> Result<bool, Failure> {
+    let mut closed = 0;
+    for statement in [
+        "DELETE FROM handstamp.dead_letters
+         WHERE id {in $1} AND reason = 'stored' AND $2 <> 'dropped' AND closed_at IS NULL",
+        "UPDATE handstamp.dead_letters SET closed_at = {now}, outcome = $2, replay_at = NULL
+         WHERE id {in $1} AND closed_at IS NULL",
+    ] {
+        let statement = sql(statement).persistent(false).bind_list(ids).bind(outcome);
+        closed += statement.execute(connection).timed::<DB>("closing a dead letter").await?;
+    }
+    Ok(closed == ids.len() as u64)
+}
+
+/// Locks the rows that closing these messages will write. A transaction that reads from one snapshot needs this first,
+/// or any update during its handler, such as a lease renewal, would fail it.
+pub(crate) async fn lock_for_closing<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<(), Failure> {
+    order_keys::lock_all::<DB>(connection, ids).await?;
+    sql("SELECT 1 FROM handstamp.dead_letters WHERE id {in $1} ORDER BY id {FOR UPDATE}")
+        .persistent(false)
+        .bind_list(ids)
+        .execute(connection)
+        .timed::<DB>("locking a dead letter")
+        .await
+        .map(drop)
+}
+
+/// Queues an order key's first row if it is blocked, even if it was parked after the replay was requested.
+pub(crate) async fn queue_blocked<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    order_key: &[u8],
+) -> Result<(), Failure> {
+    sql(concat!(
+        "UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0 WHERE id = ",
+        order_keys::first_open!(),
+        " AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3"
+    ))
+    .persistent(false)
+    .bind(consumer.0)
+    .bind(order_key)
+    .bind(STOPPED)
+    .execute(connection)
+    .timed::<DB>("unblocking a message key")
+    .await
+    .map(drop)
+}
+
+/// Deletes a job that has become a timer.
+pub(crate) async fn remove<DB: Store>(connection: &mut DB::Connection, id: i64) -> sqlx::Result<()> {
+    sql("DELETE FROM handstamp.dead_letters WHERE id = $1")
+        .persistent(false)
+        .bind(id)
+        .execute(connection)
+        .await
+        .map(drop)
+}

@@ -1,0 +1,193 @@
+//! A held message has failed.
+
+use std::time::Duration;
+
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::{Timed as _, seconds, sql};
+use crate::failure::{Failure, Reason};
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::waiting::order_keys;
+use handstamp_core::error::storable;
+use handstamp_flow::waiting::Rank;
+
+/// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`. It then becomes due when its lease expires, and the attempt is not counted.
+pub async fn retry_later<DB: Store>(
+    pool: &Pool<DB>,
+    id: i64,
+    attempts: u32,
+    error: &str,
+    delay: Duration,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    sql("
+        UPDATE handstamp.dead_letters
+        SET replay_at = {now + $2}, taken = 0, attempts = $3, error = $4
+        WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL")
+    .sqlite(
+        "UPDATE handstamp.dead_letters
+         SET replay_at = CAST(unixepoch('subsec') + $2 AS INTEGER), taken = 0, attempts = $3, error = $4
+         WHERE id = $1 AND closed_at IS NULL AND replay_at IS NOT NULL",
+    )
+    .persistent(false)
+    .bind(id)
+    .bind(delay.as_secs_f64())
+    .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
+    .bind(storable(error))
+    .execute(connection)
+    .timed::<DB>("rescheduling a waiting message")
+    .await?;
+    transaction.commit().await
+}
+
+/// Turns a stored message into an ordinary dead letter. If it `blocks`, later messages with its order key wait
+/// behind it.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn mark_dead<DB: Store>(
+    pool: &Pool<DB>,
+    id: i64,
+    reason: Reason,
+    error: &str,
+    attempts: u32,
+    retry_in: Option<Duration>,
+    blocks: bool,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let locked = order_keys::lock::<DB>(connection, id).await?;
+    sql("
+        UPDATE handstamp.dead_letters
+        SET reason = $2, error = $3, attempts = $4, parked_at = {now}, taken = 0, was_stored = true,
+            replay_at = {now + $5::int4}, retrying_since = CASE WHEN $5 IS NOT NULL THEN {now} END,
+            order_key = CASE WHEN $6 THEN order_key END
+        WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL")
+    .persistent(false)
+    .bind(id)
+    .bind(reason.as_str())
+    .bind(storable(error))
+    .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
+    .bind(retry_in.map(seconds))
+    .bind(blocks)
+    .execute(connection)
+    .timed::<DB>("parking a waiting message")
+    .await?;
+    order_keys::release::<DB>(connection, locked).await?;
+    transaction.commit().await
+}
+
+/// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
+/// changes only if it was `early` or `blocked`, or if its effects may now exist. It is retried after `retry_in`, unless
+/// an operator has cancelled that.
+///
+/// # Errors
+/// `Environment` or `CommitUnknown`.
+pub async fn replay_failed<DB: Store>(
+    pool: &Pool<DB>,
+    id: i64,
+    reason: Reason,
+    error: &str,
+    retry_in: Option<Duration>,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let failed: Option<(i16, Option<Vec<u8>>)> = sql("
+        UPDATE handstamp.dead_letters SET taken = 0, replays = replays + 1, replay_error = $2,
+            replay_at = CASE WHEN replay_at IS NOT NULL THEN {now + $4::int4} END,
+            retrying_since = CASE WHEN $3 = 'failed' AND replay_at IS NOT NULL
+                                  THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN {now} END) END,
+            error = CASE WHEN reason IN ('early', 'blocked') THEN $2 ELSE error END,
+            reason = CASE WHEN reason IN ('early', 'blocked')
+              OR $3 IN ('unknown', 'transaction_ended_by_handler')
+                          THEN $3 ELSE reason END
+        WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key")
+    .persistent(false)
+    .bind(id)
+    .bind(storable(error))
+    .bind(reason.as_str())
+    .bind(retry_in.map(seconds))
+    .fetch_optional(connection)
+    .timed::<DB>("recording a failed replay")
+    .await?;
+    if let Some((consumer, Some(order_key))) = failed {
+        // `IS TRUE` keeps the planner from walking the primary key, through other keys' backlogs.
+        sql("
+            UPDATE handstamp.dead_letters
+            SET replay_at = CASE WHEN retrying_since IS NOT NULL THEN replay_at END, replay_error = $2
+            WHERE consumer = $3 AND order_key = $4 AND closed_at IS NULL
+              AND (id > $1 AND replay_at IS NOT NULL AND reason <> 'stored') IS TRUE")
+        .persistent(false)
+        .bind(id)
+        .bind(format!("not tried: the replay of the earlier dead letter {id} failed"))
+        .bind(consumer)
+        .bind(&order_key[..])
+        .execute(connection)
+        .timed::<DB>("recording a failed replay")
+        .await?;
+    }
+    transaction.commit().await
+}
+
+/// Makes the retries of a dead letter's unit wait for `rest`, in every process. They keep their turns.
+pub async fn rest_unit<DB: Store>(pool: &Pool<DB>, id: i64, rest: Duration) -> Result<(), Failure> {
+    // One process paces itself.
+    if DB::WRITERS == 1 {
+        return Ok(());
+    }
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    sql("UPDATE handstamp.dead_letters SET unit_rests_until = {now + $2} WHERE id = $1")
+        .persistent(false)
+        .bind(id)
+        .bind(rest.as_secs_f64())
+        .execute(transaction.connection())
+        .timed::<DB>("postponing retries")
+        .await?;
+    transaction.commit().await
+}
+
+/// Records that `later` overtakes these failed messages. A row that is locked is found again by the next message.
+pub(crate) async fn overtake<DB: Store>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+    later: Rank,
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET overtaken = {greatest overtaken, $2}
+        WHERE id IN (SELECT id FROM handstamp.dead_letters WHERE id {in $1} {FOR UPDATE SKIP LOCKED})")
+    .persistent(false)
+    .bind_list(ids)
+    .bind(later.overtaken_level())
+    .execute(connection)
+    .timed::<DB>("overtaking a failed message")
+    .await
+    .map(drop)
+}
+
+/// Makes a row wait for the earlier versions of its entity.
+pub(crate) async fn await_versions<DB: Store>(
+    connection: &mut DB::Connection,
+    letter: i64,
+    (entity, number): (&[u8], i64),
+    error: &str,
+) -> Result<(), Failure> {
+    sql("
+            UPDATE handstamp.dead_letters
+            SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL,
+                taken = 0, was_stored = was_stored OR reason = 'stored', retrying_since = NULL
+            WHERE id = $1 AND closed_at IS NULL")
+    .persistent(false)
+    .bind(letter)
+    .bind(entity)
+    .bind(number)
+    .bind(error)
+    .execute(connection)
+    .timed::<DB>("deferring an early dead letter")
+    .await
+    .map(drop)
+}

@@ -1,0 +1,133 @@
+//! A worker takes a row, keeps it, or gives it back.
+//!
+//! A lease postpones the row's `replay_at`, so another worker takes over if its holder crashes. The column `taken`
+//! counts such crashes, and is at least 1 while the row is leased.
+
+use std::time::Duration;
+
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::{ConsumerId, Syntax, Timed as _, seconds, sql};
+use crate::failure::Failure;
+use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::waiting::DeadLetter;
+
+/// Selects those of the rows `$4` that may run.
+macro_rules! runnable {
+    () => {
+        concat!(letters!(), "WHERE d.id {in $4} AND ", may_run!(first_of_key!("d.order_key", "$3")))
+    };
+}
+
+/// Leases those of `ids` that may run. Returns them as they were before, oldest first.
+pub(crate) async fn lease<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    ids: &[i64],
+    duration: Duration,
+    floor: i64,
+) -> sqlx::Result<Vec<DeadLetter>> {
+    // Losing a lease in a crash of the server is harmless.
+    let leased: Vec<DeadLetter> = sql(concat!(
+        "WITH due AS (",
+        runnable!(),
+        " FOR UPDATE OF d SKIP LOCKED
+         ), leased AS (
+             UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = greatest(taken, 1)
+             WHERE id = ANY (ARRAY(SELECT id FROM due))
+         )
+         SELECT *, set_config('synchronous_commit', 'off', true) FROM due ORDER BY id"
+    ))
+    .sqlite(concat!(runnable!(), " ORDER BY d.id"))
+    .bind(consumer.0)
+    .bind(f64::from(seconds(duration)))
+    .bind(floor)
+    .bind_list(ids)
+    .fetch_all(connection)
+    .await?;
+    match DB::SYNTAX {
+        Syntax::Sqlite => {
+            sql("UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = max(taken, 1) WHERE id {in $1}")
+            .bind_list(leased.iter().map(|letter| letter.id).collect::<Vec<_>>())
+            .bind(seconds(duration))
+            .execute(connection)
+            .await?;
+        }
+        Syntax::Postgres => {}
+    }
+    Ok(leased)
+}
+
+/// Extends the leases of those of `ids` that have one.
+pub async fn renew<DB: Store>(pool: &Pool<DB>, ids: &[i64], duration: Duration) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    // A renewal does not wait for the replay's own lock, which keeps other workers away as well.
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now + $2}
+        WHERE id {in $1} AND id IN (SELECT id FROM handstamp.dead_letters
+                                    WHERE id {in $1} AND replay_at IS NOT NULL AND taken > 0 {FOR UPDATE SKIP LOCKED})")
+    .persistent(false).bind_list(ids).bind(f64::from(seconds(duration))).execute(transaction.connection()).timed::<DB>("leasing held messages").await?;
+    transaction.commit().await
+}
+
+/// Sets the crash count of leased messages, and makes them due after `delay`. Without a delay, an untried message without
+/// a key returns to its old place. The others need a new due time, or no scan would find their keys.
+pub async fn reschedule<DB: Store>(
+    pool: &Pool<DB>,
+    ids: &[i64],
+    crashes: u32,
+    delay: Duration,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    sql("
+        UPDATE handstamp.dead_letters SET taken = $2,
+            replay_at = CASE WHEN $3 = 0 AND attempts + replays = 0 AND order_key IS NULL AND turn IS NULL
+                             THEN {least parked_at, {now}} ELSE {now + $3::int4} END
+        WHERE id {in $1} AND id IN (SELECT id FROM handstamp.dead_letters
+                                    WHERE id {in $1} AND replay_at IS NOT NULL AND taken > 0 ORDER BY id {FOR UPDATE})")
+    .persistent(false)
+    .bind_list(ids)
+    .bind(crashes.cast_signed())
+    .bind(seconds(delay))
+    .execute(transaction.connection())
+    .timed::<DB>("leasing held messages")
+    .await?;
+    transaction.commit().await
+}
+
+/// Ends a row's lease without counting an attempt, and makes it due no earlier than `delay` from now.
+pub async fn postpone<DB: Store>(pool: &Pool<DB>, id: i64, delay: Duration) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    sql("UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = 0 WHERE id = $1 AND replay_at IS NOT NULL")
+        .sqlite(
+            "UPDATE handstamp.dead_letters SET replay_at = CAST(unixepoch('subsec') + $2 AS INTEGER) + 1, taken = 0
+             WHERE id = $1 AND replay_at IS NOT NULL",
+        )
+        .persistent(false)
+        .bind(id)
+        .bind(delay.as_secs_f64().min(f64::from(i32::MAX)))
+        .execute(transaction.connection())
+        .timed::<DB>("postponing a message")
+        .await?;
+    transaction.commit().await
+}
+
+/// Brings the postponed ordered jobs of one consumer, or of all, forward.
+pub(crate) async fn backdate<DB: Store>(
+    connection: &mut DB::Connection,
+    consumer: Option<ConsumerId>,
+    duration: Duration,
+) -> Result<(), Failure> {
+    // SQLite rounds a postponement up to the next second.
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {greatest replay_at - ({now + $1::int4} - {now}), {now}}
+        WHERE reason = 'stored' AND source = 'apply' AND order_key IS NOT NULL AND taken = 0 AND replay_at > {now}
+          AND consumer = coalesce($2, consumer)")
+    .bind(seconds(duration).saturating_add(1))
+    .bind(consumer.map(|consumer| consumer.0))
+    .execute(connection)
+    .timed::<DB>("backdating timers")
+    .await
+    .map(drop)
+}

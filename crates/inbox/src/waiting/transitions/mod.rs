@@ -1,0 +1,33 @@
+//! Every write to `dead_letters`, with a function per transition. [`WaitingState`](crate::waiting::WaitingState) names the states.
+//!
+//! | File | From | To |
+//! |---|---|---|
+//! | `arrival`, `bulk`, `jobs` | No row | `Queued`, `Retrying`, `Dead`, `Blocked`, `Early` |
+//! | `lease` | A row that may run | `Leased`, and back |
+//! | `failure` | `Leased` | `Queued`, `Retrying`, `Dead`, `Early` |
+//! | `close` | Any open state | `Closed`, and its successor to `Queued` |
+//! | `replay` | A dead letter | `Replaying`, `Stopped` |
+//! | `details` | Any state | The same |
+//!
+//! Each statement's `WHERE` is its precondition, so a transition that lost a race changes nothing.
+//!
+//! A search finds a key by its rows' due times. So a transition that lets a row run gives it a due time of now or
+//! later, unless the worker that made it looks up that key next.
+
+mod arrival;
+#[cfg(feature = "postgres")]
+mod bulk;
+mod close;
+mod details;
+mod failure;
+mod lease;
+mod replay;
+
+pub(crate) use arrival::*;
+#[cfg(feature = "postgres")]
+pub(crate) use bulk::*;
+pub(crate) use close::*;
+pub(crate) use details::*;
+pub use failure::*;
+pub use lease::*;
+pub use replay::*;

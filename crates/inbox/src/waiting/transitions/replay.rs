@@ -1,0 +1,167 @@
+//! An operator, or the end of an outage, schedules or stops replays.
+//!
+//! Statements that change several rows lock them in id order. A worker closes one dead letter and then schedules the
+//! next, so another order could deadlock with it.
+
+use std::time::Duration;
+
+use sqlx::Pool;
+
+use crate::api::Store;
+use crate::db::{ConsumerId, Timed as _, acquire, seconds, sql};
+use crate::failure::Failure;
+use crate::waiting::STOPPED;
+
+/// Makes each dead letter due for replay after its delay in seconds.
+pub(crate) async fn schedule<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+    delays: &[i32],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters d SET replay_at = {now + due.delay}, replay_error = NULL, taken = 0
+        FROM (SELECT id, delay FROM unnest($1::int8[], $2::int4[]) AS asked (id, delay)
+              JOIN handstamp.dead_letters letter USING (id)
+              WHERE closed_at IS NULL ORDER BY id FOR UPDATE OF letter) AS due
+        WHERE d.id = due.id")
+    .sqlite(
+        "UPDATE handstamp.dead_letters AS d SET replay_at = {now + due.delay}, replay_error = NULL, taken = 0
+         FROM (SELECT sum(id) AS id, sum(delay) AS delay
+               FROM (SELECT key, value AS id, 0 AS delay FROM json_each($1) UNION ALL SELECT key, 0, value FROM json_each($2))
+               GROUP BY key) AS due
+         WHERE d.id = due.id AND d.closed_at IS NULL",
+    )
+    .bind_list(letters)
+    .bind_list(delays)
+    .execute(connection)
+    .timed::<DB>("scheduling replays")
+    .await
+    .map(drop)
+}
+
+/// Makes these dead letters due for replay now.
+pub(crate) async fn schedule_now<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND closed_at IS NULL ORDER BY id {FOR UPDATE})")
+    .bind_list(letters)
+    .execute(connection)
+    .timed::<DB>("requesting replays")
+    .await
+    .map(drop)
+}
+
+/// Ends the rests of these rows' consumers, so that an operator's replay does not wait.
+pub(crate) async fn end_rests<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET unit_rests_until = NULL
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE consumer IN (SELECT consumer FROM handstamp.dead_letters WHERE id {in $1})
+                       AND unit_rests_until > {now} {FOR UPDATE SKIP LOCKED})")
+    .persistent(false)
+    .bind_list(letters)
+    .execute(connection)
+    .timed::<DB>("scheduling replays")
+    .await
+    .map(drop)
+}
+
+/// Records an operator's decision that these rows' external calls may be repeated.
+pub(crate) async fn confirm_calls<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("UPDATE handstamp.dead_letters SET asked_at = {clock} WHERE id {in $1}")
+        .bind_list(letters)
+        .execute(connection)
+        .timed::<DB>("scheduling replays")
+        .await
+        .map(drop)
+}
+
+/// Unschedules open dead letters, marks them [`STOPPED`] and withdraws any decision to repeat a call. Returns their ids.
+pub(crate) async fn stop<DB: Store>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0,
+            retrying_since = NULL
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND closed_at IS NULL AND reason <> 'early' ORDER BY id {FOR UPDATE})
+        RETURNING id")
+    .bind_list(letters)
+    .bind(STOPPED)
+    .fetch_all(connection)
+    .timed::<DB>("cancelling replays")
+    .await
+}
+
+/// Makes a consumer's automatic retries due now. Leaves those alone that have not failed since they were scheduled, which
+/// are due soon or at the rate that an operator chose.
+///
+/// # Errors
+/// `Environment`.
+pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET unit_rests_until = NULL
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE consumer = $1 AND unit_rests_until > {now} {FOR UPDATE SKIP LOCKED})")
+    .bind(consumer.0)
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("rescheduling retries")
+    .await?;
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE consumer = $1 AND closed_at IS NULL AND replay_at > {now} AND taken = 0
+                       AND retrying_since IS NOT NULL AND replay_error IS NOT NULL
+                     {FOR UPDATE SKIP LOCKED})")
+    .bind(consumer.0)
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("rescheduling retries")
+    .await
+    .map(drop)
+}
+/// Schedules the retries that ended before `window` had passed, because a deploy had a shorter one.
+///
+/// # Errors
+/// `Environment`.
+pub async fn resume_retries<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    window: Duration,
+) -> Result<(), Failure> {
+    let connection = &mut *acquire(pool).await?;
+    let ended: Vec<i64> = sql("
+        SELECT id FROM handstamp.dead_letters
+        WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
+          AND retrying_since > {now + $2::int4} AND replay_error IS DISTINCT FROM $3")
+    .bind(consumer.0)
+    .bind(-seconds(window))
+    .bind(STOPPED)
+    .fetch_all(connection)
+    .timed::<DB>("resuming retries")
+    .await?;
+    // An UPDATE would wait for SQLite's writer even if it matched nothing.
+    if ended.is_empty() {
+        return Ok(());
+    }
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND closed_at IS NULL AND replay_at IS NULL AND retrying_since IS NOT NULL
+                     {FOR UPDATE SKIP LOCKED})")
+    .bind_list(ended)
+    .execute(connection)
+    .timed::<DB>("resuming retries")
+    .await
+    .map(drop)
+}
