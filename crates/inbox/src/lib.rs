@@ -30,6 +30,5 @@ pub mod precompiled;
 pub mod retention;
 pub mod server;
 pub mod status;
-pub mod store;
 pub mod timers;
 pub mod transaction;

@@ -1,5 +1,5 @@
+use super::effects::EffectsStore;
 use super::{Inbox, Store};
-use crate::store::postgres_only::PostgresOnly;
 
 /// The type of a handler's `&mut` argument, through which it writes inside its inbox transaction.
 #[diagnostic::on_unimplemented(
@@ -27,7 +27,7 @@ pub trait Access: Send {
     /// Borrows the argument before a transaction exists. Returns `None` unless this type only records statements.
     #[doc(hidden)]
     #[must_use]
-    fn recording(_: &mut <Self::Database as PostgresOnly>::Effects) -> Option<&mut Self> {
+    fn recording(_: &mut <Self::Database as EffectsStore>::Effects) -> Option<&mut Self> {
         None
     }
 }

@@ -7,13 +7,19 @@ use futures_util::future::BoxFuture;
 
 use super::handler::Handler;
 use super::{DatabaseOf, Inbox, NeedsOf, Store};
-use crate::apply::call::Work;
 use crate::failure::{Failure, FailureKind};
 use handstamp_core::key::Key;
 use handstamp_core::message::{Argument as _, Arguments, Message, State};
 
 /// A function given as `around = path`.
 pub type Hook<DB> = for<'a> fn(&'a Message, Next<'a, DB>) -> BoxFuture<'a, Result<(), Failure>>;
+
+/// Calls the handler for a hook, which sees a panic as an error.
+pub(crate) trait Hooked<DB: Store>: Send {
+    fn run<'a>(self: Box<Self>, inbox: &'a mut Inbox<DB>) -> BoxFuture<'a, Result<(), Failure>>
+    where
+        Self: 'a;
+}
 
 /// The handler call that an `around` hook wraps, inside its inbox transaction.
 ///
@@ -43,7 +49,7 @@ pub type Hook<DB> = for<'a> fn(&'a Message, Next<'a, DB>) -> BoxFuture<'a, Resul
 /// covers both. It cannot hide or replace the handler's error, and fails if it returns `Ok` without running the handler.
 pub struct Next<'a, DB: Store> {
     inbox: &'a mut Inbox<DB>,
-    work: Option<Work<'a, DB>>,
+    work: Option<Box<dyn Hooked<DB> + 'a>>,
     /// The state that the handler and its hook take.
     needs: &'a (dyn Any + Send + Sync),
     outcome: &'a mut Option<Result<(), Failure>>,
@@ -79,7 +85,7 @@ impl<DB: Store> Next<'_, DB> {
     /// Fails if the handler fails or panics. [`Failure::get_ref`] has the handler's own error.
     pub async fn run(&mut self) -> Result<(), Failure> {
         if let Some(work) = self.work.take() {
-            *self.outcome = Some(work.run_caught(self.inbox).await);
+            *self.outcome = Some(work.run(self.inbox).await);
         }
         self.outcome.clone().unwrap_or_else(|| Err(unfinished()))
     }
@@ -109,15 +115,13 @@ where
 pub(crate) async fn run<DB: Store>(
     hook: Hook<DB>,
     message: &Message,
-    work: Work<'_, DB>,
+    needs: &(dyn Any + Send + Sync),
+    work: impl Hooked<DB>,
     inbox: &mut Inbox<DB>,
 ) -> Result<(), Failure> {
     let mut outcome = None;
-    let hooked = hook(
-        message,
-        Next { inbox, needs: work.handler.code.needs(), work: Some(work), outcome: &mut outcome },
-    )
-    .await;
+    let hooked =
+        hook(message, Next { inbox, needs, work: Some(Box::new(work)), outcome: &mut outcome }).await;
     match outcome {
         Some(called) => called.and(hooked),
         None => hooked.and_then(|()| Err(unfinished())),

@@ -4,11 +4,11 @@ use std::any::{Any, TypeId};
 
 use futures_util::future::BoxFuture;
 
+use super::effects::EffectsStore;
 use super::handler::{Handler, Options, Outcome};
 use super::request::{self, Reply};
 use super::{Access, Hook, Inbox, Store};
 use crate::failure::{Failure, FailureKind};
-use crate::store::postgres_only::PostgresOnly;
 use handstamp_core::error::BoxError;
 use handstamp_core::filter::Filter;
 use handstamp_core::format::Format;
@@ -19,7 +19,7 @@ use handstamp_flow::Fingerprint;
 
 pub type DatabaseOf<H> = <<H as Handler>::Access as Access>::Database;
 pub type NeedsOf<H> = <<H as Handler>::Arguments as Arguments>::Needs;
-type EffectsOf<H> = <DatabaseOf<H> as PostgresOnly>::Effects;
+type EffectsOf<H> = <DatabaseOf<H> as EffectsStore>::Effects;
 
 /// The constants of a [`Handler`], its arguments and its [`Access`].
 #[expect(clippy::struct_excessive_bools, reason = "they are independent constants")]

@@ -3,6 +3,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
 use super::instance::HandlerInstance;
@@ -18,7 +19,7 @@ pub(super) type Cancel<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 
 /// The part of a transaction that belongs to the handler.
 pub(crate) struct Work<'a, DB: Store> {
-    pub(crate) handler: &'a HandlerInstance<DB>,
+    pub(super) handler: &'a HandlerInstance<DB>,
     pub(super) step: HandlerStep<'a, DB>,
     /// Whether the step runs in a savepoint, whose release removes those that the handler leaves.
     pub(super) has_savepoint: bool,
@@ -46,22 +47,15 @@ impl<DB: Store> Work<'_, DB> {
                 run_script(inbox, "SAVEPOINT handstamp_call").await?;
             }
             match handler.code.hook().zip(message) {
-                Some((hook, message)) => {
-                    hook::run(hook, message, self, inbox).await.and_then(|()| is_intact(inbox))
-                }
+                Some((hook, message)) => hook::run(hook, message, handler.code.needs(), self, inbox)
+                    .await
+                    .and_then(|()| is_intact(inbox)),
                 None => self.run_bare(inbox).await,
             }?;
             if has_savepoint { run_script(inbox, "RELEASE handstamp_call").await } else { Ok(()) }
         };
         let ended = watcher.run(limited(&handler.spec, work, cancel)).await;
         classified(ended, inbox).await
-    }
-
-    /// Runs the step for a hook, which sees a panic as an error.
-    pub(crate) async fn run_caught(self, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
-        let spec = &self.handler.spec;
-        let ended = AssertUnwindSafe(self.run_bare(inbox)).catch_unwind().await;
-        ended.unwrap_or_else(|panic| Err(panicked(spec, &*panic)))
     }
 
     async fn run_bare(self, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
@@ -76,6 +70,17 @@ impl<DB: Store> Work<'_, DB> {
                 if self.handler.spec.has_hook { Box::pin(inbox.write(None)).await } else { Ok(()) }
             }
         }
+    }
+}
+
+impl<DB: Store> hook::Hooked<DB> for Work<'_, DB> {
+    fn run<'a>(self: Box<Self>, inbox: &'a mut Inbox<DB>) -> BoxFuture<'a, Result<(), Failure>>
+    where
+        Self: 'a,
+    {
+        let spec = &self.handler.spec;
+        let ended = AssertUnwindSafe(self.run_bare(inbox)).catch_unwind();
+        Box::pin(ended.map(|ended| ended.unwrap_or_else(|panic| Err(panicked(spec, &*panic)))))
     }
 }
 

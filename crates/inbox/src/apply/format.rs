@@ -4,7 +4,7 @@ use super::call::{Cancel, cancelled};
 use super::{Job, Task};
 use crate::failure::{CancelCause, Failure, FailureKind};
 use handstamp_core::format::{Format, RegistryError};
-use handstamp_core::message::{Arguments, Message};
+use handstamp_core::message::Message;
 
 /// Decodes a job's messages. Returns `None` if they are to be used as they are.
 pub(super) async fn decode_all(

@@ -21,9 +21,9 @@ use handstamp_flow::waiting::RecallBudget;
 use handstamp_flow::{DuplicateForecast, Millis};
 
 /// A handler, and what its earlier jobs have learned.
-pub(crate) struct HandlerInstance<DB: Store> {
+pub(super) struct HandlerInstance<DB: Store> {
     pub(super) spec: HandlerSpec,
-    pub(crate) code: Box<dyn Invoke<DB>>,
+    pub(super) code: Box<dyn Invoke<DB>>,
     /// Includes the inbox layout. Claims fail if it differs from the registered one.
     pub(super) key_definition: String,
     /// A cache of the daily tables known to exist, for `inbox = by_day`.

@@ -9,7 +9,7 @@ use crate::db::{ConsumerId, Timed as _, within};
 use crate::failure::{CancelCause, Failure, FailureKind, Reason};
 use crate::keys;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
-use crate::waiting::{self, NewDeadLetter, order_keys};
+use crate::waiting::{self, NewDeadLetter, order_keys, transitions};
 use handstamp_core::error::storable;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_flow::Millis;
@@ -116,9 +116,8 @@ pub(super) async fn write<DB: Store>(
 ) -> Result<Option<i64>, Failure> {
     let error = storable(letter.error);
     let letter = NewDeadLetter { error: &error, ..*letter };
-    let id = crate::waiting::park::<DB>(transaction.connection(), &letter)
-        .timed::<DB>("writing a dead letter")
-        .await?;
+    let id =
+        waiting::park::<DB>(transaction.connection(), &letter).timed::<DB>("writing a dead letter").await?;
     failpoint::reached(Point::InDeadLetter);
     Ok(id)
 }
@@ -154,7 +153,7 @@ pub(super) async fn store<DB: Store>(
     // Dropping one of these later advances its entity, which must exist by then.
     let entities: BTreeSet<_> = letters.iter().filter_map(|letter| Some(letter.sequence?.0)).collect();
     let inserted = if entities.is_empty() {
-        within(DB::STATEMENT_TIMEOUT, DB::store_all(transaction.connection(), &letters)).await
+        within(DB::STATEMENT_TIMEOUT, transitions::store_all::<DB>(transaction.connection(), &letters)).await
     } else {
         let entities = Vec::from_iter(entities);
         let held = DB::hold_versions(transaction.connection(), consumer, &entities, context.start);

@@ -6,12 +6,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{HASHED, Lease, effect, milliseconds, rate_limits};
-use crate::api::Store;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::{CancelCause, Failure};
 use crate::keys;
 use crate::transaction::claim::UnitWait;
-use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
+use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::transitions;
 use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateDecision, RateLimit};
@@ -92,7 +91,7 @@ fn provider_key(key: &str) -> String {
 ///
 /// # Errors
 /// `Environment`, `CommitUnknown` or `Cancelled`. Nothing was called.
-pub async fn take<DB: Store>(
+pub async fn take<DB: TransactionStore>(
     connections: &Connections<DB>,
     request: &CallLeaseRequest<'_>,
 ) -> Result<Option<CallLeaseResult>, Failure> {
@@ -139,7 +138,7 @@ pub async fn take<DB: Store>(
     // The previous holder may have applied the message since this worker checked. The lease row is then gone and the
     // key is in the inbox.
     let is_applied = if calls.open == 0 && !calls.confirmed {
-        DB::is_committed(connection, consumer, request.key).timed::<DB>(step).await?
+        keys::is_committed::<DB>(connection, consumer, request.key).timed::<DB>(step).await?
     } else {
         // Waiting for the holder's claim would deadlock, because it then deletes the lease row.
         keys::processed_at::<DB>(connection, consumer, request.key).timed::<DB>(step).await?.is_some()
@@ -198,7 +197,7 @@ pub async fn take<DB: Store>(
 }
 
 /// Locks a call's dead letter, and returns whether it is open. An operator's drop either precedes this, or sees the call.
-async fn lock_letter<DB: Store>(
+async fn lock_letter<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letter: i64,
     key: &[u8],
@@ -221,7 +220,7 @@ async fn lock_letter<DB: Store>(
 const RESERVATION: Duration = Duration::from_secs(1);
 
 /// Returns whether a call may begin in its units. A call outlasts any transaction, so its lease holds them.
-async fn enter_units<DB: Store>(
+async fn enter_units<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     effect: &[u8],
@@ -248,7 +247,7 @@ async fn enter_units<DB: Store>(
 }
 
 /// Records the start of a call and returns the new token.
-async fn begin_call<DB: Store>(
+async fn begin_call<DB: TransactionStore>(
     connection: &mut DB::Connection,
     effect: &[u8],
     duration: Duration,

@@ -16,10 +16,9 @@ use sqlx::Pool;
 pub use self::begin::{CallLeaseRequest, CallLeaseResult, take};
 pub use self::open::{AbandonedCall, abandoned, confirm_call};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
-use crate::api::Store;
-use crate::db::{Dialect, Row, Timed as _, sql};
+use crate::db::{Timed as _, sql};
 use crate::failure::Failure;
-use crate::transaction::Connections;
+use crate::transaction::{Connections, TransactionStore};
 
 /// The lease on one external call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +39,7 @@ fn effect(idempotency_key: &str) -> [u8; 32] {
 }
 
 /// Frees the units of a call that has ended, while its lease runs on.
-pub(crate) async fn leave_units<DB: Store>(
+pub(crate) async fn leave_units<DB: TransactionStore>(
     connections: &Connections<DB>,
     lease: Lease,
 ) -> Result<(), Failure> {
@@ -49,7 +48,7 @@ pub(crate) async fn leave_units<DB: Store>(
 }
 
 /// Runs statements whose parameters are a lease's id and token. They must be safe to repeat.
-async fn update<DB: Store>(
+async fn update<DB: TransactionStore>(
     connections: &Connections<DB>,
     lease: Lease,
     statements: &[&'static str],
@@ -76,7 +75,7 @@ async fn update<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn renew<DB: Store>(
+pub async fn renew<DB: TransactionStore>(
     pool: &Pool<DB>,
     leases: &[Lease],
     duration: Duration,
@@ -121,7 +120,7 @@ pub async fn renew<DB: Store>(
 ///
 /// # Errors
 /// `Environment`. The lease then expires on its own.
-pub async fn release<DB: Store>(
+pub async fn release<DB: TransactionStore>(
     connections: &Connections<DB>,
     lease: Lease,
     may_have_acted: bool,
@@ -142,7 +141,7 @@ pub async fn release<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn clear<DB: Store>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
+pub async fn clear<DB: TransactionStore>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
     update(
         connections,
         lease,
@@ -155,14 +154,17 @@ pub async fn clear<DB: Store>(connections: &Connections<DB>, lease: Lease) -> Re
 ///
 /// # Errors
 /// `Environment`.
-pub async fn finish<DB: Store>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
+pub async fn finish<DB: TransactionStore>(
+    connections: &Connections<DB>,
+    lease: Lease,
+) -> Result<(), Failure> {
     update(connections, lease, &[DELETE]).await
 }
 
 const DELETE: &str = "DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2";
 
 /// Deletes a lease. Returns `false` if another worker has taken it.
-pub(crate) async fn delete<DB: Store>(
+pub(crate) async fn delete<DB: TransactionStore>(
     connection: &mut DB::Connection,
     lease: Lease,
 ) -> Result<bool, Failure> {

@@ -3,9 +3,9 @@
 use sqlx::Pool;
 
 use super::effect;
-use crate::api::Store;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
 
 /// A call that may have taken effect and whose lease has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,10 @@ impl FromRow for AbandonedCall {
 ///
 /// # Errors
 /// `Environment`. Retry the confirmation.
-pub async fn confirm_call<DB: Store>(pool: &Pool<DB>, idempotency_key: &str) -> Result<bool, Failure> {
+pub async fn confirm_call<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    idempotency_key: &str,
+) -> Result<bool, Failure> {
     let confirmed = sql("UPDATE handstamp.leases SET confirmed = true WHERE effect = $1")
         .bind(effect(idempotency_key).as_slice())
         .execute(&mut *acquire(pool).await?)
@@ -53,7 +56,7 @@ pub async fn confirm_call<DB: Store>(pool: &Pool<DB>, idempotency_key: &str) -> 
 ///
 /// # Errors
 /// `Environment`.
-pub async fn abandoned<DB: Store>(pool: &Pool<DB>) -> Result<Vec<AbandonedCall>, Failure> {
+pub async fn abandoned<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<AbandonedCall>, Failure> {
     sql("
         SELECT c.name, l.idempotency_key, extract(epoch FROM l.called_at)::int8
         FROM handstamp.leases l JOIN handstamp.consumers c ON c.id = l.consumer
@@ -72,7 +75,7 @@ pub async fn abandoned<DB: Store>(pool: &Pool<DB>) -> Result<Vec<AbandonedCall>,
 }
 
 /// Returns whether a consumer has calls that are running or may have taken effect.
-pub(crate) async fn has_open_calls<DB: Store>(
+pub(crate) async fn has_open_calls<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<bool, Failure> {
@@ -93,7 +96,7 @@ pub(crate) enum OpenCalls {
 }
 
 /// Returns those of these dead letters that have such a call.
-pub(crate) async fn with_calls<DB: Store>(
+pub(crate) async fn with_calls<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
     calls: OpenCalls,
@@ -112,7 +115,7 @@ pub(crate) async fn with_calls<DB: Store>(
 }
 
 /// Marks the calls of these dead letters as dropped.
-pub(crate) async fn drop_calls<DB: Store>(
+pub(crate) async fn drop_calls<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<(), Failure> {

@@ -1,11 +1,11 @@
 //! Stores the last turn of each consumer that has a rate limit.
 
-use crate::api::Store;
 use crate::db::{ConsumerId, sql};
+use crate::transaction::TransactionStore;
 use handstamp_flow::{RateDecision, RateLimit};
 
 /// Takes the next turn if it has come. Other processes wait until the transaction ends.
-pub(super) async fn take_turn<DB: Store>(
+pub(super) async fn take_turn<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     limit: RateLimit,

@@ -3,8 +3,6 @@
 mod bookmarks;
 pub mod pauses;
 pub mod pending;
-#[cfg(feature = "postgres")]
-pub(crate) mod postgres;
 pub mod progress;
 pub mod pruning;
 pub mod queues;
@@ -16,13 +14,13 @@ use sqlx::Pool;
 pub(crate) use self::registration::RegistrationStatus;
 use self::registration::next_id;
 pub use self::registration::{Registration, in_shell};
-use crate::api::Store;
 use crate::calls;
 use crate::db::consumer::{all, find};
-use crate::db::{Consumer, ConsumerId, Dialect, Row, Timed as _, acquire, sql, within};
+use crate::db::{Consumer, ConsumerId, Dialect, Syntax, Timed as _, acquire, sql, within};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::layout;
-use crate::transaction::{Connections, HOUSEKEEPING, Transaction, setup_failed};
+use crate::server::ServerStore;
+use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore, setup_failed};
 use handstamp_flow::Order;
 
 /// An operator's change to a consumer.
@@ -41,7 +39,7 @@ pub enum Edit<'a> {
 /// # Errors
 /// `Configuration` if the registration would make applied messages look new, take another consumer's name, or need
 /// daily tables on SQLite or Citus; `Environment` or `CommitUnknown`.
-pub async fn register<DB: Store>(
+pub async fn register<DB: ServerStore>(
     pool: &Pool<DB>,
     registration: &Registration<'_>,
 ) -> Result<ConsumerId, Failure> {
@@ -61,7 +59,7 @@ pub async fn register<DB: Store>(
 ///
 /// # Errors
 /// As [`register`].
-pub async fn check<DB: Store>(
+pub async fn check<DB: TransactionStore>(
     pool: &Pool<DB>,
     registration: &Registration<'_>,
 ) -> Result<Option<ConsumerId>, Failure> {
@@ -72,7 +70,7 @@ pub async fn check<DB: Store>(
 }
 
 /// Registers a consumer and its retention window inside the application's transaction.
-pub(crate) async fn register_joined<DB: Store>(
+pub(crate) async fn register_joined<DB: TransactionStore>(
     connections: &Connections<DB>,
     registration: &Registration<'_>,
     window_seconds: Option<i64>,
@@ -88,7 +86,7 @@ pub(crate) async fn register_joined<DB: Store>(
     transaction.commit().await
 }
 
-fn check_layout<DB: Store>(registration: &Registration<'_>) -> Result<(), Failure> {
+fn check_layout<DB: TransactionStore>(registration: &Registration<'_>) -> Result<(), Failure> {
     if layout::split(registration.key_definition).1 == layout::InboxLayout::ByDay && !DB::BY_DAY {
         let name = registration.name;
         let text =
@@ -98,12 +96,12 @@ fn check_layout<DB: Store>(registration: &Registration<'_>) -> Result<(), Failur
     Ok(())
 }
 
-async fn write<DB: Store>(
+async fn write<DB: TransactionStore>(
     connection: &mut DB::Connection,
     registration: &Registration<'_>,
 ) -> Result<ConsumerId, Failure> {
     let step = "registering the consumer";
-    DB::lock_consumers(connection).timed::<DB>(step).await?;
+    lock_consumers::<DB>(connection).timed::<DB>(step).await?;
     let consumers = all::<DB>(connection).timed::<DB>(step).await?;
     match registration.evaluate(&consumers)? {
         RegistrationStatus::Known(id) => Ok(id),
@@ -147,7 +145,7 @@ async fn write<DB: Store>(
 ///
 /// It leaves a consumer that reads a broker to that worker's handler, or it would hide a second service with the same name.
 /// It also waits for no lock, because it may run in the application's transaction.
-pub(crate) async fn refresh<DB: Store>(
+pub(crate) async fn refresh<DB: TransactionStore>(
     connection: &mut DB::Connection,
     registration: &Registration<'_>,
 ) -> Result<RegistrationStatus, Failure> {
@@ -178,7 +176,7 @@ pub(crate) async fn refresh<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Consumer>, Failure> {
+pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Consumer>, Failure> {
     all::<DB>(&mut *acquire(pool).await?).timed::<DB>("reading the consumers").await
 }
 
@@ -187,7 +185,11 @@ pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Consumer>, Failure> 
 /// # Errors
 /// `Configuration` if the consumer does not exist or has external calls with unknown outcomes; `Environment` or
 /// `CommitUnknown`.
-pub async fn accept_key<DB: Store>(pool: &Pool<DB>, name: &str, definition: &str) -> Result<(), Failure> {
+pub async fn accept_key<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    name: &str,
+    definition: &str,
+) -> Result<(), Failure> {
     edit(pool, name, Edit::KeyDefinition(definition)).await
 }
 
@@ -195,7 +197,7 @@ pub async fn accept_key<DB: Store>(pool: &Pool<DB>, name: &str, definition: &str
 ///
 /// # Errors
 /// `Configuration` if there is no such consumer; `Environment` or `CommitUnknown`.
-pub async fn release<DB: Store>(pool: &Pool<DB>, name: &str) -> Result<(), Failure> {
+pub async fn release<DB: TransactionStore>(pool: &Pool<DB>, name: &str) -> Result<(), Failure> {
     edit(pool, name, Edit::Owner).await
 }
 
@@ -204,7 +206,7 @@ pub async fn release<DB: Store>(pool: &Pool<DB>, name: &str) -> Result<(), Failu
 /// # Errors
 /// `Configuration` if the consumer does not exist, the new name is taken, or it has external calls with unknown
 /// outcomes; `Environment` or `CommitUnknown`.
-pub async fn rename<DB: Store>(pool: &Pool<DB>, old: &str, new: &str) -> Result<(), Failure> {
+pub async fn rename<DB: TransactionStore>(pool: &Pool<DB>, old: &str, new: &str) -> Result<(), Failure> {
     if list(pool).await?.iter().any(|consumer| consumer.name == new) {
         let text = format!("consumer `{new}` already exists; choose another name");
         return Err(Failure::new(FailureKind::Configuration, text));
@@ -212,7 +214,7 @@ pub async fn rename<DB: Store>(pool: &Pool<DB>, old: &str, new: &str) -> Result<
     edit(pool, old, Edit::Name(new)).await
 }
 
-async fn edit<DB: Store>(pool: &Pool<DB>, name: &str, change: Edit<'_>) -> Result<(), Failure> {
+async fn edit<DB: TransactionStore>(pool: &Pool<DB>, name: &str, change: Edit<'_>) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let consumer = find::<DB>(connection, name).await?;
@@ -230,7 +232,7 @@ async fn edit<DB: Store>(pool: &Pool<DB>, name: &str, change: Edit<'_>) -> Resul
     transaction.commit().await
 }
 
-pub(super) async fn apply_edit<DB: Store>(
+pub(super) async fn apply_edit<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: ConsumerId,
     edit: Edit<'_>,
@@ -255,7 +257,7 @@ pub(super) async fn apply_edit<DB: Store>(
 ///
 /// # Errors
 /// `Configuration`, listing the registered names, if it does not exist; `Environment`.
-pub async fn get<DB: Store>(pool: &Pool<DB>, name: &str) -> Result<Consumer, Failure> {
+pub async fn get<DB: TransactionStore>(pool: &Pool<DB>, name: &str) -> Result<Consumer, Failure> {
     find::<DB>(&mut *acquire(pool).await?, name).await
 }
 
@@ -263,7 +265,7 @@ pub async fn get<DB: Store>(pool: &Pool<DB>, name: &str) -> Result<Consumer, Fai
 ///
 /// # Errors
 /// `Environment`.
-pub async fn declare_job_order<DB: Store>(
+pub async fn declare_job_order<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,
     order: Order,
@@ -277,4 +279,15 @@ pub async fn declare_job_order<DB: Store>(
         update.bind(is_ordered).execute(connection).timed::<DB>(step).await?;
     }
     Ok(())
+}
+
+/// Blocks other registrations until this transaction ends. SQLite's write lock already does.
+async fn lock_consumers<DB: Dialect>(connection: &mut DB::Connection) -> sqlx::Result<()> {
+    match DB::SYNTAX {
+        Syntax::Postgres => sql("LOCK TABLE handstamp.consumers IN SHARE ROW EXCLUSIVE MODE")
+            .execute(connection)
+            .await
+            .map(drop),
+        Syntax::Sqlite => Ok(()),
+    }
 }

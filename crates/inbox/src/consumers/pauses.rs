@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::json;
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{self, ConsumerId, Timed as _, acquire, audit, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::error::storable;
 
 /// The reason that the CLI and the console store.
@@ -18,7 +17,7 @@ pub const BY_OPERATOR: &str = "an operator paused it";
 ///
 /// # Errors
 /// `Environment`.
-pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<ConsumerId, String>, Failure> {
+pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<BTreeMap<ConsumerId, String>, Failure> {
     let paused: Vec<(i16, String)> =
         sql("SELECT id, paused FROM handstamp.consumers WHERE paused IS NOT NULL")
             .fetch_all(&mut *acquire(pool).await?)
@@ -31,7 +30,11 @@ pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<ConsumerId, Str
 ///
 /// # Errors
 /// `Configuration` if there is no such consumer; `Environment` or `CommitUnknown`.
-pub async fn set<DB: Store>(pool: &Pool<DB>, name: &str, reason: Option<&str>) -> Result<bool, Failure> {
+pub async fn set<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    name: &str,
+    reason: Option<&str>,
+) -> Result<bool, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let (id, reason) = (db::consumer::find::<DB>(connection, name).await?.id, reason.map(storable));

@@ -2,13 +2,13 @@
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::calls;
 use crate::db::{ConsumerId, Timed as _, acquire, sql};
 use crate::failure::{Failure, FailureKind};
+use crate::transaction::TransactionStore;
 
 /// Refuses a handler without `effect` while calls are open, because it would repeat them.
-pub async fn require_no_calls<DB: Store>(
+pub async fn require_no_calls<DB: TransactionStore>(
     connection: &mut DB::Connection,
     name: &str,
     id: ConsumerId,
@@ -24,7 +24,11 @@ pub async fn require_no_calls<DB: Store>(
 }
 
 /// Refuses a handler without `sequence` while events wait for earlier versions, because they would never run.
-pub async fn require_no_early<DB: Store>(pool: &Pool<DB>, name: &str, id: ConsumerId) -> Result<(), Failure> {
+pub async fn require_no_early<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    name: &str,
+    id: ConsumerId,
+) -> Result<(), Failure> {
     let has_early: bool = sql("
         SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters
                        WHERE consumer = $1 AND reason = 'early' AND closed_at IS NULL
@@ -45,7 +49,7 @@ pub async fn require_no_early<DB: Store>(pool: &Pool<DB>, name: &str, id: Consum
 }
 
 /// Returns the partitions of a topic that have stored messages waiting.
-pub async fn stored_partitions<DB: Store>(
+pub async fn stored_partitions<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,
     topic: &str,
@@ -62,7 +66,11 @@ pub async fn stored_partitions<DB: Store>(
 }
 
 /// Returns whether a queue has stored messages that a new message could overtake.
-pub async fn has_stored<DB: Store>(pool: &Pool<DB>, id: ConsumerId, source: &str) -> Result<bool, Failure> {
+pub async fn has_stored<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: ConsumerId,
+    source: &str,
+) -> Result<bool, Failure> {
     sql("
         SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d
                        WHERE consumer = $1 AND source = $2 AND reason = 'stored'

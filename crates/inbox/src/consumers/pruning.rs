@@ -1,9 +1,9 @@
 //! Retention state: the sweep lease, the retention cutoff, and when each partition last caught up.
 
-use crate::api::Store;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
 use crate::keys::ProcessedAt;
+use crate::transaction::TransactionStore;
 pub use handstamp_core::partition::LogEnd;
 use handstamp_core::partition::TrackedPartition;
 
@@ -64,7 +64,7 @@ impl FromRow for CatchUpStatus {
 }
 
 /// Sets the retention in seconds, creating the sweep record if necessary.
-pub(crate) async fn declare_window<DB: Store>(
+pub(crate) async fn declare_window<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     seconds: Option<i64>,
@@ -92,7 +92,7 @@ macro_rules! sweep_record {
 }
 
 /// Reads the sweep record without locking it.
-pub(crate) async fn sweep_record<DB: Store>(
+pub(crate) async fn sweep_record<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
@@ -104,7 +104,7 @@ pub(crate) async fn sweep_record<DB: Store>(
 }
 
 /// Locks the sweep record until the transaction ends.
-pub(crate) async fn lock_sweep<DB: Store>(
+pub(crate) async fn lock_sweep<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
@@ -116,7 +116,7 @@ pub(crate) async fn lock_sweep<DB: Store>(
 }
 
 /// Like [`lock_sweep`], but returns `None` instead of waiting.
-pub(crate) async fn try_lock_sweep<DB: Store>(
+pub(crate) async fn try_lock_sweep<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
@@ -128,7 +128,7 @@ pub(crate) async fn try_lock_sweep<DB: Store>(
 }
 
 /// Updates a locked sweep record, except for its `window`.
-pub(crate) async fn write_sweep<DB: Store>(
+pub(crate) async fn write_sweep<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     record: &SweepRecord,
@@ -152,7 +152,7 @@ pub(crate) async fn write_sweep<DB: Store>(
 }
 
 /// Returns the catch-up status of each partition for which the consumer has a progress row.
-pub(crate) async fn catch_up_status<DB: Store>(
+pub(crate) async fn catch_up_status<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Vec<CatchUpStatus>, Failure> {
@@ -170,7 +170,7 @@ pub(crate) async fn catch_up_status<DB: Store>(
 }
 
 /// Records the logs' end offsets at time `at` as marks. Keeps an earlier mark that has not been reached yet.
-pub(crate) async fn mark<DB: Store>(
+pub(crate) async fn mark<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     at: ProcessedAt,
@@ -200,7 +200,7 @@ pub(crate) async fn mark<DB: Store>(
 }
 
 /// Advances `caught_up_at` for each partition whose progress has reached its mark.
-pub(crate) async fn reach_marks<DB: Store>(
+pub(crate) async fn reach_marks<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<(), Failure> {

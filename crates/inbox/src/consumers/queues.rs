@@ -8,11 +8,10 @@ use sqlx::Pool;
 
 use super::bookmarks::Groups;
 use super::pruning::CatchUpStatus;
-use crate::api::Store;
 use crate::db::{Consumer, ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, audit, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::{self, ProcessedAt};
-use crate::transaction::{Connections, HOUSEKEEPING, SharedConnection, Transaction};
+use crate::transaction::{Connections, HOUSEKEEPING, SharedConnection, Transaction, TransactionStore};
 use handstamp_core::message::Message;
 use handstamp_core::partition::TrackedPartition;
 use handstamp_core::source::{Backlog, Terms};
@@ -92,11 +91,14 @@ impl From<Queue> for CatchUpStatus {
 }
 
 /// Lists a consumer's queues by name.
-pub async fn list<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Vec<Queue>, Failure> {
+pub async fn list<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+) -> Result<Vec<Queue>, Failure> {
     read::<DB>(&mut *acquire(pool).await?, consumer).await
 }
 
-pub(super) async fn read<DB: Store>(
+pub(super) async fn read<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Vec<Queue>, Failure> {
@@ -111,7 +113,7 @@ pub(super) async fn read<DB: Store>(
 }
 
 /// Records that a consumer reads a queue. Returns the time since any of its workers last held a message.
-pub async fn report<DB: Store>(
+pub async fn report<DB: TransactionStore>(
     shared: &SharedConnection<DB>,
     report: QueueReport<'_>,
 ) -> Result<Duration, Failure> {
@@ -120,7 +122,7 @@ pub async fn report<DB: Store>(
     guard.finish(idle)
 }
 
-pub(super) async fn write<DB: Store>(
+pub(super) async fn write<DB: TransactionStore>(
     connection: &mut DB::Connection,
     report: QueueReport<'_>,
 ) -> Result<Duration, Failure> {
@@ -186,7 +188,7 @@ pub(super) async fn write<DB: Store>(
 }
 
 /// Records how many messages a worker is about to prefetch. The number never falls, because a worker may hold more.
-pub async fn set_prefetch<DB: Store>(
+pub async fn set_prefetch<DB: TransactionStore>(
     pool: &Pool<DB>,
     (consumer, source): (ConsumerId, &str),
     prefetch: usize,
@@ -214,7 +216,7 @@ pub enum Starts {
 }
 
 /// Updates a queue's count of [`Starts`], and returns it.
-pub async fn starts<DB: Store>(
+pub async fn starts<DB: TransactionStore>(
     pool: &Pool<DB>,
     (consumer, source): (ConsumerId, &str),
     change: Starts,
@@ -241,7 +243,11 @@ pub async fn starts<DB: Store>(
 ///
 /// # Errors
 /// `Configuration` if a worker reported the queue in the last five minutes; `Environment` or `CommitUnknown`.
-pub async fn remove<DB: Store>(pool: &Pool<DB>, consumer: &Consumer, source: &str) -> Result<(), Failure> {
+pub async fn remove<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    source: &str,
+) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let (connection, name) = (transaction.connection(), &consumer.name);
     let seen_before = keys::now::<DB>(connection).await?.before(UNREAD_AFTER);
@@ -266,7 +272,7 @@ pub async fn remove<DB: Store>(pool: &Pool<DB>, consumer: &Consumer, source: &st
 
 /// Unregisters a topic of a consumer that reads queues, and its group along with the last topic. A worker without Kafka
 /// leaves both in place, because another worker may still read the topic.
-pub(super) async fn unregister_topic<DB: Store>(
+pub(super) async fn unregister_topic<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     topic: &str,
@@ -306,7 +312,7 @@ pub fn crash_id(message: &Message) -> i64 {
 }
 
 /// Returns the crash count of each message.
-pub async fn crashes<DB: Store>(
+pub async fn crashes<DB: TransactionStore>(
     connections: &Connections<DB>,
     consumer: ConsumerId,
     messages: &[i64],
@@ -327,7 +333,7 @@ pub async fn crashes<DB: Store>(
 }
 
 /// Sets the crash count of messages.
-pub async fn set_crashes<DB: Store>(
+pub async fn set_crashes<DB: TransactionStore>(
     connections: &Connections<DB>,
     consumer: ConsumerId,
     messages: &[i64],

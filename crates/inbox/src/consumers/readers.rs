@@ -3,20 +3,19 @@
 use sqlx::Pool;
 
 use super::queues::{self, Queue, QueueReport, UNREAD_AFTER};
-use super::{Registration, in_shell};
-use crate::api::Store;
+use super::{Registration, in_shell, lock_consumers};
 use crate::consumers;
 use crate::db::{self, Consumer, ConsumerId, Timed as _};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::{self, ProcessedAt};
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 
 /// Refuses a handler that uses the name of another, which reads none of the same queues or topics. A deploy may move a
 /// handler or change its sources, but rarely does both at once.
 ///
 /// # Errors
 /// `Configuration` or `Environment`.
-pub async fn check_owner<DB: Store>(
+pub async fn check_owner<DB: TransactionStore>(
     pool: &Pool<DB>,
     registration: &Registration<'_>,
     queues: &[&str],
@@ -52,14 +51,14 @@ pub async fn check_owner<DB: Store>(
 ///
 /// # Errors
 /// `Configuration` if another consumer reads the queue, or if keys could coincide; `Environment` or `CommitUnknown`.
-pub async fn register<DB: Store>(
+pub async fn register<DB: TransactionStore>(
     pool: &Pool<DB>,
     report: QueueReport<'_>,
     keys_by_position: bool,
 ) -> Result<Vec<String>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    DB::lock_consumers(connection).timed::<DB>("reading the queues").await?;
+    lock_consumers::<DB>(connection).timed::<DB>("reading the queues").await?;
     let mut readers = Vec::new();
     for consumer in db::consumer::all::<DB>(connection).timed::<DB>("reading the queues").await? {
         let queues = queues::read::<DB>(connection, consumer.id).await?;
@@ -115,7 +114,7 @@ fn evaluate(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn find<DB: Store>(
+pub async fn find<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     source: &str,

@@ -2,15 +2,14 @@
 
 use serde_json::Value;
 
-use super::{Timed as _, id_sequences, sql};
-use crate::api::Store;
+use super::{Dialect, Timed as _, id_sequences, sql};
 use crate::failure::Failure;
 
 /// Writes an audit entry in an open transaction. `details` must be a JSON object.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn record<DB: Store>(
+pub async fn record<DB: Dialect>(
     connection: &mut DB::Connection,
     action: &str,
     consumer: Option<&str>,

@@ -1,5 +1,4 @@
 use super::{Dialect, FromRow, Row, Timed as _, sql};
-use crate::api::Store;
 use crate::failure::{Failure, FailureKind};
 
 /// A consumer's id in the inbox tables.
@@ -46,7 +45,7 @@ impl FromRow for Consumer {
     }
 }
 
-pub(crate) async fn all<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Consumer>> {
+pub(crate) async fn all<DB: Dialect>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Consumer>> {
     sql(r#"
         SELECT id, name, key_definition, handler, former_handler, "group", topics
         FROM handstamp.consumers ORDER BY name"#)
@@ -54,7 +53,7 @@ pub(crate) async fn all<DB: Store>(connection: &mut DB::Connection) -> sqlx::Res
     .await
 }
 
-pub async fn find<DB: Store>(connection: &mut DB::Connection, name: &str) -> Result<Consumer, Failure> {
+pub async fn find<DB: Dialect>(connection: &mut DB::Connection, name: &str) -> Result<Consumer, Failure> {
     named(all::<DB>(connection).timed::<DB>("reading the consumers").await?, name)
 }
 

@@ -1,19 +1,25 @@
-//! The traits that a database implements.
-//!
-//! They have no default methods, because one that does nothing would leave a new database without its locks.
+//! The trait through which a database runs shared statements.
 
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use sqlx::Database;
 use sqlx::error::BoxDynError;
 
 use super::{Column, List, Parameter, Rendered, Syntax};
-use crate::api::Store;
-use crate::store::maintenance::MaintenanceStore;
-use crate::transaction::claim::ClaimStore;
 
 /// Runs the statements that all databases share.
 pub trait Dialect: Database {
     /// Selects the translation of markers.
     const SYNTAX: Syntax;
+
+    /// The client-side timeout for a statement. It exceeds the lock timeout, and is meant to detect a
+    /// database that does not respond.
+    const STATEMENT_TIMEOUT: Duration;
+
+    /// Whether this database supports daily tables.
+    const BY_DAY: bool;
 
     /// Rewrites names such as `handstamp.inbox` to this database's tables.
     fn qualify(text: &str) -> String;
@@ -29,6 +35,18 @@ pub trait Dialect: Database {
 
     /// Decodes a column that was written as a list.
     fn list_column(row: &Self::Row, position: usize) -> sqlx::Result<Vec<String>>;
+
+    /// Runs statements as they are, without preparing them.
+    fn run_script(
+        connection: &mut Self::Connection,
+        script: &'static str,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Runs `COPY … TO STDOUT`.
+    fn copy_out<'c>(
+        connection: &'c mut Self::Connection,
+        statement: &str,
+    ) -> impl Future<Output = sqlx::Result<BoxStream<'c, sqlx::Result<Bytes>>>> + Send;
 
     /// Runs a statement and returns the number of affected rows.
     fn execute(

@@ -1,7 +1,6 @@
 //! Raises [`IdFloors`] on PostgreSQL. Call these in the transaction that uses the floors, after `prepare_search`.
 
-use super::{ConsumerId, sql};
-use crate::api::Store;
+use super::{ConsumerId, Dialect, sql};
 use handstamp_core::sink::KAFKA;
 use handstamp_flow::Millis;
 use handstamp_flow::poll::{IdFloors, IdStatus};
@@ -10,7 +9,7 @@ use handstamp_flow::poll::{IdFloors, IdStatus};
 const MAX_ROWS: i64 = 1_000;
 
 /// Raises the floor of each of a destination's shards. Returns whether it has any event.
-pub(crate) async fn of_outbox<DB: Store>(
+pub(crate) async fn of_outbox<DB: Dialect>(
     connection: &mut DB::Connection,
     destination: &str,
     floors: &mut IdFloors,
@@ -35,7 +34,7 @@ pub(crate) async fn of_outbox<DB: Store>(
 }
 
 /// Returns the floor of a consumer's open messages that have an order key.
-pub(crate) async fn of_held<DB: Store>(
+pub(crate) async fn of_held<DB: Dialect>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     floors: &mut IdFloors,
@@ -61,7 +60,7 @@ pub(crate) async fn of_held<DB: Store>(
     Ok(floors.get()[0])
 }
 
-async fn observe<DB: Store>(
+async fn observe<DB: Dialect>(
     connection: &mut DB::Connection,
     table: &str,
     floors: &mut IdFloors,

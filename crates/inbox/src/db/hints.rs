@@ -1,9 +1,6 @@
-//! Tells this process's pollers that an event or a job may soon commit, and other processes that a job has.
+//! Tells this process's pollers that an event or a job may soon commit.
 //!
 //! A caller's transaction does not reveal its pool, so a hint reaches the pollers of every database.
-//!
-//! `NOTIFY` takes a server-wide lock until its transaction has committed, and fails that transaction if the server's queue is
-//! full. So another connection sends it, once it can see the job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -12,7 +9,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::Timed as _;
 use handstamp_flow::Millis;
 use handstamp_flow::poll::EarlyPolls;
 
@@ -90,7 +86,7 @@ impl HintListener {
     }
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -2,8 +2,7 @@
 
 use sqlx::Pool;
 
-use super::{Session, SqlxSession, Syntax, Timed as _, acquire, sql};
-use crate::api::Store;
+use super::{Dialect, Session, SqlxSession, Syntax, Timed as _, acquire, sql};
 use crate::failure::Failure;
 
 /// How often an insert is tried. It can find its id taken, and then a closed row of the same message.
@@ -11,14 +10,14 @@ pub(crate) const INSERT_ATTEMPTS: usize = 4;
 
 /// Returns the statement that an operator runs to advance the sequences.
 #[must_use]
-pub fn repair_statement<DB: Store>() -> String {
+pub fn repair_statement<DB: Dialect>() -> String {
     DB::qualify(REPAIR)
 }
 
 const REPAIR: &str = "SELECT handstamp.repair_sequences()";
 
 /// Returns the tables that have an id above their sequence.
-pub async fn lagging<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
+pub async fn lagging<DB: Dialect>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
     match DB::SYNTAX {
         Syntax::Sqlite => {
             return Ok(Vec::new());
@@ -32,11 +31,11 @@ pub async fn lagging<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failure>
 }
 
 /// Advances the sequences that are behind their tables.
-pub async fn repair<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+pub async fn repair<DB: Dialect>(pool: &Pool<DB>) -> Result<(), Failure> {
     repair_on::<DB>(&mut *acquire(pool).await?).timed::<DB>("checking sequences").await
 }
 
-pub(crate) async fn repair_on<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<()> {
+pub(crate) async fn repair_on<DB: Dialect>(connection: &mut DB::Connection) -> sqlx::Result<()> {
     repair_in(&mut SqlxSession::<DB>(connection)).await
 }
 

@@ -14,8 +14,7 @@ pub(crate) mod floors;
 pub mod hints;
 pub mod id_sequences;
 mod markers;
-#[cfg(feature = "postgres")]
-pub(crate) mod planner;
+mod planner;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod row;
@@ -32,6 +31,7 @@ pub use self::citus_refusal::CitusRefusal;
 pub use self::consumer::{Consumer, ConsumerId};
 pub use self::dialect::Dialect;
 pub use self::markers::{REPEATS, Syntax};
+pub(crate) use self::planner::prepare_search;
 pub use self::row::{FromRow, Row};
 pub use self::session::{Session, SqlxSession, Value};
 pub use self::statement::{Rendered, Statement, sql};

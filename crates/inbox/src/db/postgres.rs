@@ -1,13 +1,19 @@
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use sqlx::error::BoxDynError;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::query::Query;
-use sqlx::{Arguments as _, PgConnection, Postgres, Row as _};
+use sqlx::{Arguments as _, Executor as _, PgConnection, Postgres, Row as _};
 
 use super::schema::here;
 use super::{Column, Dialect, List, Parameter, Rendered, Syntax};
 
 impl Dialect for Postgres {
     const SYNTAX: Syntax = Syntax::Postgres;
+    const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+    const BY_DAY: bool = true;
 
     fn qualify(text: &str) -> String {
         here(text).into_owned()
@@ -27,6 +33,17 @@ impl Dialect for Postgres {
 
     fn list_column(row: &PgRow, position: usize) -> sqlx::Result<Vec<String>> {
         row.try_get(position)
+    }
+
+    async fn run_script(connection: &mut PgConnection, script: &'static str) -> sqlx::Result<()> {
+        connection.execute(script).await.map(drop)
+    }
+
+    async fn copy_out<'c>(
+        connection: &'c mut Self::Connection,
+        statement: &str,
+    ) -> sqlx::Result<BoxStream<'c, sqlx::Result<Bytes>>> {
+        connection.copy_out_raw(statement).await
     }
 
     async fn execute(connection: &mut PgConnection, statement: Rendered<PgArguments>) -> sqlx::Result<u64> {

@@ -2,8 +2,7 @@
 
 use futures_util::future::BoxFuture;
 
-use super::{Syntax, sql};
-use crate::api::Store;
+use super::{Dialect, Syntax, sql};
 
 /// A parameter. Every library can bind these.
 #[derive(Clone, Copy, Debug)]
@@ -42,9 +41,9 @@ impl dyn Session + '_ {
     }
 }
 
-pub struct SqlxSession<'c, DB: Store>(pub &'c mut DB::Connection);
+pub struct SqlxSession<'c, DB: Dialect>(pub &'c mut DB::Connection);
 
-impl<DB: Store> Session for SqlxSession<'_, DB> {
+impl<DB: Dialect> Session for SqlxSession<'_, DB> {
     fn syntax(&self) -> Syntax {
         DB::SYNTAX
     }

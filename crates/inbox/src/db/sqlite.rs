@@ -1,12 +1,19 @@
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use sqlx::error::BoxDynError;
 use sqlx::query::Query;
 use sqlx::sqlite::{SqliteArguments, SqliteRow};
-use sqlx::{Arguments as _, Row as _, Sqlite, SqliteConnection};
+use sqlx::{Arguments as _, Executor as _, Row as _, Sqlite, SqliteConnection};
 
 use super::{Column, Dialect, List, Parameter, Rendered, Syntax};
 
 impl Dialect for Sqlite {
     const SYNTAX: Syntax = Syntax::Sqlite;
+    /// There is no network to fail. This only needs to allow for the pool's `busy_timeout`.
+    const STATEMENT_TIMEOUT: Duration = Duration::from_mins(1);
+    const BY_DAY: bool = false;
 
     fn qualify(text: &str) -> String {
         text.replace("handstamp.", "handstamp_")
@@ -26,6 +33,17 @@ impl Dialect for Sqlite {
 
     fn list_column(row: &SqliteRow, position: usize) -> sqlx::Result<Vec<String>> {
         serde_json::from_str(row.try_get(position)?).map_err(sqlx::Error::decode)
+    }
+
+    async fn run_script(connection: &mut SqliteConnection, script: &'static str) -> sqlx::Result<()> {
+        connection.execute(script).await.map(drop)
+    }
+
+    async fn copy_out<'c>(
+        _: &'c mut Self::Connection,
+        _: &str,
+    ) -> sqlx::Result<BoxStream<'c, sqlx::Result<Bytes>>> {
+        Err(sqlx::Error::Configuration("SQLite has no COPY".into()))
     }
 
     async fn execute(

@@ -8,8 +8,8 @@ use sqlx::pool::PoolConnection;
 use sqlx::{Database, Pool};
 use tokio::time::timeout;
 
+use super::Dialect;
 use crate::failure::Failure;
-use crate::transaction::claim::ClaimStore;
 
 /// Runs a statement with a timeout. The caller must close the connection on an error of kind `TimedOut`.
 pub async fn within<T>(limit: Duration, statement: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
@@ -22,7 +22,7 @@ pub async fn within<T>(limit: Duration, statement: impl Future<Output = sqlx::Re
 /// Gives one or more statements a timeout, and reports their error as an `Environment` failure of `step`.
 pub trait Timed<T>: Future<Output = sqlx::Result<T>> + Sized {
     /// Applies the database's statement timeout.
-    fn timed<DB: ClaimStore>(self, step: &'static str) -> impl Future<Output = Result<T, Failure>> {
+    fn timed<DB: Dialect>(self, step: &'static str) -> impl Future<Output = Result<T, Failure>> {
         self.timed_by(DB::STATEMENT_TIMEOUT, step)
     }
 

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::Timed as _;
-
 /// Declares one database's half of the bounds, which every type meets if its feature is off.
 macro_rules! bounds {
     ($module:ident, $feature:literal, $database:ty) => {

@@ -5,10 +5,9 @@ use sqlx::Pool;
 
 use super::replay_plan::ReplayPlan;
 use super::replays;
-use crate::api::Store;
 use crate::db::audit;
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::transitions;
 
 /// Requests a replay of the open dead letters among `ids`.
@@ -18,7 +17,7 @@ use crate::waiting::transitions;
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`; repeating the request is harmless.
-pub async fn request<DB: Store>(pool: &Pool<DB>, ids: &[i64]) -> Result<ReplayPlan, Failure> {
+pub async fn request<DB: TransactionStore>(pool: &Pool<DB>, ids: &[i64]) -> Result<ReplayPlan, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let open = replays::candidates::<DB>(connection, ids).await?;

@@ -2,22 +2,21 @@
 
 use sqlx::Pool;
 
-use crate::api::Store;
-use crate::db::{ConsumerId, Timed as _, sql};
+use crate::db::{ConsumerId, Timed as _, prepare_search, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::DeadLetter;
 use crate::waiting::transitions::{self, Refusal};
 
 /// Dead letters that have a topic and are not yet forwarded to Kafka. They stay locked until [`Uncopied::done`].
 #[derive(Debug)]
-pub struct Uncopied<DB: Store> {
+pub struct Uncopied<DB: TransactionStore> {
     transaction: Transaction<DB>,
     /// The dead letters, oldest first.
     pub letters: Vec<DeadLetter>,
 }
 
-impl<DB: Store> Uncopied<DB> {
+impl<DB: TransactionStore> Uncopied<DB> {
     /// Locks up to `limit` open dead letters of `consumers` with ids above `after`. Dropping the result unlocks them.
     ///
     /// # Errors
@@ -30,7 +29,7 @@ impl<DB: Store> Uncopied<DB> {
     ) -> Result<Self, Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
-        DB::prepare_search(transaction.connection()).timed::<DB>("reading the dead letters").await?;
+        prepare_search::<DB>(transaction.connection()).timed::<DB>("reading the dead letters").await?;
         let letters = sql(concat!(
             letters!(),
             r#"WHERE d.relayed_at IS NULL AND d.closed_at IS NULL AND d.reason <> 'stored'

@@ -9,10 +9,9 @@ use serde_json::json;
 use sqlx::Pool;
 
 use super::Selection;
-use crate::api::Store;
 use crate::db::{Timed as _, acquire, audit, seconds, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::transitions;
 
 /// The most dead letters per transaction. Each may free megabytes.
@@ -40,7 +39,7 @@ pub struct Unerased {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn find<DB: Store>(
+pub async fn find<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
     filter: &ErasureFilter,
@@ -78,7 +77,7 @@ pub async fn find<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Earlier batches stay erased, and retrying is safe.
-pub async fn erase<DB: Store>(
+pub async fn erase<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: Option<&str>,
     ids: &[i64],

@@ -10,11 +10,10 @@ pub mod sequences;
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{Timed as _, acquire, sql};
 use crate::failure::{Failure, FailureKind};
+use crate::transaction::TransactionStore;
 use crate::waiting::DeadLetter;
-use crate::waiting::selected;
 
 /// Selects the dead letters that match every field that is set. Stored messages match only when selected by id or
 /// reason.
@@ -36,7 +35,7 @@ pub struct Selection {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn list<DB: Store>(
+pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: Option<&str>,
     closed: bool,
@@ -50,7 +49,7 @@ pub async fn list<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn select<DB: Store>(
+pub async fn select<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
     limit: u32,
@@ -76,7 +75,7 @@ pub async fn select<DB: Store>(
 ///
 /// # Errors
 /// `Configuration` if it does not exist; `Environment`.
-pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
+pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
     let letter: Option<DeadLetter> = sql(concat!(letters!(), "WHERE d.id = $1"))
         .bind(id)
         .fetch_optional(&mut *acquire(pool).await?)

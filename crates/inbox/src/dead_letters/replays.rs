@@ -12,14 +12,12 @@ use sqlx::Pool;
 
 use super::Selection;
 use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
-use crate::api::Store;
 use crate::calls;
-use crate::db::{ConsumerId, Statement, Syntax, Timed as _, acquire, audit, seconds, sql};
+use crate::db::{ConsumerId, Statement, Syntax, Timed as _, acquire, audit, prepare_search, seconds, sql};
 use crate::failure::{Failure, FailureKind, Reason};
-use crate::transaction::{HOUSEKEEPING, Transaction, begin_reading};
-use crate::waiting::{
-    self, APPLIED_ELSEWHERE, DROPPED, REPLAYED, STALE, STOPPED, selected, transitions, versions,
-};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
+use crate::waiting::versions::{self, VersionStore};
+use crate::waiting::{APPLIED_ELSEWHERE, DROPPED, REPLAYED, STALE, STOPPED, transitions};
 
 /// The reasons whose dead letters are closed once their key is applied. Excludes `collision`, whose key is applied from
 /// the start, and handlers that ended their transaction, whose key may be.
@@ -81,11 +79,14 @@ impl FromIterator<(bool, bool, String)> for ReplayProgress {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn selected<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+pub async fn selected<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+) -> Result<Vec<i64>, Failure> {
     open_ids::<DB>(&mut *acquire(pool).await?, selection).await
 }
 
-async fn open_ids<DB: Store>(
+async fn open_ids<DB: TransactionStore>(
     connection: &mut DB::Connection,
     selection: &Selection,
 ) -> Result<Vec<i64>, Failure> {
@@ -104,7 +105,7 @@ async fn open_ids<DB: Store>(
 }
 
 /// Returns the open dead letters among `letters`, and all other open ones with the same order keys.
-pub(crate) async fn candidates<DB: Store>(
+pub(crate) async fn candidates<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<Vec<ReplayCandidate>, Failure> {
@@ -125,7 +126,7 @@ pub(crate) async fn candidates<DB: Store>(
 }
 
 /// Returns those of `letters` that are scheduled, and the dead letters that would be replayed after them in key order.
-async fn cancellable<DB: Store>(
+async fn cancellable<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<Vec<i64>, Failure> {
@@ -153,12 +154,15 @@ async fn cancellable<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn plan<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<ReplayPlan, Failure> {
+pub async fn plan<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+) -> Result<ReplayPlan, Failure> {
     let mut connection = acquire(pool).await?;
     planned::<DB>(&mut connection, selection).await
 }
 
-async fn planned<DB: Store>(
+async fn planned<DB: TransactionStore>(
     connection: &mut DB::Connection,
     selection: &Selection,
 ) -> Result<ReplayPlan, Failure> {
@@ -172,7 +176,10 @@ async fn planned<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Retrying is safe.
-pub async fn request<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<ReplayPlan, Failure> {
+pub async fn request<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+) -> Result<ReplayPlan, Failure> {
     request_limited(pool, selection, ReplayLimits::default()).await
 }
 
@@ -180,7 +187,7 @@ pub async fn request<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Resul
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn request_limited<DB: Store>(
+pub async fn request_limited<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
     limits: ReplayLimits,
@@ -194,17 +201,17 @@ pub async fn request_limited<DB: Store>(
         return Ok(plan);
     }
     let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
-    waiting::transitions::schedule::<DB>(connection, &plan.letters, &delays).await?;
-    waiting::transitions::end_rests::<DB>(connection, &plan.letters).await?;
+    transitions::schedule::<DB>(connection, &plan.letters, &delays).await?;
+    transitions::end_rests::<DB>(connection, &plan.letters).await?;
     if !plan.over_limit.is_empty() {
         // Workers would otherwise continue past the limit with the blocked messages of the same keys.
         let mut following = cancellable::<DB>(connection, &plan.letters).await?;
         following.retain(|id| plan.letters.binary_search(id).is_err());
-        waiting::transitions::stop::<DB>(connection, &following).await?;
+        transitions::stop::<DB>(connection, &following).await?;
     }
     // Selecting a whole consumer does not confirm that any external call is safe to repeat.
     if selection.is_decided() {
-        waiting::transitions::confirm_calls::<DB>(connection, &plan.letters).await?;
+        transitions::confirm_calls::<DB>(connection, &plan.letters).await?;
     }
     record::<DB>(connection, "dlq replay", selection, &plan.letters).await?;
     transaction.commit().await?;
@@ -218,12 +225,15 @@ pub async fn request_limited<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn cancel<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+pub async fn cancel<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+) -> Result<Vec<i64>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let selected = open_ids::<DB>(connection, selection).await?;
     let scheduled = cancellable::<DB>(connection, &selected).await?;
-    let mut cancelled = waiting::transitions::stop::<DB>(connection, &scheduled).await?;
+    let mut cancelled = transitions::stop::<DB>(connection, &scheduled).await?;
     cancelled.sort_unstable();
     if !cancelled.is_empty() {
         record::<DB>(connection, "dlq cancel", selection, &cancelled).await?;
@@ -239,11 +249,14 @@ pub async fn cancel<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId]) -> Result<usize, Failure> {
+pub async fn request_applied<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumers: &[ConsumerId],
+) -> Result<usize, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
-    DB::prepare_search(connection).timed::<DB>("reading the dead letters").await?;
+    prepare_search::<DB>(connection).timed::<DB>("reading the dead letters").await?;
     match DB::SYNTAX {
         // `prepare_search` forces generic plans, and Citus cannot make one for a search of a distributed inbox.
         Syntax::Postgres => {
@@ -297,7 +310,7 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
     }
     let open = candidates::<DB>(connection, &applied).await?;
     let plan = ReplayPlan::of(&applied.iter().copied().collect(), &open, true);
-    waiting::transitions::schedule_now::<DB>(connection, &plan.letters).await?;
+    transitions::schedule_now::<DB>(connection, &plan.letters).await?;
     transaction.commit().await?;
     Ok(applied.len())
 }
@@ -306,7 +319,10 @@ pub async fn request_applied<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId
 ///
 /// # Errors
 /// `Environment`.
-pub async fn count_parked<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId]) -> Result<i64, Failure> {
+pub async fn count_parked<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumers: &[ConsumerId],
+) -> Result<i64, Failure> {
     let statement = sql("
         SELECT count(*) FROM handstamp.dead_letters
         WHERE consumer {in $1} AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL");
@@ -317,7 +333,10 @@ pub async fn count_parked<DB: Store>(pool: &Pool<DB>, consumers: &[ConsumerId]) 
 ///
 /// # Errors
 /// `Environment`.
-pub async fn count_unretried<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<i64, Failure> {
+pub async fn count_unretried<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+) -> Result<i64, Failure> {
     let statement = sql("
         SELECT count(*) FROM (SELECT 1 FROM handstamp.dead_letters
                               WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
@@ -330,10 +349,10 @@ pub async fn count_unretried<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -
     count(pool, statement.bind(consumer.0)).await
 }
 
-async fn count<DB: Store>(pool: &Pool<DB>, statement: Statement<DB>) -> Result<i64, Failure> {
+async fn count<DB: TransactionStore>(pool: &Pool<DB>, statement: Statement<DB>) -> Result<i64, Failure> {
     let count = async {
         let mut transaction = begin_reading(pool).await?;
-        DB::prepare_search(&mut transaction).await?;
+        prepare_search::<DB>(&mut transaction).await?;
         let count = statement.fetch_one(&mut *transaction).await?;
         transaction.commit().await.map(|()| count)
     };
@@ -345,14 +364,17 @@ async fn count<DB: Store>(pool: &Pool<DB>, statement: Statement<DB>) -> Result<i
 /// # Errors
 /// `Configuration` if one has an external call in progress, which would go unrecorded. Nothing is dropped in that case.
 /// Otherwise `Environment` or `CommitUnknown`.
-pub async fn drop_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<i64>, Failure> {
+pub async fn drop_letters<DB: VersionStore>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+) -> Result<Vec<i64>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let dropped = drop_in::<DB>(transaction.connection(), selection).await?;
     transaction.commit().await.map(|()| dropped)
 }
 
 /// Like [`drop_letters`], in the caller's transaction.
-pub(crate) async fn drop_in<DB: Store>(
+pub(crate) async fn drop_in<DB: VersionStore>(
     connection: &mut DB::Connection,
     selection: &Selection,
 ) -> Result<Vec<i64>, Failure> {
@@ -378,7 +400,7 @@ pub(crate) async fn drop_in<DB: Store>(
     Ok(dropped)
 }
 
-async fn record<DB: Store>(
+async fn record<DB: TransactionStore>(
     connection: &mut DB::Connection,
     action: &str,
     selection: &Selection,
@@ -393,7 +415,10 @@ async fn record<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn progress<DB: Store>(pool: &Pool<DB>, letters: &[i64]) -> Result<ReplayProgress, Failure> {
+pub async fn progress<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    letters: &[i64],
+) -> Result<ReplayProgress, Failure> {
     let rows: Vec<(bool, bool, String)> = sql("
         SELECT closed_at IS NOT NULL, replay_at IS NOT NULL
           AND (retrying_since IS NULL OR replay_error IS NULL),

@@ -2,10 +2,9 @@
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Syntax, Timed as _, acquire, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::digest;
 use crate::waiting::park::PREFIX_BYTES;
 use handstamp_core::message::Message;
@@ -97,7 +96,7 @@ macro_rules! identities {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn candidates<DB: Store>(
+pub async fn candidates<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     source: &str,
@@ -117,7 +116,7 @@ pub async fn candidates<DB: Store>(
     Ok(letters)
 }
 
-async fn select<DB: Store>(
+async fn select<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     source: &str,

@@ -3,11 +3,10 @@
 use serde_json::json;
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{self, Timed as _, audit, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, Transaction};
-use crate::waiting::versions::{self, Reached};
+use crate::waiting::versions::{self, Reached, VersionStore};
 use crate::waiting::{order_keys, transitions};
 use handstamp_core::version::EntityVersion;
 use handstamp_flow::{OnGap, Versions};
@@ -23,7 +22,11 @@ pub struct Early<'a> {
 impl Early<'_> {
     /// Makes the dead letter wait for its turn. It stops blocking its message key, because the missing versions may be
     /// queued behind it.
-    pub(crate) async fn defer<DB: Store>(self, pool: &Pool<DB>, versions: Versions) -> Result<(), Failure> {
+    pub(crate) async fn defer<DB: VersionStore>(
+        self,
+        pool: &Pool<DB>,
+        versions: Versions,
+    ) -> Result<(), Failure> {
         let Self { consumer, letter, place: EntityVersion { entity, number }, error } = self;
 
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
@@ -67,7 +70,7 @@ impl SetVersion<'_> {
     /// # Errors
     /// `Configuration` if the consumer does not exist, or an open dead letter has a version that would be skipped;
     /// `Environment` or `CommitUnknown`.
-    pub async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<Option<i64>, Failure> {
+    pub async fn run<DB: VersionStore>(self, pool: &Pool<DB>) -> Result<Option<i64>, Failure> {
         let failed = |error| Failure::environment("setting a version", error);
         let EntityVersion { entity, number } = EntityVersion::in_sequence(self.entity, self.version);
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;

@@ -2,19 +2,19 @@
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::calls;
 use crate::db::{Timed as _, acquire, sql};
 use crate::dead_letters::{self, Selection, replays};
 use crate::failure::{Failure, FailureKind};
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
+use crate::waiting::versions::VersionStore;
 use crate::waiting::{DIRECT_SOURCE, DeadLetter, transitions};
 
 /// How many jobs, with their payloads, a cancellation holds in memory.
 const PAGE_SIZE: usize = 500;
 
 /// Returns the oldest jobs, including failed ones, with ids above `after`.
-pub async fn list<DB: Store>(
+pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: Option<&str>,
     mut after: i64,
@@ -45,7 +45,7 @@ pub async fn list<DB: Store>(
 }
 
 /// Looks up a job. Fails with `Configuration` if there is none.
-pub async fn show<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
+pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
     let text = match dead_letters::show(pool, id).await {
         Ok(row) if row.began_as_job() => return Ok(row),
         Ok(_) => format!("{id} is a dead letter or stored message; see `handstamp dlq show {id}`"),
@@ -66,7 +66,7 @@ pub struct CancelledJobs {
 }
 
 /// Drops those of these jobs that pass [`can_cancel`], in one transaction.
-pub async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJobs, Failure> {
+pub async fn cancel<DB: VersionStore>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJobs, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     // A worker could otherwise park a job between the check and the drop.

@@ -9,3 +9,4 @@ pub mod unattended;
 mod wakeups;
 
 pub use self::admin::{CancelledJobs, can_cancel, cancel, list, show};
+pub use self::wakeups::listen;

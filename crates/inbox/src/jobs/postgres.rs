@@ -1,17 +1,21 @@
 //! Sends and receives the notifications of new jobs.
+//!
+//! `NOTIFY` takes a server-wide lock until its transaction has committed, and fails that transaction if the server's queue is
+//! full. So another connection sends it, once it can see the job.
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{PgPool, Postgres, Row as _};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::db::schema::{assembled, assembled_raw, raw_sql};
-use crate::db::within;
-use crate::transaction::claim::ClaimStore as _;
-use crate::transaction::{CheckedOutConnection, Connections};
+use crate::db::{Dialect as _, within};
+use crate::transaction::{CheckedOutConnection, Connections, SharedPool};
 use crate::waiting::DIRECT_SOURCE;
+use handstamp_flow::poll::Announcements;
 
 /// How long the connection may be silent before it is tested.
 const MAX_SILENCE: Duration = Duration::from_mins(1);
@@ -21,7 +25,38 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The name of the notification channel. It differs between schemas, and fits whatever their names.
 const CHANNEL: &str = "'hs_jobs_' || 'handstamp.consumers'::regclass::oid";
 
-pub(crate) async fn notify_of_job(pool: &PgPool, consumer: &str, digest: &[u8]) -> sqlx::Result<bool> {
+/// Notifies other processes once the job with this digest has committed, unless this process is busy.
+pub(super) fn announce(consumer: &str, digest: [u8; 32]) {
+    static SENT: LazyLock<(Instant, Mutex<Announcements>)> =
+        LazyLock::new(|| (Instant::now(), Mutex::default()));
+
+    let (clock_origin, sent) = &*SENT;
+    if let Some(pool) = SharedPool::current()
+        && sent
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .submitted(consumer, clock_origin.elapsed().into())
+    {
+        tokio::spawn(notify_after_commit(pool, consumer.to_owned(), digest));
+    }
+}
+
+async fn notify_after_commit(shared: Arc<SharedPool>, consumer: String, digest: [u8; 32]) {
+    for delay in Announcements::COMMIT_CHECKS {
+        sleep(delay.into()).await;
+        let Some((pool, _permit)) = shared.for_notification() else { continue };
+        match notify_of_job(pool, &consumer, &digest).await {
+            Ok(false) => {}
+            Ok(true) => return,
+            Err(error) => {
+                return tracing::debug!(%error, "failed to wake other workers; polling finds the job");
+            }
+        }
+    }
+}
+
+/// Notifies the listeners if the job is committed and unfinished, and returns whether it did.
+async fn notify_of_job(pool: &PgPool, consumer: &str, digest: &[u8]) -> sqlx::Result<bool> {
     // One implicit transaction, which cannot conflict with a serializable one and waits for no disk. Such a query has no
     // parameters, so the values are written in hexadecimal.
     let statements = format!(
@@ -42,7 +77,7 @@ pub(crate) async fn notify_of_job(pool: &PgPool, consumer: &str, digest: &[u8]) 
     Ok(!rows?.is_empty())
 }
 
-pub(crate) async fn for_jobs(pool: &PgPool, wake: impl FnMut(&str) + Send) -> sqlx::Result<Infallible> {
+pub(super) async fn listen(pool: &PgPool, wake: impl FnMut(&str) + Send) -> sqlx::Result<Infallible> {
     let channel = assembled(format!("SELECT {CHANNEL}")).fetch_one(pool);
     let channel: String = within(Postgres::STATEMENT_TIMEOUT, channel).await?.try_get(0)?;
     // sqlx keeps a listener's pool slot until its connection answers, which a dead one never does.

@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::consumer::HEARTBEAT_TIMEOUT;
-use crate::db::{Session, Syntax, Timed as _, Value, hints, sql};
+use crate::db::{Session, Syntax, Timed as _, Value, hints, prepare_search, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, begin_reading};
+use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
 use crate::waiting::DIRECT_SOURCE;
 
 /// How often a process checks a consumer for which it submits.
@@ -56,10 +55,10 @@ fn is_check_due(consumer: &str) -> bool {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn consumers<DB: Store>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
+pub async fn consumers<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
     let read = async {
         let mut transaction = begin_reading(pool).await?;
-        DB::prepare_search(&mut transaction).await?;
+        prepare_search::<DB>(&mut transaction).await?;
         // CASE keeps the search from running for a consumer that has a worker.
         let names = sql(r#"
             SELECT name FROM handstamp.consumers c

@@ -1,42 +1,31 @@
 //! Tells workers that a job has committed. Polling finds the jobs that this misses.
+#![cfg_attr(not(feature = "postgres"), allow(unused_variables, reason = "only PostgreSQL notifies"))]
 
-use std::sync::{Arc, LazyLock, Mutex};
-use std::time::Instant;
+use std::convert::Infallible;
 
-use tokio::time::sleep;
+use sqlx::{Database, Pool};
 
 use crate::db::Syntax;
-use crate::db::hints::{WorkKind, lock, send};
-use crate::transaction::SharedPool;
-use handstamp_flow::poll::Announcements;
+use crate::db::hints::{self, WorkKind};
 
 /// Announces a consumer's new jobs, given the digest of one of them. It does no I/O.
 pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digest: [u8; 32]) {
-    static SENT: LazyLock<(Instant, Mutex<Announcements>)> =
-        LazyLock::new(|| (Instant::now(), Mutex::default()));
-
-    send(WorkKind::Due, consumer);
-    let (clock_origin, sent) = &*SENT;
-    let can_notify = match syntax {
-        Syntax::Postgres => true,
-        Syntax::Sqlite => false,
-    };
-    if let Some(pool) = SharedPool::current().filter(|_| can_notify)
-        && lock(sent).submitted(consumer, clock_origin.elapsed().into())
-    {
-        tokio::spawn(notify_after_commit(pool, consumer.to_owned(), digest));
+    hints::send(WorkKind::Due, consumer);
+    #[cfg(feature = "postgres")]
+    if let Syntax::Postgres = syntax {
+        super::postgres::announce(consumer, digest);
     }
 }
 
-async fn notify_after_commit(pool: Arc<SharedPool>, consumer: String, digest: [u8; 32]) {
-    for delay in Announcements::COMMIT_CHECKS {
-        sleep(delay.into()).await;
-        match pool.notify_of_job(&consumer, &digest).await {
-            Ok(false) => {}
-            Ok(true) => return,
-            Err(error) => {
-                return tracing::debug!(%error, "failed to wake other workers; polling finds the job");
-            }
-        }
+/// Calls `wake` with the consumer of each notification from another process, until it loses its connection, which is not
+/// one of the pool's. SQLite has no notifications.
+pub async fn listen<DB: Database>(
+    pool: &Pool<DB>,
+    wake: impl FnMut(&str) + Send,
+) -> sqlx::Result<Infallible> {
+    #[cfg(feature = "postgres")]
+    if let Some(pool) = <dyn std::any::Any + Send + Sync>::downcast_ref(pool) {
+        return super::postgres::listen(pool, wake).await;
     }
+    std::future::pending().await
 }

@@ -1,12 +1,7 @@
 //! The clock that dates keys, and the bounds and result of pruning one batch.
 
 pub mod layout;
-#[cfg(feature = "postgres")]
-pub(crate) mod postgres;
 
-use sha2::Digest as _;
-
-use crate::api::Store;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
 
@@ -51,7 +46,7 @@ impl FromRow for ProcessedAt {
 }
 
 /// Returns the database's current time.
-pub async fn now<DB: Store>(connection: &mut DB::Connection) -> Result<ProcessedAt, Failure> {
+pub async fn now<DB: Dialect>(connection: &mut DB::Connection) -> Result<ProcessedAt, Failure> {
     sql("SELECT floor(extract(epoch FROM now() - timestamptz '2020-01-01 00:00:00+00'))::int4")
         .sqlite("SELECT unixepoch() - 1577836800")
         .fetch_one(connection)
@@ -77,7 +72,7 @@ pub(crate) async fn processed_at<DB: Dialect>(
 }
 
 /// Returns whether an order key is blocked. If so, no other transaction can unblock it until this one ends.
-pub(crate) async fn is_blocked<DB: Store>(
+pub(crate) async fn is_blocked<DB: Dialect>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     order_key: &[u8],
@@ -92,4 +87,31 @@ pub(crate) async fn is_blocked<DB: Store>(
     .fetch_optional(connection)
     .await?;
     Ok(found.is_some())
+}
+
+/// Returns whether a key is in the inbox, or committed and about to appear there. May wait for an open claim.
+pub(crate) async fn is_committed<DB: Dialect>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    key: &[u8],
+) -> sqlx::Result<bool> {
+    let (is_visible, is_citus): (bool, bool) = sql("
+        SELECT count(*) > 0, to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
+        FROM (SELECT at FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+              UNION ALL
+              SELECT at FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2) AS claims")
+    .sqlite("SELECT count(*) > 0, false FROM handstamp.inbox WHERE consumer = $1 AND key = $2")
+    .bind(consumer.0)
+    .bind(key)
+    .fetch_one(connection)
+    .await?;
+    if is_visible || !is_citus {
+        return Ok(is_visible);
+    }
+    // A Citus node commits after the coordinator, much later if it crashes. Only an insert waits for that.
+    let mut savepoint = sqlx::Connection::begin(connection).await?;
+    let insert =
+        sql("INSERT INTO handstamp.inbox (at, consumer, key) VALUES (0, $1, $2) ON CONFLICT DO NOTHING");
+    let inserted = insert.bind(consumer.0).bind(key).execute(&mut *savepoint).await?;
+    savepoint.rollback().await.map(|()| inserted == 0)
 }

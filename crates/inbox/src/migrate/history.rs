@@ -1,12 +1,13 @@
 //! The migrations, and a database's record of them.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-use crate::api::Store;
 use crate::db::{Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
 
 /// How long a migration retries a lock that other transactions hold.
 pub(crate) const LOCK_DEADLINE: Duration = Duration::from_mins(1);
@@ -73,6 +74,45 @@ macro_rules! include_migrations {
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(super) use include_migrations;
 
+/// A database that can migrate an inbox: `sqlx::Postgres` or `sqlx::Sqlite`.
+pub trait MigrationStore: TransactionStore {
+    /// All migrations, in order.
+    const MIGRATIONS: &'static [Migration];
+
+    /// The statement that opens a migration's transaction in a script.
+    const BEGIN: &'static str;
+
+    /// Returns an error message if the configured location of the tables is invalid.
+    fn schema_error() -> Option<String>;
+
+    /// Returns the statements of a migration's transaction, for the configured schema.
+    fn migration_text(migration: &'static Migration) -> Cow<'static, str>;
+
+    /// Applies database settings that must be set before migrating and outside a transaction.
+    fn prepare_migrations(connection: &mut Self::Connection)
+    -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Acquires the migration lock until the transaction ends. Returns `false` if another process holds it.
+    fn try_lock_migrations(
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
+    /// Runs a migration's [text](Self::migration_text).
+    fn run_migration(
+        connection: &mut Self::Connection,
+        migration: &'static Migration,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Describes the current role and the privilege that it lacks to migrate.
+    fn missing_privilege(
+        connection: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<String>> + Send;
+
+    /// Returns the `GRANT` statements for a role that does not own the tables.
+    #[must_use]
+    fn grants(role: &str) -> String;
+}
+
 /// A schema migration.
 #[derive(Clone, Copy, Debug)]
 pub struct Migration {
@@ -115,7 +155,9 @@ impl FromRow for Migrated {
 }
 
 /// Returns the applied migrations. Empty if the database has never been migrated.
-pub(crate) async fn migrated<DB: Store>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Migrated>> {
+pub(crate) async fn migrated<DB: MigrationStore>(
+    connection: &mut DB::Connection,
+) -> sqlx::Result<Vec<Migrated>> {
     let exists: bool = sql("
         SELECT EXISTS (SELECT FROM pg_catalog.pg_class c
         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -132,7 +174,7 @@ pub(crate) async fn migrated<DB: Store>(connection: &mut DB::Connection) -> sqlx
 }
 
 /// Records the checksum of a migration's file.
-pub(crate) async fn record_checksum<DB: Store>(
+pub(crate) async fn record_checksum<DB: MigrationStore>(
     connection: &mut DB::Connection,
     migration: &Migration,
 ) -> Result<(), Failure> {

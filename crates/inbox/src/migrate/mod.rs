@@ -13,8 +13,8 @@ use futures_util::future::BoxFuture;
 use sqlx::Pool;
 use tokio::time::{Instant, sleep};
 
+pub use self::history::MigrationStore;
 use self::history::{LOCK_DEADLINE, Migrated, Migration};
-use crate::api::Store;
 use crate::db::{Timed as _, acquire, within};
 use crate::failure::{Condition, Failure, FailureKind, describe};
 use crate::transaction::{HOUSEKEEPING, Transaction};
@@ -31,17 +31,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// # Errors
 /// Fails with `Configuration` if the role lacks a privilege, which the error names, or an applied migration has
 /// changed. Fails with `Environment` or `CommitUnknown` if the database fails or the tables stay in use.
-pub async fn migrate<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+pub async fn migrate<DB: MigrationStore>(pool: &Pool<DB>) -> Result<(), Failure> {
     crate::precompiled!(Migrate<DB>).0(pool).await
 }
 
-struct Migrate<DB: Store>(fn(&Pool<DB>) -> BoxFuture<'_, Result<(), Failure>>);
+struct Migrate<DB: MigrationStore>(fn(&Pool<DB>) -> BoxFuture<'_, Result<(), Failure>>);
 
-impl<DB: Store> Migrate<DB> {
+impl<DB: MigrationStore> Migrate<DB> {
     const NEW: Self = Self(|pool| Box::pin(run_pending(pool)));
 }
 
-async fn run_pending<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+async fn run_pending<DB: MigrationStore>(pool: &Pool<DB>) -> Result<(), Failure> {
     if pending::<DB>(&migrated(pool).await?)?.is_empty() {
         return Ok(());
     }
@@ -53,7 +53,7 @@ async fn run_pending<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
 }
 
 /// Runs the first pending migration. Returns `false` if there is none.
-async fn run_next<DB: Store>(pool: &Pool<DB>) -> Result<bool, Failure> {
+async fn run_next<DB: MigrationStore>(pool: &Pool<DB>) -> Result<bool, Failure> {
     let mut transaction = begin_locked(pool).await?;
     let connection = transaction.connection();
     let migrated = history::migrated::<DB>(connection).timed::<DB>("migrating").await?;
@@ -73,7 +73,7 @@ async fn run_next<DB: Store>(pool: &Pool<DB>) -> Result<bool, Failure> {
 }
 
 /// Opens a transaction that holds the migration lock.
-async fn begin_locked<DB: Store>(pool: &Pool<DB>) -> Result<Transaction<DB>, Failure> {
+async fn begin_locked<DB: MigrationStore>(pool: &Pool<DB>) -> Result<Transaction<DB>, Failure> {
     let deadline = Instant::now() + LOCK_DEADLINE;
     loop {
         match Transaction::begin(pool, HOUSEKEEPING).await {
@@ -97,7 +97,7 @@ async fn begin_locked<DB: Store>(pool: &Pool<DB>) -> Result<Transaction<DB>, Fai
 ///
 /// # Errors
 /// Fails with `Configuration` if the schema is too old, or `Environment` if the database fails.
-pub async fn require_migrated<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+pub async fn require_migrated<DB: MigrationStore>(pool: &Pool<DB>) -> Result<(), Failure> {
     let have = migrated(pool).await?.iter().map(|migration| migration.version).max().unwrap_or(0);
     let need = DB::MIGRATIONS.iter().map(|migration| migration.version).max().unwrap_or(0);
     if have >= need {
@@ -116,7 +116,7 @@ pub async fn require_migrated<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure>
 /// version: `SELECT max(version) FROM handstamp.migrations`. Each migration has its own transaction, so do not wrap
 /// the script in another. An empty `role` omits the grants. The script also works as an sqlx migration file.
 #[must_use]
-pub fn migration_sql<DB: Store>(role: &str, above: i32) -> String {
+pub fn migration_sql<DB: MigrationStore>(role: &str, above: i32) -> String {
     let migrations =
         DB::MIGRATIONS.iter().filter(|migration| migration.version > above).map(DB::migration_text);
     let grants =
@@ -129,7 +129,7 @@ pub fn migration_sql<DB: Store>(role: &str, above: i32) -> String {
     sql
 }
 
-async fn migrated<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Migrated>, Failure> {
+async fn migrated<DB: MigrationStore>(pool: &Pool<DB>) -> Result<Vec<Migrated>, Failure> {
     if let Some(text) = DB::schema_error() {
         return Err(Failure::new(FailureKind::Configuration, text));
     }
@@ -157,7 +157,7 @@ fn is_denied(error: &sqlx::Error) -> bool {
     Condition::of(error) == Some(Condition::InsufficientPrivilege)
 }
 
-fn pending<DB: Store>(migrated: &[Migrated]) -> Result<Vec<&'static Migration>, Failure> {
+fn pending<DB: MigrationStore>(migrated: &[Migrated]) -> Result<Vec<&'static Migration>, Failure> {
     let mut pending = Vec::new();
     for migration in DB::MIGRATIONS {
         let Some(done) = migrated.iter().find(|done| done.version == migration.version) else {
@@ -180,7 +180,7 @@ fn failed(error: sqlx::Error) -> Failure {
     Failure::environment("migrating", error)
 }
 
-async fn refused<DB: Store>(pool: &Pool<DB>, error: sqlx::Error) -> Failure {
+async fn refused<DB: MigrationStore>(pool: &Pool<DB>, error: sqlx::Error) -> Failure {
     if !is_denied(&error) {
         return failed(error);
     }

@@ -1,52 +1,65 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres};
 
+use super::MigrationStore;
 use super::history::{LOCK_DEADLINE, Migration, include_migrations};
 use crate::db::schema::{self, here, query_scalar};
 
 /// The migration lock's key, "handstmp" in ASCII. The lock is advisory because there may be no table to lock yet.
 const LOCK: i64 = 0x6861_6e64_7374_6d70;
 
-pub(crate) const ALL: &[Migration] = include_migrations!("postgres");
+impl MigrationStore for Postgres {
+    const MIGRATIONS: &'static [Migration] = include_migrations!("postgres");
 
-pub(crate) fn text(migration: &'static Migration) -> Cow<'static, str> {
-    let text = TRANSACTION
-        .replace("{version}", &migration.version.to_string())
-        .replace("{lock}", &schema::number(LOCK).to_string())
-        .replace("{seconds}", &LOCK_DEADLINE.as_secs().to_string())
-        .replace("{tables}", &changed_tables(migration.sql).join(","))
-        .replace("{sql}", migration.sql);
-    Cow::Owned(here(&text).into_owned())
-}
+    const BEGIN: &'static str = "BEGIN";
 
-/// Does not wait, because behind a pooler every waiting process would take a connection from the workers.
-pub(crate) async fn try_lock_migrations(connection: &mut PgConnection) -> sqlx::Result<bool> {
-    let lock = query_scalar("SELECT pg_try_advisory_xact_lock($1)");
-    lock.bind(schema::number(LOCK)).fetch_one(connection).await
-}
+    fn schema_error() -> Option<String> {
+        schema::unusable()
+    }
 
-pub(crate) async fn run(connection: &mut PgConnection, migration: &'static Migration) -> sqlx::Result<()> {
-    connection.execute(AssertSqlSafe(text(migration))).await.map(drop)
-}
+    fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
+        let text = TRANSACTION
+            .replace("{version}", &migration.version.to_string())
+            .replace("{lock}", &schema::number(LOCK).to_string())
+            .replace("{seconds}", &LOCK_DEADLINE.as_secs().to_string())
+            .replace("{tables}", &changed_tables(migration.sql).join(","))
+            .replace("{sql}", migration.sql);
+        Cow::Owned(here(&text).into_owned())
+    }
 
-pub(crate) async fn missing_privilege(connection: &mut PgConnection) -> sqlx::Result<String> {
-    query_scalar(
-        "SELECT CASE
-             WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = 'handstamp')
-             THEN format('CREATE on database %I, which role %I lacks', current_database(), current_user)
-             WHEN NOT has_schema_privilege('handstamp', 'CREATE')
-             THEN format('CREATE on schema handstamp, which role %I lacks', current_user)
-             ELSE format('to own the tables in schema handstamp, which role %I does not', current_user)
-         END",
-    )
-    .fetch_one(connection)
-    .await
-}
+    async fn prepare_migrations(_: &mut PgConnection) -> sqlx::Result<()> {
+        Ok(())
+    }
 
-pub(crate) fn grants(role: &str) -> String {
-    here(GRANTS).replace("{role}", &role.replace('"', "\"\""))
+    /// Does not wait, because behind a pooler every waiting process would take a connection from the workers.
+    async fn try_lock_migrations(connection: &mut PgConnection) -> sqlx::Result<bool> {
+        let lock = query_scalar("SELECT pg_try_advisory_xact_lock($1)");
+        lock.bind(schema::number(LOCK)).fetch_one(connection).await
+    }
+
+    async fn run_migration(connection: &mut PgConnection, migration: &'static Migration) -> sqlx::Result<()> {
+        connection.execute(AssertSqlSafe(Self::migration_text(migration))).await.map(drop)
+    }
+
+    async fn missing_privilege(connection: &mut PgConnection) -> sqlx::Result<String> {
+        query_scalar(
+            "SELECT CASE
+                 WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = 'handstamp')
+                 THEN format('CREATE on database %I, which role %I lacks', current_database(), current_user)
+                 WHEN NOT has_schema_privilege('handstamp', 'CREATE')
+                 THEN format('CREATE on schema handstamp, which role %I lacks', current_user)
+                 ELSE format('to own the tables in schema handstamp, which role %I does not', current_user)
+             END",
+        )
+        .fetch_one(connection)
+        .await
+    }
+
+    fn grants(role: &str) -> String {
+        here(GRANTS).replace("{role}", &role.replace('"', "\"\""))
+    }
 }
 
 /// Returns the existing tables that a migration alters, indexes or locks.

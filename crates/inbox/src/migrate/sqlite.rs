@@ -1,37 +1,64 @@
+use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
-use sqlx::SqliteConnection;
+use sqlx::{Sqlite, SqliteConnection};
 
+use super::MigrationStore;
 use super::history::{Migration, include_migrations};
 
 const MODE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) const ALL: &[Migration] = include_migrations!("sqlite");
+impl MigrationStore for Sqlite {
+    const MIGRATIONS: &'static [Migration] = include_migrations!("sqlite");
 
-/// Enables WAL mode, in which readers and the writer do not block each other. The mode persists in the file.
-///
-/// The busy timeout does not cover concurrent mode changes, so this function retries them itself.
-pub(crate) async fn prepare(connection: &mut SqliteConnection) -> sqlx::Result<()> {
-    let deadline = Instant::now() + MODE_TIMEOUT;
-    loop {
-        let Err(error) = sqlx::query("PRAGMA journal_mode = WAL").execute(&mut *connection).await else {
-            return Ok(());
-        };
-        if !is_busy(&error) || Instant::now() >= deadline {
-            return Err(error);
-        }
-        // Add jitter so that the retries do not collide again.
-        let apart = u64::from(deadline.saturating_duration_since(Instant::now()).subsec_nanos() % 20);
-        tokio::time::sleep(Duration::from_millis(5 + apart)).await;
+    const BEGIN: &'static str = "BEGIN IMMEDIATE";
+
+    fn schema_error() -> Option<String> {
+        None
     }
-}
 
-pub(crate) async fn run(
-    connection: &mut SqliteConnection,
-    migration: &'static Migration,
-) -> sqlx::Result<()> {
-    sqlx::raw_sql(migration.sql).execute(connection).await?;
-    Ok(())
+    fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
+        Cow::Borrowed(migration.sql)
+    }
+
+    /// Enables WAL mode, in which readers and the writer do not block each other. The mode persists in the file.
+    ///
+    /// The busy timeout does not cover concurrent mode changes, so this function retries them itself.
+    async fn prepare_migrations(connection: &mut SqliteConnection) -> sqlx::Result<()> {
+        let deadline = Instant::now() + MODE_TIMEOUT;
+        loop {
+            let Err(error) = sqlx::query("PRAGMA journal_mode = WAL").execute(&mut *connection).await else {
+                return Ok(());
+            };
+            if !is_busy(&error) || Instant::now() >= deadline {
+                return Err(error);
+            }
+            // Add jitter so that the retries do not collide again.
+            let apart = u64::from(deadline.saturating_duration_since(Instant::now()).subsec_nanos() % 20);
+            tokio::time::sleep(Duration::from_millis(5 + apart)).await;
+        }
+    }
+
+    /// The write lock already excludes every other transaction.
+    async fn try_lock_migrations(_: &mut SqliteConnection) -> sqlx::Result<bool> {
+        Ok(true)
+    }
+
+    async fn run_migration(
+        connection: &mut SqliteConnection,
+        migration: &'static Migration,
+    ) -> sqlx::Result<()> {
+        sqlx::raw_sql(migration.sql).execute(connection).await?;
+        Ok(())
+    }
+
+    async fn missing_privilege(_: &mut SqliteConnection) -> sqlx::Result<String> {
+        Ok("to write to the database file".to_owned())
+    }
+
+    fn grants(_: &str) -> String {
+        String::new()
+    }
 }
 
 /// Returns whether the error's primary result code is `SQLITE_BUSY`.

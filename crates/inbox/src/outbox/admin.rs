@@ -7,11 +7,10 @@ use bytes::Bytes;
 use serde_json::json;
 use sqlx::Pool;
 
-use super::relay_leases;
-use crate::api::Store;
+use super::{OutboxStore, relay_leases};
 use crate::db::{Dialect, FromRow, Row, Timed as _, acquire, audit, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::message::Headers;
 
 /// Stands for the consumer of the events that application code publishes. No consumer can have this name.
@@ -155,7 +154,9 @@ impl FromRow for OutboxEntry {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn counts<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, OutboxCounts>, Failure> {
+pub async fn counts<DB: TransactionStore>(
+    pool: &Pool<DB>,
+) -> Result<BTreeMap<String, OutboxCounts>, Failure> {
     let mut totals = BTreeMap::<String, OutboxCounts>::new();
     for Backlog { consumer, counts, .. } in backlogs(pool).await? {
         let total = totals.entry(consumer).or_default();
@@ -171,7 +172,7 @@ pub async fn counts<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, Outbo
 ///
 /// # Errors
 /// `Environment`.
-pub async fn backlogs<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Backlog>, Failure> {
+pub async fn backlogs<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Backlog>, Failure> {
     let mut backlogs: Vec<Backlog> = sql(concat!(
         "SELECT c.name, o.destination, count(*), count(o.retry_at),
                 count(blocker.id) FILTER (WHERE o.retry_at IS NULL),
@@ -190,7 +191,7 @@ pub async fn backlogs<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Backlog>, Failur
 ///
 /// # Errors
 /// `Environment`.
-pub async fn list<DB: Store>(
+pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
     filter: &OutboxFilter,
     limit: u32,
@@ -219,7 +220,7 @@ pub async fn list<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn content<DB: Store>(
+pub async fn content<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
 ) -> Result<Option<(Headers, Option<Vec<u8>>)>, Failure> {
@@ -254,7 +255,7 @@ pub enum OutboxChange {
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn change<DB: Store>(
+pub async fn change<DB: OutboxStore>(
     pool: &Pool<DB>,
     change: OutboxChange,
     ids: &[i64],

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use sqlx::Pool;
 
 use super::{READING, unread};
-use crate::api::Store;
-use crate::db::{Dialect, FromRow, Row, Timed as _, sql, within};
+use crate::db::{Dialect, FromRow, Row, Timed as _, prepare_search, sql, within};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, begin_reading};
+use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
 use handstamp_core::sink::KAFKA;
 
 /// The outbox backlog.
@@ -26,11 +25,11 @@ pub struct Depth {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn depth<DB: Store>(pool: &Pool<DB>) -> Result<Depth, Failure> {
+pub async fn depth<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Depth, Failure> {
     Ok(depths(pool).await?.remove(KAFKA).unwrap_or_default())
 }
 
-async fn of_kafka<DB: Store>(connection: &mut DB::Connection) -> Result<Depth, Failure> {
+async fn of_kafka<DB: TransactionStore>(connection: &mut DB::Connection) -> Result<Depth, Failure> {
     let (events, refused, oldest) = sql("
         SELECT (SELECT count(*) FROM (SELECT FROM handstamp.outbox LIMIT 100000) AS counted),
                (SELECT count(*) FROM (SELECT FROM handstamp.outbox WHERE retry_at IS NOT NULL LIMIT 100000)
@@ -55,10 +54,10 @@ async fn of_kafka<DB: Store>(connection: &mut DB::Connection) -> Result<Depth, F
 ///
 /// # Errors
 /// `Environment`.
-pub async fn depths<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<String, Depth>, Failure> {
+pub async fn depths<DB: TransactionStore>(pool: &Pool<DB>) -> Result<BTreeMap<String, Depth>, Failure> {
     let mut transaction = within(HOUSEKEEPING, begin_reading(pool)).await.map_err(unread)?;
     let connection = &mut *transaction;
-    DB::prepare_search(connection).timed::<DB>(READING).await?;
+    prepare_search::<DB>(connection).timed::<DB>(READING).await?;
     let kafka = (KAFKA.to_owned(), of_kafka::<DB>(connection).await?);
     // The recursion finds the destinations without scanning their backlogs.
     let sinks: Vec<SinkDepth> = sql("

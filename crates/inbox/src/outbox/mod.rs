@@ -23,15 +23,64 @@ use uuid::Uuid;
 pub use self::depth::{Depth, depth, depths};
 pub use self::position::RelayPosition;
 pub use self::writer::EventWriter;
-use crate::api::Store;
-use crate::db::{Dialect, FromRow, Row, Syntax, Timed as _, acquire};
+use crate::db::{Dialect, FromRow, Row, Syntax, Timed as _, acquire, prepare_search};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::message::Headers;
 pub use handstamp_core::sink::{KAFKA, NewEvent};
 use handstamp_flow::Millis;
 use handstamp_flow::relay::{EventRow, RoundShape};
 pub use handstamp_flow::relay::{Read, Readiness, Round};
+
+/// The relay's statements.
+pub trait OutboxStore: TransactionStore {
+    /// Returns whether a round selects any event. It may count blocked events.
+    fn has_events(
+        connection: &mut Self::Connection,
+        destination: &str,
+        round: &Round,
+        floors: &[i64],
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
+    /// Runs one of a round's reads. Each shard's events end at about `bytes` of payload.
+    fn waiting_events(
+        connection: &mut Self::Connection,
+        destination: &str,
+        round: &Round,
+        read: &Read,
+        bytes: usize,
+    ) -> impl Future<Output = sqlx::Result<Vec<WaitingEvent>>> + Send;
+
+    /// Deletes events by shard and row id.
+    fn delete_events(
+        connection: &mut Self::Connection,
+        destination: &str,
+        events: &[(i16, i64)],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Records why events were refused and schedules their retries.
+    fn defer_events(
+        connection: &mut Self::Connection,
+        destination: &str,
+        events: &[RefusedEvent],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Locks some shards that have events for a round until the transaction ends, starting at `first`. Skips locked
+    /// shards. Returns `None` if the destination has no shards.
+    fn hold_shards(
+        connection: &mut Self::Connection,
+        destination: &str,
+        round: &Round,
+        floors: &[i64],
+        first: i16,
+    ) -> impl Future<Output = sqlx::Result<Option<Vec<i16>>>> + Send;
+
+    /// Locks the shards of these outbox events, waiting for a relay that holds them.
+    fn lock_shards(
+        connection: &mut Self::Connection,
+        ids: &[i64],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+}
 
 const READING: &str = "reading the outbox";
 
@@ -101,7 +150,7 @@ pub struct RefusedEvent {
 }
 
 /// A batch of events locked against other relays. If it is dropped, a lease remains until it expires.
-pub struct LockedEvents<DB: Store> {
+pub struct LockedEvents<DB: TransactionStore> {
     lock: BatchLock<DB>,
     destination: String,
     /// The events. Those of one key are in the order they were written.
@@ -119,12 +168,12 @@ pub enum NotLocked {
     Busy,
 }
 
-enum BatchLock<DB: Store> {
+enum BatchLock<DB: TransactionStore> {
     Shards(Transaction<DB>),
     Lease { pool: Pool<DB>, holder: Uuid },
 }
 
-impl<DB: Store> LockedEvents<DB> {
+impl<DB: OutboxStore> LockedEvents<DB> {
     /// Locks a round's events.
     ///
     /// # Errors
@@ -226,7 +275,7 @@ impl<DB: Store> LockedEvents<DB> {
         };
         let (connection, destination) = (transaction.connection(), &self.destination);
         if let Some(holder) = holder {
-            DB::prepare_search(connection).timed::<DB>("recording published events").await?;
+            prepare_search::<DB>(connection).timed::<DB>("recording published events").await?;
             relay_leases::release::<DB>(connection, destination, holder).await?;
         }
         DB::delete_events(connection, destination, sent).timed::<DB>("recording published events").await?;
@@ -240,7 +289,7 @@ impl<DB: Store> LockedEvents<DB> {
 }
 
 /// Locks shards and returns them, or leases a destination that has none.
-async fn lock<DB: Store>(
+async fn lock<DB: OutboxStore>(
     connection: &mut DB::Connection,
     destination: &str,
     round: &Round,
@@ -250,7 +299,7 @@ async fn lock<DB: Store>(
 ) -> sqlx::Result<Result<Option<Vec<i16>>, NotLocked>> {
     match DB::SYNTAX {
         Syntax::Postgres => {
-            DB::prepare_search(connection).await?;
+            prepare_search::<DB>(connection).await?;
             let Some(floors) = position.locate::<DB>(connection, destination, round, now).await? else {
                 return Ok(Err(NotLocked::Empty));
             };

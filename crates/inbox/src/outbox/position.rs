@@ -1,7 +1,6 @@
 //! Runs the reads that fill a round, and keeps a relay's place in the outbox between rounds.
 
-use super::{READING, WaitingEvent};
-use crate::api::Store;
+use super::{OutboxStore, READING, WaitingEvent};
 use crate::db::{Syntax, Timed as _, floors, sql};
 use crate::failure::Failure;
 use handstamp_core::sink::KAFKA;
@@ -23,7 +22,7 @@ pub struct RelayPosition {
 
 impl RelayPosition {
     /// Returns the lowest id that a round's events can have in each shard, or `None` if the outbox is known to be empty.
-    pub(super) async fn locate<DB: Store>(
+    pub(super) async fn locate<DB: OutboxStore>(
         &mut self,
         connection: &mut DB::Connection,
         destination: &str,
@@ -55,7 +54,7 @@ impl RelayPosition {
     }
 
     /// Reads a round's events from these locked shards. While they have only blocked events, it locks the next ones.
-    pub(super) async fn select_from_any<DB: Store>(
+    pub(super) async fn select_from_any<DB: OutboxStore>(
         &mut self,
         connection: &mut DB::Connection,
         destination: &str,
@@ -81,7 +80,7 @@ impl RelayPosition {
     }
 
     /// Reads a round's events from these locked shards, or from a leased destination.
-    pub(super) async fn select<DB: Store>(
+    pub(super) async fn select<DB: OutboxStore>(
         &mut self,
         connection: &mut DB::Connection,
         destination: &str,

@@ -1,6 +1,6 @@
 use sqlx::{PgConnection, Postgres};
 
-use super::{RefusedEvent, WaitingEvent};
+use super::{OutboxStore, RefusedEvent, WaitingEvent};
 use crate::db::schema::query;
 use crate::db::{Statement, sql};
 use handstamp_core::sink::KAFKA;
@@ -111,117 +111,120 @@ const READ_FOR_SINK: &str = read_events!(
                            AND (refused.destination = $15 AND refused.topic = e.topic AND refused.id < e.id)::int4 = 1)"
 );
 
-pub(crate) async fn has_events(
-    connection: &mut PgConnection,
-    destination: &str,
-    round: &Round,
-    floors: &[i64],
-) -> sqlx::Result<bool> {
-    let exists = match destination {
-        KAFKA => bind_round(ANY_FOR_KAFKA, round, floors),
-        sink => bind_round(ANY_FOR_SINK, round, floors).bind(sink),
-    };
-    exists.fetch_one(connection).await
-}
-
-pub(crate) async fn waiting_events(
-    connection: &mut PgConnection,
-    destination: &str,
-    round: &Round,
-    read: &Read,
-    bytes: usize,
-) -> sqlx::Result<Vec<WaitingEvent>> {
-    fn column<T, C>(rows: &[T], value: impl Fn(&T) -> C) -> Vec<C> {
-        rows.iter().map(value).collect()
+impl OutboxStore for Postgres {
+    async fn has_events(
+        connection: &mut PgConnection,
+        destination: &str,
+        round: &Round,
+        floors: &[i64],
+    ) -> sqlx::Result<bool> {
+        let exists = match destination {
+            KAFKA => bind_round(ANY_FOR_KAFKA, round, floors),
+            sink => bind_round(ANY_FOR_SINK, round, floors).bind(sink),
+        };
+        exists.fetch_one(connection).await
     }
-    let Read { shards, passed_topics, passed_keys } = read;
-    let skipping: Vec<_> = shards.iter().filter(|part| part.skips_blocked).map(|part| part.shard).collect();
-    let text = if destination == KAFKA { READ_FOR_KAFKA } else { READ_FOR_SINK };
-    let events = bind_round(text, round, &column(shards, |part| part.from))
-        .bind_list(column(shards, |part| part.shard))
-        .bind_list(column(shards, |part| i64::from(part.limit)))
-        .bind_list(skipping)
-        .bind_list(column(passed_topics, |(shard, _)| *shard))
-        .bind_list(column(passed_topics, |(_, topic)| topic.clone()))
-        .bind_list(column(passed_keys, |(shard, ..)| *shard))
-        .bind_list(column(passed_keys, |(_, topic, _)| topic.clone()))
-        .bind_list(column(passed_keys, |(.., key)| key.clone()))
-        .bind(i64::try_from(bytes).unwrap_or(i64::MAX))
-        .bind_list(column(shards, |part| part.until));
-    if destination == KAFKA { events } else { events.bind(destination) }.fetch_all(connection).await
-}
 
-pub(crate) async fn delete_events(
-    connection: &mut PgConnection,
-    destination: &str,
-    events: &[(i16, i64)],
-) -> sqlx::Result<()> {
-    let (shards, ids): (Vec<_>, Vec<_>) = events.iter().copied().unzip();
-    let delete = match destination {
-        KAFKA => query(
-            "DELETE FROM handstamp.outbox WHERE ctid = ANY (ARRAY(
-                 SELECT (SELECT ctid FROM handstamp.outbox WHERE shard = sent.shard AND id = sent.id)
-                 FROM unnest($1::int2[], $2::int8[]) AS sent (shard, id)))",
-        )
-        .bind(shards),
-        _ => query("DELETE FROM handstamp.sink_outbox WHERE id = ANY ($1)").persistent(false),
-    };
-    delete.bind(ids).execute(connection).await.map(drop)
-}
-
-pub(crate) async fn defer_events(
-    connection: &mut PgConnection,
-    destination: &str,
-    events: &[RefusedEvent],
-) -> sqlx::Result<()> {
-    let update = match destination {
-        KAFKA => query(
-            "UPDATE handstamp.outbox o SET error = refused.error, retry_at = now() + make_interval(secs => again_in)
-             FROM unnest($1::int2[], $2::int8[], $3::text[], $4::int4[]) AS refused (shard, id, error, again_in)
-             WHERE o.shard = refused.shard AND o.id = refused.id",
-        )
-        .bind(events.iter().map(|event| event.shard).collect::<Vec<_>>()),
-        _ => query(
-            "UPDATE handstamp.sink_outbox o SET error = refused.error, retry_at = now() + make_interval(secs => again_in)
-             FROM unnest($1::int8[], $2::text[], $3::int4[]) AS refused (id, error, again_in)
-             WHERE o.id = refused.id",
-        ),
-    };
-    let update = update
-        .persistent(false)
-        .bind(events.iter().map(|event| event.id).collect::<Vec<_>>())
-        .bind(events.iter().map(|event| event.error.as_str()).collect::<Vec<_>>())
-        .bind(events.iter().map(|event| event.retry_in_seconds).collect::<Vec<_>>());
-    update.execute(connection).await.map(drop)
-}
-
-pub(crate) async fn hold_shards(
-    connection: &mut PgConnection,
-    destination: &str,
-    round: &Round,
-    floors: &[i64],
-    first: i16,
-) -> sqlx::Result<Option<Vec<i16>>> {
-    if destination != KAFKA {
-        return Ok(None);
+    async fn waiting_events(
+        connection: &mut PgConnection,
+        destination: &str,
+        round: &Round,
+        read: &Read,
+        bytes: usize,
+    ) -> sqlx::Result<Vec<WaitingEvent>> {
+        fn column<T, C>(rows: &[T], value: impl Fn(&T) -> C) -> Vec<C> {
+            rows.iter().map(value).collect()
+        }
+        let Read { shards, passed_topics, passed_keys } = read;
+        let skipping: Vec<_> =
+            shards.iter().filter(|part| part.skips_blocked).map(|part| part.shard).collect();
+        let text = if destination == KAFKA { READ_FOR_KAFKA } else { READ_FOR_SINK };
+        let events = bind_round(text, round, &column(shards, |part| part.from))
+            .bind_list(column(shards, |part| part.shard))
+            .bind_list(column(shards, |part| i64::from(part.limit)))
+            .bind_list(skipping)
+            .bind_list(column(passed_topics, |(shard, _)| *shard))
+            .bind_list(column(passed_topics, |(_, topic)| topic.clone()))
+            .bind_list(column(passed_keys, |(shard, ..)| *shard))
+            .bind_list(column(passed_keys, |(_, topic, _)| topic.clone()))
+            .bind_list(column(passed_keys, |(.., key)| key.clone()))
+            .bind(i64::try_from(bytes).unwrap_or(i64::MAX))
+            .bind_list(column(shards, |part| part.until));
+        if destination == KAFKA { events } else { events.bind(destination) }.fetch_all(connection).await
     }
-    bind_round(HOLD_SHARDS, round, floors)
-        .bind(i64::from(round.size))
-        .bind(first)
-        .fetch_all(connection)
-        .await
-        .map(Some)
-}
 
-pub(crate) async fn lock_shards(connection: &mut PgConnection, ids: &[i64]) -> sqlx::Result<()> {
-    // A relay that waits for a broker holds its shards for longer than the usual lock timeout.
-    query("SET LOCAL lock_timeout = '20s'").execute(&mut *connection).await?;
-    query(
-        "SELECT shard FROM handstamp.outbox_shards
-         WHERE shard IN (SELECT shard FROM handstamp.outbox WHERE id = ANY ($1)) ORDER BY shard FOR UPDATE",
-    )
-    .bind(ids)
-    .execute(&mut *connection)
-    .await?;
-    Ok(())
+    async fn delete_events(
+        connection: &mut PgConnection,
+        destination: &str,
+        events: &[(i16, i64)],
+    ) -> sqlx::Result<()> {
+        let (shards, ids): (Vec<_>, Vec<_>) = events.iter().copied().unzip();
+        let delete = match destination {
+            KAFKA => query(
+                "DELETE FROM handstamp.outbox WHERE ctid = ANY (ARRAY(
+                     SELECT (SELECT ctid FROM handstamp.outbox WHERE shard = sent.shard AND id = sent.id)
+                     FROM unnest($1::int2[], $2::int8[]) AS sent (shard, id)))",
+            )
+            .bind(shards),
+            _ => query("DELETE FROM handstamp.sink_outbox WHERE id = ANY ($1)").persistent(false),
+        };
+        delete.bind(ids).execute(connection).await.map(drop)
+    }
+
+    async fn defer_events(
+        connection: &mut PgConnection,
+        destination: &str,
+        events: &[RefusedEvent],
+    ) -> sqlx::Result<()> {
+        let update = match destination {
+            KAFKA => query(
+                "UPDATE handstamp.outbox o SET error = refused.error, retry_at = now() + make_interval(secs => again_in)
+                 FROM unnest($1::int2[], $2::int8[], $3::text[], $4::int4[]) AS refused (shard, id, error, again_in)
+                 WHERE o.shard = refused.shard AND o.id = refused.id",
+            )
+            .bind(events.iter().map(|event| event.shard).collect::<Vec<_>>()),
+            _ => query(
+                "UPDATE handstamp.sink_outbox o SET error = refused.error, retry_at = now() + make_interval(secs => again_in)
+                 FROM unnest($1::int8[], $2::text[], $3::int4[]) AS refused (id, error, again_in)
+                 WHERE o.id = refused.id",
+            ),
+        };
+        let update = update
+            .persistent(false)
+            .bind(events.iter().map(|event| event.id).collect::<Vec<_>>())
+            .bind(events.iter().map(|event| event.error.as_str()).collect::<Vec<_>>())
+            .bind(events.iter().map(|event| event.retry_in_seconds).collect::<Vec<_>>());
+        update.execute(connection).await.map(drop)
+    }
+
+    async fn hold_shards(
+        connection: &mut PgConnection,
+        destination: &str,
+        round: &Round,
+        floors: &[i64],
+        first: i16,
+    ) -> sqlx::Result<Option<Vec<i16>>> {
+        if destination != KAFKA {
+            return Ok(None);
+        }
+        bind_round(HOLD_SHARDS, round, floors)
+            .bind(i64::from(round.size))
+            .bind(first)
+            .fetch_all(connection)
+            .await
+            .map(Some)
+    }
+
+    async fn lock_shards(connection: &mut PgConnection, ids: &[i64]) -> sqlx::Result<()> {
+        // A relay that waits for a broker holds its shards for longer than the usual lock timeout.
+        query("SET LOCAL lock_timeout = '20s'").execute(&mut *connection).await?;
+        query(
+            "SELECT shard FROM handstamp.outbox_shards
+             WHERE shard IN (SELECT shard FROM handstamp.outbox WHERE id = ANY ($1)) ORDER BY shard FOR UPDATE",
+        )
+        .bind(ids)
+        .execute(&mut *connection)
+        .await?;
+        Ok(())
+    }
 }

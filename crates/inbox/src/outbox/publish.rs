@@ -1,7 +1,7 @@
 //! Inserts events. Each function starts with a write, because SQLite may refuse one after a read.
 
 use crate::db::hints::{self, WorkKind};
-use crate::db::{ConsumerId, Session, Syntax, Timed as _, Value, id_sequences};
+use crate::db::{ConsumerId, Session, Syntax, Value, id_sequences};
 use handstamp_core::record::{KAFKA, NewEvent};
 
 /// The publisher of events that no handler wrote.

@@ -4,10 +4,9 @@
 
 use uuid::Uuid;
 
-use crate::api::Store;
 use crate::db::{Syntax, Timed as _, sql};
 use crate::failure::Failure;
-use crate::transaction::HOUSEKEEPING;
+use crate::transaction::{HOUSEKEEPING, TransactionStore};
 
 /// How long a lease lasts. It exceeds the longest send, and bounds the delay after a relay crashes.
 const LEASE_SECONDS: i32 = 15;
@@ -20,7 +19,7 @@ macro_rules! live_row {
 }
 
 /// Takes a destination's lease. Returns `false` if it is held or paused.
-pub(crate) async fn take<DB: Store>(
+pub(crate) async fn take<DB: TransactionStore>(
     connection: &mut DB::Connection,
     destination: &str,
     holder: Uuid,
@@ -57,7 +56,7 @@ pub(crate) async fn take<DB: Store>(
     Ok(taken > 0)
 }
 
-pub(crate) async fn release<DB: Store>(
+pub(crate) async fn release<DB: TransactionStore>(
     connection: &mut DB::Connection,
     destination: &str,
     holder: Uuid,
@@ -90,7 +89,7 @@ pub(crate) async fn release<DB: Store>(
 
 /// Locks the leases of these events' destinations, and returns whether all are free. Briefly pauses the held ones,
 /// because a busy relay would take its lease again before the caller's next attempt.
-pub(crate) async fn pause<DB: Store>(
+pub(crate) async fn pause<DB: TransactionStore>(
     connection: &mut DB::Connection,
     events: &[i64],
 ) -> Result<bool, Failure> {

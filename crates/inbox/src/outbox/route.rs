@@ -3,10 +3,10 @@
 use serde_json::json;
 use sqlx::Pool;
 
-use crate::api::Store;
+use super::OutboxStore;
 use crate::db::{Dialect, FromRow, Row, Timed as _, audit, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_flow::relay::{ClusterNames, RouteDecision, StoredRoute, cluster_of};
 
 const STEP: &str = "checking the outbox's route";
@@ -37,7 +37,7 @@ pub enum Agreement {
 }
 
 /// Compares a relay's route with the stored one.
-pub async fn agree<DB: Store>(
+pub async fn agree<DB: TransactionStore>(
     pool: &Pool<DB>,
     destination: &str,
     own: OwnRoute<'_>,
@@ -47,7 +47,7 @@ pub async fn agree<DB: Store>(
     transaction.commit().await.map(|()| agreement)
 }
 
-pub(super) async fn agree_on<DB: Store>(
+pub(super) async fn agree_on<DB: TransactionStore>(
     connection: &mut DB::Connection,
     destination: &str,
     own: OwnRoute<'_>,
@@ -98,7 +98,7 @@ impl FromRow for RouteRow {
 }
 
 /// Reads the route and the recorded addresses, after storing `default` if there is none.
-async fn read<DB: Store>(
+async fn read<DB: TransactionStore>(
     connection: &mut DB::Connection,
     destination: &str,
     default: &str,
@@ -125,7 +125,11 @@ async fn read<DB: Store>(
 }
 
 /// Replaces the route, and returns the previous one.
-pub async fn change<DB: Store>(pool: &Pool<DB>, destination: &str, route: &str) -> Result<String, Failure> {
+pub async fn change<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    destination: &str,
+    route: &str,
+) -> Result<String, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let previous = read::<DB>(connection, destination, route).await?.0.route;
@@ -142,7 +146,7 @@ pub async fn change<DB: Store>(pool: &Pool<DB>, destination: &str, route: &str) 
 
 /// Gives the waiting events of the cluster `from`, or of all others, to a route's cluster, and makes the refused ones due.
 /// It commits in batches, because there may be millions. Timers come first, because they become events.
-pub async fn adopt<DB: Store>(pool: &Pool<DB>, route: &str, from: Option<&str>) -> Result<(), Failure> {
+pub async fn adopt<DB: OutboxStore>(pool: &Pool<DB>, route: &str, from: Option<&str>) -> Result<(), Failure> {
     const TIMERS: &str = "
         UPDATE handstamp.timers SET cluster = $1 WHERE id IN (
             SELECT id FROM handstamp.timers WHERE cluster <> $1 AND cluster = coalesce($2, cluster) LIMIT $3)";

@@ -5,8 +5,8 @@ use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::server;
+use crate::transaction::TransactionStore;
 
 /// The workers of this process that relay to Kafka. It is global because `apply` has no worker.
 static WORKERS: RwLock<Vec<WritingWorker>> = RwLock::new(Vec::new());
@@ -41,7 +41,7 @@ impl EventWriter {
     }
 
     /// Makes this the writer of these consumers, for as long as it exists.
-    pub fn register<DB: Store>(self: &Arc<Self>, pool: &Pool<DB>, consumers: Vec<&'static str>) {
+    pub fn register<DB: TransactionStore>(self: &Arc<Self>, pool: &Pool<DB>, consumers: Vec<&'static str>) {
         let mut workers = WORKERS.write().unwrap_or_else(PoisonError::into_inner);
         workers.retain(|worker| worker.writer.strong_count() > 0);
         workers.push(WritingWorker {
@@ -52,7 +52,7 @@ impl EventWriter {
     }
 
     /// Returns the writer of the latest worker that has this consumer, or else of the database's only worker.
-    pub(crate) fn of<DB: Store>(pool: &Pool<DB>, consumer: &str) -> Option<Arc<Self>> {
+    pub(crate) fn of<DB: TransactionStore>(pool: &Pool<DB>, consumer: &str) -> Option<Arc<Self>> {
         let (database, workers) =
             (server::address(pool), WORKERS.read().unwrap_or_else(PoisonError::into_inner));
         let local = || {

@@ -8,18 +8,19 @@ use sqlx::Pool;
 use tokio::time::sleep;
 
 use super::SweepThrottle;
-use crate::api::Store;
 use crate::db::{self, ConsumerId, Timed as _, acquire, audit, seconds, sql};
 use crate::dead_letters::erasure::BATCH;
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::transitions;
 
 /// Returns the period of each consumer that has one.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn periods<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<ConsumerId, Duration>, Failure> {
+pub async fn periods<DB: TransactionStore>(
+    pool: &Pool<DB>,
+) -> Result<BTreeMap<ConsumerId, Duration>, Failure> {
     let rows: Vec<(i16, i32)> =
         sql("SELECT id, erase_after FROM handstamp.consumers WHERE erase_after IS NOT NULL")
             .fetch_all(&mut *acquire(pool).await?)
@@ -35,7 +36,11 @@ pub async fn periods<DB: Store>(pool: &Pool<DB>) -> Result<BTreeMap<ConsumerId, 
 ///
 /// # Errors
 /// `Configuration` if there is no such consumer; `Environment` or `CommitUnknown`.
-pub async fn set<DB: Store>(pool: &Pool<DB>, name: &str, period: Option<Duration>) -> Result<(), Failure> {
+pub async fn set<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    name: &str,
+    period: Option<Duration>,
+) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let (id, after) = (db::consumer::find::<DB>(connection, name).await?.id, period.map(seconds));
@@ -53,7 +58,7 @@ pub async fn set<DB: Store>(pool: &Pool<DB>, name: &str, period: Option<Duration
 ///
 /// # Errors
 /// `Environment`.
-pub async fn count<DB: Store>(
+pub async fn count<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     period: Duration,
@@ -75,7 +80,11 @@ pub async fn count<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Earlier batches stay erased.
-pub async fn sweep<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, paced: bool) -> Result<u64, Failure> {
+pub async fn sweep<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    paced: bool,
+) -> Result<u64, Failure> {
     let mut erased = 0;
     loop {
         let began = Instant::now();

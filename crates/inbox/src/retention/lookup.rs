@@ -3,12 +3,11 @@
 use serde_json::json;
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::consumers::pruning::{self, SweepRecord};
-use crate::db::{self, ConsumerId, Dialect, Timed as _, acquire, audit, sql};
+use crate::db::{self, ConsumerId, Timed as _, acquire, audit, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::{ProcessedAt, processed_at};
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::DeadLetter;
 
 /// A key's inbox entry and dead letters.
@@ -35,7 +34,7 @@ pub struct NamedKey<'a> {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn look_up<DB: Store>(
+pub async fn look_up<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     key: &[u8],
@@ -47,7 +46,7 @@ pub async fn look_up<DB: Store>(
 }
 
 /// Returns the dead letters with this key, oldest first.
-async fn letters<DB: Store>(
+async fn letters<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     key: &[u8],
@@ -65,7 +64,7 @@ async fn letters<DB: Store>(
 /// # Errors
 /// `Configuration` if the consumer or key does not exist, or the key has an open dead letter; `Environment` or
 /// `CommitUnknown`.
-pub async fn forget<DB: Store>(
+pub async fn forget<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: &str,
     key: NamedKey<'_>,

@@ -25,20 +25,19 @@ pub use self::sweep::{Batch, Sweep, count};
 pub use self::throttle::SweepThrottle;
 pub use self::topics::{LONGEST_OUTAGE, RetentionCheck, evaluate, offsets_expire};
 pub use self::window::Window;
-use crate::api::Store;
 use crate::consumers::pruning::{self, CatchUpStatus, SweepRecord};
 use crate::consumers::queues;
 use crate::db::{ConsumerId, acquire};
 use crate::failure::Failure;
 use crate::keys::{self, ProcessedAt};
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::backlog;
 
 /// Records a consumer's retention window. `None` retains keys indefinitely.
 ///
 /// # Errors
 /// Fails with `Environment` or `CommitUnknown` on a database error.
-pub async fn declare<DB: Store>(
+pub async fn declare<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     window: Option<Window>,
@@ -54,7 +53,7 @@ pub async fn declare<DB: Store>(
 }
 
 /// Records a handler's `retention`. Unlimited retention needs no record, unless it replaces an earlier limit.
-pub async fn declare_option<DB: Store>(
+pub async fn declare_option<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     retention: Option<std::time::Duration>,
@@ -70,7 +69,7 @@ pub async fn declare_option<DB: Store>(
 ///
 /// # Errors
 /// Fails with `Environment` on a database error.
-pub async fn record<DB: Store>(
+pub async fn record<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
@@ -82,7 +81,7 @@ pub async fn record<DB: Store>(
 ///
 /// # Errors
 /// Fails with `Environment` on a database error.
-pub async fn now<DB: Store>(pool: &Pool<DB>) -> Result<ProcessedAt, Failure> {
+pub async fn now<DB: TransactionStore>(pool: &Pool<DB>) -> Result<ProcessedAt, Failure> {
     let mut connection = acquire(pool).await?;
     keys::now::<DB>(&mut connection).await
 }
@@ -91,7 +90,7 @@ pub async fn now<DB: Store>(pool: &Pool<DB>) -> Result<ProcessedAt, Failure> {
 ///
 /// # Errors
 /// Fails with `Environment` on a database error.
-pub async fn horizon<DB: Store>(
+pub async fn horizon<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     window: Window,

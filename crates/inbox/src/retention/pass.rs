@@ -6,14 +6,13 @@ use tokio::time::sleep;
 
 use super::days::Day;
 use super::lease::clock_skew;
-use super::sweep::BATCH_TIMEOUT;
+use super::sweep::{BATCH_TIMEOUT, SweepStore};
 use super::{Horizon, LeaseRefusal, Sweep, SweepThrottle, Window, horizon, results};
-use crate::api::Store;
 use crate::consumers::pruning::{self, CatchUpStatus, SweepRecord};
 use crate::db::{ConsumerId, acquire};
 use crate::failure::{Condition, Failure, FailureKind};
 use crate::keys::{self, ProcessedAt};
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::partition::{LogEnd, TrackedPartition};
 
 /// The default interval between sweeps. A sweep scans the whole table, and an hour is under 5% of the shortest window.
@@ -24,7 +23,7 @@ pub(super) const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 /// The lease is a row instead of a session lock, because a pooler may run each transaction in a different session. Each
 /// batch checks and renews it. It expires after two minutes without renewal.
 #[derive(Debug)]
-pub struct SweepLease<DB: Store> {
+pub struct SweepLease<DB: TransactionStore> {
     pub(super) pool: Pool<DB>,
     pub(super) consumer: ConsumerId,
     pub(super) sweeper: Arc<str>,
@@ -39,7 +38,7 @@ pub struct SweepLease<DB: Store> {
 /// Each batch deletes keys and updates the sweep record in one transaction. A sweep can therefore be abandoned at any
 /// point, and the next one prunes the rest.
 #[derive(Debug)]
-pub struct Pass<DB: Store> {
+pub struct Pass<DB: SweepStore> {
     pool: Pool<DB>,
     consumer: ConsumerId,
     sweeper: Arc<str>,
@@ -86,7 +85,7 @@ pub struct SweepReport {
     pub at: ProcessedAt,
 }
 
-impl<DB: Store> SweepLease<DB> {
+impl<DB: SweepStore> SweepLease<DB> {
     /// Tries to acquire the lease. `early` skips the checks that a sweep is enabled and due.
     ///
     /// # Errors
@@ -178,7 +177,7 @@ impl<DB: Store> SweepLease<DB> {
     }
 }
 
-impl<DB: Store> Pass<DB> {
+impl<DB: SweepStore> Pass<DB> {
     /// Returns the sweep's retention cutoff.
     #[must_use]
     pub fn horizon(&self) -> &Horizon {

@@ -4,11 +4,10 @@ use serde_json::json;
 use sqlx::Pool;
 
 use super::results::{BATCH, CallerHash, delete_batch};
-use crate::api::Store;
 use crate::db::{Consumer, ConsumerId, Timed as _, acquire, audit, sql};
 use crate::failure::Failure;
 use crate::keys::ProcessedAt;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 
 /// Selects results of one consumer.
 #[derive(Clone, Debug)]
@@ -27,7 +26,7 @@ pub enum ResultSelection {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn count<DB: Store>(
+pub async fn count<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     selection: &ResultSelection,
@@ -62,7 +61,7 @@ pub async fn count<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn last_without_caller<DB: Store>(
+pub async fn last_without_caller<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
 ) -> Result<Option<ProcessedAt>, Failure> {
@@ -81,7 +80,7 @@ pub async fn last_without_caller<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Earlier batches stay deleted, and retrying is safe.
-pub async fn erase<DB: Store>(
+pub async fn erase<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: &Consumer,
     selection: &ResultSelection,

@@ -4,10 +4,10 @@
 use sha2::{Digest as _, Sha256};
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{ConsumerId, Syntax, Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::keys::ProcessedAt;
+use crate::transaction::TransactionStore;
 use handstamp_flow::Fingerprint;
 
 /// The number of results deleted per statement.
@@ -15,7 +15,7 @@ pub(super) const BATCH: u32 = 10_000;
 
 /// Writes the result for a claimed key, replacing any left from a pruned claim. Returns `false` if the key is not in the
 /// inbox.
-pub(crate) async fn write<DB: Store>(
+pub(crate) async fn write<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     key: &[u8],
@@ -43,7 +43,7 @@ pub(crate) async fn write<DB: Store>(
 }
 
 /// Takes the right to produce a key's result until the transaction ends, unless another has it.
-pub(crate) async fn try_lock<DB: Store>(
+pub(crate) async fn try_lock<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: &str,
     key: &[u8],
@@ -67,7 +67,7 @@ pub(crate) struct StoredResult {
 }
 
 /// Reads a key's result, and in the same round trip whether its consumer is paused.
-pub(crate) async fn read<DB: Store>(
+pub(crate) async fn read<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: &str,
     key: &[u8],
@@ -115,7 +115,11 @@ pub(crate) async fn read<DB: Store>(
 
 /// Deletes the results of pruned keys. Only logs a failure: a result is unreadable without its key, and the next sweep
 /// deletes it.
-pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, forgotten_before: Option<ProcessedAt>) {
+pub async fn prune<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    forgotten_before: Option<ProcessedAt>,
+) {
     if let Some(before) = forgotten_before
         && let Err(failure) = prune_before(pool, consumer, before).await
     {
@@ -123,7 +127,7 @@ pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, forgotten_b
     }
 }
 
-async fn prune_before<DB: Store>(
+async fn prune_before<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     before: ProcessedAt,
@@ -137,7 +141,7 @@ async fn prune_before<DB: Store>(
 }
 
 /// Deletes one batch of the results of keys that were processed before `before`, and returns their number.
-pub(super) async fn delete_batch<DB: Store>(
+pub(super) async fn delete_batch<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     before: ProcessedAt,

@@ -10,8 +10,21 @@ use std::any::Any;
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
+
+/// The checks of a server.
+pub trait ServerStore: TransactionStore {
+    /// See [`examine`].
+    fn examine(pool: &Pool<Self>) -> impl Future<Output = Result<ServerCheck, Failure>> + Send;
+
+    /// Refuses a server that has daily tables but cannot use them safely.
+    fn examine_for_days(pool: &Pool<Self>) -> impl Future<Output = Result<(), Failure>> + Send;
+
+    /// Returns advice for a failed connection attempt.
+    #[must_use]
+    fn advice(refused: &sqlx::Error) -> &'static str;
+}
 
 /// The minimum supported PostgreSQL version, as a `server_version_num`.
 #[cfg(feature = "postgres")]
@@ -26,16 +39,8 @@ pub struct ServerCheck {
     pub can_listen: bool,
 }
 
-/// Checks the server behind `pool`.
-///
-/// # Errors
-/// `Configuration` if the setup is unsupported; `Environment` if the server is unreachable or currently read-only.
-pub async fn examine<DB: Store>(pool: &Pool<DB>) -> Result<ServerCheck, Failure> {
-    DB::examine(pool).await
-}
-
 /// Returns a text that is equal for pools that connect to one database at one address, whatever their role.
-pub fn address<DB: Store>(pool: &Pool<DB>) -> String {
+pub fn address<DB: TransactionStore>(pool: &Pool<DB>) -> String {
     // `to_url_lossy` panics on the name of an in-memory SQLite database.
     let options: &dyn Any = &*pool.connect_options();
     #[cfg(feature = "postgres")]
@@ -56,3 +61,11 @@ pub fn address<DB: Store>(pool: &Pool<DB>) -> String {
 }
 
 pub const CHECK_THE_ADDRESS: &str = "check the address and the role, and that the server is running";
+
+/// Checks the server behind `pool`.
+///
+/// # Errors
+/// `Configuration` if the setup is unsupported; `Environment` if the server is unreachable or currently read-only.
+pub async fn examine<DB: ServerStore>(pool: &Pool<DB>) -> Result<ServerCheck, Failure> {
+    DB::examine(pool).await
+}

@@ -2,9 +2,15 @@
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::CitusRefusal;
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
+
+/// The SQL for describing a server.
+pub trait InfoStore: TransactionStore {
+    /// Collects information about the database.
+    fn server_info(pool: &Pool<Self>) -> impl Future<Output = Result<ServerInfo, Failure>> + Send;
+}
 
 /// Information about a database.
 #[derive(Clone, Debug)]
@@ -130,9 +136,6 @@ pub struct SqliteInfo {
 }
 
 /// Collects information about the database.
-///
-/// # Errors
-/// `Environment`.
-pub async fn server_info<DB: Store>(pool: &Pool<DB>) -> Result<ServerInfo, Failure> {
+pub async fn server_info<DB: InfoStore>(pool: &Pool<DB>) -> Result<ServerInfo, Failure> {
     DB::server_info(pool).await
 }

@@ -8,13 +8,12 @@ use serde::{Deserialize, Serialize};
 use sqlx::Pool;
 use uuid::Uuid;
 
-use super::Caveat;
-use crate::api::Store;
+use super::{Caveat, StatusStore};
 use crate::consumers;
 use crate::db::consumer::HEARTBEAT_TIMEOUT;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
 use crate::failure::Failure;
-use crate::transaction::{Connections, SharedConnection};
+use crate::transaction::{Connections, SharedConnection, TransactionStore};
 
 /// How many seconds of message counts are kept: a day, and a margin for the console's longest chart interval.
 const ACTIVITY_RETENTION: i64 = 25 * 3_600;
@@ -134,7 +133,7 @@ pub struct HaltedPartition {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn write<DB: Store>(
+pub async fn write<DB: StatusStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     worker: Uuid,
@@ -148,7 +147,7 @@ pub async fn write<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn write_all<DB: Store>(
+pub async fn write_all<DB: StatusStore>(
     shared: &SharedConnection<DB>,
     worker: Uuid,
     rows: &[(ConsumerId, MessageCounts, WorkerStatus)],
@@ -167,7 +166,7 @@ pub async fn write_all<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn add_activity<DB: Store>(
+pub async fn add_activity<DB: StatusStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     counts: MessageCounts,
@@ -184,7 +183,11 @@ pub async fn add_activity<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn withdraw<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, worker: Uuid) -> Result<(), Failure> {
+pub async fn withdraw<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    worker: Uuid,
+) -> Result<(), Failure> {
     sql("DELETE FROM handstamp.heartbeats WHERE consumer = $1 AND worker = $2")
         .bind(consumer.0)
         .bind(worker)
@@ -199,7 +202,7 @@ pub async fn withdraw<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, worker: 
 ///
 /// # Errors
 /// `Environment`.
-pub async fn last_applied<DB: Store>(
+pub async fn last_applied<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
 ) -> Result<Option<[Duration; 2]>, Failure> {
@@ -218,7 +221,7 @@ pub async fn last_applied<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+pub async fn prune<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     let connections = Connections::of(pool);
     let mut connection = connections.acquire().await?;
     // Like the other writes, this commits asynchronously.
@@ -248,7 +251,7 @@ pub async fn prune<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn latest<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
+pub async fn latest<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
     read(pool, false).await
 }
 
@@ -256,11 +259,11 @@ pub async fn latest<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failur
 ///
 /// # Errors
 /// `Environment`.
-pub async fn direct<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
+pub async fn direct<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
     Ok(read(pool, true).await?.into_iter().filter(Heartbeat::is_live).collect())
 }
 
-async fn read<DB: Store>(pool: &Pool<DB>, direct: bool) -> Result<Vec<Heartbeat>, Failure> {
+async fn read<DB: TransactionStore>(pool: &Pool<DB>, direct: bool) -> Result<Vec<Heartbeat>, Failure> {
     // An error text cannot match the pattern, because JSON escapes its quotes.
     sql(r#"
         SELECT consumer, age, status
@@ -282,7 +285,9 @@ async fn read<DB: Store>(pool: &Pool<DB>, direct: bool) -> Result<Vec<Heartbeat>
 ///
 /// # Errors
 /// `Environment`.
-pub async fn halted_partitions<DB: Store>(pool: &Pool<DB>) -> Result<Vec<HaltedPartition>, Failure> {
+pub async fn halted_partitions<DB: TransactionStore>(
+    pool: &Pool<DB>,
+) -> Result<Vec<HaltedPartition>, Failure> {
     let mut reasons = BTreeMap::new();
     // A killed worker looks alive for a while, so the newest report of a partition wins.
     for heartbeat in latest(pool).await?.into_iter().filter(Heartbeat::is_live) {
@@ -326,7 +331,7 @@ pub async fn halted_partitions<DB: Store>(pool: &Pool<DB>) -> Result<Vec<HaltedP
 ///
 /// # Errors
 /// `Environment`.
-pub async fn activity<DB: Store>(
+pub async fn activity<DB: TransactionStore>(
     pool: &Pool<DB>,
     step: u16,
     intervals: u16,

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 
 use sqlx::Pool;
 
-use crate::api::Store;
+use super::StatusStore;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
 use crate::failure::{Failure, Reason};
 use crate::keys::ProcessedAt;
 use crate::transaction::HOUSEKEEPING;
 use crate::waiting::DIRECT_SOURCE;
-use crate::waiting::backlog::stored;
 
 /// The encoded name of a job's first header.
 const JOB_HEADER: &[u8] = b"\0\0\0\x08event_id";
@@ -90,7 +89,7 @@ impl FromRow for LetterCount {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn inbox_stats<DB: Store>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
+pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
     let step = "reading inbox statistics";
     let mut connection = acquire(pool).await?;
     let (counted, keys) = DB::key_counts(&mut connection, pages).timed_by(HOUSEKEEPING, step).await?;

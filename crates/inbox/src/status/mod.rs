@@ -8,5 +8,7 @@ pub mod poll;
 pub(crate) mod postgres;
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite;
+mod store;
 
 pub use self::caveat::Caveat;
+pub use self::store::StatusStore;

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::Store;
 use crate::db::hints::WorkKind;
 use crate::db::{Timed as _, sql};
 use crate::failure::Failure;
-use crate::transaction::SharedConnection;
+use crate::transaction::{SharedConnection, TransactionStore};
 use handstamp_flow::poll::DueCursor;
 
 /// The result of a poll. Only PostgreSQL has the numbers.
@@ -21,7 +20,7 @@ pub struct Polled {
 }
 
 /// Polls the rows after the `recent` ids, or all rows.
-pub async fn run<DB: Store>(
+pub async fn run<DB: TransactionStore>(
     shared: &SharedConnection<DB>,
     consumers: &[&str],
     has_outbox: bool,

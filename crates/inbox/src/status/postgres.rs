@@ -1,9 +1,10 @@
-//! These writes commit asynchronously. Otherwise each would leave a backend waiting while a synchronous standby is
+//! The writes commit asynchronously. Otherwise each would leave a backend waiting while a synchronous standby is
 //! down.
 
-use sqlx::PgConnection;
+use sqlx::{PgConnection, Postgres};
 use uuid::Uuid;
 
+use super::StatusStore;
 use super::heartbeats::MessageCounts;
 use super::inbox_stats::KeyCount;
 use crate::db::schema::{query, query_as, query_scalar};
@@ -23,99 +24,98 @@ macro_rules! add_activity {
     };
 }
 
-pub(crate) async fn write_heartbeats(
-    connection: &mut PgConnection,
-    worker: Uuid,
-    rows: &[(ConsumerId, MessageCounts, String)],
-) -> sqlx::Result<()> {
-    let counts =
-        |of: fn(&MessageCounts) -> i64| rows.iter().map(|(_, totals, _)| of(totals)).collect::<Vec<_>>();
-    // All parts of a statement share one snapshot, so `previous` is the row before the upsert. Workers lock the buckets in
-    // one order.
-    let write = concat!(
-        "WITH written AS (
-             INSERT INTO handstamp.heartbeats (worker, seen_at, consumer, applied, duplicates, failed, parked, status)
-             SELECT $1, floor(extract(epoch FROM now())), * FROM unnest($2, $3, $4, $5, $6, $7)
-             ON CONFLICT (consumer, worker) DO UPDATE
-             SET seen_at = excluded.seen_at, applied = excluded.applied, duplicates = excluded.duplicates,
-                 failed = excluded.failed, parked = excluded.parked, status = excluded.status
-             RETURNING *
-         ), bucket AS (",
-        add_activity!(
-            "SELECT consumer, w.seen_at / 10 * 10, w.applied - coalesce(previous.applied, 0),
-                    w.duplicates - coalesce(previous.duplicates, 0), w.failed - coalesce(previous.failed, 0),
-                    w.parked - coalesce(previous.parked, 0)
-             FROM written w LEFT JOIN handstamp.heartbeats previous USING (consumer, worker)
-             WHERE w.applied + w.duplicates + w.failed + w.parked
-                   > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)
-             ORDER BY consumer"
-        ),
-        ") SELECT set_config('synchronous_commit', 'off', true)"
-    );
-    query(write)
-        .bind(worker)
-        .bind(rows.iter().map(|(consumer, ..)| consumer.0).collect::<Vec<_>>())
-        .bind(counts(|totals| totals.applied))
-        .bind(counts(|totals| totals.duplicates))
-        .bind(counts(|totals| totals.failed))
-        .bind(counts(|totals| totals.parked))
-        .bind(rows.iter().map(|(.., status)| status.as_str()).collect::<Vec<_>>())
-        .execute(connection)
-        .await
-        .map(drop)
-}
+impl StatusStore for Postgres {
+    async fn write_heartbeats(
+        connection: &mut PgConnection,
+        worker: Uuid,
+        rows: &[(ConsumerId, MessageCounts, String)],
+    ) -> sqlx::Result<()> {
+        let counts =
+            |of: fn(&MessageCounts) -> i64| rows.iter().map(|(_, totals, _)| of(totals)).collect::<Vec<_>>();
+        // All parts of a statement share one snapshot, so `previous` is the row before the upsert. Workers lock the buckets in
+        // one order.
+        let write = concat!(
+            "WITH written AS (
+                 INSERT INTO handstamp.heartbeats (worker, seen_at, consumer, applied, duplicates, failed, parked, status)
+                 SELECT $1, floor(extract(epoch FROM now())), * FROM unnest($2, $3, $4, $5, $6, $7)
+                 ON CONFLICT (consumer, worker) DO UPDATE
+                 SET seen_at = excluded.seen_at, applied = excluded.applied, duplicates = excluded.duplicates,
+                     failed = excluded.failed, parked = excluded.parked, status = excluded.status
+                 RETURNING *
+             ), bucket AS (",
+            add_activity!(
+                "SELECT consumer, w.seen_at / 10 * 10, w.applied - coalesce(previous.applied, 0),
+                        w.duplicates - coalesce(previous.duplicates, 0), w.failed - coalesce(previous.failed, 0),
+                        w.parked - coalesce(previous.parked, 0)
+                 FROM written w LEFT JOIN handstamp.heartbeats previous USING (consumer, worker)
+                 WHERE w.applied + w.duplicates + w.failed + w.parked
+                       > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)
+                 ORDER BY consumer"
+            ),
+            ") SELECT set_config('synchronous_commit', 'off', true)"
+        );
+        query(write)
+            .bind(worker)
+            .bind(rows.iter().map(|(consumer, ..)| consumer.0).collect::<Vec<_>>())
+            .bind(counts(|totals| totals.applied))
+            .bind(counts(|totals| totals.duplicates))
+            .bind(counts(|totals| totals.failed))
+            .bind(counts(|totals| totals.parked))
+            .bind(rows.iter().map(|(.., status)| status.as_str()).collect::<Vec<_>>())
+            .execute(connection)
+            .await
+            .map(drop)
+    }
 
-pub(crate) async fn add_activity(
-    connection: &mut PgConnection,
-    consumer: ConsumerId,
-    counts: MessageCounts,
-) -> sqlx::Result<()> {
-    let add = query(concat!(
-        add_activity!("VALUES ($1, floor(extract(epoch FROM now()))::int8 / 10 * 10, $2, $3, $4, $5)"),
-        " RETURNING set_config('synchronous_commit', 'off', true)"
-    ));
-    let MessageCounts { applied, duplicates, failed, parked } = counts;
-    add.bind(consumer.0)
-        .bind(applied)
-        .bind(duplicates)
-        .bind(failed)
-        .bind(parked)
-        .execute(connection)
-        .await
-        .map(drop)
-}
+    async fn add_activity(
+        connection: &mut PgConnection,
+        consumer: ConsumerId,
+        counts: MessageCounts,
+    ) -> sqlx::Result<()> {
+        let add = query(concat!(
+            add_activity!("VALUES ($1, floor(extract(epoch FROM now()))::int8 / 10 * 10, $2, $3, $4, $5)"),
+            " RETURNING set_config('synchronous_commit', 'off', true)"
+        ));
+        let MessageCounts { applied, duplicates, failed, parked } = counts;
+        add.bind(consumer.0)
+            .bind(applied)
+            .bind(duplicates)
+            .bind(failed)
+            .bind(parked)
+            .execute(connection)
+            .await
+            .map(drop)
+    }
 
-pub(crate) async fn key_counts(
-    connection: &mut PgConnection,
-    pages: u32,
-) -> sqlx::Result<(bool, Vec<KeyCount>)> {
-    let shards = citus::inbox_size(connection).await?;
-    let percent: f64 = query_scalar(
-        "SELECT LEAST(100, 100 * $1::float8
-             / GREATEST(1, (coalesce($2::int8, pg_relation_size('handstamp.inbox')) + by_day.size)
-                           / current_setting('block_size')::int8))
-         FROM (SELECT coalesce(sum(pg_relation_size(relid)), 0)::int8 AS size
-               FROM pg_partition_tree('handstamp.inbox_by_day')) AS by_day",
-    )
-    .bind(f64::from(pages))
-    .bind(shards)
-    .fetch_one(&mut *connection)
-    .await?;
-    // `TABLESAMPLE SYSTEM` reads only the sampled pages.
-    let rows: Vec<(i16, i64, Option<i32>)> = query_as(
-        "SELECT consumer, round(count(*) * 100 / $1::float8)::int8, min(at)
-         FROM (SELECT consumer, at FROM handstamp.inbox TABLESAMPLE SYSTEM ($1::float8)
-               UNION ALL
-               SELECT consumer, at FROM handstamp.inbox_by_day TABLESAMPLE SYSTEM ($1::float8)) AS drawn
-         GROUP BY consumer",
-    )
-    .bind(percent)
-    .fetch_all(connection)
-    .await?;
-    let counts = rows.into_iter().map(|(consumer, keys, oldest)| KeyCount {
-        consumer: ConsumerId(consumer),
-        keys: keys.unsigned_abs(),
-        oldest: oldest.map(ProcessedAt),
-    });
-    Ok((percent >= 100.0, counts.collect()))
+    async fn key_counts(connection: &mut PgConnection, pages: u32) -> sqlx::Result<(bool, Vec<KeyCount>)> {
+        let shards = citus::inbox_size(connection).await?;
+        let percent: f64 = query_scalar(
+            "SELECT LEAST(100, 100 * $1::float8
+                 / GREATEST(1, (coalesce($2::int8, pg_relation_size('handstamp.inbox')) + by_day.size)
+                               / current_setting('block_size')::int8))
+             FROM (SELECT coalesce(sum(pg_relation_size(relid)), 0)::int8 AS size
+                   FROM pg_partition_tree('handstamp.inbox_by_day')) AS by_day",
+        )
+        .bind(f64::from(pages))
+        .bind(shards)
+        .fetch_one(&mut *connection)
+        .await?;
+        // `TABLESAMPLE SYSTEM` reads only the sampled pages.
+        let rows: Vec<(i16, i64, Option<i32>)> = query_as(
+            "SELECT consumer, round(count(*) * 100 / $1::float8)::int8, min(at)
+             FROM (SELECT consumer, at FROM handstamp.inbox TABLESAMPLE SYSTEM ($1::float8)
+                   UNION ALL
+                   SELECT consumer, at FROM handstamp.inbox_by_day TABLESAMPLE SYSTEM ($1::float8)) AS drawn
+             GROUP BY consumer",
+        )
+        .bind(percent)
+        .fetch_all(connection)
+        .await?;
+        let counts = rows.into_iter().map(|(consumer, keys, oldest)| KeyCount {
+            consumer: ConsumerId(consumer),
+            keys: keys.unsigned_abs(),
+            oldest: oldest.map(ProcessedAt),
+        });
+        Ok((percent >= 100.0, counts.collect()))
+    }
 }

@@ -1,12 +1,13 @@
-use sqlx::{Connection, SqliteConnection, query};
+use sqlx::{Connection, Sqlite, SqliteConnection, query};
 use uuid::Uuid;
 
+use super::StatusStore;
 use super::heartbeats::MessageCounts;
 use super::inbox_stats::KeyCount;
 use crate::db::{ConsumerId, sql};
 use crate::keys::ProcessedAt;
 
-pub(crate) async fn write_heartbeat(
+async fn write_heartbeat(
     connection: &mut SqliteConnection,
     consumer: ConsumerId,
     worker: Uuid,
@@ -23,7 +24,7 @@ pub(crate) async fn write_heartbeat(
     .await?;
     let growth = totals + previous.unwrap_or_default();
     if growth.applied + growth.duplicates + growth.failed + growth.parked > 0 {
-        add_activity(&mut transaction, consumer, growth).await?;
+        Sqlite::add_activity(&mut transaction, consumer, growth).await?;
     }
     query(
         "INSERT OR REPLACE INTO handstamp_heartbeats (consumer, worker, seen_at, applied, duplicates, failed, parked, status)
@@ -34,37 +35,50 @@ pub(crate) async fn write_heartbeat(
     transaction.commit().await
 }
 
-pub(crate) async fn add_activity(
-    connection: &mut SqliteConnection,
-    consumer: ConsumerId,
-    counts: MessageCounts,
-) -> sqlx::Result<()> {
-    let add = query(
-        "INSERT INTO handstamp_activity (consumer, at, applied, duplicates, failed, parked)
-         VALUES (?1, unixepoch() / 10 * 10, ?2, ?3, ?4, ?5) ON CONFLICT (consumer, at) DO UPDATE
-         SET applied = applied + ?2, duplicates = duplicates + ?3, failed = failed + ?4, parked = parked + ?5",
-    );
-    let MessageCounts { applied, duplicates, failed, parked } = counts;
-    add.bind(consumer.0)
-        .bind(applied)
-        .bind(duplicates)
-        .bind(failed)
-        .bind(parked)
-        .execute(connection)
-        .await
-        .map(drop)
-}
+impl StatusStore for Sqlite {
+    async fn write_heartbeats(
+        connection: &mut SqliteConnection,
+        worker: Uuid,
+        rows: &[(ConsumerId, MessageCounts, String)],
+    ) -> sqlx::Result<()> {
+        for (consumer, totals, status) in rows {
+            write_heartbeat(connection, *consumer, worker, *totals, status).await?;
+        }
+        Ok(())
+    }
 
-pub(crate) async fn key_counts(connection: &mut SqliteConnection) -> sqlx::Result<(bool, Vec<KeyCount>)> {
-    // Readers block no writer in WAL mode, so a full scan is acceptable.
-    let rows: Vec<(i16, i64, Option<i32>)> =
-        sqlx::query_as("SELECT consumer, count(*), min(at) FROM handstamp_inbox GROUP BY consumer")
-            .fetch_all(connection)
-            .await?;
-    let counts = rows.into_iter().map(|(consumer, keys, oldest)| KeyCount {
-        consumer: ConsumerId(consumer),
-        keys: keys.unsigned_abs(),
-        oldest: oldest.map(ProcessedAt),
-    });
-    Ok((true, counts.collect()))
+    async fn add_activity(
+        connection: &mut SqliteConnection,
+        consumer: ConsumerId,
+        counts: MessageCounts,
+    ) -> sqlx::Result<()> {
+        let add = query(
+            "INSERT INTO handstamp_activity (consumer, at, applied, duplicates, failed, parked)
+             VALUES (?1, unixepoch() / 10 * 10, ?2, ?3, ?4, ?5) ON CONFLICT (consumer, at) DO UPDATE
+             SET applied = applied + ?2, duplicates = duplicates + ?3, failed = failed + ?4, parked = parked + ?5",
+        );
+        let MessageCounts { applied, duplicates, failed, parked } = counts;
+        add.bind(consumer.0)
+            .bind(applied)
+            .bind(duplicates)
+            .bind(failed)
+            .bind(parked)
+            .execute(connection)
+            .await
+            .map(drop)
+    }
+
+    async fn key_counts(connection: &mut SqliteConnection, _: u32) -> sqlx::Result<(bool, Vec<KeyCount>)> {
+        // Readers block no writer in WAL mode, so a full scan is acceptable.
+        let rows: Vec<(i16, i64, Option<i32>)> =
+            sqlx::query_as("SELECT consumer, count(*), min(at) FROM handstamp_inbox GROUP BY consumer")
+                .fetch_all(connection)
+                .await?;
+        let counts = rows.into_iter().map(|(consumer, keys, oldest)| KeyCount {
+            consumer: ConsumerId(consumer),
+            keys: keys.unsigned_abs(),
+            oldest: oldest.map(ProcessedAt),
+        });
+        Ok((true, counts.collect()))
+    }
 }

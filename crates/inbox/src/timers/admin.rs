@@ -5,10 +5,9 @@ use std::time::Duration;
 use serde_json::json;
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{Dialect, FromRow, Row, Timed as _, audit, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction, begin_reading};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_core::duration;
 use handstamp_schedule::Schedule;
 
@@ -97,7 +96,7 @@ pub struct Cancellation {
 }
 
 /// Returns the matching timers that are due first.
-pub async fn list<DB: Store>(
+pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
     filter: &TimerFilter,
     limit: u32,
@@ -107,7 +106,7 @@ pub async fn list<DB: Store>(
 
 /// Cancels the matching timers in audited batches, which stay cancelled if a later one fails. It skips a timer that has
 /// been fired for the last time or replaced meanwhile.
-pub async fn cancel<DB: Store>(
+pub async fn cancel<DB: TransactionStore>(
     pool: &Pool<DB>,
     filter: &TimerFilter,
     is_preview: bool,
@@ -172,7 +171,7 @@ macro_rules! select_where {
     };
 }
 
-async fn page<DB: Store>(
+async fn page<DB: TransactionStore>(
     pool: &Pool<DB>,
     filter: &TimerFilter,
     after: Option<&TimerEntry>,
@@ -203,7 +202,7 @@ async fn page<DB: Store>(
     read.timed_by(HOUSEKEEPING, "reading timers").await
 }
 
-async fn delete<DB: Store>(
+async fn delete<DB: TransactionStore>(
     pool: &Pool<DB>,
     ids: Vec<String>,
     filter: &TimerFilter,

@@ -5,15 +5,14 @@ use std::time::Duration;
 use sqlx::Pool;
 
 use super::timing::DueTime;
-use crate::api::Store;
 use crate::db::{ConsumerId, Timed as _, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::transitions;
 
 /// Makes timers due earlier: all of them, or a consumer's jobs and the events that it scheduled. That includes
 /// the ordered jobs that were postponed.
-pub async fn backdate<DB: Store>(
+pub async fn backdate<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: Option<ConsumerId>,
     duration: Duration,

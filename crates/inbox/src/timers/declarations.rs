@@ -9,11 +9,10 @@ use sqlx::Pool;
 
 use super::timing::{Due, Recipient, Timing};
 use super::write::NewTimer;
-use crate::api::Store;
 use crate::db::{ConsumerId, SqlxSession, Timed as _, acquire, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::outbox::publish::EventOrigin;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::message::Message;
 use handstamp_core::record::NewEvent;
 use handstamp_flow::{DeclarationStep, Millis, StoredDeclaration};
@@ -30,7 +29,7 @@ pub struct Declaration {
 }
 
 /// Brings the stored schedules in line with this worker's, which calls again within `interval`.
-pub async fn declare<DB: Store>(
+pub async fn declare<DB: TransactionStore>(
     pool: &Pool<DB>,
     own: &[Declaration],
     interval: Duration,
@@ -56,7 +55,7 @@ pub async fn declare<DB: Store>(
     Ok(())
 }
 
-async fn set<DB: Store>(
+async fn set<DB: TransactionStore>(
     pool: &Pool<DB>,
     own: &Declaration,
     schedule: &str,
@@ -82,7 +81,7 @@ async fn set<DB: Store>(
     transaction.commit().await
 }
 
-async fn remove<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+async fn remove<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     sql("DELETE FROM handstamp.timers WHERE name = '' AND consumer = $1 AND declared_until < {unix_ms}")
         .persistent(false)

@@ -2,12 +2,11 @@
 
 use sqlx::Pool;
 
-use crate::api::Store;
-use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, sql};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, prepare_search, sql};
 use crate::failure::Failure;
 use crate::jobs::submit::{NewJob, NewJobs};
 use crate::outbox::publish::{self, EventOrigin};
-use crate::transaction::{HOUSEKEEPING, Transaction, begin_reading};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_core::message::Headers;
 use handstamp_core::record::NewEvent;
 
@@ -26,10 +25,10 @@ pub struct DueTimers {
 }
 
 /// Finds the first timer that became due at `from` or later. It only reads, and also sees a locked timer.
-pub async fn oldest_due<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<DueTimers, Failure> {
+pub async fn oldest_due<DB: TransactionStore>(pool: &Pool<DB>, from: i64) -> Result<DueTimers, Failure> {
     let read = async {
         let mut transaction = begin_reading(pool).await?;
-        DB::prepare_search(&mut transaction).await?;
+        prepare_search::<DB>(&mut transaction).await?;
         let (now, oldest) = sql("
             SELECT {unix_ms}, (SELECT due_ms FROM handstamp.timers WHERE due_ms BETWEEN $1 AND {unix_ms}
                                ORDER BY due_ms LIMIT 1)")
@@ -43,7 +42,7 @@ pub async fn oldest_due<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<DueTime
 
 /// Fires a batch of the timers that became due at `from` or later, oldest first, and some of every other recipient and key.
 /// Returns their due times.
-pub async fn fire<DB: Store>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Failure> {
+pub async fn fire<DB: TransactionStore>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Failure> {
     let mut held_back = Vec::new();
     let (mut transaction, timers) = loop {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
@@ -159,12 +158,12 @@ const DELETE: &str = "
               (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient";
 
 /// Deletes a batch of due timers, and adds those that must wait for their turn to `held_back`.
-async fn take<DB: Store>(
+async fn take<DB: TransactionStore>(
     connection: &mut DB::Connection,
     from: i64,
     held_back: &mut Vec<String>,
 ) -> sqlx::Result<Vec<TimerRow>> {
-    DB::prepare_search(connection).await?;
+    prepare_search::<DB>(connection).await?;
     let mut due: Vec<(String, i64, bool)> =
         sql(LOCK_OLDEST).bind(from).bind(MAX_TIMERS).bind_list(&*held_back).fetch_all(connection).await?;
     // With more than a batch, the oldest may all belong to one recipient or key.

@@ -6,11 +6,10 @@ use uuid::Uuid;
 
 use super::fire;
 use super::schedules::with_period;
-use crate::api::Store;
 use crate::db::{Dialect, FromRow, REPEATS, Row, SqlxSession, Timed as _, audit, sql};
 use crate::failure::Failure;
 use crate::jobs::submit::{NewJob, NewJobs};
-use crate::transaction::{HOUSEKEEPING, Transaction, begin_reading};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_core::record::NewEvent;
 
 const STEP: &str = "running a timer";
@@ -42,7 +41,7 @@ impl FromRow for StoredTimer {
 }
 
 /// Returns the job or event of a waiting timer.
-pub async fn contents<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<Option<NewEvent>, Failure> {
+pub async fn contents<DB: TransactionStore>(pool: &Pool<DB>, id: &str) -> Result<Option<NewEvent>, Failure> {
     let read = async {
         let mut transaction = begin_reading(pool).await?;
         let timer: Option<StoredTimer> =
@@ -55,7 +54,7 @@ pub async fn contents<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<Option<New
 
 /// Makes a timer due. A repeating timer keeps its schedule, and submits one more job with the id `run`, so repeating the
 /// call repeats no work. Returns `false` if the timer is gone.
-pub async fn run_now<DB: Store>(pool: &Pool<DB>, id: &str, run: Uuid) -> Result<bool, Failure> {
+pub async fn run_now<DB: TransactionStore>(pool: &Pool<DB>, id: &str, run: Uuid) -> Result<bool, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let select = sql(concat!(select_timer!(), " {FOR UPDATE}")).persistent(false).bind(id);

@@ -7,11 +7,10 @@ use sqlx::Pool;
 use super::admin::OVERDUE_MS;
 use super::fire::{MAX_BYTES, MAX_TIMERS};
 use super::write::period_id;
-use crate::api::Store;
-use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, sql};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, prepare_search, sql};
 use crate::failure::Failure;
 use crate::jobs::submit::{NewJob, NewJobs};
-use crate::transaction::{HOUSEKEEPING, Transaction, begin_reading};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_core::message::{Headers, Message, Period};
 use handstamp_core::record::NewEvent;
 use handstamp_schedule::{Firing, InvalidSchedule, Occurrence, Schedule};
@@ -35,7 +34,7 @@ pub struct Fired {
 }
 
 /// Fires a batch of a consumer's repeating timers that became due at `from` or later, unless the consumer is paused.
-pub async fn fire<DB: Store>(
+pub async fn fire<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     from: i64,
@@ -46,13 +45,13 @@ pub async fn fire<DB: Store>(
     transaction.commit().await.map(|()| fired)
 }
 
-async fn fire_on<DB: Store>(
+async fn fire_on<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     from: i64,
     unreadable: &mut Unreadable,
 ) -> sqlx::Result<Fired> {
-    DB::prepare_search(connection).await?;
+    prepare_search::<DB>(connection).await?;
     let due: Vec<DueTimer> = sql("
         SELECT t.id, t.name, t.schedule, t.next_ms, t.local_ms, t.ahead_ms, {unix_ms} AS now_ms,
                coalesce(length(t.payload), 0)::int8 + length(t.headers) AS bytes
@@ -112,7 +111,7 @@ fn periods<'a>(due: &'a [DueTimer], unreadable: &mut Unreadable) -> Vec<(&'a Due
 }
 
 /// Moves timers to their next periods, and returns their jobs by id.
-async fn advance<DB: Store>(
+async fn advance<DB: TransactionStore>(
     connection: &mut DB::Connection,
     periods: &[(&DueTimer, Firing)],
 ) -> sqlx::Result<HashMap<String, Contents>> {
@@ -147,7 +146,7 @@ pub(super) fn with_period(headers: &Headers, due: i64, missed: i64) -> Headers {
 }
 
 /// Returns the consumers that are not paused and have an overdue schedule, each with the delay in milliseconds.
-pub async fn overdue<DB: Store>(pool: &Pool<DB>) -> Result<Vec<(String, i64)>, Failure> {
+pub async fn overdue<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<(String, i64)>, Failure> {
     let statement = sql("
         SELECT name, delay FROM (
             SELECT c.name, {unix_ms} - (SELECT t.next_ms FROM handstamp.timers t {indexed timers_repeating}
@@ -156,7 +155,7 @@ pub async fn overdue<DB: Store>(pool: &Pool<DB>) -> Result<Vec<(String, i64)>, F
         ) AS delays WHERE delay >= $1 ORDER BY name");
     let read = async {
         let mut transaction = begin_reading(pool).await?;
-        DB::prepare_search(&mut transaction).await?;
+        prepare_search::<DB>(&mut transaction).await?;
         let delays = statement.bind(OVERDUE_MS).fetch_all(&mut *transaction).await?;
         transaction.commit().await.map(|()| delays)
     };

@@ -8,12 +8,11 @@ use uuid::Uuid;
 
 use super::TimerName;
 use super::timing::{Due, DueTime, Recipient, Timing};
-use crate::api::Store;
 use crate::db::{REPEATS, Session, Syntax, Timed as _, Value, id_sequences, sql};
 use crate::failure::Failure;
 use crate::jobs::{submit, unattended};
 use crate::outbox::publish::EventOrigin;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::{self, DeadLetter, transitions};
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
@@ -190,7 +189,11 @@ fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
 
 /// Turns a job into a timer, unless an operator or another worker has ended it. An ordered job stays, so that its
 /// successors wait. See [`DeadLetter::is_job`].
-pub async fn postpone<DB: Store>(pool: &Pool<DB>, job: &DeadLetter, delay: Duration) -> Result<(), Failure> {
+pub async fn postpone<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    job: &DeadLetter,
+    delay: Duration,
+) -> Result<(), Failure> {
     if job.order_key.is_some() {
         return transitions::postpone(pool, job.id, delay).await;
     }

@@ -6,11 +6,11 @@ use sqlx::{Database, Pool};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use crate::api::Store;
+use super::TransactionStore;
 
 /// A pooled connection with its checkout time and cached settings.
 #[derive(Debug)]
-pub struct CheckedOutConnection<DB: Store> {
+pub struct CheckedOutConnection<DB: TransactionStore> {
     connection: PoolConnection<DB>,
     taken: Instant,
     session: DB::SessionCache,
@@ -18,7 +18,7 @@ pub struct CheckedOutConnection<DB: Store> {
     pub(super) slot: Option<OwnedSemaphorePermit>,
 }
 
-impl<DB: Store> CheckedOutConnection<DB> {
+impl<DB: TransactionStore> CheckedOutConnection<DB> {
     pub(crate) fn of(connection: PoolConnection<DB>) -> Self {
         Self { connection, taken: Instant::now(), session: DB::SessionCache::default(), slot: None }
     }
@@ -36,7 +36,7 @@ impl<DB: Store> CheckedOutConnection<DB> {
     }
 }
 
-impl<DB: Store> Deref for CheckedOutConnection<DB> {
+impl<DB: TransactionStore> Deref for CheckedOutConnection<DB> {
     type Target = PoolConnection<DB>;
 
     fn deref(&self) -> &PoolConnection<DB> {
@@ -44,7 +44,7 @@ impl<DB: Store> Deref for CheckedOutConnection<DB> {
     }
 }
 
-impl<DB: Store> DerefMut for CheckedOutConnection<DB> {
+impl<DB: TransactionStore> DerefMut for CheckedOutConnection<DB> {
     fn deref_mut(&mut self) -> &mut PoolConnection<DB> {
         &mut self.connection
     }

@@ -1,11 +1,11 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use sqlx::{Database, Pool};
+use sqlx::Pool;
 
 use super::Tracking;
 use super::guard::{Guard, GuardFailure, Guarded};
-use crate::db::ConsumerId;
+use crate::db::{ConsumerId, Dialect};
 use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Place};
 
@@ -161,7 +161,7 @@ pub struct Tables {
 }
 
 /// The statements of one inbox transaction, in the order they are run.
-pub trait ClaimStore: Database {
+pub trait ClaimStore: Dialect {
     /// Per-transaction state, which distinguishes a transaction from later ones on its connection.
     type Mark: Default + Send + Sync + std::fmt::Debug;
 
@@ -173,9 +173,6 @@ pub trait ClaimStore: Database {
 
     /// The timeout for BEGIN. The connection is closed when it expires.
     const BEGIN_TIMEOUT: Duration;
-    /// The client-side timeout for the inbox's other statements. It exceeds the lock timeout, and is meant to detect a
-    /// database that does not respond.
-    const STATEMENT_TIMEOUT: Duration;
 
     /// Returns the table names for display.
     fn tables() -> Tables;
@@ -194,12 +191,6 @@ pub trait ClaimStore: Database {
         connection: &mut Self::Connection,
         mark: &mut Self::Mark,
         options: Begin,
-    ) -> impl Future<Output = sqlx::Result<()>> + Send;
-
-    /// Runs statements that are the same on every database.
-    fn run_script(
-        connection: &mut Self::Connection,
-        script: &'static str,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Claims the keys, waiting for any transaction that holds one. A consistent lock order prevents deadlocks.
@@ -262,4 +253,15 @@ pub trait ClaimStore: Database {
         mark: &Self::Mark,
         guard: &Guard<'_>,
     ) -> impl Future<Output = sqlx::Result<GuardFailure>> + Send;
+}
+
+/// The SQL for locking ordering units.
+pub trait UnitStore: Dialect {
+    /// Takes a consumer's unit locks until the transaction ends.
+    fn lock_units(
+        connection: &mut Self::Connection,
+        consumer: &str,
+        locks: UnitLocks,
+        patience: Duration,
+    ) -> impl Future<Output = sqlx::Result<UnitWait>> + Send;
 }

@@ -9,8 +9,7 @@ use tokio::time::{Instant, timeout};
 use super::claim::Begin;
 use super::link::{InboxConnection, JoinedTransaction};
 use super::pools::ConnectionCache;
-use super::{CheckedOutConnection, HOUSEKEEPING};
-use crate::api::Store;
+use super::{CheckedOutConnection, HOUSEKEEPING, TransactionStore};
 use crate::db::acquire;
 use crate::failure::{Failure, FailureKind};
 
@@ -26,7 +25,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pool pings a connection on checkout and on return, which costs two round trips per message. A cached connection
 /// skips both. If it has died, BEGIN fails before any work is done.
 #[derive(Debug)]
-pub struct Connections<DB: Store> {
+pub struct Connections<DB: TransactionStore> {
     pool: Pool<DB>,
     idle: Option<IdleConnections<DB>>,
     /// A user takes a permit from either, preferably the first.
@@ -38,7 +37,7 @@ pub struct Connections<DB: Store> {
 /// The cached connections, least recently used first.
 type IdleConnections<DB> = Arc<Mutex<Vec<(CheckedOutConnection<DB>, Instant)>>>;
 
-impl<DB: Store> ConnectionCache for Mutex<Vec<(CheckedOutConnection<DB>, Instant)>> {
+impl<DB: TransactionStore> ConnectionCache for Mutex<Vec<(CheckedOutConnection<DB>, Instant)>> {
     fn trim(&self, most: usize) -> usize {
         let mut idle = self.lock().unwrap_or_else(PoisonError::into_inner);
         let excess = idle.len().saturating_sub(most);
@@ -49,14 +48,14 @@ impl<DB: Store> ConnectionCache for Mutex<Vec<(CheckedOutConnection<DB>, Instant
     }
 }
 
-impl<DB: Store> Clone for Connections<DB> {
+impl<DB: TransactionStore> Clone for Connections<DB> {
     fn clone(&self) -> Self {
         let Self { pool, idle, slots, joined } = self;
         Self { pool: pool.clone(), idle: idle.clone(), slots: slots.clone(), joined: joined.clone() }
     }
 }
 
-impl<DB: Store> Connections<DB> {
+impl<DB: TransactionStore> Connections<DB> {
     /// Wraps a pool without caching connections.
     #[must_use]
     pub fn of(pool: &Pool<DB>) -> Self {
@@ -213,7 +212,7 @@ impl<DB: Store> Connections<DB> {
 
 /// Returns a connection to the pool, with a timeout. The pool pings it first without one, so a half-open connection
 /// would leak its permit (launchbadge/sqlx#4349).
-fn return_to_pool<DB: Store>(mut connection: PoolConnection<DB>) {
+fn return_to_pool<DB: TransactionStore>(mut connection: PoolConnection<DB>) {
     tokio::spawn(timeout(RETURN_TIMEOUT, async move {
         // If the release fails, dropping the connection closes it.
         if DB::release(&mut connection).await.is_ok() {

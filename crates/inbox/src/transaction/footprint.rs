@@ -3,7 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-use crate::api::Store;
+use super::TransactionStore;
+use crate::db::Dialect;
+
+/// The SQL for reading a footprint.
+pub trait FootprintStore: Dialect {
+    /// Starts observing the open transaction.
+    fn start_footprint(
+        connection: &mut Self::Connection,
+        footprint: &mut Footprint,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Adds the open transaction's writes.
+    fn extend_footprint(
+        connection: &mut Self::Connection,
+        footprint: &mut Footprint,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+}
 
 /// A row's values by column, without timestamps.
 pub type Row = serde_json::Map<String, serde_json::Value>;
@@ -30,12 +46,16 @@ impl FootprintRecorder {
     }
 
     /// Returns a transaction's working copy, if a footprint is being recorded.
-    pub async fn start<DB: Store>(&self, connection: &mut DB::Connection) -> Option<Footprint> {
+    pub async fn start<DB: TransactionStore>(&self, connection: &mut DB::Connection) -> Option<Footprint> {
         let mut footprint = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         Box::pin(DB::start_footprint(connection, &mut footprint)).await.ok().map(|()| footprint)
     }
 
-    pub async fn finish<DB: Store>(&self, connection: &mut DB::Connection, mut footprint: Footprint) {
+    pub async fn finish<DB: TransactionStore>(
+        &self,
+        connection: &mut DB::Connection,
+        mut footprint: Footprint,
+    ) {
         let read = Box::pin(DB::extend_footprint(connection, &mut footprint)).await;
         self.replace(
             read.inspect_err(|error| {

@@ -4,22 +4,21 @@ use std::ops::{Deref, DerefMut};
 
 use sqlx_core::transaction::TransactionManager as _;
 
-use super::CheckedOutConnection;
-use crate::api::Store;
+use super::{CheckedOutConnection, TransactionStore};
 
 #[derive(Debug)]
-pub enum InboxConnection<DB: Store> {
+pub enum InboxConnection<DB: TransactionStore> {
     Pooled(CheckedOutConnection<DB>),
     Joined(JoinedTransaction<DB>),
 }
 
 /// The application's transaction. Dropping it rolls back all of it.
 #[derive(Debug)]
-pub struct JoinedTransaction<DB: Store>(Option<sqlx::Transaction<'static, DB>>);
+pub struct JoinedTransaction<DB: TransactionStore>(Option<sqlx::Transaction<'static, DB>>);
 
 const PRESENT: &str = "only `into_inner` takes the transaction";
 
-impl<DB: Store> JoinedTransaction<DB> {
+impl<DB: TransactionStore> JoinedTransaction<DB> {
     pub(crate) fn new(transaction: sqlx::Transaction<'static, DB>) -> Self {
         Self(Some(transaction))
     }
@@ -29,7 +28,7 @@ impl<DB: Store> JoinedTransaction<DB> {
     }
 }
 
-impl<DB: Store> Drop for JoinedTransaction<DB> {
+impl<DB: TransactionStore> Drop for JoinedTransaction<DB> {
     /// sqlx rolls back only one level, and would pool an open transaction if a handler has leaked a nested one.
     fn drop(&mut self) {
         let Some(transaction) = &mut self.0 else { return };
@@ -39,13 +38,13 @@ impl<DB: Store> Drop for JoinedTransaction<DB> {
     }
 }
 
-impl<DB: Store> From<CheckedOutConnection<DB>> for InboxConnection<DB> {
+impl<DB: TransactionStore> From<CheckedOutConnection<DB>> for InboxConnection<DB> {
     fn from(connection: CheckedOutConnection<DB>) -> Self {
         Self::Pooled(connection)
     }
 }
 
-impl<DB: Store> Deref for InboxConnection<DB> {
+impl<DB: TransactionStore> Deref for InboxConnection<DB> {
     type Target = DB::Connection;
 
     fn deref(&self) -> &DB::Connection {
@@ -56,7 +55,7 @@ impl<DB: Store> Deref for InboxConnection<DB> {
     }
 }
 
-impl<DB: Store> DerefMut for InboxConnection<DB> {
+impl<DB: TransactionStore> DerefMut for InboxConnection<DB> {
     fn deref_mut(&mut self) -> &mut DB::Connection {
         match self {
             Self::Pooled(connection) => connection,

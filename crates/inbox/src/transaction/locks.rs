@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use sqlx::{Connection as _, Pool};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::TransactionStore;
 use super::claim::ClaimStore;
-use crate::api::Store;
 use crate::db::within;
 use crate::failure::{Failure, FailureKind, LockConflict};
 use handstamp_flow::{Interruption, LockLimits, LockProbe, LockWatch, Millis};
@@ -69,7 +69,7 @@ pub trait LockStore: ClaimStore {
 }
 
 /// Watches one step of a transaction.
-pub(crate) struct LockWatcher<DB: Store> {
+pub(crate) struct LockWatcher<DB: TransactionStore> {
     pool: Pool<DB>,
     watched: Watched,
     watch: LockWatch,
@@ -78,7 +78,7 @@ pub(crate) struct LockWatcher<DB: Store> {
     is_in_grace: bool,
 }
 
-impl<DB: Store> LockWatcher<DB> {
+impl<DB: TransactionStore> LockWatcher<DB> {
     pub(crate) fn new(pool: &Pool<DB>, mark: &DB::Mark) -> Self {
         Self::of(pool, DB::watched(mark).unwrap_or_default())
     }

@@ -22,20 +22,33 @@ use sqlx_core::transaction::TransactionManager;
 
 #[cfg(feature = "postgres")]
 pub(crate) use self::checkout::CheckedOutConnection;
-use self::claim::Begin;
 pub use self::claim::Isolation;
+use self::claim::{Begin, ClaimStore, UnitStore};
 pub use self::connections::Connections;
+use self::footprint::FootprintStore;
 use self::guard::{Guard, Guarded};
 use self::link::InboxConnection;
-use self::locks::LockWatcher;
+use self::locks::{LockStore, LockWatcher};
 pub use self::pools::SharedPool;
+use self::role::RoleStore;
 pub use self::shared::SharedConnection;
+use self::sharing::SharingStore;
 pub use self::tracking::Tracking;
-use crate::api::Store;
-use crate::db::{self, Timed as _, within};
+use crate::db::{self, within};
 use crate::failure::{Class, Condition, Failure, FailureKind, LockConflict, outcome_is_open};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_flow::Interruption;
+
+/// A database that can run a [`Transaction`].
+pub trait TransactionStore:
+    ClaimStore + UnitStore + LockStore + RoleStore + SharingStore + FootprintStore
+{
+}
+
+impl<DB: ClaimStore + UnitStore + LockStore + RoleStore + SharingStore + FootprintStore> TransactionStore
+    for DB
+{
+}
 
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +63,9 @@ pub const HOUSEKEEPING: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// Any database error.
-pub async fn begin_reading<DB: Store>(pool: &Pool<DB>) -> sqlx::Result<sqlx::Transaction<'static, DB>> {
+pub async fn begin_reading<DB: TransactionStore>(
+    pool: &Pool<DB>,
+) -> sqlx::Result<sqlx::Transaction<'static, DB>> {
     match DB::SYNTAX {
         // The locks of a worker that froze or lost its network would otherwise block every migration.
         db::Syntax::Postgres => {
@@ -64,7 +79,7 @@ pub async fn begin_reading<DB: Store>(pool: &Pool<DB>) -> sqlx::Result<sqlx::Tra
 ///
 /// It closes the connection whenever its state is uncertain: on a drop while open, a timeout or a failed COMMIT.
 #[derive(Debug)]
-pub struct Transaction<DB: Store> {
+pub struct Transaction<DB: TransactionStore> {
     connection: InboxConnection<DB>,
     mark: DB::Mark,
     home: Connections<DB>,
@@ -74,7 +89,7 @@ pub struct Transaction<DB: Store> {
     was_cancelled: bool,
 }
 
-impl<DB: Store> Transaction<DB> {
+impl<DB: TransactionStore> Transaction<DB> {
     /// Acquires a connection from the pool and begins a transaction.
     pub async fn begin(pool: &Pool<DB>, limit: Duration) -> Result<Self, Failure> {
         let home = Connections::of(pool);

@@ -8,14 +8,12 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use sqlx::Pool;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::Connections;
 use super::checkout::is_full;
-use crate::api::Store;
+use super::{Connections, TransactionStore};
 use crate::failure::Failure;
 
 static POOLS: Mutex<Vec<Weak<SharedPool>>> = Mutex::new(Vec::new());
@@ -41,6 +39,7 @@ pub struct SharedPool {
     /// The connections that workers keep between their transactions.
     caches: Mutex<Vec<Weak<dyn ConnectionCache>>>,
     /// Lets notifications use one connection at a time.
+    #[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "only PostgreSQL notifies"))]
     notifier: Semaphore,
 }
 
@@ -51,25 +50,19 @@ pub(super) trait ConnectionCache: Send + Sync {
 }
 
 /// Erases a pool's database.
-trait AnyPool: Send + Sync {
+trait AnyPool: std::any::Any + Send + Sync {
     fn is_full(&self) -> bool;
-
-    fn notify_of_job<'a>(&'a self, consumer: &'a str, digest: &'a [u8]) -> BoxFuture<'a, sqlx::Result<bool>>;
 }
 
-impl<DB: Store> AnyPool for Pool<DB> {
+impl<DB: TransactionStore> AnyPool for Pool<DB> {
     fn is_full(&self) -> bool {
         is_full(self)
-    }
-
-    fn notify_of_job<'a>(&'a self, consumer: &'a str, digest: &'a [u8]) -> BoxFuture<'a, sqlx::Result<bool>> {
-        Box::pin(DB::notify_of_job(self, consumer, digest))
     }
 }
 
 impl SharedPool {
     #[must_use]
-    pub fn of<DB: Store>(pool: &Pool<DB>) -> Arc<Self> {
+    pub fn of<DB: TransactionStore>(pool: &Pool<DB>) -> Arc<Self> {
         let (id, mut pools) = (std::ptr::from_ref(pool.options()).addr(), lock(&POOLS));
         if let Some(known) = pools.iter().filter_map(Weak::upgrade).find(|known| known.id == id) {
             return known;
@@ -105,7 +98,7 @@ impl SharedPool {
     }
 
     /// Counts a worker's cached connections against the slots.
-    pub fn add_cache<DB: Store>(&self, connections: &Connections<DB>) {
+    pub fn add_cache<DB: TransactionStore>(&self, connections: &Connections<DB>) {
         let mut caches = lock(&self.caches);
         caches.retain(|cache| cache.strong_count() > 0);
         caches.extend(connections.cache());
@@ -119,12 +112,11 @@ impl SharedPool {
         }
     }
 
-    /// Notifies the workers of a job if it is committed, and returns whether it did. It leaves a full pool alone.
-    pub(crate) async fn notify_of_job(&self, consumer: &str, digest: &[u8]) -> sqlx::Result<bool> {
-        match self.notifier.try_acquire() {
-            Ok(_permit) if !self.pool.is_full() => self.pool.notify_of_job(consumer, digest).await,
-            _ => Ok(false),
-        }
+    /// Returns the pool for sending a notification, unless it is full or another notification is using it.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn for_notification(&self) -> Option<(&sqlx::PgPool, tokio::sync::SemaphorePermit<'_>)> {
+        let pool: &dyn std::any::Any = &**self.pool;
+        pool.downcast_ref().zip(self.notifier.try_acquire().ok()).filter(|_| !self.is_full())
     }
 }
 
@@ -142,7 +134,7 @@ pub(crate) struct HandlerSlot {
 
 impl HandlerSlot {
     /// Waits for a slot. A call that a handler makes in its own task shares its slot, or it would wait for itself.
-    pub(crate) async fn acquire<DB: Store>(
+    pub(crate) async fn acquire<DB: TransactionStore>(
         connections: &Connections<DB>,
         is_direct: bool,
     ) -> Result<Self, Failure> {

@@ -9,34 +9,33 @@ use tokio::time::timeout;
 
 use super::checkout::is_full;
 use super::connections::MAX_CHECKOUT;
-use super::{CheckedOutConnection, Connections};
-use crate::api::Store;
+use super::{CheckedOutConnection, Connections, TransactionStore};
 use crate::failure::Failure;
 
 /// How long a statement waits for another before it uses the pool, so that a slow one delays no others.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A connection that the poller keeps between polls, while the pool has another to give.
-pub struct SharedConnection<DB: Store> {
+pub struct SharedConnection<DB: TransactionStore> {
     home: Connections<DB>,
     kept: Arc<Mutex<Option<CheckedOutConnection<DB>>>>,
 }
 
 /// One use of a [`SharedConnection`], outside any transaction.
-pub(crate) struct SharedGuard<'a, DB: Store> {
+pub(crate) struct SharedGuard<'a, DB: TransactionStore> {
     home: &'a Connections<DB>,
     connection: CheckedOutConnection<DB>,
     /// Where the connection is kept afterwards.
     slot: Option<MutexGuard<'a, Option<CheckedOutConnection<DB>>>>,
 }
 
-impl<DB: Store> Clone for SharedConnection<DB> {
+impl<DB: TransactionStore> Clone for SharedConnection<DB> {
     fn clone(&self) -> Self {
         Self { home: self.home.clone(), kept: Arc::clone(&self.kept) }
     }
 }
 
-impl<DB: Store> SharedConnection<DB> {
+impl<DB: TransactionStore> SharedConnection<DB> {
     #[must_use]
     pub fn new(pool: &Pool<DB>) -> Self {
         Self { home: Connections::of(pool), kept: Arc::default() }
@@ -82,7 +81,7 @@ impl<DB: Store> SharedConnection<DB> {
     }
 }
 
-impl<DB: Store> SharedGuard<'_, DB> {
+impl<DB: TransactionStore> SharedGuard<'_, DB> {
     pub(crate) fn connection(&mut self) -> &mut DB::Connection {
         &mut self.connection
     }

@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use super::claim::ClaimStore;
-use crate::api::Store;
-use crate::db::Timed as _;
 
 /// What a batch learns before its first handler statement.
 #[derive(Clone, Copy, Debug)]

@@ -1,6 +1,5 @@
 use std::sync::Arc;
 
-use crate::db::Timed as _;
 use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::truncation::{Anchor, RecordId};
 use handstamp_flow::{NextOffset, Offset, Offsets, OutOfOrderOffsets};

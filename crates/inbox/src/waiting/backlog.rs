@@ -2,10 +2,9 @@
 
 use sqlx::Pool;
 
-use crate::api::Store;
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, prepare_search, sql};
 use crate::failure::{Failure, FailureKind};
-use crate::transaction::{HOUSEKEEPING, Transaction, begin_reading};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_flow::Millis;
 use handstamp_flow::health::{BacklogSample, DueWork, MAX_COUNTED, MIN_OBSTRUCTED};
 
@@ -48,7 +47,10 @@ impl FromRow for WaitingMessages {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn sample<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<WaitingMessages, Failure> {
+pub async fn sample<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+) -> Result<WaitingMessages, Failure> {
     let timed_out = |_| Failure::new(FailureKind::Environment, "sampling waiting messages timed out");
     tokio::time::timeout(HOUSEKEEPING, read(pool, consumer)).await.map_err(timed_out)?
 }
@@ -59,12 +61,15 @@ macro_rules! columns {
     };
 }
 
-async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<WaitingMessages, Failure> {
+async fn read<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+) -> Result<WaitingMessages, Failure> {
     let step = "sampling waiting messages";
     let failed = |error| Failure::environment(step, error);
     let mut transaction = begin_reading(pool).await.map_err(failed)?;
     let connection = &mut *transaction;
-    DB::prepare_search(connection).timed::<DB>(step).await?;
+    prepare_search::<DB>(connection).timed::<DB>(step).await?;
     let sample = sql(concat!(
         "WITH waiting AS (
             SELECT * FROM (SELECT ", columns!(), " FROM handstamp.dead_letters
@@ -119,7 +124,7 @@ async fn read<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waitin
 ///
 /// # Errors
 /// `Environment`.
-pub async fn is_open<DB: Store>(pool: &Pool<DB>, letter: i64) -> Result<bool, Failure> {
+pub async fn is_open<DB: TransactionStore>(pool: &Pool<DB>, letter: i64) -> Result<bool, Failure> {
     let is_open: Option<bool> = sql("SELECT closed_at IS NULL FROM handstamp.dead_letters WHERE id = $1")
         .bind(letter)
         .fetch_optional(&mut *acquire(pool).await?)
@@ -141,10 +146,10 @@ pub struct Waiting {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn stored<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waiting, Failure> {
+pub async fn stored<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waiting, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let (connection, step) = (transaction.connection(), "counting stored messages");
-    DB::prepare_search(connection).timed::<DB>(step).await?;
+    prepare_search::<DB>(connection).timed::<DB>(step).await?;
     let (messages, oldest) = sql("
         SELECT count(*), {unix min(parked_at)}
         FROM (SELECT parked_at FROM handstamp.dead_letters

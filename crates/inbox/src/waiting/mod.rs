@@ -31,8 +31,6 @@ pub mod versions;
 pub(crate) use self::park::turn;
 pub use self::park::{NewDeadLetter, digest, park};
 pub use self::row::DeadLetter;
-use crate::api::Store;
-use crate::db::{Dialect, Row, Timed as _};
 pub use handstamp_flow::waiting::WaitingState;
 
 /// The `source` of a message that has no tracked position.
@@ -49,7 +47,6 @@ macro_rules! selected {
          AND ($4::text IS NULL OR coalesce(d.topic, d.source) = $4)"
     };
 }
-pub(crate) use selected;
 
 /// The outcome of a replay that called the handler.
 pub const REPLAYED: &str = "replayed";

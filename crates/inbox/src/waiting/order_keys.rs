@@ -3,10 +3,10 @@
 use sha2::{Digest as _, Sha256};
 
 use super::transitions;
-use crate::api::Store;
 use crate::db::{ConsumerId, Timed as _, sql};
 use crate::failure::Failure;
 use crate::keys::is_blocked;
+use crate::transaction::TransactionStore;
 
 /// The id of the first open row of consumer `$1` and order key `$2`. With `=`, `min` or `EXISTS`, the planner may walk the
 /// table, and read other keys' backlogs.
@@ -25,7 +25,7 @@ pub(crate) struct LockedKey {
 }
 
 /// Blocks an order key. No other transaction can unblock it until this one ends.
-pub(crate) async fn block<DB: Store>(
+pub(crate) async fn block<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     order_key: &[u8],
@@ -43,7 +43,7 @@ pub(crate) async fn block<DB: Store>(
 }
 
 /// Unblocks an order key unless it has an open row.
-pub(crate) async fn unblock_if_unused<DB: Store>(
+pub(crate) async fn unblock_if_unused<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     order_key: &[u8],
@@ -75,7 +75,7 @@ pub(crate) enum KeyHead {
 /// How many seconds a key may be behind and count as nearly caught up. New messages then wait for at most that long.
 const NEARLY_CAUGHT_UP: f64 = 5.0;
 
-pub(crate) async fn head<DB: Store>(
+pub(crate) async fn head<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     order_key: &[u8],
@@ -93,7 +93,7 @@ pub(crate) async fn head<DB: Store>(
 }
 
 /// Locks the blocked order key of an open dead letter, if it has one, against workers that park behind it.
-pub(crate) async fn lock<DB: Store>(
+pub(crate) async fn lock<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
 ) -> Result<Option<LockedKey>, Failure> {
@@ -101,7 +101,7 @@ pub(crate) async fn lock<DB: Store>(
 }
 
 /// Locks the blocked order keys of open dead letters in sorted order, as every transaction with several does.
-pub(crate) async fn lock_all<DB: Store>(
+pub(crate) async fn lock_all<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
 ) -> Result<Vec<LockedKey>, Failure> {
@@ -125,7 +125,7 @@ pub(crate) async fn lock_all<DB: Store>(
 }
 
 /// Unblocks a locked key that has no open dead letter left, or queues its next one.
-pub(crate) async fn release<DB: Store>(
+pub(crate) async fn release<DB: TransactionStore>(
     connection: &mut DB::Connection,
     locked: Option<LockedKey>,
 ) -> Result<(), Failure> {

@@ -6,9 +6,9 @@ use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 use super::transitions;
-use crate::api::Store;
 use crate::db::{self, ConsumerId, id_sequences, sql};
 use crate::failure::Reason;
+use crate::transaction::TransactionStore;
 use handstamp_core::message::Message;
 use handstamp_core::partition::TrackedPartition;
 
@@ -104,7 +104,7 @@ pub fn digest(message: &Message, key: Option<&[u8]>) -> [u8; 32] {
 ///
 /// # Errors
 /// Any database error.
-pub async fn park<DB: Store>(
+pub async fn park<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<Option<i64>> {
@@ -133,7 +133,7 @@ pub async fn park<DB: Store>(
 }
 
 /// Returns the id of the message's row, if that is open.
-async fn open_id<DB: Store>(
+async fn open_id<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<Option<i64>> {

@@ -1,10 +1,9 @@
 //! The failed messages that later ones with their message key must not overtake untried.
 
 use super::{DeadLetter, transitions};
-use crate::api::Store;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
-use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
+use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_flow::waiting::Rank;
 
 /// How many failed messages a cursor reads at once. A live batch may read a page only to try its first message.
@@ -36,7 +35,7 @@ impl FromRow for FailedMessage {
 }
 
 /// Returns up to `limit` failed messages for each message key, up to a rank and oldest first. An empty key stands for none.
-pub(crate) async fn sample<DB: Store>(
+pub(crate) async fn sample<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     keys: &[&[u8]],
@@ -86,7 +85,7 @@ impl RetryCursor {
     }
 
     /// Returns the ids of at least `count` more scheduled retries, or of all that are left.
-    pub async fn scheduled<DB: Store>(
+    pub async fn scheduled<DB: TransactionStore>(
         &mut self,
         connections: &Connections<DB>,
         count: usize,
@@ -102,7 +101,7 @@ impl RetryCursor {
         Ok(ids)
     }
 
-    pub(crate) async fn next_page<DB: Store>(
+    pub(crate) async fn next_page<DB: TransactionStore>(
         &mut self,
         connection: &mut DB::Connection,
     ) -> Result<Vec<FailedMessage>, Failure> {
@@ -163,7 +162,10 @@ impl EarlierRetries {
 }
 
 /// Returns those of `ids` that are still scheduled, oldest first.
-pub async fn load<DB: Store>(connections: &Connections<DB>, ids: &[i64]) -> Result<Vec<DeadLetter>, Failure> {
+pub async fn load<DB: TransactionStore>(
+    connections: &Connections<DB>,
+    ids: &[i64],
+) -> Result<Vec<DeadLetter>, Failure> {
     let mut transaction =
         Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
     let mut letters: Vec<DeadLetter> = sql(concat!(letters!(), "WHERE d.id {in $1} ORDER BY d.id"))
@@ -177,7 +179,7 @@ pub async fn load<DB: Store>(connections: &Connections<DB>, ids: &[i64]) -> Resu
 }
 
 /// Records that `later` overtakes these failed messages.
-pub async fn overtake<DB: Store>(
+pub async fn overtake<DB: TransactionStore>(
     connections: &Connections<DB>,
     ids: &[i64],
     later: Rank,

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::{DIRECT_SOURCE, STOPPED, turn};
-use crate::db::{Dialect, FromRow, Row, Timed as _};
+use super::{DIRECT_SOURCE, STOPPED};
+use crate::db::{Dialect, FromRow, Row};
 use crate::failure::Reason;
 use handstamp_core::message::{Headers, Message, Position};
 use handstamp_flow::waiting::{Rank, WaitingColumns, WaitingState};

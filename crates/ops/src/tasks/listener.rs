@@ -53,7 +53,7 @@ impl<DB: Store> MaintenanceTask for JobListener<DB> {
                 known.waker((WorkKind::Due, consumer.to_owned())).notify_one();
             }
         };
-        let Err(error) = DB::listen_for_jobs(pool, wake).await;
+        let Err(error) = handstamp_inbox::jobs::listen(pool, wake).await;
         // The poller reports a database outage.
         debug!(%error, "failed to listen for jobs; polling finds them meanwhile");
         Ok(RECONNECT_DELAY)

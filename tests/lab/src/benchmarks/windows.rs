@@ -7,8 +7,8 @@ use clap::Args;
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::retention::days::Day;
+use handstamp_inbox::retention::days::tables;
 use handstamp_inbox::retention::{Sweep, now};
-use handstamp_inbox::store::postgres_only::PostgresOnly as _;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::json;
@@ -144,7 +144,7 @@ async fn prepare(pool: &PgPool) -> Result<()> {
 async fn come(pool: &PgPool, kind: Kind, keys: u64, at: ProcessedAt) -> Result<()> {
     if kind == Kind::UuidV7ByDay {
         let mut connection = pool.acquire().await?;
-        Postgres::make_day(&mut connection, CONSUMER, Day::stamped(at)).await?;
+        tables::make_day::<Postgres>(&mut connection, CONSUMER, Day::stamped(at)).await?;
     }
     let claim = match kind {
         Kind::UuidV4 | Kind::UuidV7 => {
@@ -183,10 +183,12 @@ async fn forget(pool: &PgPool, kind: Kind, horizon: ProcessedAt) -> Result<u64> 
     let mut deleted = 0;
     if kind == Kind::UuidV7ByDay {
         let mut transaction = pool.begin().await?;
-        for day in Postgres::days(&mut transaction, CONSUMER).await? {
-            if let Some(closed) = Postgres::close_day(&mut transaction, CONSUMER, day, horizon).await? {
-                Postgres::empty_day(&mut transaction, CONSUMER, day).await?;
-                Postgres::drop_day(&mut transaction, CONSUMER, day).await?;
+        for day in tables::days::<Postgres>(&mut transaction, CONSUMER).await? {
+            if let Some(closed) =
+                tables::close_day::<Postgres>(&mut transaction, CONSUMER, day, horizon).await?
+            {
+                tables::empty_day::<Postgres>(&mut transaction, CONSUMER, day).await?;
+                tables::drop_day::<Postgres>(&mut transaction, CONSUMER, day).await?;
                 deleted += closed.keys;
             }
         }

@@ -8,9 +8,9 @@ use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, Message, Position, apply};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::db;
+use handstamp_inbox::retention::days::tables;
 use handstamp_inbox::retention::days::{Day, move_keys};
 use handstamp_inbox::retention::{SweepLease, SweepReport, Window, declare, record};
-use handstamp_inbox::store::postgres_only::PostgresOnly as _;
 use sqlx::{PgConnection, PgPool, Postgres};
 use uuid::Uuid;
 
@@ -83,7 +83,7 @@ fn week() -> Window {
 }
 
 async fn days(pool: &PgPool, consumer: db::ConsumerId) -> Vec<Day> {
-    Postgres::days(&mut pool.acquire().await.unwrap(), consumer).await.unwrap()
+    tables::days::<Postgres>(&mut pool.acquire().await.unwrap(), consumer).await.unwrap()
 }
 
 /// A whole pass of a consumer that nobody calls but by `apply`.
@@ -134,10 +134,10 @@ async fn c25_missing_daily_tables_are_created_on_demand() {
     assert_eq!(days(&database.pool, assigned.id).await, wanted);
     // Another process drops one that this one knows of, once nothing is in it.
     let mut connection = database.pool.acquire().await.unwrap();
-    assert!(!Postgres::drop_day(&mut connection, assigned.id, wanted[1]).await.unwrap());
+    assert!(!tables::drop_day::<Postgres>(&mut connection, assigned.id, wanted[1]).await.unwrap());
     assert_eq!(stored(&database).await, 3);
     execute(&database, "DELETE FROM handstamp.inbox_by_day").await;
-    assert!(Postgres::drop_day(&mut connection, assigned.id, wanted[1]).await.unwrap());
+    assert!(tables::drop_day::<Postgres>(&mut connection, assigned.id, wanted[1]).await.unwrap());
     drop(connection);
     let late = || message_at(made_at(now_of(keys[1])), 3);
     assert_eq!(kind(assigned.run(&consumer, &late()).await), FailureKind::Environment, "it is tried again");
@@ -341,9 +341,9 @@ async fn a_day_that_appears_during_the_wait_is_not_created_again() {
     // A new connection's cache misses hide the race, so one connection waits several times.
     let wanted = [20_000, 20_001, 20_002].map(Day);
     for day in wanted {
-        Postgres::days(&mut second, id).await.unwrap();
+        tables::days::<Postgres>(&mut second, id).await.unwrap();
         let mut first = pool.begin().await.unwrap();
-        Postgres::make_day(&mut first, id, day).await.unwrap();
+        tables::make_day::<Postgres>(&mut first, id, day).await.unwrap();
         let commit = async {
             let is_awaited = "SELECT EXISTS (SELECT FROM pg_locks
                               WHERE transactionid = pg_current_xact_id()::xid AND NOT granted)";
@@ -352,7 +352,7 @@ async fn a_day_that_appears_during_the_wait_is_not_created_again() {
             }
             first.commit().await
         };
-        tokio::try_join!(Postgres::make_day(&mut second, id, day), commit).unwrap();
+        tokio::try_join!(tables::make_day::<Postgres>(&mut second, id, day), commit).unwrap();
     }
     assert_eq!(days(pool, id).await, wanted);
 }

@@ -1,12 +1,37 @@
 #[cfg(feature = "postgres")]
-pub(crate) mod postgres;
+mod postgres;
+#[cfg(feature = "sqlite")]
+mod sqlite;
 
 use std::fmt::Debug;
 
 #[cfg(feature = "postgres")]
 pub use self::postgres::{Effect, EffectArguments, Effects};
 use super::follow_up::RecordedStep;
+use crate::db::Dialect;
+use crate::failure::Failure;
 use handstamp_core::record::Record;
+
+/// Records and runs the statements of `Effects`, which only PostgreSQL has.
+pub trait EffectsStore: Dialect {
+    /// The buffer of recorded statements.
+    type Effects: Default + Debug + Send + Sync;
+
+    /// Sets the `Call` that the next handler call sees.
+    fn set_call(effects: &mut Self::Effects, call: Call);
+
+    /// Discards what the last handler call recorded.
+    fn discard_call(effects: &mut Self::Effects);
+
+    /// Takes the result and events of the last handler call.
+    fn take_output(effects: &mut Self::Effects) -> PendingOutput;
+
+    /// Runs the recorded statements in order.
+    fn write_effects(
+        connection: &mut Self::Connection,
+        effects: &Self::Effects,
+    ) -> impl Future<Output = Result<(), Failure>> + Send;
+}
 
 /// Information about the current message, for a handler that takes `&mut Effects`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

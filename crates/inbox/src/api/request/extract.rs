@@ -1,7 +1,5 @@
 use std::str::FromStr;
 
-use sha2::{Digest as _, Sha256};
-
 use super::incoming::PARAM_PREFIX;
 use super::{CALLER, RequestProblem};
 use crate::failure::Rejection;

@@ -16,7 +16,6 @@ pub(crate) use self::identity::{Identity, fingerprint};
 pub use self::incoming::{CALLER, Request, Scope};
 pub use self::problem::RequestProblem;
 pub use self::reply::Reply;
-use super::Store;
 use super::handler::Handler;
 use handstamp_core::message::Arguments;
 

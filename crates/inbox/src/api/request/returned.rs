@@ -11,6 +11,9 @@ use futures_util::future::BoxFuture;
 use super::Reply;
 use handstamp_core::error::BoxError;
 
+#[cfg(feature = "axum")]
+pub use super::response::{ViaErrorAndResponse, ViaResponse};
+
 pub type Converting = BoxFuture<'static, Result<Reply, BoxError>>;
 
 /// Names the type of a handler's return value.

@@ -2,18 +2,16 @@
 
 use std::sync::atomic::Ordering;
 
-use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
 use super::savepoint::Savepoints;
 use super::{Executor, out_of_order};
 use crate::api::{Inbox, Store};
 use crate::apply::call::cancelled;
-use crate::apply::cause::blocked;
 use crate::apply::learned::CHANGES_ROLE;
 use crate::apply::read::DecodedMessage;
 use crate::apply::{Duplicate, JobDone, UnusableValue};
-use crate::db::{ConsumerId, Timed as _};
+use crate::db::ConsumerId;
 use crate::failure::{Condition, FailureKind, Reason};
 use crate::transaction::guard::{Guard, GuardedPartition};
 use crate::transaction::role::Role;

@@ -1,6 +1,5 @@
 //! The executor's steps that call the handler.
 
-use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
 use super::savepoint::Savepoints;
@@ -9,7 +8,6 @@ use crate::api::spec::Input;
 use crate::api::{Inbox, Store};
 use crate::apply::call::{HandlerStep, Work};
 use crate::apply::context::CallPhase;
-use crate::db::Timed as _;
 use crate::failure::{CancelCause, Failure};
 use handstamp_flow::{Step, StepResult, TransactionMachine};
 

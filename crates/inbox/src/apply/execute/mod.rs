@@ -9,7 +9,6 @@ mod savepoint;
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
 pub(super) use self::rerun::execute;
@@ -21,7 +20,6 @@ use super::read::DecodedMessage;
 use super::sharing::BatchMonitor;
 use super::{JobDone, JobFailure, ParkedMessage, Times};
 use crate::api::{Inbox, Store};
-use crate::db::Timed as _;
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::footprint::Footprint;
 use crate::transaction::role::Role;

@@ -1,12 +1,10 @@
 //! The executor's steps that park or store a message.
 
-use futures_util::FutureExt as _;
-
 use super::{Executor, out_of_order};
 use crate::api::{Inbox, Store};
 use crate::apply::cause::{Gap, ParkCause, blocked, collision, form_conflict, late, version_conflict};
 use crate::apply::{ParkedMessage, park};
-use crate::db::{ConsumerId, Timed as _};
+use crate::db::ConsumerId;
 use crate::failure::{Failure, FailureKind, Reason, report};
 use crate::waiting::versions;
 use handstamp_flow::{StepResult, TransactionMachine};

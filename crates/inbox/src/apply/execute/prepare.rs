@@ -3,8 +3,6 @@
 use std::collections::HashMap;
 use std::pin::pin;
 
-use futures_util::FutureExt as _;
-
 use super::Executor;
 use super::rerun::Precautions;
 use super::savepoint::Savepoints;
@@ -18,7 +16,6 @@ use crate::apply::read::{DecodedMessage, OrderDigest};
 use crate::apply::sharing::BatchMonitor;
 use crate::apply::units::BatchUnits;
 use crate::apply::{Job, JobDone, JobFailure, Origin, Times, rescued};
-use crate::db::Timed as _;
 use crate::transaction::Connections;
 use crate::waiting::retries::EarlierRetries;
 use handstamp_core::key::{EventTime, Key};

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-
 use super::prepare::execute_once;
 use crate::api::Store;
 use crate::apply::call::Cancel;
@@ -11,11 +9,9 @@ use crate::apply::context::CallPhase;
 use crate::apply::instance::HandlerInstance;
 use crate::apply::learned::UNOBSERVED;
 use crate::apply::{Job, JobDone, JobFailure, Origin};
-use crate::db::Timed as _;
 use crate::failure::CancelCause;
 use crate::transaction::Connections;
 use handstamp_core::message::Message;
-use handstamp_flow::{self as flow};
 
 /// A call that ends this soon would have counted under any usual lock timeout, watched or not.
 const QUICK_CALL: Duration = Duration::from_millis(500);
@@ -78,7 +74,7 @@ pub(in crate::apply) async fn execute<DB: Store>(
             Err(failed) if messages.len() == 1 && failed.failure.is_serialization_failure() => {
                 conflicts += 1;
                 let seed = uuid::Uuid::now_v7().as_u64_pair().1;
-                let delay = flow::serialization_delay(conflicts, seed).ok_or(failed)?;
+                let delay = handstamp_flow::serialization_delay(conflicts, seed).ok_or(failed)?;
                 tokio::time::sleep(Duration::from_millis(delay.0)).await;
             }
             Err(failed) if failed.sharing.mispredicted => handler.forecast().missed(),

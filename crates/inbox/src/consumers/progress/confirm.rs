@@ -1,17 +1,19 @@
 //! Confirms the progress of idle partitions in one statement.
 
 use super::Save;
-use crate::api::Store;
 use crate::db::{Syntax, Timed as _, sql};
 use crate::failure::Failure;
-use crate::transaction::SharedConnection;
 use crate::transaction::tracking::{encode_anchor, multirange};
+use crate::transaction::{SharedConnection, TransactionStore};
 
 /// Returns whether the rows already hold all that these saves would write. If not, [`save`](crate::consumers::progress::save) has to run.
 ///
 /// # Errors
 /// `Environment`.
-pub async fn confirm<DB: Store>(shared: &SharedConnection<DB>, saves: &[Save]) -> Result<bool, Failure> {
+pub async fn confirm<DB: TransactionStore>(
+    shared: &SharedConnection<DB>,
+    saves: &[Save],
+) -> Result<bool, Failure> {
     match DB::SYNTAX {
         Syntax::Postgres => {}
         Syntax::Sqlite => return Ok(false),

@@ -16,16 +16,30 @@ use uuid::Uuid;
 
 pub use self::confirm::confirm;
 use super::queues;
-use crate::api::Store;
 use crate::db::{self, Consumer, ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, audit, sql, within};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::tracking::{decode_anchor, multirange, offsets};
-use crate::transaction::{HOUSEKEEPING, Tracking, Transaction};
+use crate::transaction::{HOUSEKEEPING, Tracking, Transaction, TransactionStore};
 use handstamp_core::key::KeySource;
 use handstamp_core::message::{Message, Position};
 pub use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::truncation::Anchor;
 use handstamp_flow::{Crashed, NextOffset, Offset, OutOfOrderOffsets, ProcessedOffsets, Restarts};
+
+/// The statements that write many progress rows.
+pub trait ProgressStore: TransactionStore {
+    /// Writes watermarks. Returns for each whether its row matched.
+    fn save_progress(
+        connection: &mut Self::Connection,
+        saves: &[Save],
+    ) -> impl Future<Output = sqlx::Result<Vec<bool>>> + Send;
+
+    /// Writes the rows' restart history.
+    fn save_restarts(
+        connection: &mut Self::Connection,
+        rows: &[RestartUpdate],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+}
 
 /// The value of [`Progress::log_end`] when the log was truncated at an unknown offset.
 pub const UNKNOWN_END: i64 = -1;
@@ -183,7 +197,7 @@ pub enum Saved {
 ///
 /// # Errors
 /// `Environment`.
-pub async fn read<DB: Store>(
+pub async fn read<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     topic: &str,
@@ -192,7 +206,7 @@ pub async fn read<DB: Store>(
 }
 
 /// Returns a consumer's rows for a topic, ordered by partition.
-pub(super) async fn rows<DB: Store>(
+pub(super) async fn rows<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     topic: &str,
@@ -210,7 +224,7 @@ pub(super) async fn rows<DB: Store>(
 
 /// Locks a progress row and returns its processed offsets. Returns `None` if the row is missing or has a different topic
 /// id or cluster.
-pub(super) async fn lock_offsets<DB: Store>(
+pub(super) async fn lock_offsets<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     partition: &TrackedPartition,
@@ -230,7 +244,7 @@ pub(super) async fn lock_offsets<DB: Store>(
 }
 
 /// Inserts a row unless there is one.
-async fn insert<DB: Store>(
+async fn insert<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     partition: &TrackedPartition,
@@ -262,7 +276,7 @@ async fn insert<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn create<DB: Store>(
+pub async fn create<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     partition: &TrackedPartition,
@@ -282,7 +296,7 @@ pub async fn create<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Retrying is safe.
-pub async fn begin<DB: Store>(
+pub async fn begin<DB: TransactionStore>(
     pool: &Pool<DB>,
     rows: &[(ConsumerId, TrackedPartition, i64)],
 ) -> Result<(), Failure> {
@@ -297,7 +311,10 @@ pub async fn begin<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. Retrying is safe.
-pub async fn save_restarts<DB: Store>(pool: &Pool<DB>, rows: &[RestartUpdate]) -> Result<(), Failure> {
+pub async fn save_restarts<DB: ProgressStore>(
+    pool: &Pool<DB>,
+    rows: &[RestartUpdate],
+) -> Result<(), Failure> {
     if rows.is_empty() {
         return Ok(());
     }
@@ -310,7 +327,7 @@ pub async fn save_restarts<DB: Store>(pool: &Pool<DB>, rows: &[RestartUpdate]) -
 ///
 /// # Errors
 /// `Environment`.
-pub async fn clear_starts<DB: Store>(
+pub async fn clear_starts<DB: TransactionStore>(
     pool: &Pool<DB>,
     rows: &[(ConsumerId, Arc<TrackedPartition>)],
 ) -> Result<(), Failure> {
@@ -334,7 +351,7 @@ pub async fn clear_starts<DB: Store>(
 ///
 /// # Errors
 /// `Superseded` if the row was reset or removed since it was read; `Environment` or `CommitUnknown`.
-pub async fn skip_gap<DB: Store>(
+pub async fn skip_gap<DB: ProgressStore>(
     pool: &Pool<DB>,
     (name, consumer): (&str, ConsumerId),
     row: &Progress,
@@ -366,7 +383,7 @@ pub async fn skip_gap<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`; writing them again is harmless.
-pub async fn save<DB: Store>(pool: &Pool<DB>, saves: &[Save]) -> Result<Vec<Saved>, Failure> {
+pub async fn save<DB: ProgressStore>(pool: &Pool<DB>, saves: &[Save]) -> Result<Vec<Saved>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let written = DB::save_progress(connection, saves).timed::<DB>("saving the progress").await?;
@@ -398,7 +415,7 @@ fn evaluate(save: &Save, rows: &[Progress]) -> Saved {
 ///
 /// # Errors
 /// `Configuration` if there is no such consumer; `Environment` or `CommitUnknown`.
-pub async fn reset<DB: Store>(
+pub async fn reset<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: &str,
     partition: &TrackedPartition,
@@ -413,7 +430,7 @@ pub async fn reset<DB: Store>(
 }
 
 /// Resets a locked row and records that as `action`.
-pub(super) async fn write_reset<DB: Store>(
+pub(super) async fn write_reset<DB: TransactionStore>(
     connection: &mut DB::Connection,
     action: &str,
     consumer: &Consumer,
@@ -470,7 +487,7 @@ pub(super) async fn write_reset<DB: Store>(
 }
 
 /// Deletes the keys that `key = position` stored for offsets that now belong to other records.
-async fn release_positions<DB: Store>(
+async fn release_positions<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     partition: &TrackedPartition,
@@ -493,7 +510,7 @@ async fn release_positions<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn adopt_topic_id<DB: Store>(
+pub async fn adopt_topic_id<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     topic: &TrackedPartition,
@@ -528,7 +545,11 @@ const MIN_IDLE_SECONDS: i64 = 300;
 /// # Errors
 /// `Configuration` if the consumer does not exist, has no rows for the topic, or wrote one in the last five minutes;
 /// `Environment` or `CommitUnknown`.
-pub async fn drop_topic<DB: Store>(pool: &Pool<DB>, consumer: &str, topic: &str) -> Result<u64, Failure> {
+pub async fn drop_topic<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: &str,
+    topic: &str,
+) -> Result<u64, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let row = db::consumer::find::<DB>(connection, consumer).await?;
@@ -573,7 +594,7 @@ pub async fn drop_topic<DB: Store>(pool: &Pool<DB>, consumer: &str, topic: &str)
 ///
 /// # Errors
 /// `Environment`.
-pub async fn list<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Listed>, Failure> {
+pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Listed>, Failure> {
     sql("
         SELECT c.name, {unix p.updated_at} AS updated_at, p.topic, p.partition, p.cluster,
                p.topic_id, p.incarnation, p.next, p.passed, p.floor, p.log_end, p.started, p.starts,

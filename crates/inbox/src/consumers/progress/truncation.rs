@@ -5,11 +5,10 @@ use std::ops::Range;
 use sqlx::Pool;
 
 use super::UNKNOWN_END;
-use crate::api::Store;
 use crate::consumers::{progress, pruning};
 use crate::db::{self, Timed as _, sql};
 use crate::failure::{Failure, FailureKind};
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::truncation::{Divergence, Hazard, Recovery};
 use handstamp_flow::{NextOffset, ProcessedOffsets};
@@ -18,7 +17,7 @@ use handstamp_flow::{NextOffset, ProcessedOffsets};
 ///
 /// # Errors
 /// `Superseded` if the row was reset meanwhile; `Environment` or `CommitUnknown`.
-pub async fn recover<DB: Store>(
+pub async fn recover<DB: TransactionStore>(
     pool: &Pool<DB>,
     name: &str,
     partition: &TrackedPartition,

@@ -1,8 +1,7 @@
 //! Daily inbox tables: listing, creating, emptying and dropping them.
 
 pub(crate) mod pass;
-#[cfg(feature = "postgres")]
-pub(crate) mod tables;
+pub mod tables;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,13 +12,13 @@ use serde_json::json;
 use sqlx::Pool;
 use time::OffsetDateTime;
 
-use crate::api::Store;
 use crate::consumers::{self, Edit};
 use crate::db::{self, ConsumerId, Timed as _, audit, within};
 use crate::failure::{Condition, Failure, FailureKind, describe};
 use crate::keys::layout::{BY_DAY, InboxLayout, MOVING, split};
 use crate::keys::{self, ProcessedAt};
-use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
+use crate::server::ServerStore;
+use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -100,7 +99,7 @@ impl KnownDays {
     }
 
     /// Creates the missing tables, if the consumer is registered.
-    pub async fn make<DB: Store>(
+    pub async fn make<DB: TransactionStore>(
         &self,
         connections: &Connections<DB>,
         consumer: &str,
@@ -133,19 +132,19 @@ impl KnownDays {
 }
 
 /// Creates a day's table if it does not exist.
-pub async fn make<DB: Store>(
+pub async fn make<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     day: Day,
 ) -> Result<(), Failure> {
-    DB::make_day(connection, consumer, day).timed::<DB>("creating a daily table").await
+    tables::make_day::<DB>(connection, consumer, day).timed::<DB>("creating a daily table").await
 }
 
 /// Creates today's table, so that a missing privilege is reported at startup and not at midnight.
 ///
 /// # Errors
 /// `Configuration` if the role lacks the privilege; `Environment` or `CommitUnknown`.
-pub async fn prepare<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+pub async fn prepare<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let failed = |error: sqlx::Error| {
@@ -160,7 +159,7 @@ pub async fn prepare<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result
         Failure::new(FailureKind::Configuration, text)
     };
     let now = keys::now::<DB>(connection).await?;
-    within(DB::STATEMENT_TIMEOUT, DB::make_day(connection, consumer, Day::stamped(now)))
+    within(DB::STATEMENT_TIMEOUT, tables::make_day::<DB>(connection, consumer, Day::stamped(now)))
         .await
         .map_err(failed)?;
     transaction.commit().await
@@ -173,7 +172,11 @@ pub async fn prepare<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result
 /// # Errors
 /// `Configuration` if the consumer does not exist or the database has no daily tables; `Environment` or
 /// `CommitUnknown`. A key that is not a version 7 UUID also fails a move to daily tables, and then no key is moved.
-pub async fn move_keys<DB: Store>(pool: &Pool<DB>, consumer: &str, by_day: bool) -> Result<u64, Failure> {
+pub async fn move_keys<DB: ServerStore>(
+    pool: &Pool<DB>,
+    consumer: &str,
+    by_day: bool,
+) -> Result<u64, Failure> {
     if by_day && !DB::BY_DAY {
         let text = "daily inbox tables require PostgreSQL";
         return Err(Failure::new(FailureKind::Configuration, text));
@@ -194,7 +197,7 @@ pub async fn move_keys<DB: Store>(pool: &Pool<DB>, consumer: &str, by_day: bool)
         return Err(failure);
     }
     let mut transaction = Transaction::begin(pool, MOVE_TIMEOUT).await?;
-    let moved = match DB::move_keys(transaction.connection(), known.id, by_day).await {
+    let moved = match tables::move_keys::<DB>(transaction.connection(), known.id, by_day).await {
         Ok(moved) => moved,
         Err(error) => {
             drop(transaction);
@@ -219,11 +222,11 @@ pub async fn move_keys<DB: Store>(pool: &Pool<DB>, consumer: &str, by_day: bool)
 
 /// Waits for open claims in several short tries. Handlers may be slow, and other consumers' claims queue behind the
 /// waiting lock request.
-async fn wait_for_claims<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
+async fn wait_for_claims<DB: TransactionStore>(pool: &Pool<DB>) -> Result<(), Failure> {
     let mut tries = 0;
     loop {
         let mut transaction = Transaction::begin(pool, MOVE_TIMEOUT).await?;
-        match DB::wait_for_claims(transaction.connection()).await {
+        match tables::wait_for_claims::<DB>(transaction.connection()).await {
             Ok(()) => return transaction.commit().await,
             Err(_) if tries < MAX_CLAIM_WAITS => tries += 1,
             Err(error) => return Err(moving_failed(error)),
@@ -233,7 +236,11 @@ async fn wait_for_claims<DB: Store>(pool: &Pool<DB>) -> Result<(), Failure> {
     }
 }
 
-async fn define<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId, definition: &str) -> Result<(), Failure> {
+async fn define<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    definition: &str,
+) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     consumers::apply_edit::<DB>(transaction.connection(), consumer, Edit::KeyDefinition(definition)).await?;
     transaction.commit().await

@@ -8,8 +8,7 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::sleep;
 
-use super::{Closed, Day};
-use crate::api::Store;
+use super::{Closed, Day, tables};
 use crate::consumers::pruning::{self, SweepRecord};
 use crate::db::{ConsumerId, Timed as _, acquire, within};
 use crate::failure::{Condition, Failure, FailureKind};
@@ -17,7 +16,7 @@ use crate::keys::{self, ProcessedAt};
 use crate::retention::pass::{SWEEP_INTERVAL, is_timed_out};
 use crate::retention::sweep::BATCH_TIMEOUT;
 use crate::retention::{Horizon, SweepLease, SweepReport, Window, days, horizon, results};
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 
 /// How many daily tables to create in advance. A key's timestamp may be up to a day in the future.
 const AHEAD: i32 = 3;
@@ -35,7 +34,7 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_mins(30);
 /// retention. The sweep first empties the table, which waits only for lookups of its keys. It drops the table once no
 /// transaction is inserting keys.
 #[derive(Debug)]
-pub struct DayPass<DB: Store> {
+pub struct DayPass<DB: TransactionStore> {
     pool: Pool<DB>,
     consumer: ConsumerId,
     name: Arc<str>,
@@ -59,7 +58,7 @@ enum DayOutcome {
     Lost,
 }
 
-impl<DB: Store> SweepLease<DB> {
+impl<DB: TransactionStore> SweepLease<DB> {
     /// Like `begin`, for a consumer with daily tables.
     ///
     /// # Errors
@@ -78,7 +77,7 @@ impl<DB: Store> SweepLease<DB> {
     }
 }
 
-impl<DB: Store> DayPass<DB> {
+impl<DB: TransactionStore> DayPass<DB> {
     /// Sets the directory in which tables are archived before they are pruned.
     #[must_use]
     pub fn archived_in(self, folder: Option<PathBuf>) -> Self {
@@ -114,7 +113,7 @@ impl<DB: Store> DayPass<DB> {
 
     async fn days(&self) -> Result<Vec<Day>, Failure> {
         let mut connection = acquire(&self.pool).await?;
-        DB::days(&mut connection, self.consumer).timed::<DB>("listing daily tables").await
+        tables::days::<DB>(&mut connection, self.consumer).timed::<DB>("listing daily tables").await
     }
 
     /// Creates the tables for today and the next `AHEAD` days. Returns the last day.
@@ -151,8 +150,10 @@ impl<DB: Store> DayPass<DB> {
             transaction.commit().await?;
             return Ok(DayOutcome::Lost);
         };
-        let closed =
-            within(DB::STATEMENT_TIMEOUT, DB::close_day(connection, self.consumer, day, self.processed_at()));
+        let closed = within(
+            DB::STATEMENT_TIMEOUT,
+            tables::close_day::<DB>(connection, self.consumer, day, self.processed_at()),
+        );
         let closed = match closed.await {
             Ok(closed) => closed,
             Err(error) => return busy(transaction, error).await,
@@ -170,7 +171,7 @@ impl<DB: Store> DayPass<DB> {
             record.hold(&self.sweeper, now);
             pruning::write_sweep::<DB>(connection, self.consumer, &record).await?;
             if let Err(error) =
-                within(DB::STATEMENT_TIMEOUT, DB::empty_day(connection, self.consumer, day)).await
+                within(DB::STATEMENT_TIMEOUT, tables::empty_day::<DB>(connection, self.consumer, day)).await
             {
                 return busy(transaction, error).await;
             }
@@ -184,7 +185,7 @@ impl<DB: Store> DayPass<DB> {
     async fn drop_if_idle(&self, day: Day) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(&self.pool, BATCH_TIMEOUT).await?;
         let connection = transaction.connection();
-        match within(DB::STATEMENT_TIMEOUT, DB::drop_day(connection, self.consumer, day)).await {
+        match within(DB::STATEMENT_TIMEOUT, tables::drop_day::<DB>(connection, self.consumer, day)).await {
             Ok(_) => transaction.commit().await,
             Err(error) => busy(transaction, error).await.map(drop),
         }
@@ -205,7 +206,7 @@ impl<DB: Store> DayPass<DB> {
             Failure::new(FailureKind::Environment, text)
         };
         let mut file = File::create(&unfinished).await.map_err(failed)?;
-        let mut lines = DB::read_day(connection, self.consumer, day).await.map_err(reading)?;
+        let mut lines = tables::read_day::<DB>(connection, self.consumer, day).await.map_err(reading)?;
         while let Some(line) = lines.next().await {
             file.write_all(&line.map_err(reading)?).await.map_err(failed)?;
         }
@@ -231,9 +232,10 @@ impl<DB: Store> DayPass<DB> {
                 break;
             }
             let mut connection = acquire(&self.pool).await?;
-            let (_, of_day) = DB::count_day(&mut connection, self.consumer, day, self.processed_at())
-                .timed_by(HOUSEKEEPING, "listing daily tables")
-                .await?;
+            let (_, of_day) =
+                tables::count_day::<DB>(&mut connection, self.consumer, day, self.processed_at())
+                    .timed_by(HOUSEKEEPING, "listing daily tables")
+                    .await?;
             oldest = oldest.into_iter().chain(of_day).min();
         }
         Ok(oldest)
@@ -278,19 +280,19 @@ impl<DB: Store> DayPass<DB> {
 ///
 /// # Errors
 /// Fails with `Environment` on a database error.
-pub async fn count_days<DB: Store>(
+pub async fn count_days<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     horizon: ProcessedAt,
 ) -> Result<u64, Failure> {
     let mut connection = acquire(pool).await?;
-    let days = DB::days(&mut connection, consumer).timed::<DB>("listing daily tables").await?;
+    let days = tables::days::<DB>(&mut connection, consumer).timed::<DB>("listing daily tables").await?;
     let mut counted = 0;
     for day in days.into_iter().filter(|day| *day < Day::stamped(horizon)) {
-        let (all, _) = DB::count_day(&mut connection, consumer, day, ProcessedAt(i32::MAX))
+        let (all, _) = tables::count_day::<DB>(&mut connection, consumer, day, ProcessedAt(i32::MAX))
             .timed_by(HOUSEKEEPING, "listing daily tables")
             .await?;
-        let (old, _) = DB::count_day(&mut connection, consumer, day, horizon)
+        let (old, _) = tables::count_day::<DB>(&mut connection, consumer, day, horizon)
             .timed_by(HOUSEKEEPING, "listing daily tables")
             .await?;
         counted += if old == all { all } else { 0 };
@@ -299,7 +301,10 @@ pub async fn count_days<DB: Store>(
 }
 
 /// Rolls back and returns `Busy` after a statement timeout, lock timeout or deadlock. Propagates other errors.
-async fn busy<DB: Store>(transaction: Transaction<DB>, error: sqlx::Error) -> Result<DayOutcome, Failure> {
+async fn busy<DB: TransactionStore>(
+    transaction: Transaction<DB>,
+    error: sqlx::Error,
+) -> Result<DayOutcome, Failure> {
     if is_timed_out(&error)
         || matches!(Condition::of(&error), Some(Condition::LockTimeout | Condition::Deadlock))
     {

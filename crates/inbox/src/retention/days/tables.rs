@@ -1,10 +1,10 @@
+//! The statements about daily tables. Only PostgreSQL has any, so only [`days`] is ever called on SQLite.
+
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use sqlx::PgConnection;
 
 use super::{Closed, Day};
-use crate::db::ConsumerId;
-use crate::db::schema::{here, query, query_as, query_scalar};
+use crate::db::{ConsumerId, Dialect, sql};
 use crate::keys::ProcessedAt;
 
 /// Closes a day, unless an open dead letter has one of its keys. A replay needs that key to detect that its event was
@@ -16,25 +16,30 @@ WHERE NOT EXISTS (SELECT FROM handstamp.dead_letters d JOIN handstamp.inbox_by_d
                     AND d.event_key >= handstamp.first_key(date '1970-01-01' + $2)
                     AND d.event_key < handstamp.first_key(date '1970-01-01' + $2 + 1))";
 
-pub(crate) async fn days(connection: &mut PgConnection, consumer: ConsumerId) -> sqlx::Result<Vec<Day>> {
-    let days: Vec<i32> =
-        query_scalar("SELECT day - date '1970-01-01' FROM handstamp.days($1) AS day ORDER BY day")
-            .bind(consumer.0)
-            .fetch_all(connection)
-            .await?;
+/// Returns the days for which a consumer has tables.
+pub async fn days<DB: Dialect>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+) -> sqlx::Result<Vec<Day>> {
+    if !DB::BY_DAY {
+        return Ok(Vec::new());
+    }
+    let days: Vec<i32> = sql("SELECT day - date '1970-01-01' FROM handstamp.days($1) AS day ORDER BY day")
+        .bind(consumer.0)
+        .fetch_all(connection)
+        .await?;
     Ok(days.into_iter().map(Day).collect())
 }
 
-pub(crate) async fn make_day(
-    connection: &mut PgConnection,
+/// Creates a day's table if it does not exist.
+pub async fn make_day<DB: Dialect>(
+    connection: &mut DB::Connection,
     consumer: ConsumerId,
     day: Day,
 ) -> sqlx::Result<()> {
     // The function locks the consumer's row, which an application's transaction would keep.
-    query(
-        "SELECT handstamp.make_day($1, date '1970-01-01' + $2)
-         WHERE to_regclass('handstamp.' || handstamp.day_table($1, date '1970-01-01' + $2)) IS NULL",
-    )
+    sql("SELECT handstamp.make_day($1, date '1970-01-01' + $2)
+         WHERE to_regclass('handstamp.' || handstamp.day_table($1, date '1970-01-01' + $2)) IS NULL")
     .bind(consumer.0)
     .bind(day.0)
     .execute(connection)
@@ -42,25 +47,27 @@ pub(crate) async fn make_day(
     Ok(())
 }
 
-pub(crate) async fn close_day(
-    connection: &mut PgConnection,
+/// Locks a day against new keys until the transaction ends, if all its keys were claimed before `horizon`.
+pub async fn close_day<DB: Dialect>(
+    connection: &mut DB::Connection,
     consumer: ConsumerId,
     day: Day,
     horizon: ProcessedAt,
 ) -> sqlx::Result<Option<Closed>> {
     let closed: Option<(i64, Option<i32>)> =
-        query_as(CLOSE).bind(consumer.0).bind(day.0).bind(horizon.0).fetch_optional(connection).await?;
+        sql(CLOSE).bind(consumer.0).bind(day.0).bind(horizon.0).fetch_optional(connection).await?;
     let closed = closed
         .map(|(keys, youngest)| Closed { keys: keys.unsigned_abs(), youngest: youngest.map(ProcessedAt) });
     Ok(closed)
 }
 
-pub(crate) async fn empty_day(
-    connection: &mut PgConnection,
+/// Empties a table that `close_day` has locked.
+pub async fn empty_day<DB: Dialect>(
+    connection: &mut DB::Connection,
     consumer: ConsumerId,
     day: Day,
 ) -> sqlx::Result<()> {
-    query("SELECT handstamp.empty_day($1, date '1970-01-01' + $2)")
+    sql("SELECT handstamp.empty_day($1, date '1970-01-01' + $2)")
         .bind(consumer.0)
         .bind(day.0)
         .execute(connection)
@@ -68,20 +75,22 @@ pub(crate) async fn empty_day(
     Ok(())
 }
 
-pub(crate) async fn drop_day(
-    connection: &mut PgConnection,
+/// Drops a day's table if it is empty. Returns whether it was dropped.
+pub async fn drop_day<DB: Dialect>(
+    connection: &mut DB::Connection,
     consumer: ConsumerId,
     day: Day,
 ) -> sqlx::Result<bool> {
-    query_scalar("SELECT handstamp.drop_day($1, date '1970-01-01' + $2)")
+    sql("SELECT handstamp.drop_day($1, date '1970-01-01' + $2)")
         .bind(consumer.0)
         .bind(day.0)
         .fetch_one(connection)
         .await
 }
 
-pub(crate) async fn read_day(
-    connection: &mut PgConnection,
+/// Streams a day's keys as CSV with a header. The columns are the key, its claim time and its fingerprint.
+pub async fn read_day<DB: Dialect>(
+    connection: &mut DB::Connection,
     consumer: ConsumerId,
     day: Day,
 ) -> sqlx::Result<BoxStream<'_, sqlx::Result<Bytes>>> {
@@ -95,41 +104,43 @@ pub(crate) async fn read_day(
          TO STDOUT (FORMAT csv, HEADER)",
         consumer.0, day.0
     );
-    connection.copy_out_raw(&here(&copy)).await
+    DB::copy_out(connection, &DB::qualify(&copy)).await
 }
 
-pub(crate) async fn count_day(
-    connection: &mut PgConnection,
+/// Returns how many of a day's keys were claimed before `horizon`, and the claim time of its oldest key.
+pub async fn count_day<DB: Dialect>(
+    connection: &mut DB::Connection,
     consumer: ConsumerId,
     day: Day,
     horizon: ProcessedAt,
 ) -> sqlx::Result<(u64, Option<ProcessedAt>)> {
-    let (keys, oldest): (i64, Option<i32>) = query_as(
-        "SELECT count(*) FILTER (WHERE at < $3), min(at) FROM handstamp.inbox_by_day
+    let (keys, oldest): (i64, Option<i32>) =
+        sql("SELECT count(*) FILTER (WHERE at < $3), min(at) FROM handstamp.inbox_by_day
          WHERE consumer = $1 AND key >= handstamp.first_key(date '1970-01-01' + $2)
-           AND key < handstamp.first_key(date '1970-01-01' + $2 + 1)",
-    )
-    .bind(consumer.0)
-    .bind(day.0)
-    .bind(horizon.0)
-    .fetch_one(connection)
-    .await?;
+           AND key < handstamp.first_key(date '1970-01-01' + $2 + 1)")
+        .bind(consumer.0)
+        .bind(day.0)
+        .bind(horizon.0)
+        .fetch_one(connection)
+        .await?;
     Ok((keys.unsigned_abs(), oldest.map(ProcessedAt)))
 }
 
-pub(crate) async fn wait_for_claims(connection: &mut PgConnection) -> sqlx::Result<()> {
-    query("LOCK TABLE handstamp.inbox, handstamp.inbox_by_day IN SHARE MODE").execute(connection).await?;
+/// Waits for all transactions that are inserting keys to end.
+pub async fn wait_for_claims<DB: Dialect>(connection: &mut DB::Connection) -> sqlx::Result<()> {
+    sql("LOCK TABLE handstamp.inbox, handstamp.inbox_by_day IN SHARE MODE").execute(connection).await?;
     Ok(())
 }
 
-pub(crate) async fn move_keys(
-    connection: &mut PgConnection,
+/// Moves all of a consumer's keys to the given layout and returns their count.
+pub async fn move_keys<DB: Dialect>(
+    connection: &mut DB::Connection,
     consumer: ConsumerId,
     by_day: bool,
 ) -> sqlx::Result<u64> {
     let moved = if by_day {
         // Only version 7 UUIDs have a day. Any other key makes the insert fail.
-        query(
+        sql(
             r"SELECT handstamp.make_day($1, day)
               FROM (SELECT DISTINCT date '1970-01-01' + (('x' || encode(substr(key, 2, 6), 'hex'))::bit(48)::int8
                                                           / 86400000)::int4 AS day
@@ -147,6 +158,5 @@ pub(crate) async fn move_keys(
          INSERT INTO handstamp.inbox (at, consumer, key, fingerprint, canonical)
          SELECT at, consumer, key, fingerprint, canonical FROM moved"
     };
-    let moved = query(moved).bind(consumer.0).execute(connection).await?;
-    Ok(moved.rows_affected())
+    sql(moved).bind(consumer.0).execute(connection).await
 }

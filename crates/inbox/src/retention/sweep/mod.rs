@@ -10,11 +10,34 @@ use sqlx::Pool;
 
 use super::SweepThrottle;
 use super::throttle::BATCH;
-use crate::api::Store;
 use crate::db::{ConsumerId, Timed as _, acquire, sql, within};
 use crate::failure::Failure;
 use crate::keys::ProcessedAt;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
+
+/// The scans for expired keys.
+pub trait SweepStore: TransactionStore {
+    /// A position in the table's physical row order. The default precedes the first row.
+    type Place: Clone + Default + Send + Sync + std::fmt::Debug;
+
+    /// Scans a bounded range of the table after `from` and deletes the keys in scope, up to the limit.
+    ///
+    /// Visits rows in physical order, so a sweep reads the table once and two sweeps cannot deadlock. Waits for rows
+    /// that another sweep is deleting.
+    fn sweep(
+        connection: &mut Self::Connection,
+        scope: &Scope,
+        from: &Self::Place,
+    ) -> impl Future<Output = sqlx::Result<Swept<Self::Place>>> + Send;
+
+    /// Scans like [`sweep`](Self::sweep) without deleting. Reports the number of keys in scope as `deleted`, ignoring
+    /// the limit.
+    fn count_expired(
+        connection: &mut Self::Connection,
+        scope: &Scope,
+        from: &Self::Place,
+    ) -> impl Future<Output = sqlx::Result<Swept<Self::Place>>> + Send;
+}
 
 /// The timeout for one batch. The server cancels the statement a second later, before the client times out, so an
 /// abandoned batch never keeps deleting.
@@ -25,7 +48,7 @@ pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// It takes no lease. [`Pass`](crate::retention::Pass) adds the lease and records what was pruned. Concurrent scans are safe, but
 /// wait for each other's batches.
 #[derive(Debug)]
-pub struct Sweep<DB: Store> {
+pub struct Sweep<DB: SweepStore> {
     pool: Pool<DB>,
     scope: Scope,
     place: DB::Place,
@@ -45,7 +68,7 @@ pub struct Batch {
     pub oldest: Option<ProcessedAt>,
 }
 
-impl<DB: Store> Sweep<DB> {
+impl<DB: SweepStore> Sweep<DB> {
     /// Creates a scan that deletes keys processed before `horizon`. Does no I/O.
     #[must_use]
     pub fn new(pool: &Pool<DB>, consumer: ConsumerId, horizon: ProcessedAt) -> Self {
@@ -99,7 +122,7 @@ impl<DB: Store> Sweep<DB> {
 ///
 /// # Errors
 /// Fails with `Environment` on a database error.
-pub async fn count<DB: Store>(
+pub async fn count<DB: SweepStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     horizon: ProcessedAt,
@@ -147,7 +170,7 @@ pub struct Swept<P> {
 }
 
 /// Backdates a consumer's keys and results by `seconds`.
-pub async fn backdate<DB: Store>(
+pub async fn backdate<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     seconds: i32,

@@ -1,7 +1,7 @@
 use sqlx::sqlite::SqliteRow;
-use sqlx::{FromRow, Row as _, SqliteConnection};
+use sqlx::{FromRow, Row as _, Sqlite, SqliteConnection};
 
-use super::{Scope, Swept};
+use super::{Scope, SweepStore, Swept};
 use crate::keys::ProcessedAt;
 
 /// The maximum number of rows that a batch scans. A batch blocks all other writers, even if it finds nothing to delete.
@@ -42,92 +42,96 @@ impl FromRow<'_, SqliteRow> for Counted {
     }
 }
 
-pub(crate) async fn sweep(
-    connection: &mut SqliteConnection,
-    scope: &Scope,
-    from: Rowid,
-) -> sqlx::Result<Swept<Rowid>> {
-    let Scope { consumer, horizon, limit, part } = scope;
-    let stretch = (STRETCH / i64::from(part.get())).max(1);
-    let (walked, end, cut): (i64, Option<i64>, Option<i64>) = sqlx::query_as(STRETCH_AHEAD)
+impl SweepStore for Sqlite {
+    type Place = Rowid;
+
+    async fn sweep(
+        connection: &mut SqliteConnection,
+        scope: &Scope,
+        &from: &Rowid,
+    ) -> sqlx::Result<Swept<Rowid>> {
+        let Scope { consumer, horizon, limit, part } = scope;
+        let stretch = (STRETCH / i64::from(part.get())).max(1);
+        let (walked, end, cut): (i64, Option<i64>, Option<i64>) = sqlx::query_as(STRETCH_AHEAD)
+            .bind(from.0)
+            .bind(stretch)
+            .bind(consumer.0)
+            .bind(horizon.0)
+            .bind(limit.get())
+            .fetch_one(&mut *connection)
+            .await?;
+        let place = cut.or(end).map_or(from, Rowid);
+        let youngest: Option<i32> = sqlx::query_scalar(concat!(
+            "SELECT max(at) FROM handstamp_inbox NOT INDEXED
+             WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ?",
+            unless_asked_for!()
+        ))
         .bind(from.0)
-        .bind(stretch)
+        .bind(place.0)
         .bind(consumer.0)
         .bind(horizon.0)
-        .bind(limit.get())
         .fetch_one(&mut *connection)
         .await?;
-    let place = cut.or(end).map_or(from, Rowid);
-    let youngest: Option<i32> = sqlx::query_scalar(concat!(
-        "SELECT max(at) FROM handstamp_inbox NOT INDEXED
-         WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ?",
-        unless_asked_for!()
-    ))
-    .bind(from.0)
-    .bind(place.0)
-    .bind(consumer.0)
-    .bind(horizon.0)
-    .fetch_one(&mut *connection)
-    .await?;
-    // Scan by `rowid`. Using the primary key would read all of the consumer's keys.
-    let deleted = sqlx::query(concat!(
-        "DELETE FROM handstamp_inbox NOT INDEXED
-         WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ?",
-        unless_asked_for!()
-    ))
-    .bind(from.0)
-    .bind(place.0)
-    .bind(consumer.0)
-    .bind(horizon.0)
-    .execute(&mut *connection)
-    .await?;
-    let oldest: Option<i32> = sqlx::query_scalar(
-        "SELECT min(at) FROM handstamp_inbox NOT INDEXED
-         WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at >= ?",
-    )
-    .bind(from.0)
-    .bind(place.0)
-    .bind(consumer.0)
-    .bind(horizon.0)
-    .fetch_one(connection)
-    .await?;
-    Ok(Swept {
-        deleted: deleted.rows_affected(),
-        youngest: youngest.map(ProcessedAt),
-        oldest: oldest.map(ProcessedAt),
-        place,
-        ended: cut.is_none() && walked < stretch,
-    })
-}
+        // Scan by `rowid`. Using the primary key would read all of the consumer's keys.
+        let deleted = sqlx::query(concat!(
+            "DELETE FROM handstamp_inbox NOT INDEXED
+             WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ?",
+            unless_asked_for!()
+        ))
+        .bind(from.0)
+        .bind(place.0)
+        .bind(consumer.0)
+        .bind(horizon.0)
+        .execute(&mut *connection)
+        .await?;
+        let oldest: Option<i32> = sqlx::query_scalar(
+            "SELECT min(at) FROM handstamp_inbox NOT INDEXED
+             WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at >= ?",
+        )
+        .bind(from.0)
+        .bind(place.0)
+        .bind(consumer.0)
+        .bind(horizon.0)
+        .fetch_one(connection)
+        .await?;
+        Ok(Swept {
+            deleted: deleted.rows_affected(),
+            youngest: youngest.map(ProcessedAt),
+            oldest: oldest.map(ProcessedAt),
+            place,
+            ended: cut.is_none() && walked < stretch,
+        })
+    }
 
-pub(crate) async fn count(
-    connection: &mut SqliteConnection,
-    scope: &Scope,
-    from: Rowid,
-) -> sqlx::Result<Swept<Rowid>> {
-    let Counted { walked, end, count, youngest, oldest } = sqlx::query_as(concat!(
-        "WITH walked AS MATERIALIZED (
-             SELECT rowid AS place, consumer, at, consumer = ?3 AND at < ?4",
-        unless_asked_for!(),
-        " AS expired FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
-         )
-         SELECT count(*), max(place), count(*) FILTER (WHERE expired),
-                max(at) FILTER (WHERE expired), min(at) FILTER (WHERE consumer = ?3 AND at >= ?4)
-         FROM walked",
-    ))
-    .bind(from.0)
-    .bind(STRETCH)
-    .bind(scope.consumer.0)
-    .bind(scope.horizon.0)
-    .fetch_one(connection)
-    .await?;
-    Ok(Swept {
-        deleted: count.unsigned_abs(),
-        youngest: youngest.map(ProcessedAt),
-        oldest: oldest.map(ProcessedAt),
-        place: end.map_or(from, Rowid),
-        ended: walked < STRETCH,
-    })
+    async fn count_expired(
+        connection: &mut SqliteConnection,
+        scope: &Scope,
+        &from: &Rowid,
+    ) -> sqlx::Result<Swept<Rowid>> {
+        let Counted { walked, end, count, youngest, oldest } = sqlx::query_as(concat!(
+            "WITH walked AS MATERIALIZED (
+                 SELECT rowid AS place, consumer, at, consumer = ?3 AND at < ?4",
+            unless_asked_for!(),
+            " AS expired FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
+             )
+             SELECT count(*), max(place), count(*) FILTER (WHERE expired),
+                    max(at) FILTER (WHERE expired), min(at) FILTER (WHERE consumer = ?3 AND at >= ?4)
+             FROM walked",
+        ))
+        .bind(from.0)
+        .bind(STRETCH)
+        .bind(scope.consumer.0)
+        .bind(scope.horizon.0)
+        .fetch_one(connection)
+        .await?;
+        Ok(Swept {
+            deleted: count.unsigned_abs(),
+            youngest: youngest.map(ProcessedAt),
+            oldest: oldest.map(ProcessedAt),
+            place: end.map_or(from, Rowid),
+            ended: walked < STRETCH,
+        })
+    }
 }
 
 /// Reads the next range's row count, its last `rowid`, and the `rowid` at which the limit is reached, if it is.

@@ -6,12 +6,12 @@ use crate::db::schema::{here, query_as, query_scalar};
 use crate::db::{acquire, within};
 use crate::failure::Failure;
 use crate::keys::layout::BY_DAY;
+use crate::migrate::MigrationStore as _;
 use crate::migrate::history::migrated;
-use crate::migrate::postgres::grants;
 use crate::server::server_info::{
-    ConnectionLimit, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, Setting, TableInfo,
+    ConnectionLimit, InfoStore, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, Setting,
+    TableInfo,
 };
-use crate::store::maintenance::MaintenanceStore as _;
 use crate::transaction::HOUSEKEEPING;
 
 const SETTINGS: [&str; 12] = [
@@ -63,16 +63,19 @@ impl FromRow<'_, PgRow> for TableInfo {
     }
 }
 
-pub(crate) async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
-    let mut connection = acquire(pool).await?;
-    let info = within(HOUSEKEEPING, read(&mut connection));
-    let mut info = info.await.map_err(|error| Failure::environment("reading server information", error))?;
-    drop(connection);
-    // The probe opens a read-write transaction, which a standby rejects.
-    if !info.recovering {
-        info.pooling = super::pooler::detect(pool).await?;
+impl InfoStore for Postgres {
+    async fn server_info(pool: &Pool<Postgres>) -> Result<ServerInfo, Failure> {
+        let mut connection = acquire(pool).await?;
+        let info = within(HOUSEKEEPING, read(&mut connection));
+        let mut info =
+            info.await.map_err(|error| Failure::environment("reading server information", error))?;
+        drop(connection);
+        // The probe opens a read-write transaction, which a standby rejects.
+        if !info.recovering {
+            info.pooling = super::pooler::detect(pool).await?;
+        }
+        Ok(ServerInfo::Postgres(Box::new(info)))
     }
-    Ok(ServerInfo::Postgres(Box::new(info)))
 }
 
 async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
@@ -177,7 +180,7 @@ ORDER BY 1";
 
 /// Returns the required privileges that the role lacks. Ignores objects that do not exist.
 async fn missing_privileges(connection: &mut PgConnection) -> sqlx::Result<Vec<Privilege>> {
-    let needed = parse_grants(&grants("services"));
+    let needed = parse_grants(&Postgres::grants("services"));
     let missing: Vec<(String, String)> = query_as(
         "SELECT needed.privilege, needed.object
          FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS needed (privilege, object, place)
@@ -237,7 +240,7 @@ mod tests {
     /// The parser would silently skip a GRANT with different syntax.
     #[test]
     fn parses_every_privilege_of_the_grants() {
-        let grants = grants("app");
+        let grants = Postgres::grants("app");
         let parsed = parse_grants(&grants);
         let found = |privilege: &str, object: &str| {
             parsed.iter().any(|needed| needed.privilege == privilege && needed.object == object)

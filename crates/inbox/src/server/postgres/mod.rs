@@ -4,50 +4,53 @@ mod pooler;
 use sqlx::{PgConnection, Pool, Postgres, Row as _};
 
 use super::server_info::Pooling;
-use super::{CHECK_THE_ADDRESS, OLDEST, ServerCheck};
+use super::{CHECK_THE_ADDRESS, OLDEST, ServerCheck, ServerStore};
 use crate::db::citus::Cluster;
 use crate::db::schema::raw_sql;
-use crate::db::{acquire, within};
+use crate::db::{Dialect as _, acquire, within};
 use crate::failure::{Failure, FailureKind};
-use crate::transaction::claim::ClaimStore;
 
-pub(crate) async fn examine(pool: &Pool<Postgres>) -> Result<ServerCheck, Failure> {
-    let mut connection = acquire(pool).await?;
-    let settings = within(Postgres::STATEMENT_TIMEOUT, settings(&mut connection));
-    let Settings { version, encoding, fsync, recovering } =
-        settings.await.map_err(|error| Failure::environment("reading the server's settings", error))?;
-    drop(connection);
-    let refuse = |text: String| Err(Failure::new(FailureKind::Configuration, text));
-    if version < OLDEST {
-        let major = version / 10_000;
-        return refuse(format!("the server is PostgreSQL {major}; handstamp needs 15 or newer"));
+impl ServerStore for Postgres {
+    async fn examine(pool: &Pool<Postgres>) -> Result<ServerCheck, Failure> {
+        let mut connection = acquire(pool).await?;
+        let settings = within(Postgres::STATEMENT_TIMEOUT, settings(&mut connection));
+        let Settings { version, encoding, fsync, recovering } =
+            settings.await.map_err(|error| Failure::environment("reading the server's settings", error))?;
+        drop(connection);
+        let refuse = |text: String| Err(Failure::new(FailureKind::Configuration, text));
+        if version < OLDEST {
+            let major = version / 10_000;
+            return refuse(format!("the server is PostgreSQL {major}; handstamp needs 15 or newer"));
+        }
+        if encoding != "UTF8" {
+            let text = "handstamp needs a database created with ENCODING 'UTF8'";
+            return refuse(format!("the database encoding is {encoding}; {text}"));
+        }
+        if recovering {
+            let text =
+                "the server is a read-only standby: connect to the primary, or restart after a promotion";
+            return Err(Failure::new(FailureKind::Environment, text));
+        }
+        // The pooler probe needs two connections.
+        let pooling =
+            if pool.options().get_max_connections() > 1 { Some(pooler::detect(pool).await?) } else { None };
+        if let Some(refusal) = pooling.as_ref().and_then(pooler::refusal) {
+            return Err(refusal);
+        }
+        examine_citus(pool, false).await?;
+        let warning =
+            "fsync is off: a crash of the database host can lose committed transactions; turn it on";
+        let warnings = if fsync { Vec::new() } else { vec![warning.to_owned()] };
+        Ok(ServerCheck { warnings, can_listen: matches!(pooling, Some(Pooling::Own)) })
     }
-    if encoding != "UTF8" {
-        let text = "handstamp needs a database created with ENCODING 'UTF8'";
-        return refuse(format!("the database encoding is {encoding}; {text}"));
-    }
-    if recovering {
-        let text = "the server is a read-only standby: connect to the primary, or restart after a promotion";
-        return Err(Failure::new(FailureKind::Environment, text));
-    }
-    // The pooler probe needs two connections.
-    let pooling =
-        if pool.options().get_max_connections() > 1 { Some(pooler::detect(pool).await?) } else { None };
-    if let Some(refusal) = pooling.as_ref().and_then(pooler::refusal) {
-        return Err(refusal);
-    }
-    examine_citus(pool, false).await?;
-    let warning = "fsync is off: a crash of the database host can lose committed transactions; turn it on";
-    let warnings = if fsync { Vec::new() } else { vec![warning.to_owned()] };
-    Ok(ServerCheck { warnings, can_listen: matches!(pooling, Some(Pooling::Own)) })
-}
 
-pub(crate) fn advice(refused: &sqlx::Error) -> &'static str {
-    pooler::advice(refused).or_else(|| security_advice(refused)).unwrap_or(CHECK_THE_ADDRESS)
-}
+    async fn examine_for_days(pool: &Pool<Postgres>) -> Result<(), Failure> {
+        examine_citus(pool, true).await
+    }
 
-pub(crate) async fn examine_for_days(pool: &Pool<Postgres>) -> Result<(), Failure> {
-    examine_citus(pool, true).await
+    fn advice(refused: &sqlx::Error) -> &'static str {
+        pooler::advice(refused).or_else(|| security_advice(refused)).unwrap_or(CHECK_THE_ADDRESS)
+    }
 }
 
 async fn examine_citus(pool: &Pool<Postgres>, by_day: bool) -> Result<(), Failure> {

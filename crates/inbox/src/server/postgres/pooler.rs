@@ -6,10 +6,9 @@ use sqlx::{PgConnection, Pool, Postgres};
 use tokio::time::timeout;
 
 use crate::db::schema::query_as;
-use crate::db::within;
+use crate::db::{Dialect as _, within};
 use crate::failure::{Failure, FailureKind, describe};
 use crate::server::server_info::Pooling;
-use crate::transaction::claim::ClaimStore;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
 
 /// The number of probe rounds. A pooler may pick the same backend several times, and so look like a direct connection.

@@ -1,18 +1,19 @@
 use sqlx::{Pool, Sqlite, SqliteConnection};
 
-use crate::db::{acquire, within};
+use crate::db::{Dialect as _, acquire, within};
 use crate::failure::Failure;
+use crate::migrate::MigrationStore as _;
 use crate::migrate::history::migrated;
-use crate::server::server_info::{SchemaVersion, ServerInfo, SqliteInfo};
-use crate::store::maintenance::MaintenanceStore as _;
-use crate::transaction::claim::ClaimStore;
+use crate::server::server_info::{InfoStore, SchemaVersion, ServerInfo, SqliteInfo};
 
-pub(crate) async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
-    let mut connection = acquire(pool).await?;
-    within(Sqlite::STATEMENT_TIMEOUT, read(&mut connection))
-        .await
-        .map(ServerInfo::Sqlite)
-        .map_err(|error| Failure::environment("reading database information", error))
+impl InfoStore for Sqlite {
+    async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
+        let mut connection = acquire(pool).await?;
+        within(Sqlite::STATEMENT_TIMEOUT, read(&mut connection))
+            .await
+            .map(ServerInfo::Sqlite)
+            .map_err(|error| Failure::environment("reading database information", error))
+    }
 }
 
 async fn read(connection: &mut SqliteConnection) -> sqlx::Result<SqliteInfo> {

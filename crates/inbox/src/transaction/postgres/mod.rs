@@ -64,7 +64,6 @@ impl ClaimStore for Postgres {
     const WRITERS: usize = usize::MAX;
 
     const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
-    const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
     fn tables() -> Tables {
         Tables {
@@ -119,10 +118,6 @@ impl ClaimStore for Postgres {
 
     async fn clear_statements(connection: &mut PgConnection) -> sqlx::Result<()> {
         sqlx::Connection::clear_cached_statements(connection).await
-    }
-
-    async fn run_script(connection: &mut PgConnection, script: &'static str) -> sqlx::Result<()> {
-        connection.execute(script).await.map(drop)
     }
 
     async fn release(connection: &mut PgConnection) -> sqlx::Result<()> {

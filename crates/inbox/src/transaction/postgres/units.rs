@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use sqlx::PgConnection;
+use sqlx::{PgConnection, Postgres};
 
 use super::sharing::lock_id;
 use crate::db::schema::query_scalar;
-use crate::transaction::claim::UnitWait;
+use crate::transaction::claim::{UnitStore, UnitWait};
 use handstamp_flow::waiting::UnitLocks;
 
 pub(super) fn lock_ids(consumer: &str, locks: UnitLocks) -> Vec<i64> {
@@ -14,21 +14,23 @@ pub(super) fn lock_ids(consumer: &str, locks: UnitLocks) -> Vec<i64> {
     locks.numbers().map(|number| first.wrapping_add(number.into())).collect()
 }
 
-pub(crate) async fn lock(
-    connection: &mut PgConnection,
-    consumer: &str,
-    locks: UnitLocks,
-    patience: Duration,
-) -> sqlx::Result<UnitWait> {
-    let missed: i32 = query_scalar("SELECT handstamp.lock_units($1, $2, $3)")
-        .bind(lock_ids(consumer, locks))
-        .bind(locks.is_exclusive)
-        .bind(i32::try_from(patience.as_millis()).unwrap_or(i32::MAX))
-        .fetch_one(connection)
-        .await?;
-    Ok(match usize::try_from(missed) {
-        Err(_) => UnitWait::Waited,
-        Ok(0) => UnitWait::None,
-        Ok(position) => UnitWait::TimedOut(locks.numbers().nth(position - 1).unwrap_or(0)),
-    })
+impl UnitStore for Postgres {
+    async fn lock_units(
+        connection: &mut PgConnection,
+        consumer: &str,
+        locks: UnitLocks,
+        patience: Duration,
+    ) -> sqlx::Result<UnitWait> {
+        let missed: i32 = query_scalar("SELECT handstamp.lock_units($1, $2, $3)")
+            .bind(lock_ids(consumer, locks))
+            .bind(locks.is_exclusive)
+            .bind(i32::try_from(patience.as_millis()).unwrap_or(i32::MAX))
+            .fetch_one(connection)
+            .await?;
+        Ok(match usize::try_from(missed) {
+            Err(_) => UnitWait::Waited,
+            Ok(0) => UnitWait::None,
+            Ok(position) => UnitWait::TimedOut(locks.numbers().nth(position - 1).unwrap_or(0)),
+        })
+    }
 }

@@ -1,6 +1,6 @@
-use sqlx::{AssertSqlSafe, Column as _, Row as _, SqliteConnection};
+use sqlx::{AssertSqlSafe, Column as _, Row as _, Sqlite, SqliteConnection};
 
-use crate::transaction::footprint::Footprint;
+use crate::transaction::footprint::{Footprint, FootprintStore};
 
 /// Each table, and a query for its values as literals.
 const TABLES: &str = r#"
@@ -11,23 +11,29 @@ WHERE tables.schema = 'main' AND tables.type = 'table'
   AND tables.name NOT GLOB 'handstamp_*' AND tables.name NOT GLOB 'sqlite_*'
 GROUP BY tables.name"#;
 
-/// SQLite does not record a row's writer, so this reads whole tables.
-pub(crate) async fn extend_footprint(
-    connection: &mut SqliteConnection,
-    footprint: &mut Footprint,
-) -> sqlx::Result<()> {
-    let tables: Vec<(String, String)> = sqlx::query_as(TABLES).fetch_all(&mut *connection).await?;
-    for (table, sql) in tables {
-        let rows = sqlx::query(AssertSqlSafe(sql)).fetch_all(&mut *connection).await?;
-        let rows = rows.iter().map(|row| {
-            let columns = row.columns().iter();
-            columns
-                .map(|column| {
-                    Ok((column.name().to_owned(), row.try_get::<String, _>(column.ordinal())?.into()))
-                })
-                .collect()
-        });
-        footprint.rows.insert(table, rows.collect::<sqlx::Result<_>>()?);
+impl FootprintStore for Sqlite {
+    async fn start_footprint(_: &mut SqliteConnection, _: &mut Footprint) -> sqlx::Result<()> {
+        Ok(())
     }
-    Ok(())
+
+    /// SQLite does not record a row's writer, so this reads whole tables.
+    async fn extend_footprint(
+        connection: &mut SqliteConnection,
+        footprint: &mut Footprint,
+    ) -> sqlx::Result<()> {
+        let tables: Vec<(String, String)> = sqlx::query_as(TABLES).fetch_all(&mut *connection).await?;
+        for (table, sql) in tables {
+            let rows = sqlx::query(AssertSqlSafe(sql)).fetch_all(&mut *connection).await?;
+            let rows = rows.iter().map(|row| {
+                let columns = row.columns().iter();
+                columns
+                    .map(|column| {
+                        Ok((column.name().to_owned(), row.try_get::<String, _>(column.ordinal())?.into()))
+                    })
+                    .collect()
+            });
+            footprint.rows.insert(table, rows.collect::<sqlx::Result<_>>()?);
+        }
+        Ok(())
+    }
 }

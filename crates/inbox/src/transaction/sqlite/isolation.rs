@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use sqlx::{Sqlite, SqliteConnection};
 
+use crate::transaction::claim::{UnitStore, UnitWait};
 use crate::transaction::locks::{LockStore, Watched};
 use crate::transaction::role::{Role, RoleStore};
 use crate::transaction::sharing::{BatchStart, Inspection, SharingStore};
 use handstamp_flow::LockProbe;
+use handstamp_flow::waiting::UnitLocks;
 
 impl LockStore for Sqlite {
     fn watched(_: &Self::Mark) -> Option<Watched> {
@@ -66,5 +68,17 @@ impl SharingStore for Sqlite {
         _: bool,
     ) -> sqlx::Result<Inspection> {
         Ok(Inspection::default())
+    }
+}
+
+impl UnitStore for Sqlite {
+    /// The write lock already excludes every other transaction.
+    async fn lock_units(
+        _: &mut SqliteConnection,
+        _: &str,
+        _: UnitLocks,
+        _: Duration,
+    ) -> sqlx::Result<UnitWait> {
+        Ok(UnitWait::None)
     }
 }

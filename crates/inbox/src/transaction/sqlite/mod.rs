@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Tables};
 use super::guard::{Guard, GuardFailure, Guarded, GuardedPartition};
 use super::{Tracking, tracking};
-use crate::db::ConsumerId;
+use crate::db::{ConsumerId, Dialect as _};
 use crate::keys;
 use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets, Place};
@@ -32,9 +32,7 @@ impl ClaimStore for Sqlite {
 
     const WRITERS: usize = 1;
 
-    // There is no network to fail. These only need to allow for the pool's `busy_timeout`.
-    const BEGIN_TIMEOUT: Duration = Duration::from_mins(1);
-    const STATEMENT_TIMEOUT: Duration = Duration::from_mins(1);
+    const BEGIN_TIMEOUT: Duration = Self::STATEMENT_TIMEOUT;
 
     fn tables() -> Tables {
         let inbox = "handstamp_inbox";
@@ -62,10 +60,6 @@ impl ClaimStore for Sqlite {
 
     async fn clear_statements(connection: &mut SqliteConnection) -> sqlx::Result<()> {
         sqlx::Connection::clear_cached_statements(connection).await
-    }
-
-    async fn run_script(connection: &mut SqliteConnection, script: &'static str) -> sqlx::Result<()> {
-        connection.execute(script).await.map(drop)
     }
 
     async fn claim(

@@ -10,10 +10,9 @@ use sqlx::Pool;
 use self::search::Found;
 use self::successors::MAX_BYTES;
 use super::{DeadLetter, STOPPED, transitions};
-use crate::api::Store;
-use crate::db::{ConsumerId, Timed as _, floors, sql};
+use crate::db::{ConsumerId, Timed as _, floors, prepare_search, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_flow::Millis;
 use handstamp_flow::waiting::{KeyShare, ShareKey, ShareResult, WaitingSearch};
 
@@ -44,7 +43,7 @@ pub struct LeaseRequest<'a> {
 /// Those need no lease, because no worker can lease them until their predecessor closes.
 ///
 /// After an error, restart the search.
-pub async fn lease<DB: Store>(
+pub async fn lease<DB: TransactionStore>(
     pool: &Pool<DB>,
     search: &mut WaitingSearch,
     request: LeaseRequest<'_>,
@@ -53,7 +52,7 @@ pub async fn lease<DB: Store>(
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let leased = async {
-        DB::prepare_search(connection).await?;
+        prepare_search::<DB>(connection).await?;
         let floor = match search.floors() {
             Some(floors) => floors::of_held::<DB>(connection, consumer, floors, now).await?,
             None => 0,
@@ -109,7 +108,7 @@ fn choose(turn: &KeyShare, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -
 }
 
 /// Returns whether a row is a retry whose unit has begun to rest since it was leased.
-pub(crate) async fn rests<DB: Store>(
+pub(crate) async fn rests<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     id: i64,
@@ -125,7 +124,7 @@ pub(crate) async fn rests<DB: Store>(
 
 /// Returns whether messages may still run: no operator has stopped or postponed them, and no other worker has tried them.
 /// `tries` holds the sum of each one's `replays` and `overtaken` when it was read.
-pub(crate) async fn are_runnable<DB: Store>(
+pub(crate) async fn are_runnable<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
     tries: &[i32],

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::api::Store;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Statement, sql};
+use crate::transaction::TransactionStore;
 use handstamp_flow::waiting::{DuePosition, KeyShare, Page, Scan, ShareKey};
 
 /// A row that a turn may lease.
@@ -67,7 +67,7 @@ impl FromRow for ScanRow {
     }
 }
 
-pub(super) async fn scan<DB: Store>(
+pub(super) async fn scan<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     Scan { is_retry, after, limit }: Scan,
@@ -93,7 +93,7 @@ pub(super) async fn scan<DB: Store>(
 }
 
 /// Returns what each turn finds.
-pub(super) async fn turns<DB: Store>(
+pub(super) async fn turns<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     turns: &[KeyShare],
@@ -164,7 +164,7 @@ macro_rules! first_rows {
     };
 }
 
-async fn ordered<DB: Store>(
+async fn ordered<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     turns: &[KeyShare],
@@ -251,7 +251,7 @@ impl FromRow for TurnRow {
 }
 
 /// Runs turns that differ only in their keys and positions.
-async fn unordered<DB: Store>(
+async fn unordered<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     turns: Vec<(i32, &KeyShare, &mut Found)>,

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use super::LeaseRequest;
-use crate::api::Store;
 use crate::db::{Statement, sql};
 use crate::failure::Reason;
+use crate::transaction::TransactionStore;
 use crate::waiting::DeadLetter;
 use handstamp_flow::waiting::{WaitingSearch, WaitingState};
 
@@ -73,7 +73,7 @@ impl Chain {
 }
 
 /// Returns each head with the successors that can run right after it.
-pub(super) async fn read<DB: Store>(
+pub(super) async fn read<DB: TransactionStore>(
     connection: &mut DB::Connection,
     search: &mut WaitingSearch,
     heads: Vec<DeadLetter>,
@@ -125,7 +125,7 @@ fn version(letter: &DeadLetter) -> Option<i64> {
     letter.sequence.as_ref().map(|(_, version)| *version)
 }
 
-fn statement<DB: Store>(by_key: bool) -> Statement<DB> {
+fn statement<DB: TransactionStore>(by_key: bool) -> Statement<DB> {
     if by_key {
         behind!(
             "(order_key, id) > (h.order_key, h.id) AND order_key <= h.order_key AND closed_at IS NULL ORDER BY order_key, id",

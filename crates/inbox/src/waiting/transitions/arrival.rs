@@ -1,11 +1,11 @@
 //! A message gets a row, or is parked again while it has one.
 
-use crate::api::Store;
 use crate::db::sql;
+use crate::transaction::TransactionStore;
 use crate::waiting::NewDeadLetter;
 
 /// Inserts a dead letter unless the message already has one. Returns the id of a new row.
-pub(crate) async fn insert<DB: Store>(
+pub(crate) async fn insert<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<Option<i64>> {
@@ -50,7 +50,7 @@ pub(crate) async fn insert<DB: Store>(
 }
 
 /// Deletes the message's dead letter if it is closed. Returns whether it was deleted.
-pub(crate) async fn remove_closed<DB: Store>(
+pub(crate) async fn remove_closed<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<bool> {
@@ -79,7 +79,7 @@ pub(crate) async fn remove_closed<DB: Store>(
 
 /// Sets the order key, entity and version of the message's open dead letter, where they are missing. A stored message
 /// has them already, and its running handler may hold the row.
-pub(crate) async fn complete_order<DB: Store>(
+pub(crate) async fn complete_order<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letter: &NewDeadLetter<'_>,
 ) -> sqlx::Result<()> {
@@ -121,7 +121,7 @@ pub(crate) async fn complete_order<DB: Store>(
 }
 
 /// Stops the retries of a row whose handler has ended its transaction.
-pub(crate) async fn put_in_doubt<DB: Store>(
+pub(crate) async fn put_in_doubt<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
     letter: &NewDeadLetter<'_>,

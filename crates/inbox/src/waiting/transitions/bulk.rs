@@ -1,20 +1,20 @@
 //! Stores a batch of messages with one statement, on PostgreSQL.
 
-use sqlx::PgConnection;
-
-use crate::db::schema::{query, query_scalar};
+use crate::db::{Dialect, Syntax, sql};
 use crate::waiting::NewDeadLetter;
 
-pub(crate) async fn store_all(
-    connection: &mut PgConnection,
+/// Inserts stored messages of one consumer and source, in order. Inserts none and returns `false` if one of them
+/// already has a row, or the database has no faster way than `park`.
+pub(crate) async fn store_all<DB: Dialect>(
+    connection: &mut DB::Connection,
     letters: &[NewDeadLetter<'_>],
 ) -> sqlx::Result<bool> {
     fn column<'a, T>(letters: &[NewDeadLetter<'a>], value: impl Fn(&NewDeadLetter<'a>) -> T) -> Vec<T> {
         letters.iter().map(value).collect()
     }
-    let [first, _, ..] = letters else { return Ok(false) };
+    let ([first, _, ..], Syntax::Postgres) = (letters, DB::SYNTAX) else { return Ok(false) };
     let partition = first.position.map(|(partition, _)| partition);
-    let ids: Vec<i64> = query_scalar(
+    let ids: Vec<i64> = sql(
         r#"INSERT INTO handstamp.dead_letters
                (consumer, reason, error, attempts, replay_at, topic, source, cluster, topic_id, partition, "offset",
                 payload_digest, event_key, message_key, payload, headers, timestamp_ms, order_key, message_id, unit, turn)
@@ -25,26 +25,26 @@ pub(crate) async fn store_all(
     .bind(first.consumer.0)
     .bind(partition.map(|partition| &*partition.topic))
     .bind(partition.is_none().then_some(first.source))
-    .bind(column(letters, |letter| Some(&*letter.position?.0.cluster)))
-    .bind(column(letters, |letter| Some(letter.position?.0.topic_id)))
-    .bind(column(letters, |letter| Some(letter.position?.0.partition)))
-    .bind(column(letters, |letter| letter.position.map(|(_, offset)| offset)))
-    .bind(column(letters, |letter| partition.is_none().then(|| letter.digest())))
-    .bind(column(letters, |letter| letter.key))
-    .bind(column(letters, |letter| letter.message.key()))
-    .bind(column(letters, |letter| letter.message.payload()))
-    .bind(column(letters, |letter| letter.message.headers().as_encoded().to_vec()))
-    .bind(column(letters, |letter| letter.message.timestamp()))
-    .bind(column(letters, |letter| letter.order_key))
-    .bind(column(letters, |letter| letter.message.id().map(str::as_bytes)))
-    .bind(column(letters, |letter| letter.unit))
-    .bind(column(letters, NewDeadLetter::turn))
+    .bind_list(column(letters, |letter| Some(&*letter.position?.0.cluster)))
+    .bind_list(column(letters, |letter| Some(letter.position?.0.topic_id)))
+    .bind_list(column(letters, |letter| Some(letter.position?.0.partition)))
+    .bind_list(column(letters, |letter| letter.position.map(|(_, offset)| offset)))
+    .bind_list(column(letters, |letter| partition.is_none().then(|| letter.digest())))
+    .bind_list(column(letters, |letter| letter.key))
+    .bind_list(column(letters, |letter| letter.message.key()))
+    .bind_list(column(letters, |letter| letter.message.payload()))
+    .bind_list(column(letters, |letter| letter.message.headers().as_encoded().to_vec()))
+    .bind_list(column(letters, |letter| letter.message.timestamp()))
+    .bind_list(column(letters, |letter| letter.order_key))
+    .bind_list(column(letters, |letter| letter.message.id().map(str::as_bytes)))
+    .bind_list(column(letters, |letter| letter.unit))
+    .bind_list(column(letters, NewDeadLetter::turn))
     .fetch_all(&mut *connection)
     .await?;
     if ids.len() == letters.len() {
         return Ok(true);
     }
     // Ids give the order, so a message that replaces a closed row must be inserted before its successors.
-    let undo = query("DELETE FROM handstamp.dead_letters WHERE id = ANY ($1)");
-    undo.persistent(false).bind(ids).execute(connection).await.map(|_| false)
+    let undo = sql("DELETE FROM handstamp.dead_letters WHERE id = ANY ($1)");
+    undo.persistent(false).bind_list(ids).execute(connection).await.map(|_| false)
 }

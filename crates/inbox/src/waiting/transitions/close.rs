@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use crate::api::Store;
 use crate::db::{ConsumerId, Syntax, Timed as _, seconds, sql};
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
 use crate::waiting::{STOPPED, order_keys};
 
 /// Closes applied messages, each with its outcome. Returns `false` if one was already closed.
 ///
 /// `kept` are their successors that this worker has read ahead. They are leased, so that no other worker takes them.
-pub(crate) async fn close_applied<DB: Store>(
+pub(crate) async fn close_applied<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
     outcomes: &[&str],
@@ -55,7 +55,7 @@ pub(crate) async fn close_applied<DB: Store>(
 }
 
 /// Closes one message, and queues its successor or unblocks its order key. Returns `false` if it was already closed.
-pub(crate) async fn close<DB: Store>(
+pub(crate) async fn close<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
     outcome: &str,
@@ -81,7 +81,7 @@ pub(crate) async fn close<DB: Store>(
 }
 
 /// Returns whether all rows were open. A stored message is deleted once it is applied.
-async fn rows<DB: Store>(
+async fn rows<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
     outcome: &str,
@@ -101,7 +101,7 @@ async fn rows<DB: Store>(
 
 /// Locks the rows that closing these messages will write. A transaction that reads from one snapshot needs this first,
 /// or any update during its handler, such as a lease renewal, would fail it.
-pub(crate) async fn lock_for_closing<DB: Store>(
+pub(crate) async fn lock_for_closing<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
 ) -> Result<(), Failure> {
@@ -116,7 +116,7 @@ pub(crate) async fn lock_for_closing<DB: Store>(
 }
 
 /// Queues an order key's first row if it is blocked, even if it was parked after the replay was requested.
-pub(crate) async fn queue_blocked<DB: Store>(
+pub(crate) async fn queue_blocked<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     order_key: &[u8],
@@ -137,7 +137,10 @@ pub(crate) async fn queue_blocked<DB: Store>(
 }
 
 /// Deletes a job that has become a timer.
-pub(crate) async fn remove<DB: Store>(connection: &mut DB::Connection, id: i64) -> sqlx::Result<()> {
+pub(crate) async fn remove<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    id: i64,
+) -> sqlx::Result<()> {
     sql("DELETE FROM handstamp.dead_letters WHERE id = $1")
         .persistent(false)
         .bind(id)

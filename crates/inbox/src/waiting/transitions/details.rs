@@ -1,8 +1,8 @@
 //! Writes that leave a row's state as it is.
 
-use crate::api::Store;
 use crate::db::{ConsumerId, Timed as _, sql};
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
 use handstamp_core::partition::TrackedPartition;
 
 /// Sets the topic id `$4` in the rows of a consumer, topic and cluster that have the id `$5`.
@@ -10,7 +10,7 @@ pub(crate) const ADOPT_TOPIC_ID: &str = "
     UPDATE handstamp.dead_letters SET topic_id = $4 WHERE consumer = $1 AND topic = $2 AND cluster = $3 AND topic_id = $5";
 
 /// Clears the closed rows among `ids` in an open transaction, and returns those that it changed.
-pub(crate) async fn erase<DB: Store>(
+pub(crate) async fn erase<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
 ) -> Result<Vec<i64>, Failure> {
@@ -33,7 +33,7 @@ pub(crate) async fn erase<DB: Store>(
 }
 
 /// Records which dead letters were forwarded to Kafka, and which were refused.
-pub(crate) async fn record_copies<DB: Store>(
+pub(crate) async fn record_copies<DB: TransactionStore>(
     connection: &mut DB::Connection,
     copied: &[i64],
     refusals: &[Refusal],
@@ -59,7 +59,7 @@ pub(crate) async fn record_copies<DB: Store>(
 }
 
 /// Stores the key under which an operator finds the external call of a row.
-pub(crate) async fn set_event_key<DB: Store>(
+pub(crate) async fn set_event_key<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
     key: &[u8],
@@ -69,7 +69,7 @@ pub(crate) async fn set_event_key<DB: Store>(
 }
 
 /// Detaches a partition's rows from the offsets from `log_end` on.
-pub(crate) async fn detach<DB: Store>(
+pub(crate) async fn detach<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     partition: &TrackedPartition,

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{Timed as _, seconds, sql};
 use crate::failure::{Failure, Reason};
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::order_keys;
 use handstamp_core::error::storable;
 use handstamp_flow::waiting::Rank;
@@ -16,7 +15,7 @@ use handstamp_flow::waiting::Rank;
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`. It then becomes due when its lease expires, and the attempt is not counted.
-pub async fn retry_later<DB: Store>(
+pub async fn retry_later<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
     attempts: u32,
@@ -50,7 +49,7 @@ pub async fn retry_later<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn mark_dead<DB: Store>(
+pub async fn mark_dead<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
     reason: Reason,
@@ -88,7 +87,7 @@ pub async fn mark_dead<DB: Store>(
 ///
 /// # Errors
 /// `Environment` or `CommitUnknown`.
-pub async fn replay_failed<DB: Store>(
+pub async fn replay_failed<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
     reason: Reason,
@@ -135,7 +134,11 @@ pub async fn replay_failed<DB: Store>(
 }
 
 /// Makes the retries of a dead letter's unit wait for `rest`, in every process. They keep their turns.
-pub async fn rest_unit<DB: Store>(pool: &Pool<DB>, id: i64, rest: Duration) -> Result<(), Failure> {
+pub async fn rest_unit<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: i64,
+    rest: Duration,
+) -> Result<(), Failure> {
     // One process paces itself.
     if DB::WRITERS == 1 {
         return Ok(());
@@ -152,7 +155,7 @@ pub async fn rest_unit<DB: Store>(pool: &Pool<DB>, id: i64, rest: Duration) -> R
 }
 
 /// Records that `later` overtakes these failed messages. A row that is locked is found again by the next message.
-pub(crate) async fn overtake<DB: Store>(
+pub(crate) async fn overtake<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
     later: Rank,
@@ -170,7 +173,7 @@ pub(crate) async fn overtake<DB: Store>(
 }
 
 /// Makes a row wait for the earlier versions of its entity.
-pub(crate) async fn await_versions<DB: Store>(
+pub(crate) async fn await_versions<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letter: i64,
     (entity, number): (&[u8], i64),

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{ConsumerId, Syntax, Timed as _, seconds, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::DeadLetter;
 
 /// Selects those of the rows `$4` that may run.
@@ -21,7 +20,7 @@ macro_rules! runnable {
 }
 
 /// Leases those of `ids` that may run. Returns them as they were before, oldest first.
-pub(crate) async fn lease<DB: Store>(
+pub(crate) async fn lease<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     ids: &[i64],
@@ -60,7 +59,11 @@ pub(crate) async fn lease<DB: Store>(
 }
 
 /// Extends the leases of those of `ids` that have one.
-pub async fn renew<DB: Store>(pool: &Pool<DB>, ids: &[i64], duration: Duration) -> Result<(), Failure> {
+pub async fn renew<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    ids: &[i64],
+    duration: Duration,
+) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     // A renewal does not wait for the replay's own lock, which keeps other workers away as well.
     sql("
@@ -73,7 +76,7 @@ pub async fn renew<DB: Store>(pool: &Pool<DB>, ids: &[i64], duration: Duration) 
 
 /// Sets the crash count of leased messages, and makes them due after `delay`. Without a delay, an untried message without
 /// a key returns to its old place. The others need a new due time, or no scan would find their keys.
-pub async fn reschedule<DB: Store>(
+pub async fn reschedule<DB: TransactionStore>(
     pool: &Pool<DB>,
     ids: &[i64],
     crashes: u32,
@@ -97,7 +100,11 @@ pub async fn reschedule<DB: Store>(
 }
 
 /// Ends a row's lease without counting an attempt, and makes it due no earlier than `delay` from now.
-pub async fn postpone<DB: Store>(pool: &Pool<DB>, id: i64, delay: Duration) -> Result<(), Failure> {
+pub async fn postpone<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: i64,
+    delay: Duration,
+) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     sql("UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = 0 WHERE id = $1 AND replay_at IS NOT NULL")
         .sqlite(
@@ -114,7 +121,7 @@ pub async fn postpone<DB: Store>(pool: &Pool<DB>, id: i64, delay: Duration) -> R
 }
 
 /// Brings the postponed ordered jobs of one consumer, or of all, forward.
-pub(crate) async fn backdate<DB: Store>(
+pub(crate) async fn backdate<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: Option<ConsumerId>,
     duration: Duration,

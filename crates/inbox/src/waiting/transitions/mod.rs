@@ -15,7 +15,6 @@
 //! later, unless the worker that made it looks up that key next.
 
 mod arrival;
-#[cfg(feature = "postgres")]
 mod bulk;
 mod close;
 mod details;
@@ -24,7 +23,6 @@ mod lease;
 mod replay;
 
 pub(crate) use arrival::*;
-#[cfg(feature = "postgres")]
 pub(crate) use bulk::*;
 pub(crate) use close::*;
 pub(crate) use details::*;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::api::Store;
 use crate::db::{ConsumerId, Timed as _, acquire, seconds, sql};
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
 use crate::waiting::STOPPED;
 
 /// Makes each dead letter due for replay after its delay in seconds.
-pub(crate) async fn schedule<DB: Store>(
+pub(crate) async fn schedule<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
     delays: &[i32],
@@ -40,7 +40,7 @@ pub(crate) async fn schedule<DB: Store>(
 }
 
 /// Makes these dead letters due for replay now.
-pub(crate) async fn schedule_now<DB: Store>(
+pub(crate) async fn schedule_now<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<(), Failure> {
@@ -56,7 +56,7 @@ pub(crate) async fn schedule_now<DB: Store>(
 }
 
 /// Ends the rests of these rows' consumers, so that an operator's replay does not wait.
-pub(crate) async fn end_rests<DB: Store>(
+pub(crate) async fn end_rests<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<(), Failure> {
@@ -74,7 +74,7 @@ pub(crate) async fn end_rests<DB: Store>(
 }
 
 /// Records an operator's decision that these rows' external calls may be repeated.
-pub(crate) async fn confirm_calls<DB: Store>(
+pub(crate) async fn confirm_calls<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<(), Failure> {
@@ -87,7 +87,7 @@ pub(crate) async fn confirm_calls<DB: Store>(
 }
 
 /// Unschedules open dead letters, marks them [`STOPPED`] and withdraws any decision to repeat a call. Returns their ids.
-pub(crate) async fn stop<DB: Store>(
+pub(crate) async fn stop<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<Vec<i64>, Failure> {
@@ -109,7 +109,7 @@ pub(crate) async fn stop<DB: Store>(
 ///
 /// # Errors
 /// `Environment`.
-pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
+pub async fn retry_now<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     sql("
         UPDATE handstamp.dead_letters SET unit_rests_until = NULL
         WHERE id IN (SELECT id FROM handstamp.dead_letters
@@ -134,7 +134,7 @@ pub async fn retry_now<DB: Store>(pool: &Pool<DB>, consumer: ConsumerId) -> Resu
 ///
 /// # Errors
 /// `Environment`.
-pub async fn resume_retries<DB: Store>(
+pub async fn resume_retries<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     window: Duration,

@@ -8,10 +8,36 @@ pub(crate) mod sqlite;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::transitions;
-use crate::api::Store;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
+use crate::transaction::TransactionStore;
 use handstamp_flow::{OnGap, Versions};
+
+/// The statements about many entities.
+pub trait VersionStore: TransactionStore {
+    /// Locks entities until the transaction ends and returns their versions in argument order. New entities begin at
+    /// `start`.
+    fn hold_versions(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        entities: &[&[u8]],
+        start: Option<i64>,
+    ) -> impl Future<Output = sqlx::Result<Vec<Option<i64>>>> + Send;
+
+    /// Writes the versions of locked entities.
+    fn raise_versions(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        reached: &[(&[u8], i64)],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Returns the open and dropped dead letters for these entities' next versions, ordered by version.
+    fn letters_in_sequence(
+        connection: &mut Self::Connection,
+        consumer: ConsumerId,
+        reached: &[(Vec<u8>, i64)],
+    ) -> impl Future<Output = sqlx::Result<Vec<InSequence>>> + Send;
+}
 
 /// The last version of each entity that a transaction applies.
 pub(crate) type Reached = BTreeMap<Vec<u8>, i64>;
@@ -58,7 +84,7 @@ pub(crate) const AHEAD: i64 = 100;
 const MAX_EARLY: u32 = 10_000;
 
 /// Returns whether the consumer has more early events than the limit.
-pub(crate) async fn is_crowded<DB: Store>(
+pub(crate) async fn is_crowded<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<bool, Failure> {
@@ -81,7 +107,7 @@ pub(crate) async fn is_crowded<DB: Store>(
 
 /// Writes the versions that entities have reached. For a sequence, also skips dropped versions and schedules the
 /// buffered event that is next.
-pub async fn raise<DB: Store>(
+pub async fn raise<DB: VersionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     versions: Versions,
@@ -134,7 +160,10 @@ fn advance(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
 }
 
 /// Advances a sequence past a dropped dead letter, if its version was next.
-pub async fn skip_dropped<DB: Store>(connection: &mut DB::Connection, letter: i64) -> Result<(), Failure> {
+pub async fn skip_dropped<DB: VersionStore>(
+    connection: &mut DB::Connection,
+    letter: i64,
+) -> Result<(), Failure> {
     let place: Option<(i16, Vec<u8>)> = sql("
         SELECT consumer, entity FROM handstamp.dead_letters WHERE id = $1 AND entity IS NOT NULL")
     .bind(letter)
@@ -150,7 +179,7 @@ pub async fn skip_dropped<DB: Store>(connection: &mut DB::Connection, letter: i6
 }
 
 /// Locks an entity until the transaction ends and returns its version. A new entity begins at `start`.
-pub(crate) async fn hold<DB: Store>(
+pub(crate) async fn hold<DB: VersionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     entity: &[u8],

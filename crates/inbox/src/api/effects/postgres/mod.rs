@@ -11,7 +11,7 @@ use sqlx::{PgConnection, Postgres, SqlSafeStr, SqlStr};
 pub use self::arguments::EffectArguments;
 use self::arguments::Recorded;
 use self::block::Block;
-use super::{Call, PendingOutput};
+use super::{Call, EffectsStore, PendingOutput};
 use crate::api::follow_up::{Job, RecordedStep, Timer};
 use crate::api::{Access, Inbox};
 use crate::failure::{Failure, FailureKind, UnexpectedRows};
@@ -230,31 +230,35 @@ impl Access for Effects {
     }
 }
 
-pub(crate) fn set_call(effects: &mut Effects, call: Call) {
-    effects.call = call;
-    effects.call_start = effects.recorded.len();
-}
+impl EffectsStore for Postgres {
+    type Effects = Effects;
 
-pub(crate) fn discard_call(effects: &mut Effects) {
-    effects.recorded.truncate(effects.call_start);
-    effects.output = PendingOutput::default();
-}
-
-pub(crate) fn take_output(effects: &mut Effects) -> PendingOutput {
-    std::mem::take(&mut effects.output)
-}
-
-pub(crate) async fn write(connection: &mut PgConnection, effects: &Effects) -> Result<(), Failure> {
-    let recorded = &effects.recorded[..];
-    if recorded.len() > FEW
-        && let Some(block) = Block::of(recorded)
-    {
-        return block.run(connection).await;
+    fn set_call(effects: &mut Effects, call: Call) {
+        effects.call = call;
+        effects.call_start = effects.recorded.len();
     }
-    for effect in recorded {
-        run(connection, effect).await?;
+
+    fn discard_call(effects: &mut Effects) {
+        effects.recorded.truncate(effects.call_start);
+        effects.output = PendingOutput::default();
     }
-    Ok(())
+
+    fn take_output(effects: &mut Effects) -> PendingOutput {
+        std::mem::take(&mut effects.output)
+    }
+
+    async fn write_effects(connection: &mut PgConnection, effects: &Effects) -> Result<(), Failure> {
+        let recorded = &effects.recorded[..];
+        if recorded.len() > FEW
+            && let Some(block) = Block::of(recorded)
+        {
+            return block.run(connection).await;
+        }
+        for effect in recorded {
+            run(connection, effect).await?;
+        }
+        Ok(())
+    }
 }
 
 /// Runs one statement by itself.

@@ -1,10 +1,10 @@
 use std::fmt;
 
 use sqlx::postgres::PgRow;
-use sqlx::{FromRow, PgConnection, Row as _};
+use sqlx::{FromRow, PgConnection, Postgres, Row as _};
 
 use self::shards::Shards;
-use super::{Scope, Swept};
+use super::{Scope, SweepStore, Swept};
 use crate::db::schema::query_as;
 use crate::keys::ProcessedAt;
 
@@ -81,66 +81,70 @@ impl FromRow<'_, PgRow> for Counted {
     }
 }
 
-pub(crate) async fn sweep(
-    connection: &mut PgConnection,
-    scope: &Scope,
-    place: &Place,
-) -> sqlx::Result<Swept<Place>> {
-    let from = place.tid;
-    if let Some(shards) = Shards::at(connection, place).await? {
-        return shards.sweep(connection, scope, from).await;
+impl SweepStore for Postgres {
+    type Place = Place;
+
+    async fn sweep(
+        connection: &mut PgConnection,
+        scope: &Scope,
+        place: &Place,
+    ) -> sqlx::Result<Swept<Place>> {
+        let from = place.tid;
+        if let Some(shards) = Shards::at(connection, place).await? {
+            return shards.sweep(connection, scope, from).await;
+        }
+        let stretch = (STRETCH / scope.part).max(1);
+        let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
+        let SweptRange { deleted, youngest, oldest, cut, blocks } = query_as(SWEEP)
+            .bind(scope.consumer.0)
+            .bind(scope.horizon.0)
+            .bind(from.to_string())
+            .bind(end.to_string())
+            .bind(i64::from(scope.limit.get()))
+            .fetch_one(connection)
+            .await?;
+        let cut = cut.as_deref().map(Tid::parse).transpose()?;
+        Ok(Swept {
+            deleted: deleted.unsigned_abs(),
+            youngest: youngest.map(ProcessedAt),
+            oldest: oldest.map(ProcessedAt),
+            place: Place { tid: cut.unwrap_or(end), shards: None },
+            ended: cut.is_none() && blocks <= i64::from(end.block),
+        })
     }
-    let stretch = (STRETCH / scope.part).max(1);
-    let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
-    let SweptRange { deleted, youngest, oldest, cut, blocks } = query_as(SWEEP)
+
+    async fn count_expired(
+        connection: &mut PgConnection,
+        scope: &Scope,
+        place: &Place,
+    ) -> sqlx::Result<Swept<Place>> {
+        let from = place.tid;
+        if let Some(shards) = Shards::at(connection, place).await? {
+            return shards.scan(connection, scope, from).await.map(|(swept, _)| swept);
+        }
+        let end = Tid { block: from.block.saturating_add(STRETCH), offset: 0 };
+        let Counted { count, youngest, oldest, blocks } = query_as(concat!(
+            "SELECT count(*) FILTER (WHERE goes), max(at) FILTER (WHERE goes), min(at) FILTER (WHERE at >= $2),
+                    pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8
+             FROM (SELECT at, at < $2 AND NOT ",
+            asked_for!("inbox"),
+            " AS goes FROM handstamp.inbox
+                   WHERE consumer + 0 = $1 AND ctid > $3::text::tid AND ctid < $4::text::tid) AS walked"
+        ))
         .bind(scope.consumer.0)
         .bind(scope.horizon.0)
         .bind(from.to_string())
         .bind(end.to_string())
-        .bind(i64::from(scope.limit.get()))
         .fetch_one(connection)
         .await?;
-    let cut = cut.as_deref().map(Tid::parse).transpose()?;
-    Ok(Swept {
-        deleted: deleted.unsigned_abs(),
-        youngest: youngest.map(ProcessedAt),
-        oldest: oldest.map(ProcessedAt),
-        place: Place { tid: cut.unwrap_or(end), shards: None },
-        ended: cut.is_none() && blocks <= i64::from(end.block),
-    })
-}
-
-pub(crate) async fn count(
-    connection: &mut PgConnection,
-    scope: &Scope,
-    place: &Place,
-) -> sqlx::Result<Swept<Place>> {
-    let from = place.tid;
-    if let Some(shards) = Shards::at(connection, place).await? {
-        return shards.scan(connection, scope, from).await.map(|(swept, _)| swept);
+        Ok(Swept {
+            deleted: count.unsigned_abs(),
+            youngest: youngest.map(ProcessedAt),
+            oldest: oldest.map(ProcessedAt),
+            place: Place { tid: end, shards: None },
+            ended: blocks <= i64::from(end.block),
+        })
     }
-    let end = Tid { block: from.block.saturating_add(STRETCH), offset: 0 };
-    let Counted { count, youngest, oldest, blocks } = query_as(concat!(
-        "SELECT count(*) FILTER (WHERE goes), max(at) FILTER (WHERE goes), min(at) FILTER (WHERE at >= $2),
-                pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8
-         FROM (SELECT at, at < $2 AND NOT ",
-        asked_for!("inbox"),
-        " AS goes FROM handstamp.inbox
-               WHERE consumer + 0 = $1 AND ctid > $3::text::tid AND ctid < $4::text::tid) AS walked"
-    ))
-    .bind(scope.consumer.0)
-    .bind(scope.horizon.0)
-    .bind(from.to_string())
-    .bind(end.to_string())
-    .fetch_one(connection)
-    .await?;
-    Ok(Swept {
-        deleted: count.unsigned_abs(),
-        youngest: youngest.map(ProcessedAt),
-        oldest: oldest.map(ProcessedAt),
-        place: Place { tid: end, shards: None },
-        ended: blocks <= i64::from(end.block),
-    })
 }
 
 impl Tid {

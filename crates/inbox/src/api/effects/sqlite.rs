@@ -1,0 +1,21 @@
+use sqlx::{Sqlite, SqliteConnection};
+
+use super::{Call, EffectsStore, PendingOutput};
+use crate::failure::Failure;
+
+impl EffectsStore for Sqlite {
+    /// No handler can take `Effects`.
+    type Effects = ();
+
+    fn set_call((): &mut (), _: Call) {}
+
+    fn discard_call((): &mut ()) {}
+
+    fn take_output((): &mut ()) -> PendingOutput {
+        PendingOutput::default()
+    }
+
+    async fn write_effects(_: &mut SqliteConnection, (): &()) -> Result<(), Failure> {
+        Ok(())
+    }
+}
