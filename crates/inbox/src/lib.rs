@@ -12,9 +12,6 @@
     allow(dead_code, reason = "no database is enabled")
 )]
 
-#[macro_use]
-pub mod waiting;
-
 pub mod api;
 pub mod apply;
 pub mod calls;
@@ -32,3 +29,4 @@ pub mod server;
 pub mod status;
 pub mod timers;
 pub mod transaction;
+pub mod waiting;

@@ -10,7 +10,7 @@ use crate::db::ConsumerId;
 use crate::failure::{Failure, FailureKind};
 use crate::waiting::order_keys::UNIT_KEYS_END;
 use crate::waiting::{
-    APPLIED_ELSEWHERE, DIRECT_SOURCE, DeadLetter, NO_UNIT, REPLAYED, STALE, dispatch, transitions,
+    APPLIED_ELSEWHERE, DIRECT_SOURCE, DeadLetter, NO_UNIT, REPLAYED, STALE, may_run, transitions,
 };
 use handstamp_flow::waiting::{Rank, Route, RunMode};
 use handstamp_flow::{Disposition, Order};
@@ -121,8 +121,8 @@ impl HeldOrigin {
         // A job that is passing a failed retry has caused the rest itself.
         let may_rest =
             is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Waiting);
-        let may_run = dispatch::are_runnable::<DB>(connection, &self.ids(), &tries, is_leased).await?
-            && !(may_rest && dispatch::rests::<DB>(connection, consumer, first.rank.id).await?);
+        let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tries, is_leased).await?
+            && !(may_rest && may_run::backs_off::<DB>(connection, consumer, first.rank.id).await?);
         may_run.then_some(()).ok_or_else(superseded)
     }
 

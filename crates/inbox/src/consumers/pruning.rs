@@ -1,6 +1,6 @@
 //! Retention state: the sweep lease, the retention cutoff, and when each partition last caught up.
 
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
+use crate::db::{ConsumerId, Dialect, Fragments, FromRow, Row, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::keys::ProcessedAt;
 use crate::transaction::TransactionStore;
@@ -81,22 +81,18 @@ pub(crate) async fn declare_window<DB: TransactionStore>(
     .map(drop)
 }
 
-macro_rules! sweep_record {
-    ($lock:literal) => {
-        concat!(
-            "SELECT window_seconds, sweeper, held_until, due, forgotten_before, oldest, swept_at
-             FROM handstamp.sweeps WHERE consumer = $1 ",
-            $lock
-        )
-    };
-}
+const SWEEP: Fragments = &[(
+    "select_sweep",
+    "SELECT window_seconds, sweeper, held_until, due, forgotten_before, oldest, swept_at
+     FROM handstamp.sweeps WHERE consumer = $1",
+)];
 
 /// Reads the sweep record without locking it.
 pub(crate) async fn sweep_record<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
-    sql(sweep_record!(""))
+    sql(expand!("{select_sweep}", SWEEP))
         .bind(consumer.0)
         .fetch_optional(connection)
         .timed::<DB>("reading the sweep status")
@@ -108,7 +104,7 @@ pub(crate) async fn lock_sweep<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
-    sql(sweep_record!("{FOR UPDATE}"))
+    sql(expand!("{select_sweep} {FOR UPDATE}", SWEEP))
         .bind(consumer.0)
         .fetch_optional(connection)
         .timed::<DB>("acquiring the sweep lease")
@@ -120,7 +116,7 @@ pub(crate) async fn try_lock_sweep<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Option<SweepRecord>, Failure> {
-    sql(sweep_record!("{FOR UPDATE SKIP LOCKED}"))
+    sql(expand!("{select_sweep} {FOR UPDATE SKIP LOCKED}", SWEEP))
         .bind(consumer.0)
         .fetch_optional(connection)
         .timed::<DB>("acquiring the sweep lease")

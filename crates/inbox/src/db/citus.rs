@@ -6,16 +6,11 @@
 use sqlx::postgres::PgRow;
 use sqlx::{PgConnection, Row as _};
 
-use super::CitusRefusal;
 use super::schema::{here, query, query_scalar};
+use super::{CitusRefusal, expand};
 
-/// The SQL condition that the database has the Citus extension.
-macro_rules! is_citus {
-    () => {
-        "to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL"
-    };
-}
-pub(crate) use is_citus;
+/// A column that says whether the database has the Citus extension.
+pub(crate) const IS_CITUS: &str = "to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AS is_citus";
 
 /// Selects the columns of a [`Cluster`]. It reads only catalogs, so it needs no privileges.
 pub(crate) const CLUSTER: &str = "
@@ -175,7 +170,7 @@ pub(crate) async fn shard_pages(connection: &mut PgConnection) -> sqlx::Result<V
 }
 
 async fn is_installed(connection: &mut PgConnection) -> sqlx::Result<bool> {
-    query_scalar(concat!("SELECT ", is_citus!())).fetch_one(connection).await
+    query_scalar(expand!("SELECT {is_citus}", &[("is_citus", IS_CITUS)])).fetch_one(connection).await
 }
 
 #[cfg(test)]

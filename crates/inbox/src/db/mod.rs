@@ -1,8 +1,11 @@
 //! Runs statements that are written once for all databases.
 //!
-//! A statement is literal PostgreSQL text in the function that uses it, with [`markers`] for the expressions
-//! that differ. Where more than that differs, `Statement::sqlite` gives a second text with the same parameters and
-//! columns.
+//! A statement is one piece of PostgreSQL text, with `markers` for the expressions that differ. Where more than that
+//! differs, `Statement::sqlite` gives a second text with the same parameters and columns. `template` names parameters and
+//! shared definitions.
+//!
+//! On PostgreSQL, every name is schema-qualified and every setting is transaction-local, so that statements work behind a
+//! pooler in transaction mode.
 
 pub mod audit;
 #[cfg(feature = "postgres")]
@@ -24,6 +27,7 @@ mod session;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod statement;
+mod template;
 mod timeout;
 mod types;
 
@@ -35,6 +39,9 @@ pub(crate) use self::planner::prepare_search;
 pub use self::row::{FromRow, Row};
 pub use self::session::{Session, SqlxSession, Value};
 pub use self::statement::{Rendered, Statement, sql};
+#[cfg(test)]
+pub(crate) use self::template::assert_snapshot;
+pub(crate) use self::template::{Fragments, Template, expand};
 pub use self::timeout::{Timed, acquire, within};
 pub(crate) use self::types::seconds;
 pub use self::types::{Column, List, Parameter};

@@ -8,6 +8,7 @@ use sqlx::error::BoxDynError;
 use sqlx::{AssertSqlSafe, Connection, SqlSafeStr as _, SqlStr};
 
 use super::markers::render;
+use super::template::number_parameters;
 use super::{Dialect, FromRow, List, Parameter, Row, Syntax};
 
 /// Starts a statement. The connection that runs it determines the database.
@@ -116,7 +117,7 @@ pub(super) fn cached(text: &'static str, syntax: Syntax, qualify: fn(&str) -> St
     {
         return Arc::clone(rendered);
     }
-    let rendered: Arc<str> = qualify(&render(text, syntax)).into();
+    let rendered: Arc<str> = qualify(&render(&number_parameters(text), syntax)).into();
     RENDERED
         .write()
         .unwrap_or_else(PoisonError::into_inner)

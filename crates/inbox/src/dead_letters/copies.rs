@@ -2,11 +2,11 @@
 
 use sqlx::Pool;
 
-use crate::db::{ConsumerId, Timed as _, prepare_search, sql};
+use crate::db::{ConsumerId, Timed as _, expand, prepare_search, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
-use crate::waiting::DeadLetter;
 use crate::waiting::transitions::{self, Refusal};
+use crate::waiting::{DeadLetter, ROW};
 
 /// Dead letters that have a topic and are not yet forwarded to Kafka. They stay locked until [`Uncopied::done`].
 #[derive(Debug)]
@@ -30,13 +30,13 @@ impl<DB: TransactionStore> Uncopied<DB> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let consumers: Vec<_> = consumers.iter().map(|consumer| consumer.0).collect();
         prepare_search::<DB>(transaction.connection()).timed::<DB>("reading the dead letters").await?;
-        let letters = sql(concat!(
-            letters!(),
-            r#"WHERE d.relayed_at IS NULL AND d.closed_at IS NULL AND d.reason <> 'stored'
+        let letters = sql(expand!(
+            r#"{select_rows} WHERE d.relayed_at IS NULL AND d.closed_at IS NULL AND d.reason <> 'stored'
                  AND d."offset" IS NOT NULL
                  AND (d.relay_at IS NULL OR d.relay_at <= {now})
                  AND d.consumer {in $1} AND d.id > $2
-               ORDER BY d.id LIMIT $3 {FOR UPDATE OF d SKIP LOCKED}"#
+               ORDER BY d.id LIMIT $3 {FOR UPDATE OF d SKIP LOCKED}"#,
+            ROW
         ))
         .bind_list(consumers)
         .bind(after)

@@ -10,10 +10,18 @@ pub mod sequences;
 
 use sqlx::Pool;
 
-use crate::db::{Timed as _, acquire, sql};
+use crate::db::{Fragments, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::TransactionStore;
-use crate::waiting::DeadLetter;
+use crate::waiting::{DeadLetter, ROW};
+
+/// Whether a [`Selection`] matches the row `d` of the consumer `c`, except for its `closed` field.
+const SELECTION: Fragments = &[(
+    "is_selected",
+    "(:ids::int8[] = {empty} OR d.id {in :ids}) AND (:consumer::text IS NULL OR c.name = :consumer)
+     AND (d.reason = :reason OR :reason::text IS NULL AND (d.reason <> 'stored' OR :ids <> {empty}))
+     AND (:topic::text IS NULL OR coalesce(d.topic, d.source) = :topic)",
+)];
 
 /// Selects the dead letters that match every field that is set. Stored messages match only when selected by id or
 /// reason.
@@ -54,11 +62,8 @@ pub async fn select<DB: TransactionStore>(
     selection: &Selection,
     limit: u32,
 ) -> Result<Vec<DeadLetter>, Failure> {
-    sql(concat!(
-        letters!(),
-        "WHERE ",
-        selected!(),
-        " AND ($5 OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT $6"
+    sql(expand!("-- :ids, :consumer, :reason, :topic, :closed, :limit
+         {select_rows} WHERE {is_selected} AND (:closed OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT :limit", ROW, SELECTION
     ))
     .bind_list(&selection.letters)
     .bind(&selection.consumer)
@@ -76,7 +81,7 @@ pub async fn select<DB: TransactionStore>(
 /// # Errors
 /// `Configuration` if it does not exist; `Environment`.
 pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
-    let letter: Option<DeadLetter> = sql(concat!(letters!(), "WHERE d.id = $1"))
+    let letter: Option<DeadLetter> = sql(expand!("{select_rows} WHERE d.id = $1", ROW))
         .bind(id)
         .fetch_optional(&mut *acquire(pool).await?)
         .timed::<DB>("reading the dead letters")

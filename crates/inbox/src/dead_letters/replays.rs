@@ -10,10 +10,12 @@
 use serde_json::{Value, json};
 use sqlx::Pool;
 
-use super::Selection;
 use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
+use super::{SELECTION, Selection};
 use crate::calls;
-use crate::db::{ConsumerId, Statement, Syntax, Timed as _, acquire, audit, prepare_search, seconds, sql};
+use crate::db::{
+    ConsumerId, Statement, Syntax, Timed as _, acquire, audit, expand, prepare_search, seconds, sql,
+};
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use crate::waiting::versions::{self, VersionStore};
@@ -90,10 +92,11 @@ async fn open_ids<DB: TransactionStore>(
     connection: &mut DB::Connection,
     selection: &Selection,
 ) -> Result<Vec<i64>, Failure> {
-    sql(concat!(
-        "SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE ",
-        selected!(),
-        " AND d.closed_at IS NULL ORDER BY d.id"
+    sql(expand!(
+        "-- :ids, :consumer, :reason, :topic
+         SELECT d.id FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
+         WHERE {is_selected} AND d.closed_at IS NULL ORDER BY d.id",
+        SELECTION
     ))
     .bind_list(&selection.letters)
     .bind(&selection.consumer)

@@ -2,7 +2,7 @@
 
 use sqlx::Pool;
 
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Syntax, Timed as _, acquire, sql};
+use crate::db::{ConsumerId, Dialect, Fragments, FromRow, Row, Syntax, Timed as _, acquire, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::digest;
@@ -81,16 +81,14 @@ impl ParkedIdentity {
 
 /// Selects a queue's open and dropped dead letters. Other rows must not count: with `mode = upsert`, skipping a message
 /// that is stored or applied would let its reread predecessor win. `IS TRUE` keeps the planner from other indexes.
-macro_rules! identities {
-    ($tables:literal) => {
-        concat!(
-            "SELECT message_id, timestamp_ms, event_key, payload_digest, {unix closed_at} AS dropped_at FROM ",
-            $tables,
-            r#" WHERE consumer = $1 AND source = $2 AND "offset" IS NULL
-                AND (outcome = 'dropped' OR (closed_at IS NULL AND reason <> 'stored')) IS TRUE AND "#
-        )
-    };
-}
+const PARKED: Fragments = &[
+    ("identity", "message_id, timestamp_ms, event_key, payload_digest, {unix closed_at} AS dropped_at"),
+    (
+        "is_parked",
+        r#"consumer = :consumer AND source = :source AND "offset" IS NULL
+           AND (outcome = 'dropped' OR (closed_at IS NULL AND reason <> 'stored')) IS TRUE"#,
+    ),
+];
 
 /// Returns the dead letters that may belong to these messages of a queue.
 ///
@@ -131,14 +129,13 @@ async fn select<DB: TransactionStore>(
         }
     }
     // `OFFSET 0` and `CROSS JOIN` force one index lookup per prefix.
-    let mut letters: Vec<ParkedIdentity> = sql(concat!(
-        "SELECT found.* FROM unnest($3::text[]) AS value, LATERAL (",
-        identities!("handstamp.dead_letters"),
-        "payload_digest BETWEEN decode(value, 'hex') AND decode(value || $4, 'hex') OFFSET 0) AS found"
-    ))
-    .sqlite(concat!(
-        identities!("json_each($3) CROSS JOIN handstamp.dead_letters"),
-        "payload_digest BETWEEN unhex(value) AND unhex(value || $4)"
+    let mut letters: Vec<ParkedIdentity> = sql(expand!("-- :consumer, :source, :prefixes, :padding
+         SELECT found.* FROM unnest(:prefixes::text[]) AS value, LATERAL (
+             SELECT {identity} FROM handstamp.dead_letters
+             WHERE {is_parked} AND payload_digest BETWEEN decode(value, 'hex') AND decode(value || :padding, 'hex')
+             OFFSET 0) AS found", PARKED)).sqlite(expand!("-- :consumer, :source, :prefixes, :padding
+         SELECT {identity} FROM json_each(:prefixes) CROSS JOIN handstamp.dead_letters
+         WHERE {is_parked} AND payload_digest BETWEEN unhex(value) AND unhex(value || :padding)", PARKED
     ))
     .persistent(false)
     .bind(consumer.0)
@@ -150,7 +147,8 @@ async fn select<DB: TransactionStore>(
     .await?;
     if !times.is_empty() {
         let by_time: Vec<ParkedIdentity> =
-            sql(concat!(identities!("handstamp.dead_letters"), "coalesce(timestamp_ms, -1) {in $3}"))
+            sql(expand!("-- :consumer, :source, :times
+             SELECT {identity} FROM handstamp.dead_letters WHERE {is_parked} AND coalesce(timestamp_ms, -1) {in :times}", PARKED))
                 .persistent(false)
                 .bind(consumer.0)
                 .bind(source)

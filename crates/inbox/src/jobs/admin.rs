@@ -3,12 +3,12 @@
 use sqlx::Pool;
 
 use crate::calls;
-use crate::db::{Timed as _, acquire, sql};
+use crate::db::{Timed as _, acquire, expand, sql};
 use crate::dead_letters::{self, Selection, replays};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::versions::VersionStore;
-use crate::waiting::{DIRECT_SOURCE, DeadLetter, transitions};
+use crate::waiting::{DIRECT_SOURCE, DeadLetter, ROW, transitions};
 
 /// How many jobs, with their payloads, a cancellation holds in memory.
 const PAGE_SIZE: usize = 500;
@@ -23,12 +23,9 @@ pub async fn list<DB: TransactionStore>(
     let mut jobs = Vec::new();
     // Only the decoded headers tell a job from another stored message.
     while jobs.len() < limit as usize {
-        let page: Vec<DeadLetter> = sql(concat!(
-            letters!(),
-            "WHERE (d.reason = 'stored' OR d.was_stored) AND d.source = $1 AND d.closed_at IS NULL
+        let page: Vec<DeadLetter> = sql(expand!("{select_rows} WHERE (d.reason = 'stored' OR d.was_stored) AND d.source = $1 AND d.closed_at IS NULL
                AND ($2::text IS NULL OR c.name = $2) AND d.id > $3
-             ORDER BY d.id LIMIT $4"
-        ))
+             ORDER BY d.id LIMIT $4", ROW))
         .bind(DIRECT_SOURCE)
         .bind(consumer)
         .bind(after)
@@ -73,7 +70,7 @@ pub async fn cancel<DB: VersionStore>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<
     transitions::lock_for_closing::<DB>(connection, &ids).await?;
     let mut selection = Selection::default();
     for page in ids.chunks(PAGE_SIZE) {
-        let jobs: Vec<DeadLetter> = sql(concat!(letters!(), "WHERE d.id {in $1}"))
+        let jobs: Vec<DeadLetter> = sql(expand!("{select_rows} WHERE d.id {in $1}", ROW))
             .bind_list(page)
             .fetch_all(connection)
             .timed::<DB>("reading jobs")

@@ -8,7 +8,7 @@ use serde_json::json;
 use sqlx::Pool;
 
 use super::{OutboxStore, relay_leases};
-use crate::db::{Dialect, FromRow, Row, Timed as _, acquire, audit, sql};
+use crate::db::{Dialect, Fragments, FromRow, Row, Timed as _, acquire, audit, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::message::Headers;
@@ -19,34 +19,22 @@ pub const APPLICATION: &str = "(application)";
 /// How often a change checks whether a relay has released its lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The events of all destinations.
-macro_rules! all_events {
-    () => {
-        "(SELECT 'kafka'::text AS destination, id, consumer, event_id, topic, message_key, written_at, retry_at, error,
+const EVENTS: Fragments = &[
+// The events of all destinations.
+("all_events", "(SELECT 'kafka'::text AS destination, id, consumer, event_id, topic, message_key, written_at, retry_at, error,
                  length(payload)::int8 AS bytes
           FROM handstamp.outbox
           UNION ALL
           SELECT destination, id, consumer, event_id, topic, message_key, written_at, retry_at, error,
                  length(payload)::int8
-          FROM handstamp.sink_outbox)"
-    };
-}
-
-/// Joins each event `o` to its consumer `c` and to the refused event that blocks it, if any.
-macro_rules! from_events {
-    () => {
-        concat!(
-            " FROM ",
-            all_events!(),
-            " o JOIN (SELECT id, name FROM handstamp.consumers UNION ALL SELECT 0, '(application)') c ON c.id = o.consumer
-              LEFT JOIN (SELECT destination, topic, message_key, min(id) AS id FROM ",
-            all_events!(),
-            " e WHERE retry_at IS NOT NULL GROUP BY destination, topic, message_key) AS blocker
-              ON blocker.destination = o.destination AND blocker.topic = o.topic
-                 AND blocker.message_key = o.message_key AND blocker.id < o.id "
-        )
-    };
-}
+          FROM handstamp.sink_outbox)"),
+    // Joins each event `o` to its consumer `c` and to the refused event that blocks it, if any.
+    ("events_with_blockers", "{all_events} o
+         JOIN (SELECT id, name FROM handstamp.consumers UNION ALL SELECT 0, '(application)') c ON c.id = o.consumer
+         LEFT JOIN (SELECT destination, topic, message_key, min(id) AS id FROM {all_events} e
+                    WHERE retry_at IS NOT NULL GROUP BY destination, topic, message_key) AS blocker
+           ON blocker.destination = o.destination AND blocker.topic = o.topic
+          AND blocker.message_key = o.message_key AND blocker.id < o.id")];
 
 /// Counts of one consumer's unpublished events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -173,12 +161,13 @@ pub async fn counts<DB: TransactionStore>(
 /// # Errors
 /// `Environment`.
 pub async fn backlogs<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Backlog>, Failure> {
-    let mut backlogs: Vec<Backlog> = sql(concat!(
+    let mut backlogs: Vec<Backlog> = sql(expand!(
         "SELECT c.name, o.destination, count(*), count(o.retry_at),
                 count(blocker.id) FILTER (WHERE o.retry_at IS NULL),
-                {unix min(o.written_at)}",
-        from_events!(),
-        "GROUP BY c.name, o.destination"
+                {unix min(o.written_at)}
+         FROM {events_with_blockers}
+         GROUP BY c.name, o.destination",
+        EVENTS
     ))
     .fetch_all(&mut *acquire(pool).await?)
     .timed_by(HOUSEKEEPING, "reading the outbox")
@@ -196,14 +185,15 @@ pub async fn list<DB: TransactionStore>(
     filter: &OutboxFilter,
     limit: u32,
 ) -> Result<Vec<OutboxEntry>, Failure> {
-    sql(concat!(
+    sql(expand!(
         "SELECT o.id, c.name, o.destination, o.event_id, o.topic, o.message_key, o.bytes,
-                {unix o.written_at}, {unix o.retry_at}, o.error, blocker.id",
-        from_events!(),
-        "WHERE ($1::int8[] = {empty} OR o.id {in $1}) AND ($2::text IS NULL OR c.name = $2)
+                {unix o.written_at}, {unix o.retry_at}, o.error, blocker.id
+         FROM {events_with_blockers}
+         WHERE ($1::int8[] = {empty} OR o.id {in $1}) AND ($2::text IS NULL OR c.name = $2)
            AND ($3::text IS NULL OR o.topic = $3) AND (NOT $4 OR o.retry_at IS NOT NULL)
            AND ($6::text IS NULL OR o.destination = $6)
-         ORDER BY o.written_at, o.id LIMIT $5"
+         ORDER BY o.written_at, o.id LIMIT $5",
+        EVENTS
     ))
     .bind_list(&filter.ids)
     .bind(&filter.consumer)

@@ -1,115 +1,119 @@
+//! The relay's statements. `schema/statements/relay.postgres.sql` has the reads expanded.
+
 use sqlx::{PgConnection, Postgres};
 
 use super::{OutboxStore, RefusedEvent, WaitingEvent};
 use crate::db::schema::query;
-use crate::db::{Statement, sql};
+use crate::db::{Fragments, Statement, Template, sql};
 use handstamp_core::sink::KAFKA;
 use handstamp_flow::relay::{Read, Round};
 
-/// Whether a round selects the event `e`. `$1`, `$2` and `$3` are its `topics`, `is_isolated` and `retries`.
+/// Conditions on the event `e`.
+const ROUND: Fragments = &[
+    // An outbox grows faster than its statistics. `CASE` hides the conditions from the planner, which could otherwise expect
+    // a handful of rows, and sort the whole backlog instead of reading its head.
+    ("is_selected", "CASE WHEN {has_other_topic} THEN false WHEN {is_deferred} THEN false ELSE true END"),
+    ("has_other_topic", "(e.topic IN (SELECT unnest(:topics::text[]))) <> :is_isolated"),
+    // It was refused, and waits for its retry.
+    ("is_deferred", "e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= now())"),
+    // The read leaves out its topic or key, which has had its share.
+    (
+        "is_passed",
+        "((part.shard, e.topic) IN (SELECT * FROM unnest(:topic_shards::int2[], :passed_topics::text[]))
+          OR (part.shard, e.topic, coalesce(e.message_key, convert_to(e.event_id, 'UTF8')))
+             IN (SELECT * FROM unnest(:key_shards::int2[], :key_topics::text[], :passed_keys::bytea[])))",
+    ),
+    (
+        "select_shards_with_events",
+        "SELECT s.shard FROM handstamp.outbox_shards s
+         WHERE (SELECT id FROM handstamp.outbox e
+                WHERE e.shard = s.shard AND e.id >= coalesce(:floors[s.shard + 1], 0) AND {is_selected}
+                ORDER BY id LIMIT 1) IS NOT NULL",
+    ),
+];
+
+static ANY_FOR_KAFKA: Template = Template::new(
+    "-- :topics, :is_isolated, :retries, :floors
+     SELECT EXISTS ({select_shards_with_events})",
+    &[ROUND],
+);
+
+/// With `=`, the planner might walk the primary key through other destinations' backlogs.
+static ANY_FOR_SINK: Template = Template::new(
+    "-- :topics, :is_isolated, :retries, :floors, :sink
+     SELECT (SELECT id FROM handstamp.sink_outbox e
+             WHERE (e.destination, e.id) >= (:sink, coalesce(:floors[1], 0)) AND e.destination <= :sink AND {is_selected}
+             ORDER BY e.destination, e.id LIMIT 1) IS NOT NULL",
+    &[ROUND],
+);
+
+static HOLD_SHARDS: Template = Template::new(
+    "-- :topics, :is_isolated, :retries, :floors, :size, :first
+     {select_shards_with_events}
+     ORDER BY s.shard < :first, s.shard LIMIT least(:size, 16) FOR UPDATE OF s SKIP LOCKED",
+    &[ROUND],
+);
+
+/// Runs a [`Read`]. A shard returns up to `:bytes`, or a single larger event.
 ///
-/// An outbox grows faster than its statistics. `CASE` hides the conditions from the planner, which could otherwise expect
-/// a handful of rows, and sort the whole backlog instead of reading its head.
-macro_rules! is_selected {
-    () => {
-        " CASE WHEN (e.topic IN (SELECT unnest($1::text[]))) <> $2 THEN false
-               WHEN e.retry_at IS NOT NULL AND NOT ($3 AND e.retry_at <= now()) THEN false ELSE true END "
-    };
-}
+/// A read starts at each key's oldest event, so only a row after a refused one can be blocked.
+const READ: &str = "
+    -- :topics, :is_isolated, :retries, :floors, :shards, :limits, :skipping_blocked,
+    -- :topic_shards, :passed_topics, :key_shards, :key_topics, :passed_keys, :bytes, :untils, :sink
+    SELECT part.shard, id, event_id, topic, message_key,
+           CASE WHEN NOT (is_held OR is_passed) THEN payload END AS payload, headers, cluster, error, is_held, is_passed
+    FROM unnest(:floors::int8[], :shards::int2[], :limits::int8[], :untils::int8[]) AS part (lowest, shard, size, until),
+    LATERAL (
+        SELECT e.*, row_number() OVER batch AS place, count(*) FILTER (WHERE is_passed) OVER batch AS passed,
+               sum(octet_length(payload)) FILTER (WHERE NOT ({is_deferred})) OVER batch AS bytes,
+               count(retry_at) OVER batch > 0 AND (({is_deferred}) OR {follows_refused}) AS is_held
+        FROM (SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers, e.error, e.retry_at,
+                     {cluster} AS cluster, e.id >= part.until AND {is_passed} AS is_passed
+              FROM {table} e WHERE {is_in_part}
+                AND CASE WHEN {has_other_topic} THEN false
+                         WHEN {is_passed} THEN e.id >= part.until
+                         WHEN part.shard = ANY (:skipping_blocked::int2[]) THEN NOT (({is_deferred}) OR {follows_refused})
+                         ELSE true END
+              ORDER BY {index_order} LIMIT part.size) AS e
+        WINDOW batch AS (ORDER BY e.id)) AS o
+    WHERE place = 1 OR (passed = 0 AND coalesce(bytes, 0) <= :bytes)
+    ORDER BY id";
+
+static READ_FOR_KAFKA: Template = Template::new(READ, &[ROUND, OF_KAFKA]);
+const OF_KAFKA: Fragments = &[
+    ("table", "handstamp.outbox"),
+    ("cluster", "e.cluster"),
+    ("is_in_part", "e.shard = part.shard AND e.id >= part.lowest"),
+    ("index_order", "e.id"),
+    // The subquery's order leaves the planner only the index of refused events.
+    (
+        "follows_refused",
+        "(SELECT true FROM handstamp.outbox refused
+          WHERE refused.retry_at IS NOT NULL AND refused.shard = part.shard AND refused.topic = e.topic
+            AND refused.message_key BETWEEN e.message_key AND e.message_key AND refused.id < e.id
+          ORDER BY refused.message_key LIMIT 1) IS NOT NULL",
+    ),
+];
+
+static READ_FOR_SINK: Template = Template::new(READ, &[ROUND, OF_SINK]);
+const OF_SINK: Fragments = &[
+    ("table", "handstamp.sink_outbox"),
+    ("cluster", "NULL::text"),
+    ("is_in_part", "(e.destination, e.id) >= (:sink, part.lowest) AND e.destination <= :sink"),
+    ("index_order", "e.destination, e.id"),
+    // The cast leaves the planner only the index of refused events.
+    (
+        "follows_refused",
+        "EXISTS (SELECT FROM handstamp.sink_outbox refused
+                 WHERE refused.retry_at IS NOT NULL AND refused.message_key = e.message_key
+                   AND (refused.destination = :sink AND refused.topic = e.topic AND refused.id < e.id)::int4 = 1)",
+    ),
+];
 
 /// Binds a round as the first three parameters, and the lowest id of each shard as the fourth.
 fn bind_round(text: &'static str, round: &Round, floors: &[i64]) -> Statement<Postgres> {
     sql(text).bind_list(&round.topics).bind(round.is_isolated).bind(round.retries).bind_list(floors)
 }
-
-/// Selects the shards `s` that have events for the round.
-macro_rules! shards_with_events { () => { concat!(
-            "SELECT s.shard FROM handstamp.outbox_shards s
-             WHERE (SELECT id FROM handstamp.outbox e WHERE e.shard = s.shard AND e.id >= coalesce($4[s.shard + 1], 0) AND",
-is_selected!(), "ORDER BY id LIMIT 1) IS NOT NULL") }; }
-
-/// Selects a sink's events `e`. With `=`, the planner might walk the primary key through other destinations' backlogs.
-macro_rules! of_sink { () => { " FROM handstamp.sink_outbox e WHERE (e.destination, e.id) >= ($5, coalesce($4[1], 0)) AND e.destination <= $5 AND" }; }
-
-const ANY_FOR_KAFKA: &str = concat!("SELECT EXISTS (", shards_with_events!(), ")");
-
-const ANY_FOR_SINK: &str = concat!(
-    "SELECT (SELECT id",
-    of_sink!(),
-    is_selected!(),
-    "ORDER BY e.destination, e.id LIMIT 1) IS NOT NULL"
-);
-
-/// Shards take turns, starting at `$6`.
-const HOLD_SHARDS: &str = concat!(
-    shards_with_events!(),
-    " ORDER BY s.shard < $6, s.shard LIMIT least($5, 16) FOR UPDATE OF s SKIP LOCKED"
-);
-
-/// Whether the event `e` waits for its retry.
-macro_rules! is_deferred {
-    () => {
-        " (e.retry_at IS NOT NULL AND NOT ($3 AND e.retry_at <= now())) "
-    };
-}
-
-/// Whether a read leaves out the event `e`. `$8` to `$12` list the passed topics and keys.
-macro_rules! is_passed {
-    () => {
-        " ((part.shard, e.topic) IN (SELECT * FROM unnest($8::int2[], $9::text[]))
-       OR (part.shard, e.topic, coalesce(e.message_key, convert_to(e.event_id, 'UTF8')))
-          IN (SELECT * FROM unnest($10::int2[], $11::text[], $12::bytea[]))) "
-    };
-}
-
-/// Runs a [`Read`]. `$4`, `$5`, `$6` and `$14` list each shard's `from`, number, `limit` and `until`, and `$7` the shards
-/// that skip held events. A shard returns up to `$13` bytes, or a single larger event.
-///
-/// A read starts at each key's oldest event, so only a row after a refused one can be blocked.
-macro_rules! read_events {
-    (cluster: $cluster:literal, from: $from:literal, order: $order:literal, is_blocked: $is_blocked:literal) => {
-        concat!(
-            "SELECT part.shard, id, event_id, topic, message_key,
-                    CASE WHEN NOT (is_held OR is_passed) THEN payload END AS payload, headers, cluster, error, is_held, is_passed
-             FROM unnest($4::int8[], $5::int2[], $6::int8[], $14::int8[]) AS part (lowest, shard, size, until),
-                  LATERAL (SELECT e.*, row_number() OVER batch AS place, count(*) FILTER (WHERE is_passed) OVER batch AS passed,
-                                  sum(octet_length(payload)) FILTER (WHERE NOT", is_deferred!(), ") OVER batch AS bytes,
-                                  count(retry_at) OVER batch > 0 AND (", is_deferred!(), " OR ", $is_blocked, ") AS is_held
-                           FROM (SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers, e.error, e.retry_at, ",
-                                        $cluster, " AS cluster, e.id >= part.until AND", is_passed!(), "AS is_passed
-                                 FROM ", $from, "
-                                   AND CASE WHEN (e.topic IN (SELECT unnest($1::text[]))) <> $2 THEN false
-                                            WHEN", is_passed!(), "THEN e.id >= part.until
-                                            WHEN part.shard = ANY ($7::int2[]) THEN NOT (", is_deferred!(), " OR ", $is_blocked, ")
-                                            ELSE true END
-                                 ORDER BY ", $order, " LIMIT part.size) AS e
-                           WINDOW batch AS (ORDER BY e.id)) AS o
-             WHERE place = 1 OR (passed = 0 AND coalesce(bytes, 0) <= $13)
-             ORDER BY id"
-        )
-    };
-}
-
-/// The subquery's order leaves the planner only the index of refused events.
-const READ_FOR_KAFKA: &str = read_events!(
-    cluster: "e.cluster",
-    from: "handstamp.outbox e WHERE e.shard = part.shard AND e.id >= part.lowest",
-    order: "e.id",
-    is_blocked: "(SELECT true FROM handstamp.outbox refused
-                  WHERE refused.retry_at IS NOT NULL AND refused.shard = part.shard AND refused.topic = e.topic
-                    AND refused.message_key BETWEEN e.message_key AND e.message_key AND refused.id < e.id
-                  ORDER BY refused.message_key LIMIT 1) IS NOT NULL"
-);
-
-/// The cast has the same purpose. `$15` is the destination.
-const READ_FOR_SINK: &str = read_events!(
-    cluster: "NULL::text",
-    from: "handstamp.sink_outbox e WHERE (e.destination, e.id) >= ($15, part.lowest) AND e.destination <= $15",
-    order: "e.destination, e.id",
-    is_blocked: "EXISTS (SELECT FROM handstamp.sink_outbox refused
-                         WHERE refused.retry_at IS NOT NULL AND refused.message_key = e.message_key
-                           AND (refused.destination = $15 AND refused.topic = e.topic AND refused.id < e.id)::int4 = 1)"
-);
 
 impl OutboxStore for Postgres {
     async fn has_events(
@@ -119,8 +123,8 @@ impl OutboxStore for Postgres {
         floors: &[i64],
     ) -> sqlx::Result<bool> {
         let exists = match destination {
-            KAFKA => bind_round(ANY_FOR_KAFKA, round, floors),
-            sink => bind_round(ANY_FOR_SINK, round, floors).bind(sink),
+            KAFKA => bind_round(ANY_FOR_KAFKA.text(), round, floors),
+            sink => bind_round(ANY_FOR_SINK.text(), round, floors).bind(sink),
         };
         exists.fetch_one(connection).await
     }
@@ -138,7 +142,7 @@ impl OutboxStore for Postgres {
         let Read { shards, passed_topics, passed_keys } = read;
         let skipping: Vec<_> =
             shards.iter().filter(|part| part.skips_blocked).map(|part| part.shard).collect();
-        let text = if destination == KAFKA { READ_FOR_KAFKA } else { READ_FOR_SINK };
+        let text = if destination == KAFKA { READ_FOR_KAFKA.text() } else { READ_FOR_SINK.text() };
         let events = bind_round(text, round, &column(shards, |part| part.from))
             .bind_list(column(shards, |part| part.shard))
             .bind_list(column(shards, |part| i64::from(part.limit)))
@@ -207,7 +211,7 @@ impl OutboxStore for Postgres {
         if destination != KAFKA {
             return Ok(None);
         }
-        bind_round(HOLD_SHARDS, round, floors)
+        bind_round(HOLD_SHARDS.text(), round, floors)
             .bind(i64::from(round.size))
             .bind(first)
             .fetch_all(connection)
@@ -227,4 +231,16 @@ impl OutboxStore for Postgres {
         .await?;
         Ok(())
     }
+}
+
+#[test]
+fn statements_match_their_snapshot() {
+    let all = [
+        ("ANY_FOR_KAFKA", &ANY_FOR_KAFKA),
+        ("ANY_FOR_SINK", &ANY_FOR_SINK),
+        ("HOLD_SHARDS", &HOLD_SHARDS),
+        ("READ_FOR_KAFKA", &READ_FOR_KAFKA),
+        ("READ_FOR_SINK", &READ_FOR_SINK),
+    ];
+    crate::db::assert_snapshot::<Postgres>("relay.postgres.sql", &all);
 }

@@ -4,7 +4,7 @@
 
 use uuid::Uuid;
 
-use crate::db::{Syntax, Timed as _, sql};
+use crate::db::{Fragments, Syntax, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
 
@@ -12,11 +12,10 @@ use crate::transaction::{HOUSEKEEPING, TransactionStore};
 const LEASE_SECONDS: i32 = 15;
 
 /// Selects the row of the destination `$1`. A backward scan skips the old versions that an open snapshot keeps.
-macro_rules! live_row {
-    () => {
-        "FROM handstamp.relay_leases WHERE destination BETWEEN $1 AND $1 ORDER BY destination DESC LIMIT 1"
-    };
-}
+const LIVE: Fragments = &[(
+    "from_live_row",
+    "FROM handstamp.relay_leases WHERE destination BETWEEN $1 AND $1 ORDER BY destination DESC LIMIT 1",
+)];
 
 /// Takes a destination's lease. Returns `false` if it is held or paused.
 pub(crate) async fn take<DB: TransactionStore>(
@@ -27,13 +26,12 @@ pub(crate) async fn take<DB: TransactionStore>(
     match DB::SYNTAX {
         Syntax::Postgres => {
             // An update that loses a race changes nothing, and the relay tries again.
-            let taken = sql(concat!(
-                "WITH live AS (SELECT ctid AS address ",
-                live_row!(),
-                "), taken AS (
+            let taken = sql(expand!(
+                "WITH live AS (SELECT ctid AS address {from_live_row}), taken AS (
                  UPDATE handstamp.relay_leases SET holder = $2, expires_at = {now + $3}
                  WHERE ctid = (TABLE live) AND expires_at <= now() AND paused_until <= now() RETURNING 1
-             ) SELECT EXISTS (TABLE taken) FROM live"
+             ) SELECT EXISTS (TABLE taken) FROM live",
+                LIVE
             ));
             if let Some(taken) =
                 taken.bind(destination).bind(holder).bind(LEASE_SECONDS).fetch_optional(connection).await?
@@ -63,10 +61,9 @@ pub(crate) async fn release<DB: TransactionStore>(
 ) -> Result<(), Failure> {
     // The first statement misses a row that an operator's command has just updated.
     for text in [
-        concat!(
-            "UPDATE handstamp.relay_leases SET expires_at = '-infinity' WHERE holder = $2 AND ctid = (SELECT ctid ",
-            live_row!(),
-            ")"
+        expand!(
+            "UPDATE handstamp.relay_leases SET expires_at = '-infinity' WHERE holder = $2 AND ctid = (SELECT ctid {from_live_row})",
+            LIVE
         ),
         "UPDATE handstamp.relay_leases SET expires_at = '-infinity' WHERE holder = $2 AND destination = $1",
     ] {

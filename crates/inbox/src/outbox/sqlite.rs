@@ -1,3 +1,5 @@
+//! The relay's statements. `schema/statements/relay.sqlite.sql` has the reads expanded.
+
 use std::collections::HashSet;
 
 use futures_util::TryStreamExt as _;
@@ -7,28 +9,44 @@ use sqlx::sqlite::SqliteArguments;
 use sqlx::{Sqlite, SqliteConnection};
 
 use super::{OutboxStore, RefusedEvent, WaitingEvent};
-use crate::db::{FromRow as _, Row, sql};
+use crate::db::{Fragments, FromRow as _, Row, Template, sql};
 use handstamp_core::sink::KAFKA;
 use handstamp_flow::relay::{Read, Readiness, Round};
 
-/// Runs a query on a round's `events`. `?1` is the destination, `?2`, `?3` and `?4` are the round's `topics`,
-/// `is_isolated` and `retries`, and `?5` is the lowest id.
-macro_rules! with_events {
-    ($destination:expr, $query:literal) => {
-        match $destination {
-            KAFKA => with_events!(@ "* FROM handstamp_outbox WHERE", $query),
-            _ => with_events!(@ "*, NULL AS cluster FROM handstamp_sink_outbox WHERE destination = ?1 AND", $query),
-        }
-    };
-    (@ $rows:literal, $query:literal) => {
-        concat!(
-            "WITH events AS NOT MATERIALIZED (
-                 SELECT retry_at IS NOT NULL AND NOT (?4 AND retry_at <= unixepoch()) AS is_held, ", $rows, "
-                 id >= ?5 AND (topic IN (SELECT value FROM json_each(?2))) = ?3
-             )", $query
-        )
-    };
-}
+const EVENTS: Fragments = &[(
+    "events",
+    "events AS NOT MATERIALIZED (
+         SELECT retry_at IS NOT NULL AND NOT (:retries AND retry_at <= unixepoch()) AS is_held, {rows_where}
+           id >= :floor AND (topic IN (SELECT value FROM json_each(:topics))) = :is_isolated)",
+)];
+const OF_KAFKA: Fragments = &[("rows_where", "* FROM handstamp_outbox WHERE")];
+const OF_SINK: Fragments =
+    &[("rows_where", "*, NULL AS cluster FROM handstamp_sink_outbox WHERE destination = :sink AND")];
+
+const ANY: &str = "
+    -- :sink, :topics, :is_isolated, :retries, :floor
+    WITH {events} SELECT id FROM events WHERE NOT is_held ORDER BY id LIMIT 1";
+static ANY_FOR_KAFKA: Template = Template::new(ANY, &[EVENTS, OF_KAFKA]);
+static ANY_FOR_SINK: Template = Template::new(ANY, &[EVENTS, OF_SINK]);
+
+/// Kafka's table has no index of refused events, so `blockers` scans it, but only for a read that skips blocked events.
+const READ: &str = "
+    -- :sink, :topics, :is_isolated, :retries, :floor, :skips_blocked, :passed_topics, :passed_keys, :limit, :until
+    WITH {events}, blockers AS MATERIALIZED (
+        SELECT topic, message_key, min(id) AS id FROM events WHERE :skips_blocked AND retry_at IS NOT NULL
+        GROUP BY topic, message_key
+    )
+    SELECT 0, e.id, e.event_id, e.topic, e.message_key, CASE WHEN NOT is_held THEN e.payload END AS payload, e.headers,
+           e.cluster, e.error, is_held, e.retry_at IS NOT NULL AS is_refused, e.id >= :until AND is_passed AS is_passed
+    FROM (SELECT *, CASE WHEN topic IN (SELECT value FROM json_each(:passed_topics)) THEN TRUE
+                         WHEN :passed_keys = '[]' THEN FALSE
+                         ELSE hex(coalesce(message_key, event_id)) || ' ' || topic IN (SELECT value FROM json_each(:passed_keys))
+                    END AS is_passed FROM events) e
+    LEFT JOIN blockers b ON b.topic = e.topic AND b.message_key = e.message_key
+    WHERE CASE WHEN e.is_passed THEN e.id >= :until ELSE NOT (:skips_blocked AND is_held) END AND coalesce(b.id >= e.id, TRUE)
+    ORDER BY e.id LIMIT :limit";
+static READ_FOR_KAFKA: Template = Template::new(READ, &[EVENTS, OF_KAFKA]);
+static READ_FOR_SINK: Template = Template::new(READ, &[EVENTS, OF_SINK]);
 
 fn bind_round(
     text: &'static str,
@@ -47,7 +65,7 @@ impl OutboxStore for Sqlite {
         round: &Round,
         floors: &[i64],
     ) -> sqlx::Result<bool> {
-        let text = with_events!(destination, "SELECT id FROM events WHERE NOT is_held ORDER BY id LIMIT 1");
+        let text = if destination == KAFKA { ANY_FOR_KAFKA.text() } else { ANY_FOR_SINK.text() };
         let first = bind_round(text, destination, round, floors.first().copied().unwrap_or(0));
         Ok(first.fetch_optional(connection).await?.is_some())
     }
@@ -61,22 +79,7 @@ impl OutboxStore for Sqlite {
     ) -> sqlx::Result<Vec<WaitingEvent>> {
         // Relays lease a whole destination, so there is one shard.
         let Some(part) = read.shards.first() else { return Ok(Vec::new()) };
-        // Kafka's table has no index of refused events, so `blockers` scans it, but only for a read that skips held events.
-        let text = with_events!(
-            destination,
-            ", blockers AS MATERIALIZED (
-                 SELECT topic, message_key, min(id) AS id FROM events WHERE ?6 AND retry_at IS NOT NULL
-                 GROUP BY topic, message_key
-             )
-             SELECT 0, e.id, e.event_id, e.topic, e.message_key, CASE WHEN NOT is_held THEN e.payload END AS payload,
-                    e.headers, e.cluster, e.error, is_held, e.retry_at IS NOT NULL AS is_refused, e.id >= ?10 AND is_passed AS is_passed
-             FROM (SELECT *, CASE WHEN topic IN (SELECT value FROM json_each(?7)) THEN TRUE WHEN ?8 = '[]' THEN FALSE
-                                  ELSE hex(coalesce(message_key, event_id)) || ' ' || topic IN (SELECT value FROM json_each(?8))
-                             END AS is_passed FROM events) e
-             LEFT JOIN blockers b ON b.topic = e.topic AND b.message_key = e.message_key
-             WHERE CASE WHEN e.is_passed THEN e.id >= ?10 ELSE NOT (?6 AND is_held) END AND coalesce(b.id >= e.id, TRUE)
-             ORDER BY e.id LIMIT ?9"
-        );
+        let text = if destination == KAFKA { READ_FOR_KAFKA.text() } else { READ_FOR_SINK.text() };
         let topics: Value = read.passed_topics.iter().map(|(_, topic)| topic.as_str()).collect();
         let keys: Value = read
             .passed_keys
@@ -166,4 +169,15 @@ impl OutboxStore for Sqlite {
     async fn lock_shards(_: &mut SqliteConnection, _: &[i64]) -> sqlx::Result<()> {
         Ok(())
     }
+}
+
+#[test]
+fn statements_match_their_snapshot() {
+    let all = [
+        ("ANY_FOR_KAFKA", &ANY_FOR_KAFKA),
+        ("ANY_FOR_SINK", &ANY_FOR_SINK),
+        ("READ_FOR_KAFKA", &READ_FOR_KAFKA),
+        ("READ_FOR_SINK", &READ_FOR_SINK),
+    ];
+    crate::db::assert_snapshot::<Sqlite>("relay.sqlite.sql", &all);
 }

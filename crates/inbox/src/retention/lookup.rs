@@ -4,11 +4,11 @@ use serde_json::json;
 use sqlx::Pool;
 
 use crate::consumers::pruning::{self, SweepRecord};
-use crate::db::{self, ConsumerId, Timed as _, acquire, audit, sql};
+use crate::db::{self, ConsumerId, Timed as _, acquire, audit, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::{ProcessedAt, processed_at};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
-use crate::waiting::DeadLetter;
+use crate::waiting::{DeadLetter, ROW};
 
 /// A key's inbox entry and dead letters.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ async fn letters<DB: TransactionStore>(
     consumer: ConsumerId,
     key: &[u8],
 ) -> Result<Vec<DeadLetter>, Failure> {
-    sql(concat!(letters!(), "WHERE d.consumer = $1 AND d.event_key = $2 ORDER BY d.id"))
+    sql(expand!("{select_rows} WHERE d.consumer = $1 AND d.event_key = $2 ORDER BY d.id", ROW))
         .bind(consumer.0)
         .bind(key)
         .fetch_all(connection)

@@ -8,21 +8,15 @@ use super::StatusStore;
 use super::heartbeats::MessageCounts;
 use super::inbox_stats::KeyCount;
 use crate::db::schema::{query, query_as, query_scalar};
-use crate::db::{ConsumerId, citus};
+use crate::db::{ConsumerId, Fragments, citus, expand};
 use crate::keys::ProcessedAt;
 
-/// Adds rows of counts to their activity buckets.
-macro_rules! add_activity {
-    ($rows:literal) => {
-        concat!(
-            "INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked) ",
-            $rows,
-            " ON CONFLICT (consumer, at) DO UPDATE
-              SET applied = a.applied + excluded.applied, duplicates = a.duplicates + excluded.duplicates,
-                  failed = a.failed + excluded.failed, parked = a.parked + excluded.parked"
-        )
-    };
-}
+const ACTIVITY: Fragments = &[(
+    "on_conflict_add",
+    "ON CONFLICT (consumer, at) DO UPDATE
+     SET applied = a.applied + excluded.applied, duplicates = a.duplicates + excluded.duplicates,
+         failed = a.failed + excluded.failed, parked = a.parked + excluded.parked",
+)];
 
 impl StatusStore for Postgres {
     async fn write_heartbeats(
@@ -34,26 +28,23 @@ impl StatusStore for Postgres {
             |of: fn(&MessageCounts) -> i64| rows.iter().map(|(_, totals, _)| of(totals)).collect::<Vec<_>>();
         // All parts of a statement share one snapshot, so `previous` is the row before the upsert. Workers lock the buckets in
         // one order.
-        let write = concat!(
-            "WITH written AS (
+        let write = expand!("WITH written AS (
                  INSERT INTO handstamp.heartbeats (worker, seen_at, consumer, applied, duplicates, failed, parked, status)
                  SELECT $1, floor(extract(epoch FROM now())), * FROM unnest($2, $3, $4, $5, $6, $7)
                  ON CONFLICT (consumer, worker) DO UPDATE
                  SET seen_at = excluded.seen_at, applied = excluded.applied, duplicates = excluded.duplicates,
                      failed = excluded.failed, parked = excluded.parked, status = excluded.status
                  RETURNING *
-             ), bucket AS (",
-            add_activity!(
-                "SELECT consumer, w.seen_at / 10 * 10, w.applied - coalesce(previous.applied, 0),
+             ), bucket AS (
+                 INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked)
+                 SELECT consumer, w.seen_at / 10 * 10, w.applied - coalesce(previous.applied, 0),
                         w.duplicates - coalesce(previous.duplicates, 0), w.failed - coalesce(previous.failed, 0),
                         w.parked - coalesce(previous.parked, 0)
                  FROM written w LEFT JOIN handstamp.heartbeats previous USING (consumer, worker)
                  WHERE w.applied + w.duplicates + w.failed + w.parked
                        > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)
-                 ORDER BY consumer"
-            ),
-            ") SELECT set_config('synchronous_commit', 'off', true)"
-        );
+                 ORDER BY consumer {on_conflict_add}
+             ) SELECT set_config('synchronous_commit', 'off', true)", ACTIVITY);
         query(write)
             .bind(worker)
             .bind(rows.iter().map(|(consumer, ..)| consumer.0).collect::<Vec<_>>())
@@ -72,9 +63,11 @@ impl StatusStore for Postgres {
         consumer: ConsumerId,
         counts: MessageCounts,
     ) -> sqlx::Result<()> {
-        let add = query(concat!(
-            add_activity!("VALUES ($1, floor(extract(epoch FROM now()))::int8 / 10 * 10, $2, $3, $4, $5)"),
-            " RETURNING set_config('synchronous_commit', 'off', true)"
+        let add = query(expand!(
+            "INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked)
+             VALUES ($1, floor(extract(epoch FROM now()))::int8 / 10 * 10, $2, $3, $4, $5) {on_conflict_add}
+             RETURNING set_config('synchronous_commit', 'off', true)",
+            ACTIVITY
         ));
         let MessageCounts { applied, duplicates, failed, parked } = counts;
         add.bind(consumer.0)

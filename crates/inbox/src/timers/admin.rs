@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use sqlx::Pool;
 
-use crate::db::{Dialect, FromRow, Row, Timed as _, audit, sql};
+use crate::db::{Dialect, Fragments, FromRow, Row, Timed as _, audit, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_core::duration;
@@ -136,40 +136,24 @@ pub async fn cancel<DB: TransactionStore>(
     }
 }
 
-/// Selects a page of the timers that fire once, or of those that repeat.
-macro_rules! select_kind {
-    ($indexed:literal, $kind:literal, $due:literal, $repeating:literal) => {
-        concat!(
-            "SELECT * FROM (
-             SELECT id, name, consumer, destination, topic, event_id, ", $due, " AS fires_ms, ", $due, " - {unix_ms} AS remaining_ms,
-                    coalesce(length(payload), 0)::int8 AS payload_bytes, ", $repeating, ",
-                    declared_until >= {unix_ms} AS is_declared,
-                    (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
-             FROM handstamp.timers t WHERE ", $indexed, " AND ", $kind, "
-              AND ($3::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = $3))
-              AND ($4::text IS NULL OR (topic = $4 AND consumer = 0))
-              AND ", $due, " <= {unix_ms} + $5 AND (", $due, ", id) > ($6, $7)
-             ORDER BY ", $due, ", id LIMIT $8) AS page"
-        )
-    };
-}
-
-/// SQLite uses no index for an optional condition, so each index has its own statement.
-macro_rules! select_where {
-    ($indexed:literal) => {
-        concat!(
-            select_kind!(
-                $indexed,
-                "due_ms < {repeats}",
-                "due_ms",
-                "NULL::text AS schedule, 0::int8 AS missed"
-            ),
-            " UNION ALL ",
-            select_kind!($indexed, "due_ms = {repeats}", "next_ms", "schedule, missed"),
-            " ORDER BY fires_ms, id LIMIT $8"
-        )
-    };
-}
+/// Selects a page of the timers that fire once, and of those that repeat.
+const PAGE: &str = "
+    -- :ids, :name, :consumer, :topic, :within_ms, :after_ms, :after_id, :limit
+    SELECT * FROM ({select due_ms, <, NULL::text AS schedule, 0::int8 AS missed}) AS page
+    UNION ALL SELECT * FROM ({select next_ms, =, schedule, missed}) AS page
+    ORDER BY fires_ms, id LIMIT :limit";
+const SELECT: Fragments = &[(
+    "select fires, compared, schedule, missed",
+    "SELECT id, name, consumer, destination, topic, event_id, {fires} AS fires_ms, {fires} - {unix_ms} AS remaining_ms,
+            coalesce(length(payload), 0)::int8 AS payload_bytes, {schedule}, {missed},
+            declared_until >= {unix_ms} AS is_declared,
+            (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
+     FROM handstamp.timers t WHERE {is_named} AND due_ms {compared} {repeats}
+       AND (:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
+       AND (:topic::text IS NULL OR (topic = :topic AND consumer = 0))
+       AND {fires} <= {unix_ms} + :within_ms AND ({fires}, id) > (:after_ms, :after_id)
+     ORDER BY {fires}, id LIMIT :limit",
+)];
 
 async fn page<DB: TransactionStore>(
     pool: &Pool<DB>,
@@ -177,10 +161,15 @@ async fn page<DB: TransactionStore>(
     after: Option<&TimerEntry>,
     limit: u32,
 ) -> Result<Vec<TimerEntry>, Failure> {
+    // SQLite uses no index for an optional condition, so each index has its own statement.
     let text = match (filter.ids.is_empty(), &filter.name) {
-        (false, _) => select_where!("id {in $1} AND ($2::text IS NULL OR name = $2)"),
-        (true, Some(_)) => select_where!("$1::text[] = {empty} AND name = $2"),
-        (true, None) => select_where!("$1::text[] = {empty} AND $2::text IS NULL"),
+        (false, _) => {
+            expand!(PAGE, SELECT, &[("is_named", "id {in :ids} AND (:name::text IS NULL OR name = :name)")])
+        }
+        (true, Some(_)) => expand!(PAGE, SELECT, &[("is_named", ":ids::text[] = {empty} AND name = :name")]),
+        (true, None) => {
+            expand!(PAGE, SELECT, &[("is_named", ":ids::text[] = {empty} AND :name::text IS NULL")])
+        }
     };
     let (due_ms, id) = after.map_or((i64::MIN, ""), |timer| (timer.due_ms, timer.id.as_str()));
     let read = async {

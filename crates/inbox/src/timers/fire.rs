@@ -2,7 +2,9 @@
 
 use sqlx::Pool;
 
-use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, prepare_search, sql};
+use crate::db::{
+    ConsumerId, Dialect, Fragments, FromRow, Row, SqlxSession, Timed as _, expand, prepare_search, sql,
+};
 use crate::failure::Failure;
 use crate::jobs::submit::{NewJob, NewJobs};
 use crate::outbox::publish::{self, EventOrigin};
@@ -72,66 +74,53 @@ pub async fn fire<DB: TransactionStore>(pool: &Pool<DB>, from: i64) -> Result<Ve
     Ok(due)
 }
 
-/// Locks the first `$2` due timers `t` that meet a condition, without the keys of the timers `$3`. A timer whose consumer was
-/// deleted by hand stays, and is reported as overdue.
-macro_rules! lock_due {
-    ($columns:literal, $index:literal, $due:literal, $condition:literal) => {
-        concat!(
-            "SELECT ", $columns, " FROM handstamp.timers t {indexed ", $index, "}
-             WHERE ", $condition, " AND ", $due, " BETWEEN $1 AND {unix_ms}
-               AND (t.consumer = 0 OR t.consumer IN (SELECT id FROM handstamp.consumers))
-               AND (t.message_key IS NULL OR t.message_key NOT IN (SELECT message_key FROM handstamp.timers WHERE id {in $3}))
-             ORDER BY ", $due, ", t.id LIMIT $2 {FOR UPDATE SKIP LOCKED}"
-        )
-    };
-}
+/// A *group* is a consumer or a topic, and those of its keys that have one hash, which is the column `turn`.
+const DUE: Fragments = &[
+    ("summary", "t.id, coalesce(length(t.payload), 0)::int8 + length(t.headers), t.message_key IS NOT NULL"),
+    // A timer whose consumer was deleted by hand stays, and is reported as overdue.
+    (
+        "may_fire",
+        "(t.consumer = 0 OR t.consumer IN (SELECT id FROM handstamp.consumers)) AND
+         (t.message_key IS NULL OR t.message_key NOT IN (SELECT message_key FROM handstamp.timers WHERE id {in :blocked}))",
+    ),
+    // Locks the first due timers `t` in the group of the timer `f`.
+    (
+        "from_group",
+        "FROM handstamp.timers t {indexed timers_turn}
+         WHERE t.turn >= 0 AND (t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)
+           AND t.due_ms + 0 BETWEEN :from AND {unix_ms} AND {may_fire}
+         ORDER BY t.due_ms + 0, t.id LIMIT :limit {FOR UPDATE SKIP LOCKED}",
+    ),
+];
 
-const LOCK_OLDEST: &str = lock_due!(
-    "t.id, coalesce(length(t.payload), 0)::int8 + length(t.headers), t.message_key IS NOT NULL",
-    "timers_due",
-    "t.due_ms",
-    "true"
-);
+const LOCK_OLDEST: &str = "
+    -- :from, :limit, :blocked
+    SELECT {summary} FROM handstamp.timers t {indexed timers_due}
+    WHERE t.due_ms BETWEEN :from AND {unix_ms} AND {may_fire}
+    ORDER BY t.due_ms, t.id LIMIT :limit {FOR UPDATE SKIP LOCKED}";
 
-/// Selects the first timer of each turn, if it is due. A turn is a consumer or a topic, and some of its keys.
-macro_rules! due_turns {
-    ($next:literal) => {
-        concat!("
+/// Selects the first timer of each group, if it is due.
+const DUE_GROUPS: &str = "
     WITH RECURSIVE firsts (id) AS (
         SELECT (SELECT id FROM handstamp.timers WHERE turn >= 0 ORDER BY consumer, destination, topic, turn, due_ms + 0, id LIMIT 1)
         UNION ALL
         SELECT (SELECT (SELECT next.id FROM handstamp.timers next {indexed timers_turn}
-                        WHERE next.turn >= 0 AND (next.consumer, next.destination, next.topic, next.turn) >= (", $next, ")
+                        WHERE next.turn >= 0
+                          AND (next.consumer, next.destination, next.topic, next.turn) >= ({recipient}, t.turn + 1)
                         ORDER BY next.consumer, next.destination, next.topic, next.turn, next.due_ms + 0, next.id LIMIT 1)
                 FROM handstamp.timers t WHERE t.id = firsts.id)
         FROM firsts WHERE id IS NOT NULL
     )
-    SELECT id FROM firsts WHERE (SELECT due_ms FROM handstamp.timers t WHERE t.id = firsts.id) <= {unix_ms}")
-    };
-}
+    SELECT id FROM firsts WHERE (SELECT due_ms FROM handstamp.timers t WHERE t.id = firsts.id) <= {unix_ms}";
 
-/// Locks timers from the turns of the timers `$4`.
-const LOCK_IN_TURNS: &str = concat!(
-    "SELECT next.* FROM handstamp.timers f, LATERAL (",
-    lock_due!(
-        "t.id, coalesce(length(t.payload), 0)::int8 + length(t.headers), t.message_key IS NOT NULL",
-        "timers_turn",
-        "t.due_ms + 0",
-        "t.turn >= 0 AND (t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)"
-    ),
-    ") AS next WHERE f.id = ANY ($4)"
-);
-const LOCK_IN_TURNS_ON_SQLITE: &str = concat!(
-    "SELECT next.id, coalesce(length(next.payload), 0) + length(next.headers), next.message_key IS NOT NULL
-     FROM handstamp.timers f CROSS JOIN handstamp.timers next ON next.id IN (",
-    lock_due!(
-        "t.id",
-        "timers_turn",
-        "t.due_ms + 0",
-        "t.turn >= 0 AND (t.consumer, t.destination, t.topic, t.turn) = (f.consumer, f.destination, f.topic, f.turn)"
-    ),
-    ") WHERE f.id {in $4}"
-);
+const LOCK_IN_GROUPS: &str = "
+    -- :from, :limit, :blocked, :firsts
+    SELECT next.* FROM handstamp.timers f, LATERAL (SELECT {summary} {from_group}) AS next WHERE f.id = ANY (:firsts)";
+const LOCK_IN_GROUPS_ON_SQLITE: &str = "
+    -- :from, :limit, :blocked, :firsts
+    SELECT next.id, coalesce(length(next.payload), 0) + length(next.headers), next.message_key IS NOT NULL
+    FROM handstamp.timers f CROSS JOIN handstamp.timers next ON next.id IN (SELECT t.id {from_group})
+    WHERE f.id {in :firsts}";
 
 /// Selects those of the timers `$1` that follow another with their recipient and key. That one is being fired or cancelled by
 /// another transaction, or it committed after the search had passed it.
@@ -164,16 +153,23 @@ async fn take<DB: TransactionStore>(
     held_back: &mut Vec<String>,
 ) -> sqlx::Result<Vec<TimerRow>> {
     prepare_search::<DB>(connection).await?;
-    let mut due: Vec<(String, i64, bool)> =
-        sql(LOCK_OLDEST).bind(from).bind(MAX_TIMERS).bind_list(&*held_back).fetch_all(connection).await?;
+    let mut due: Vec<(String, i64, bool)> = sql(expand!(LOCK_OLDEST, DUE))
+        .bind(from)
+        .bind(MAX_TIMERS)
+        .bind_list(&*held_back)
+        .fetch_all(connection)
+        .await?;
     // With more than a batch, the oldest may all belong to one recipient or key.
     if i64::try_from(due.len()) == Ok(MAX_TIMERS) {
         // Without the signs, SQLite would seek on the first column only.
-        let turns = sql(due_turns!("t.consumer, t.destination, t.topic, t.turn + 1"))
-            .sqlite(due_turns!("+t.consumer, +t.destination, +t.topic, t.turn + 1"));
+        let turns = sql(expand!(DUE_GROUPS, &[("recipient", "t.consumer, t.destination, t.topic")]))
+            .sqlite(expand!(DUE_GROUPS, &[("recipient", "+t.consumer, +t.destination, +t.topic")]));
         let turns: Vec<String> = turns.fetch_all(connection).await?;
         let share = (MAX_TIMERS / i64::try_from(turns.len().max(1)).unwrap_or(i64::MAX)).max(1);
-        let statement = sql(LOCK_IN_TURNS).sqlite(LOCK_IN_TURNS_ON_SQLITE).bind(from).bind(share);
+        let statement = sql(expand!(LOCK_IN_GROUPS, DUE))
+            .sqlite(expand!(LOCK_IN_GROUPS_ON_SQLITE, DUE))
+            .bind(from)
+            .bind(share);
         let mut others: Vec<(String, i64, bool)> =
             statement.bind_list(&*held_back).bind_list(turns).fetch_all(connection).await?;
         others.retain(|other| !due.contains(other));

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::fire;
 use super::schedules::with_period;
-use crate::db::{Dialect, FromRow, REPEATS, Row, SqlxSession, Timed as _, audit, sql};
+use crate::db::{Dialect, FromRow, REPEATS, Row, SqlxSession, Timed as _, audit, expand, sql};
 use crate::failure::Failure;
 use crate::jobs::submit::{NewJob, NewJobs};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
@@ -14,13 +14,9 @@ use handstamp_core::record::NewEvent;
 
 const STEP: &str = "running a timer";
 
-macro_rules! select_timer {
-    () => {
-        "SELECT due_ms, {unix_ms} AS now_ms, event_id, topic, message_key, payload, headers,
-                (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
-         FROM handstamp.timers t WHERE id = $1"
-    };
-}
+const SELECT: &str = "SELECT due_ms, {unix_ms} AS now_ms, event_id, topic, message_key, payload, headers,
+            (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
+     FROM handstamp.timers t WHERE id = $1";
 
 struct StoredTimer {
     repeats: bool,
@@ -45,7 +41,7 @@ pub async fn contents<DB: TransactionStore>(pool: &Pool<DB>, id: &str) -> Result
     let read = async {
         let mut transaction = begin_reading(pool).await?;
         let timer: Option<StoredTimer> =
-            sql(select_timer!()).persistent(false).bind(id).fetch_optional(&mut *transaction).await?;
+            sql(SELECT).persistent(false).bind(id).fetch_optional(&mut *transaction).await?;
         transaction.commit().await.map(|()| timer)
     };
     let timer = read.timed_by(HOUSEKEEPING, "reading timers").await?;
@@ -57,7 +53,7 @@ pub async fn contents<DB: TransactionStore>(pool: &Pool<DB>, id: &str) -> Result
 pub async fn run_now<DB: TransactionStore>(pool: &Pool<DB>, id: &str, run: Uuid) -> Result<bool, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let select = sql(concat!(select_timer!(), " {FOR UPDATE}")).persistent(false).bind(id);
+    let select = sql(expand!("{select} {FOR UPDATE}", &[("select", SELECT)])).persistent(false).bind(id);
     let timer: Option<StoredTimer> = select.fetch_optional(connection).timed::<DB>(STEP).await?;
     let Some(StoredTimer { repeats, now_ms, consumer, mut event }) = timer else {
         return transaction.commit().await.map(|()| false);

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::TimerName;
 use super::timing::{Due, DueTime, Recipient, Timing};
-use crate::db::{REPEATS, Session, Syntax, Timed as _, Value, id_sequences, sql};
+use crate::db::{REPEATS, Session, Syntax, Template, Timed as _, Value, id_sequences, sql};
 use crate::failure::Failure;
 use crate::jobs::{submit, unattended};
 use crate::outbox::publish::EventOrigin;
@@ -43,47 +43,38 @@ pub(crate) async fn set(
     Ok(id)
 }
 
-/// Selects the old value if a repeating timer `t` keeps its next period: its schedule is the same, that period is due, or a
-/// new interval would postpone it.
-macro_rules! if_period_stays {
-    ($column:literal) => {
-        if_period_stays!($column, concat!("t.", $column))
-    };
-    ($column:literal, $kept:expr) => {
-        concat!(
-            $column,
-            " = CASE WHEN t.due_ms = {repeats} AND excluded.due_ms = {repeats}
-                          AND (t.schedule = excluded.schedule OR t.next_ms <= {unix_ms}
-                               OR (excluded.schedule LIKE 'every%' AND t.next_ms <= excluded.next_ms))
-                     THEN ",
-            $kept,
-            " ELSE excluded.",
-            $column,
-            " END, "
-        )
-    };
-}
+/// A repeating timer `t` keeps its next period if its schedule is the same, that period is due, or a new interval would
+/// postpone it.
+const PERIOD_STAYS: &str = "
+    t.due_ms = {repeats} AND excluded.due_ms = {repeats}
+    AND (t.schedule = excluded.schedule OR t.next_ms <= {unix_ms}
+         OR (excluded.schedule LIKE 'every%' AND t.next_ms <= excluded.next_ms))";
 
-const UPSERT: &str = concat!(
-    "INSERT INTO handstamp.timers AS t
+/// Another schedule resets `local_ms`, because it may be on another zone's clock.
+static UPSERT: Template = Template::new(
+    "-- :name, :consumer, :destination, :topic, :id, :delay_ms, :at_ms, :publisher, :event_id, :key, :payload, :headers,
+     -- :cluster, :key_hash, :schedule, :next_ms, :local_ms, :declared_until, :if_absent
+     INSERT INTO handstamp.timers AS t
          (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster, turn,
           schedule, next_ms, local_ms, declared_until)
-     SELECT $1, id, $3, $4, $5, {greatest {unix_ms} + $6, $7}, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18
-     FROM (SELECT id FROM handstamp.consumers WHERE name = $2 UNION ALL SELECT 0 WHERE $2 IS NULL) AS recipient
+     SELECT :name, id, :destination, :topic, :id, {greatest {unix_ms} + :delay_ms, :at_ms}, :publisher, :event_id, :key,
+            :payload, :headers, :cluster, :key_hash, :schedule, :next_ms, :local_ms, :declared_until
+     FROM (SELECT id FROM handstamp.consumers WHERE name = :consumer UNION ALL SELECT 0 WHERE :consumer IS NULL) AS recipient
      WHERE true
-     ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE SET ",
-    if_period_stays!("id"),
-    if_period_stays!("event_id"),
-    if_period_stays!("next_ms"),
-    if_period_stays!("ahead_ms"),
-    if_period_stays!("missed"),
-    // Another schedule may be on another zone's clock.
-    if_period_stays!("local_ms", "CASE WHEN t.schedule = excluded.schedule THEN t.local_ms ELSE 0 END"),
-    "due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,
-     payload = excluded.payload, headers = excluded.headers, cluster = excluded.cluster, turn = excluded.turn,
-     schedule = excluded.schedule, declared_until = excluded.declared_until
-     WHERE $19 = 0 AND (t.declared_until < {unix_ms} OR t.schedule = excluded.schedule)
-     RETURNING event_id"
+     ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE SET
+         id = CASE WHEN {period_stays} THEN t.id ELSE excluded.id END,
+         event_id = CASE WHEN {period_stays} THEN t.event_id ELSE excluded.event_id END,
+         next_ms = CASE WHEN {period_stays} THEN t.next_ms ELSE excluded.next_ms END,
+         ahead_ms = CASE WHEN {period_stays} THEN t.ahead_ms ELSE excluded.ahead_ms END,
+         missed = CASE WHEN {period_stays} THEN t.missed ELSE excluded.missed END,
+         local_ms = CASE WHEN {period_stays} THEN CASE WHEN t.schedule = excluded.schedule THEN t.local_ms ELSE 0 END
+                         ELSE excluded.local_ms END,
+         due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,
+         payload = excluded.payload, headers = excluded.headers, cluster = excluded.cluster, turn = excluded.turn,
+         schedule = excluded.schedule, declared_until = excluded.declared_until
+     WHERE :if_absent = 0 AND (t.declared_until < {unix_ms} OR t.schedule = excluded.schedule)
+     RETURNING event_id",
+    &[&[("period_stays", PERIOD_STAYS)]],
 );
 
 impl NewTimer<'_> {
@@ -135,7 +126,7 @@ impl NewTimer<'_> {
         };
         // The consumer may be registered between the statements.
         for _ in 0..2 {
-            for (statement, values) in [(UPSERT, &values[..]), (find, &values[..4])] {
+            for (statement, values) in [(UPSERT.text(), &values[..]), (find, &values[..4])] {
                 if let Some(event_id) = session.fetch(statement, values).await?.pop() {
                     return Ok(event_id);
                 }

@@ -2,7 +2,10 @@
 
 use sqlx::Pool;
 
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, prepare_search, sql};
+use super::may_run::MAY_RUN;
+use crate::db::{
+    ConsumerId, Dialect, Fragments, FromRow, Row, Timed as _, acquire, expand, prepare_search, sql,
+};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_flow::Millis;
@@ -55,11 +58,13 @@ pub async fn sample<DB: TransactionStore>(
     tokio::time::timeout(HOUSEKEEPING, read(pool, consumer)).await.map_err(timed_out)?
 }
 
-macro_rules! columns {
-    () => {
-        "id, order_key, reason, parked_at, replay_at, closed_at, taken, attempts, replays, turn, partition, unit"
-    };
-}
+const SAMPLE: Fragments = &[
+    (
+        "columns",
+        "id, order_key, reason, parked_at, replay_at, closed_at, taken, attempts, replays, turn, partition, unit",
+    ),
+    ("first_id", "first_id"),
+];
 
 async fn read<DB: TransactionStore>(
     pool: &Pool<DB>,
@@ -70,37 +75,37 @@ async fn read<DB: TransactionStore>(
     let mut transaction = begin_reading(pool).await.map_err(failed)?;
     let connection = &mut *transaction;
     prepare_search::<DB>(connection).timed::<DB>(step).await?;
-    let sample = sql(concat!(
-        "WITH waiting AS (
-            SELECT * FROM (SELECT ", columns!(), " FROM handstamp.dead_letters
-                           WHERE consumer BETWEEN $1 AND $1 AND replay_at IS NOT NULL AND closed_at IS NULL
-                           ORDER BY consumer, id LIMIT $2) AS scheduled
+    let sample = sql(expand!("-- :consumer, :limit, :tolerated
+         WITH waiting AS (
+            SELECT * FROM (SELECT {columns} FROM handstamp.dead_letters
+                           WHERE consumer BETWEEN :consumer AND :consumer AND replay_at IS NOT NULL AND closed_at IS NULL
+                           ORDER BY consumer, id LIMIT :limit) AS scheduled
             UNION ALL
-            SELECT * FROM (SELECT ", columns!(), " FROM handstamp.dead_letters
-                           WHERE consumer = $1 AND order_key IS NOT NULL AND closed_at IS NULL
-                           ORDER BY order_key, id LIMIT $2) AS ordered
+            SELECT * FROM (SELECT {columns} FROM handstamp.dead_letters
+                           WHERE consumer = :consumer AND order_key IS NOT NULL AND closed_at IS NULL
+                           ORDER BY order_key, id LIMIT :limit) AS ordered
             WHERE replay_at IS NULL AND reason = 'blocked'
         ), early AS (
             SELECT parked_at, replay_at FROM handstamp.dead_letters
-            WHERE consumer = $1 AND reason = 'early' AND closed_at IS NULL LIMIT $2
+            WHERE consumer = :consumer AND reason = 'early' AND closed_at IS NULL LIMIT :limit
         ), looked_up AS MATERIALIZED (
             SELECT *, CASE WHEN order_key IS NOT NULL AND id = min(id) OVER (PARTITION BY order_key)
-                           THEN ", first_of_key!("w.order_key", "0"), " END AS found
+                           THEN {first_of_key w.order_key, 0} END AS found
             FROM waiting w
         ), placed AS (
             SELECT *, max(found) OVER by_key AS first_id,
-                   max((SELECT CASE WHEN (", is_due!(), " OR ", is_taken!(), ")
+                   max((SELECT CASE WHEN ({is_due} OR {is_taken})
                                          AND (d.reason = 'blocked' OR d.reason = 'stored' AND d.attempts = 0) THEN 1 ELSE 0 END
                         FROM handstamp.dead_letters d WHERE d.id = found)) OVER by_key = 1 AS is_flowing
             FROM looked_up WINDOW by_key AS (PARTITION BY order_key)
         ), held AS MATERIALIZED (
-            SELECT *, ", may_run!("first_id"), " AS may_run, ", is_taken!(), " AS is_taken,
+            SELECT *, {may_run} AS may_run, {is_taken} AS is_taken,
                    id <> first_id AND NOT is_flowing AS is_obstructed
             FROM placed d
         )
         SELECT count(*) AS waiting, (SELECT id FROM handstamp.dead_letters ORDER BY id DESC LIMIT 1) AS newest,
                count(*) FILTER (WHERE is_obstructed) AS obstructed,
-               (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed ORDER BY id DESC LIMIT 1 OFFSET $3)
+               (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed ORDER BY id DESC LIMIT 1 OFFSET :tolerated)
                    AS obstructed_within,
                count(*) FILTER (WHERE reason = 'blocked' AND is_flowing) AS draining,
                count(*) FILTER (WHERE is_taken) AS leased,
@@ -109,8 +114,7 @@ async fn read<DB: TransactionStore>(
                {unix {now} - min(parked_at)} AS age,
                {unix {now} - min(replay_at) FILTER (WHERE may_run)} AS due_for,
                (SELECT {unix {now} - min(parked_at)} FROM early WHERE replay_at IS NULL) AS gap_age
-        FROM held"
-    ))
+        FROM held", MAY_RUN, SAMPLE))
     .bind(consumer.0)
     .bind(2 * MAX_COUNTED.cast_signed())
     .bind(MIN_OBSTRUCTED.cast_signed() - 1)

@@ -1,155 +1,117 @@
-//! The one definition of when a held message may run, as SQL about the row `d`. Leases and health both use it.
+//! The one definition of when a waiting row may run: it is due, is first of its order key, and is not a retry whose unit
+//! backs off.
 //!
-//! A row may run if it is due, is first of its order key, and is not a retry whose unit rests. The poll tests only
-//! `is_due`, so it may wake a search that finds nothing, but misses no row.
+//! The lease (`transitions::lease`) and health (`backlog`) test all of `{may_run}`. Three other places ask less, and need
+//! attention when the definition changes:
+//!
+//! | Place | Asks | Must change if |
+//! |---|---|---|
+//! | The searches in `dispatch`, and the routine `poll` | Which rows are due, to suggest them | A row may run before it is due |
+//! | [`may_follow`] | Whether a row may run under its predecessor's lease | A new condition also applies to successors |
+//! | [`are_unchanged`], and the routine `count_runnable` | Whether a lease still holds | A new condition must stop leased rows |
+//!
+//! A routine changes with a new migration. `schema/postgres.sql` has the current ones.
 
-/// Whether its time has come. A lease postpones it.
-macro_rules! is_due {
-    () => {
-        "d.replay_at <= {now} AND d.closed_at IS NULL"
-    };
+use super::{DeadLetter, STOPPED};
+use crate::db::{ConsumerId, Fragments, Timed as _, expand, sql};
+use crate::failure::Failure;
+use crate::transaction::TransactionStore;
+use handstamp_flow::waiting::WaitingState;
+
+/// Conditions on the row `d` of the consumer `:consumer`.
+pub(crate) const MAY_RUN: Fragments = &[
+    // The statement defines `first_id` through `first_of_key`. `IS TRUE` keeps the planner from choosing an index for this.
+    ("may_run", "({is_due} AND (d.order_key IS NULL OR d.id = {first_id}) AND NOT {backs_off}) IS TRUE"),
+    // A lease postpones the due time.
+    ("is_due", "d.replay_at <= {now} AND d.closed_at IS NULL"),
+    // A worker has it, or had it and died.
+    ("is_taken", "d.taken > 0 AND d.replay_at IS NOT NULL"),
+    // The indexes `dead_letters_due` and `dead_letters_turns` have this expression.
+    ("is_retry", "(d.attempts > 0 OR d.replays > 0)"),
+    // The condition of the index `dead_letters_keyed`.
+    ("is_untried_with_key", "d.attempts = 0 AND d.replays = 0 AND (d.order_key IS NOT NULL OR d.turn IS NOT NULL)"),
+    // The round-robin key of a row without an order key, as `dead_letters_turns` has it. `turn` is a hash of its key.
+    (
+        "share_key",
+        "CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
+              ELSE coalesce(d.turn, -1) END",
+    ),
+    ("backs_off", "({is_retry} AND d.order_key IS NULL AND {share_key} IN ({keys_in_backoff}))"),
+    (
+        "keys_in_backoff",
+        "SELECT coalesce(m.turn, m.partition, m.unit, -1) FROM handstamp.dead_letters m {indexed dead_letters_resting}
+         WHERE m.consumer = :consumer AND m.unit_rests_until > {now} ORDER BY m.unit_rests_until",
+    ),
+    // The id of an order key's first row. That is its lowest, unless a job is taken: another with a lower id may commit
+    // later, and must not run beside it.
+    (
+        "first_of_key key, floor",
+        "coalesce(
+             (SELECT b.id FROM handstamp.dead_letters b {indexed dead_letters_taken}
+              WHERE b.consumer = :consumer AND b.order_key <= {key} AND b.closed_at IS NULL
+                AND b.taken > 0 AND b.source = 'apply'
+                AND (b.order_key, b.id + 0) >= ({key}, {start :consumer, {floor}})
+              ORDER BY b.order_key, b.id + 0 LIMIT 1),
+             {lowest_of_key :consumer, {key}, {floor}})",
+    ),
+    // With `=` instead of a range, the planner might walk the primary key.
+    (
+        "lowest_of_key consumer, key, floor",
+        "(SELECT b.id FROM handstamp.dead_letters b {indexed dead_letters_order}
+          WHERE b.consumer = {consumer} AND b.order_key <= {key} AND b.closed_at IS NULL
+            AND (b.order_key, b.id) >= ({key}, {start {consumer}, {floor}})
+          ORDER BY b.order_key, b.id LIMIT 1)",
+    ),
+    // The id at which those searches start. The floor skips deleted rows, but must not skip a row that gained its order key
+    // after the floor had passed it.
+    (
+        "start consumer, floor",
+        "(SELECT CASE WHEN {floor} = 0 THEN 0 ELSE {least {floor}, (
+             SELECT g.id FROM handstamp.dead_letters g
+             WHERE g.consumer = {consumer} AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+             ORDER BY g.id + 0 LIMIT 1)} END)",
+    ),
+];
+
+/// Returns whether a row may run once the previous row of its order key has closed. Closing that one makes a blocked row due.
+pub(super) fn may_follow(row: &DeadLetter) -> bool {
+    row.is_due || row.state == WaitingState::Blocked
 }
 
-/// Whether a worker has it, or had it and died.
-macro_rules! is_taken {
-    () => {
-        "d.taken > 0 AND d.replay_at IS NOT NULL"
-    };
+/// Returns whether a row is a retry whose unit has begun to rest since it was leased.
+pub(crate) async fn backs_off<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    id: i64,
+) -> Result<bool, Failure> {
+    sql(expand!(
+        "-- :consumer, :id
+         SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d WHERE d.id = :id AND {backs_off})",
+        MAY_RUN
+    ))
+    .persistent(false)
+    .bind(consumer.0)
+    .bind(id)
+    .fetch_one(connection)
+    .timed::<DB>("checking held messages")
+    .await
 }
 
-/// Whether it was tried before. The indexes `dead_letters_due` and `dead_letters_turns` have this expression.
-macro_rules! is_retry {
-    () => {
-        "(d.attempts > 0 OR d.replays > 0)"
-    };
-}
-
-/// Whether the index `dead_letters_keyed` lists it.
-macro_rules! is_untried_with_key {
-    () => {
-        "d.attempts = 0 AND d.replays = 0 AND (d.order_key IS NOT NULL OR d.turn IS NOT NULL)"
-    };
-}
-
-/// The number of its [`ShareKey::Unordered`](handstamp_flow::waiting::ShareKey), as `dead_letters_turns` has it.
-macro_rules! turn {
-    ($row:literal) => {
-        concat!(
-            "CASE WHEN ",
-            $row,
-            ".attempts > 0 OR ",
-            $row,
-            ".replays > 0 THEN coalesce(",
-            $row,
-            ".turn, ",
-            $row,
-            ".partition, ",
-            $row,
-            ".unit, -1) ELSE coalesce(",
-            $row,
-            ".turn, -1) END"
-        )
-    };
-}
-
-/// The unordered turns of a consumer whose retries rest.
-macro_rules! resting_turns {
-    ($consumer:literal) => {
-        concat!(
-            "SELECT coalesce(m.turn, m.partition, m.unit, -1) FROM handstamp.dead_letters m {indexed dead_letters_resting}
-             WHERE m.consumer = ", $consumer, " AND m.unit_rests_until > {now} ORDER BY m.unit_rests_until"
-        )
-    };
-}
-
-/// Whether it is a retry whose unit rests. `$1` is the consumer.
-macro_rules! rests {
-    () => {
-        concat!(
-            "(",
-            is_retry!(),
-            " AND d.order_key IS NULL AND ",
-            turn!("d"),
-            " IN (",
-            resting_turns!("$1"),
-            "))"
-        )
-    };
-}
-
-/// The lowest id among the open rows `b` of an order key that an index lists. The floor skips deleted rows, and falls to
-/// the rows that gained their order key after it had passed them. With `=` instead of a range, the planner might walk the
-/// primary key.
-macro_rules! lowest {
-    ($consumer:literal, $key:literal, $floor:literal) => {
-        lowest!($consumer, $key, $floor, "dead_letters_order", "b.id", "")
-    };
-    ($consumer:literal, $key:literal, $floor:literal, $index:literal, $id:literal, $only:literal) => {
-        concat!(
-            "(SELECT b.id FROM handstamp.dead_letters b {indexed ",
-            $index,
-            "}
-              WHERE b.consumer = ",
-            $consumer,
-            " AND b.order_key <= ",
-            $key,
-            " AND b.closed_at IS NULL ",
-            $only,
-            "
-                AND (b.order_key, ",
-            $id,
-            ") >= (",
-            $key,
-            ", (SELECT CASE WHEN ",
-            $floor,
-            " = 0 THEN 0 ELSE {least ",
-            $floor,
-            ", (
-                    SELECT g.id FROM handstamp.dead_letters g
-                    WHERE g.consumer = ",
-            $consumer,
-            " AND g.gained_order_key AND g.order_key IS NOT NULL
-                      AND g.closed_at IS NULL ORDER BY g.id + 0 LIMIT 1)} END))
-              ORDER BY b.order_key, ",
-            $id,
-            " LIMIT 1)"
-        )
-    };
-}
-
-/// The id of an order key's first row. `$1` is the consumer.
-///
-/// That is its lowest, unless a job is taken. Another with a lower id may commit later, and must not run beside it.
-macro_rules! first_of_key {
-    ($key:literal, $floor:literal) => {
-        concat!(
-            "coalesce(",
-            lowest!(
-                "$1",
-                $key,
-                $floor,
-                "dead_letters_taken",
-                "b.id + 0",
-                "AND b.taken > 0 AND b.source = 'apply'"
-            ),
-            ", ",
-            lowest!("$1", $key, $floor),
-            ")"
-        )
-    };
-}
-
-/// Whether it may run, given the id of its key's first row. `IS TRUE` keeps the planner from choosing an index for it.
-macro_rules! may_run {
-    ($first:expr) => {
-        concat!(
-            "(",
-            is_due!(),
-            " AND (d.order_key IS NULL OR d.id = ",
-            $first,
-            ") AND NOT ",
-            rests!(),
-            ") IS TRUE"
-        )
-    };
+/// Returns whether messages may still run: no operator has stopped or postponed them, and no other worker has tried them.
+/// `tries` holds the sum of each one's `replays` and `overtaken` when it was read.
+pub(crate) async fn are_unchanged<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+    tries: &[i32],
+    is_leased: bool,
+) -> Result<bool, Failure> {
+    let count: i64 = sql("SELECT handstamp.count_runnable($1, $2, $3, $4)")
+    .sqlite(
+        "SELECT count(*) FROM json_each($1) AS expected CROSS JOIN handstamp.dead_letters d ON d.id = expected.value
+         WHERE closed_at IS NULL AND replays + overtaken = $2 ->> expected.key
+           AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS NOT $4
+                    ELSE taken > 0 OR replay_at <= {now} OR NOT $3 END",
+    )
+    .bind_list(ids).bind_list(tries).bind(is_leased).bind(STOPPED).fetch_one(connection).timed::<DB>("checking held messages").await?;
+    Ok(usize::try_from(count) == Ok(ids.len()))
 }

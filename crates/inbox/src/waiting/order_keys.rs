@@ -3,20 +3,18 @@
 use sha2::{Digest as _, Sha256};
 
 use super::transitions;
-use crate::db::{ConsumerId, Timed as _, sql};
+use crate::db::{ConsumerId, Fragments, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::keys::is_blocked;
 use crate::transaction::TransactionStore;
 
-/// The id of the first open row of consumer `$1` and order key `$2`. With `=`, `min` or `EXISTS`, the planner may walk the
-/// table, and read other keys' backlogs.
-macro_rules! first_open {
-    () => {
-        "(SELECT id FROM handstamp.dead_letters
-          WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL ORDER BY order_key, id LIMIT 1)"
-    };
-}
-pub(crate) use first_open;
+/// The id of an order key's first open row. With `=`, `min` or `EXISTS`, the planner may walk the table, and read other keys'
+/// backlogs.
+pub(super) const FIRST_OPEN: Fragments = &[(
+    "first_open",
+    "(SELECT id FROM handstamp.dead_letters
+      WHERE consumer = :consumer AND order_key BETWEEN :key AND :key AND closed_at IS NULL ORDER BY order_key, id LIMIT 1)",
+)];
 
 /// A blocked order key that this transaction has locked.
 pub(crate) struct LockedKey {
@@ -48,11 +46,8 @@ pub(crate) async fn unblock_if_unused<DB: TransactionStore>(
     consumer: ConsumerId,
     order_key: &[u8],
 ) -> Result<(), Failure> {
-    sql(concat!(
-        "DELETE FROM handstamp.blocked WHERE consumer = $1 AND order_key = $2 AND ",
-        first_open!(),
-        " IS NULL"
-    ))
+    sql(expand!("-- :consumer, :key
+         DELETE FROM handstamp.blocked WHERE consumer = :consumer AND order_key = :key AND {first_open} IS NULL", FIRST_OPEN))
     .persistent(false)
     .bind(consumer.0)
     .bind(order_key)

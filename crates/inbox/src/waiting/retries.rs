@@ -1,7 +1,7 @@
 //! The failed messages that later ones with their message key must not overtake untried.
 
-use super::{DeadLetter, transitions};
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
+use super::{DeadLetter, ROW, transitions};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_flow::waiting::Rank;
@@ -168,7 +168,7 @@ pub async fn load<DB: TransactionStore>(
 ) -> Result<Vec<DeadLetter>, Failure> {
     let mut transaction =
         Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
-    let mut letters: Vec<DeadLetter> = sql(concat!(letters!(), "WHERE d.id {in $1} ORDER BY d.id"))
+    let mut letters: Vec<DeadLetter> = sql(expand!("{select_rows} WHERE d.id {in $1} ORDER BY d.id", ROW))
         .persistent(false)
         .bind_list(ids)
         .fetch_all(transaction.connection())

@@ -6,10 +6,23 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{DIRECT_SOURCE, STOPPED};
-use crate::db::{Dialect, FromRow, Row};
+use crate::db::{Dialect, Fragments, FromRow, Row};
 use crate::failure::Reason;
 use handstamp_core::message::{Headers, Message, Position};
 use handstamp_flow::waiting::{Rank, WaitingColumns, WaitingState};
+
+/// Selects the columns of a [`DeadLetter`] from the rows `d`, with their consumers `c`.
+pub(crate) const ROW: Fragments = &[(
+    "select_rows",
+    r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+              d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+              {unix d.parked_at} AS parked_at,
+              {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
+              {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
+              {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
+              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+       FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer"#,
+)];
 
 /// A stored dead letter.
 #[derive(Clone, Debug)]

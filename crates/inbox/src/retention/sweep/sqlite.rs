@@ -2,6 +2,7 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row as _, Sqlite, SqliteConnection};
 
 use super::{Scope, SweepStore, Swept};
+use crate::db::{Fragments, expand};
 use crate::keys::ProcessedAt;
 
 /// The maximum number of rows that a batch scans. A batch blocks all other writers, even if it finds nothing to delete.
@@ -9,13 +10,12 @@ const STRETCH: i64 = 65_536;
 
 /// The SQL condition that retains a key while an open dead letter has it. A replay needs that key to detect that its
 /// event was applied.
-macro_rules! unless_asked_for {
-    () => {
-        " AND NOT EXISTS (SELECT 1 FROM handstamp_dead_letters d
+const RETAINED: Fragments = &[(
+    "is_retained",
+    "EXISTS (SELECT 1 FROM handstamp_dead_letters d
              WHERE d.consumer = handstamp_inbox.consumer AND d.event_key = handstamp_inbox.key AND d.closed_at IS NULL
-               AND d.reason <> 'stored')"
-    };
-}
+               AND d.reason <> 'stored')",
+)];
 
 /// An SQLite `rowid`, starting at 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,10 +61,10 @@ impl SweepStore for Sqlite {
             .fetch_one(&mut *connection)
             .await?;
         let place = cut.or(end).map_or(from, Rowid);
-        let youngest: Option<i32> = sqlx::query_scalar(concat!(
+        let youngest: Option<i32> = sqlx::query_scalar(expand!(
             "SELECT max(at) FROM handstamp_inbox NOT INDEXED
-             WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ?",
-            unless_asked_for!()
+             WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ? AND NOT {is_retained}",
+            RETAINED
         ))
         .bind(from.0)
         .bind(place.0)
@@ -73,10 +73,10 @@ impl SweepStore for Sqlite {
         .fetch_one(&mut *connection)
         .await?;
         // Scan by `rowid`. Using the primary key would read all of the consumer's keys.
-        let deleted = sqlx::query(concat!(
+        let deleted = sqlx::query(expand!(
             "DELETE FROM handstamp_inbox NOT INDEXED
-             WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ?",
-            unless_asked_for!()
+             WHERE rowid > ? AND rowid <= ? AND consumer = ? AND at < ? AND NOT {is_retained}",
+            RETAINED
         ))
         .bind(from.0)
         .bind(place.0)
@@ -108,16 +108,13 @@ impl SweepStore for Sqlite {
         scope: &Scope,
         &from: &Rowid,
     ) -> sqlx::Result<Swept<Rowid>> {
-        let Counted { walked, end, count, youngest, oldest } = sqlx::query_as(concat!(
-            "WITH walked AS MATERIALIZED (
-                 SELECT rowid AS place, consumer, at, consumer = ?3 AND at < ?4",
-            unless_asked_for!(),
-            " AS expired FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
+        let Counted { walked, end, count, youngest, oldest } = sqlx::query_as(expand!("WITH walked AS MATERIALIZED (
+                 SELECT rowid AS place, consumer, at, consumer = ?3 AND at < ?4 AND NOT {is_retained} AS expired
+                 FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
              )
              SELECT count(*), max(place), count(*) FILTER (WHERE expired),
                     max(at) FILTER (WHERE expired), min(at) FILTER (WHERE consumer = ?3 AND at >= ?4)
-             FROM walked",
-        ))
+             FROM walked", RETAINED))
         .bind(from.0)
         .bind(STRETCH)
         .bind(scope.consumer.0)

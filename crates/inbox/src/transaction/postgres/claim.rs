@@ -9,7 +9,7 @@ use sqlx::{FromRow as _, PgConnection, Row as _};
 use super::sharing::BatchBaseline;
 use super::{claim_in_order, units};
 use crate::db::ConsumerId;
-use crate::db::citus::{CLUSTER, Cluster, is_citus};
+use crate::db::citus::{CLUSTER, Cluster, IS_CITUS};
 use crate::db::schema::assembled;
 use crate::transaction::claim::{Claim, ClaimItem, ClaimRequest};
 use crate::transaction::tracking::multirange;
@@ -22,9 +22,6 @@ pub(super) const NOW: &str = "(date_part('epoch', now()) - 1577836800)::int4";
 /// The columns that [`Claimed::read`] and [`uses_snapshot`] need.
 pub(super) const TRANSACTION: &str = "pg_current_xact_id()::text AS xid, current_setting('transaction_isolation') AS isolation,
        current_setting('lock_timeout') AS lock_timeout, current_setting('deadlock_timeout') AS deadlock_timeout";
-
-/// The column that [`Claimed::verify`] needs as well.
-pub(super) const IS_CITUS: &str = concat!(is_citus!(), " AS is_citus");
 
 /// Whether the transaction began with sequential and bitmap scans disabled. A plan that was cached while a table was
 /// small would scan it after it has grown, and a bitmap scan reads every version of a progress row.

@@ -8,10 +8,11 @@ use sha2::{Digest as _, Sha256};
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{Arguments as _, Encode, PgConnection, Postgres, Row as _, Type};
 
-use super::claim::{Claimed, IS_CITUS, NOW, Scans, TRANSACTION, columns, progress_row, table, uses_snapshot};
+use super::claim::{Claimed, NOW, Scans, TRANSACTION, columns, progress_row, table, uses_snapshot};
 use super::sharing::{BatchBaseline, entry_columns, fallback_lock};
 use super::units;
 use crate::db::ConsumerId;
+use crate::db::citus::IS_CITUS;
 use crate::db::schema::in_schema;
 use crate::transaction::Tracking;
 use crate::transaction::claim::{Claim, ClaimRequest, UnitEntry};

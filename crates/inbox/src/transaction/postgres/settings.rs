@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, PgConnection, query_as};
 
-use super::claim::IS_CITUS;
+use crate::db::citus::IS_CITUS;
 use crate::db::schema::here;
 use crate::transaction::claim::Begin;
 use handstamp_flow::Millis;

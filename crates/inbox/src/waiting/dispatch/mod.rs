@@ -1,6 +1,7 @@
 //! Chooses and leases held messages: stored ones, jobs, and dead letters that are due for a retry or a replay.
 
 mod search;
+mod statements;
 mod successors;
 
 use std::time::{Duration, Instant};
@@ -9,8 +10,8 @@ use sqlx::Pool;
 
 use self::search::Found;
 use self::successors::MAX_BYTES;
-use super::{DeadLetter, STOPPED, transitions};
-use crate::db::{ConsumerId, Timed as _, floors, prepare_search, sql};
+use super::{DeadLetter, transitions};
+use crate::db::{ConsumerId, Timed as _, floors, prepare_search};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_flow::Millis;
@@ -105,38 +106,4 @@ fn choose(turn: &KeyShare, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -
         ShareKey::Unordered(_) if found.candidates.len() >= turn.limit => ShareResult::More(after),
         _ => ShareResult::Empty,
     }
-}
-
-/// Returns whether a row is a retry whose unit has begun to rest since it was leased.
-pub(crate) async fn rests<DB: TransactionStore>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-    id: i64,
-) -> Result<bool, Failure> {
-    sql(concat!("SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d WHERE d.id = $2 AND ", rests!(), ")"))
-        .persistent(false)
-        .bind(consumer.0)
-        .bind(id)
-        .fetch_one(connection)
-        .timed::<DB>("checking held messages")
-        .await
-}
-
-/// Returns whether messages may still run: no operator has stopped or postponed them, and no other worker has tried them.
-/// `tries` holds the sum of each one's `replays` and `overtaken` when it was read.
-pub(crate) async fn are_runnable<DB: TransactionStore>(
-    connection: &mut DB::Connection,
-    ids: &[i64],
-    tries: &[i32],
-    is_leased: bool,
-) -> Result<bool, Failure> {
-    let count: i64 = sql("SELECT handstamp.count_runnable($1, $2, $3, $4)")
-    .sqlite(
-        "SELECT count(*) FROM json_each($1) AS expected CROSS JOIN handstamp.dead_letters d ON d.id = expected.value
-         WHERE closed_at IS NULL AND replays + overtaken = $2 ->> expected.key
-           AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS NOT $4
-                    ELSE taken > 0 OR replay_at <= {now} OR NOT $3 END",
-    )
-    .bind_list(ids).bind_list(tries).bind(is_leased).bind(STOPPED).fetch_one(connection).timed::<DB>("checking held messages").await?;
-    Ok(usize::try_from(count) == Ok(ids.len()))
 }

@@ -3,60 +3,16 @@
 use std::collections::HashMap;
 
 use super::LeaseRequest;
+use super::statements::{NEXT_OF_KEY, NEXT_OF_KEY_ON_SQLITE, NEXT_VERSIONS, NEXT_VERSIONS_ON_SQLITE};
 use crate::db::{Statement, sql};
 use crate::failure::Reason;
 use crate::transaction::TransactionStore;
 use crate::waiting::DeadLetter;
+use crate::waiting::may_run::may_follow;
 use handstamp_flow::waiting::{WaitingSearch, WaitingState};
 
 /// The most payload that one statement reads ahead: a quarter of what a scheduler buffers.
 pub(super) const MAX_BYTES: i64 = 8 << 20;
-
-/// Whether the row `h` has the lowest id of its key. A job with a lower one may have committed since its lease, and
-/// must run before those that were submitted after it.
-macro_rules! is_lowest {
-    () => {
-        concat!(
-            "(h.source IS DISTINCT FROM 'apply' OR h.order_key IS NULL OR h.id = ",
-            lowest!("h.consumer", "h.order_key", "$4"),
-            ")"
-        )
-    };
-}
-
-/// Selects up to `$2` rows behind each of the rows `$1`, and up to `$3` bytes in all.
-macro_rules! behind {
-    ($follows:literal, $order:literal) => {
-        sql(concat!(
-            letters!(),
-            "WHERE d.id = ANY (ARRAY(SELECT id FROM (
-                 SELECT next.id, sum(size) OVER (ORDER BY next.",
-            $order,
-            ") AS total FROM handstamp.dead_letters h, LATERAL (
-                     SELECT id, version, coalesce(length(payload), 0) AS size FROM handstamp.dead_letters
-                     WHERE consumer = h.consumer AND ",
-            $follows,
-            " LIMIT $2) AS next
-                 WHERE h.id = ANY ($1) AND ",
-            is_lowest!(),
-            ") AS ahead WHERE total <= $3))"
-        ))
-        .sqlite(concat!(
-            letters!(),
-            "WHERE d.id IN (SELECT id FROM (
-                 SELECT next.id, total(length(next.payload)) OVER (ORDER BY next.",
-            $order,
-            ") AS total
-                 FROM handstamp.dead_letters h CROSS JOIN handstamp.dead_letters next ON next.id IN (
-                     SELECT id FROM handstamp.dead_letters WHERE consumer = h.consumer AND ",
-            $follows,
-            " LIMIT $2)
-                 WHERE h.id {in $1} AND ",
-            is_lowest!(),
-            ") WHERE total <= $3)"
-        ))
-    };
-}
 
 /// What orders a row with its successors.
 #[derive(PartialEq, Eq, Hash)]
@@ -106,7 +62,7 @@ pub(super) async fn read<DB: TransactionStore>(
                 continue;
             };
             let can_run = if by_key {
-                next.state == WaitingState::Blocked || next.is_due
+                may_follow(&next)
             } else {
                 next.state == WaitingState::Early
                     && runs[index].last().and_then(version) == version(&next).map(|next| next - 1)
@@ -127,14 +83,8 @@ fn version(letter: &DeadLetter) -> Option<i64> {
 
 fn statement<DB: TransactionStore>(by_key: bool) -> Statement<DB> {
     if by_key {
-        behind!(
-            "(order_key, id) > (h.order_key, h.id) AND order_key <= h.order_key AND closed_at IS NULL ORDER BY order_key, id",
-            "id"
-        )
+        sql(NEXT_OF_KEY.text()).sqlite(NEXT_OF_KEY_ON_SQLITE.text())
     } else {
-        behind!(
-            "entity = h.entity AND version > h.version AND (reason = 'early') IS TRUE ORDER BY version",
-            "version"
-        )
+        sql(NEXT_VERSIONS.text()).sqlite(NEXT_VERSIONS_ON_SQLITE.text())
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::db::{ConsumerId, Syntax, Timed as _, seconds, sql};
+use crate::db::{ConsumerId, Syntax, Timed as _, expand, seconds, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
 use crate::waiting::{STOPPED, order_keys};
@@ -121,11 +121,9 @@ pub(crate) async fn queue_blocked<DB: TransactionStore>(
     consumer: ConsumerId,
     order_key: &[u8],
 ) -> Result<(), Failure> {
-    sql(concat!(
-        "UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0 WHERE id = ",
-        order_keys::first_open!(),
-        " AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3"
-    ))
+    sql(expand!("-- :consumer, :key, :stopped
+         UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
+         WHERE id = {first_open} AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM :stopped", order_keys::FIRST_OPEN))
     .persistent(false)
     .bind(consumer.0)
     .bind(order_key)

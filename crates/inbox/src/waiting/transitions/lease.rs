@@ -7,17 +7,31 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::db::{ConsumerId, Syntax, Timed as _, seconds, sql};
+use crate::db::{ConsumerId, Fragments, Syntax, Template, Timed as _, seconds, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
-use crate::waiting::DeadLetter;
+use crate::waiting::may_run::MAY_RUN;
+use crate::waiting::{DeadLetter, ROW};
 
-/// Selects those of the rows `$4` that may run.
-macro_rules! runnable {
-    () => {
-        concat!(letters!(), "WHERE d.id {in $4} AND ", may_run!(first_of_key!("d.order_key", "$3")))
-    };
-}
+const FIRST: Fragments = &[("first_id", "{first_of_key d.order_key, :floor}")];
+
+/// Losing a lease in a crash of the server is harmless, so its commit does not wait for the disk.
+pub(crate) static LEASE: Template = Template::new(
+    "-- :consumer, :seconds, :floor, :ids
+     WITH due AS (
+         {select_rows} WHERE d.id {in :ids} AND {may_run} FOR UPDATE OF d SKIP LOCKED
+     ), leased AS (
+         UPDATE handstamp.dead_letters SET replay_at = {now + :seconds}, taken = greatest(taken, 1)
+         WHERE id = ANY (ARRAY(SELECT id FROM due))
+     )
+     SELECT *, set_config('synchronous_commit', 'off', true) FROM due ORDER BY id",
+    &[ROW, MAY_RUN, FIRST],
+);
+pub(crate) static RUNNABLE_ON_SQLITE: Template = Template::new(
+    "-- :consumer, :seconds, :floor, :ids
+     {select_rows} WHERE d.id {in :ids} AND {may_run} ORDER BY d.id",
+    &[ROW, MAY_RUN, FIRST],
+);
 
 /// Leases those of `ids` that may run. Returns them as they were before, oldest first.
 pub(crate) async fn lease<DB: TransactionStore>(
@@ -27,24 +41,14 @@ pub(crate) async fn lease<DB: TransactionStore>(
     duration: Duration,
     floor: i64,
 ) -> sqlx::Result<Vec<DeadLetter>> {
-    // Losing a lease in a crash of the server is harmless.
-    let leased: Vec<DeadLetter> = sql(concat!(
-        "WITH due AS (",
-        runnable!(),
-        " FOR UPDATE OF d SKIP LOCKED
-         ), leased AS (
-             UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = greatest(taken, 1)
-             WHERE id = ANY (ARRAY(SELECT id FROM due))
-         )
-         SELECT *, set_config('synchronous_commit', 'off', true) FROM due ORDER BY id"
-    ))
-    .sqlite(concat!(runnable!(), " ORDER BY d.id"))
-    .bind(consumer.0)
-    .bind(f64::from(seconds(duration)))
-    .bind(floor)
-    .bind_list(ids)
-    .fetch_all(connection)
-    .await?;
+    let leased: Vec<DeadLetter> = sql(LEASE.text())
+        .sqlite(RUNNABLE_ON_SQLITE.text())
+        .bind(consumer.0)
+        .bind(f64::from(seconds(duration)))
+        .bind(floor)
+        .bind_list(ids)
+        .fetch_all(connection)
+        .await?;
     match DB::SYNTAX {
         Syntax::Sqlite => {
             sql("UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = max(taken, 1) WHERE id {in $1}")

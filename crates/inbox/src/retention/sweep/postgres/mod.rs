@@ -6,6 +6,7 @@ use sqlx::{FromRow, PgConnection, Postgres, Row as _};
 use self::shards::Shards;
 use super::{Scope, SweepStore, Swept};
 use crate::db::schema::query_as;
+use crate::db::{Fragments, Template, expand};
 use crate::keys::ProcessedAt;
 
 /// The maximum number of 8 KiB pages that a batch scans, about 65,000 keys. It bounds a batch that finds nothing to
@@ -14,16 +15,11 @@ const STRETCH: u32 = 512;
 
 /// The SQL condition that an open dead letter has the key. A replay needs that key to detect that its event was
 /// applied.
-macro_rules! asked_for {
-    ($keys:literal) => {
-        concat!(
-            "EXISTS (SELECT FROM handstamp.dead_letters d
-             WHERE d.consumer = $1 AND d.event_key = ",
-            $keys,
-            ".key AND d.closed_at IS NULL AND d.reason <> 'stored')"
-        )
-    };
-}
+const RETAINED: Fragments = &[(
+    "is_retained row",
+    "EXISTS (SELECT FROM handstamp.dead_letters d
+             WHERE d.consumer = :consumer AND d.event_key = {row}.key AND d.closed_at IS NULL AND d.reason <> 'stored')",
+)];
 
 mod shards;
 
@@ -95,7 +91,7 @@ impl SweepStore for Postgres {
         }
         let stretch = (STRETCH / scope.part).max(1);
         let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
-        let SweptRange { deleted, youngest, oldest, cut, blocks } = query_as(SWEEP)
+        let SweptRange { deleted, youngest, oldest, cut, blocks } = query_as(SWEEP.text())
             .bind(scope.consumer.0)
             .bind(scope.horizon.0)
             .bind(from.to_string())
@@ -123,14 +119,11 @@ impl SweepStore for Postgres {
             return shards.scan(connection, scope, from).await.map(|(swept, _)| swept);
         }
         let end = Tid { block: from.block.saturating_add(STRETCH), offset: 0 };
-        let Counted { count, youngest, oldest, blocks } = query_as(concat!(
-            "SELECT count(*) FILTER (WHERE goes), max(at) FILTER (WHERE goes), min(at) FILTER (WHERE at >= $2),
+        let Counted { count, youngest, oldest, blocks } = query_as(expand!("-- :consumer, :horizon, :from, :until
+             SELECT count(*) FILTER (WHERE goes), max(at) FILTER (WHERE goes), min(at) FILTER (WHERE at >= :horizon),
                     pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8
-             FROM (SELECT at, at < $2 AND NOT ",
-            asked_for!("inbox"),
-            " AS goes FROM handstamp.inbox
-                   WHERE consumer + 0 = $1 AND ctid > $3::text::tid AND ctid < $4::text::tid) AS walked"
-        ))
+             FROM (SELECT at, at < :horizon AND NOT {is_retained inbox} AS goes FROM handstamp.inbox
+                   WHERE consumer + 0 = :consumer AND ctid > :from::text::tid AND ctid < :until::text::tid) AS walked", RETAINED))
         .bind(scope.consumer.0)
         .bind(scope.horizon.0)
         .bind(from.to_string())
@@ -173,25 +166,22 @@ impl fmt::Display for Tid {
 /// `deleted` finds its rows by address and rechecks them: they may have changed while it waited for their locks, and
 /// older PostgreSQL minor releases would delete them anyway. `consumer + 0` stops the planner from using the primary
 /// key, which would read all of the consumer's keys.
-const SWEEP: &str = concat!(
-    "
+static SWEEP: Template = Template::new("
+-- :consumer, :horizon, :from, :until, :limit
 WITH walked AS MATERIALIZED (
     SELECT ctid AS tid, consumer, at, key, row_number() OVER () AS n
-    FROM handstamp.inbox WHERE ctid > $3::text::tid AND ctid < $4::text::tid
+    FROM handstamp.inbox WHERE ctid > :from::text::tid AND ctid < :until::text::tid
 ), expired AS MATERIALIZED (
-    SELECT tid, n FROM walked WHERE consumer = $1 AND at < $2 AND NOT ",
-    asked_for!("walked"),
-    " LIMIT $5
+    SELECT tid, n FROM walked WHERE consumer = :consumer AND at < :horizon AND NOT {is_retained walked} LIMIT :limit
 ), cut AS (
-    SELECT max(tid) AS tid, max(n) AS n FROM expired HAVING count(*) = $5
+    SELECT max(tid) AS tid, max(n) AS n FROM expired HAVING count(*) = :limit
 ), kept AS (
     SELECT consumer, at FROM walked LIMIT (SELECT n FROM cut)
 ), deleted AS (
     DELETE FROM handstamp.inbox
-    WHERE ctid = ANY (ARRAY(SELECT tid FROM expired)) AND consumer + 0 = $1 AND at < $2
+    WHERE ctid = ANY (ARRAY(SELECT tid FROM expired)) AND consumer + 0 = :consumer AND at < :horizon
     RETURNING at
 )
 SELECT (SELECT count(*) FROM deleted), (SELECT max(at) FROM deleted),
-       (SELECT min(at) FROM kept WHERE consumer = $1 AND at >= $2), (SELECT tid::text FROM cut),
-       pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8"
-);
+       (SELECT min(at) FROM kept WHERE consumer = :consumer AND at >= :horizon), (SELECT tid::text FROM cut),
+       pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8", &[RETAINED]);

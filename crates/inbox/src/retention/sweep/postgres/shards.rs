@@ -6,9 +6,9 @@
 use sqlx::postgres::PgRow;
 use sqlx::{FromRow, PgConnection, Row as _};
 
-use super::{Place, STRETCH, Tid};
-use crate::db::citus;
+use super::{Place, RETAINED, STRETCH, Tid};
 use crate::db::schema::{query, query_as};
+use crate::db::{Template, citus};
 use crate::keys::ProcessedAt;
 use crate::retention::sweep::{Scope, Swept};
 
@@ -66,7 +66,7 @@ impl Shards {
     ) -> sqlx::Result<(Swept<Place>, Vec<Vec<u8>>)> {
         let stretch = (STRETCH / scope.part / self.count).max(1);
         let end = Tid { block: from.block.saturating_add(stretch), offset: 0 };
-        let Scanned { count, youngest, oldest, retained } = query_as(SCAN)
+        let Scanned { count, youngest, oldest, retained } = query_as(SCAN.text())
             .bind(scope.consumer.0)
             .bind(scope.horizon.0)
             .bind(from.to_string())
@@ -104,20 +104,17 @@ impl FromRow<'_, PgRow> for Scanned {
 }
 
 /// Citus cannot join shards with the coordinator's dead letters, but it can join a materialized result with them.
-const SCAN: &str = concat!(
-    "
+static SCAN: Template = Template::new("
+-- :consumer, :horizon, :from, :until
 WITH expired AS MATERIALIZED (
     SELECT at, key FROM handstamp.inbox
-    WHERE consumer + 0 = $1 AND at < $2 AND ctid > $3::text::tid AND ctid < $4::text::tid
+    WHERE consumer + 0 = :consumer AND at < :horizon AND ctid > :from::text::tid AND ctid < :until::text::tid
 ), unexpired AS MATERIALIZED (
     SELECT min(at) AS oldest FROM handstamp.inbox
-    WHERE consumer + 0 = $1 AND at >= $2 AND ctid > $3::text::tid AND ctid < $4::text::tid
+    WHERE consumer + 0 = :consumer AND at >= :horizon AND ctid > :from::text::tid AND ctid < :until::text::tid
 ), checked AS MATERIALIZED (
-    SELECT at, key, ",
-    asked_for!("expired"),
-    " AS is_retained FROM expired
+    SELECT at, key, {is_retained expired} AS is_retained FROM expired
 )
 SELECT count(*) FILTER (WHERE NOT is_retained), max(at) FILTER (WHERE NOT is_retained), (SELECT oldest FROM unexpired),
        coalesce(array_agg(key) FILTER (WHERE is_retained), '{}')
-FROM checked"
-);
+FROM checked", &[RETAINED]);
