@@ -8,7 +8,7 @@ use crate::batch::BatchResult;
 use handstamp_core::message::{Arguments, Message, Provides};
 use handstamp_inbox::api::handler::Handler;
 use handstamp_inbox::api::{DatabaseOf, NeedsOf, Store};
-use handstamp_inbox::apply::{Consumer, Disposition, JobFailure};
+use handstamp_inbox::apply::{BatchFailure, Consumer, Disposition};
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::transaction::Connections;
 use handstamp_ops::report::DirectReporter;
@@ -136,7 +136,7 @@ impl<DB: Store> Drop for DirectCall<'_, DB> {
         if tokio::runtime::Handle::try_current().is_ok() {
             let failure =
                 Failure::new(FailureKind::CommitUnknown, "the caller dropped the call, as after a timeout");
-            let _reported = self.report(Err(JobFailure::elsewhere(failure)));
+            let _reported = self.report(Err(BatchFailure::elsewhere(failure)));
         }
     }
 }

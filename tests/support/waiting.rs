@@ -6,7 +6,7 @@ use handstamp::Store;
 use handstamp_flow::Millis;
 use handstamp_flow::waiting::WaitingSearch;
 use handstamp_inbox::db::ConsumerId;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
 
 /// Leases a due retry, or else the oldest untried message.
@@ -17,7 +17,7 @@ pub async fn lease_next<DB: Store>(
     pool: &sqlx::Pool<DB>,
     consumer: ConsumerId,
     duration: Duration,
-) -> Option<DeadLetter> {
+) -> Option<WaitingRow> {
     let request = LeaseRequest {
         consumer,
         count: 1,

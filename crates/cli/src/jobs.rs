@@ -14,7 +14,7 @@ use crate::utc::utc;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::jobs::{self, CancelledJobs};
-use handstamp_inbox::waiting::{DeadLetter, WaitingState};
+use handstamp_inbox::waiting::{WaitingRow, WaitingState};
 
 /// How many jobs `cancel` reads at a time.
 const PAGE_SIZE: u32 = 500;
@@ -175,7 +175,7 @@ impl database::Command for CancelJobs {
     }
 }
 
-fn document(job: &DeadLetter) -> Value {
+fn document(job: &WaitingRow) -> Value {
     json!({
         "id": job.id,
         "consumer": job.consumer,

@@ -162,7 +162,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             {
                 Ok(locked) => locked,
                 Err(NotLocked::Empty) => {
-                    self.position.turns.found_nothing(&round, now);
+                    self.position.round_robin.found_nothing(&round, now);
                     return Ok(self.finish_round(&round, &RoundResult::Empty));
                 }
                 Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
@@ -218,12 +218,12 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             is_unanswered: is_unanswered(result),
         });
         let now = self.now();
-        self.position.turns.finish(&attempts.collect::<Vec<_>>(), now)
+        self.position.round_robin.finish(&attempts.collect::<Vec<_>>(), now)
     }
 
     fn finish_round(&mut self, round: &Round, result: &RoundResult<'_>) -> Duration {
         let delay = self.scheduler.finish(round, result, self.now());
-        let has_unconfirmed = self.scheduler.has_unconfirmed() || self.position.turns.has_unconfirmed();
+        let has_unconfirmed = self.scheduler.has_unconfirmed() || self.position.round_robin.has_unconfirmed();
         if self.error.take_if(|_| !has_unconfirmed).is_some() {
             self.errors.reset(Self::ACTIVITY);
             info!(destination = self.destination, "{} works again", Self::ACTIVITY);

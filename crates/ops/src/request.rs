@@ -16,7 +16,7 @@ use handstamp_core::message::{Message, Provides};
 use handstamp_inbox::api::request::{Reply, Request, RequestHandler};
 use handstamp_inbox::api::{Access, NeedsOf, Store};
 use handstamp_inbox::apply::requests::{self, RequestOutcome};
-use handstamp_inbox::apply::{Consumer, JobFailure};
+use handstamp_inbox::apply::{BatchFailure, Consumer};
 use handstamp_inbox::failure::{Failure, FailureKind};
 
 pub struct Responder<DB: Store> {
@@ -68,7 +68,7 @@ impl<DB: Store> Responder<DB> {
         let abandoned = async { drop(client.await) };
         let outcome =
             requests::run(&self.consumer, &self.pool, message, abandoned, |done| report(Ok(done))).await;
-        outcome.inspect_err(|failure| report(Err(JobFailure::elsewhere(failure.clone()))))
+        outcome.inspect_err(|failure| report(Err(BatchFailure::elsewhere(failure.clone()))))
     }
 }
 

@@ -12,7 +12,7 @@ use handstamp_inbox::consumers::{self, Registration};
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::outbox::admin::OutboxFilter;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::{migrate, outbox, retention};
 
 /// An event in the outbox.
@@ -103,7 +103,7 @@ pub(crate) async fn outbox_rows<DB: Store>(pool: &Pool<DB>) -> Result<Vec<(i64, 
 pub async fn enqueued<H: Handler>(pool: &Pool<DatabaseOf<H>>) -> Result<Vec<Message>, Failure> {
     let (consumer, reason) = (Some(H::CONSUMER.to_owned()), Some(Reason::Stored.as_str().to_owned()));
     let letters = open_letters(pool, &Selection { consumer, reason, ..Selection::default() }).await?;
-    Ok(letters.iter().map(DeadLetter::message).collect())
+    Ok(letters.iter().map(WaitingRow::message).collect())
 }
 
 /// Returns the open dead letters, oldest first.
@@ -111,7 +111,7 @@ pub async fn enqueued<H: Handler>(pool: &Pool<DatabaseOf<H>>) -> Result<Vec<Mess
 /// # Errors
 /// Fails if the database does.
 pub async fn parked<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Parked>, Failure> {
-    let parked = |letter: DeadLetter| Parked {
+    let parked = |letter: WaitingRow| Parked {
         message: letter.message(),
         consumer: letter.consumer,
         reason: letter.reason,
@@ -120,7 +120,7 @@ pub async fn parked<DB: Store>(pool: &Pool<DB>) -> Result<Vec<Parked>, Failure> 
     Ok(open_letters(pool, &Selection::default()).await?.into_iter().map(parked).collect())
 }
 
-async fn open_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<DeadLetter>, Failure> {
+async fn open_letters<DB: Store>(pool: &Pool<DB>, selection: &Selection) -> Result<Vec<WaitingRow>, Failure> {
     let mut letters = Vec::new();
     // A listing omits payloads.
     for listed in dead_letters::select(pool, selection, u32::MAX).await?.iter().rev() {

@@ -12,13 +12,13 @@ use crate::inspect::outbox_rows;
 use handstamp_core::record::KAFKA;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::OnFailure;
-use handstamp_inbox::apply::{Consumer, Job, JobFailure, Origin};
+use handstamp_inbox::apply::{Batch, BatchFailure, Consumer, Origin};
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::outbox::admin::OutboxChange;
 use handstamp_inbox::timers::declarations::{Declaration, declare};
 use handstamp_inbox::transaction::Connections;
-use handstamp_inbox::waiting::{DeadLetter, transitions};
+use handstamp_inbox::waiting::{WaitingRow, transitions};
 use handstamp_inbox::{consumers, migrate, outbox, retention, timers};
 
 /// Ends a chain in which each message causes the next, within seconds.
@@ -131,12 +131,12 @@ impl<DB: Store> PendingRun<'_, DB> {
 async fn run_job<DB: Store>(
     pool: &Pool<DB>,
     consumer: &Consumer<DB>,
-    letter: &DeadLetter,
+    letter: &WaitingRow,
 ) -> Result<bool, Failure> {
     let attempt = letter.attempts.unsigned_abs() + 1;
-    let job = Job { attempt, origin: Origin::replay(letter.id), ..Job::direct() };
+    let job = Batch { attempt, origin: Origin::replay(letter.id), ..Batch::direct() };
     let result = consumer.run(&Connections::of(pool), &[&letter.message()], &job, Box::pin(pending())).await;
-    let Err(JobFailure { failure, .. }) = result else { return Ok(true) };
+    let Err(BatchFailure { failure, .. }) = result else { return Ok(true) };
     if let Some(delay) = failure.postponed_for() {
         timers::postpone(pool, letter, delay).await.map(|()| false)
     } else if failure.kind() == FailureKind::Rejected && consumer.options().on_failure == OnFailure::Park {

@@ -7,20 +7,20 @@ use super::{BatchRequest, BatchResult, BatchRunner};
 use handstamp_flow::Millis;
 use handstamp_flow::waiting::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RunMode};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Disposition, Job, JobFailure, Task};
+use handstamp_inbox::apply::{Batch, BatchFailure, Disposition, Task};
 use handstamp_inbox::failure::CancelCause;
 use handstamp_inbox::waiting::retries::{self, EarlierRetries, RetryCursor};
 
 impl<DB: Store> BatchRunner<DB> {
     /// `behind` is the batch's failure, which names the retries.
-    pub(super) async fn catch_up(&self, request: BatchRequest<'_>, mut behind: JobFailure) -> BatchResult {
+    pub(super) async fn catch_up(&self, request: BatchRequest<'_>, mut behind: BatchFailure) -> BatchResult {
         let started = Instant::now();
         let now = || Millis::from(started.elapsed());
         let batch = CatchUpBatch {
             rank: request.batch.rank(0),
             messages: request.messages.len(),
             attempt: request.batch.attempt,
-            max_batch: self.consumer.held_batch(),
+            max_batch: self.consumer.waiting_batch_size(),
             is_leased: self.consumer.options().lease.is_some(),
             is_suspect: request.crashes.is_some(),
         };
@@ -64,7 +64,7 @@ impl<DB: Store> BatchRunner<DB> {
                         result = ended;
                     }
                 },
-                CatchUpStep::Restart => return Err(JobFailure::waiting()),
+                CatchUpStep::Restart => return Err(BatchFailure::waiting()),
                 CatchUpStep::End => return result,
             }
         }
@@ -75,7 +75,7 @@ impl<DB: Store> BatchRunner<DB> {
         request: BatchRequest<'_>,
         cursor: Option<&mut RetryCursor>,
         count: usize,
-    ) -> Result<RetryPage, JobFailure> {
+    ) -> Result<RetryPage, BatchFailure> {
         let Some(cursor) = cursor else { return Ok(RetryPage::default()) };
         let ids = statement(request, cursor.scheduled(self.connections(), count)).await?;
         Ok(RetryPage { ids, has_more: cursor.has_more() })
@@ -87,13 +87,13 @@ impl<DB: Store> BatchRunner<DB> {
             RunMode::Pass => Task::Pass,
             RunMode::Rehearse => Task::Rehearse,
         };
-        let batch = &Job { task, ..request.batch.clone() };
+        let batch = &Batch { task, ..request.batch.clone() };
         self.attempt(BatchRequest { batch, ..request }, self.connections()).await
     }
 }
 
 /// Takes the retries that a failure names, and points `cursor` at the rest.
-fn first_page(behind: &mut JobFailure, cursor: &mut Option<Box<RetryCursor>>) -> RetryPage {
+fn first_page(behind: &mut BatchFailure, cursor: &mut Option<Box<RetryCursor>>) -> RetryPage {
     let EarlierRetries { ids, rest } = std::mem::take(&mut behind.earlier_retries);
     *cursor = rest;
     RetryPage { ids, has_more: cursor.as_deref().is_some_and(RetryCursor::has_more) }

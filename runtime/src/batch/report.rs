@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::notice::{Notice, Observers};
 #[cfg(feature = "kafka")]
 use handstamp_core::message::Position;
-use handstamp_inbox::apply::{Disposition, JobDone, JobFailure};
+use handstamp_inbox::apply::{BatchDone, BatchFailure, Disposition};
 use handstamp_inbox::failure::Failure;
 use handstamp_ops::report::{BatchInfo, BatchReporter};
 
@@ -25,9 +25,9 @@ pub(crate) fn report<'a>(
     reporter: &BatchReporter,
     observers: &Observers,
     batch: BatchInfo<'_>,
-    result: &'a Result<JobDone, JobFailure>,
+    result: &'a Result<BatchDone, BatchFailure>,
     origin: impl Fn(usize) -> MessageOrigin,
-) -> Option<&'a JobFailure> {
+) -> Option<&'a BatchFailure> {
     let counts = reporter.batch_ended(batch, result);
     if let Ok(done) = result {
         for (index, &disposition) in done.dispositions.iter().enumerate() {

@@ -6,7 +6,7 @@ use handstamp_core::source::async_trait;
 use handstamp_flow::waiting::{CatchUp, RetryCost, RetryResult};
 use handstamp_flow::{Coordination, MAX_CRASHES};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{JobFailure, Task, Tenure};
+use handstamp_inbox::apply::{BatchFailure, Task, Tenure};
 use handstamp_inbox::consumers::queues;
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason, report};
 use handstamp_inbox::waiting::retries;
@@ -20,7 +20,7 @@ impl<DB: Store> BatchRunner<DB> {
         catch_up: &CatchUp,
         ids: &[i64],
         task: Task,
-    ) -> Result<RetryResult, JobFailure> {
+    ) -> Result<RetryResult, BatchFailure> {
         let letters = statement(request, retries::load(self.connections(), ids)).await?;
         let loaded: Vec<_> =
             letters.into_iter().map(|letter| WaitingMessage::new(&self.consumer, letter)).collect();
@@ -53,7 +53,7 @@ impl<DB: Store> BatchRunner<DB> {
         self.consumer.update_recalls(|budget, now| catch_up.charge(budget, now, rank, cost));
         match self.record_retry(request, ids, &messages, &retry, result).await {
             Err(failed)
-                if failed.failure.kind() == FailureKind::Cancelled && !failed.failure.is_behind_held() =>
+                if failed.failure.kind() == FailureKind::Cancelled && !failed.failure.is_behind_waiting() =>
             {
                 catch_up.cancelled(rank).ok_or(failed)
             }
@@ -69,7 +69,7 @@ impl<DB: Store> BatchRunner<DB> {
         messages: &[&WaitingMessage],
         retry: &WaitingBatch<'_>,
         result: BatchResult,
-    ) -> Result<RetryResult, JobFailure> {
+    ) -> Result<RetryResult, BatchFailure> {
         let failed = match result {
             Ok(done) => {
                 let left = messages.get(done.dispositions.len()).map_or(i64::MAX, |next| next.letter.id);
@@ -97,8 +97,8 @@ impl<DB: Store> BatchRunner<DB> {
             (FailureKind::Environment, _) if failed.in_handler => Ok(failure),
             _ if failed.failure.is_registry_outage() => Ok(failure),
             _ if failed.failure.cancel_cause() == Some(CancelCause::Rehearsed) => Ok(RetryResult::Rehearsed),
-            _ if failed.failure.is_behind_held() => Err(failed),
-            _ => Err(JobFailure::elsewhere(failed.failure)),
+            _ if failed.failure.is_behind_waiting() => Err(failed),
+            _ => Err(BatchFailure::elsewhere(failed.failure)),
         }
     }
 }
@@ -106,8 +106,8 @@ impl<DB: Store> BatchRunner<DB> {
 pub(super) async fn statement<T>(
     request: BatchRequest<'_>,
     work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, JobFailure> {
-    until_abandoned(request.cancel, work).await.map_err(JobFailure::elsewhere)
+) -> Result<T, BatchFailure> {
+    until_abandoned(request.cancel, work).await.map_err(BatchFailure::elsewhere)
 }
 
 /// Counts a retry's crashes apart from its row, whose count belongs to the worker that leases it.

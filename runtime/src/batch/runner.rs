@@ -13,13 +13,13 @@ use crate::context::{WorkerContext, stopped, until_abandoned};
 use handstamp_core::message::Message;
 use handstamp_core::source::async_trait;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Task};
+use handstamp_inbox::apply::{Batch, BatchDone, BatchFailure, Consumer, Task};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind};
 use handstamp_inbox::transaction::Connections;
 
 /// How a batch ended.
-pub(crate) type BatchResult = Result<JobDone, JobFailure>;
+pub(crate) type BatchResult = Result<BatchDone, BatchFailure>;
 
 /// Stores the crash count of a batch's messages, which are suspected of crashing the process.
 #[async_trait]
@@ -44,7 +44,7 @@ pub(crate) trait CrashStore: Sync {
 #[derive(Clone, Copy)]
 pub(crate) struct BatchRequest<'a> {
     pub(crate) messages: &'a [&'a Message],
-    pub(crate) batch: &'a Job,
+    pub(crate) batch: &'a Batch,
     pub(crate) span: &'a Span,
     pub(crate) crashes: Option<&'a dyn CrashStore>,
     /// Interrupts the handler. The batch owns a connection, so its future must not be dropped.
@@ -84,7 +84,7 @@ impl<DB: Store> BatchRunner<DB> {
     pub(crate) async fn run(&self, request: BatchRequest<'_>, slot: Slot<'_>) -> BatchResult {
         // The executor catches a handler's panic. After any other, the inbox shows whether the batch committed.
         AssertUnwindSafe(self.admit(request, slot)).catch_unwind().await.map_err(|_| {
-            JobFailure::elsewhere(Failure::new(
+            BatchFailure::elsewhere(Failure::new(
                 FailureKind::CommitUnknown,
                 "the job panicked outside its handler",
             ))
@@ -112,7 +112,7 @@ impl<DB: Store> BatchRunner<DB> {
             biased;
             admitted = admission => admitted,
             () = stopped(request.cancel.clone()) => {
-                return Err(JobFailure::elsewhere(Failure::cancelled(CancelCause::Interrupted, "cancelled before it began")));
+                return Err(BatchFailure::elsewhere(Failure::cancelled(CancelCause::Interrupted, "cancelled before it began")));
             }
         };
         let batch = async {
@@ -139,7 +139,7 @@ impl<DB: Store> BatchRunner<DB> {
     ) -> BatchResult {
         let BatchRequest { messages, batch, span, crashes, cancel } = request;
         if let Some(crashes) = crashes {
-            until_abandoned(cancel, crashes.mark()).await.map_err(JobFailure::elsewhere)?;
+            until_abandoned(cancel, crashes.mark()).await.map_err(BatchFailure::elsewhere)?;
         }
         let running = self.consumer.run(connections, messages, batch, Box::pin(stopped(cancel.clone())));
         let excused = async {

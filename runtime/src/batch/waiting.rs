@@ -15,10 +15,10 @@ use handstamp_flow::waiting::{Route, unit_backoff};
 use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{
-    Consumer, Disposition, HeldOrigin, HeldRow, Job, JobFailure, Origin, Task, Tenure,
+    Batch, BatchFailure, BatchRow, Consumer, Disposition, Origin, Task, Tenure, WaitingOrigin,
 };
 use handstamp_inbox::failure::{Failure, Reason, report};
-use handstamp_inbox::waiting::{DeadLetter, transitions};
+use handstamp_inbox::waiting::{WaitingRow, transitions};
 use handstamp_ops::report::{BatchInfo, WaitingFailure};
 use handstamp_ops::{circuit, spans};
 
@@ -28,24 +28,24 @@ const RETRY_ALL_INTERVAL: Duration = Duration::from_mins(1);
 /// A message that was read from the database.
 pub(crate) struct WaitingMessage {
     /// Its row, without the payload.
-    pub(crate) letter: DeadLetter,
+    pub(crate) letter: WaitingRow,
     pub(crate) message: Message,
-    pub(crate) row: HeldRow,
+    pub(crate) row: BatchRow,
 }
 
 impl WaitingMessage {
-    pub(crate) fn new<DB: Store>(consumer: &Consumer<DB>, mut letter: DeadLetter) -> Self {
+    pub(crate) fn new<DB: Store>(consumer: &Consumer<DB>, mut letter: WaitingRow) -> Self {
         let message = letter.message();
         letter.payload = None;
-        Self { row: HeldRow::of(consumer.spec(), &letter), letter, message }
+        Self { row: BatchRow::of(consumer.spec(), &letter), letter, message }
     }
 }
 
 /// One attempt at waiting messages.
 pub(crate) struct WaitingBatch<'a> {
-    letters: Vec<&'a DeadLetter>,
+    letters: Vec<&'a WaitingRow>,
     messages: Vec<&'a Message>,
-    pub(super) batch: Job,
+    pub(super) batch: Batch,
     span: Span,
     started: Instant,
 }
@@ -60,9 +60,9 @@ impl<'a> WaitingBatch<'a> {
         let (letters, messages): (Vec<_>, Vec<_>) =
             waiting.iter().map(|waiting| (&waiting.letter, &waiting.message)).unzip();
         let tried = letters.iter().map(|letter| letter.attempts.saturating_add(letter.replays)).max();
-        let batch = Job {
+        let batch = Batch {
             attempt: tried.unwrap_or(0).unsigned_abs() + 1,
-            origin: Origin::Held(HeldOrigin {
+            origin: Origin::Waiting(WaitingOrigin {
                 rows: waiting.iter().map(|waiting| waiting.row.clone()).collect(),
                 tenure,
             }),
@@ -130,7 +130,7 @@ impl<DB: Store> BatchRunner<DB> {
     }
 
     /// With `order = key`, every new message may be blocked, so that only a retry can show that an outage has ended.
-    fn retry_others(&self, applied: &DeadLetter) {
+    fn retry_others(&self, applied: &WaitingRow) {
         let mut not_before = lock(&self.waiting.retry_all_at);
         if applied.retried_for.is_some_and(|age| RetrySchedule::ends_long_outage(age.into()))
             && *not_before <= Instant::now()
@@ -154,18 +154,18 @@ impl<DB: Store> BatchRunner<DB> {
     pub(crate) async fn back_off_unit(
         &self,
         waiting: &WaitingBatch<'_>,
-        failed: &JobFailure,
+        failed: &BatchFailure,
         cancel: &watch::Receiver<bool>,
     ) {
         let is_exclusive =
-            waiting.batch.held().is_some_and(|waiting| waiting.rows[0].route == Some(Route::Waiting));
+            waiting.batch.waiting().is_some_and(|waiting| waiting.rows[0].route == Some(Route::Waiting));
         let was_called = failed.in_handler || failed.failure.reason().is_some();
         let backoff =
             unit_backoff(waiting.elapsed().into()).filter(|_| is_exclusive && was_called).map(Duration::from);
         if let Some(backoff) = backoff
             && let Err(error) = until_abandoned(
                 cancel,
-                transitions::rest_unit(&self.context.pool, waiting.letters[0].id, backoff),
+                transitions::back_off_unit(&self.context.pool, waiting.letters[0].id, backoff),
             )
             .await
         {
@@ -235,7 +235,7 @@ impl<DB: Store> BatchRunner<DB> {
         Ok(())
     }
 
-    fn notify(&self, letter: &DeadLetter, error: Option<String>) {
+    fn notify(&self, letter: &WaitingRow, error: Option<String>) {
         self.context.observers.notify(&Notice::Replayed {
             consumer: self.consumer.name(),
             letter: letter.id,

@@ -15,7 +15,7 @@ use handstamp_flow::{
     Batch, CrashMarker, LaneId, Offset, Offsets, OutOfOrderOffsets, Restarts, Save, Saved, SavedResult, Task,
 };
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{self, JobFailure};
+use handstamp_inbox::apply::{self, BatchFailure};
 use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::RestartUpdate;
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
@@ -37,7 +37,7 @@ struct LastFailure {
 }
 
 impl LastFailures {
-    pub(super) fn record(&mut self, sub_lane: (LaneId, u16), offset: Offset, failed: &JobFailure) {
+    pub(super) fn record(&mut self, sub_lane: (LaneId, u16), offset: Offset, failed: &BatchFailure) {
         let Some(reason) = failed.park_reason() else { return };
         let (error, key) = (failed.failure.to_string(), failed.failure.key().map(str::to_owned));
         self.0.insert(sub_lane, LastFailure { offset, reason, error, key });
@@ -79,7 +79,7 @@ pub(super) async fn run<DB: Store>(
     cancel: watch::Sender<bool>,
 ) -> BatchResult {
     let rows = rows.ok_or_else(|| {
-        JobFailure::elsewhere(Failure::new(
+        BatchFailure::elsewhere(Failure::new(
             FailureKind::Superseded,
             "the partition was revoked before the message ran",
         ))
@@ -97,7 +97,7 @@ pub(super) async fn run<DB: Store>(
     let crashes = marker.map(|marker| RowCrashes { pool: &runner.context.pool, row: &rows[0], marker });
     let request = BatchRequest {
         messages: &messages,
-        batch: &apply::Job {
+        batch: &apply::Batch {
             attempt: batch.attempt,
             origin: apply::Origin::Log(partitions.collect()),
             task,

@@ -13,7 +13,7 @@ use handstamp_core::error::BoxError;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::dead_letters::copies;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::waiting::transitions::Refusal;
 use handstamp_kafka::{self as kafka, DlqForwarder, DlqRecord, Kafka, NotReady, RefusalScope, dlq_topic};
 use handstamp_ops::limiter::Limiter;
@@ -199,7 +199,7 @@ fn text(error: impl ToString) -> String {
 }
 
 /// Returns the diagnostic headers to add to the record's own.
-fn headers(letter: &DeadLetter) -> Vec<(&'static str, String)> {
+fn headers(letter: &WaitingRow) -> Vec<(&'static str, String)> {
     let mut headers = vec![
         ("handstamp_dead_letter", letter.id.to_string()),
         ("handstamp_consumer", letter.consumer.clone()),

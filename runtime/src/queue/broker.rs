@@ -25,7 +25,7 @@ use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceE
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueBatch, QueueSnapshot, Settlement, first_prefetch};
 use handstamp_flow::{Cause, Disposition, OrderKey};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Consumer, Job, JobDone, Origin, QueueOrigin, Task};
+use handstamp_inbox::apply::{Batch, BatchDone, Consumer, Origin, QueueOrigin, Task};
 use handstamp_inbox::consumers::queues::{self, QueueReport};
 use handstamp_inbox::consumers::{pending, readers};
 use handstamp_inbox::db::ConsumerId;
@@ -341,7 +341,7 @@ pub(super) fn timed_out() -> SourceError {
 }
 
 /// Corrects the cause of duplicates. Without offsets, only the broker knows which ones it delivered before.
-fn mark_redeliveries(done: &mut JobDone, items: &[Arc<Item<AnyReceipt>>]) {
+fn mark_redeliveries(done: &mut BatchDone, items: &[Arc<Item<AnyReceipt>>]) {
     let items =
         items.iter().zip(&done.dispositions).filter(|(_, outcome)| **outcome == Disposition::Duplicate);
     for (duplicate, (item, _)) in done.duplicates.iter_mut().zip(items) {
@@ -543,7 +543,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             let redelivered = items.iter().filter(|item| item.arrival.redelivered).count();
             runner.waiting.suspects.fetch_add(redelivered, Ordering::Relaxed);
         }
-        let batch = Job {
+        let batch = Batch {
             attempt,
             origin: Origin::Queue(QueueOrigin {
                 name: Arc::clone(name),

@@ -14,7 +14,7 @@ use handstamp_flow::queue::{Arrival, HoldLimits, QueueBatch, QueueConfig, QueueS
 use handstamp_flow::{BatchReport, Millis, Outcome, RetryPolicy};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::OnStuck;
-use handstamp_inbox::apply::{Consumer, JobDone, JobFailure, Task, summarise};
+use handstamp_inbox::apply::{BatchDone, BatchFailure, Consumer, Task, summarise};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_ops::report::{BatchReporter, BatchSource};
@@ -101,7 +101,7 @@ pub(crate) struct BatchEnd {
 }
 
 impl BatchEnd {
-    pub(super) fn of(ended: &Result<JobDone, JobFailure>, messages: usize) -> Self {
+    pub(super) fn of(ended: &Result<BatchDone, BatchFailure>, messages: usize) -> Self {
         let (outcome, summary) = summarise(ended, messages);
         let cause = ended.as_ref().err().and_then(|failed| {
             let is_reported = outcome == Outcome::Misconfigured || summary.is_behind_stored;
@@ -116,7 +116,7 @@ impl BatchEnd {
     }
 
     pub(super) fn failed(failure: Failure) -> Self {
-        Self::of(&Err(JobFailure::elsewhere(failure)), 0)
+        Self::of(&Err(BatchFailure::elsewhere(failure)), 0)
     }
 }
 

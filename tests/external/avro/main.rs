@@ -13,7 +13,7 @@ use handstamp::{
     WorkerBuilder, apply, idempotent, stored_result,
 };
 use handstamp_core::format::Datum;
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::Connections;
@@ -114,9 +114,9 @@ async fn a_queue_message_at_its_delivery_limit_is_saved_without_the_registry() {
     SERVER.set_status(DOWN);
     consumer.apply(&Connections::of(database.pool()), &message(sample("connect_bare"))).await.unwrap();
     let task = Task::Park { reason: Reason::Failed, error: "delivery limit".into(), attempts: 1 };
-    let job = Job { task, origin: Origin::Queue("deposits".into()), ..Job::direct() };
+    let batch = Batch { task, origin: Origin::Queue("deposits".into()), ..Batch::direct() };
     let (connections, never) = (Connections::of(database.pool()), Box::pin(std::future::pending()));
-    let done = consumer.run(&connections, &[&message(sample("avro_old"))], &job, never).await.unwrap();
+    let done = consumer.run(&connections, &[&message(sample("avro_old"))], &batch, never).await.unwrap();
     assert_eq!(done.dispositions, [Parked]);
 }
 

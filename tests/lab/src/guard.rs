@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use handstamp::{FailureKind, Message, Position, idempotent};
 use handstamp_flow::OutOfOrderOffsets;
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::{self, TrackedPartition};
 use handstamp_inbox::transaction::{Connections, Tracking};
@@ -67,9 +67,10 @@ async fn run_once(pool: &PgPool) -> Result<bool> {
     let row = progress::create(pool, id, &partition, 0).await?;
     let (partition, ahead) = (Arc::new(row.partition), OutOfOrderOffsets::default());
     let tracking = Tracking { partition, watermark: 1, acknowledged: 0, ahead, anchor: None };
-    let job = Job { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
+    let batch =
+        Batch { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
     let message = Message::builder().header("event_id", "evt-1").position(Position::new(TOPIC, 0, 0)).build();
-    let ended = consumer.run(&Connections::of(pool), &[&message], &job, Box::pin(pending())).await;
+    let ended = consumer.run(&Connections::of(pool), &[&message], &batch, Box::pin(pending())).await;
     if let Err(failed) = ended {
         ensure!(failed.failure.kind() == FailureKind::TransactionEnded, failed.failure);
     }

@@ -7,7 +7,7 @@ use handstamp::{
     BoxError, CloudEvent, Disposition, Handler, Inbox, Json, Message, Protobuf, Store, apply, idempotent,
     stored_result,
 };
-use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::transaction::Connections;
 use handstamp_tests::TestDatabase;
 use sha2::{Digest, Sha256};
@@ -82,7 +82,7 @@ async fn batch<DB: Store>(
 ) -> Vec<Disposition> {
     let (messages, never) = (messages.iter().collect::<Vec<_>>(), Box::pin(std::future::pending()));
     consumer
-        .run(&Connections::of(pool), &messages, &Job::direct(), never)
+        .run(&Connections::of(pool), &messages, &Batch::direct(), never)
         .await
         .expect("the batch commits")
         .dispositions
@@ -324,7 +324,7 @@ async fn a_cloud_event_is_the_same_with_either_amqp_prefix() {
 async fn a_filter_on_another_bindings_header_neither_applies_nor_deletes_wrongly() {
     handler!(excluding, Postgres, key = cloudevents, when = header("ce_type") != "deposit");
     handler!(selecting, Postgres, key = cloudevents, when = header("ce_type") == "deposit");
-    let job = Job { origin: Origin::Queue("events".into()), ..Job::direct() };
+    let job = Batch { origin: Origin::Queue("events".into()), ..Batch::direct() };
     let (database, consumer) = (database().await, Consumer::of::<selecting>(&()));
     for event in amqp_events("cloudEvents:") {
         assert_eq!(apply::<excluding>(database.pool(), &event).await.unwrap(), Parked);

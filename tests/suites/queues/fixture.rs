@@ -3,7 +3,7 @@ use std::time::Duration;
 use handstamp::testing::MemoryQueue;
 use handstamp::{BoxError, Inbox, Message, Worker, WorkerBuilder, reject};
 use handstamp_inbox::dead_letters::{self, Selection, replays};
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_tests::{TestDatabase, eventually, reached};
 use sqlx::{PgPool, Postgres};
 
@@ -51,7 +51,7 @@ impl QueueFixture {
     }
 
     /// Returns the open dead letters, oldest first.
-    pub async fn dead_letters(&self) -> Vec<DeadLetter> {
+    pub async fn dead_letters(&self) -> Vec<WaitingRow> {
         dead_letters::list(self.pool(), None, false, 1_000)
             .await
             .expect("the dead letters")

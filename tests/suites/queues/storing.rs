@@ -3,21 +3,21 @@
 use std::future::pending;
 
 use handstamp::Message;
-use handstamp_inbox::apply::{Consumer, Job, Origin, QueueOrigin};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, QueueOrigin};
 use handstamp_inbox::consumers;
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::transaction::Connections;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 
 use crate::fixture::{QueueFixture, handler};
 
 handler!(stored, key = header("event_id"), mode = stored);
 
 /// Stores one batch, and returns all stored messages, oldest first.
-async fn store(fixture: &QueueFixture, messages: &[Message]) -> Vec<DeadLetter> {
+async fn store(fixture: &QueueFixture, messages: &[Message]) -> Vec<WaitingRow> {
     let consumer = Consumer::of::<stored>(&());
     consumers::register(fixture.pool(), &consumer.registration(None, &[])).await.expect("a registration");
-    let job = Job { origin: Origin::Queue(QueueOrigin::from("events")), ..Job::direct() };
+    let job = Batch { origin: Origin::Queue(QueueOrigin::from("events")), ..Batch::direct() };
     let (connections, messages) = (Connections::of(fixture.pool()), Vec::from_iter(messages));
     consumer.run(&connections, &messages, &job, Box::pin(pending())).await.expect("a stored batch");
     let selection = Selection { reason: Some("stored".into()), ..Selection::default() };
@@ -28,7 +28,7 @@ fn event(id: &str) -> Message {
     Message::builder().id(id).header("event_id", id).key("key").payload("{}").build()
 }
 
-fn ids(rows: &[DeadLetter]) -> Vec<&str> {
+fn ids(rows: &[WaitingRow]) -> Vec<&str> {
     rows.iter().filter_map(|row| row.message_id.as_deref()).collect()
 }
 

@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use handstamp::{Disposition, Failure, FailureKind, Message, Position, Store};
 use handstamp_flow::OutOfOrderOffsets;
-use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Origin, Task};
+use handstamp_inbox::apply::{Batch, BatchDone, BatchFailure, Consumer, Origin, Task};
 use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::{self, Progress, TrackedPartition};
 use handstamp_inbox::db;
@@ -67,9 +67,13 @@ impl<DB: Store> Assigned<DB> {
         task: Task,
     ) -> Result<Disposition, Failure> {
         let watermark = message.position().expect("it has a position").offset + 1;
-        let job =
-            Job { coordination: None, attempt: 1, origin: Origin::Log(vec![self.tracking(watermark)]), task };
-        run_alone(consumer, &Connections::of(&self.pool), message, &job, pending()).await
+        let batch = Batch {
+            coordination: None,
+            attempt: 1,
+            origin: Origin::Log(vec![self.tracking(watermark)]),
+            task,
+        };
+        run_alone(consumer, &Connections::of(&self.pool), message, &batch, pending()).await
     }
 
     /// Runs messages in one transaction that moves the progress to `watermark`.
@@ -78,7 +82,7 @@ impl<DB: Store> Assigned<DB> {
         consumer: &Consumer<DB>,
         messages: impl IntoIterator<Item = Message>,
         watermark: i64,
-    ) -> Result<Vec<Disposition>, JobFailure> {
+    ) -> Result<Vec<Disposition>, BatchFailure> {
         self.run_whole(consumer, messages, watermark).await.map(|done| done.dispositions)
     }
 
@@ -88,8 +92,8 @@ impl<DB: Store> Assigned<DB> {
         consumer: &Consumer<DB>,
         messages: impl IntoIterator<Item = Message>,
         watermark: i64,
-    ) -> Result<JobDone, JobFailure> {
-        let job = Job {
+    ) -> Result<BatchDone, BatchFailure> {
+        let batch = Batch {
             coordination: None,
             attempt: 1,
             origin: Origin::Log(vec![self.tracking(watermark)]),
@@ -97,7 +101,7 @@ impl<DB: Store> Assigned<DB> {
         };
         let messages: Vec<_> = messages.into_iter().collect();
         let messages: Vec<_> = messages.iter().collect();
-        consumer.run(&Connections::of(&self.pool), &messages, &job, Box::pin(pending())).await
+        consumer.run(&Connections::of(&self.pool), &messages, &batch, Box::pin(pending())).await
     }
 
     pub async fn progress(&self) -> Progress {
@@ -111,10 +115,10 @@ pub async fn run_alone<DB: Store>(
     consumer: &Consumer<DB>,
     connections: &Connections<DB>,
     message: &Message,
-    job: &Job,
+    batch: &Batch,
     cancel: impl Future<Output = ()> + Send,
 ) -> Result<Disposition, Failure> {
-    let ended = consumer.run(connections, &[message], job, Box::pin(cancel)).await;
+    let ended = consumer.run(connections, &[message], batch, Box::pin(cancel)).await;
     ended.map(|done| done.dispositions[0]).map_err(|failed| failed.failure)
 }
 

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use handstamp::{Disposition, Kafka, Position, Worker, WorkerBuilder};
 use handstamp_inbox::dead_letters;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_tests::{ChildProcess, Record, TestDatabase, TestTopic, kafka_brokers, postgres_url, unique};
 use sqlx::{PgConnection, Postgres};
 use tokio::process::Command;
@@ -87,7 +87,7 @@ impl WorkerFixture {
     }
 
     /// What was given up, oldest first.
-    pub async fn dead_letters(&self) -> Vec<DeadLetter> {
+    pub async fn dead_letters(&self) -> Vec<WaitingRow> {
         let letters = dead_letters::list(self.database.pool(), None, true, 1_000).await;
         let mut letters = letters.expect("the server answers");
         letters.sort_by_key(|letter| letter.id);

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use handstamp::testing::MemoryQueue;
 use handstamp::{BoxError, Effects, EventId, Handler, Message, State, idempotent};
 use handstamp_inbox::dead_letters::{Selection, replays};
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_tests::{Running, eventually, reached};
 use sqlx::PgConnection;
 
@@ -61,7 +61,7 @@ fn start<H: Calls>(fixture: &WorkerFixture, is_up: &IsUp) -> Running {
     Running::start(fixture.worker().state(Arc::clone(is_up)).consume::<H>(fixture.topic.name()))
 }
 
-async fn failed_dead_letter(fixture: &WorkerFixture, condition: impl Fn(&DeadLetter) -> bool) -> DeadLetter {
+async fn failed_dead_letter(fixture: &WorkerFixture, condition: impl Fn(&WaitingRow) -> bool) -> WaitingRow {
     eventually(SOON, async || {
         let letters = fixture.dead_letters().await;
         let found = letters.iter().find(|letter| letter.reason == "failed" && condition(letter));
@@ -125,7 +125,7 @@ async fn explicit_attempts_and_off_are_final() {
 #[tokio::test]
 async fn after_the_schedule_a_dead_letter_needs_an_operator_or_a_resend() {
     let (fixture, is_up, _worker) = outage::<briefly>().await;
-    assert!(failed_dead_letter(&fixture, DeadLetter::needs_operator).await.replays > 0);
+    assert!(failed_dead_letter(&fixture, WaitingRow::needs_operator).await.replays > 0);
     is_up.store(true, Ordering::Relaxed);
     fixture.topic.produce(event("call").key("account")).await;
     until_applied(&fixture, &["later", "call"]).await;

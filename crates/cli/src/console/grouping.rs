@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::printable::one_line;
-use handstamp_inbox::waiting::{DeadLetter, STOPPED};
+use handstamp_inbox::waiting::{STOPPED, WaitingRow};
 
 /// How many characters of an error are compared and shown.
 const ERROR_WIDTH: usize = 300;
@@ -14,11 +14,11 @@ pub(super) struct ErrorGroup<'a> {
     pub(super) reason: &'a str,
     /// The error, with IDs and numbers masked if they differ within the group.
     pub(super) error: String,
-    pub(super) letters: Vec<&'a DeadLetter>,
+    pub(super) letters: Vec<&'a WaitingRow>,
 }
 
 /// Groups by consumer, reason and most recent error. The largest group comes first.
-pub(super) fn group(letters: &[DeadLetter]) -> Vec<ErrorGroup<'_>> {
+pub(super) fn group(letters: &[WaitingRow]) -> Vec<ErrorGroup<'_>> {
     let mut groups = BTreeMap::new();
     for letter in letters {
         let (consumer, reason) = (&*letter.consumer, &*letter.reason);

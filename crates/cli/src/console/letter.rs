@@ -15,7 +15,7 @@ use crate::dlq::{LetterStates, event_key, origin};
 use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::{dead_letters, jobs};
 
 pub(super) async fn show<DB: Store>(
@@ -38,7 +38,7 @@ pub(super) async fn show_job<DB: Store>(
     Ok(page(&job, &states, context.permission(&headers)))
 }
 
-fn page(letter: &DeadLetter, states: &LetterStates, permission: Permission) -> Page {
+fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> Page {
     let (id, is_job) = (letter.id, letter.is_job());
     let (section, noun) = if letter.began_as_job() { ("/jobs", "Job") } else { ("/letters", "Dead letter") };
     let title = format!("{noun} {id} of {}", letter.consumer);
@@ -92,7 +92,7 @@ fn page(letter: &DeadLetter, states: &LetterStates, permission: Permission) -> P
 }
 
 /// Looks up a dead letter, or returns an error page.
-pub(super) async fn find<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Page> {
+pub(super) async fn find<DB: Store>(pool: &Pool<DB>, id: i64) -> Result<WaitingRow, Page> {
     dead_letters::show(pool, id).await.map_err(lookup_error)
 }
 

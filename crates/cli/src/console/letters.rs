@@ -18,7 +18,7 @@ use handstamp_inbox::consumers;
 use handstamp_inbox::db::Consumer;
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::outbox::admin::APPLICATION;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 
 /// How many of the newest dead letters are searched.
 const MAX_LETTERS: u16 = 1_000;
@@ -48,7 +48,7 @@ impl LetterQuery {
         }
     }
 
-    fn matches(&self, letter: &DeadLetter) -> bool {
+    fn matches(&self, letter: &WaitingRow) -> bool {
         let text = self.text.trim();
         let has = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains(text);
         letter.error.contains(text)
@@ -128,7 +128,7 @@ pub(super) fn consumer_select(consumers: &[Consumer], selected: &str) -> Markup 
 }
 
 /// The form carries IDs, so that it never replays a dead letter that arrived after the page was loaded.
-fn replay_form<'a>(label: &str, letters: impl Iterator<Item = &'a DeadLetter>) -> Markup {
+fn replay_form<'a>(label: &str, letters: impl Iterator<Item = &'a WaitingRow>) -> Markup {
     let open = letters.filter(|letter| {
         letter.closed_at.is_none() && (letter.replay_at.is_none() || letter.retry_at().is_some())
     });
@@ -142,7 +142,7 @@ fn replay_form<'a>(label: &str, letters: impl Iterator<Item = &'a DeadLetter>) -
     }
 }
 
-fn table(letters: &[&DeadLetter], states: &LetterStates) -> Markup {
+fn table(letters: &[&WaitingRow], states: &LetterStates) -> Markup {
     html! {
         div.scroll { table.stacked.letters {
             thead { tr { @for name in ["ID", "Event key", "Message key", "Source", "Parked", "State"] { th { (name) } } } }

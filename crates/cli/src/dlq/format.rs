@@ -7,13 +7,13 @@ use super::LetterStates;
 use crate::printable::one_line;
 use crate::utc::utc;
 use handstamp_core::key::Kind;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 
 /// The most characters shown of a source's name or a message id.
 const ORIGIN_WIDTH: usize = 200;
 
 /// Formats a dead letter's position or source for display.
-pub(crate) fn origin(letter: &DeadLetter) -> String {
+pub(crate) fn origin(letter: &WaitingRow) -> String {
     if let (Some(topic), Some(partition), Some(offset)) = (&letter.topic, letter.partition, letter.offset) {
         return format!("{topic}[{partition}]@{offset}");
     }
@@ -25,11 +25,11 @@ pub(crate) fn origin(letter: &DeadLetter) -> String {
 }
 
 /// Counts a job's attempts, before and after it was parked.
-pub(crate) fn attempts(job: &DeadLetter) -> i32 {
+pub(crate) fn attempts(job: &WaitingRow) -> i32 {
     job.attempts.saturating_add(job.replays)
 }
 
-pub(crate) fn last_error(job: &DeadLetter) -> &str {
+pub(crate) fn last_error(job: &WaitingRow) -> &str {
     job.replay_error.as_deref().unwrap_or(&job.error)
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn event_key(stored: &[u8]) -> String {
 }
 
 /// Returns a dead letter's summary as a JSON object.
-pub(crate) fn document(letter: &DeadLetter, states: &LetterStates) -> Value {
+pub(crate) fn document(letter: &WaitingRow, states: &LetterStates) -> Value {
     json!({
         "id": letter.id,
         "consumer": letter.consumer,

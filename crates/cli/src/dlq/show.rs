@@ -11,7 +11,7 @@ use crate::utc::utc;
 use crate::{database, output};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::dead_letters;
-use handstamp_inbox::waiting::{self, DeadLetter, STOPPED};
+use handstamp_inbox::waiting::{self, STOPPED, WaitingRow};
 
 /// Show a dead letter's error, origin, event key, message key, headers and payload
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ impl database::Command for Show {
     }
 }
 
-pub(crate) fn job_page(job: &DeadLetter, states: &LetterStates, full: bool) -> String {
+pub(crate) fn job_page(job: &WaitingRow, states: &LetterStates, full: bool) -> String {
     let title = format!("job {} of `{}`, {}", job.id, job.consumer, states.describe_job(job));
     let mut details = Details::new(title, full);
     details.field(if job.is_job() { "submitted" } else { "parked" }, utc(job.parked_at));
@@ -54,7 +54,7 @@ pub(crate) fn job_page(job: &DeadLetter, states: &LetterStates, full: bool) -> S
     details.finish(job.message_key.as_deref(), &job.headers, job.payload.as_deref())
 }
 
-fn page(letter: &DeadLetter, states: &LetterStates, full: bool) -> String {
+fn page(letter: &WaitingRow, states: &LetterStates, full: bool) -> String {
     let title = format!("dead letter {} of `{}`, {}", letter.id, letter.consumer, states.describe(letter));
     let mut details = Details::new(title, full);
     details.field("from", origin(letter));
@@ -91,7 +91,7 @@ fn page(letter: &DeadLetter, states: &LetterStates, full: bool) -> String {
 }
 
 /// Returns the JSON summary with the message's keys, headers, payload and timestamp added.
-fn full_document(letter: &DeadLetter, states: &LetterStates) -> Value {
+fn full_document(letter: &WaitingRow, states: &LetterStates) -> Value {
     let mut document = document(letter, states);
     document["event_key"] = json!(letter.event_key.as_deref().map(event_key));
     document["message_key"] = json!(letter.message_key.as_deref().map(lossless));

@@ -12,10 +12,10 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::status::heartbeats;
-use handstamp_inbox::waiting::{DROPPED, DeadLetter, WaitingState};
+use handstamp_inbox::waiting::{DROPPED, WaitingRow, WaitingState};
 
 /// Returns a job's state in one word, which is also its value in JSON.
-pub(crate) fn job_state(job: &DeadLetter) -> &'static str {
+pub(crate) fn job_state(job: &WaitingRow) -> &'static str {
     match job.state {
         // A job that finishes is deleted, unless it had been parked.
         WaitingState::Closed if job.is_job() || job.outcome.as_deref() == Some(DROPPED) => "cancelled",
@@ -28,7 +28,7 @@ pub(crate) fn job_state(job: &DeadLetter) -> &'static str {
     }
 }
 
-fn is_delayed(job: &DeadLetter) -> bool {
+fn is_delayed(job: &WaitingRow) -> bool {
     !job.is_due && !matches!(job.state, WaitingState::Leased | WaitingState::Closed)
 }
 
@@ -70,13 +70,13 @@ impl LetterStates {
         Ok(Self { now: now(), unattended: consumers.into_iter().map(|consumer| consumer.name).collect() })
     }
 
-    pub(crate) fn needs_operator(&self, letter: &DeadLetter) -> bool {
+    pub(crate) fn needs_operator(&self, letter: &WaitingRow) -> bool {
         // Scripts replay or drop what this selects, so it leaves out a message that only lacks a worker.
         letter.needs_operator() || (letter.replay_at.is_none() && self.endless_wait(letter).is_some())
     }
 
     /// Returns a dead letter's state for display.
-    pub(crate) fn describe(&self, letter: &DeadLetter) -> StateText {
+    pub(crate) fn describe(&self, letter: &WaitingRow) -> StateText {
         let (text, at) = match (self.endless_wait(letter), letter.closed_at, letter.retry_at()) {
             (Some(cause), ..) => (format!("needs you: {cause}"), None),
             _ if letter.is_job() => return self.describe_job(letter),
@@ -93,7 +93,7 @@ impl LetterStates {
     }
 
     /// Returns a job's state for display, in the same words before and after it was parked.
-    pub(crate) fn describe_job(&self, job: &DeadLetter) -> StateText {
+    pub(crate) fn describe_job(&self, job: &WaitingRow) -> StateText {
         let state = job_state(job);
         let at = job.replay_at.filter(|_| is_delayed(job));
         match (self.endless_wait(job), at) {
@@ -103,7 +103,7 @@ impl LetterStates {
         }
     }
 
-    fn endless_wait(&self, letter: &DeadLetter) -> Option<&'static str> {
+    fn endless_wait(&self, letter: &WaitingRow) -> Option<&'static str> {
         match letter.replay_at {
             _ if letter.closed_at.is_some() => None,
             Some(due) => (is_overdue(self.now - due) && self.unattended.contains(&letter.consumer))

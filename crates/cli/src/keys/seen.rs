@@ -11,7 +11,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::retention;
 use handstamp_inbox::retention::lookup::{KeyStatus, look_up};
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 
 /// Check whether a consumer has processed an event key, and list the key's dead letters
 ///
@@ -55,7 +55,7 @@ impl database::Command for Seen {
     }
 }
 
-fn describe_letter(letter: &DeadLetter, letter_states: &LetterStates) -> String {
+fn describe_letter(letter: &WaitingRow, letter_states: &LetterStates) -> String {
     format!(
         "dead letter {} ({}), from {}, parked {}, {}",
         letter.id,

@@ -6,7 +6,7 @@ use axum::handler::Handler;
 use axum::http::request::Parts;
 use handstamp::{BoxError, Json, Signature, Verifier, VerifyError, idempotent};
 use handstamp_inbox::dead_letters;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use serde::Deserialize;
 use sqlx::sqlite::SqlitePoolOptions;
 use sqlx::{SqliteConnection, SqlitePool};
@@ -44,7 +44,7 @@ pub async fn effects(pool: &SqlitePool) -> Vec<String> {
 }
 
 /// Returns the dead letters, oldest first.
-pub async fn parked(pool: &SqlitePool) -> Vec<DeadLetter> {
+pub async fn parked(pool: &SqlitePool) -> Vec<WaitingRow> {
     let mut letters = Vec::new();
     for letter in dead_letters::list(pool, None, false, 99).await.unwrap().iter().rev() {
         letters.push(dead_letters::show(pool, letter.id).await.unwrap());

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{HeldOrigin, Tenure, units};
+use super::{Tenure, WaitingOrigin, units};
 use crate::api::HandlerSpec;
 use crate::failure::{CancelCause, Condition, Failure, FailureKind, Reason};
 use crate::transaction::Tracking;
@@ -14,7 +14,7 @@ use handstamp_flow::{AbortReason, BatchReport, Cause, Coordination, Disposition,
 
 /// One attempt to process a message or a batch in a single transaction.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub struct Batch {
     /// The attempt number, starting at 1.
     pub attempt: u32,
     /// Where the messages come from.
@@ -35,7 +35,7 @@ pub enum Origin {
     /// A call to `apply`, or a webhook. The caller retries, and no worker need be running.
     Direct,
     /// Held messages, which the transaction closes.
-    Held(HeldOrigin),
+    Waiting(WaitingOrigin),
 }
 
 /// The queue that a job's messages come from.
@@ -57,7 +57,7 @@ impl From<&str> for QueueOrigin {
 impl Origin {
     /// Returns the origin of a job that closes this row, whatever its unit and its schedule.
     pub fn replay(id: i64) -> Self {
-        Self::Held(HeldOrigin::unchecked(id))
+        Self::Waiting(WaitingOrigin::unchecked(id))
     }
 
     /// Returns whether a worker received the messages from a broker.
@@ -108,27 +108,27 @@ impl Task {
     }
 }
 
-impl Job {
+impl Batch {
     /// Returns the rows that it closes, if its messages are held.
-    pub fn held(&self) -> Option<&HeldOrigin> {
-        if let Origin::Held(held) = &self.origin { Some(held) } else { None }
+    pub fn waiting(&self) -> Option<&WaitingOrigin> {
+        if let Origin::Waiting(waiting) = &self.origin { Some(waiting) } else { None }
     }
 
     /// Returns the id of its first held message.
     pub(super) fn letter(&self) -> Option<i64> {
-        Some(self.held()?.rows.first()?.rank.id)
+        Some(self.waiting()?.rows.first()?.rank.id)
     }
 
     /// Returns the rank of the message at an index.
     pub fn rank(&self, index: usize) -> Rank {
-        self.held().and_then(|held| held.rows.get(index)).map_or(Rank::LIVE, |row| row.rank)
+        self.waiting().and_then(|waiting| waiting.rows.get(index)).map_or(Rank::LIVE, |row| row.rank)
     }
 
     /// Returns how it treats the retries that precede its messages, if it calls the handler.
     pub(super) fn run_mode(&self) -> RunMode {
         match self.task {
             Task::Rehearse => RunMode::Rehearse,
-            _ if self.held().is_some_and(|held| held.tenure == Tenure::Preceding) => RunMode::Retry,
+            _ if self.waiting().is_some_and(|waiting| waiting.tenure == Tenure::Preceding) => RunMode::Retry,
             Task::Pass => RunMode::Pass,
             _ => RunMode::Apply,
         }
@@ -153,7 +153,7 @@ impl Job {
 
 /// The result of a successful job.
 #[derive(Debug)]
-pub struct JobDone {
+pub struct BatchDone {
     /// The outcome of each message, in order. It lacks the last ones if the job postponed them.
     pub dispositions: Vec<Disposition>,
     /// The key of each message, in order.
@@ -225,7 +225,7 @@ pub struct Times {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
 pub struct SharingReport {
     /// How long it waited for the consumer's turn, if it took one.
-    pub turn_wait: Option<Duration>,
+    pub serial_wait: Option<Duration>,
     /// Whether a peer has fallen back to single messages.
     pub saw_fallback: bool,
     /// Whether a batch or a turn failed because of another transaction's locks or writes.
@@ -243,7 +243,7 @@ pub struct SharingReport {
 
 /// The result of a failed job.
 #[derive(Debug)]
-pub struct JobFailure {
+pub struct BatchFailure {
     /// The index of the most recently processed message. If a message caused the failure, it is this one.
     pub at: usize,
     /// What went wrong.
@@ -258,7 +258,7 @@ pub struct JobFailure {
     pub sharing: SharingReport,
 }
 
-impl JobFailure {
+impl BatchFailure {
     /// Returns the reason to record if the message is parked after this failure.
     pub fn park_reason(&self) -> Option<Reason> {
         let is_stuck = self.in_handler && self.failure.kind() == FailureKind::Environment;
@@ -273,7 +273,7 @@ impl JobFailure {
 
     /// Returns the failure of a job that must wait for other messages of its ordering unit.
     pub fn waiting() -> Self {
-        Self::elsewhere(units::waiting(CancelCause::BehindHeld))
+        Self::elsewhere(units::waiting(CancelCause::BehindWaiting))
     }
 
     /// Wraps a failure that occurred outside the transaction's handler steps.
@@ -290,12 +290,12 @@ impl JobFailure {
 }
 
 /// Summarises the result of a job of this many messages for its scheduler.
-pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outcome, BatchReport) {
-    let (Ok(JobDone { sharing, .. }) | Err(JobFailure { sharing, .. })) = ended;
+pub fn summarise(ended: &Result<BatchDone, BatchFailure>, messages: usize) -> (Outcome, BatchReport) {
+    let (Ok(BatchDone { sharing, .. }) | Err(BatchFailure { sharing, .. })) = ended;
     let report = BatchReport {
         uses_snapshot: sharing.uses_snapshot,
         conflict: sharing.conflict,
-        serial_wait: sharing.turn_wait.map(Millis::from),
+        serial_wait: sharing.serial_wait.map(Millis::from),
         saw_fallback: sharing.saw_fallback,
         subtransactions: sharing.subtransactions,
         ..BatchReport::default()
@@ -315,7 +315,7 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
             };
             (Outcome::of(&done.dispositions), report)
         }
-        &Err(JobFailure { ref failure, at, in_handler, culprit, .. }) => {
+        &Err(BatchFailure { ref failure, at, in_handler, culprit, .. }) => {
             let is_postponed = failure.postponed_for().is_some();
             let retry_after = failure.retry_after().map(Millis::from);
             (
@@ -323,9 +323,9 @@ pub fn summarise(ended: &Result<JobDone, JobFailure>, messages: usize) -> (Outco
                 BatchReport {
                     retry_after,
                     in_handler,
-                    culprit: failure.is_behind_held().then_some(at).or(culprit),
+                    culprit: failure.is_behind_waiting().then_some(at).or(culprit),
                     is_postponed,
-                    is_behind_stored: failure.is_behind_held(),
+                    is_behind_stored: failure.is_behind_waiting(),
                     is_behind_failed: failure.cancel_cause() == Some(CancelCause::BehindFailed),
                     left_state: matches!(failure.cancel_cause(), Some(CancelCause::LeftState(_))),
                     is_data_error: failure.describes_data(),

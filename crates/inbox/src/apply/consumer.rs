@@ -8,7 +8,7 @@ use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::learned::HAD_RETENTION;
 use super::read::DecodedMessage;
-use super::{Job, JobDone, JobFailure, Origin, RateGate, Task, format, leased, slot, startup};
+use super::{Batch, BatchDone, BatchFailure, Origin, RateGate, Task, format, leased, slot, startup};
 use crate::api::handler::{BULK, Handler, Options};
 use crate::api::spec::Bound;
 use crate::api::{Access, HandlerSpec, NeedsOf, Store};
@@ -30,9 +30,14 @@ use handstamp_flow::{Millis, Versions};
 pub struct Consumer<DB: Store>(HandlerInstance<DB>);
 
 type Cancel<'a> = BoxFuture<'a, ()>;
-type Running<'a> = BoxFuture<'a, Result<JobDone, JobFailure>>;
-type Run<DB> =
-    for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a [&'a Message], &'a Job, Cancel<'a>) -> Running<'a>;
+type Running<'a> = BoxFuture<'a, Result<BatchDone, BatchFailure>>;
+type Run<DB> = for<'a> fn(
+    &'a Consumer<DB>,
+    &'a Connections<DB>,
+    &'a [&'a Message],
+    &'a Batch,
+    Cancel<'a>,
+) -> Running<'a>;
 type Apply<DB> = for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>, &'a Message, Cancel<'a>) -> Running<'a>;
 type Start<DB> = for<'a> fn(&'a Consumer<DB>, &'a Connections<DB>) -> BoxFuture<'a, Result<(), Failure>>;
 
@@ -44,8 +49,8 @@ struct EntryPoints<DB: Store> {
 
 impl<DB: Store> EntryPoints<DB> {
     const NEW: Self = Self {
-        run: |consumer, connections, messages, job, cancel| {
-            Box::pin(consumer.run_job(connections, messages, job, cancel))
+        run: |consumer, connections, messages, batch, cancel| {
+            Box::pin(consumer.run_batch(connections, messages, batch, cancel))
         },
         start: |consumer, connections| Box::pin(startup::check(consumer, connections)),
         apply: |consumer, connections, message, cancel| {
@@ -115,7 +120,7 @@ impl<DB: Store> Consumer<DB> {
     }
 
     /// Returns how many held messages may share a transaction.
-    pub fn held_batch(&self) -> usize {
+    pub fn waiting_batch_size(&self) -> usize {
         let options = self.options();
         if options.lease.is_some() { 1 } else { options.batch_size() }
     }
@@ -173,13 +178,13 @@ impl<DB: Store> Consumer<DB> {
     /// if its Avro schema is not cached yet.
     pub fn unreadable(&self, message: &Message) -> Option<String> {
         let message = &format::decode_offline(self.spec().format, message)?;
-        DecodedMessage::of(self.spec(), message, &Job::direct()).park_cause.map(|cause| cause.error)
+        DecodedMessage::of(self.spec(), message, &Batch::direct()).park_cause.map(|cause| cause.error)
     }
 
     /// Returns the stored form of a message's key. An Avro message must have run before, which caches its schema.
     pub fn stored_key(&self, message: &Message) -> Option<Vec<u8>> {
         let message = &format::decode_offline(self.spec().format, message)?;
-        DecodedMessage::of(self.spec(), message, &Job::direct()).stored
+        DecodedMessage::of(self.spec(), message, &Batch::direct()).stored
     }
 
     /// Returns the same without decoding the handler's arguments, which may be what crashed a process. An unreadable key
@@ -205,10 +210,10 @@ impl<DB: Store> Consumer<DB> {
         &'a self,
         connections: &'a Connections<DB>,
         messages: &'a [&'a Message],
-        job: &'a Job,
+        batch: &'a Batch,
         cancel: Cancel<'a>,
     ) -> Running<'a> {
-        (precompiled!(EntryPoints<DB>).run)(self, connections, messages, job, cancel)
+        (precompiled!(EntryPoints<DB>).run)(self, connections, messages, batch, cancel)
     }
 
     /// Records a deploy before its first direct call, which may come only after the next deploy. That call reports a failure.
@@ -239,60 +244,60 @@ impl<DB: Store> Consumer<DB> {
         pool: &Pool<DB>,
         transaction: Transaction<'static, DB>,
         message: &Message,
-    ) -> Result<(Transaction<'static, DB>, JobDone), JobFailure> {
+    ) -> Result<(Transaction<'static, DB>, BatchDone), BatchFailure> {
         if self.spec().options.lease.is_some() {
             let text = format!(
                 "consumer `{}` has `effect = lease(…)`, whose call cannot run inside a transaction; use `Outbox::enqueue`",
                 self.name()
             );
-            return Err(JobFailure::elsewhere(Failure::new(FailureKind::Configuration, text)));
+            return Err(BatchFailure::elsewhere(Failure::new(FailureKind::Configuration, text)));
         }
         let connections = Connections::joining(pool, transaction);
         let done = self.apply(&connections, message).await?;
-        Ok((connections.leave().map_err(JobFailure::elsewhere)?, done))
+        Ok((connections.leave().map_err(BatchFailure::elsewhere)?, done))
     }
 
-    async fn run_job(
+    async fn run_batch(
         &self,
         connections: &Connections<DB>,
         messages: &[&Message],
-        job: &Job,
+        batch: &Batch,
         cancel: Cancel<'_>,
-    ) -> Result<JobDone, JobFailure> {
+    ) -> Result<BatchDone, BatchFailure> {
         // A job can begin another transaction after it was cancelled, which must then see the cancellation too.
         let mut cancel: Cancel<'_> = Box::pin(maybe_done(cancel));
-        let decoded = format::decode_all(self.spec().format, messages, job, cancel.as_mut()).await;
-        let (decoded, job) = match (decoded, &job.task, &job.origin) {
+        let decoded = format::decode_all(self.spec().format, messages, batch, cancel.as_mut()).await;
+        let (decoded, batch) = match (decoded, &batch.task, &batch.origin) {
             // The broker may be about to drop this message, so parking cannot wait for the schema registry.
             (Err(failure), Task::Park { error, .. }, Origin::Queue(_)) => {
-                (None, &Job { task: Task::ParkMalformed(format!("{failure}; {error}")), ..job.clone() })
+                (None, &Batch { task: Task::ParkMalformed(format!("{failure}; {error}")), ..batch.clone() })
             }
             (Err(_), &Task::Store { attempts, delay, .. }, _) => {
-                (None, &Job { task: Task::Store { attempts, delay, is_readable: false }, ..job.clone() })
+                (None, &Batch { task: Task::Store { attempts, delay, is_readable: false }, ..batch.clone() })
             }
-            (decoded, ..) => (decoded.map_err(JobFailure::elsewhere)?, job),
+            (decoded, ..) => (decoded.map_err(BatchFailure::elsewhere)?, batch),
         };
         let decoded: Option<Vec<_>> = decoded.as_ref().map(|decoded| decoded.iter().collect());
         let messages = decoded.as_deref().unwrap_or(messages);
-        let running = pin!(self.execute(connections, messages, job, cancel));
+        let running = pin!(self.execute(connections, messages, batch, cancel));
         let stores_batch =
-            self.spec().options.workers.is_some() && job.origin.is_broker() && messages.len() > 1;
+            self.spec().options.workers.is_some() && batch.origin.is_broker() && messages.len() > 1;
         let mut ended = if stores_batch { self.0.ingest.run(running).await } else { running.await };
         // A dead letter keeps to its schedule, or its key's live messages would wait for it indefinitely.
-        if let (Err(failed), Some(held)) = (&mut ended, job.held())
-            && held.rows.get(failed.at).is_some_and(|row| row.has_failed)
+        if let (Err(failed), Some(waiting)) = (&mut ended, batch.waiting())
+            && waiting.rows.get(failed.at).is_some_and(|row| row.has_failed)
         {
             failed.failure.count_postponement();
         }
-        if let (Err(JobFailure { failure, .. }), Some(guard), Some(letter), [message]) =
-            (&ended, self.spec().versions, job.letter(), messages)
+        if let (Err(BatchFailure { failure, .. }), Some(guard), Some(letter), [message]) =
+            (&ended, self.spec().versions, batch.letter(), messages)
             && failure.reason() == Some(Reason::Early)
             && let Ok(place) = guard.read(message)
         {
             let early = Early { consumer: self.name(), letter, place, error: failure.to_string() };
-            early.defer(connections.pool(), guard.versions).await.map_err(JobFailure::elsewhere)?;
+            early.defer(connections.pool(), guard.versions).await.map_err(BatchFailure::elsewhere)?;
         }
-        ended?.ok_or_else(|| JobFailure::elsewhere(self.unregistered()))
+        ended?.ok_or_else(|| BatchFailure::elsewhere(self.unregistered()))
     }
 
     async fn register_and_apply(
@@ -300,18 +305,18 @@ impl<DB: Store> Consumer<DB> {
         connections: &Connections<DB>,
         message: &Message,
         mut cancel: Cancel<'_>,
-    ) -> Result<JobDone, JobFailure> {
-        let message = format::decode(self.spec().format, message).await.map_err(JobFailure::elsewhere)?;
-        startup::check(self, connections).await.map_err(JobFailure::elsewhere)?;
+    ) -> Result<BatchDone, BatchFailure> {
+        let message = format::decode(self.spec().format, message).await.map_err(BatchFailure::elsewhere)?;
+        startup::check(self, connections).await.map_err(BatchFailure::elsewhere)?;
         let messages: [&Message; 1] = [&message];
-        let job = Job::direct();
-        if let Some(done) = self.execute(connections, &messages, &job, Box::pin(cancel.as_mut())).await? {
+        let batch = Batch::direct();
+        if let Some(done) = self.execute(connections, &messages, &batch, Box::pin(cancel.as_mut())).await? {
             return Ok(done);
         }
-        self.register(connections).await.map_err(JobFailure::elsewhere)?;
-        self.execute(connections, &messages, &job, cancel)
+        self.register(connections).await.map_err(BatchFailure::elsewhere)?;
+        self.execute(connections, &messages, &batch, cancel)
             .await?
-            .ok_or_else(|| JobFailure::elsewhere(self.unregistered()))
+            .ok_or_else(|| BatchFailure::elsewhere(self.unregistered()))
     }
 
     async fn register(&self, connections: &Connections<DB>) -> Result<(), Failure> {
@@ -336,15 +341,15 @@ impl<DB: Store> Consumer<DB> {
         &self,
         connections: &Connections<DB>,
         messages: &[&Message],
-        job: &Job,
+        batch: &Batch,
         mut cancel: Cancel<'_>,
-    ) -> Result<Option<JobDone>, JobFailure> {
+    ) -> Result<Option<BatchDone>, BatchFailure> {
         match (self.spec().options.lease, messages) {
             (Some(span), [message]) => {
-                Box::pin(leased::run(&self.0, connections, message, job, span, cancel.as_mut())).await
+                Box::pin(leased::run(&self.0, connections, message, batch, span, cancel.as_mut())).await
             }
             _ => {
-                slot::execute(&self.0, connections, messages, job, cancel.as_mut(), &mut CallPhase::None)
+                slot::execute(&self.0, connections, messages, batch, cancel.as_mut(), &mut CallPhase::None)
                     .await
             }
         }

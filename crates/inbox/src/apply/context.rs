@@ -1,4 +1,4 @@
-use super::Job;
+use super::Batch;
 use super::read::DecodedMessage;
 use super::units::BatchUnits;
 use crate::api::Store;
@@ -28,7 +28,7 @@ pub(super) struct BatchContext<'a, DB: Store> {
     pub(super) retries: Option<RetrySchedule>,
     /// The initial version of an entity with no applied events.
     pub(super) start: Option<i64>,
-    pub(super) job: &'a Job,
+    pub(super) batch: &'a Batch,
     pub(super) units: BatchUnits<'a>,
 }
 
@@ -36,12 +36,12 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
     /// Returns a message's partition and offset, if progress is tracked.
     pub(super) fn position(&self, message: &Message) -> Option<(&'a TrackedPartition, i64)> {
         let Place { part, offset, .. } = self.place(message)?;
-        Some((&self.job.partitions()[part].partition, offset.0))
+        Some((&self.batch.partitions()[part].partition, offset.0))
     }
 
     /// Returns a message's position for the transaction machine.
     pub(super) fn place(&self, message: &Message) -> Option<Place> {
-        let (position, partitions) = (message.position()?, self.job.partitions());
+        let (position, partitions) = (message.position()?, self.batch.partitions());
         let part =
             partitions.iter().position(|tracking| tracking.partition.partition == position.partition)?;
         Some(Place {
@@ -71,11 +71,11 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
         ClaimRequest {
             consumer: self.consumer,
             definition: self.key_definition,
-            partitions: self.job.partitions(),
+            partitions: self.batch.partitions(),
             by_day: self.by_day,
             expects_new: self.expects_new,
             is_lookup: self.only_stores,
-            starts_batch: self.job.coordination != Some(Coordination::Serial)
+            starts_batch: self.batch.coordination != Some(Coordination::Serial)
                 && !self.only_stores
                 && messages.len() > 1
                 && messages.iter().all(|message| message.entity.is_none() && message.event_time.is_none()),

@@ -1,7 +1,7 @@
 //! Applies a handler's `format` before its transaction opens, so that a slow schema registry holds no locks.
 
 use super::call::{Cancel, cancelled};
-use super::{Job, Task};
+use super::{Batch, Task};
 use crate::failure::{CancelCause, Failure, FailureKind};
 use handstamp_core::format::{Format, RegistryError};
 use handstamp_core::message::Message;
@@ -10,10 +10,10 @@ use handstamp_core::message::Message;
 pub(super) async fn decode_all(
     format: Option<Format>,
     messages: &[&Message],
-    job: &Job,
+    batch: &Batch,
     cancel: Cancel<'_>,
 ) -> Result<Option<Vec<Message>>, Failure> {
-    let Some(format) = format.filter(|_| !matches!(job.task, Task::ParkMalformed(_))) else {
+    let Some(format) = format.filter(|_| !matches!(batch.task, Task::ParkMalformed(_))) else {
         return Ok(None);
     };
     let decode = async {

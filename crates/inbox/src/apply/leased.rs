@@ -16,7 +16,7 @@ use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::units::BatchUnits;
-use super::{HeldRow, Job, JobDone, JobFailure, Task, slot};
+use super::{Batch, BatchDone, BatchFailure, BatchRow, Task, slot};
 use crate::api::Store;
 use crate::api::effects::Call;
 use crate::api::spec::{Input, Target};
@@ -37,10 +37,10 @@ pub(super) async fn run<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
     message: &Message,
-    job: &Job,
+    batch: &Batch,
     duration: Duration,
     cancel: Cancel<'_>,
-) -> Result<Option<JobDone>, JobFailure> {
+) -> Result<Option<BatchDone>, BatchFailure> {
     let (cancel, is_cancelled) = (cancel.shared(), &AtomicBool::new(false));
     let own_cancel = pin!(maybe_done(cancel.clone()));
     let abandoned = async {
@@ -48,37 +48,37 @@ pub(super) async fn run<DB: Store>(
         is_cancelled.store(true, Ordering::Relaxed);
         sleep(CANCEL_TIMEOUT).await;
     };
-    let call_job = CallJob { handler, connections, message, job, duration, is_cancelled };
+    let call_batch = CallBatch { handler, connections, message, batch, duration, is_cancelled };
     tokio::select! {
         biased;
-        () = abandoned => Err(JobFailure::elsewhere(cancelled())),
-        result = check_and_call(&call_job, own_cancel) => result,
+        () = abandoned => Err(BatchFailure::elsewhere(cancelled())),
+        result = check_and_call(&call_batch, own_cancel) => result,
     }
 }
 
 async fn check_and_call<DB: Store>(
-    call_job: &CallJob<'_, DB>,
+    call_batch: &CallBatch<'_, DB>,
     mut cancel: Cancel<'_>,
-) -> Result<Option<JobDone>, JobFailure> {
-    let CallJob { handler, connections, message, job, .. } = *call_job;
+) -> Result<Option<BatchDone>, BatchFailure> {
+    let CallBatch { handler, connections, message, batch, .. } = *call_batch;
     let (messages, mut phase) = ([message], CallPhase::Before);
-    let checked = slot::execute(handler, connections, &messages, job, cancel.as_mut(), &mut phase).await;
+    let checked = slot::execute(handler, connections, &messages, batch, cancel.as_mut(), &mut phase).await;
     // Only a new message needs the call. Any other outcome is final.
     if !matches!(phase, CallPhase::Due) {
         return checked;
     }
     let DecodedMessage { key: Some(key), stored: Some(stored), each: Some(_), .. } =
-        DecodedMessage::of(&handler.spec, message, job)
+        DecodedMessage::of(&handler.spec, message, batch)
     else {
         return checked;
     };
-    match call_job.call(&key, &stored, cancel.as_mut()).await.map_err(JobFailure::elsewhere)? {
-        CallOutcome::Made(lease, effects) => call_job.write_effects(lease, effects, cancel).await,
+    match call_batch.call(&key, &stored, cancel.as_mut()).await.map_err(BatchFailure::elsewhere)? {
+        CallOutcome::Made(lease, effects) => call_batch.write_effects(lease, effects, cancel).await,
         CallOutcome::AlreadyApplied => {
-            slot::execute(handler, connections, &messages, job, cancel, &mut CallPhase::Before).await
+            slot::execute(handler, connections, &messages, batch, cancel, &mut CallPhase::Before).await
         }
-        CallOutcome::UnitBusy => Err(JobFailure::waiting()),
-        CallOutcome::Park(failure) => park(handler, connections, message, job, &failure).await,
+        CallOutcome::UnitBusy => Err(BatchFailure::waiting()),
+        CallOutcome::Park(failure) => park(handler, connections, message, batch, &failure).await,
     }
 }
 
@@ -94,16 +94,16 @@ enum CallOutcome<E> {
 }
 
 /// The job of a new message that needs an external call.
-struct CallJob<'a, DB: Store> {
+struct CallBatch<'a, DB: Store> {
     handler: &'a HandlerInstance<DB>,
     connections: &'a Connections<DB>,
     message: &'a Message,
-    job: &'a Job,
+    batch: &'a Batch,
     duration: Duration,
     is_cancelled: &'a AtomicBool,
 }
 
-impl<DB: Store> CallJob<'_, DB> {
+impl<DB: Store> CallBatch<'_, DB> {
     /// Takes the lease, and makes the call if the history of earlier calls allows it.
     async fn call(
         &self,
@@ -111,7 +111,7 @@ impl<DB: Store> CallJob<'_, DB> {
         stored_key: &[u8],
         cancel: Cancel<'_>,
     ) -> Result<CallOutcome<DB::Effects>, Failure> {
-        let Self { handler, connections, message, job, duration, is_cancelled } = *self;
+        let Self { handler, connections, message, batch, duration, is_cancelled } = *self;
         let arguments = || {
             let extracted = caught(|| (handler.spec.extract)(message, key));
             extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
@@ -124,8 +124,8 @@ impl<DB: Store> CallJob<'_, DB> {
             idempotency_key: &idempotency_key,
             duration,
             on_unknown: handler.spec.options.on_unknown,
-            letter: job.letter(),
-            units: BatchUnits::of(&handler.spec, job, &[message]).locks,
+            letter: batch.letter(),
+            units: BatchUnits::of(&handler.spec, batch, &[message]).locks,
             rate_limit: handler.spec.options.rate_limit,
             is_cancelled: Some(is_cancelled),
         };
@@ -133,7 +133,7 @@ impl<DB: Store> CallJob<'_, DB> {
             Some(gate) => gate.take(connections, &request).await,
             None => calls::take(connections, &request).await,
         };
-        job.held().into_iter().flat_map(|held| &held.rows).for_each(HeldRow::leave_place);
+        batch.waiting().into_iter().flat_map(|waiting| &waiting.rows).for_each(BatchRow::leave_place);
         let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy, since, .. }) =
             taken?
         else {
@@ -143,11 +143,11 @@ impl<DB: Store> CallJob<'_, DB> {
             _ if is_unit_busy => Ok(CallOutcome::UnitBusy),
             (CallDecision::Skip, Some(lease)) => Ok(CallOutcome::Made(lease, DB::Effects::default())),
             (CallDecision::Make, Some(lease)) => {
-                let call = Call { idempotency_key, attempt: job.attempt, may_have_acted: open > 0 };
+                let call = Call { idempotency_key, attempt: batch.attempt, may_have_acted: open > 0 };
                 let leased = Leased { handler, connections, lease, duration, since, call, is_cancelled };
                 match leased.make(arguments, cancel).await {
                     Ok(effects) => Ok(CallOutcome::Made(lease, effects)),
-                    Err(failure) if failure.kind() == FailureKind::Rejected && !job.origin.is_broker() => {
+                    Err(failure) if failure.kind() == FailureKind::Rejected && !batch.origin.is_broker() => {
                         Ok(CallOutcome::Park(failure))
                     }
                     Err(failure) => Err(failure.with_key(Some(key))),
@@ -164,7 +164,7 @@ impl<DB: Store> CallJob<'_, DB> {
         lease: Lease,
         mut effects: DB::Effects,
         cancel: Cancel<'_>,
-    ) -> Result<Option<JobDone>, JobFailure> {
+    ) -> Result<Option<BatchDone>, BatchFailure> {
         let mut cancel = pin!(maybe_done(async {
             cancel.await;
             sleep(WRITE_GRACE).await;
@@ -204,10 +204,10 @@ impl<DB: Store> CallJob<'_, DB> {
         lease: Lease,
         phase: &mut CallPhase<DB>,
         cancel: Cancel<'_>,
-    ) -> Result<Option<JobDone>, JobFailure> {
-        let Self { handler, connections, message, job, duration, .. } = *self;
+    ) -> Result<Option<BatchDone>, BatchFailure> {
+        let Self { handler, connections, message, batch, duration, .. } = *self;
         let messages = [message];
-        let execute = slot::execute(handler, connections, &messages, job, cancel, phase);
+        let execute = slot::execute(handler, connections, &messages, batch, cancel, phase);
         let mut since = Instant::now();
         let lost = handler.renewals.until_lost(connections.pool(), lease, duration, &mut since);
         let (mut execute, mut lost) = (pin!(execute), pin!(lost));
@@ -238,7 +238,7 @@ fn call_in_progress(idempotency_key: &str, lease: Duration) -> Failure {
 }
 
 /// Releases the lease after its message is processed.
-async fn leave<DB: Store>(connections: &Connections<DB>, lease: Lease, done: Option<&JobDone>) {
+async fn leave<DB: Store>(connections: &Connections<DB>, lease: Lease, done: Option<&BatchDone>) {
     log_failure(match done.and_then(|done| done.dispositions.first()) {
         // Its transaction has deleted the lease.
         Some(Disposition::Applied) => Ok(()),
@@ -253,16 +253,16 @@ async fn park<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
     message: &Message,
-    job: &Job,
+    batch: &Batch,
     failure: &Failure,
-) -> Result<Option<JobDone>, JobFailure> {
+) -> Result<Option<BatchDone>, BatchFailure> {
     let (reason, error) = (failure.reason().unwrap_or(Reason::Rejected), report(failure));
-    if job.letter().is_some() {
-        return Err(JobFailure::elsewhere(Failure::new(FailureKind::Rejected, error).with_reason(reason)));
+    if batch.letter().is_some() {
+        return Err(BatchFailure::elsewhere(Failure::new(FailureKind::Rejected, error).with_reason(reason)));
     }
-    let job = Job { task: Task::Park { reason, error, attempts: job.attempt }, ..job.clone() };
+    let batch = Batch { task: Task::Park { reason, error, attempts: batch.attempt }, ..batch.clone() };
     let never = pin!(std::future::pending());
-    slot::execute(handler, connections, &[message], &job, never, &mut CallPhase::None).await
+    slot::execute(handler, connections, &[message], &batch, never, &mut CallPhase::None).await
 }
 
 /// Logs a failed lease update. No retry is needed, because the lease expires.
@@ -297,7 +297,7 @@ impl<DB: Store> Leased<'_, DB> {
             let mut effects = DB::Effects::default();
             DB::set_call(&mut effects, self.call.clone());
             let check = async { code.check(arguments()?, &mut effects).await };
-            match self.held(check, cancel.as_mut()).await {
+            match self.waiting(check, cancel.as_mut()).await {
                 Ok(Some(true)) => return Ok(effects),
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
@@ -330,7 +330,7 @@ impl<DB: Store> Leased<'_, DB> {
             is_running = false;
             result
         };
-        let Err(failure) = self.held(handler, cancel).await else { return Ok(effects) };
+        let Err(failure) = self.waiting(handler, cancel).await else { return Ok(effects) };
         // A returned error means no effect unless it is marked `may_have_acted`. An interrupted call's
         // outcome is unknown.
         let may_have_acted = is_running || failure.may_have_acted();
@@ -347,7 +347,7 @@ impl<DB: Store> Leased<'_, DB> {
     }
 
     /// Runs user code while renewing the lease. Cancels it if the lease is lost.
-    async fn held<T>(
+    async fn waiting<T>(
         &mut self,
         work: impl Future<Output = Result<T, Failure>>,
         cancel: Cancel<'_>,

@@ -31,14 +31,14 @@ use serde::de::DeserializeOwned;
 use sqlx::Pool;
 
 pub use self::batch::{
-    Duplicate, Job, JobDone, JobFailure, Origin, ParkedMessage, QueueOrigin, SharingReport, Task, Times,
-    UnusableValue, summarise,
+    Batch, BatchDone, BatchFailure, Duplicate, Origin, ParkedMessage, QueueOrigin, SharingReport, Task,
+    Times, UnusableValue, summarise,
 };
 pub use self::caveats::{CallPath, caveats};
 pub use self::consumer::Consumer;
 pub use self::instance::key_definition;
 pub use self::rate_gate::RateGate;
-pub use self::waiting::{HeldOrigin, HeldRow, Tenure};
+pub use self::waiting::{BatchRow, Tenure, WaitingOrigin};
 use crate::api::DatabaseOf;
 use crate::api::handler::Handler;
 use crate::db::acquire;

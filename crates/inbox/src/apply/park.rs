@@ -9,7 +9,7 @@ use crate::db::{ConsumerId, Timed as _, within};
 use crate::failure::{CancelCause, Failure, FailureKind, Reason};
 use crate::keys;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
-use crate::waiting::{self, NewDeadLetter, order_keys, transitions};
+use crate::waiting::{self, NewRow, order_keys, transitions};
 use handstamp_core::error::storable;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_flow::Millis;
@@ -18,7 +18,7 @@ use handstamp_flow::Millis;
 /// neither the keys nor the progress.
 pub(super) async fn park_in_doubt<DB: Store>(
     connections: &Connections<DB>,
-    letters: &[NewDeadLetter<'_>],
+    letters: &[NewRow<'_>],
     failure: Failure,
 ) -> Failure {
     let parked = async {
@@ -45,12 +45,12 @@ impl ParkCause {
         consumer: ConsumerId,
         order_key: Option<&'a [u8]>,
         sequence: Option<(&'a [u8], i64)>,
-    ) -> NewDeadLetter<'a> {
+    ) -> NewRow<'a> {
         let retry_in = context
             .retries
             .filter(|_| self.reason == Reason::Failed)
             .and_then(|schedule| schedule.delay(Millis(0)));
-        NewDeadLetter {
+        NewRow {
             retry_in: retry_in.map(Into::into),
             consumer,
             reason: self.reason,
@@ -62,7 +62,7 @@ impl ParkCause {
             order_key,
             sequence,
             position: context.position(decoded.message),
-            source: if let Origin::Queue(queue) = &context.job.origin {
+            source: if let Origin::Queue(queue) = &context.batch.origin {
                 &queue.name
             } else {
                 waiting::DIRECT_SOURCE
@@ -75,7 +75,7 @@ impl ParkCause {
 /// one.
 pub(super) async fn write_blocking<DB: Store>(
     transaction: &mut Transaction<DB>,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> Result<Option<i64>, Failure> {
     block_successors(transaction, letter).await?;
     let id = write(transaction, letter).await?;
@@ -92,7 +92,7 @@ pub(super) async fn write_blocking<DB: Store>(
 /// Fails with `Cancelled` if the block was lifted, so that the message can run now.
 async fn block_successors<DB: Store>(
     transaction: &mut Transaction<DB>,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> Result<(), Failure> {
     let Some(order_key) = letter.order_key else { return Ok(()) };
     let connection = transaction.connection();
@@ -112,10 +112,10 @@ async fn block_successors<DB: Store>(
 /// Writes a dead letter in the open transaction. Returns its id, unless the message already has one.
 pub(super) async fn write<DB: Store>(
     transaction: &mut Transaction<DB>,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> Result<Option<i64>, Failure> {
     let error = storable(letter.error);
-    let letter = NewDeadLetter { error: &error, ..*letter };
+    let letter = NewRow { error: &error, ..*letter };
     let id =
         waiting::park::<DB>(transaction.connection(), &letter).timed::<DB>("writing a dead letter").await?;
     failpoint::reached(Point::InDeadLetter);
@@ -130,7 +130,7 @@ pub(super) async fn store<DB: Store>(
     messages: &mut [DecodedMessage<'_>],
 ) -> Result<(), Failure> {
     let failed = |error| Failure::environment("storing messages", error);
-    let (attempts, delay) = match context.job.task {
+    let (attempts, delay) = match context.batch.task {
         Task::Store { attempts, delay, .. } => (attempts, Some(delay)),
         _ => (0, None),
     };
@@ -143,7 +143,7 @@ pub(super) async fn store<DB: Store>(
             .map(|version| (&*version.entity, version.number));
         let order_key = order_key.as_ref().or(unit_key.as_ref()).map(<[u8; 16]>::as_slice);
         let letter = cause.letter(context, decoded, consumer, order_key, sequence);
-        letters.push(NewDeadLetter { retry_in: delay, ..letter });
+        letters.push(NewRow { retry_in: delay, ..letter });
     }
     let keys: BTreeSet<_> =
         letters.iter().filter_map(|letter| letter.order_key).filter(|_| context.stored_block).collect();
@@ -156,8 +156,8 @@ pub(super) async fn store<DB: Store>(
         within(DB::STATEMENT_TIMEOUT, transitions::store_all::<DB>(transaction.connection(), &letters)).await
     } else {
         let entities = Vec::from_iter(entities);
-        let held = DB::hold_versions(transaction.connection(), consumer, &entities, context.start);
-        within(DB::STATEMENT_TIMEOUT, held).await.map(|_| false)
+        let waiting = DB::lock_versions(transaction.connection(), consumer, &entities, context.start);
+        within(DB::STATEMENT_TIMEOUT, waiting).await.map(|_| false)
     };
     if !inserted.map_err(failed)? {
         for letter in &letters {

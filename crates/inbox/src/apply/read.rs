@@ -3,7 +3,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::call::caught;
 use super::cause::ParkCause;
 use super::learned::HAD_RETENTION;
-use super::{Job, Origin, Task, Tenure, UnusableValue};
+use super::{Batch, Origin, Task, Tenure, UnusableValue};
 use crate::api::HandlerSpec;
 use crate::api::handler::{OnCollision, OnLate, OnTombstone};
 use crate::api::spec::Extracted;
@@ -46,10 +46,10 @@ pub(super) struct DecodedMessage<'a> {
 
 impl<'a> DecodedMessage<'a> {
     /// Reads everything that is needed before a transaction is opened.
-    pub(super) fn of(spec: &HandlerSpec, message: &'a Message, job: &Job) -> Self {
-        let decoded = Self::read(spec, message, job);
+    pub(super) fn of(spec: &HandlerSpec, message: &'a Message, batch: &Batch) -> Self {
+        let decoded = Self::read(spec, message, batch);
         // Skipping a held message would close it unapplied.
-        let is_held = job.held().is_some_and(|held| held.tenure != Tenure::Unchecked);
+        let is_held = batch.waiting().is_some_and(|waiting| waiting.tenure != Tenure::Unchecked);
         let (reason, error) = match decoded.intent {
             Intent::FilterOut if is_held => {
                 (Reason::Filter, "the message does not match `when`; drop it, or fix the filter")
@@ -59,16 +59,16 @@ impl<'a> DecodedMessage<'a> {
             }
             _ => return decoded,
         };
-        decoded.given_up(ParkCause { reason, error: error.to_owned(), attempts: job.attempt })
+        decoded.given_up(ParkCause { reason, error: error.to_owned(), attempts: batch.attempt })
     }
 
-    fn read(spec: &HandlerSpec, message: &'a Message, job: &Job) -> Self {
+    fn read(spec: &HandlerSpec, message: &'a Message, batch: &Batch) -> Self {
         let mut nothing = Self {
             message,
             intent: Intent::Skip,
             key: None,
             stored: None,
-            order_key: order_key(spec, message, job),
+            order_key: order_key(spec, message, batch),
             unit_key: None,
             unit: NO_UNIT,
             fingerprint: None,
@@ -78,12 +78,12 @@ impl<'a> DecodedMessage<'a> {
             each: None,
             park_cause: None,
         };
-        match &job.task {
+        match &batch.task {
             Task::ParkMalformed(error) => {
                 return nothing.given_up(ParkCause {
                     reason: Reason::Decode,
                     error: error.clone(),
-                    attempts: job.attempt,
+                    attempts: batch.attempt,
                 });
             }
             Task::Store { is_readable: false, .. } => return Self { intent: Intent::Store, ..nothing },
@@ -95,27 +95,27 @@ impl<'a> DecodedMessage<'a> {
         match caught(|| spec.filter.evaluate(message, &mut nothing.near_miss)) {
             Ok(true) => {
                 if let Some(error) = misread(true) {
-                    return nothing.unreadable(job, Reason::Filter, error);
+                    return nothing.unreadable(batch, Reason::Filter, error);
                 }
             }
             Ok(false) => {
-                let is_deleted = matches!(job.origin, Origin::Queue(_));
+                let is_deleted = matches!(batch.origin, Origin::Queue(_));
                 return match is_deleted
                     .then(|| misread(false).or_else(|| spec.filter.ambiguity(message)))
                     .flatten()
                 {
-                    Some(doubt) => nothing.unreadable(job, Reason::Filter, doubt),
+                    Some(doubt) => nothing.unreadable(batch, Reason::Filter, doubt),
                     None => Self { intent: Intent::FilterOut, ..nothing },
                 };
             }
-            Err(error) => return nothing.unreadable(job, Reason::Filter, error),
+            Err(error) => return nothing.unreadable(batch, Reason::Filter, error),
         }
         if message.payload().is_none() && (spec.needs_payload || spec.key.needs_payload()) {
             // Check this first, because reading a key from a tombstone's payload would fail.
             return match spec.options.on_tombstone {
                 OnTombstone::Skip => nothing,
                 OnTombstone::Park => nothing.unreadable(
-                    job,
+                    batch,
                     Reason::Tombstone,
                     "the message has no payload (a tombstone)".to_owned(),
                 ),
@@ -130,33 +130,33 @@ impl<'a> DecodedMessage<'a> {
         let nothing = Self { version, ..nothing };
         let key = match caught(|| spec.key.read(message)) {
             Ok(key) => key,
-            Err(error) => return nothing.unreadable(job, Reason::Key, error + &spec.key.advice(message)),
+            Err(error) => return nothing.unreadable(batch, Reason::Key, error + &spec.key.advice(message)),
         };
         if spec.options.by_day
             && let Err(why) = dated(&key, SystemTime::now())
         {
-            return nothing.unreadable(job, Reason::Key, why);
+            return nothing.unreadable(batch, Reason::Key, why);
         }
         let keyed = if spec.options.upsert {
             Self { key: Some(key.clone()), ..nothing }
         } else {
             let fingerprint =
                 (spec.options.on_collision != OnCollision::Off).then(|| spec.fingerprint(message));
-            let event_time = checked_time(spec, message, &key, job);
+            let event_time = checked_time(spec, message, &key, batch);
             Self { stored: Some(key.stored()), key: Some(key.clone()), fingerprint, event_time, ..nothing }
         };
         if let Some(error) = unversioned {
-            return keyed.unreadable(job, Reason::Version, error);
+            return keyed.unreadable(batch, Reason::Version, error);
         }
-        if let Task::Park { reason, error, attempts } = &job.task {
+        if let Task::Park { reason, error, attempts } = &batch.task {
             return keyed.given_up(ParkCause { reason: *reason, error: error.clone(), attempts: *attempts });
         }
-        if job.only_stores(spec) {
+        if batch.only_stores(spec) {
             return Self { intent: Intent::Store, ..keyed };
         }
         match caught(|| (spec.extract)(message, &key)) {
             Ok(each) => Self { intent: Intent::Apply, each: Some(each), ..keyed },
-            Err(error) => keyed.unreadable(job, Reason::Decode, error),
+            Err(error) => keyed.unreadable(batch, Reason::Decode, error),
         }
     }
 
@@ -186,9 +186,9 @@ impl<'a> DecodedMessage<'a> {
         problems.into_iter().filter_map(|(option, problem)| Some(UnusableValue { option, problem: problem? }))
     }
 
-    fn unreadable(self, job: &Job, reason: Reason, error: String) -> Self {
+    fn unreadable(self, batch: &Batch, reason: Reason, error: String) -> Self {
         let error = error + sns_advice(self.message);
-        self.given_up(ParkCause { reason, error, attempts: job.attempt })
+        self.given_up(ParkCause { reason, error, attempts: batch.attempt })
     }
 
     fn given_up(self, park_cause: ParkCause) -> Self {
@@ -197,11 +197,11 @@ impl<'a> DecodedMessage<'a> {
 }
 
 /// Reads the event's time if the handler checks for late events. A replay is exempt, because an operator has decided.
-fn checked_time(spec: &HandlerSpec, message: &Message, key: &Key, job: &Job) -> EventTime {
+fn checked_time(spec: &HandlerSpec, message: &Message, key: &Key, batch: &Batch) -> EventTime {
     let prunes = spec.options.retention.is_some();
     if !(prunes || HAD_RETENTION.contains(spec.type_id))
         || spec.options.on_late == OnLate::Apply
-        || job.letter().is_some()
+        || batch.letter().is_some()
     {
         return EventTime::Absent;
     }
@@ -239,13 +239,13 @@ fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
 pub(super) type OrderDigest = [u8; 16];
 
 /// Returns `None` unless the handler orders by key, and the message comes from a broker with a message key.
-fn order_key(spec: &HandlerSpec, message: &Message, job: &Job) -> Option<OrderDigest> {
+fn order_key(spec: &HandlerSpec, message: &Message, batch: &Batch) -> Option<OrderDigest> {
     let by_key = spec.options.order.is_by_key(spec.options.workers.is_some());
     let key = message.key().filter(|_| by_key)?;
-    let source = match &job.origin {
+    let source = match &batch.origin {
         Origin::Log(_) => &message.position()?.topic,
         Origin::Queue(queue) => &queue.name,
-        Origin::Direct | Origin::Held(_) => return None,
+        Origin::Direct | Origin::Waiting(_) => return None,
     };
     // NUL is a safe separator because topic names cannot contain it.
     digest(source, 0, key)

@@ -76,7 +76,7 @@ pub(super) async fn first_waiting<DB: Store>(
             };
             return Ok(Some((
                 index,
-                if has_failed { CancelCause::BehindFailed } else { CancelCause::BehindHeld },
+                if has_failed { CancelCause::BehindFailed } else { CancelCause::BehindWaiting },
             )));
         }
         found.blocked = !follows_stored;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::call::{Cancel, cancelled};
 use super::instance::HandlerInstance;
-use super::{Job, SharingReport};
+use super::{Batch, SharingReport};
 use crate::api::{Inbox, Store};
 use crate::failure::{Condition, Failure};
 use crate::transaction::guard::GuardFailure;
@@ -43,7 +43,7 @@ pub(super) struct BatchMonitor<'a> {
 
 impl<'a> BatchMonitor<'a> {
     pub(super) fn new<DB: Store>(
-        job: &Job,
+        batch: &Batch,
         messages: usize,
         handler: &'a HandlerInstance<DB>,
         is_unobserved: bool,
@@ -51,7 +51,7 @@ impl<'a> BatchMonitor<'a> {
         Self {
             is_unobserved,
             report: SharingReport::default(),
-            coordination: job.coordination,
+            coordination: batch.coordination,
             messages,
             uncounted: &handler.uncounted,
             fixed_subtransactions: 2 * u32::from(handler.spec.shares_savepoint),
@@ -73,8 +73,8 @@ impl<'a> BatchMonitor<'a> {
         }
         if self.coordination == Some(Coordination::Serial) {
             let started = Instant::now();
-            inbox.take_turn().await?;
-            self.report.turn_wait = Some(started.elapsed());
+            inbox.lock_serial_mode().await?;
+            self.report.serial_wait = Some(started.elapsed());
         }
         if self.is_batch() {
             let start = inbox.enter_batch().await?;

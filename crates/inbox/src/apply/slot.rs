@@ -5,7 +5,7 @@ use std::pin::pin;
 use super::call::{Cancel, cancelled};
 use super::context::CallPhase;
 use super::instance::HandlerInstance;
-use super::{Job, JobDone, JobFailure, Origin, Task, execute};
+use super::{Batch, BatchDone, BatchFailure, Origin, Task, execute};
 use crate::api::Store;
 use crate::transaction::pools::HandlerSlot;
 use crate::transaction::{Connections, SharedPool};
@@ -16,14 +16,14 @@ pub(super) async fn execute<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
     messages: &[&Message],
-    job: &Job,
+    batch: &Batch,
     mut cancel: Cancel<'_>,
     phase: &mut CallPhase<DB>,
-) -> Result<Option<JobDone>, JobFailure> {
-    let is_direct = matches!(job.origin, Origin::Direct);
+) -> Result<Option<BatchDone>, BatchFailure> {
+    let is_direct = matches!(batch.origin, Origin::Direct);
     // Storing must not wait for handlers, and a worker's external calls wait for connections of its own.
-    if !is_direct && (matches!(job.task, Task::Store { .. }) || handler.spec.options.lease.is_some()) {
-        let running = pin!(execute::execute(handler, connections, messages, job, cancel, phase));
+    if !is_direct && (matches!(batch.task, Task::Store { .. }) || handler.spec.options.lease.is_some()) {
+        let running = pin!(execute::execute(handler, connections, messages, batch, cancel, phase));
         return SharedPool::of(connections.pool()).scope(running).await;
     }
     let slot = tokio::select! {
@@ -31,6 +31,6 @@ pub(super) async fn execute<DB: Store>(
         slot = HandlerSlot::acquire(connections, is_direct) => slot,
         () = cancel.as_mut() => Err(cancelled()),
     };
-    let slot = slot.map_err(JobFailure::elsewhere)?;
-    slot.scope(pin!(execute::execute(handler, connections, messages, job, cancel, phase))).await
+    let slot = slot.map_err(BatchFailure::elsewhere)?;
+    slot.scope(pin!(execute::execute(handler, connections, messages, batch, cancel, phase))).await
 }

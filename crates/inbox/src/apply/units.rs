@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use super::{Job, Origin, Task};
+use super::{Batch, Origin, Task};
 use crate::api::{HandlerSpec, Store};
 use crate::db::{ConsumerId, Timed as _};
 use crate::failure::{CancelCause, Failure};
@@ -53,12 +53,12 @@ pub(super) fn of_queue(origin: &Origin, index: usize) -> i32 {
 }
 
 impl<'a> BatchUnits<'a> {
-    pub(super) fn of(spec: &HandlerSpec, job: &'a Job, messages: &[&'a Message]) -> Self {
+    pub(super) fn of(spec: &HandlerSpec, batch: &'a Batch, messages: &[&'a Message]) -> Self {
         let mut units = Self::default();
         let order = spec.options.order;
         if order == Order::None
-            || job.only_stores(spec)
-            || !matches!(job.task, Task::Apply | Task::Rehearse | Task::Pass)
+            || batch.only_stores(spec)
+            || !matches!(batch.task, Task::Apply | Task::Rehearse | Task::Pass)
         {
             return units;
         }
@@ -67,13 +67,15 @@ impl<'a> BatchUnits<'a> {
             order == Order::Key && spec.versions.is_some_and(|guard| guard.versions.start().is_some());
         for (index, message) in messages.iter().enumerate() {
             let key = message.key();
-            let place = match &job.origin {
+            let place = match &batch.origin {
                 Origin::Direct => None,
                 Origin::Log(_) if order == Order::Key && key.is_none() => None,
                 Origin::Log(_) => message.position().map(|at| (&*at.topic, Some(at.partition), Route::Live)),
-                Origin::Queue(queue) => Some((&*queue.name, Some(of_queue(&job.origin, index)), Route::Live)),
-                Origin::Held(held) => {
-                    held.rows.get(index).and_then(|row| Some((&*row.source, row.unit, row.route?)))
+                Origin::Queue(queue) => {
+                    Some((&*queue.name, Some(of_queue(&batch.origin, index)), Route::Live))
+                }
+                Origin::Waiting(waiting) => {
+                    waiting.rows.get(index).and_then(|row| Some((&*row.source, row.unit, row.route?)))
                 }
             };
             if let Some((source, unit, route)) = place.filter(|(_, unit, _)| *unit != Some(NO_UNIT)) {
@@ -86,7 +88,7 @@ impl<'a> BatchUnits<'a> {
                     source,
                     unit,
                     key,
-                    rank: job.rank(index),
+                    rank: batch.rank(index),
                     slots,
                 });
             }

@@ -10,15 +10,15 @@ use crate::db::ConsumerId;
 use crate::failure::{Failure, FailureKind};
 use crate::waiting::order_keys::UNIT_KEYS_END;
 use crate::waiting::{
-    APPLIED_ELSEWHERE, DIRECT_SOURCE, DeadLetter, NO_UNIT, REPLAYED, STALE, may_run, transitions,
+    APPLIED_ELSEWHERE, DIRECT_SOURCE, NO_UNIT, REPLAYED, STALE, WaitingRow, may_run, transitions,
 };
 use handstamp_flow::waiting::{Rank, Route, RunMode};
 use handstamp_flow::{Disposition, Order};
 
 /// The rows that a job's messages were read from.
 #[derive(Clone, Debug)]
-pub struct HeldOrigin {
-    pub rows: Vec<HeldRow>,
+pub struct WaitingOrigin {
+    pub rows: Vec<BatchRow>,
     pub tenure: Tenure,
 }
 
@@ -35,10 +35,10 @@ pub enum Tenure {
 
 /// What a transaction needs to know about a held message.
 #[derive(Clone, Debug)]
-pub struct HeldRow {
+pub struct BatchRow {
     pub rank: Rank,
     pub source: Arc<str>,
-    /// See [`DeadLetter::unit`].
+    /// See [`WaitingRow::unit`].
     pub unit: Option<i32>,
     /// `None` if it is ordered with no other message.
     pub route: Option<Route>,
@@ -50,7 +50,7 @@ pub struct HeldRow {
     pub(super) has_failed: bool,
 }
 
-impl HeldRow {
+impl BatchRow {
     /// Records that it no longer waits for a turn.
     pub fn leave_place(&self) {
         if let Some(place) = &self.place {
@@ -58,7 +58,7 @@ impl HeldRow {
         }
     }
 
-    pub fn of(spec: &HandlerSpec, letter: &DeadLetter) -> Self {
+    pub fn of(spec: &HandlerSpec, letter: &WaitingRow) -> Self {
         let is_stored = spec.options.workers.is_some();
         let by_key = spec.options.order.is_by_key(is_stored);
         let source = letter.topic.as_deref().or(letter.source.as_deref()).unwrap_or_default();
@@ -84,10 +84,10 @@ impl HeldRow {
     }
 }
 
-impl HeldOrigin {
+impl WaitingOrigin {
     pub(super) fn unchecked(id: i64) -> Self {
         let rank = Rank { id, level: 0 };
-        let row = HeldRow {
+        let row = BatchRow {
             rank,
             source: "".into(),
             unit: None,
@@ -119,10 +119,10 @@ impl HeldOrigin {
         }
         let first = &self.rows[0];
         // A job that is passing a failed retry has caused the rest itself.
-        let may_rest =
+        let may_back_off =
             is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Waiting);
         let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tries, is_leased).await?
-            && !(may_rest && may_run::backs_off::<DB>(connection, consumer, first.rank.id).await?);
+            && !(may_back_off && may_run::backs_off::<DB>(connection, consumer, first.rank.id).await?);
         may_run.then_some(()).ok_or_else(superseded)
     }
 

@@ -171,7 +171,7 @@ pub async fn take<DB: TransactionStore>(
     }
     let mut rate = None;
     if let Some(limit) = request.rate_limit.filter(|_| decision == CallDecision::Make && !is_unit_busy) {
-        rate = Some(rate_limits::take_turn::<DB>(connection, consumer, limit).timed::<DB>(step).await?);
+        rate = Some(rate_limits::take_permit::<DB>(connection, consumer, limit).timed::<DB>(step).await?);
     }
     let is_early = rate.is_some_and(|rate| rate.permit.is_none());
     let decision = if is_unit_busy || is_early { CallDecision::Wait } else { decision };

@@ -5,7 +5,7 @@ use crate::transaction::TransactionStore;
 use handstamp_flow::{RateDecision, RateLimit};
 
 /// Takes the next turn if it has come. Other processes wait until the transaction ends.
-pub(super) async fn take_turn<DB: TransactionStore>(
+pub(super) async fn take_permit<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     limit: RateLimit,
@@ -22,9 +22,9 @@ pub(super) async fn take_turn<DB: TransactionStore>(
     .fetch_one(connection)
     .await?;
     let decision = limit.admit(last, now);
-    if let Some(turn) = decision.permit {
+    if let Some(permit) = decision.permit {
         let update = sql("UPDATE handstamp.rate_limits SET last_micros = $2 WHERE consumer = $1");
-        update.bind(consumer.0).bind(turn).execute(connection).await?;
+        update.bind(consumer.0).bind(permit).execute(connection).await?;
     }
     Ok(decision)
 }

@@ -34,7 +34,7 @@ pub(crate) async fn of_outbox<DB: Dialect>(
 }
 
 /// Returns the floor of a consumer's open messages that have an order key.
-pub(crate) async fn of_held<DB: Dialect>(
+pub(crate) async fn of_waiting<DB: Dialect>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     floors: &mut IdFloors,

@@ -6,14 +6,14 @@ use crate::db::{ConsumerId, Timed as _, expand, prepare_search, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::transitions::{self, Refusal};
-use crate::waiting::{DeadLetter, ROW};
+use crate::waiting::{ROW, WaitingRow};
 
 /// Dead letters that have a topic and are not yet forwarded to Kafka. They stay locked until [`Uncopied::done`].
 #[derive(Debug)]
 pub struct Uncopied<DB: TransactionStore> {
     transaction: Transaction<DB>,
     /// The dead letters, oldest first.
-    pub letters: Vec<DeadLetter>,
+    pub letters: Vec<WaitingRow>,
 }
 
 impl<DB: TransactionStore> Uncopied<DB> {

@@ -13,7 +13,7 @@ use sqlx::Pool;
 use crate::db::{Fragments, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::TransactionStore;
-use crate::waiting::{DeadLetter, ROW};
+use crate::waiting::{ROW, WaitingRow};
 
 /// Whether a [`Selection`] matches the row `d` of the consumer `c`, except for its `closed` field.
 const SELECTION: Fragments = &[(
@@ -48,7 +48,7 @@ pub async fn list<DB: TransactionStore>(
     consumer: Option<&str>,
     closed: bool,
     limit: u32,
-) -> Result<Vec<DeadLetter>, Failure> {
+) -> Result<Vec<WaitingRow>, Failure> {
     let consumer = consumer.map(str::to_owned);
     select(pool, &Selection { consumer, closed, ..Selection::default() }, limit).await
 }
@@ -61,7 +61,7 @@ pub async fn select<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
     limit: u32,
-) -> Result<Vec<DeadLetter>, Failure> {
+) -> Result<Vec<WaitingRow>, Failure> {
     sql(expand!("-- :ids, :consumer, :reason, :topic, :closed, :limit
          {select_rows} WHERE {is_selected} AND (:closed OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT :limit", ROW, SELECTION
     ))
@@ -80,8 +80,8 @@ pub async fn select<DB: TransactionStore>(
 ///
 /// # Errors
 /// `Configuration` if it does not exist; `Environment`.
-pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
-    let letter: Option<DeadLetter> = sql(expand!("{select_rows} WHERE d.id = $1", ROW))
+pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<WaitingRow, Failure> {
+    let letter: Option<WaitingRow> = sql(expand!("{select_rows} WHERE d.id = $1", ROW))
         .bind(id)
         .fetch_optional(&mut *acquire(pool).await?)
         .timed::<DB>("reading the dead letters")

@@ -205,7 +205,7 @@ pub async fn request_limited<DB: TransactionStore>(
     }
     let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
     transitions::schedule::<DB>(connection, &plan.letters, &delays).await?;
-    transitions::end_rests::<DB>(connection, &plan.letters).await?;
+    transitions::end_backoffs::<DB>(connection, &plan.letters).await?;
     if !plan.over_limit.is_empty() {
         // Workers would otherwise continue past the limit with the blocked messages of the same keys.
         let mut following = cancellable::<DB>(connection, &plan.letters).await?;

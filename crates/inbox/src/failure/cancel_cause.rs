@@ -8,7 +8,7 @@ pub enum CancelCause {
     /// The handler returned `postpone`.
     Postponed,
     /// Other messages of its ordering unit must run or finish first.
-    BehindHeld,
+    BehindWaiting,
     /// The same, and the first of those has failed.
     BehindFailed,
     /// It waited for its unit, so its snapshot is out of date.
@@ -36,9 +36,9 @@ pub enum CancelCause {
 impl CancelCause {
     /// Returns whether the job waits for other messages of its ordering unit.
     #[must_use]
-    pub fn is_behind_held(self) -> bool {
+    pub fn is_behind_waiting(self) -> bool {
         match self {
-            Self::BehindHeld | Self::BehindFailed | Self::OldSnapshot => true,
+            Self::BehindWaiting | Self::BehindFailed | Self::OldSnapshot => true,
             Self::Interrupted
             | Self::Postponed
             | Self::Unblocked

@@ -116,11 +116,11 @@ impl Failure {
         self.cancel_cause
     }
 
-    /// See [`CancelCause::is_behind_held`].
+    /// See [`CancelCause::is_behind_waiting`].
     #[doc(hidden)]
     #[must_use]
-    pub fn is_behind_held(&self) -> bool {
-        self.cancel_cause.is_some_and(CancelCause::is_behind_held)
+    pub fn is_behind_waiting(&self) -> bool {
+        self.cancel_cause.is_some_and(CancelCause::is_behind_waiting)
     }
 
     #[doc(hidden)]

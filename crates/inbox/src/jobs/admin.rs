@@ -1,4 +1,4 @@
-//! Lists and cancels jobs for operators. See [`DeadLetter::began_as_job`].
+//! Lists and cancels jobs for operators. See [`WaitingRow::began_as_job`].
 
 use sqlx::Pool;
 
@@ -8,7 +8,7 @@ use crate::dead_letters::{self, Selection, replays};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::versions::VersionStore;
-use crate::waiting::{DIRECT_SOURCE, DeadLetter, ROW, transitions};
+use crate::waiting::{DIRECT_SOURCE, ROW, WaitingRow, transitions};
 
 /// How many jobs, with their payloads, a cancellation holds in memory.
 const PAGE_SIZE: usize = 500;
@@ -19,11 +19,11 @@ pub async fn list<DB: TransactionStore>(
     consumer: Option<&str>,
     mut after: i64,
     limit: u32,
-) -> Result<Vec<DeadLetter>, Failure> {
+) -> Result<Vec<WaitingRow>, Failure> {
     let mut jobs = Vec::new();
     // Only the decoded headers tell a job from another stored message.
     while jobs.len() < limit as usize {
-        let page: Vec<DeadLetter> = sql(expand!("{select_rows} WHERE (d.reason = 'stored' OR d.was_stored) AND d.source = $1 AND d.closed_at IS NULL
+        let page: Vec<WaitingRow> = sql(expand!("{select_rows} WHERE (d.reason = 'stored' OR d.was_stored) AND d.source = $1 AND d.closed_at IS NULL
                AND ($2::text IS NULL OR c.name = $2) AND d.id > $3
              ORDER BY d.id LIMIT $4", ROW))
         .bind(DIRECT_SOURCE)
@@ -35,14 +35,14 @@ pub async fn list<DB: TransactionStore>(
         .await?;
         let Some(last) = page.last() else { break };
         after = last.id;
-        jobs.extend(page.into_iter().filter(DeadLetter::began_as_job));
+        jobs.extend(page.into_iter().filter(WaitingRow::began_as_job));
     }
     jobs.truncate(limit as usize);
     Ok(jobs)
 }
 
 /// Looks up a job. Fails with `Configuration` if there is none.
-pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<DeadLetter, Failure> {
+pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<WaitingRow, Failure> {
     let text = match dead_letters::show(pool, id).await {
         Ok(row) if row.began_as_job() => return Ok(row),
         Ok(_) => format!("{id} is a dead letter or stored message; see `handstamp dlq show {id}`"),
@@ -70,7 +70,7 @@ pub async fn cancel<DB: VersionStore>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<
     transitions::lock_for_closing::<DB>(connection, &ids).await?;
     let mut selection = Selection::default();
     for page in ids.chunks(PAGE_SIZE) {
-        let jobs: Vec<DeadLetter> = sql(expand!("{select_rows} WHERE d.id {in $1}", ROW))
+        let jobs: Vec<WaitingRow> = sql(expand!("{select_rows} WHERE d.id {in $1}", ROW))
             .bind_list(page)
             .fetch_all(connection)
             .timed::<DB>("reading jobs")
@@ -89,6 +89,6 @@ pub async fn cancel<DB: VersionStore>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<
 
 /// Returns whether [`cancel`] is the way to end a job. Otherwise it has ended, or has failed and is dropped as a dead letter.
 #[must_use]
-pub fn can_cancel(job: &DeadLetter) -> bool {
+pub fn can_cancel(job: &WaitingRow) -> bool {
     job.closed_at.is_none() && (job.is_job() || !job.needs_operator())
 }

@@ -31,7 +31,7 @@ pub(crate) async fn insert_job(
         Value::Integer(NO_UNIT.into()),
         Value::Bytes(job.key.as_deref()),
         Value::Bytes(job.order_key.as_ref().map(<[u8; 16]>::as_slice)),
-        Value::Integer(job.turn.into()),
+        Value::Integer(job.key_hash.into()),
     ];
     session.has_rows(INSERT, &values).await
 }
@@ -79,8 +79,9 @@ pub(crate) async fn insert_jobs(
         ];
         let numbers =
             [length(&bytes).map(|length| length + 1)].into_iter().chain(parts.map(|part| length(part?)));
-        for (column, number) in
-            columns.iter_mut().zip(numbers.chain([job.turn, job.attempts].map(|number| Some(number.into()))))
+        for (column, number) in columns
+            .iter_mut()
+            .zip(numbers.chain([job.key_hash, job.attempts].map(|number| Some(number.into()))))
         {
             column.push(number);
         }

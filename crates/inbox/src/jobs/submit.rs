@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{insert, unattended, wakeups};
 use crate::db::{self, Session, Syntax, id_sequences};
 use crate::failure::{Failure, FailureKind};
-use crate::waiting::{DIRECT_SOURCE, digest, order_keys, turn};
+use crate::waiting::{DIRECT_SOURCE, digest, key_hash, order_keys};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
@@ -27,7 +27,7 @@ pub(crate) struct NewJob {
     pub(super) key: Option<Vec<u8>>,
     pub(super) order_key: Option<[u8; 16]>,
     /// -1 without a key.
-    pub(super) turn: i32,
+    pub(super) key_hash: i32,
 }
 
 impl NewJob {
@@ -39,7 +39,7 @@ impl NewJob {
             digest: digest(&message, Some(&event_key)),
             headers: [message.headers().as_encoded(), job.headers.as_encoded()].concat(),
             order_key: job.key.as_deref().and_then(|key| order_keys::digest(DIRECT_SOURCE, 0, key)),
-            turn: job.key.as_deref().map_or(-1, turn),
+            key_hash: job.key.as_deref().map_or(-1, key_hash),
             key: job.key,
             event_key,
             payload,

@@ -67,7 +67,7 @@ pub trait OutboxStore: TransactionStore {
 
     /// Locks some shards that have events for a round until the transaction ends, starting at `first`. Skips locked
     /// shards. Returns `None` if the destination has no shards.
-    fn hold_shards(
+    fn lock_free_shards(
         connection: &mut Self::Connection,
         destination: &str,
         round: &Round,
@@ -125,7 +125,7 @@ impl FromRow for WaitingEvent {
         };
         let readiness = if row.get("is_passed")? {
             Readiness::Passed
-        } else if row.get("is_held")? {
+        } else if row.get("is_blocked")? {
             Readiness::Blocked
         } else if row.get::<Option<String>>("error")?.is_some_and(|error| error.starts_with(UNANSWERED)) {
             Readiness::Unanswered
@@ -303,9 +303,14 @@ async fn lock<DB: OutboxStore>(
             let Some(floors) = position.locate::<DB>(connection, destination, round, now).await? else {
                 return Ok(Err(NotLocked::Empty));
             };
-            let shards =
-                DB::hold_shards(connection, destination, round, &floors, position.turns.first_shard(round))
-                    .await?;
+            let shards = DB::lock_free_shards(
+                connection,
+                destination,
+                round,
+                &floors,
+                position.round_robin.first_shard(round),
+            )
+            .await?;
             if shards.as_ref().is_some_and(|shards| !shards.is_empty()) {
                 return Ok(Ok(shards));
             }

@@ -17,7 +17,7 @@ const SQLITE_LIMITS: ShardLimits = ShardLimits { events: 1_000, ..POSTGRES_LIMIT
 #[derive(Debug, Default)]
 pub struct RelayPosition {
     floors: IdFloors,
-    pub turns: RelayRoundRobin,
+    pub round_robin: RelayRoundRobin,
 }
 
 impl RelayPosition {
@@ -36,21 +36,25 @@ impl RelayPosition {
                     return Ok(None);
                 }
                 let (settled, epoch) = self.floors.settled();
-                self.turns.settle(epoch.to_owned(), settled);
+                self.round_robin.settle(epoch.to_owned(), settled);
                 self.floors.get()
             }
             Syntax::Sqlite => {
                 // With one writer, ids commit in order.
                 let last = sql("SELECT seq FROM sqlite_sequence WHERE name = 'handstamp_' || $1").bind(table);
-                self.turns.settle(String::new(), last.fetch_optional(connection).await?.unwrap_or(0));
+                self.round_robin.settle(String::new(), last.fetch_optional(connection).await?.unwrap_or(0));
                 &[0]
             }
         };
-        if let Some(read) = self.turns.first_events(round, floors) {
+        if let Some(read) = self.round_robin.first_events(round, floors) {
             let events = DB::waiting_events(connection, destination, round, &read, 1).await?;
-            self.turns.raise_floors(round, &read, &events.iter().map(WaitingEvent::row).collect::<Vec<_>>());
+            self.round_robin.raise_floors(
+                round,
+                &read,
+                &events.iter().map(WaitingEvent::row).collect::<Vec<_>>(),
+            );
         }
-        Ok(Some(self.turns.floors(round, floors)))
+        Ok(Some(self.round_robin.floors(round, floors)))
     }
 
     /// Reads a round's events from these locked shards. While they have only blocked events, it locks the next ones.
@@ -69,8 +73,9 @@ impl RelayPosition {
             }
             tried.append(&mut shards);
             let (floors, first) =
-                (self.turns.floors(round, self.floors.get()), self.turns.first_shard(round));
-            let next = DB::hold_shards(connection, destination, round, &floors, first).timed::<DB>(READING);
+                (self.round_robin.floors(round, self.floors.get()), self.round_robin.first_shard(round));
+            let next =
+                DB::lock_free_shards(connection, destination, round, &floors, first).timed::<DB>(READING);
             shards = next.await?.unwrap_or_default();
             shards.retain(|shard| !tried.contains(shard));
             if shards.is_empty() {
@@ -93,7 +98,7 @@ impl RelayPosition {
             (None, Syntax::Sqlite) => SQLITE_LIMITS,
         };
         let mut selection =
-            Selection::new(&mut self.turns, round, shards.unwrap_or(&[0]), self.floors.get(), limits);
+            Selection::new(&mut self.round_robin, round, shards.unwrap_or(&[0]), self.floors.get(), limits);
         let mut events = Vec::new();
         while let Some(read) = selection.next_read() {
             let found = DB::waiting_events(connection, destination, round, &read, limits.bytes);

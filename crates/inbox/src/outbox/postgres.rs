@@ -47,7 +47,7 @@ static ANY_FOR_SINK: Template = Template::new(
     &[ROUND],
 );
 
-static HOLD_SHARDS: Template = Template::new(
+static LOCK_FREE_SHARDS: Template = Template::new(
     "-- :topics, :is_isolated, :retries, :floors, :size, :first
      {select_shards_with_events}
      ORDER BY s.shard < :first, s.shard LIMIT least(:size, 16) FOR UPDATE OF s SKIP LOCKED",
@@ -61,12 +61,12 @@ const READ: &str = "
     -- :topics, :is_isolated, :retries, :floors, :shards, :limits, :skipping_blocked,
     -- :topic_shards, :passed_topics, :key_shards, :key_topics, :passed_keys, :bytes, :untils, :sink
     SELECT part.shard, id, event_id, topic, message_key,
-           CASE WHEN NOT (is_held OR is_passed) THEN payload END AS payload, headers, cluster, error, is_held, is_passed
+           CASE WHEN NOT (is_blocked OR is_passed) THEN payload END AS payload, headers, cluster, error, is_blocked, is_passed
     FROM unnest(:floors::int8[], :shards::int2[], :limits::int8[], :untils::int8[]) AS part (lowest, shard, size, until),
     LATERAL (
         SELECT e.*, row_number() OVER batch AS place, count(*) FILTER (WHERE is_passed) OVER batch AS passed,
                sum(octet_length(payload)) FILTER (WHERE NOT ({is_deferred})) OVER batch AS bytes,
-               count(retry_at) OVER batch > 0 AND (({is_deferred}) OR {follows_refused}) AS is_held
+               count(retry_at) OVER batch > 0 AND (({is_deferred}) OR {follows_refused}) AS is_blocked
         FROM (SELECT e.id, e.event_id, e.topic, e.message_key, e.payload, e.headers, e.error, e.retry_at,
                      {cluster} AS cluster, e.id >= part.until AND {is_passed} AS is_passed
               FROM {table} e WHERE {is_in_part}
@@ -201,7 +201,7 @@ impl OutboxStore for Postgres {
         update.execute(connection).await.map(drop)
     }
 
-    async fn hold_shards(
+    async fn lock_free_shards(
         connection: &mut PgConnection,
         destination: &str,
         round: &Round,
@@ -211,7 +211,7 @@ impl OutboxStore for Postgres {
         if destination != KAFKA {
             return Ok(None);
         }
-        bind_round(HOLD_SHARDS.text(), round, floors)
+        bind_round(LOCK_FREE_SHARDS.text(), round, floors)
             .bind(i64::from(round.size))
             .bind(first)
             .fetch_all(connection)
@@ -238,7 +238,7 @@ fn statements_match_their_snapshot() {
     let all = [
         ("ANY_FOR_KAFKA", &ANY_FOR_KAFKA),
         ("ANY_FOR_SINK", &ANY_FOR_SINK),
-        ("HOLD_SHARDS", &HOLD_SHARDS),
+        ("LOCK_FREE_SHARDS", &LOCK_FREE_SHARDS),
         ("READ_FOR_KAFKA", &READ_FOR_KAFKA),
         ("READ_FOR_SINK", &READ_FOR_SINK),
     ];

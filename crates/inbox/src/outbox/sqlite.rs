@@ -16,7 +16,7 @@ use handstamp_flow::relay::{Read, Readiness, Round};
 const EVENTS: Fragments = &[(
     "events",
     "events AS NOT MATERIALIZED (
-         SELECT retry_at IS NOT NULL AND NOT (:retries AND retry_at <= unixepoch()) AS is_held, {rows_where}
+         SELECT retry_at IS NOT NULL AND NOT (:retries AND retry_at <= unixepoch()) AS is_blocked, {rows_where}
            id >= :floor AND (topic IN (SELECT value FROM json_each(:topics))) = :is_isolated)",
 )];
 const OF_KAFKA: Fragments = &[("rows_where", "* FROM handstamp_outbox WHERE")];
@@ -25,7 +25,7 @@ const OF_SINK: Fragments =
 
 const ANY: &str = "
     -- :sink, :topics, :is_isolated, :retries, :floor
-    WITH {events} SELECT id FROM events WHERE NOT is_held ORDER BY id LIMIT 1";
+    WITH {events} SELECT id FROM events WHERE NOT is_blocked ORDER BY id LIMIT 1";
 static ANY_FOR_KAFKA: Template = Template::new(ANY, &[EVENTS, OF_KAFKA]);
 static ANY_FOR_SINK: Template = Template::new(ANY, &[EVENTS, OF_SINK]);
 
@@ -36,14 +36,14 @@ const READ: &str = "
         SELECT topic, message_key, min(id) AS id FROM events WHERE :skips_blocked AND retry_at IS NOT NULL
         GROUP BY topic, message_key
     )
-    SELECT 0, e.id, e.event_id, e.topic, e.message_key, CASE WHEN NOT is_held THEN e.payload END AS payload, e.headers,
-           e.cluster, e.error, is_held, e.retry_at IS NOT NULL AS is_refused, e.id >= :until AND is_passed AS is_passed
+    SELECT 0, e.id, e.event_id, e.topic, e.message_key, CASE WHEN NOT is_blocked THEN e.payload END AS payload, e.headers,
+           e.cluster, e.error, is_blocked, e.retry_at IS NOT NULL AS is_refused, e.id >= :until AND is_passed AS is_passed
     FROM (SELECT *, CASE WHEN topic IN (SELECT value FROM json_each(:passed_topics)) THEN TRUE
                          WHEN :passed_keys = '[]' THEN FALSE
                          ELSE hex(coalesce(message_key, event_id)) || ' ' || topic IN (SELECT value FROM json_each(:passed_keys))
                     END AS is_passed FROM events) e
     LEFT JOIN blockers b ON b.topic = e.topic AND b.message_key = e.message_key
-    WHERE CASE WHEN e.is_passed THEN e.id >= :until ELSE NOT (:skips_blocked AND is_held) END AND coalesce(b.id >= e.id, TRUE)
+    WHERE CASE WHEN e.is_passed THEN e.id >= :until ELSE NOT (:skips_blocked AND is_blocked) END AND coalesce(b.id >= e.id, TRUE)
     ORDER BY e.id LIMIT :limit";
 static READ_FOR_KAFKA: Template = Template::new(READ, &[EVENTS, OF_KAFKA]);
 static READ_FOR_SINK: Template = Template::new(READ, &[EVENTS, OF_SINK]);
@@ -155,7 +155,7 @@ impl OutboxStore for Sqlite {
         sqlx::query(update).bind(events.to_string()).execute(connection).await.map(drop)
     }
 
-    async fn hold_shards(
+    async fn lock_free_shards(
         _: &mut SqliteConnection,
         _: &str,
         _: &Round,

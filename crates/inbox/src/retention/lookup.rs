@@ -8,7 +8,7 @@ use crate::db::{self, ConsumerId, Timed as _, acquire, audit, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::{ProcessedAt, processed_at};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
-use crate::waiting::{DeadLetter, ROW};
+use crate::waiting::{ROW, WaitingRow};
 
 /// A key's inbox entry and dead letters.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub struct KeyStatus {
     /// When the key was claimed, if it is in the inbox.
     pub processed_at: Option<ProcessedAt>,
     /// The open and closed dead letters with this key, oldest first.
-    pub letters: Vec<DeadLetter>,
+    pub letters: Vec<WaitingRow>,
 }
 
 /// A key in its stored and display forms.
@@ -50,7 +50,7 @@ async fn letters<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     key: &[u8],
-) -> Result<Vec<DeadLetter>, Failure> {
+) -> Result<Vec<WaitingRow>, Failure> {
     sql(expand!("{select_rows} WHERE d.consumer = $1 AND d.event_key = $2 ORDER BY d.id", ROW))
         .bind(consumer.0)
         .bind(key)
@@ -115,7 +115,7 @@ pub async fn forget<DB: TransactionStore>(
 
 impl KeyStatus {
     /// Returns the open dead letters.
-    pub fn open(&self) -> impl Iterator<Item = &DeadLetter> {
+    pub fn open(&self) -> impl Iterator<Item = &WaitingRow> {
         self.letters.iter().filter(|letter| letter.closed_at.is_none())
     }
 

@@ -16,7 +16,7 @@ use handstamp_core::record::NewEvent;
 pub(super) const MAX_TIMERS: i64 = 200;
 pub(super) const MAX_BYTES: i64 = 4 << 20;
 /// Ends a search that keeps meeting the batches of other processes.
-const MAX_HELD_BACK: usize = 2_000;
+const MAX_BLOCKED: usize = 2_000;
 const STEP: &str = "firing timers";
 
 /// The database's time, and the due time of the first timer that has reached it, in Unix milliseconds.
@@ -45,12 +45,12 @@ pub async fn oldest_due<DB: TransactionStore>(pool: &Pool<DB>, from: i64) -> Res
 /// Fires a batch of the timers that became due at `from` or later, oldest first, and some of every other recipient and key.
 /// Returns their due times.
 pub async fn fire<DB: TransactionStore>(pool: &Pool<DB>, from: i64) -> Result<Vec<i64>, Failure> {
-    let mut held_back = Vec::new();
+    let mut blocked = Vec::new();
     let (mut transaction, timers) = loop {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-        let known = held_back.len();
-        let timers = take::<DB>(transaction.connection(), from, &mut held_back).timed::<DB>(STEP).await?;
-        if !timers.is_empty() || held_back.len() == known || held_back.len() > MAX_HELD_BACK {
+        let known = blocked.len();
+        let timers = take::<DB>(transaction.connection(), from, &mut blocked).timed::<DB>(STEP).await?;
+        if !timers.is_empty() || blocked.len() == known || blocked.len() > MAX_BLOCKED {
             break (transaction, timers);
         }
         // The whole batch must wait. Leave it to the process that has its predecessors, and search for other keys.
@@ -124,7 +124,7 @@ const LOCK_IN_GROUPS_ON_SQLITE: &str = "
 
 /// Selects those of the timers `$1` that follow another with their recipient and key. That one is being fired or cancelled by
 /// another transaction, or it committed after the search had passed it.
-const OUT_OF_TURN: &str = "
+const OUT_OF_ORDER: &str = "
     WITH batch AS MATERIALIZED (
         SELECT id, due_ms, consumer, destination, topic, message_key FROM handstamp.timers WHERE id {in $1}
     ), others AS MATERIALIZED (
@@ -146,32 +146,32 @@ const DELETE: &str = "
     RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers, cluster,
               (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient";
 
-/// Deletes a batch of due timers, and adds those that must wait for their turn to `held_back`.
+/// Deletes a batch of due timers, and adds those that must wait for their turn to `blocked`.
 async fn take<DB: TransactionStore>(
     connection: &mut DB::Connection,
     from: i64,
-    held_back: &mut Vec<String>,
+    blocked: &mut Vec<String>,
 ) -> sqlx::Result<Vec<TimerRow>> {
     prepare_search::<DB>(connection).await?;
     let mut due: Vec<(String, i64, bool)> = sql(expand!(LOCK_OLDEST, DUE))
         .bind(from)
         .bind(MAX_TIMERS)
-        .bind_list(&*held_back)
+        .bind_list(&*blocked)
         .fetch_all(connection)
         .await?;
     // With more than a batch, the oldest may all belong to one recipient or key.
     if i64::try_from(due.len()) == Ok(MAX_TIMERS) {
         // Without the signs, SQLite would seek on the first column only.
-        let turns = sql(expand!(DUE_GROUPS, &[("recipient", "t.consumer, t.destination, t.topic")]))
+        let groups = sql(expand!(DUE_GROUPS, &[("recipient", "t.consumer, t.destination, t.topic")]))
             .sqlite(expand!(DUE_GROUPS, &[("recipient", "+t.consumer, +t.destination, +t.topic")]));
-        let turns: Vec<String> = turns.fetch_all(connection).await?;
-        let share = (MAX_TIMERS / i64::try_from(turns.len().max(1)).unwrap_or(i64::MAX)).max(1);
+        let groups: Vec<String> = groups.fetch_all(connection).await?;
+        let share = (MAX_TIMERS / i64::try_from(groups.len().max(1)).unwrap_or(i64::MAX)).max(1);
         let statement = sql(expand!(LOCK_IN_GROUPS, DUE))
             .sqlite(expand!(LOCK_IN_GROUPS_ON_SQLITE, DUE))
             .bind(from)
             .bind(share);
         let mut others: Vec<(String, i64, bool)> =
-            statement.bind_list(&*held_back).bind_list(turns).fetch_all(connection).await?;
+            statement.bind_list(&*blocked).bind_list(groups).fetch_all(connection).await?;
         others.retain(|other| !due.contains(other));
         // Those come first, so that large old timers cannot use up the batch.
         due.splice(..0, others);
@@ -185,9 +185,9 @@ async fn take<DB: TransactionStore>(
         bytes += size;
     }
     if has_keys {
-        let waiting: Vec<String> = sql(OUT_OF_TURN).bind_list(&ids).fetch_all(connection).await?;
+        let waiting: Vec<String> = sql(OUT_OF_ORDER).bind_list(&ids).fetch_all(connection).await?;
         ids.retain(|id| !waiting.contains(id));
-        held_back.extend(waiting);
+        blocked.extend(waiting);
     }
     let mut timers: Vec<TimerRow> = sql(DELETE).bind_list(ids).fetch_all(connection).await?;
     timers.sort_by(|one, other| one.order.cmp(&other.order));

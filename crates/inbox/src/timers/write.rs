@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::jobs::{submit, unattended};
 use crate::outbox::publish::EventOrigin;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
-use crate::waiting::{self, DeadLetter, transitions};
+use crate::waiting::{self, WaitingRow, transitions};
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
 use handstamp_schedule::Occurrence;
@@ -82,8 +82,8 @@ impl NewTimer<'_> {
         let Self { origin, recipient, mut event, timing, declared_for } = self;
         let name = timing.name.as_deref();
         let (mut schedule, mut next, mut declared_until) = (None, Occurrence::default(), 0);
-        let (due, turn) = match &timing.due {
-            Due::Once(due) => (*due, turn(event.key.as_deref())),
+        let (due, key_hash) = match &timing.due {
+            Due::Once(due) => (*due, key_hash(event.key.as_deref())),
             Due::Repeats(repeats) => {
                 let calendar = repeats.calendar().map_err(|error| sqlx::Error::Encode(error.into()))?;
                 let now = now(session).await?;
@@ -110,7 +110,7 @@ impl NewTimer<'_> {
             Value::Bytes(event.payload.as_deref()),
             event.headers.as_encoded().into(),
             Value::Text(origin.cluster),
-            Value::Integer(turn.into()),
+            Value::Integer(key_hash.into()),
             Value::Text(schedule.as_deref()),
             Value::Integer(next.at),
             Value::Integer(next.local),
@@ -165,8 +165,8 @@ pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx
 }
 
 /// Spreads a recipient's keys over a few turns, so that a search can visit them all.
-fn turn(key: Option<&[u8]>) -> i32 {
-    key.map_or(0, |key| 1 + waiting::turn(key) % 63)
+fn key_hash(key: Option<&[u8]>) -> i32 {
+    key.map_or(0, |key| 1 + waiting::key_hash(key) % 63)
 }
 
 fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
@@ -179,10 +179,10 @@ fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
 }
 
 /// Turns a job into a timer, unless an operator or another worker has ended it. An ordered job stays, so that its
-/// successors wait. See [`DeadLetter::is_job`].
+/// successors wait. See [`WaitingRow::is_job`].
 pub async fn postpone<DB: TransactionStore>(
     pool: &Pool<DB>,
-    job: &DeadLetter,
+    job: &WaitingRow,
     delay: Duration,
 ) -> Result<(), Failure> {
     if job.order_key.is_some() {
@@ -204,7 +204,7 @@ pub async fn postpone<DB: TransactionStore>(
             SELECT $2, {unix_ms} + $3, $4, $5, consumer, consumer, attempts, payload, '', '', message_key, $6
             FROM handstamp.dead_letters
             WHERE id = $1 AND (reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL) IS TRUE {FOR UPDATE}")
-        .persistent(false).bind(job.id).bind(Uuid::now_v7().to_string()).bind(DueTime::after(delay).delay_ms).bind(&*event_id).bind(headers.as_encoded()).bind(turn(job.message_key.as_deref())).execute(connection).await?;
+        .persistent(false).bind(job.id).bind(Uuid::now_v7().to_string()).bind(DueTime::after(delay).delay_ms).bind(&*event_id).bind(headers.as_encoded()).bind(key_hash(job.message_key.as_deref())).execute(connection).await?;
         if copied == 1 {
             transitions::remove::<DB>(connection, job.id).await?;
         }

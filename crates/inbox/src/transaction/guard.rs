@@ -31,7 +31,7 @@ pub struct GuardedPartition {
 #[derive(Debug)]
 pub enum Guarded {
     /// The guard passed, and the transaction is still open.
-    Held,
+    Passed,
     /// COMMIT was sent with the guard and had this result.
     Committed(sqlx::Result<()>),
     /// The guard failed and wrote nothing.

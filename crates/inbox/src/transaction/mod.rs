@@ -181,7 +181,7 @@ impl<DB: TransactionStore> Transaction<DB> {
             watcher.commit(within(limit, DB::guard(&mut self.connection, &mut self.mark, guard))).await;
         self.was_cancelled = was_cancelled;
         match guarded {
-            Ok(Guarded::Held) => {}
+            Ok(Guarded::Passed) => {}
             Ok(Guarded::Broken) => return Ok(false),
             Ok(Guarded::Committed(result)) => self.committed = Some(result),
             Err(silence @ sqlx::Error::Io(_)) if !guard.partitions.is_empty() => {

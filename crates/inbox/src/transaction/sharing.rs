@@ -34,7 +34,7 @@ pub trait SharingStore: ClaimStore {
     ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send;
 
     /// Waits for the consumer's turn, which lasts until the transaction ends.
-    fn take_turn(
+    fn lock_serial_mode(
         connection: &mut Self::Connection,
         consumer: &str,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;

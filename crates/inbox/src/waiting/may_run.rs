@@ -12,7 +12,7 @@
 //!
 //! A routine changes with a new migration. `schema/postgres.sql` has the current ones.
 
-use super::{DeadLetter, STOPPED};
+use super::{STOPPED, WaitingRow};
 use crate::db::{ConsumerId, Fragments, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
@@ -74,7 +74,7 @@ pub(crate) const MAY_RUN: Fragments = &[
 ];
 
 /// Returns whether a row may run once the previous row of its order key has closed. Closing that one makes a blocked row due.
-pub(super) fn may_follow(row: &DeadLetter) -> bool {
+pub(super) fn may_follow(row: &WaitingRow) -> bool {
     row.is_due || row.state == WaitingState::Blocked
 }
 

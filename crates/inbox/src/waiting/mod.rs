@@ -12,10 +12,10 @@ mod row;
 pub mod transitions;
 pub mod versions;
 
-pub(crate) use self::park::turn;
-pub use self::park::{NewDeadLetter, digest, park};
-pub use self::row::DeadLetter;
+pub(crate) use self::park::key_hash;
+pub use self::park::{NewRow, digest, park};
 pub(crate) use self::row::ROW;
+pub use self::row::WaitingRow;
 pub use handstamp_flow::waiting::WaitingState;
 
 /// The `source` of a message that has no tracked position.

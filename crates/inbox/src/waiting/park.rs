@@ -17,7 +17,7 @@ pub(crate) const PREFIX_BYTES: usize = 16;
 
 /// A message to insert into the `dead_letters` table.
 #[derive(Clone, Copy, Debug)]
-pub struct NewDeadLetter<'a> {
+pub struct NewRow<'a> {
     /// The consumer that parks the message.
     pub consumer: ConsumerId,
     /// The reason for parking it.
@@ -45,15 +45,15 @@ pub struct NewDeadLetter<'a> {
     pub retry_in: Option<Duration>,
 }
 
-impl NewDeadLetter<'_> {
+impl NewRow<'_> {
     /// Returns in how many seconds a worker is to run it.
     pub(super) fn due_in(&self) -> Option<i32> {
         self.retry_in.map(db::seconds).or((self.reason == Reason::Stored).then_some(0))
     }
 
     /// Returns the turn of a stored message whose key orders nothing.
-    pub(crate) fn turn(&self) -> Option<i32> {
-        self.message.key().filter(|_| self.reason == Reason::Stored && self.order_key.is_none()).map(turn)
+    pub(crate) fn key_hash(&self) -> Option<i32> {
+        self.message.key().filter(|_| self.reason == Reason::Stored && self.order_key.is_none()).map(key_hash)
     }
 
     /// Returns whether it starts a schedule of retries.
@@ -77,7 +77,7 @@ impl NewDeadLetter<'_> {
 }
 
 /// Hashes a key for the column `turn`. Keys that collide only share their turns.
-pub(crate) fn turn(key: &[u8]) -> i32 {
+pub(crate) fn key_hash(key: &[u8]) -> i32 {
     i32::from_be_bytes(Sha256::digest(key).first_chunk().copied().unwrap_or_default()) & i32::MAX
 }
 
@@ -106,7 +106,7 @@ pub fn digest(message: &Message, key: Option<&[u8]>) -> [u8; 32] {
 /// Any database error.
 pub async fn park<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> sqlx::Result<Option<i64>> {
     for _ in 0..id_sequences::INSERT_ATTEMPTS {
         if let Some(id) = transitions::insert::<DB>(connection, letter).await? {
@@ -135,7 +135,7 @@ pub async fn park<DB: TransactionStore>(
 /// Returns the id of the message's row, if that is open.
 async fn open_id<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> sqlx::Result<Option<i64>> {
     const BY_POSITION: &str = r#"
         SELECT CASE WHEN closed_at IS NULL THEN id END FROM handstamp.dead_letters

@@ -1,6 +1,6 @@
 //! The failed messages that later ones with their message key must not overtake untried.
 
-use super::{DeadLetter, ROW, transitions};
+use super::{ROW, WaitingRow, transitions};
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
@@ -165,10 +165,10 @@ impl EarlierRetries {
 pub async fn load<DB: TransactionStore>(
     connections: &Connections<DB>,
     ids: &[i64],
-) -> Result<Vec<DeadLetter>, Failure> {
+) -> Result<Vec<WaitingRow>, Failure> {
     let mut transaction =
         Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
-    let mut letters: Vec<DeadLetter> = sql(expand!("{select_rows} WHERE d.id {in $1} ORDER BY d.id", ROW))
+    let mut letters: Vec<WaitingRow> = sql(expand!("{select_rows} WHERE d.id {in $1} ORDER BY d.id", ROW))
         .persistent(false)
         .bind_list(ids)
         .fetch_all(transaction.connection())

@@ -11,7 +11,7 @@ use crate::failure::Reason;
 use handstamp_core::message::{Headers, Message, Position};
 use handstamp_flow::waiting::{Rank, WaitingColumns, WaitingState};
 
-/// Selects the columns of a [`DeadLetter`] from the rows `d`, with their consumers `c`.
+/// Selects the columns of a [`WaitingRow`] from the rows `d`, with their consumers `c`.
 pub(crate) const ROW: Fragments = &[(
     "select_rows",
     r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
@@ -27,7 +27,7 @@ pub(crate) const ROW: Fragments = &[(
 /// A stored dead letter.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct DeadLetter {
+pub struct WaitingRow {
     /// The dead letter's id.
     pub id: i64,
     /// The consumer's name.
@@ -87,7 +87,7 @@ pub struct DeadLetter {
     /// Its partition, or a hash of its ordering unit at a queue broker. [`NO_UNIT`] if it has none, and `None` if unknown.
     pub unit: Option<i32>,
     /// A hash of its key, if that only shares turns.
-    pub turn: Option<i32>,
+    pub key_hash: Option<i32>,
     /// Its place among the failed messages with its message key.
     pub rank: Rank,
     /// Its entity and version, if it belongs to a sequence.
@@ -98,7 +98,7 @@ pub struct DeadLetter {
     was_stored: bool,
 }
 
-impl DeadLetter {
+impl WaitingRow {
     #[must_use]
     pub fn has_reason(&self, reason: Reason) -> bool {
         self.reason == reason.as_str()
@@ -175,7 +175,7 @@ impl DeadLetter {
     }
 }
 
-impl FromRow for DeadLetter {
+impl FromRow for WaitingRow {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         let bytes = |column| row.get::<Option<Vec<u8>>>(column).map(|bytes| bytes.map(Bytes::from));
         let mut replay_error: Option<String> = row.get("replay_error")?;
@@ -226,7 +226,7 @@ impl FromRow for DeadLetter {
             replay_error,
             is_due,
             unit: row.get("unit")?,
-            turn: row.get("turn")?,
+            key_hash: row.get("turn")?,
             rank: Rank { id, level: row.get("overtaken")? },
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,

@@ -10,9 +10,9 @@ use super::metrics::BatchMetrics;
 use super::outcomes::Outcomes;
 use super::scheduler::SchedulerReport;
 use super::{ConsumerReport, lock};
-use handstamp_inbox::apply::{JobDone, JobFailure};
+use handstamp_inbox::apply::{BatchDone, BatchFailure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 
 /// Where a reporter's batches get their messages.
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ pub struct BatchInfo<'a> {
     /// Describes where the message at an index came from.
     pub position: &'a (dyn Fn(usize) -> String + Sync),
     /// The row of each message. Empty unless the messages are waiting in the database.
-    pub letters: &'a [&'a DeadLetter],
+    pub letters: &'a [&'a WaitingRow],
 }
 
 /// Reports the batches of one consumer from one source. Dropping it withdraws its scheduler's problems.
@@ -95,7 +95,7 @@ impl BatchReporter {
     /// not: the batch is reported once the message runs alone.
     ///
     /// What then happens to a waiting message's row is reported separately, such as with [`Self::waiting_closed`].
-    pub fn batch_ended(&self, batch: BatchInfo<'_>, result: &Result<JobDone, JobFailure>) -> bool {
+    pub fn batch_ended(&self, batch: BatchInfo<'_>, result: &Result<BatchDone, BatchFailure>) -> bool {
         match result {
             Ok(done) => {
                 self.done(batch, done);
@@ -105,7 +105,7 @@ impl BatchReporter {
         }
     }
 
-    fn done(&self, batch: BatchInfo<'_>, done: &JobDone) {
+    fn done(&self, batch: BatchInfo<'_>, done: &BatchDone) {
         self.metrics.record_batch(done.dispositions.len(), batch.took);
         self.metrics.done(done);
         self.count(done.dispositions.iter().copied().map(Ok));
@@ -123,8 +123,8 @@ impl BatchReporter {
         lock(&self.outcomes).done(batch, done);
     }
 
-    fn failed(&self, batch: BatchInfo<'_>, failed: &JobFailure) -> bool {
-        let JobFailure { at, failure, sharing, .. } = failed;
+    fn failed(&self, batch: BatchInfo<'_>, failed: &BatchFailure) -> bool {
+        let BatchFailure { at, failure, sharing, .. } = failed;
         let kind = failure.kind();
         self.metrics.record_batch(batch.messages, batch.took);
         if let Some(CancelCause::LeftState(state)) = failure.cancel_cause() {
@@ -210,7 +210,7 @@ fn is_routine(cause: CancelCause) -> bool {
     use CancelCause as C;
     match cause {
         C::Postponed
-        | C::BehindHeld
+        | C::BehindWaiting
         | C::BehindFailed
         | C::OldSnapshot
         | C::Rehearsed
@@ -227,7 +227,7 @@ fn is_routine(cause: CancelCause) -> bool {
 }
 
 /// Returns whether a waiting message was closed by another actor, or must wait for a peer or for earlier versions.
-fn only_waits(failed: &JobFailure) -> bool {
+fn only_waits(failed: &BatchFailure) -> bool {
     failed.failure.kind() == FailureKind::Superseded
         || failed.is_behind_peer()
         || failed.failure.reason() == Some(Reason::Early)

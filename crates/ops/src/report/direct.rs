@@ -16,7 +16,7 @@ use crate::tasks::heartbeat::truncate;
 use crate::{Intervals, names};
 use handstamp_core::message::Message;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Disposition, JobDone, JobFailure};
+use handstamp_inbox::apply::{BatchDone, BatchFailure, Disposition};
 use handstamp_inbox::db::audit;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::status::heartbeats::{self, MessageCounts, WorkerStatus};
@@ -89,7 +89,7 @@ impl DirectReporter {
         pool: &Pool<DB>,
         message: &Message,
         started: Instant,
-        result: Result<JobDone, JobFailure>,
+        result: Result<BatchDone, BatchFailure>,
     ) -> Result<Disposition, Failure> {
         // Only the payload identifies a resent message that has no key.
         let position = &|_| {

@@ -9,7 +9,7 @@ use tracing::{debug, error, info, warn};
 use super::{BatchInfo, lock};
 use crate::limiter::Limiter;
 use handstamp_core::escape::Escaped;
-use handstamp_inbox::apply::{Disposition, JobDone, ParkedMessage, UnusableValue};
+use handstamp_inbox::apply::{BatchDone, Disposition, ParkedMessage, UnusableValue};
 use handstamp_inbox::failure::{Failure, FailureKind};
 
 /// How many messages a consumer may filter out before its first match without a warning.
@@ -53,7 +53,7 @@ impl BatchLog {
     }
 
     /// Warns about messages that were skipped, or that an option could not use as intended.
-    pub(super) fn received(&self, batch: BatchInfo<'_>, done: &JobDone) {
+    pub(super) fn received(&self, batch: BatchInfo<'_>, done: &BatchDone) {
         let consumer = self.consumer;
         let group = self.group();
         for UnusableValue { option, problem } in &done.unusable {
@@ -82,7 +82,7 @@ impl BatchLog {
         }
     }
 
-    pub(super) fn parked(&self, batch: BatchInfo<'_>, done: &JobDone) {
+    pub(super) fn parked(&self, batch: BatchInfo<'_>, done: &BatchDone) {
         let consumer = self.consumer;
         let group = self.group();
         let parked =
@@ -157,6 +157,6 @@ impl LogState {
     }
 }
 
-fn key(done: &JobDone, index: usize) -> Option<String> {
+fn key(done: &BatchDone, index: usize) -> Option<String> {
     done.keys[index].as_ref().map(|key| Escaped(key).to_string())
 }

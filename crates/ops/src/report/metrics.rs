@@ -9,7 +9,7 @@ use super::BatchSource;
 use crate::metrics::{CounterFamily, DISPOSITIONS, count, float};
 use crate::names;
 use handstamp_flow::{BatchMode, Cause, Disposition};
-use handstamp_inbox::apply::JobDone;
+use handstamp_inbox::apply::BatchDone;
 use handstamp_inbox::failure::{FailureKind, Reason};
 
 /// Metrics for one handler on one source.
@@ -65,7 +65,7 @@ impl BatchMetrics {
     }
 
     /// Counts the messages of a successful batch that received them from outside.
-    pub(super) fn received(&self, done: &JobDone) {
+    pub(super) fn received(&self, done: &BatchDone) {
         // Most messages in a batch have the same outcome, so count consecutive equal ones together.
         for equal in done.dispositions.chunk_by(|one, other| one == other) {
             self.messages.add(equal[0], count(equal.len()));
@@ -87,7 +87,7 @@ impl BatchMetrics {
     }
 
     /// Records the dead letters and timings of a successful batch.
-    pub(super) fn done(&self, done: &JobDone) {
+    pub(super) fn done(&self, done: &BatchDone) {
         for parked in &done.parked {
             self.parked(parked.reason);
         }

@@ -16,7 +16,7 @@ use handstamp_core::escape::Escaped;
 use handstamp_flow::Millis;
 use handstamp_flow::health::{AckHealth, CallHealth};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Disposition, JobDone, JobFailure};
+use handstamp_inbox::apply::{BatchDone, BatchFailure, Disposition};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::status::heartbeats;
@@ -108,7 +108,7 @@ impl Outcomes {
         }
     }
 
-    pub(super) fn done(&mut self, batch: BatchInfo<'_>, done: &JobDone) {
+    pub(super) fn done(&mut self, batch: BatchInfo<'_>, done: &BatchDone) {
         if !batch.letters.is_empty() {
             self.waiting_ran_at = Some(now());
         }
@@ -126,8 +126,8 @@ impl Outcomes {
         }
     }
 
-    pub(super) fn failed(&mut self, batch: BatchInfo<'_>, failed: &JobFailure, is_direct: bool) {
-        let JobFailure { at, failure, .. } = failed;
+    pub(super) fn failed(&mut self, batch: BatchInfo<'_>, failed: &BatchFailure, is_direct: bool) {
+        let BatchFailure { at, failure, .. } = failed;
         let letter = batch.letters.get(*at);
         let counts = match failure.kind() {
             FailureKind::Cancelled => is_direct && failure.is_registry_outage(),

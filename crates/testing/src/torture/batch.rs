@@ -12,7 +12,7 @@ use sqlx::Pool;
 use handstamp_core::message::{Arguments, Message};
 use handstamp_inbox::api::DatabaseOf;
 use handstamp_inbox::api::handler::Handler;
-use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::transaction::Connections;
 use handstamp_inbox::transaction::footprint::{Footprint, Row};
@@ -30,11 +30,11 @@ pub(super) async fn dry_run<H: Handler<Arguments: Arguments>>(
     messages: &[Message],
 ) -> Result<Option<[Footprint; 2]>, Failure> {
     // With `upsert` every redelivery calls the handler, so the single transactions are no fair comparison.
-    if messages.len() < 2 || H::OPTIONS.upsert || H::OPTIONS.is_request || handler.held_batch() == 1 {
+    if messages.len() < 2 || H::OPTIONS.upsert || H::OPTIONS.is_request || handler.waiting_batch_size() == 1 {
         return Ok(None);
     }
     let messages: Vec<_> = messages.iter().collect();
-    let job = Job { origin: Origin::replay(NO_DEAD_LETTER), ..Job::direct() };
+    let job = Batch { origin: Origin::replay(NO_DEAD_LETTER), ..Batch::direct() };
     let run = async || {
         handler.footprint().replace(Some(Footprint::default()));
         let result = handler.run(&Connections::of(pool), &messages, &job, Box::pin(pending())).await;

@@ -19,7 +19,7 @@ use handstamp_core::message::{Arguments, Message, Provides};
 use handstamp_inbox::api::handler::Handler;
 use handstamp_inbox::api::{DatabaseOf, NeedsOf};
 use handstamp_inbox::apply::requests::{self, RequestOutcome};
-use handstamp_inbox::apply::{Consumer, Disposition, Job, JobFailure, Origin};
+use handstamp_inbox::apply::{Batch, BatchFailure, Consumer, Disposition, Origin};
 use handstamp_inbox::consumers;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::transaction::Connections;
@@ -260,7 +260,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
         if H::OPTIONS.is_request && matches!(origin, Origin::Direct) {
             return self.respond(message).await;
         }
-        let job = Job { origin, ..Job::direct() };
+        let job = Batch { origin, ..Batch::direct() };
         let cancel = Box::pin(CancelAfter { polls, after: cancel_after });
         // Acquire the connection first: a cancelled acquire closes it, which would destroy an in-memory database.
         let connections = if cancel_after == NEVER {
@@ -270,7 +270,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
         };
         let result = self.handler.run(&connections, &[message], &job, cancel).await;
         connections.release();
-        let done = result.map_err(|JobFailure { failure, .. }| failure)?;
+        let done = result.map_err(|BatchFailure { failure, .. }| failure)?;
         Ok(done.dispositions.into_iter().next().unwrap_or(Disposition::Skipped))
     }
 

@@ -7,7 +7,7 @@ use crate::log::completion::Completion;
 use crate::log::running::RunningBatch;
 use handstamp_flow::{BatchId, Event, Saved, SavedResult};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{JobFailure, summarise};
+use handstamp_inbox::apply::{BatchFailure, summarise};
 use handstamp_inbox::failure::FailureKind;
 
 impl<DB: Store> Driver<DB> {
@@ -44,7 +44,7 @@ impl<DB: Store> Driver<DB> {
     }
 
     /// Keeps the failure for the record's dead letter, or as the error that stops the worker.
-    fn batch_failed(&mut self, batch: &RunningBatch, failed: &JobFailure) {
+    fn batch_failed(&mut self, batch: &RunningBatch, failed: &BatchFailure) {
         if !batch.is_shared {
             self.failures.record((batch.lane, batch.sub_lane), batch.records[failed.at].1, failed);
         }

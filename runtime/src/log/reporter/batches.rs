@@ -11,7 +11,7 @@ use crate::notice::Notice;
 use handstamp_core::message::Position;
 use handstamp_flow::{BatchMode, Epoch, NextOffset, TopicPartition};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Consumer, JobFailure};
+use handstamp_inbox::apply::{BatchFailure, Consumer};
 use handstamp_inbox::failure::FailureKind;
 use handstamp_kafka::LookupError;
 use handstamp_ops::report::BatchInfo;
@@ -22,7 +22,7 @@ impl GroupReporter {
         &mut self,
         batch: &RunningBatch,
         result: &'a BatchResult,
-    ) -> Option<&'a JobFailure> {
+    ) -> Option<&'a BatchFailure> {
         let RunningBatch { lane, ref records, attempt, started, .. } = *batch;
         let topic = self.topics.name(lane.tp);
         let position = |index: usize| Position::new(Arc::clone(topic), records[index].0, records[index].1.0);

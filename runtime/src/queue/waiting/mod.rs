@@ -77,7 +77,7 @@ impl<DB: Store> WaitingFeed<DB> {
         } else {
             config.max_running = workers;
         }
-        config.batch_size = binding.consumer.held_batch();
+        config.batch_size = binding.consumer.waiting_batch_size();
         config.defer_after = Some(Millis(0));
         config.refill_at = (READY_PER_WORKER * config.max_running).max(config.batch_size);
         config.retry.on_failure = OnFailure::Park;
@@ -131,8 +131,11 @@ impl<DB: Store> WaitingFeed<DB> {
         self.release(leases, Duration::ZERO).await?;
         self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {
             let letter = &lease.waiting.letter;
-            let key =
-                letter.order_key.clone().map(ShareKey::Ordered).or(letter.turn.map(ShareKey::Unordered))?;
+            let key = letter
+                .order_key
+                .clone()
+                .map(ShareKey::Ordered)
+                .or(letter.key_hash.map(ShareKey::Unordered))?;
             Some(WaitingEvent::Returned { key, was_retry: letter.was_tried() })
         }));
         Ok(())

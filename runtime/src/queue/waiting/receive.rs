@@ -19,7 +19,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::RateGate;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
-use handstamp_inbox::waiting::{DIRECT_SOURCE, DeadLetter};
+use handstamp_inbox::waiting::{DIRECT_SOURCE, WaitingRow};
 use handstamp_ops::tasks::poller::WorkKind;
 
 /// The most messages leased in one statement. The statements around it then cost little beside it.
@@ -89,7 +89,7 @@ impl<DB: Store> WaitingFeed<DB> {
         }
     }
 
-    async fn lease(&self, search: &mut WaitingSearch, count: usize) -> Result<Vec<Vec<DeadLetter>>, Failure> {
+    async fn lease(&self, search: &mut WaitingSearch, count: usize) -> Result<Vec<Vec<WaitingRow>>, Failure> {
         let Binding { context, consumer, id, .. } = &self.binding;
         let now = self.now();
         search.set_backoff(context.known.recent().backoff);
@@ -126,7 +126,7 @@ impl<DB: Store> WaitingFeed<DB> {
         Ok(chains)
     }
 
-    fn items(&self, chain: Vec<DeadLetter>, until: Instant) -> impl Iterator<Item = Item<Lease>> {
+    fn items(&self, chain: Vec<WaitingRow>, until: Instant) -> impl Iterator<Item = Item<Lease>> {
         let consumer = &self.binding.consumer;
         let mut chain: Vec<_> =
             chain.into_iter().map(|letter| WaitingMessage::new(consumer, letter)).collect();

@@ -15,7 +15,7 @@ use crate::queue::feed::{BatchEnd, Binding, Items};
 use handstamp_flow::waiting::WaitingEvent;
 use handstamp_flow::{BatchReport, Coordination, Outcome};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::{Disposition, JobFailure, Tenure};
+use handstamp_inbox::apply::{BatchFailure, Disposition, Tenure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
 use handstamp_inbox::timers;
 use handstamp_inbox::waiting::transitions;
@@ -80,7 +80,7 @@ impl<DB: Store> WaitingFeed<DB> {
                 let applied =
                     messages.iter().zip(&done.dispositions).filter(|(_, it)| **it == Disposition::Applied);
                 self.record(
-                    applied.filter_map(|(waiting, _)| waiting.letter.turn).map(WaitingEvent::Applied),
+                    applied.filter_map(|(waiting, _)| waiting.letter.key_hash).map(WaitingEvent::Applied),
                 );
                 if end.report.applied > 0 {
                     self.lease_limits().retries.applied(self.now());
@@ -109,7 +109,7 @@ impl<DB: Store> WaitingFeed<DB> {
     async fn withdraw(
         &self,
         leases: &[&Lease],
-        failed: &JobFailure,
+        failed: &BatchFailure,
         cancel: &watch::Receiver<bool>,
     ) -> Option<Outcome> {
         let Binding { context, runner, .. } = &self.binding;
@@ -165,7 +165,9 @@ impl<DB: Store> WaitingFeed<DB> {
         end.report.is_data_error |= self.shares_slots && !letter.has_reason(Reason::Stored);
         if self.binding.config.circuit_breaker && end.outcome == Outcome::Failed && !end.report.is_data_error
         {
-            self.record(letter.turn.map(|key| WaitingEvent::Failed { key, was_retry: letter.was_tried() }));
+            self.record(
+                letter.key_hash.map(|key| WaitingEvent::Failed { key, was_retry: letter.was_tried() }),
+            );
         }
         // A replay gets one attempt.
         if letter.has_failed() {

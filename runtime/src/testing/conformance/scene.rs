@@ -15,7 +15,7 @@ use crate::queue::{AnySource, erase};
 use crate::{Message, Worker, WorkerError};
 use handstamp_core::source::{Delivery, Demand, Source, SourceError, Terms};
 use handstamp_inbox::dead_letters;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 use handstamp_ops::Intervals;
 
 const PATIENCE: Duration = Duration::from_mins(2);
@@ -185,7 +185,7 @@ impl<'a, Q: TestQueue> Scene<'a, Q> {
         }
     }
 
-    pub(super) async fn dead_letters(&self) -> Vec<DeadLetter> {
+    pub(super) async fn dead_letters(&self) -> Vec<WaitingRow> {
         dead_letters::list(&self.pool, None, false, 100).await.expect("the dead letters")
     }
 

@@ -2,7 +2,7 @@
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, LateDuplicate, Parked, Skipped};
 use handstamp::{FailureKind, Message, Position};
-use handstamp_inbox::apply::{Consumer, JobFailure, Task};
+use handstamp_inbox::apply::{BatchFailure, Consumer, Task};
 use handstamp_inbox::dead_letters;
 use handstamp_inbox::failure::Reason;
 
@@ -75,7 +75,7 @@ async fn a_failure_rolls_back_the_batch_and_names_the_message() {
         let database = new_database().await;
         let assigned = Assigned::new(&database.pool, &obeys()).await;
         let failed = assigned.run_batch(&obeys(), events(["a", event, "b"]), 3).await;
-        let JobFailure { at, failure, .. } = failed.expect_err("it fails");
+        let BatchFailure { at, failure, .. } = failed.expect_err("it fails");
         assert_eq!((at, failure.kind()), (1, kind));
         assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
         assert_eq!(assigned.progress().await.next, 0);

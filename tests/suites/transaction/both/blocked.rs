@@ -5,7 +5,7 @@ use handstamp::{FailureKind, Message, Position, apply};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::dead_letters::{self, Selection, replays};
 use handstamp_inbox::failure::Reason;
-use handstamp_inbox::waiting::DeadLetter;
+use handstamp_inbox::waiting::WaitingRow;
 
 use super::handlers::{Blocks, ByKey};
 use super::{Store, effects, execute, keys, new_database};
@@ -18,13 +18,13 @@ fn event(event: &str, entity: &str, offset: i64) -> Message {
     message.position(Position::new(TOPIC, 0, offset)).build()
 }
 
-async fn letters(database: &Database<Store>) -> Vec<DeadLetter> {
+async fn letters(database: &Database<Store>) -> Vec<WaitingRow> {
     let mut letters = dead_letters::list(&database.pool, None, false, 100).await.unwrap();
     letters.reverse();
     letters
 }
 
-fn reasons(letters: &[DeadLetter]) -> Vec<(i64, &str)> {
+fn reasons(letters: &[WaitingRow]) -> Vec<(i64, &str)> {
     letters.iter().map(|letter| (letter.offset.unwrap(), letter.reason.as_str())).collect()
 }
 

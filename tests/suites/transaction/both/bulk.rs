@@ -2,7 +2,7 @@
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{FailureKind, Message, Position};
-use handstamp_inbox::apply::{Consumer, JobFailure};
+use handstamp_inbox::apply::{BatchFailure, Consumer};
 use handstamp_inbox::dead_letters;
 
 use super::handlers::{DecodesMany, TakesMany};
@@ -55,7 +55,7 @@ async fn a_failure_rolls_back_the_batch() {
         let database = new_database().await;
         let assigned = Assigned::new(&database.pool, &takes_many()).await;
         let failed = assigned.run_batch(&takes_many(), events(["a", event, "b"]), 3).await;
-        let JobFailure { at, failure, .. } = failed.expect_err("it fails");
+        let BatchFailure { at, failure, .. } = failed.expect_err("it fails");
         assert_eq!((at, failure.kind()), (0, kind));
         assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));
         assert_eq!(assigned.progress().await.next, 0);

@@ -1,5 +1,5 @@
 use handstamp::{Disposition, FailureKind, apply, apply_with_state};
-use handstamp_inbox::apply::{Consumer, Job};
+use handstamp_inbox::apply::{Batch, Consumer};
 use handstamp_inbox::transaction::Connections;
 
 use super::handlers::{
@@ -130,9 +130,9 @@ async fn cancelling_stops_the_handler_and_leaves_nothing_behind() {
     let waits = Consumer::of::<Waits>(&gate);
     Assigned::new(&database.pool, &waits).await;
     for _ in 0..=POOL {
-        let (message, job) = (message("evt-1"), Job::direct());
+        let (message, batch) = (message("evt-1"), Batch::direct());
         let connections = Connections::of(&database.pool);
-        let ended = run_alone(&waits, &connections, &message, &job, gate.wait_until_entered()).await;
+        let ended = run_alone(&waits, &connections, &message, &batch, gate.wait_until_entered()).await;
         assert_eq!(kind(ended), FailureKind::Cancelled);
     }
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));

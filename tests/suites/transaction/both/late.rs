@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use handstamp::Disposition::{Applied, Duplicate, Expired, Parked};
 use handstamp::{Disposition, EventId, Failure, Message, Position, apply, idempotent};
-use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::dead_letters;
 use handstamp_inbox::retention::declare;
 use handstamp_inbox::transaction::Connections;
@@ -43,8 +43,8 @@ async fn pruned_keys(consumer: &Consumer<Store>, ids: &[&str]) -> (Database<Stor
 async fn replay(database: &Database<Store>, consumer: &Consumer<Store>) -> Result<Disposition, Failure> {
     let letter = dead_letters::list(&database.pool, None, false, 1).await.unwrap().remove(0);
     let connections = Connections::of(&database.pool);
-    let job = Job { origin: Origin::replay(letter.id), ..Job::direct() };
-    run_alone(consumer, &connections, &letter.message(), &job, pending()).await
+    let batch = Batch { origin: Origin::replay(letter.id), ..Batch::direct() };
+    run_alone(consumer, &connections, &letter.message(), &batch, pending()).await
 }
 
 #[tokio::test]

@@ -1,11 +1,11 @@
 use handstamp::{Disposition, FailureKind, Message, MessageBuilder, Position, apply};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::calls;
 use handstamp_inbox::dead_letters::copies::Uncopied;
 use handstamp_inbox::dead_letters::replays;
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::Connections;
-use handstamp_inbox::waiting::{self, DeadLetter};
+use handstamp_inbox::waiting::{self, WaitingRow};
 
 use super::handlers::{
     Commits, CommitsAndBegins, CommitsAndDawdles, CommitsAndFails, CommitsAndLosesAnother, CommitsAndWaits,
@@ -15,7 +15,7 @@ use super::{Store, effects, keys, new_database};
 use crate::database::Database;
 use crate::messages::{Assigned, TOPIC, kind, message, message_at, run_alone};
 
-async fn letters(database: &Database<Store>) -> Vec<DeadLetter> {
+async fn letters(database: &Database<Store>) -> Vec<WaitingRow> {
     handstamp_inbox::dead_letters::list(&database.pool, None, false, 100).await.unwrap()
 }
 
@@ -178,14 +178,14 @@ async fn a_commit_before_cancellation_is_caught() {
     let gate = Gate::new();
     let handler = Consumer::of::<CommitsAndWaits>(&gate);
     let assigned = Assigned::new(&database.pool, &handler).await;
-    let job = Job {
+    let batch = Batch {
         coordination: None,
         attempt: 1,
         origin: Origin::Log(vec![assigned.tracking(1)]),
         task: Task::Apply,
     };
     let (connections, message) = (Connections::of(&database.pool), message_at("evt-1", 0));
-    let ended = run_alone(&handler, &connections, &message, &job, gate.wait_until_entered()).await;
+    let ended = run_alone(&handler, &connections, &message, &batch, gate.wait_until_entered()).await;
     assert_eq!(kind(ended), FailureKind::TransactionEnded);
     assert_eq!(letters(&database).await[0].reason, "transaction_ended_by_handler");
 }
@@ -259,7 +259,7 @@ async fn keyless_messages_with_one_payload_each_get_a_dead_letter() {
 
 async fn park(database: &Database<Store>, reason: Reason, payload: &'static str) -> Option<i64> {
     let consumer = Assigned::new(&database.pool, &Consumer::of::<Credits>(&())).await.id;
-    let letter = waiting::NewDeadLetter {
+    let letter = waiting::NewRow {
         consumer,
         reason,
         error: "",

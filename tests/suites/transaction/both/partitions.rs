@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{Disposition, FailureKind, Message, Position};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::consumers::progress::{self, TrackedPartition};
 use handstamp_inbox::dead_letters;
 use handstamp_inbox::transaction::{Connections, Tracking};
@@ -50,10 +50,14 @@ impl Topic {
             if event.is_empty() { builder } else { builder.header("event_id", event) }.build()
         });
         let messages: Vec<_> = messages.collect();
-        let job =
-            Job { coordination: None, attempt: 1, origin: Origin::Log(partitions.into()), task: Task::Apply };
+        let batch = Batch {
+            coordination: None,
+            attempt: 1,
+            origin: Origin::Log(partitions.into()),
+            task: Task::Apply,
+        };
         let (connections, messages) = (Connections::of(&self.database.pool), Vec::from_iter(&messages));
-        let ended = self.credits.run(&connections, &messages, &job, Box::pin(pending())).await;
+        let ended = self.credits.run(&connections, &messages, &batch, Box::pin(pending())).await;
         ended.map(|done| done.dispositions).map_err(|failed| failed.failure.kind())
     }
 

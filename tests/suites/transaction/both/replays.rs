@@ -8,12 +8,12 @@ use handstamp::{Disposition, Failure, FailureKind, Message, Position};
 use handstamp_flow::waiting::WaitingState::{
     self, Blocked, Closed, Dead, Leased, Queued, Replaying, Retrying, Stopped,
 };
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::dead_letters::replay_plan::ReplayLimits;
 use handstamp_inbox::dead_letters::{self, Selection, replays};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::Connections;
-use handstamp_inbox::waiting::{DeadLetter, transitions};
+use handstamp_inbox::waiting::{WaitingRow, transitions};
 use handstamp_inbox::{consumers, db};
 
 use super::handlers::{ByKey, CommitsAndFails, Credits};
@@ -47,7 +47,7 @@ async fn open_account(database: &Database<Store>) {
 }
 
 /// All letters, the oldest first.
-async fn letters(database: &Database<Store>) -> Vec<DeadLetter> {
+async fn letters(database: &Database<Store>) -> Vec<WaitingRow> {
     let mut letters = dead_letters::list(&database.pool, None, true, 100).await.unwrap();
     letters.reverse();
     letters
@@ -57,17 +57,18 @@ async fn states(database: &Database<Store>) -> Vec<WaitingState> {
     letters(database).await.iter().map(|letter| letter.state).collect()
 }
 
-fn outcomes(letters: &[DeadLetter]) -> Vec<Option<&str>> {
+fn outcomes(letters: &[WaitingRow]) -> Vec<Option<&str>> {
     letters.iter().map(|letter| letter.outcome.as_deref()).collect()
 }
 
 async fn replay(
     database: &Database<Store>,
     consumer: &Consumer<Store>,
-    letter: &DeadLetter,
+    letter: &WaitingRow,
 ) -> Result<Disposition, Failure> {
-    let job = Job { coordination: None, attempt: 6, origin: Origin::replay(letter.id), task: Task::Apply };
-    run_alone(consumer, &Connections::of(&database.pool), &letter.message(), &job, pending()).await
+    let batch =
+        Batch { coordination: None, attempt: 6, origin: Origin::replay(letter.id), task: Task::Apply };
+    run_alone(consumer, &Connections::of(&database.pool), &letter.message(), &batch, pending()).await
 }
 
 #[tokio::test]
@@ -114,7 +115,7 @@ async fn c26_concurrent_replays_close_an_already_applied_event() {
     open_account(&database).await;
     let resent = Message::builder().header("event_id", "evt-0").payload("{}").build();
     let applied =
-        run_alone(&by_key, &Connections::of(&database.pool), &resent, &Job::direct(), pending()).await;
+        run_alone(&by_key, &Connections::of(&database.pool), &resent, &Batch::direct(), pending()).await;
     assert_eq!(applied.unwrap(), Applied);
     let letter = letters(&database).await.remove(0);
     let (one, two) = tokio::join!(replay(&database, &by_key, &letter), replay(&database, &by_key, &letter));
@@ -280,7 +281,7 @@ async fn a_dropped_message_can_be_parked_again() {
     let (database, by_key, _) = parked(0..0).await;
     let message = Message::builder().header("event_id", "evt-1").payload("{}").build();
     let task = Task::Park { reason: Reason::Failed, error: "there is no account".into(), attempts: 5 };
-    let give_up = Job { task, ..Job::direct() };
+    let give_up = Batch { task, ..Batch::direct() };
     for _ in 0..2 {
         let parked =
             run_alone(&by_key, &Connections::of(&database.pool), &message, &give_up, pending()).await;
@@ -344,7 +345,7 @@ async fn an_applied_resend_closes_its_dead_letter() {
         assert_eq!(assigned.run(&credits, &resent(event, payload, offset)).await.unwrap(), Applied);
     }
     assert_eq!(close_resent(&database, &credits, assigned.id).await, 2);
-    let of = |letter: DeadLetter| (letter.outcome, letter.replays, letter.replay_error.is_some());
+    let of = |letter: WaitingRow| (letter.outcome, letter.replays, letter.replay_error.is_some());
     let letters: Vec<_> = letters(&database).await.into_iter().map(of).collect();
     let closed = (Some("applied_elsewhere".to_owned()), 0, false);
     assert_eq!(letters, [closed, (None, 1, true), (None, 0, false), (None, 0, false)]);

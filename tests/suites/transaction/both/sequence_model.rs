@@ -6,11 +6,11 @@ use std::future::pending;
 use std::time::Duration;
 
 use handstamp::{Disposition, EventId, Message, Position, idempotent};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::dead_letters::{self, Selection, replays};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::Connections;
-use handstamp_inbox::waiting::{DeadLetter, transitions};
+use handstamp_inbox::waiting::{WaitingRow, transitions};
 use proptest::prelude::RngExt as _;
 
 use super::{Connection, Store, execute, new_database};
@@ -78,10 +78,14 @@ impl Model {
             handstamp_tests::lease_next(pool, self.assigned.id, Duration::from_mins(9)).await
         {
             let letter = taken;
-            let job =
-                Job { coordination: None, attempt: 1, origin: Origin::replay(letter.id), task: Task::Apply };
+            let batch = Batch {
+                coordination: None,
+                attempt: 1,
+                origin: Origin::replay(letter.id),
+                task: Task::Apply,
+            };
             let result =
-                run_alone(&self.handler, &Connections::of(pool), &letter.message(), &job, pending()).await;
+                run_alone(&self.handler, &Connections::of(pool), &letter.message(), &batch, pending()).await;
             if result.is_err() && dead_letters::show(pool, letter.id).await.unwrap().reason != "early" {
                 transitions::replay_failed(pool, letter.id, Reason::Rejected, "unusable", None)
                     .await
@@ -90,18 +94,18 @@ impl Model {
         }
     }
 
-    async fn open(&self) -> Vec<DeadLetter> {
+    async fn open(&self) -> Vec<WaitingRow> {
         dead_letters::list(&self.database.pool, None, false, 99).await.unwrap()
     }
 
-    async fn replay(&self, letters: &[DeadLetter]) {
+    async fn replay(&self, letters: &[WaitingRow]) {
         let selection =
             Selection { letters: letters.iter().map(|letter| letter.id).collect(), ..Selection::default() };
         replays::request(&self.database.pool, &selection).await.unwrap();
         self.work().await;
     }
 
-    async fn drop_dead_letter(&mut self, letter: &DeadLetter) {
+    async fn drop_dead_letter(&mut self, letter: &WaitingRow) {
         let selection = Selection { letters: vec![letter.id], ..Selection::default() };
         replays::drop_letters(&self.database.pool, &selection).await.unwrap();
         if self.open().await.iter().all(|other| other.payload != letter.payload) {

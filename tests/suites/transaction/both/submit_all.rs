@@ -55,7 +55,7 @@ async fn jobs_submitted_together_equal_those_submitted_alone() {
                 row.event_key,
                 row.message_key,
                 row.order_key,
-                row.turn,
+                row.key_hash,
                 row.unit,
                 row.headers,
                 row.payload,

@@ -5,7 +5,7 @@ use std::future::pending;
 
 use handstamp::Disposition::{AlreadyParked, Applied, Duplicate};
 use handstamp::{migrate, require_migrated};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::consumers::progress;
 use handstamp_inbox::dead_letters;
 use handstamp_inbox::transaction::Connections;
@@ -119,9 +119,10 @@ async fn check(database: &Database<Store>, version: usize, pairs: i64) {
     let letters = dead_letters::list(&database.pool, None, false, limit).await.unwrap();
     assert_eq!(letters.len(), usize::try_from(pairs).unwrap());
     let letter = &letters[0];
-    let job = Job { coordination: None, attempt: 1, origin: Origin::replay(letter.id), task: Task::Apply };
+    let batch =
+        Batch { coordination: None, attempt: 1, origin: Origin::replay(letter.id), task: Task::Apply };
     let replayed =
-        run_alone(&credits, &Connections::of(&database.pool), &letter.message(), &job, pending()).await;
+        run_alone(&credits, &Connections::of(&database.pool), &letter.message(), &batch, pending()).await;
     assert_eq!(replayed.unwrap(), Applied);
     assert_eq!(assigned.run(&credits, &message_at("new", 2 * pairs)).await.unwrap(), Applied);
     if version >= 7 {

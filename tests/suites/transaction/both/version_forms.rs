@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use handstamp::Disposition::{Applied, Parked, Stale};
 use handstamp::{EventId, Handler, Message, Position, apply, idempotent};
-use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::dead_letters;
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::Connections;
@@ -54,7 +54,7 @@ async fn replay_all(database: &Database<Store>) -> usize {
     let consumer = Consumer::of::<latest>(&());
     let open = async || dead_letters::list(&database.pool, None, false, 99).await.unwrap();
     for letter in open().await.into_iter().rev() {
-        let job = Job { origin: Origin::replay(letter.id), ..Job::direct() };
+        let job = Batch { origin: Origin::replay(letter.id), ..Batch::direct() };
         let never = Box::pin(std::future::pending());
         let done = consumer.run(&Connections::of(&database.pool), &[&letter.message()], &job, never).await;
         if let Err(failed) = done {

@@ -2,7 +2,7 @@
 
 use handstamp::Disposition::{Applied, Duplicate, Parked, Stale};
 use handstamp::{EventId, FailureKind, Message, Position, apply, idempotent};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::dead_letters::{self, Selection, replays};
 use handstamp_inbox::failure::Reason;
 
@@ -57,7 +57,7 @@ async fn replay_due(
     while let Some(taken) = handstamp_tests::lease_next(&database.pool, id, lease).await {
         let letter = taken;
         let job =
-            Job { coordination: None, attempt: 2, origin: Origin::replay(letter.id), task: Task::Apply };
+            Batch { coordination: None, attempt: 2, origin: Origin::replay(letter.id), task: Task::Apply };
         let message = letter.message();
         let never = Box::pin(std::future::pending());
         consumer

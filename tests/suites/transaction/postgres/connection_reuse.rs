@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, Disposition, Handler};
-use handstamp_inbox::apply::{Consumer, Job};
+use handstamp_inbox::apply::{Batch, Consumer};
 use handstamp_inbox::transaction::Connections;
 
 use sqlx::postgres::PgPoolOptions;
@@ -54,7 +54,7 @@ async fn a_busy_connection_is_closed_at_its_max_lifetime() {
     let connections = Connections::keeping(&pool);
     for second in 0..15 {
         let message = message(&format!("evt-{second}"));
-        run_alone(&consumer, &connections, &message, &Job::direct(), pending()).await.unwrap();
+        run_alone(&consumer, &connections, &message, &Batch::direct(), pending()).await.unwrap();
         pass(Duration::from_millis(900)).await;
     }
     let backends = effects(&database).await;

@@ -4,7 +4,7 @@ use handstamp::Disposition::{Applied, Duplicate, Parked};
 use handstamp::{
     BoxError, Effects, EventId, FailureKind, Message, Record, idempotent, reject, stored_result,
 };
-use handstamp_inbox::apply::{Consumer, Job, JobFailure, Origin, Task};
+use handstamp_inbox::apply::{Batch, BatchFailure, Consumer, Origin, Task};
 use handstamp_inbox::dead_letters;
 use sqlx::Row as _;
 use uuid::Uuid;
@@ -138,7 +138,7 @@ async fn a_failed_handler_or_statement_rolls_back() {
             let names = neighbours.iter().chain([&event]);
             let messages = (0..).zip(names).map(|(offset, event)| message_at(event, offset));
             let failed = assigned.run_batch(&recording(), messages, 3).await;
-            let JobFailure { failure, .. } = failed.expect_err("it fails");
+            let BatchFailure { failure, .. } = failed.expect_err("it fails");
             assert_eq!(failure.kind(), FailureKind::Handler, "{event}: {failure}");
             assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0), "{event}");
         }
@@ -152,7 +152,7 @@ async fn an_update_of_no_row_is_reported() {
     let alone = assigned.run_batch(&recording(), events(["nobody"]), 1).await;
     let among = assigned.run_batch(&recording(), events(["nobody", "b", "c"]), 3).await;
     for failed in [alone, among] {
-        let JobFailure { failure, .. } = failed.expect_err("there is no such row");
+        let BatchFailure { failure, .. } = failed.expect_err("there is no such row");
         assert!(failure.to_string().contains("affected 0 rows instead of 1"), "{failure}");
     }
 }
@@ -174,7 +174,7 @@ async fn a_recorded_commit_is_caught() {
         let names = others.iter().chain([&"commit"]);
         let messages = (0..).zip(names).map(|(offset, event)| message_at(event, offset));
         let failed = assigned.run_batch(&recording(), messages, 3).await;
-        let JobFailure { failure, .. } = failed.expect_err("it is caught");
+        let BatchFailure { failure, .. } = failed.expect_err("it is caught");
         assert_eq!(failure.kind(), FailureKind::TransactionEnded, "{failure}");
         let letters = dead_letters::list(&database.pool, None, false, 9).await.unwrap();
         assert_eq!(letters.len(), 1 + others.len());
@@ -197,7 +197,7 @@ async fn cancelled_messages_write_nothing() {
     let database = new_database().await;
     let handler = recording();
     let assigned = Assigned::new(&database.pool, &handler).await;
-    let job = Job {
+    let job = Batch {
         coordination: None,
         attempt: 1,
         origin: Origin::Log(vec![assigned.tracking(1)]),

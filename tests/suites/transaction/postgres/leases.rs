@@ -13,7 +13,7 @@ use handstamp::{
     BoxError, Disposition, Effects, EventId, Failure, FailureKind, Message, Record, State, apply_with_state,
     confirm_call, idempotent, may_have_acted, reject, stored_result,
 };
-use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::calls::abandoned;
 use handstamp_inbox::consumers;
 use handstamp_inbox::dead_letters::{self, Selection, replays};
@@ -260,7 +260,7 @@ async fn c29_an_unknown_outcome_without_a_key_needs_an_operator() {
     let [letter] = &letters[..] else { panic!("{letters:?}") };
     assert!(letter.reason == "unknown" && letter.error.contains("`charges:a`"), "{letter:?}");
     let consumer = Consumer::of::<parks>(&client);
-    let replay = Job { origin: Origin::replay(letter.id), ..Job::direct() };
+    let replay = Batch { origin: Origin::replay(letter.id), ..Batch::direct() };
     let (connections, message) = (Connections::of(&database.pool), letter.message());
     let run = || run_alone(&consumer, &connections, &message, &replay, std::future::pending());
     let unasked = run().await.unwrap_err();
@@ -287,7 +287,7 @@ async fn c29_bulk_replays_and_drops_leave_unresolved_calls_alone() {
     sqlx::query("UPDATE handstamp.dead_letters SET reason = 'failed'").execute(&database.pool).await.unwrap();
     let letter = dead_letters::list(&database.pool, None, false, 9).await.unwrap().remove(0);
     let consumer = Consumer::of::<parks>(&client);
-    let replay = Job { origin: Origin::replay(letter.id), ..Job::direct() };
+    let replay = Batch { origin: Origin::replay(letter.id), ..Batch::direct() };
     let (connections, message) = (Connections::of(&database.pool), letter.message());
     let run = || run_alone(&consumer, &connections, &message, &replay, std::future::pending());
 

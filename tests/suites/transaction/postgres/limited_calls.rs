@@ -197,7 +197,7 @@ async fn cancel_while_locked(table: &str, unlocks: bool) -> (Database<Postgres>,
     sqlx::raw_sql(lock).execute(&mut *blocker).await.unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let (consumer, connections) = (Consumer::of::<rare>(&provider), Connections::of(&database.pool));
-    let (messages, job) = ([&message("a")], apply::Job::direct());
+    let (messages, job) = ([&message("a")], apply::Batch::direct());
     let run = consumer.run(&connections, &messages, &job, Box::pin(async { drop(stopped.await) }));
     let (result, blocker) = tokio::join!(run, async {
         let waiting = format!(

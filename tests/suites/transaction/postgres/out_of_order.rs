@@ -4,7 +4,7 @@ use std::future::pending;
 
 use handstamp::{Disposition, Failure, FailureKind};
 use handstamp_flow::{NextOffset, Offset, Offsets, OutOfOrderOffsets};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::consumers::progress::{self, Save, Saved};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::{Connections, Tracking};
@@ -31,13 +31,13 @@ fn park() -> Task {
 /// Deals with the message at offset 5 while those below are still under way.
 async fn run_ahead(assigned: &Assigned<Store>, task: Task) -> Result<Disposition, Failure> {
     let ahead = OutOfOrderOffsets { relied: Offsets::default(), added: offsets(5, 6) };
-    let job = Job {
+    let batch = Batch {
         coordination: None,
         attempt: 1,
         origin: Origin::Log(vec![Tracking { ahead, ..assigned.tracking(0) }]),
         task,
     };
-    run_alone(&credits(), &Connections::of(&assigned.pool), &message_at("evt-5", 5), &job, pending()).await
+    run_alone(&credits(), &Connections::of(&assigned.pool), &message_at("evt-5", 5), &batch, pending()).await
 }
 
 /// What has become of the progress that relies on what was done at offset 5.
@@ -87,9 +87,10 @@ async fn a_lost_out_of_order_commit_is_detected() {
     let assigned = Assigned::new(&database.pool, &credits()).await;
     let ahead = OutOfOrderOffsets { relied: offsets(5, 6), added: Offsets::default() };
     let tracking = Tracking { ahead, ..assigned.tracking(7) };
-    let job = Job { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
+    let batch =
+        Batch { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
     let connections = Connections::of(&assigned.pool);
-    let run = run_alone(&credits(), &connections, &message_at("evt-6", 6), &job, pending()).await;
+    let run = run_alone(&credits(), &connections, &message_at("evt-6", 6), &batch, pending()).await;
     assert_eq!(kind(run), FailureKind::WentBack);
     assert_eq!(save(&assigned).await, Saved::WentBack);
     assert_eq!((assigned.progress().await.next, effects(&database).await.len()), (0, 0));
@@ -102,9 +103,10 @@ async fn no_handler_runs_after_a_lost_out_of_order_commit() {
     let assigned = Assigned::new(&database.pool, &commits).await;
     let ahead = OutOfOrderOffsets { relied: offsets(5, 6), added: Offsets::default() };
     let tracking = Tracking { ahead, ..assigned.tracking(7) };
-    let job = Job { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
+    let batch =
+        Batch { coordination: None, attempt: 1, origin: Origin::Log(vec![tracking]), task: Task::Apply };
     let connections = Connections::of(&assigned.pool);
-    let run = run_alone(&commits, &connections, &message_at("evt-6", 6), &job, pending()).await;
+    let run = run_alone(&commits, &connections, &message_at("evt-6", 6), &batch, pending()).await;
     // It would commit by itself, and never come to the guard.
     assert_eq!(kind(run), FailureKind::WentBack);
     assert_eq!((effects(&database).await.len(), keys(&database).await), (0, 0));

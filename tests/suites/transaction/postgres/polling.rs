@@ -6,7 +6,7 @@ use std::time::Duration;
 use handstamp::{Outbox, Record, Timer, TimerName};
 use handstamp_flow::Millis;
 use handstamp_flow::waiting::WaitingSearch;
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::db::{hints, id_sequences};
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::failure::Reason;
@@ -15,7 +15,7 @@ use handstamp_inbox::status::poll;
 use handstamp_inbox::timers::schedules;
 use handstamp_inbox::transaction::{Connections, SharedConnection};
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
-use handstamp_inbox::waiting::{NewDeadLetter, backlog, transitions};
+use handstamp_inbox::waiting::{NewRow, backlog, transitions};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgConnection, PgPool};
 
@@ -142,7 +142,7 @@ impl Fixture {
     async fn claim(&self, offsets: std::ops::Range<i64>) {
         let connections = Connections::keeping(&self.pool);
         for offset in offsets {
-            let job = Job {
+            let batch = Batch {
                 coordination: None,
                 attempt: 1,
                 origin: Origin::Log(vec![self.assigned.tracking(offset + 1)]),
@@ -152,7 +152,7 @@ impl Fixture {
                 &Consumer::of::<Credits>(&()),
                 &connections,
                 &message_at(&offset.to_string(), offset),
-                &job,
+                &batch,
                 pending(),
             )
             .await
@@ -514,7 +514,7 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
     let fixture = Fixture::new().await;
     let message = message_at("first", 0);
     let park = async |order_key| {
-        let letter = NewDeadLetter {
+        let letter = NewRow {
             consumer: fixture.assigned.id,
             reason: Reason::Rejected,
             error: "",
@@ -550,7 +550,7 @@ async fn a_unit_backs_off_without_a_write_to_each_of_its_retries() {
     let (database, pool, id) = (&fixture.database, &fixture.pool, fixture.assigned.id);
     park_many(database, &fixture.assigned, 5_000).await;
     execute(database, "UPDATE {dead_letters} SET retrying_since = now()").await;
-    transitions::rest_unit(pool, 1, Duration::from_hours(1)).await.unwrap();
+    transitions::back_off_unit(pool, 1, Duration::from_hours(1)).await.unwrap();
     assert_eq!(number(database, "SELECT count(*) FROM {dead_letters} WHERE replay_at > now()").await, 0);
 
     for (change, leased) in [
@@ -570,7 +570,7 @@ async fn a_unit_backs_off_without_a_write_to_each_of_its_retries() {
         6,
         "an operator's replay ends the rest"
     );
-    transitions::rest_unit(pool, 1, Duration::from_hours(1)).await.unwrap();
+    transitions::back_off_unit(pool, 1, Duration::from_hours(1)).await.unwrap();
     transitions::retry_now(pool, id).await.unwrap();
     assert_eq!(fixture.lease(&mut WaitingSearch::default(), &[]).await, 6);
 }
@@ -590,7 +590,7 @@ async fn a_lease_reads_neither_postponed_rows_nor_a_backlog_of_retries() {
         search.expect_more();
         let work = async {
             assert_eq!(fixture.lease(&mut search, &[]).await, 10);
-            transitions::rest_unit(&fixture.pool, 1, Duration::from_hours(1)).await.unwrap();
+            transitions::back_off_unit(&fixture.pool, 1, Duration::from_hours(1)).await.unwrap();
             assert_eq!(fixture.lease(&mut search, &[]).await, 0);
             fixture.poll(None).await;
         };

@@ -4,7 +4,7 @@ use std::future::pending;
 
 use handstamp::{Disposition, Message, Position, idempotent};
 use handstamp_flow::Coordination;
-use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::transaction::Connections;
 
 use super::{Connection, new_database};
@@ -30,13 +30,13 @@ async fn a_job_does_not_count_the_messages_that_it_postpones() {
             .position(Position::new(TOPIC, 0, offset))
             .build()
     });
-    let job = Job {
+    let batch = Batch {
         coordination: Some(Coordination::Independent),
         origin: Origin::Log(vec![assigned.tracking(3)]),
-        ..Job::direct()
+        ..Batch::direct()
     };
     let connections = Connections::of(&database.pool);
-    let done = consumer.run(&connections, &messages.each_ref(), &job, Box::pin(pending())).await.unwrap();
+    let done = consumer.run(&connections, &messages.each_ref(), &batch, Box::pin(pending())).await.unwrap();
     assert_eq!(done.dispositions, [Disposition::Applied]);
     assert_eq!((done.quoted, done.unusable.len()), (1, 1));
 }

@@ -1,7 +1,7 @@
 use std::future::pending;
 
 use handstamp::Disposition::{Applied, Duplicate};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::transaction::Connections;
 use handstamp_tests::Proxy;
 use sqlx::postgres::PgPoolOptions;
@@ -32,7 +32,7 @@ async fn a_message_costs_three_round_trips_besides_its_handlers() {
         ("evt-1", 0, Duplicate),
         ("evt-2", 1, Duplicate),
     ] {
-        let job = Job {
+        let batch = Batch {
             coordination: None,
             attempt: 1,
             origin: Origin::Log(vec![assigned.tracking(5.min(offset + 1))]),
@@ -40,7 +40,7 @@ async fn a_message_costs_three_round_trips_besides_its_handlers() {
         };
         let before = proxy.round_trips();
         let message = message_at(event, offset);
-        let done = run_alone(&consumer, &connections, &message, &job, pending()).await;
+        let done = run_alone(&consumer, &connections, &message, &batch, pending()).await;
         assert_eq!(done.expect("the server answers"), expected);
         costs.push(proxy.round_trips() - before);
     }
@@ -66,14 +66,14 @@ async fn a_batch_costs_the_same_round_trips_whatever_its_size() {
         let messages: Vec<_> =
             (first..first + SIZE).map(|offset| message_at(&format!("evt-{offset}"), offset)).collect();
         let messages: Vec<_> = messages.iter().collect();
-        let job = Job {
+        let batch = Batch {
             coordination: None,
             attempt: 1,
             origin: Origin::Log(vec![assigned.tracking(first + SIZE)]),
             task: Task::Apply,
         };
         let before = proxy.round_trips();
-        consumer.run(&connections, &messages, &job, Box::pin(pending())).await.expect("all are applied");
+        consumer.run(&connections, &messages, &batch, Box::pin(pending())).await.expect("all are applied");
         costs.push(proxy.round_trips() - before);
     }
     assert_eq!(costs[2], 3 + 50, "one statement of the handler for each message");

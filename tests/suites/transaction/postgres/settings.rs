@@ -2,7 +2,7 @@ use std::future::pending;
 
 use handstamp::handler::{KeySource, Options};
 use handstamp::{BoxError, EventId, Handler, apply};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::transaction::Connections;
 use handstamp_tests::eventually;
 use sqlx::postgres::PgPoolOptions;
@@ -31,7 +31,7 @@ async fn settings_of(role: &[(&str, &str)]) -> String {
     apply::<TellsSettings>(&pool, &message("evt-1")).await.unwrap();
     let (consumer, connections) = (Consumer::of::<TellsSettings>(&()), Connections::keeping(&pool));
     for event in ["evt-2", "evt-3", "evt-4"] {
-        run_alone(&consumer, &connections, &message(event), &Job::direct(), pending()).await.unwrap();
+        run_alone(&consumer, &connections, &message(event), &Batch::direct(), pending()).await.unwrap();
     }
     let mut seen = effects(&database).await;
     assert_eq!(seen.len(), 4);
@@ -113,13 +113,13 @@ async fn a_leaked_asynchronous_commit_setting_is_raised() {
     apply::<LowersCommit>(&pool, &message("evt-1")).await.unwrap();
     let (consumer, connections) = (Consumer::of::<LowersCommit>(&()), Connections::keeping(&pool));
     for event in ["evt-2", "evt-3", "evt-4"] {
-        run_alone(&consumer, &connections, &message(event), &Job::direct(), pending()).await.unwrap();
+        run_alone(&consumer, &connections, &message(event), &Batch::direct(), pending()).await.unwrap();
     }
     assert_eq!(effects(&database).await, ["on"; 4]);
 }
 
 /// Abandons `job` while a deferred trigger runs, and returns the effects once the backend has stopped running it.
-async fn abandon_during_commit(database: &Database<Store>, job: impl Future) -> Vec<String> {
+async fn abandon_during_commit(database: &Database<Store>, batch: impl Future) -> Vec<String> {
     let trigger = "
         CREATE FUNCTION sleep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(3); RETURN NULL; END $$;
         CREATE CONSTRAINT TRIGGER sleep AFTER INSERT ON effect INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION sleep()";
@@ -130,7 +130,7 @@ async fn abandon_during_commit(database: &Database<Store>, job: impl Future) -> 
         Ok(sqlx::query(sleeper).fetch_one(&database.pool).await?)
     });
     tokio::select! {
-        _ = job => panic!("the job ended before its trigger"),
+        _ = batch => panic!("the job ended before its trigger"),
         _ = trigger_runs => {}
     }
     execute(database, "BEGIN; LOCK effect; COMMIT").await;
@@ -153,9 +153,9 @@ async fn an_unexpectedly_slow_commit_completes_after_its_worker_gives_up() {
     let connections = Connections::keeping(&database.pool);
     let run = async |offset: i64| {
         let origin = Origin::Log(vec![assigned.tracking(offset + 1)]);
-        let job = Job { coordination: None, attempt: 1, origin, task: Task::Apply };
+        let batch = Batch { coordination: None, attempt: 1, origin, task: Task::Apply };
         let event = message_at(&format!("evt-{offset}"), offset);
-        run_alone(&consumer, &connections, &event, &job, pending()).await.unwrap();
+        run_alone(&consumer, &connections, &event, &batch, pending()).await.unwrap();
     };
     run(0).await;
     run(1).await;

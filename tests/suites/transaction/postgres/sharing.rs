@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use handstamp::{FailureKind, Inbox, idempotent};
-use handstamp_inbox::apply::{Consumer, Job, JobDone, JobFailure, Origin, Task};
+use handstamp_inbox::apply::{Batch, BatchDone, BatchFailure, Consumer, Origin, Task};
 use handstamp_inbox::transaction::Connections;
 use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::sync::Notify;
@@ -22,15 +22,15 @@ async fn run(
     (consumer, assigned, connections): &(Consumer<Store>, Assigned<Store>, Connections<Store>),
     number: i64,
     script: &str,
-) -> Result<JobDone, JobFailure> {
+) -> Result<BatchDone, BatchFailure> {
     let messages = [(2 * number, "SELECT"), (2 * number + 1, script)].map(|(offset, script)| {
         let position = handstamp::Position::new(crate::messages::TOPIC, 0, offset);
         let builder = handstamp::Message::builder().header("event_id", offset.to_string());
         builder.payload(script).position(position).build()
     });
     let origin = Origin::Log(vec![assigned.tracking(2 * number + 2)]);
-    let job = Job { coordination: None, attempt: 1, origin, task: Task::Apply };
-    consumer.run(connections, &messages.each_ref(), &job, Box::pin(pending())).await
+    let batch = Batch { coordination: None, attempt: 1, origin, task: Task::Apply };
+    consumer.run(connections, &messages.each_ref(), &batch, Box::pin(pending())).await
 }
 
 #[tokio::test]
@@ -113,6 +113,6 @@ async fn a_job_stays_cancelled_when_a_role_change_makes_it_begin_again() {
     let (database, consumer) = (new_database().await, Consumer::of::<ignores_a_denial>(&()));
     Assigned::new(&database.pool, &consumer).await;
     let (connections, cancel) = (Connections::keeping(&database.pool), async { WAS_DENIED.notified().await });
-    let ended = run_alone(&consumer, &connections, &message("evt-1"), &Job::direct(), cancel).await;
+    let ended = run_alone(&consumer, &connections, &message("evt-1"), &Batch::direct(), cancel).await;
     assert_eq!(kind(ended), FailureKind::Cancelled);
 }

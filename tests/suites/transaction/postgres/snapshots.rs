@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use handstamp::{Disposition, EventId, Message, Position, State, idempotent};
-use handstamp_inbox::apply::{Consumer, Job, Origin, Task};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::dead_letters::{self, Selection, replays};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::Connections;
@@ -40,8 +40,8 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
     assigned.run_task(&consumer, &first, park).await.unwrap();
     replays::request(pool, &Selection::default()).await.unwrap();
     let leased = handstamp_tests::lease_next(pool, assigned.id, WAIT_TIMEOUT).await.unwrap();
-    let (job, connections) =
-        (Job { origin: Origin::replay(leased.id), ..Job::direct() }, Connections::of(pool));
+    let (batch, connections) =
+        (Batch { origin: Origin::replay(leased.id), ..Batch::direct() }, Connections::of(pool));
 
     let meanwhile = async {
         gate.wait_until_entered().await;
@@ -56,7 +56,8 @@ async fn a_replay_survives_its_lease_renewal_and_strands_no_later_message() {
         };
         tokio::join!(assigned.run(&consumer, &second), open).0
     };
-    let both = async { tokio::join!(run_alone(&consumer, &connections, &first, &job, pending()), meanwhile) };
+    let both =
+        async { tokio::join!(run_alone(&consumer, &connections, &first, &batch, pending()), meanwhile) };
     let (replayed, later) = timeout(WAIT_TIMEOUT, both).await.unwrap();
     assert_eq!(gate.entered.available_permits(), 0, "the handler was rerun");
     assert_eq!([replayed.unwrap(), later.unwrap()], [Disposition::Applied; 2]);

@@ -181,7 +181,7 @@ impl<DB: Store> Inbox<DB> {
         let others: Vec<_> =
             entities.iter().filter(|_| request.start.is_none()).map(|entity| other_kind(entity)).collect();
         entities.extend(others.iter().map(Vec::as_slice));
-        let versions = DB::hold_versions(self.transaction.connection(), consumer, &entities, request.start)
+        let versions = DB::lock_versions(self.transaction.connection(), consumer, &entities, request.start)
             .timed::<DB>("reading versions")
             .await?;
         let mut other_versions = versions.iter().skip(found.len());

@@ -7,9 +7,9 @@ use crate::transaction::role::Role;
 use crate::transaction::sharing::{BatchStart, Inspection};
 
 impl<DB: Store> Inbox<DB> {
-    pub(crate) async fn take_turn(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn lock_serial_mode(&mut self) -> Result<(), Failure> {
         let consumer = self.consumer;
-        DB::take_turn(self.transaction().connection(), consumer)
+        DB::lock_serial_mode(self.transaction().connection(), consumer)
             .timed::<DB>("waiting for the consumer's batch lock")
             .await
     }

@@ -15,8 +15,9 @@ use handstamp_flow::{self as flow, AbortReason, Coordination, Step, StepResult, 
 
 impl<DB: Store> Executor<'_, DB> {
     pub(super) async fn begin(&mut self, task: flow::Task) -> Result<Inbox<DB>, Failure> {
-        let BatchContext { connections, consumer, job, .. } = self.context;
-        let signals_fallback = (job.coordination == Some(Coordination::SignalFallback)).then_some(*consumer);
+        let BatchContext { connections, consumer, batch, .. } = self.context;
+        let signals_fallback =
+            (batch.coordination == Some(Coordination::SignalFallback)).then_some(*consumer);
         let for_handler = Begin {
             limit: self.handler.spec.options.timeout,
             isolation: self.handler.spec.options.isolation,
@@ -35,7 +36,7 @@ impl<DB: Store> Executor<'_, DB> {
             DB::clear_statements(&mut connection).timed::<DB>("discarding prepared statements").await?;
         }
         let started = Instant::now();
-        let inbox = Inbox::begin(connection, connections, consumer, job.attempt, options).await;
+        let inbox = Inbox::begin(connection, connections, consumer, batch.attempt, options).await;
         self.times.begin = started.elapsed();
         inbox
     }
@@ -47,7 +48,7 @@ impl<DB: Store> Executor<'_, DB> {
         inbox: &mut Inbox<DB>,
     ) -> Result<Option<ConsumerId>, Failure> {
         if let Some(abandoned) = &mut self.abandoned
-            && let Some(key) = &self.batch[0].stored
+            && let Some(key) = &self.members[0].stored
         {
             crate::apply::requests::lock::<DB>(inbox, self.context.consumer, key).await?;
             // A task that has used up its budget would not see it.
@@ -59,7 +60,7 @@ impl<DB: Store> Executor<'_, DB> {
         // A live job with the same key would hold the unit and wait for the claim.
         let waited = units.locks.is_exclusive && self.lock_units(inbox).await?;
         let entry = units.entry();
-        let claimed: Vec<_> = self.batch.iter().map(|decoded| self.context.claimed(decoded)).collect();
+        let claimed: Vec<_> = self.members.iter().map(|decoded| self.context.claimed(decoded)).collect();
         let mut claim =
             inbox.claim(&self.context.request(&claimed, entry.as_ref())).await.inspect_err(|failure| {
                 self.monitor.report.mispredicted =
@@ -69,7 +70,7 @@ impl<DB: Store> Executor<'_, DB> {
             })?;
         let Some(consumer) = claim.consumer else { return Ok(None) };
         self.monitor.report.uses_snapshot |= claim.uses_snapshot;
-        self.check_held(consumer, &mut claim, inbox).await?;
+        self.check_waiting(consumer, &mut claim, inbox).await?;
         self.ages = claim.ages;
         self.footprint = self.handler.footprint.start::<DB>(inbox.transaction().connection()).await;
         if self.restores_role {
@@ -80,10 +81,10 @@ impl<DB: Store> Executor<'_, DB> {
             self.failure = Some(match machine.first_parked() {
                 Some(index) if abort_reason == AbortReason::Unreadable => self.unreadable(machine, index),
                 _ if abort_reason == AbortReason::Cancelled => {
-                    let gap = (0..self.batch.len()).find_map(|index| self.gap(machine, index));
+                    let gap = (0..self.members.len()).find_map(|index| self.gap(machine, index));
                     gap.map_or_else(cancelled, |gap| Failure::cancelled(CancelCause::Gap, gap.returned()))
                 }
-                _ => inbox.refused(self.context.job.partitions(), &claim.rows),
+                _ => inbox.refused(self.context.batch.partitions(), &claim.rows),
             });
         } else if !claim.has_entered_units && !units.is_empty() {
             self.enter_units(machine, consumer, waited, inbox).await?;
@@ -97,7 +98,7 @@ impl<DB: Store> Executor<'_, DB> {
         consumer: ConsumerId,
         inbox: &mut Inbox<DB>,
     ) -> StepResult {
-        let keys = self.batch.iter().enumerate().filter(|(index, _)| machine.is_released(*index));
+        let keys = self.members.iter().enumerate().filter(|(index, _)| machine.is_released(*index));
         let keys: Vec<_> = keys.filter_map(|(_, decoded)| decoded.stored.as_deref()).collect();
         self.in_handler = false;
         let released = inbox.release_claims(consumer, self.context.by_day, &keys).await;

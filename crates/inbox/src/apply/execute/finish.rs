@@ -10,7 +10,7 @@ use crate::api::{Inbox, Store};
 use crate::apply::call::cancelled;
 use crate::apply::learned::CHANGES_ROLE;
 use crate::apply::read::DecodedMessage;
-use crate::apply::{Duplicate, JobDone, UnusableValue};
+use crate::apply::{BatchDone, Duplicate, UnusableValue};
 use crate::db::ConsumerId;
 use crate::failure::{Condition, FailureKind, Reason};
 use crate::transaction::guard::{Guard, GuardedPartition};
@@ -44,10 +44,10 @@ impl<DB: Store> Executor<'_, DB> {
                 return self.failed(failure);
             }
         };
-        if self.batch.len() > 1 && self.handler.leaves_savepoints.load(Ordering::Relaxed) {
+        if self.members.len() > 1 && self.handler.leaves_savepoints.load(Ordering::Relaxed) {
             // Each call has a savepoint, which PostgreSQL 15 cannot count.
             let counted = &mut self.monitor.report.subtransactions;
-            *counted = counted.or(u32::try_from(self.batch.len()).ok());
+            *counted = counted.or(u32::try_from(self.members.len()).ok());
         }
         if let Some(footprint) = self.footprint.take().filter(|_| self.monitor.has_entered) {
             self.handler.footprint.finish::<DB>(inbox.transaction().connection(), footprint).await;
@@ -63,9 +63,9 @@ impl<DB: Store> Executor<'_, DB> {
         let begun = Instant::now();
         let mut guarded = inbox.guard(&Guard { consumer, partitions: &partitions, checks_state }).await;
         self.times.commit += begun.elapsed();
-        if let (Ok(()), Some(held)) = (&guarded, self.context.job.held()) {
+        if let (Ok(()), Some(waiting)) = (&guarded, self.context.batch.waiting()) {
             guarded =
-                held.close::<DB>(inbox.transaction().connection(), machine.dispositions().collect()).await;
+                waiting.close::<DB>(inbox.transaction().connection(), machine.dispositions().collect()).await;
         }
         self.answer(guarded)
     }
@@ -73,7 +73,7 @@ impl<DB: Store> Executor<'_, DB> {
     /// Returns the progress to write, in partition order, so that transactions cannot deadlock over the rows.
     fn guarded_partitions(&self, machine: &TransactionMachine) -> Vec<GuardedPartition> {
         let partitions =
-            self.context.job.partitions().iter().cloned().enumerate().map(|(part, mut tracking)| {
+            self.context.batch.partitions().iter().cloned().enumerate().map(|(part, mut tracking)| {
                 machine.exclude_postponed(part, &mut tracking.watermark, &mut tracking.ahead);
                 let ceiling = machine.ceiling(part).map_or(i64::MAX, |offset| offset.0);
                 GuardedPartition { tracking, ceiling, applied: machine.applied(part) }
@@ -85,7 +85,7 @@ impl<DB: Store> Executor<'_, DB> {
 
     /// Returns the version that each entity reaches in this batch.
     fn reached(&self, machine: &TransactionMachine) -> Reached {
-        let applied = self.batch.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
+        let applied = self.members.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
         let versions = applied.filter_map(|(_, decoded)| decoded.version.as_ref());
         // Versions were checked in batch order, so an entity's last version is its highest.
         versions.map(|version| (version.entity.clone(), version.number)).collect()
@@ -115,11 +115,11 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     /// Builds the result of a successful job.
-    pub(super) fn into_done(self, machine: &TransactionMachine) -> JobDone {
-        let Self { handler, batch, parked, crowded, ages, times, monitor, reply, .. } = self;
+    pub(super) fn into_done(self, machine: &TransactionMachine) -> BatchDone {
+        let Self { handler, members, parked, crowded, ages, times, monitor, reply, .. } = self;
         let dispositions: Vec<_> = machine.dispositions().collect();
         // Postponed messages have no disposition. The job that processes them counts them.
-        let processed = &batch[..dispositions.len()];
+        let processed = &members[..dispositions.len()];
         let keys = processed.iter().filter_map(|decoded| decoded.key.as_ref());
         let mixed =
             (0..processed.len()).filter_map(|index| machine.form_conflict(index)).map(|_| UnusableValue {
@@ -130,7 +130,7 @@ impl<DB: Store> Executor<'_, DB> {
         let duplicates =
             (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: machine.cause(index)?, age }));
         let has_schedule = handler.spec.options.retry_schedule().is_some();
-        JobDone {
+        BatchDone {
             dispositions,
             scheduled: parked.iter().filter(|parked| has_schedule && parked.reason == Reason::Failed).count(),
             parked,
@@ -142,7 +142,7 @@ impl<DB: Store> Executor<'_, DB> {
             times,
             reply,
             sharing: monitor.report,
-            keys: batch.into_iter().map(|decoded| decoded.key).collect(),
+            keys: members.into_iter().map(|decoded| decoded.key).collect(),
         }
     }
 }

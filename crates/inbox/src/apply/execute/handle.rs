@@ -52,10 +52,10 @@ impl<DB: Store> Executor<'_, DB> {
         match self.phase {
             CallPhase::None => {}
             CallPhase::Made { lease, output, .. } => {
-                let key = self.batch.get(index).and_then(|decoded| decoded.key.clone());
+                let key = self.members.get(index).and_then(|decoded| decoded.key.clone());
                 let Some(key) = key else { return self.failed(out_of_order()) };
                 inbox.select_message(key);
-                inbox.inherit(&self.handler.spec, self.batch[index].message);
+                inbox.inherit(&self.handler.spec, self.members[index].message);
                 let finished = match inbox.finish_call(*lease).await {
                     Ok(()) => inbox.write_pending(output).await,
                     Err(failure) => Err(failure),
@@ -68,7 +68,7 @@ impl<DB: Store> Executor<'_, DB> {
                 return self.failed(Failure::cancelled(CancelCause::CallDue, text));
             }
         }
-        let arguments = self.batch.get_mut(index).and_then(|decoded| {
+        let arguments = self.members.get_mut(index).and_then(|decoded| {
             let arguments = Input::One(decoded.each.take()?);
             Some((decoded.key.clone()?, arguments))
         });
@@ -84,7 +84,7 @@ impl<DB: Store> Executor<'_, DB> {
 
     async fn call_together(&mut self, machine: &TransactionMachine, inbox: &mut Inbox<DB>) -> StepResult {
         let (mut first, mut each) = (None, Vec::new());
-        for (index, decoded) in (0..).zip(&mut self.batch).filter(|(index, _)| machine.is_handled(*index)) {
+        for (index, decoded) in (0..).zip(&mut self.members).filter(|(index, _)| machine.is_handled(*index)) {
             if first.is_none() {
                 first = decoded.key.clone().map(|key| (index, key));
             }
@@ -101,12 +101,12 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     async fn call_handler(&mut self, arguments: Input, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
-        inbox.inherit(&self.handler.spec, self.batch[self.at].message);
+        inbox.inherit(&self.handler.spec, self.members[self.at].message);
         let work = Work {
             handler: self.handler,
             step: HandlerStep::Call(arguments),
             has_savepoint: self.savepoints == Savepoints::PerCall,
         };
-        work.run(Some(self.batch[self.at].message), inbox, self.cancel.as_mut()).await
+        work.run(Some(self.members[self.at].message), inbox, self.cancel.as_mut()).await
     }
 }

@@ -18,7 +18,7 @@ use super::context::{BatchContext, CallPhase};
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::sharing::BatchMonitor;
-use super::{JobDone, JobFailure, ParkedMessage, Times};
+use super::{BatchDone, BatchFailure, ParkedMessage, Times};
 use crate::api::{Inbox, Store};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::footprint::Footprint;
@@ -31,14 +31,14 @@ use handstamp_flow::{AbortReason, Step, StepResult, TransactionMachine};
 struct Executor<'a, DB: Store> {
     context: &'a BatchContext<'a, DB>,
     handler: &'a HandlerInstance<DB>,
-    batch: Vec<DecodedMessage<'a>>,
+    members: Vec<DecodedMessage<'a>>,
     cancel: Cancel<'a>,
     /// Takes the place of `cancel` for a request, and counts only until that holds its key.
     abandoned: Option<Cancel<'a>>,
     phase: &'a mut CallPhase<DB>,
     /// The error of the last failed step.
     failure: Option<Failure>,
-    /// See [`JobFailure::earlier_retries`].
+    /// See [`BatchFailure::earlier_retries`].
     earlier_retries: EarlierRetries,
     /// The index of the most recently processed message.
     at: usize,
@@ -62,7 +62,7 @@ struct Executor<'a, DB: Store> {
 
 impl<DB: Store> Executor<'_, DB> {
     /// Runs the machine to completion. Returns `None` if the consumer is not registered.
-    async fn execute(mut self, mut machine: TransactionMachine) -> Result<Option<JobDone>, JobFailure> {
+    async fn execute(mut self, mut machine: TransactionMachine) -> Result<Option<BatchDone>, BatchFailure> {
         loop {
             match machine.step() {
                 Step::Begin(task) => match self.begin(task).await {
@@ -75,11 +75,11 @@ impl<DB: Store> Executor<'_, DB> {
                 Step::End(Ok(())) => return Ok(Some(self.into_done(&machine))),
                 Step::End(Err(AbortReason::Unregistered)) => return Ok(None),
                 Step::End(Err(_)) => {
-                    let key = self.batch.get(self.at).and_then(|decoded| decoded.key.as_ref());
+                    let key = self.members.get(self.at).and_then(|decoded| decoded.key.as_ref());
                     let failure = self.failure.take().unwrap_or_else(out_of_order).with_key(key);
                     let is_postponed =
                         failure.postponed_for().is_some() && self.handler.spec.span != Span::Many;
-                    return Err(JobFailure {
+                    return Err(BatchFailure {
                         at: self.at,
                         sharing: self.monitor.failed(&failure),
                         failure,

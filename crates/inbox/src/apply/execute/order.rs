@@ -23,35 +23,35 @@ impl<DB: Store> Executor<'_, DB> {
     pub(super) async fn lock_units(&mut self, inbox: &mut Inbox<DB>) -> Result<bool, Failure> {
         match self.context.units.lock::<DB>(inbox.transaction().connection(), self.context.consumer).await? {
             UnitWait::TimedOut(number) => {
-                Err(self.must_wait(self.context.units.first_with_lock(number), CancelCause::BehindHeld))
+                Err(self.must_wait(self.context.units.first_with_lock(number), CancelCause::BehindWaiting))
             }
             wait => Ok(wait == UnitWait::Waited),
         }
     }
 
     /// Checks the job's own rows if its messages are held, and otherwise the rows that block them.
-    pub(super) async fn check_held(
+    pub(super) async fn check_waiting(
         &mut self,
         consumer: ConsumerId,
         claim: &mut Claim,
         inbox: &mut Inbox<DB>,
     ) -> Result<(), Failure> {
         let connection = inbox.transaction().connection();
-        let job = self.context.job;
-        if let Some(held) = job.held() {
+        let batch = self.context.batch;
+        if let Some(waiting) = batch.waiting() {
             // A call that was made is recorded, even if its replay was cancelled meanwhile.
             if !matches!(self.phase, CallPhase::Made { .. }) {
-                held.check::<DB>(connection, consumer, job.run_mode()).await?;
+                waiting.check::<DB>(connection, consumer, batch.run_mode()).await?;
             }
             if claim.uses_snapshot {
-                transitions::lock_for_closing::<DB>(connection, &held.ids()).await?;
+                transitions::lock_for_closing::<DB>(connection, &waiting.ids()).await?;
             }
         } else if self.context.stored_block
             && let Some((first, cause)) = rescued::first_waiting::<DB>(
                 connection,
                 consumer,
-                &job.origin,
-                &mut self.batch,
+                &batch.origin,
+                &mut self.members,
                 &mut claim.found,
             )
             .await?
@@ -71,19 +71,19 @@ impl<DB: Store> Executor<'_, DB> {
     ) -> Result<(), Failure> {
         let units = &self.context.units;
         let runs = |index| machine.is_handled(index);
-        if !(0..self.batch.len()).any(runs) {
+        if !(0..self.members.len()).any(runs) {
             return Ok(());
         }
         let waited = if units.locks.is_exclusive { waited } else { self.lock_units(inbox).await? };
         if waited && self.monitor.report.uses_snapshot {
             return Err(self.must_wait(0, CancelCause::OldSnapshot));
         }
-        if self.context.job.run_mode().waits_for_retries()
+        if self.context.batch.run_mode().waits_for_retries()
             && let Some((index, retries)) =
                 units.first_behind::<DB>(inbox.transaction().connection(), consumer, runs).await?
         {
             self.earlier_retries = retries;
-            return Err(self.must_wait(index, CancelCause::BehindHeld));
+            return Err(self.must_wait(index, CancelCause::BehindWaiting));
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ impl<DB: Store> Executor<'_, DB> {
         inbox: &mut Inbox<DB>,
     ) -> Result<(), Failure> {
         let is_rehearsal =
-            matches!((&self.context.job.task, &*self.phase), (Task::Rehearse, CallPhase::None));
+            matches!((&self.context.batch.task, &*self.phase), (Task::Rehearse, CallPhase::None));
         // The guard reports a handler that ended its transaction.
         if !is_rehearsal
             || !machine.is_handled(0)

@@ -20,11 +20,12 @@ impl<DB: Store> Executor<'_, DB> {
         self.at = index;
         if machine.is_stored(index) {
             let Some(run) = machine.stored_run(index) else { return StepResult::Done };
-            let stored = park::store(inbox.transaction(), self.context, consumer, &mut self.batch[run]).await;
+            let stored =
+                park::store(inbox.transaction(), self.context, consumer, &mut self.members[run]).await;
             return self.answer(stored);
         }
         let park_cause = self.park_cause(machine, index);
-        let Some(decoded) = self.batch.get(index) else { return self.failed(out_of_order()) };
+        let Some(decoded) = self.members.get(index) else { return self.failed(out_of_order()) };
         let order_key = decoded.order_key.as_ref().map(<[u8; 16]>::as_slice);
         // An early message must not block later ones, which may include the versions that it is waiting for.
         let order_key = order_key.filter(|_| !machine.is_early(index));
@@ -48,8 +49,8 @@ impl<DB: Store> Executor<'_, DB> {
         if let Some(gap) = self.gap(machine, index) {
             return gap.parked(self.handler.spec.consumer);
         }
-        let attempts = self.context.job.attempt;
-        let decoded = self.batch.get_mut(index);
+        let attempts = self.context.batch.attempt;
+        let decoded = self.members.get_mut(index);
         if machine.is_collision(index) {
             return collision(
                 &self.handler.spec.key,
@@ -81,7 +82,7 @@ impl<DB: Store> Executor<'_, DB> {
 
     /// Returns the sequence gap that a message follows, if any.
     pub(super) fn gap(&self, machine: &TransactionMachine, index: usize) -> Option<Gap<'_>> {
-        let (missing, decoded) = (machine.missing_version(index)?, self.batch.get(index)?);
+        let (missing, decoded) = (machine.missing_version(index)?, self.members.get(index)?);
         let stated = decoded.version.as_ref()?;
         Some(Gap { entity: self.handler.spec.versions?.per.read(decoded.message).ok(), stated, missing })
     }
@@ -101,23 +102,23 @@ impl<DB: Store> Executor<'_, DB> {
     /// Keeps a rejection for the message's dead letter.
     pub(super) fn note_rejection(&mut self, failure: &Failure) {
         if failure.kind() == FailureKind::Rejected
-            && let Some(decoded) = self.batch.get_mut(self.at)
+            && let Some(decoded) = self.members.get_mut(self.at)
         {
-            let (error, attempts) = (report(failure), self.context.job.attempt);
+            let (error, attempts) = (report(failure), self.context.batch.attempt);
             decoded.park_cause = Some(ParkCause { reason: Reason::Rejected, error, attempts });
         }
     }
 
     /// Parks every handled message after a handler ended the transaction. Their effects may or may not be committed.
     pub(super) async fn park_in_doubt(&mut self, machine: &TransactionMachine, consumer: ConsumerId) {
-        if self.context.job.letter().is_some() || self.handler.spec.options.is_request {
+        if self.context.batch.letter().is_some() || self.handler.spec.options.is_request {
             // A replayed message is already a dead letter, and no operator may replay a request.
             return;
         }
         let failure = self.failure.take().unwrap_or_else(out_of_order);
-        let attempts = self.context.job.attempt;
+        let attempts = self.context.batch.attempt;
         let park_cause = ParkCause { reason: Reason::TransactionEnded, error: report(&failure), attempts };
-        let handled = self.batch.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
+        let handled = self.members.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
         let letters: Vec<_> = handled
             .map(|(_, decoded)| {
                 // The message runs again after a restart, so its dead letter must not block others.

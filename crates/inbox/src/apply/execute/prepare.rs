@@ -15,7 +15,7 @@ use crate::apply::learned::CHANGES_ROLE;
 use crate::apply::read::{DecodedMessage, OrderDigest};
 use crate::apply::sharing::BatchMonitor;
 use crate::apply::units::BatchUnits;
-use crate::apply::{Job, JobDone, JobFailure, Origin, Times, rescued};
+use crate::apply::{Batch, BatchDone, BatchFailure, Origin, Times, rescued};
 use crate::transaction::Connections;
 use crate::waiting::retries::EarlierRetries;
 use handstamp_core::key::{EventTime, Key};
@@ -26,11 +26,11 @@ pub(super) async fn execute_once<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
     messages: &[&Message],
-    job: &Job,
+    batch: &Batch,
     cancel: Cancel<'_>,
     phase: &mut CallPhase<DB>,
     Precautions { is_unobserved, clears_statements }: Precautions,
-) -> Result<Option<JobDone>, JobFailure> {
+) -> Result<Option<BatchDone>, BatchFailure> {
     let HandlerInstance { spec, key_definition, .. } = handler;
     let by_day = spec.options.by_day;
     let start = spec.versions.and_then(|guard| guard.versions.start());
@@ -42,27 +42,28 @@ pub(super) async fn execute_once<DB: Store>(
         by_day,
         expects_new,
         retries: spec.options.retry_schedule(),
-        only_stores: job.only_stores(spec),
+        only_stores: batch.only_stores(spec),
         stored_block: spec.options.workers.is_none(),
         start,
-        job,
+        batch,
         // After an external call, its lease holds the units.
         units: if matches!(phase, CallPhase::Made { .. }) {
             BatchUnits::default()
         } else {
-            BatchUnits::of(spec, job, messages)
-                .recalling_overtaken(handler.with_recalls(|budget, now| job.run_mode().recalls(*budget, now)))
+            BatchUnits::of(spec, batch, messages).recalling_overtaken(
+                handler.with_recalls(|budget, now| batch.run_mode().recalls(*budget, now)),
+            )
         },
     };
-    let mut batch: Vec<_> =
-        messages.iter().map(|message| DecodedMessage::of(&handler.spec, message, job)).collect();
-    rescued::assign_units(&mut batch, &job.origin);
+    let mut members: Vec<_> =
+        messages.iter().map(|message| DecodedMessage::of(&handler.spec, message, batch)).collect();
+    rescued::assign_units(&mut members, &batch.origin);
     if by_day {
-        let stored = batch.iter().filter_map(|decoded| decoded.stored.as_deref());
+        let stored = members.iter().filter_map(|decoded| decoded.stored.as_deref());
         let missing = handler.days.missing(stored);
-        handler.days.make(connections, spec.consumer, missing).await.map_err(JobFailure::elsewhere)?;
+        handler.days.make(connections, spec.consumer, missing).await.map_err(BatchFailure::elsewhere)?;
     }
-    let entries = entries(spec, &context, &batch);
+    let entries = entries(spec, &context, &members);
     let machine = match spec.span {
         Span::Many => TransactionMachine::together(entries),
         Span::One | Span::Any => TransactionMachine::new(entries),
@@ -77,13 +78,13 @@ pub(super) async fn execute_once<DB: Store>(
         OnLate::Park | OnLate::Apply => machine,
         OnLate::Skip => {
             let undated = (0..)
-                .zip(&batch)
+                .zip(&members)
                 .filter(|(_, decoded)| matches!(decoded.event_time, EventTime::Unreadable { .. }));
             machine.skipping_expired().with_undated(undated.map(|(index, _)| index).collect())
         }
     };
     let machine = match spec.options.on_failure {
-        OnFailure::Park if job.letter().is_none() => machine,
+        OnFailure::Park if batch.letter().is_none() => machine,
         _ => machine.without_parking(),
     };
     let machine = match spec.versions {
@@ -91,7 +92,7 @@ pub(super) async fn execute_once<DB: Store>(
         None => machine,
     };
     // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
-    let direct = matches!(job.origin, Origin::Direct);
+    let direct = matches!(batch.origin, Origin::Direct);
     let machine = if direct { machine.returning_early() } else { machine };
     let mut never = pin!(std::future::pending());
     let (cancel, abandoned): (Cancel<'_>, Option<Cancel<'_>>) =
@@ -99,7 +100,7 @@ pub(super) async fn execute_once<DB: Store>(
     let executor = Executor {
         context: &context,
         handler,
-        batch,
+        members,
         cancel,
         abandoned,
         phase,
@@ -116,7 +117,7 @@ pub(super) async fn execute_once<DB: Store>(
         clears_statements,
         savepoints: Savepoints::of(handler, messages.len()),
         restores_role: CHANGES_ROLE.contains(spec.type_id),
-        monitor: BatchMonitor::new(job, messages.len(), handler, is_unobserved),
+        monitor: BatchMonitor::new(batch, messages.len(), handler, is_unobserved),
     };
     executor.execute(machine).await
 }
@@ -124,12 +125,12 @@ pub(super) async fn execute_once<DB: Store>(
 fn entries<DB: Store>(
     spec: &HandlerSpec,
     context: &BatchContext<'_, DB>,
-    batch: &[DecodedMessage<'_>],
+    members: &[DecodedMessage<'_>],
 ) -> Vec<BatchEntry> {
-    let mut first: HashMap<&Key, usize> = HashMap::with_capacity(batch.len());
+    let mut first: HashMap<&Key, usize> = HashMap::with_capacity(members.len());
     let mut orders: HashMap<&OrderDigest, usize> = HashMap::new();
     let mut entities: HashMap<&[u8], usize> = HashMap::new();
-    let entries = batch.iter().enumerate().map(|(index, decoded)| BatchEntry {
+    let entries = members.iter().enumerate().map(|(index, decoded)| BatchEntry {
         intent: decoded.intent,
         place: context.place(decoded.message),
         key: decoded

@@ -8,7 +8,7 @@ use crate::apply::call::Cancel;
 use crate::apply::context::CallPhase;
 use crate::apply::instance::HandlerInstance;
 use crate::apply::learned::UNOBSERVED;
-use crate::apply::{Job, JobDone, JobFailure, Origin};
+use crate::apply::{Batch, BatchDone, BatchFailure, Origin};
 use crate::failure::CancelCause;
 use crate::transaction::Connections;
 use handstamp_core::message::Message;
@@ -30,22 +30,30 @@ pub(in crate::apply) async fn execute<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
     messages: &[&Message],
-    job: &Job,
+    batch: &Batch,
     mut cancel: Cancel<'_>,
     phase: &mut CallPhase<DB>,
-) -> Result<Option<JobDone>, JobFailure> {
+) -> Result<Option<BatchDone>, BatchFailure> {
     let mut conflicts = 0;
     let mut precautions =
         Precautions { is_unobserved: UNOBSERVED.contains(handler.spec.type_id), clears_statements: false };
     loop {
-        match Box::pin(execute_once(handler, connections, messages, job, cancel.as_mut(), phase, precautions))
-            .await
+        match Box::pin(execute_once(
+            handler,
+            connections,
+            messages,
+            batch,
+            cancel.as_mut(),
+            phase,
+            precautions,
+        ))
+        .await
         {
             Err(failed) if failed.sharing.needs_precaution => {}
             // The live jobs that waited behind this one are backing off, so its unit is probably free now.
             Err(failed)
                 if failed.failure.cancel_cause() == Some(CancelCause::OldSnapshot)
-                    && job.held().is_some()
+                    && batch.waiting().is_some()
                     && conflicts == 0 =>
             {
                 conflicts = 1;
@@ -62,7 +70,7 @@ pub(in crate::apply) async fn execute<DB: Store>(
             // A worker retries on a new connection, but the sender of a direct call may never resend.
             Err(failed)
                 if failed.failure.is_stale_statement()
-                    && matches!(job.origin, Origin::Direct)
+                    && matches!(batch.origin, Origin::Direct)
                     && !precautions.clears_statements =>
             {
                 precautions.clears_statements = true;

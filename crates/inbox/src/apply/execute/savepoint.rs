@@ -71,7 +71,7 @@ impl<DB: Store> Executor<'_, DB> {
     ) -> StepResult {
         self.at = first;
         let called = self.consecutive_calls(machine, inbox).await;
-        let Some(key) = self.batch[self.at].key.clone() else { return self.failed(out_of_order()) };
+        let Some(key) = self.members[self.at].key.clone() else { return self.failed(out_of_order()) };
         inbox.select_message(key);
         let Err(failure) = called else { return StepResult::Done };
         let failure = inbox.classify(failure).await;
@@ -94,7 +94,7 @@ impl<DB: Store> Executor<'_, DB> {
         let mut savepoint = limited(spec, begin, self.cancel.as_mut()).await?;
         let depth = DB::TransactionManager::get_transaction_depth(&savepoint);
         loop {
-            let arguments = Input::One(self.batch[self.at].each.take().ok_or_else(out_of_order)?);
+            let arguments = Input::One(self.members[self.at].each.take().ok_or_else(out_of_order)?);
             let call = code.call_in_savepoint(arguments, &mut savepoint);
             watcher.restarted().run(limited(spec, call, self.cancel.as_mut())).await?;
             let is_intact = DB::TransactionManager::get_transaction_depth(&savepoint) == depth;

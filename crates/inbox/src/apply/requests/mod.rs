@@ -14,7 +14,7 @@ pub(crate) use self::exclusion::lock;
 pub use self::exclusion::until_finished;
 use self::exclusion::{InProgress, RUNNING, RequestId, WAITING};
 pub use self::outcome::RequestOutcome;
-use super::{Consumer, JobDone};
+use super::{BatchDone, Consumer};
 use crate::api::Store;
 use crate::api::request::reply::ErrorReply;
 use crate::api::request::{Identity, Reply};
@@ -41,7 +41,7 @@ pub async fn run<DB: Store>(
     pool: &Pool<DB>,
     message: &Message,
     abandoned: impl Future<Output = ()> + Send,
-    committed: impl FnOnce(JobDone),
+    committed: impl FnOnce(BatchDone),
 ) -> Result<RequestOutcome, Failure> {
     // `Request::into_message` has checked what the client chose.
     let key =
@@ -110,7 +110,7 @@ impl<DB: Store> ConnectedRequest<'_, DB> {
     async fn answer(
         &self,
         abandoned: BoxFuture<'_, ()>,
-        committed: impl FnOnce(JobDone),
+        committed: impl FnOnce(BatchDone),
     ) -> Result<RequestOutcome, Failure> {
         // This needs no lock, so the copies of a finished request never conflict.
         let stored = self.look_up().await?;

@@ -239,7 +239,7 @@ impl ClaimStore for Postgres {
             return guard::commit(connection, mark, guard).await;
         }
         if mark.is_joined {
-            return Ok(if is_open(connection, mark).await? { Guarded::Held } else { Guarded::Broken });
+            return Ok(if is_open(connection, mark).await? { Guarded::Passed } else { Guarded::Broken });
         }
         // A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
         // COMMIT must outlast the connection, as in `guard::commit`.
@@ -249,7 +249,7 @@ impl ClaimStore for Postgres {
         )
         .fetch_one(connection)
         .await?;
-        Ok(if current == mark.xid { Guarded::Held } else { Guarded::Broken })
+        Ok(if current == mark.xid { Guarded::Passed } else { Guarded::Broken })
     }
 
     async fn diagnose(

@@ -99,7 +99,7 @@ impl SharingStore for Postgres {
         query_scalar(POLICY_SETTINGS).fetch_all(connection).await
     }
 
-    async fn take_turn(connection: &mut PgConnection, consumer: &str) -> sqlx::Result<()> {
+    async fn lock_serial_mode(connection: &mut PgConnection, consumer: &str) -> sqlx::Result<()> {
         query("SELECT pg_advisory_xact_lock($1)").bind(lock_id("turn", consumer)).execute(connection).await?;
         Ok(())
     }

@@ -52,7 +52,7 @@ impl SharingStore for Sqlite {
         Ok(Vec::new())
     }
 
-    async fn take_turn(_: &mut SqliteConnection, _: &str) -> sqlx::Result<()> {
+    async fn lock_serial_mode(_: &mut SqliteConnection, _: &str) -> sqlx::Result<()> {
         Ok(())
     }
 

@@ -212,7 +212,7 @@ impl ClaimStore for Sqlite {
                 return Ok(Guarded::Broken);
             }
         }
-        Ok(Guarded::Held)
+        Ok(Guarded::Passed)
     }
 
     async fn diagnose(

@@ -10,7 +10,7 @@ use sqlx::Pool;
 
 use self::search::Found;
 use self::successors::MAX_BYTES;
-use super::{DeadLetter, transitions};
+use super::{WaitingRow, transitions};
 use crate::db::{ConsumerId, Timed as _, floors, prepare_search};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
@@ -48,14 +48,14 @@ pub async fn lease<DB: TransactionStore>(
     pool: &Pool<DB>,
     search: &mut WaitingSearch,
     request: LeaseRequest<'_>,
-) -> Result<Vec<Vec<DeadLetter>>, Failure> {
+) -> Result<Vec<Vec<WaitingRow>>, Failure> {
     let LeaseRequest { consumer, count, retries, is_failing, duration, now, .. } = request;
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let leased = async {
         prepare_search::<DB>(connection).await?;
         let floor = match search.floors() {
-            Some(floors) => floors::of_held::<DB>(connection, consumer, floors, now).await?,
+            Some(floors) => floors::of_waiting::<DB>(connection, consumer, floors, now).await?,
             None => 0,
         };
         let started = Instant::now();
@@ -68,15 +68,15 @@ pub async fn lease<DB: TransactionStore>(
                 break;
             }
         }
-        let turns = search.shares(now, count, retries, is_failing);
-        let found = search::turns::<DB>(connection, consumer, &turns, floor).await?;
+        let shares = search.shares(now, count, retries, is_failing);
+        let found = search::shares::<DB>(connection, consumer, &shares, floor).await?;
         let (mut ids, mut bytes) = (Vec::new(), 0);
-        for (turn, found) in turns.into_iter().zip(found) {
+        for (share, found) in shares.into_iter().zip(found) {
             let first = ids.len();
-            let result = choose(&turn, &found, &mut ids, &mut bytes);
+            let result = choose(&share, &found, &mut ids, &mut bytes);
             // Retries of one message key must run oldest first.
             ids[first..].sort_unstable();
-            search.share_ended(now, turn, result);
+            search.share_ended(now, share, result);
         }
         ids.retain(|id| !request.almost_due.contains(id));
         if ids.is_empty() {
@@ -92,8 +92,8 @@ pub async fn lease<DB: TransactionStore>(
 }
 
 /// Adds a turn's candidates to `ids` until their payloads reach [`MAX_BYTES`].
-fn choose(turn: &KeyShare, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -> ShareResult {
-    let mut after = turn.after;
+fn choose(share: &KeyShare, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -> ShareResult {
+    let mut after = share.after;
     for candidate in &found.candidates {
         if *bytes >= MAX_BYTES {
             return ShareResult::More(after);
@@ -101,9 +101,9 @@ fn choose(turn: &KeyShare, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -
         ids.push(candidate.position.id);
         (after, *bytes) = (candidate.position, *bytes + candidate.bytes);
     }
-    match turn.key {
+    match share.key {
         _ if found.is_busy => ShareResult::Busy,
-        ShareKey::Unordered(_) if found.candidates.len() >= turn.limit => ShareResult::More(after),
+        ShareKey::Unordered(_) if found.candidates.len() >= share.limit => ShareResult::More(after),
         _ => ShareResult::Empty,
     }
 }

@@ -68,18 +68,18 @@ pub(super) async fn scan<DB: TransactionStore>(
 }
 
 /// Returns what each turn finds.
-pub(super) async fn turns<DB: TransactionStore>(
+pub(super) async fn shares<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    turns: &[KeyShare],
+    shares: &[KeyShare],
     floor: i64,
 ) -> sqlx::Result<Vec<Found>> {
-    let mut found: Vec<_> = turns.iter().map(|_| Found::default()).collect();
-    ordered::<DB>(connection, consumer, turns, floor, &mut found).await?;
-    let shape = |turn: &KeyShare| (turn.is_retry, turn.is_reversed, turn.limit);
-    for wanted @ (is_retry, ..) in turns.iter().map(shape).collect::<BTreeSet<_>>() {
-        let alike = turns.iter().zip(&mut found).filter_map(|(turn, found)| match turn.key {
-            ShareKey::Unordered(key) if shape(turn) == wanted => Some((key, turn, found)),
+    let mut found: Vec<_> = shares.iter().map(|_| Found::default()).collect();
+    ordered::<DB>(connection, consumer, shares, floor, &mut found).await?;
+    let shape = |share: &KeyShare| (share.is_retry, share.is_reversed, share.limit);
+    for wanted @ (is_retry, ..) in shares.iter().map(shape).collect::<BTreeSet<_>>() {
+        let alike = shares.iter().zip(&mut found).filter_map(|(share, found)| match share.key {
+            ShareKey::Unordered(key) if shape(share) == wanted => Some((key, share, found)),
             _ => None,
         });
         let mut alike: Vec<_> = alike.collect();
@@ -122,11 +122,11 @@ impl FromRow for FirstRow {
 async fn ordered<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    turns: &[KeyShare],
+    shares: &[KeyShare],
     floor: i64,
     found: &mut [Found],
 ) -> sqlx::Result<()> {
-    let keys = turns.iter().enumerate().filter_map(|(index, turn)| match &turn.key {
+    let keys = shares.iter().enumerate().filter_map(|(index, share)| match &share.key {
         ShareKey::Ordered(key) => Some((index, key)),
         ShareKey::Unordered(_) => None,
     });
@@ -143,16 +143,16 @@ async fn ordered<DB: TransactionStore>(
         .await?;
     let rows: HashMap<_, _> = rows.iter().map(|row| (&row.order_key, row)).collect();
     for (index, row) in keys.into_iter().filter_map(|(index, key)| Some((index, rows.get(key)?))) {
-        let is_own = row.is_retry == turns[index].is_retry;
+        let is_own = row.is_retry == shares[index].is_retry;
         found[index].is_busy = row.is_taken || (is_own && row.is_available.is_some());
         found[index].candidates.extend((is_own && row.is_available == Some(true)).then_some(row.candidate));
     }
     Ok(())
 }
 
-struct TurnRow(i32, Candidate);
+struct ShareRow(i32, Candidate);
 
-impl FromRow for TurnRow {
+impl FromRow for ShareRow {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         let position = DuePosition { micros: row.at(1)?, id: row.at(2)? };
         Ok(Self(row.at(0)?, Candidate { position, bytes: row.at(3)? }))
@@ -163,26 +163,26 @@ impl FromRow for TurnRow {
 async fn unordered<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    turns: Vec<(i32, &KeyShare, &mut Found)>,
+    shares: Vec<(i32, &KeyShare, &mut Found)>,
 ) -> sqlx::Result<()> {
-    let Some(&(_, &KeyShare { is_retry, is_reversed, limit, .. }, _)) = turns.first() else { return Ok(()) };
+    let Some(&(_, &KeyShare { is_retry, is_reversed, limit, .. }, _)) = shares.first() else { return Ok(()) };
     let statement: Statement<DB> = if is_reversed {
         sql(NEWEST.text()).sqlite(NEWEST_ON_SQLITE.text())
     } else {
         sql(OLDEST.text()).sqlite(OLDEST_ON_SQLITE.text())
     };
-    let mut rows: Vec<TurnRow> = statement
+    let mut rows: Vec<ShareRow> = statement
         .bind(consumer.0)
-        .bind_list(turns.iter().map(|(key, ..)| *key).collect::<Vec<_>>())
-        .bind_list(turns.iter().map(|(_, turn, _)| turn.after.micros).collect::<Vec<_>>())
-        .bind_list(turns.iter().map(|(_, turn, _)| turn.after.id).collect::<Vec<_>>())
+        .bind_list(shares.iter().map(|(key, ..)| *key).collect::<Vec<_>>())
+        .bind_list(shares.iter().map(|(_, share, _)| share.after.micros).collect::<Vec<_>>())
+        .bind_list(shares.iter().map(|(_, share, _)| share.after.id).collect::<Vec<_>>())
         .bind(is_retry)
         .bind(number(limit))
         .fetch_all(connection)
         .await?;
-    rows.sort_unstable_by_key(|TurnRow(_, candidate)| candidate.position);
-    let mut found: HashMap<_, _> = turns.into_iter().map(|(key, _, found)| (key, found)).collect();
-    for TurnRow(key, candidate) in rows {
+    rows.sort_unstable_by_key(|ShareRow(_, candidate)| candidate.position);
+    let mut found: HashMap<_, _> = shares.into_iter().map(|(key, _, found)| (key, found)).collect();
+    for ShareRow(key, candidate) in rows {
         found.entry(key).and_modify(|found| found.candidates.push(candidate));
     }
     Ok(())

@@ -7,7 +7,7 @@ use super::statements::{NEXT_OF_KEY, NEXT_OF_KEY_ON_SQLITE, NEXT_VERSIONS, NEXT_
 use crate::db::{Statement, sql};
 use crate::failure::Reason;
 use crate::transaction::TransactionStore;
-use crate::waiting::DeadLetter;
+use crate::waiting::WaitingRow;
 use crate::waiting::may_run::may_follow;
 use handstamp_flow::waiting::{WaitingSearch, WaitingState};
 
@@ -22,7 +22,7 @@ enum Chain {
 }
 
 impl Chain {
-    fn of(letter: &DeadLetter) -> Option<Self> {
+    fn of(letter: &WaitingRow) -> Option<Self> {
         let entity = || letter.sequence.clone().filter(|_| letter.has_reason(Reason::Early));
         letter.order_key.clone().map(Self::OrderKey).or_else(|| Some(Self::Entity(entity()?.0)))
     }
@@ -32,10 +32,10 @@ impl Chain {
 pub(super) async fn read<DB: TransactionStore>(
     connection: &mut DB::Connection,
     search: &mut WaitingSearch,
-    heads: Vec<DeadLetter>,
+    heads: Vec<WaitingRow>,
     request: LeaseRequest<'_>,
     floor: i64,
-) -> sqlx::Result<Vec<Vec<DeadLetter>>> {
+) -> sqlx::Result<Vec<Vec<WaitingRow>>> {
     let mut chains = HashMap::new();
     // A message that has failed will probably fail again.
     for (index, head) in heads.iter().enumerate().filter(|(_, head)| !head.was_tried()) {
@@ -55,7 +55,7 @@ pub(super) async fn read<DB: TransactionStore>(
             continue;
         }
         let statement = statement::<DB>(by_key).bind_list(ids).bind(i64::try_from(each).unwrap_or(i64::MAX));
-        let mut found: Vec<DeadLetter> = statement.bind(MAX_BYTES).bind(floor).fetch_all(connection).await?;
+        let mut found: Vec<WaitingRow> = statement.bind(MAX_BYTES).bind(floor).fetch_all(connection).await?;
         found.sort_by_key(|next| (version(next).filter(|_| !by_key), next.id));
         for next in found {
             let Some((chain, index)) = Chain::of(&next).and_then(|chain| chains.remove_entry(&chain)) else {
@@ -77,7 +77,7 @@ pub(super) async fn read<DB: TransactionStore>(
     Ok(runs)
 }
 
-fn version(letter: &DeadLetter) -> Option<i64> {
+fn version(letter: &WaitingRow) -> Option<i64> {
     letter.sequence.as_ref().map(|(_, version)| *version)
 }
 

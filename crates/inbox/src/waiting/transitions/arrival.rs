@@ -2,12 +2,12 @@
 
 use crate::db::sql;
 use crate::transaction::TransactionStore;
-use crate::waiting::NewDeadLetter;
+use crate::waiting::NewRow;
 
 /// Inserts a dead letter unless the message already has one. Returns the id of a new row.
 pub(crate) async fn insert<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> sqlx::Result<Option<i64>> {
     let (partition, offset) = letter.position.unzip();
     let (entity, version) = letter.sequence.unzip();
@@ -43,7 +43,7 @@ pub(crate) async fn insert<DB: TransactionStore>(
     .bind(letter.message.id().map(str::as_bytes))
     .bind(letter.is_retrying())
     .bind(letter.unit)
-    .bind(letter.turn())
+    .bind(letter.key_hash())
     .fetch_all(connection)
     .await?;
     Ok(written.first().copied())
@@ -52,7 +52,7 @@ pub(crate) async fn insert<DB: TransactionStore>(
 /// Deletes the message's dead letter if it is closed. Returns whether it was deleted.
 pub(crate) async fn remove_closed<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> sqlx::Result<bool> {
     let delete = match letter.position {
         Some((partition, offset)) => sql(r#"
@@ -81,7 +81,7 @@ pub(crate) async fn remove_closed<DB: TransactionStore>(
 /// has them already, and its running handler may hold the row.
 pub(crate) async fn complete_order<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> sqlx::Result<()> {
     let (entity, version) = letter.sequence.unzip();
     let update = match letter.position {
@@ -124,7 +124,7 @@ pub(crate) async fn complete_order<DB: TransactionStore>(
 pub(crate) async fn put_in_doubt<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
-    letter: &NewDeadLetter<'_>,
+    letter: &NewRow<'_>,
 ) -> sqlx::Result<()> {
     sql("
                 UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL,

@@ -1,15 +1,15 @@
 //! Stores a batch of messages with one statement, on PostgreSQL.
 
 use crate::db::{Dialect, Syntax, sql};
-use crate::waiting::NewDeadLetter;
+use crate::waiting::NewRow;
 
 /// Inserts stored messages of one consumer and source, in order. Inserts none and returns `false` if one of them
 /// already has a row, or the database has no faster way than `park`.
 pub(crate) async fn store_all<DB: Dialect>(
     connection: &mut DB::Connection,
-    letters: &[NewDeadLetter<'_>],
+    letters: &[NewRow<'_>],
 ) -> sqlx::Result<bool> {
-    fn column<'a, T>(letters: &[NewDeadLetter<'a>], value: impl Fn(&NewDeadLetter<'a>) -> T) -> Vec<T> {
+    fn column<'a, T>(letters: &[NewRow<'a>], value: impl Fn(&NewRow<'a>) -> T) -> Vec<T> {
         letters.iter().map(value).collect()
     }
     let ([first, _, ..], Syntax::Postgres) = (letters, DB::SYNTAX) else { return Ok(false) };
@@ -38,7 +38,7 @@ pub(crate) async fn store_all<DB: Dialect>(
     .bind_list(column(letters, |letter| letter.order_key))
     .bind_list(column(letters, |letter| letter.message.id().map(str::as_bytes)))
     .bind_list(column(letters, |letter| letter.unit))
-    .bind_list(column(letters, NewDeadLetter::turn))
+    .bind_list(column(letters, NewRow::key_hash))
     .fetch_all(&mut *connection)
     .await?;
     if ids.len() == letters.len() {

@@ -134,7 +134,7 @@ pub async fn replay_failed<DB: TransactionStore>(
 }
 
 /// Makes the retries of a dead letter's unit wait for `rest`, in every process. They keep their turns.
-pub async fn rest_unit<DB: TransactionStore>(
+pub async fn back_off_unit<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
     rest: Duration,

@@ -11,7 +11,7 @@ use crate::db::{ConsumerId, Fragments, Syntax, Template, Timed as _, seconds, sq
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::may_run::MAY_RUN;
-use crate::waiting::{DeadLetter, ROW};
+use crate::waiting::{ROW, WaitingRow};
 
 const FIRST: Fragments = &[("first_id", "{first_of_key d.order_key, :floor}")];
 
@@ -40,8 +40,8 @@ pub(crate) async fn lease<DB: TransactionStore>(
     ids: &[i64],
     duration: Duration,
     floor: i64,
-) -> sqlx::Result<Vec<DeadLetter>> {
-    let leased: Vec<DeadLetter> = sql(LEASE.text())
+) -> sqlx::Result<Vec<WaitingRow>> {
+    let leased: Vec<WaitingRow> = sql(LEASE.text())
         .sqlite(RUNNABLE_ON_SQLITE.text())
         .bind(consumer.0)
         .bind(f64::from(seconds(duration)))

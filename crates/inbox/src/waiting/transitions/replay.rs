@@ -56,7 +56,7 @@ pub(crate) async fn schedule_now<DB: TransactionStore>(
 }
 
 /// Ends the rests of these rows' consumers, so that an operator's replay does not wait.
-pub(crate) async fn end_rests<DB: TransactionStore>(
+pub(crate) async fn end_backoffs<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<(), Failure> {

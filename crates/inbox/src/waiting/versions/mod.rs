@@ -17,7 +17,7 @@ use handstamp_flow::{OnGap, Versions};
 pub trait VersionStore: TransactionStore {
     /// Locks entities until the transaction ends and returns their versions in argument order. New entities begin at
     /// `start`.
-    fn hold_versions(
+    fn lock_versions(
         connection: &mut Self::Connection,
         consumer: ConsumerId,
         entities: &[&[u8]],
@@ -186,7 +186,7 @@ pub(crate) async fn hold<DB: VersionStore>(
     start: Option<i64>,
 ) -> Result<Option<i64>, Failure> {
     let mut held =
-        DB::hold_versions(connection, consumer, &[entity], start).timed::<DB>("reading versions").await?;
+        DB::lock_versions(connection, consumer, &[entity], start).timed::<DB>("reading versions").await?;
     Ok(held.pop().flatten())
 }
 

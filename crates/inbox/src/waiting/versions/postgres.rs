@@ -9,7 +9,7 @@ use crate::failure::Reason;
 use crate::waiting::DROPPED;
 
 impl VersionStore for Postgres {
-    async fn hold_versions(
+    async fn lock_versions(
         connection: &mut PgConnection,
         consumer: ConsumerId,
         entities: &[&[u8]],

@@ -7,7 +7,7 @@ use crate::waiting::DROPPED;
 
 impl VersionStore for Sqlite {
     /// Needs no row locks, because only one transaction writes at a time.
-    async fn hold_versions(
+    async fn lock_versions(
         connection: &mut SqliteConnection,
         consumer: ConsumerId,
         entities: &[&[u8]],

@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use handstamp::{Disposition, Message, Position};
 use handstamp_flow::{Offset, OutOfOrderOffsets};
-use handstamp_inbox::apply::{Consumer, Job, Origin};
+use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::{self, TrackedPartition};
 use handstamp_inbox::transaction::{Connections, Tracking};
@@ -142,7 +142,7 @@ async fn consume(
         let watermark = if is_ordered { batch.end } else { 0 };
         let tracking =
             Tracking { partition: Arc::clone(&partition), watermark, acknowledged, ahead, anchor: None };
-        let job = Job { origin: Origin::Log(vec![tracking]), ..Job::direct() };
+        let job = Batch { origin: Origin::Log(vec![tracking]), ..Batch::direct() };
         let messages =
             batch.map(|offset| Ok(message(offset)?.position(Position::new(TOPIC, 0, offset)).build()));
         let messages = messages.collect::<Result<Vec<_>>>()?;

@@ -9,7 +9,7 @@ use anyhow::ensure;
 use handstamp::{Job, Schedule, Timer, TimerName};
 use handstamp_inbox::consumers;
 use handstamp_inbox::dead_letters::{self, Selection, replays};
-use handstamp_inbox::waiting::{DeadLetter, backlog};
+use handstamp_inbox::waiting::{WaitingRow, backlog};
 use handstamp_tests::eventually;
 use proptest::prelude::RngExt as _;
 use proptest::test_runner::{RngAlgorithm, TestRng};
@@ -108,7 +108,7 @@ impl Model {
         let pool = &self.service.database.pool;
         let rejected = Selection { reason: Some("rejected".to_owned()), ..Selection::default() };
         let letters = dead_letters::select(pool, &rejected, 100).await.unwrap();
-        let work = |letter: &DeadLetter| letter.message().json::<Work>().unwrap();
+        let work = |letter: &WaitingRow| letter.message().json::<Work>().unwrap();
         let Some(letter) = letters.iter().rfind(|letter| self.is_stuck(&work(letter))) else { return };
         let selection = Selection { letters: vec![letter.id], ..Selection::default() };
         if self.random.random_bool(0.5) {
