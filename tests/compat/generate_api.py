@@ -355,7 +355,7 @@ def gate(item: str, features: dict[str, str]) -> str:
 
 def use_public_paths(listing: str) -> str:
     """Replace the paths of inner crates with the paths that `handstamp` exports."""
-    listing = listing.replace("handstamp_inbox::handler::", "handstamp::handler::")
+    listing = re.sub(r"handstamp_inbox::(api::)?handler::", "handstamp::handler::", listing)
     modules = {name: module for module, names in UNLISTED.items() for name in names}
     for module, name in re.findall(r"(?m)^pub use (handstamp\b.*)::(\w+)$", listing):
         modules[name] = module

@@ -58,27 +58,66 @@ fn crates_depend_only_on_the_layers_below_them() {
 }
 
 #[test]
-fn only_the_store_contains_sql() {
-    assert_confined(SQL, "crates", &["crates/inbox/src/store", "crates/http/tests"]);
+fn only_the_features_of_the_inbox_contain_sql() {
+    assert_confined(SQL, "crates", &["crates/inbox/src", "crates/http/tests"]);
+    assert_confined(SQL, "crates/inbox/src/apply", &[]);
+    assert_confined(SQL, "crates/inbox/src/api", &["crates/inbox/src/api/effects"]);
     assert_confined(SQL, "runtime/src", &["runtime/src/testing/conformance"]);
 }
 
+/// The crate's documentation lists the folders in order.
 #[test]
-fn one_module_writes_held_messages() {
-    for table in ["handstamp.dead_letters", "handstamp_dead_letters"] {
-        let writes = ["INSERT INTO", "UPDATE", "DELETE FROM"].map(|verb| format!("{verb} {table}"));
-        let writes = writes.each_ref().map(String::as_str);
-        assert_confined(&writes, "crates/inbox/src", &["crates/inbox/src/store/dead_letters/transitions"]);
+fn the_folders_of_the_inbox_import_in_one_direction() {
+    let overview = fs::read_to_string(root().join("crates/inbox/src/lib.rs")).unwrap();
+    let rows = overview.lines().filter_map(|line| line.strip_prefix("//! | [`")?.split('`').next());
+    let folders: Vec<_> = rows.collect();
+    assert_eq!(
+        names("crates/inbox/src"),
+        folders.iter().chain(&["lib", "precompiled"]).map(PathBuf::from).collect()
+    );
+    for (index, folder) in folders.iter().enumerate() {
+        for file in sources(&format!("crates/inbox/src/{folder}")) {
+            let text = fs::read_to_string(root().join(&file)).unwrap();
+            let code: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+            let depth = file.components().count() - 3 - usize::from(file.ends_with("mod.rs"));
+            for path in code.replace(&"super::".repeat(depth), "crate::").split("crate::").skip(1) {
+                let end: &[char] = if path.starts_with('{') { &[';'] } else { &[':', ';'] };
+                let mut words =
+                    path.split(end).next().unwrap().split(|c: char| !c.is_alphanumeric() && c != '_');
+                assert_eq!(
+                    words.find(|word| folders[index + 1..].contains(word)),
+                    None,
+                    "{}",
+                    file.display()
+                );
+            }
+        }
     }
 }
 
-/// Through `store::schema`, which puts the schema's name in.
+#[test]
+fn only_transitions_and_submissions_write_waiting_rows() {
+    for table in ["handstamp.dead_letters", "handstamp_dead_letters"] {
+        let writes = ["INSERT INTO", "UPDATE", "DELETE FROM"].map(|verb| format!("{verb} {table}"));
+        let writes = writes.each_ref().map(String::as_str);
+        assert_confined(
+            &writes,
+            "crates/inbox/src",
+            &["crates/inbox/src/waiting/transitions", "crates/inbox/src/jobs/insert.rs"],
+        );
+    }
+}
+
+/// Through `db::schema`, which puts the schema's name in.
 #[test]
 fn c23_no_statement_hard_codes_the_schema() {
     let around = ["sqlx::query(", "sqlx::query_as(", "sqlx::query_scalar(", "sqlx::raw_sql("];
-    let folder = "crates/inbox/src/store/postgres";
-    // Users' statements.
-    assert_confined(&around, folder, &[&format!("{folder}/effects")]);
+    let mut files = sources("crates/inbox/src");
+    // `effects` runs users' statements.
+    files.retain(|file| {
+        !["sqlite", "db/schema", "api/effects"].iter().any(|part| file.to_string_lossy().contains(part))
+    });
+    assert_eq!(offending(&files, |line| around.iter().any(|call| line.contains(call))), [] as [String; 0]);
 }
 
 #[test]
