@@ -13,8 +13,8 @@ use crate::printable::{lossless, lossless_headers, short_error};
 use crate::utc::utc;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
-use handstamp_inbox::jobs::{self, CancelledJobs};
-use handstamp_inbox::waiting::{WaitingRow, WaitingState};
+use handstamp_inbox::jobs::{self, CancelledJobs, JobRow};
+use handstamp_inbox::waiting::WaitingState;
 
 /// How many jobs `cancel` reads at a time.
 const PAGE_SIZE: u32 = 500;
@@ -130,7 +130,7 @@ impl CancelJobs {
         let Some(consumer) = self.consumer.as_deref() else {
             for id in &self.ids {
                 let job = jobs::show(pool, *id).await?;
-                if job.closed_at.is_none() && !jobs::can_cancel(&job) {
+                if job.closed_at.is_none() && !job.can_cancel() {
                     return Err(CliError::failed(format!(
                         "job {id} has failed, and is a dead letter; see `handstamp dlq show {id}`, then replay or drop it"
                     )));
@@ -146,7 +146,7 @@ impl CancelJobs {
         loop {
             let page = jobs::list(pool, Some(consumer), after, PAGE_SIZE).await?;
             after = page.last().map_or(after, |job| job.id);
-            ids.extend(page.iter().filter(|job| jobs::can_cancel(job)).map(|job| job.id));
+            ids.extend(page.iter().filter(|job| job.can_cancel()).map(|job| job.id));
             if page.len() < PAGE_SIZE as usize {
                 return Ok(ids);
             }
@@ -175,7 +175,7 @@ impl database::Command for CancelJobs {
     }
 }
 
-fn document(job: &WaitingRow) -> Value {
+fn document(job: &JobRow) -> Value {
     json!({
         "id": job.id,
         "consumer": job.consumer,

@@ -8,6 +8,7 @@ use super::rate_gate::Place;
 use crate::api::{HandlerSpec, Store};
 use crate::db::ConsumerId;
 use crate::failure::{Failure, FailureKind};
+use crate::waiting::may_run::LeaseToken;
 use crate::waiting::order_keys::UNIT_KEYS_END;
 use crate::waiting::{
     APPLIED_ELSEWHERE, DIRECT_SOURCE, NO_UNIT, REPLAYED, STALE, WaitingRow, may_run, transitions,
@@ -112,7 +113,7 @@ impl WaitingOrigin {
         consumer: ConsumerId,
         mode: RunMode,
     ) -> Result<(), Failure> {
-        let tries: Vec<_> = self.rows.iter().map(|row| row.replays + row.rank.level).collect();
+        let tokens: Vec<_> = self.rows.iter().map(|row| LeaseToken::new(row.replays, row.rank)).collect();
         let is_leased = self.tenure != Tenure::Preceding;
         if self.tenure == Tenure::Unchecked {
             return Ok(());
@@ -121,7 +122,7 @@ impl WaitingOrigin {
         // A job that is passing a failed retry has caused the rest itself.
         let may_back_off =
             is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Waiting);
-        let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tries, is_leased).await?
+        let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tokens, is_leased).await?
             && !(may_back_off && may_run::backs_off::<DB>(connection, consumer, first.rank.id).await?);
         may_run.then_some(()).ok_or_else(superseded)
     }

@@ -1,7 +1,8 @@
-//! Lists and cancels jobs for operators. See [`WaitingRow::began_as_job`].
+//! Lists and cancels jobs for operators.
 
 use sqlx::Pool;
 
+use super::JobRow;
 use crate::calls;
 use crate::db::{Timed as _, acquire, expand, sql};
 use crate::dead_letters::{self, Selection, replays};
@@ -19,7 +20,7 @@ pub async fn list<DB: TransactionStore>(
     consumer: Option<&str>,
     mut after: i64,
     limit: u32,
-) -> Result<Vec<WaitingRow>, Failure> {
+) -> Result<Vec<JobRow>, Failure> {
     let mut jobs = Vec::new();
     // Only the decoded headers tell a job from another stored message.
     while jobs.len() < limit as usize {
@@ -35,17 +36,17 @@ pub async fn list<DB: TransactionStore>(
         .await?;
         let Some(last) = page.last() else { break };
         after = last.id;
-        jobs.extend(page.into_iter().filter(WaitingRow::began_as_job));
+        jobs.extend(page.into_iter().filter_map(JobRow::of));
     }
     jobs.truncate(limit as usize);
     Ok(jobs)
 }
 
 /// Looks up a job. Fails with `Configuration` if there is none.
-pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<WaitingRow, Failure> {
-    let text = match dead_letters::show(pool, id).await {
-        Ok(row) if row.began_as_job() => return Ok(row),
-        Ok(_) => format!("{id} is a dead letter or stored message; see `handstamp dlq show {id}`"),
+pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<JobRow, Failure> {
+    let text = match dead_letters::show(pool, id).await.map(JobRow::of) {
+        Ok(Some(job)) => return Ok(job),
+        Ok(None) => format!("{id} is a dead letter or stored message; see `handstamp dlq show {id}`"),
         Err(failure) if failure.kind() == FailureKind::Configuration => {
             format!("there is no job {id}; it may have finished, or been postponed to a timer")
         }
@@ -62,7 +63,7 @@ pub struct CancelledJobs {
     pub may_have_acted: Vec<i64>,
 }
 
-/// Drops those of these jobs that pass [`can_cancel`], in one transaction.
+/// Drops those of these jobs that pass [`JobRow::can_cancel`], in one transaction.
 pub async fn cancel<DB: VersionStore>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJobs, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
@@ -75,7 +76,9 @@ pub async fn cancel<DB: VersionStore>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<
             .fetch_all(connection)
             .timed::<DB>("reading jobs")
             .await?;
-        selection.letters.extend(jobs.iter().filter(|job| can_cancel(job)).map(|job| job.id));
+        selection
+            .letters
+            .extend(jobs.into_iter().filter_map(JobRow::of).filter(JobRow::can_cancel).map(|job| job.id));
     }
     let mut cancelled = CancelledJobs::default();
     // A selection without ids matches every row.
@@ -85,10 +88,4 @@ pub async fn cancel<DB: VersionStore>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<
             calls::with_calls::<DB>(connection, &cancelled.ids, calls::OpenCalls::All).await?;
     }
     transaction.commit().await.map(|()| cancelled)
-}
-
-/// Returns whether [`cancel`] is the way to end a job. Otherwise it has ended, or has failed and is dropped as a dead letter.
-#[must_use]
-pub fn can_cancel(job: &WaitingRow) -> bool {
-    job.closed_at.is_none() && (job.is_job() || !job.needs_operator())
 }

@@ -4,9 +4,11 @@ pub mod admin;
 mod insert;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
+mod row;
 pub(crate) mod submit;
 pub mod unattended;
 mod wakeups;
 
-pub use self::admin::{CancelledJobs, can_cancel, cancel, list, show};
+pub use self::admin::{CancelledJobs, cancel, list, show};
+pub use self::row::JobRow;
 pub use self::wakeups::listen;

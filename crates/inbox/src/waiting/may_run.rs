@@ -16,6 +16,7 @@ use super::{STOPPED, WaitingRow};
 use crate::db::{ConsumerId, Fragments, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
+use handstamp_flow::waiting::Rank;
 use handstamp_flow::waiting::WaitingState;
 
 /// Conditions on the row `d` of the consumer `:consumer`.
@@ -97,12 +98,22 @@ pub(crate) async fn backs_off<DB: TransactionStore>(
     .await
 }
 
-/// Returns whether messages may still run: no operator has stopped or postponed them, and no other worker has tried them.
-/// `tries` holds the sum of each one's `replays` and `overtaken` when it was read.
+/// Shows whether another worker has tried a row since it was read.
+///
+/// A lease has no token column. A failure raises `replays` and an overtaking raises `overtaken`, so their sum serves as one.
+pub(crate) struct LeaseToken(i32);
+
+impl LeaseToken {
+    pub(crate) fn new(replays: i32, rank: Rank) -> Self {
+        Self(replays + rank.level)
+    }
+}
+
+/// Returns whether rows may still run: no operator has stopped or postponed them, and no other worker has tried them.
 pub(crate) async fn are_unchanged<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
-    tries: &[i32],
+    tokens: &[LeaseToken],
     is_leased: bool,
 ) -> Result<bool, Failure> {
     let count: i64 = sql("SELECT handstamp.count_runnable($1, $2, $3, $4)")
@@ -112,6 +123,6 @@ pub(crate) async fn are_unchanged<DB: TransactionStore>(
            AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS NOT $4
                     ELSE taken > 0 OR replay_at <= {now} OR NOT $3 END",
     )
-    .bind_list(ids).bind_list(tries).bind(is_leased).bind(STOPPED).fetch_one(connection).timed::<DB>("checking held messages").await?;
+    .bind_list(ids).bind_list(tokens.iter().map(|token| token.0).collect::<Vec<_>>()).bind(is_leased).bind(STOPPED).fetch_one(connection).timed::<DB>("checking held messages").await?;
     Ok(usize::try_from(count) == Ok(ids.len()))
 }

@@ -36,6 +36,6 @@ pub const STALE: &str = "stale";
 /// The outcome of a dead letter that an operator dropped.
 pub const DROPPED: &str = "dropped";
 
-/// The `replay_error` of a dead letter whose replay was cancelled or cut off by a limit. Workers compare this stored
-/// value: a `blocked` dead letter that has it is not replayed automatically after its predecessor.
+/// The `replay_error` of a dead letter whose replay was cancelled or cut off by a limit. It is a state, stored as
+/// text: a `blocked` dead letter that has it is not replayed automatically after its predecessor.
 pub const STOPPED: &str = "stopped by an operator";

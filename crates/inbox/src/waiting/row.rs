@@ -24,7 +24,7 @@ pub(crate) const ROW: Fragments = &[(
        FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer"#,
 )];
 
-/// A stored dead letter.
+/// A row of `dead_letters`: a job, a stored message, or a dead letter. A closed one is kept for operators.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct WaitingRow {
@@ -115,8 +115,13 @@ impl WaitingRow {
     pub fn began_as_job(&self) -> bool {
         (self.has_reason(Reason::Stored) || self.was_stored)
             && self.source.as_deref() == Some(DIRECT_SOURCE)
-            && (self.headers.get_all(handstamp_core::record::EVENT_ID).count() == 1
-                || self.erased_at.is_some())
+            && (self.has_job_headers() || self.erased_at.is_some())
+    }
+
+    /// No column marks a job. `submit` writes exactly one `event_id` header, which tells it from other messages that were
+    /// stored without a broker.
+    fn has_job_headers(&self) -> bool {
+        self.headers.get_all(handstamp_core::record::EVENT_ID).count() == 1
     }
 
     /// Returns whether it was parked for a failure of its own, and not merely to wait.
