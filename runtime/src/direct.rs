@@ -123,7 +123,13 @@ struct DirectCall<'a, DB: Store> {
 
 impl<DB: Store> DirectCall<'_, DB> {
     fn report(&self, result: BatchResult) -> Result<Disposition, Failure> {
-        precompiled!(Report<DB>).0(self.pool, self.consumer, self.message, self.started, result)
+        handstamp_inbox::precompiled!(Report<DB>).0(
+            self.pool,
+            self.consumer,
+            self.message,
+            self.started,
+            result,
+        )
     }
 
     fn ended(self, result: BatchResult) -> Result<Disposition, Failure> {

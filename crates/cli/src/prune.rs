@@ -18,6 +18,7 @@ use handstamp_inbox::consumers::queues::NO_PARTITION;
 use handstamp_inbox::db::Consumer;
 use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::keys::layout::{self, InboxLayout};
+use handstamp_inbox::retention;
 use handstamp_inbox::retention::{Horizon, Pass, SweepLease, Window, expiry};
 use handstamp_kafka::{self as kafka, Kafka};
 
@@ -154,7 +155,7 @@ async fn window<DB: Store>(
     older_than: Option<Window>,
     is_named: bool,
 ) -> Result<Option<Window>, CliError> {
-    let record = handstamp_inbox::retention::record(pool, consumer.id).await?;
+    let record = retention::record(pool, consumer.id).await?;
     let recorded = record.and_then(|record| record.window.map(Window::recorded));
     match (older_than, recorded) {
         (Some(requested), Some(recorded)) if requested < recorded => Err(CliError::failed(format!(
@@ -193,9 +194,9 @@ async fn count<DB: Store>(
         retention::horizon(pool, consumer.id, window, Vec::new()).await?
     };
     let keys = if is_by_day(&consumer) {
-        handstamp_inbox::retention::count_days(pool, consumer.id, horizon.processed_at()).await?
+        retention::count_days(pool, consumer.id, horizon.processed_at()).await?
     } else {
-        handstamp_inbox::retention::count(pool, consumer.id, horizon.processed_at()).await?
+        retention::count(pool, consumer.id, horizon.processed_at()).await?
     };
     Ok(Pruned { consumer: consumer.name, window, horizon, keys })
 }
@@ -241,8 +242,8 @@ async fn acquire_lease<DB: Store>(
     consumer: &Consumer,
 ) -> Result<(SweepLease<DB>, Arc<str>), CliError> {
     let sweeper: Arc<str> = format!("handstamp prune, process {}", std::process::id()).into();
-    if handstamp_inbox::retention::record(pool, consumer.id).await?.is_none() {
-        handstamp_inbox::retention::declare(pool, consumer.id, None).await?;
+    if retention::record(pool, consumer.id).await?.is_none() {
+        retention::declare(pool, consumer.id, None).await?;
     }
     let lease = SweepLease::take(pool, consumer.id, &sweeper, true).await?;
     Ok((lease.map_err(|_| lease_busy(&consumer.name))?, sweeper))

@@ -10,6 +10,7 @@ use super::error::CliError;
 use super::output::{self, OutputFormat};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::outbox;
+use handstamp_inbox::timers;
 use handstamp_inbox::transaction::SharedConnection;
 use handstamp_kafka::check_login;
 use handstamp_ops::health::Health;

@@ -17,6 +17,7 @@ use handstamp_core::record::NewEvent;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::failure::Failure;
+use handstamp_inbox::timers;
 use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
 
 const CELL_WIDTH: usize = 80;
@@ -70,7 +71,7 @@ impl TimerSelection {
         }
         if !ids.is_empty() {
             let by_id = TimerFilter { ids: ids.clone(), ..TimerFilter::default() };
-            let found = handstamp_inbox::timers::admin::list(pool, &by_id, u32::MAX).await?;
+            let found = timers::admin::list(pool, &by_id, u32::MAX).await?;
             if let Some(id) = ids.iter().find(|id| found.iter().all(|timer| timer.id != **id)) {
                 return Err(gone(id, ". You can also select by --name or --consumer"));
             }
@@ -95,8 +96,7 @@ pub(super) struct ListTimers {
 impl database::Command for ListTimers {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let filter = self.selection.resolve(pool).await?;
-        let mut timers =
-            handstamp_inbox::timers::admin::list(pool, &filter, self.limit.saturating_add(1)).await?;
+        let mut timers = timers::admin::list(pool, &filter, self.limit.saturating_add(1)).await?;
         let more = timers.len() > self.limit as usize;
         timers.truncate(self.limit as usize);
         if self.json {
@@ -196,7 +196,7 @@ pub(super) struct CancelTimers {
 impl database::Command for CancelTimers {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let filter = self.selection.resolve(pool).await?;
-        let done = handstamp_inbox::timers::admin::cancel(pool, &filter, !self.yes).await?;
+        let done = timers::admin::cancel(pool, &filter, !self.yes).await?;
         let timers = format!("{}: {}", count(done.count, "timer"), output::ids(&done.ids));
         let text = match done.count {
             0 => "no timers to cancel".to_owned(),
@@ -219,10 +219,7 @@ pub(super) async fn find<DB: Store>(
     id: &str,
 ) -> Result<Option<(TimerEntry, NewEvent)>, Failure> {
     let filter = TimerFilter { ids: vec![id.to_owned()], ..TimerFilter::default() };
-    Ok(handstamp_inbox::timers::admin::list(pool, &filter, 1)
-        .await?
-        .pop()
-        .zip(handstamp_inbox::timers::contents(pool, id).await?))
+    Ok(timers::admin::list(pool, &filter, 1).await?.pop().zip(timers::contents(pool, id).await?))
 }
 
 fn gone(id: &str, advice: &str) -> CliError {

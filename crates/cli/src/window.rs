@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::error::CliError;
 use super::output;
 use handstamp_core::duration;
+use handstamp_inbox::retention::redelivery;
 use handstamp_inbox::retention::{MARGIN, sources};
 
 /// Calculate a handler's `retention` from redelivery time, processing delay and a margin

@@ -12,6 +12,7 @@ use handstamp_inbox::consumers::{self, progress};
 use handstamp_inbox::db;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::retention::{SweepLease, Window, declare, sweep};
+use handstamp_inbox::timers;
 use handstamp_inbox::timers::schedules::{self, Unreadable};
 use handstamp_inbox::transaction::{HOUSEKEEPING, SharedConnection, Transaction};
 

@@ -17,6 +17,7 @@ use handstamp_flow::{
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{self, BatchFailure};
 use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::progress;
 use handstamp_inbox::consumers::progress::RestartUpdate;
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::transaction::{SharedConnection, Tracking};

@@ -9,6 +9,7 @@ use tracing::info;
 use super::config::WorkerConfig;
 use crate::startup;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::apply::caveats;
 use handstamp_inbox::apply::{CallPath, Consumer, banner};
 use handstamp_inbox::consumers;
 use handstamp_inbox::db::ConsumerId;

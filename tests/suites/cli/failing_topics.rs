@@ -14,6 +14,7 @@ use sqlx::Pool;
 use tokio::sync::watch;
 
 use crate::both_databases::{Fixture, on_both, until};
+use handstamp_inbox::outbox;
 
 const KEYS: usize = 7;
 
@@ -237,7 +238,7 @@ on_both! {
             write(&fixture, destination, "bad", 300, &format!("n % {KEYS}")).await;
             let (sink, _stop) = start(&fixture.pool, destination, Fault::Error);
             until("every key has been tried", async || sink.broker().failed_calls > KEYS + 2).await;
-            assert_eq!(handstamp_inbox::outbox::depths(&fixture.pool).await.unwrap()[destination].refused, 0);
+            assert_eq!(outbox::depths(&fixture.pool).await.unwrap()[destination].refused, 0);
             sink.broker().fault = Fault::None;
             sink.expect("bad", 300).await;
         }

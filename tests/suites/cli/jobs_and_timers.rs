@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::both_databases::{Fixture, on_both};
 use crate::console_server::ConsoleServer;
+use handstamp_inbox::timers::fire;
 
 on_both! {
     #[idempotent(consumer = "charges", key = header("event_id"))]

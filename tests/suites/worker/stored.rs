@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use crate::credit::{pass, write_effect};
 use crate::fixture::{SOON, WorkerFixture, count, event, events};
 use crate::gate::{GATE, Gate, gated};
+use handstamp_inbox::retention::horizon;
 
 /// Waits at the gate, if it is closed.
 #[idempotent(

@@ -17,6 +17,7 @@ use handstamp_inbox::consumers::pauses;
 use handstamp_inbox::dead_letters::{Selection, bulk_replay, erasure, replays};
 use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::jobs;
+use handstamp_inbox::timers;
 use handstamp_inbox::timers::admin::TimerFilter;
 
 #[derive(Deserialize)]
@@ -102,7 +103,7 @@ pub(super) async fn cancel_timer<DB: Store>(
 ) -> Result<Redirect, Page> {
     authorize(&context, &headers)?;
     let filter = TimerFilter { ids: vec![form.id], ..TimerFilter::default() };
-    if handstamp_inbox::timers::admin::cancel(&context.pool, &filter, false).await?.count == 0 {
+    if timers::admin::cancel(&context.pool, &filter, false).await?.count == 0 {
         return Err(Page::error(StatusCode::CONFLICT, GONE));
     }
     Ok(Redirect::to(&list_url("/timers", &form.search)))

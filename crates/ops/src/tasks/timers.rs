@@ -14,6 +14,7 @@ use crate::names;
 use handstamp_core::error::BoxError;
 use handstamp_flow::poll::DueCursor;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::timers;
 use handstamp_inbox::timers::admin::OVERDUE_MS;
 use handstamp_inbox::timers::{DueTimers, schedules};
 use handstamp_inbox::transaction::SharedPool;
@@ -81,7 +82,7 @@ impl<DB: Store> MaintenanceTask for TimerTask<DB> {
     async fn pass(&mut self) -> Result<Duration, BoxError> {
         let started = self.clock_origin.elapsed().into();
         let from = self.cursor.start(started);
-        let DueTimers { now, oldest } = handstamp_inbox::timers::oldest_due(&self.pool, from).await?;
+        let DueTimers { now, oldest } = timers::oldest_due(&self.pool, from).await?;
         if from == 0 {
             self.cursor.back_off(started, self.known.recent().backoff);
             self.is_idle = oldest.is_none();

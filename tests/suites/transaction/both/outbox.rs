@@ -6,6 +6,7 @@ use handstamp_inbox::outbox::{self, Depth, LockedEvents, RefusedEvent, Round};
 
 use super::{Store, new_database};
 use crate::messages::message;
+use handstamp_inbox::outbox::depth;
 
 #[idempotent(consumer = "publishes", key = header("event_id"))]
 async fn publishes(EventId(id): EventId, inbox: &mut Inbox<Store>) -> Result<(), BoxError> {

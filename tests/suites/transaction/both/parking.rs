@@ -14,9 +14,10 @@ use super::handlers::{
 use super::{Store, effects, keys, new_database};
 use crate::database::Database;
 use crate::messages::{Assigned, TOPIC, kind, message, message_at, run_alone};
+use handstamp_inbox::dead_letters;
 
 async fn letters(database: &Database<Store>) -> Vec<WaitingRow> {
-    handstamp_inbox::dead_letters::list(&database.pool, None, false, 100).await.unwrap()
+    dead_letters::list(&database.pool, None, false, 100).await.unwrap()
 }
 
 fn at(builder: MessageBuilder, offset: i64) -> Message {
@@ -227,22 +228,17 @@ async fn a_dead_letter_is_found_by_id() {
     apply::<Credits>(&database.pool, &Message::builder().payload("5").build()).await.unwrap();
     let listed = letters(&database).await.remove(0);
     assert_eq!(
-        handstamp_inbox::dead_letters::show(&database.pool, listed.id).await.unwrap().payload.as_deref(),
+        dead_letters::show(&database.pool, listed.id).await.unwrap().payload.as_deref(),
         Some(&b"5"[..])
     );
-    assert_eq!(
-        kind(handstamp_inbox::dead_letters::show(&database.pool, listed.id + 1).await),
-        FailureKind::Configuration
-    );
+    assert_eq!(kind(dead_letters::show(&database.pool, listed.id + 1).await), FailureKind::Configuration);
 }
 
 #[tokio::test]
 async fn dead_letters_are_listed_by_consumer() {
     let database = new_database().await;
     apply::<Credits>(&database.pool, &Message::builder().payload("5").build()).await.unwrap();
-    let of = async |name| {
-        handstamp_inbox::dead_letters::list(&database.pool, Some(name), false, 10).await.unwrap().len()
-    };
+    let of = async |name| dead_letters::list(&database.pool, Some(name), false, 10).await.unwrap().len();
     assert_eq!((of("Credits").await, of("Others").await), (1, 0));
     assert_eq!(apply::<Credits>(&database.pool, &message("evt-1")).await.unwrap(), Disposition::Applied);
 }
@@ -254,7 +250,7 @@ async fn keyless_messages_with_one_payload_each_get_a_dead_letter() {
         let message = Message::builder().header("eventid", id).key(account).payload("{}").build();
         assert_eq!(apply::<Credits>(&database.pool, &message).await.unwrap(), Disposition::Parked);
     }
-    assert_eq!(handstamp_inbox::dead_letters::list(&database.pool, None, false, 9).await.unwrap().len(), 3);
+    assert_eq!(dead_letters::list(&database.pool, None, false, 9).await.unwrap().len(), 3);
 }
 
 async fn park(database: &Database<Store>, reason: Reason, payload: &'static str) -> Option<i64> {
@@ -274,7 +270,7 @@ async fn park(database: &Database<Store>, reason: Reason, payload: &'static str)
         retry_in: None,
     };
     let mut transaction = database.pool.begin().await.unwrap();
-    let id = dead_letters::park::<Store>(&mut transaction, &letter).await.unwrap();
+    let id = handstamp_inbox::waiting::park::<Store>(&mut transaction, &letter).await.unwrap();
     transaction.commit().await.unwrap();
     id
 }
@@ -297,9 +293,7 @@ async fn a_dropped_dead_letter_gets_no_lease() {
         is_cancelled: None,
     };
     assert!(calls::take(&Connections::of(&database.pool), &request).await.unwrap().is_some());
-    replays::drop_letters(&database.pool, &handstamp_inbox::dead_letters::Selection::default())
-        .await
-        .unwrap();
+    replays::drop_letters(&database.pool, &dead_letters::Selection::default()).await.unwrap();
     assert!(calls::take(&Connections::of(&database.pool), &request).await.unwrap().is_none());
 }
 

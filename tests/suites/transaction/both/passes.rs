@@ -16,6 +16,7 @@ use super::handlers::Credits;
 use super::{Store, execute, insert_keys, keys, new_database, processed_times};
 use crate::database::Database;
 use crate::messages::Assigned;
+use handstamp_inbox::retention::horizon;
 
 const DAY: i32 = 86_400;
 const WEEK: Duration = Duration::from_hours(7 * 24);

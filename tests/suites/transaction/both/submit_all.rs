@@ -51,14 +51,14 @@ async fn jobs_submitted_together_equal_those_submitted_alone() {
         rows.sort_by(|one, other| one.consumer.cmp(&other.consumer));
         let rows = rows.into_iter().map(|row| {
             (
-                row.consumer,
-                row.event_key,
-                row.message_key,
-                row.order_key,
+                row.consumer.clone(),
+                row.event_key.clone(),
+                row.message_key.clone(),
+                row.order_key.clone(),
                 row.key_hash,
                 row.unit,
-                row.headers,
-                row.payload,
+                row.headers.clone(),
+                row.payload.clone(),
             )
         });
         stored.push(rows.collect::<Vec<_>>());

@@ -16,6 +16,7 @@ use super::handlers::record;
 use super::{Connection, Store, effects, execute, new_database, number, until_count};
 use crate::database::{Database, WAIT_TIMEOUT};
 use crate::messages::message;
+use handstamp_inbox::timers::fire;
 
 pub const HOUR: Duration = Duration::from_hours(1);
 pub static OUTBOX: Outbox = Outbox::without_relay();

@@ -16,6 +16,7 @@ use super::handlers::Credits;
 use super::{MIGRATIONS, Store, effects, empty_database, in_dialect, new_database};
 use crate::database::{Database, TABLES};
 use crate::messages::{Assigned, TOPIC, message_at, run_alone};
+use handstamp_inbox::outbox;
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/transaction/upgrades");
 

@@ -15,6 +15,7 @@ use super::both::requests::{repeated, request};
 use super::both::timers::{HOUR, OUTBOX, job, note, notes, prepared, skip_an_hour};
 use super::both::until_count;
 use super::{effects, new_database};
+use handstamp_inbox::timers::fire;
 
 #[idempotent(consumer = "orders", key = idempotency_key)]
 fn order(Json(plan): Json<String>, fx: &mut Effects) -> Result<Reply, BoxError> {

@@ -24,6 +24,7 @@ use tokio::sync::Semaphore;
 use super::{effects, new_database};
 use crate::database::{Database, WAIT_TIMEOUT};
 use crate::messages::{message, run_alone};
+use handstamp_inbox::outbox;
 
 /// What a payment provider does with a charge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

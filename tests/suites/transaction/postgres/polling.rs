@@ -26,6 +26,8 @@ use super::faults::holding;
 use super::{Store, execute, new_database};
 use crate::database::{Database, direct};
 use crate::messages::{Assigned, message_at, run_alone};
+use handstamp_inbox::dead_letters;
+use handstamp_inbox::timers;
 
 const ROWS: i64 = 30_000;
 const DESTINATIONS: [&str; 2] = ["kafka", "billing"];
@@ -458,10 +460,10 @@ async fn timers_pass_neither_waiting_ones_nor_those_that_a_snapshot_keeps() {
             outbox.cancel_timer(&mut *connection, TimerName::event("events", "cancelled")).await.unwrap()
         );
         drop(connection);
-        let oldest = handstamp_inbox::timers::oldest_due(pool, from).await.unwrap().oldest.unwrap();
+        let oldest = timers::oldest_due(pool, from).await.unwrap().oldest.unwrap();
         assert_eq!(timers::fire(pool, oldest).await.unwrap(), [oldest]);
     };
-    let now = handstamp_inbox::timers::oldest_due(pool, 0).await.unwrap().now;
+    let now = timers::oldest_due(pool, 0).await.unwrap().now;
     let fill = |due: i64| {
         fixture.execute(format!(
             "INSERT INTO handstamp.timers (due_ms, id, name, consumer, publisher, destination, topic, event_id, headers)
@@ -528,7 +530,9 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
             unit: 0,
             retry_in: None,
         };
-        dead_letters::park::<Store>(&mut fixture.pool.acquire().await.unwrap(), &letter).await.unwrap();
+        handstamp_inbox::waiting::park::<Store>(&mut fixture.pool.acquire().await.unwrap(), &letter)
+            .await
+            .unwrap();
     };
     park(None).await;
     fixture.fill(300).await;

@@ -11,6 +11,7 @@ use handstamp_inbox::timers::oldest_due;
 use super::both::timers::OUTBOX;
 use super::{Store, execute, new_database};
 use crate::database::Database;
+use handstamp_inbox::timers::fire;
 
 /// Sets a timer for each key, named and due by its place in the list, and makes them all overdue.
 async fn overdue(keys: impl IntoIterator<Item = String>) -> Database<Store> {

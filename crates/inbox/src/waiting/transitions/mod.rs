@@ -25,7 +25,7 @@ mod replay;
 pub(crate) use arrival::*;
 pub(crate) use bulk::*;
 pub(crate) use close::*;
-pub(crate) use details::*;
+pub use details::*;
 pub use failure::*;
 pub use lease::*;
 pub use replay::*;

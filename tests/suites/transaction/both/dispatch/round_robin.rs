@@ -15,6 +15,7 @@ use super::super::{execute, number, until_count};
 use super::service::Behaviour::{Fails, Hangs, Postpones, Rejects, Succeeds};
 use super::service::{Service, ordered};
 use crate::database::WAIT_TIMEOUT;
+use handstamp_inbox::timers::fire;
 
 fn watchful() -> Intervals {
     Intervals { inspect: Duration::from_millis(200), ..Intervals::default() }
