@@ -21,11 +21,11 @@ pub struct Batch {
     pub origin: Origin,
     /// What to do.
     pub task: Task,
-    /// How it coordinates with the consumer's other jobs. `None` if no scheduler started it.
+    /// How it coordinates with the consumer's other batches. `None` if no scheduler started it.
     pub coordination: Option<Coordination>,
 }
 
-/// Where a job's messages come from.
+/// Where a batch's messages come from.
 #[derive(Clone, Debug)]
 pub enum Origin {
     /// One or more partitions of a Kafka topic, whose progress rows the transaction advances.
@@ -34,11 +34,11 @@ pub enum Origin {
     Queue(QueueOrigin),
     /// A call to `apply`, or a webhook. The caller retries, and no worker need be running.
     Direct,
-    /// Held messages, which the transaction closes.
+    /// Waiting messages, which the transaction closes.
     Waiting(WaitingOrigin),
 }
 
-/// The queue that a job's messages come from.
+/// The queue that a batch's messages come from.
 #[derive(Clone, Debug)]
 pub struct QueueOrigin {
     pub name: Arc<str>,
@@ -55,7 +55,7 @@ impl From<&str> for QueueOrigin {
 }
 
 impl Origin {
-    /// Returns the origin of a job that closes this row, whatever its unit and its schedule.
+    /// Returns the origin of a batch that closes this row, whatever its unit and its schedule.
     pub fn replay(id: i64) -> Self {
         Self::Waiting(WaitingOrigin::unchecked(id))
     }
@@ -81,7 +81,6 @@ pub enum Task {
     Park {
         /// The dead letter's reason.
         reason: Reason,
-        /// The error text.
         error: String,
         /// The number of attempts made.
         attempts: u32,
@@ -109,12 +108,12 @@ impl Task {
 }
 
 impl Batch {
-    /// Returns the rows that it closes, if its messages are held.
+    /// Returns the rows that it closes, if its messages waited in the database.
     pub fn waiting(&self) -> Option<&WaitingOrigin> {
         if let Origin::Waiting(waiting) = &self.origin { Some(waiting) } else { None }
     }
 
-    /// Returns the id of its first held message.
+    /// Returns the id of its first waiting message.
     pub(super) fn letter(&self) -> Option<i64> {
         Some(self.waiting()?.rows.first()?.rank.id)
     }
@@ -144,17 +143,17 @@ impl Batch {
         if let Origin::Log(partitions) = &self.origin { partitions } else { &[] }
     }
 
-    /// Creates the job for a direct call: attempt 1, without progress tracking.
+    /// Creates the batch for a direct call: attempt 1, without progress tracking.
     #[must_use]
     pub fn direct() -> Self {
         Self { attempt: 1, origin: Origin::Direct, task: Task::Apply, coordination: None }
     }
 }
 
-/// The result of a successful job.
+/// The result of a successful batch.
 #[derive(Debug)]
 pub struct BatchDone {
-    /// The outcome of each message, in order. It lacks the last ones if the job postponed them.
+    /// The outcome of each message, in order. It lacks the last ones if the batch postponed them.
     pub dispositions: Vec<Disposition>,
     /// The key of each message, in order.
     pub keys: Vec<Option<Key>>,
@@ -180,7 +179,7 @@ pub struct BatchDone {
     pub sharing: SharingReport,
 }
 
-/// A message that a job parked.
+/// A message that a batch parked.
 #[derive(Debug)]
 pub struct ParkedMessage {
     pub reason: Reason,
@@ -192,7 +191,6 @@ pub struct ParkedMessage {
 /// A value in a message that one of the handler's options could not use as intended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnusableValue {
-    /// The option's name.
     pub option: &'static str,
     /// What is wrong with the value.
     pub problem: String,
@@ -207,7 +205,7 @@ pub struct Duplicate {
     pub age: Option<Duration>,
 }
 
-/// The duration of each phase of a job. Zero for phases that did not run.
+/// The duration of each phase of a batch. Zero for phases that did not run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Times {
     /// The round trip that began the last transaction.
@@ -220,28 +218,28 @@ pub struct Times {
     pub commit: Duration,
 }
 
-/// What a job learned about sharing transactions and locks.
+/// What a batch learned about sharing transactions and locks.
 #[derive(Clone, Copy, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
 pub struct SharingReport {
-    /// How long it waited for the consumer's turn, if it took one.
+    /// How long it waited for the consumer's lock in serial mode.
     pub serial_wait: Option<Duration>,
     /// Whether a peer has fallen back to single messages.
     pub saw_fallback: bool,
-    /// Whether a batch or a turn failed because of another transaction's locks or writes.
+    /// Whether a shared or serial transaction failed because of another transaction's locks or writes.
     pub conflict: bool,
-    /// Whether the job failed because its claim wrongly expected only new keys.
+    /// Whether the batch failed because its claim wrongly expected only new keys.
     pub mispredicted: bool,
     /// Whether the isolation level is above READ COMMITTED.
     pub uses_snapshot: bool,
-    /// Whether the job failed because the handler was not yet known to leave savepoints, or to take a role that lacks
+    /// Whether the batch failed because the handler was not yet known to leave savepoints, or to take a role that lacks
     /// privileges on the inbox.
     pub needs_precaution: bool,
     /// How many subtransactions of a batch have written, if the server tells.
     pub subtransactions: Option<u32>,
 }
 
-/// The result of a failed job.
+/// The result of a failed batch.
 #[derive(Debug)]
 pub struct BatchFailure {
     /// The index of the most recently processed message. If a message caused the failure, it is this one.
@@ -271,7 +269,7 @@ impl BatchFailure {
         !self.in_handler && self.failure.condition() == Some(Condition::LockTimeout)
     }
 
-    /// Returns the failure of a job that must wait for other messages of its ordering unit.
+    /// Returns the failure of a batch that must wait for other messages of its ordering unit.
     pub fn waiting() -> Self {
         Self::elsewhere(units::waiting(CancelCause::BehindWaiting))
     }
@@ -289,7 +287,7 @@ impl BatchFailure {
     }
 }
 
-/// Summarises the result of a job of this many messages for its scheduler.
+/// Summarises the result of a batch of this many messages for its scheduler.
 pub fn summarise(ended: &Result<BatchDone, BatchFailure>, messages: usize) -> (Outcome, BatchReport) {
     let (Ok(BatchDone { sharing, .. }) | Err(BatchFailure { sharing, .. })) = ended;
     let report = BatchReport {

@@ -14,7 +14,7 @@ use crate::transaction::SharedPool;
 use handstamp_core::error::BoxError;
 use handstamp_core::message::Message;
 
-/// Completes when the job is cancelled.
+/// Completes when the batch is cancelled.
 pub(super) type Cancel<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 
 /// The part of a transaction that belongs to the handler.

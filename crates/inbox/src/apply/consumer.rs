@@ -119,7 +119,7 @@ impl<DB: Store> Consumer<DB> {
         self.0.with_recalls(update);
     }
 
-    /// Returns how many held messages may share a transaction.
+    /// Returns how many waiting messages may share a transaction.
     pub fn waiting_batch_size(&self) -> usize {
         let options = self.options();
         if options.lease.is_some() { 1 } else { options.batch_size() }
@@ -200,11 +200,11 @@ impl<DB: Store> Consumer<DB> {
         caught(|| self.spec().key.read(message)).ok().map(|key| Escaped(key).to_string())
     }
 
-    /// Runs a message or a batch in one transaction. Returns the outcomes in message order. If the job fails, the whole
+    /// Runs a batch in one transaction. Returns the outcomes in message order. If it fails, the whole
     /// batch is rolled back.
     ///
     /// Do not drop the future before it completes: the task that owns a connection must end its transaction. Use
-    /// `cancel` instead, which aborts the handler and the job unless it has reached COMMIT. Messages that can never be
+    /// `cancel` instead, which aborts the handler and the batch unless it has reached COMMIT. Messages that can never be
     /// applied are parked in a transaction that also advances the progress.
     pub fn run<'a>(
         &'a self,
@@ -264,7 +264,7 @@ impl<DB: Store> Consumer<DB> {
         batch: &Batch,
         cancel: Cancel<'_>,
     ) -> Result<BatchDone, BatchFailure> {
-        // A job can begin another transaction after it was cancelled, which must then see the cancellation too.
+        // A batch can begin another transaction after it was cancelled, which must then see the cancellation too.
         let mut cancel: Cancel<'_> = Box::pin(maybe_done(cancel));
         let decoded = format::decode_all(self.spec().format, messages, batch, cancel.as_mut()).await;
         let (decoded, batch) = match (decoded, &batch.task, &batch.origin) {

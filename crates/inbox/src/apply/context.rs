@@ -20,7 +20,7 @@ pub(super) struct BatchContext<'a, DB: Store> {
     pub(super) by_day: bool,
     /// Whether the claim may fail with a unique violation if a key is not new.
     pub(super) expects_new: bool,
-    /// Whether the job only stores or parks messages, and so claims no key.
+    /// Whether the batch only stores or parks messages, and so claims no key.
     pub(super) only_stores: bool,
     /// Whether the messages that it stores block later ones, which is needless if all messages are stored.
     pub(super) stored_block: bool,

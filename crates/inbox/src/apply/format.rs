@@ -6,7 +6,7 @@ use crate::failure::{CancelCause, Failure, FailureKind};
 use handstamp_core::format::{Format, RegistryError};
 use handstamp_core::message::Message;
 
-/// Decodes a job's messages. Returns `None` if they are to be used as they are.
+/// Decodes a batch's messages. Returns `None` if they are to be used as they are.
 pub(super) async fn decode_all(
     format: Option<Format>,
     messages: &[&Message],
@@ -30,7 +30,7 @@ pub(super) async fn decode_all(
     }
 }
 
-/// Decodes one message outside a job.
+/// Decodes one message outside a batch.
 pub(super) async fn decode(format: Option<Format>, message: &Message) -> Result<Message, Failure> {
     match format {
         Some(format) => format.decode(message).await.map_err(failure),

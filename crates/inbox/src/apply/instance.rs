@@ -20,7 +20,7 @@ use handstamp_core::message::Span;
 use handstamp_flow::waiting::RecallBudget;
 use handstamp_flow::{DuplicateForecast, Millis};
 
-/// A handler, and what its earlier jobs have learned.
+/// A handler, and what its earlier batches have learned.
 pub(super) struct HandlerInstance<DB: Store> {
     pub(super) spec: HandlerSpec,
     pub(super) code: Box<dyn Invoke<DB>>,

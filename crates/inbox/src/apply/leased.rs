@@ -27,9 +27,9 @@ use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_flow::{CallDecision, Disposition, OnUnknown, outage_delay};
 
-/// How long a cancelled job may still take to record a call that has succeeded.
+/// How long a cancelled batch may still take to record a call that has succeeded.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
-/// How long a cancelled job may take in all. Its lease then expires on its own.
+/// How long a cancelled batch may take in all. Its lease then expires on its own.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs one message. Returns `None` if the consumer is not registered.
@@ -93,7 +93,7 @@ enum CallOutcome<E> {
     UnitBusy,
 }
 
-/// The job of a new message that needs an external call.
+/// The batch of a new message that needs an external call.
 struct CallBatch<'a, DB: Store> {
     handler: &'a HandlerInstance<DB>,
     connections: &'a Connections<DB>,
@@ -302,7 +302,7 @@ impl<DB: Store> Leased<'_, DB> {
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
                     log_failure(calls::clear(self.connections, self.lease).await);
-                    // The check has used the turn, and may have taken long.
+                    // The check has used the permit, and may have taken long.
                     if let Some(gate) = &self.handler.rate_gate {
                         log_failure(calls::release(self.connections, self.lease, false).await);
                         return Err(gate.refusal());

@@ -71,7 +71,7 @@ impl ParkCause {
     }
 }
 
-/// Writes a dead letter that blocks later messages with its order key. Returns its id, unless the message already has
+/// Writes a row that blocks later messages with its order key. Returns its id, unless the message already has
 /// one.
 pub(super) async fn write_blocking<DB: Store>(
     transaction: &mut Transaction<DB>,
@@ -86,7 +86,7 @@ pub(super) async fn write_blocking<DB: Store>(
     Ok(id)
 }
 
-/// Blocks later messages with the dead letter's order key. For a `Blocked` message, checks that the block still exists.
+/// Blocks later messages with the row's order key. For a `Blocked` message, checks that the block still exists.
 ///
 /// # Errors
 /// Fails with `Cancelled` if the block was lifted, so that the message can run now.
@@ -109,7 +109,7 @@ async fn block_successors<DB: Store>(
     ))
 }
 
-/// Writes a dead letter in the open transaction. Returns its id, unless the message already has one.
+/// Writes a row in the open transaction. Returns its id, unless the message already has one.
 pub(super) async fn write<DB: Store>(
     transaction: &mut Transaction<DB>,
     letter: &NewRow<'_>,
@@ -163,7 +163,7 @@ pub(super) async fn store<DB: Store>(
         for letter in &letters {
             write(transaction, letter).await?;
         }
-        // Nothing was stored for a key whose messages already had dead letters.
+        // Nothing was stored for a key whose messages already had rows.
         for key in &keys {
             order_keys::unblock_if_unused::<DB>(transaction.connection(), consumer, key).await?;
         }

@@ -1,4 +1,4 @@
-//! Makes a process's external calls wait for their turns under a rate limit. They hold no connection or lease meanwhile.
+//! Makes a process's external calls wait for their permits under a rate limit. They hold no connection or lease meanwhile.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,24 +14,24 @@ use handstamp_flow::{RateDecision, RateLimit};
 
 /// A message that would wait longer goes back to the table, or to the caller of `apply`.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// How long before the next turn a worker leases a message for it.
+/// How long before the next permit a worker leases a message for it.
 const LEAD: Duration = Duration::from_millis(250);
-/// The longest random delay, which gives each process the same chance of a turn. It is within every limit's slack.
+/// The longest random delay, which gives each process the same chance of a permit. It is within every limit's slack.
 const MAX_JITTER_MICROS: u64 = 15_000;
 
 /// One handler's calls in this process.
 pub struct RateGate {
     limit: RateLimit,
-    /// Held by the call that asks for the next turn. The others wait in order.
+    /// Held by the call that asks for the next permit. The others wait in order.
     asking: tokio::sync::Mutex<()>,
-    /// No turn comes before this.
+    /// No permit comes before this.
     next: Mutex<Instant>,
-    /// Has a receiver for each leased message that has not had its turn.
+    /// Has a receiver for each leased message that has not had its permit.
     places: watch::Sender<()>,
     left: Arc<Notify>,
 }
 
-/// Counts a leased message as waiting for its turn, until it leaves or is dropped.
+/// Counts a leased message as waiting for its permit, until it leaves or is dropped.
 #[derive(Debug)]
 pub struct Place {
     counted: Mutex<Option<watch::Receiver<()>>>,
@@ -62,7 +62,7 @@ impl RateGate {
         }
     }
 
-    /// Waits until messages could soon have their turns, and returns how many.
+    /// Waits until messages could soon have their permits, and returns how many.
     pub async fn room(&self) -> usize {
         loop {
             match self.limit.lookahead().saturating_sub(self.places.receiver_count()) {
@@ -77,7 +77,7 @@ impl RateGate {
         Arc::new(Place { counted: Mutex::new(Some(self.places.subscribe())), left: Arc::clone(&self.left) })
     }
 
-    /// As [`leases::take`], but waits for a turn. Fails with `RateLimited` if none comes soon.
+    /// As [`leases::take`], but waits for a permit. Fails with `RateLimited` if none comes soon.
     pub(super) async fn take<DB: Store>(
         &self,
         connections: &Connections<DB>,

@@ -48,7 +48,7 @@ impl<'a> DecodedMessage<'a> {
     /// Reads everything that is needed before a transaction is opened.
     pub(super) fn of(spec: &HandlerSpec, message: &'a Message, batch: &Batch) -> Self {
         let decoded = Self::read(spec, message, batch);
-        // Skipping a held message would close it unapplied.
+        // Skipping a waiting message would close it unapplied.
         let is_held = batch.waiting().is_some_and(|waiting| waiting.tenure != Tenure::Unchecked);
         let (reason, error) = match decoded.intent {
             Intent::FilterOut if is_held => {

@@ -1,4 +1,4 @@
-//! Makes a live message wait for the held messages of its order key, if they will have run soon.
+//! Makes a live message wait behind the waiting messages of its order key, if they will have run soon.
 //!
 //! Storing a message blocks its order key, which every claim looks up. A later message then waits at the worker until the
 //! stored ones have run, whichever process stored them. The last of them unblocks the key.
@@ -43,7 +43,7 @@ fn unit_key(queue: &str, unit: &[u8]) -> Option<OrderDigest> {
     Some(key)
 }
 
-/// Returns the first message that must wait for held ones. Only a message key can make it a `blocked` dead letter.
+/// Returns the first message that must wait for stored ones. Only a message key can make it a `blocked` dead letter.
 pub(super) async fn first_waiting<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,

@@ -152,7 +152,7 @@ impl<'a> BatchMonitor<'a> {
         }
     }
 
-    /// Returns the report of a failed job.
+    /// Returns the report of a failed batch.
     pub(super) fn failed(&self, failure: &Failure) -> SharingReport {
         // A claim has the normal `lock_timeout`, and exceeds it behind a frozen worker whatever the batch size.
         let is_blocked_claim = !self.has_entered && failure.condition() == Some(Condition::LockTimeout);

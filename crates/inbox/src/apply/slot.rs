@@ -11,7 +11,7 @@ use crate::transaction::pools::HandlerSlot;
 use crate::transaction::{Connections, SharedPool};
 use handstamp_core::message::Message;
 
-/// Waits for one of the pool's slots, and runs a job's messages. Returns `None` if the consumer is not registered.
+/// Waits for one of the pool's slots, and runs a batch's messages. Returns `None` if the consumer is not registered.
 pub(super) async fn execute<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,

@@ -1,4 +1,4 @@
-//! Locks a job's ordering units, and finds the retries that precede its messages.
+//! Locks a batch's ordering units, and finds the retries that precede its messages.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -14,12 +14,12 @@ use handstamp_core::message::Message;
 use handstamp_flow::Order;
 use handstamp_flow::waiting::{Rank, Route, UnitLocks};
 
-/// How long a live job keeps its connection while a retry has its unit. That outlasts a batch, and ends before
+/// How long a live batch keeps its connection while a retry has its unit. That outlasts a batch, and ends before
 /// PostgreSQL looks for a deadlock.
 const SHARED_PATIENCE: Duration = Duration::from_millis(500);
 /// How long a retry waits for the running calls of its unit. No new one starts meanwhile.
 const EXCLUSIVE_PATIENCE: Duration = Duration::from_secs(4);
-/// How many failed messages of each key one statement reads for a whole job. A key with more needs its own search.
+/// How many failed messages of each key one statement reads for a whole batch. A key with more needs its own search.
 const SAMPLE: usize = 16;
 
 /// A message that is ordered with others.
@@ -32,7 +32,7 @@ struct OrderedMessage<'a> {
     slots: u64,
 }
 
-/// The ordering units of a job that calls the handler.
+/// The ordering units of a batch that calls the handler.
 #[derive(Default)]
 pub(super) struct BatchUnits<'a> {
     pub(super) locks: UnitLocks,
@@ -146,7 +146,7 @@ impl<'a> BatchUnits<'a> {
         let patience = match self.locks {
             UnitLocks { is_exclusive: true, .. } => EXCLUSIVE_PATIENCE,
             UnitLocks { slots, .. } if slots.is_power_of_two() => SHARED_PATIENCE,
-            // The job's other units must not wait.
+            // The batch's other units must not wait.
             _ => Duration::ZERO,
         };
         DB::lock_units(connection, consumer, self.locks, patience)

@@ -1,4 +1,4 @@
-//! Checks and closes the rows of a job whose messages come from the database.
+//! Checks and closes the rows of a batch whose messages come from the database.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::waiting::{
 use handstamp_flow::waiting::{Rank, Route, RunMode};
 use handstamp_flow::{Disposition, Order};
 
-/// The rows that a job's messages were read from.
+/// The rows that a batch's messages were read from.
 #[derive(Clone, Debug)]
 pub struct WaitingOrigin {
     pub rows: Vec<BatchRow>,
     pub tenure: Tenure,
 }
 
-/// What entitles a job to its rows.
+/// What entitles a batch to its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tenure {
     /// The worker has leased them for this long.
@@ -34,7 +34,7 @@ pub enum Tenure {
     Unchecked,
 }
 
-/// What a transaction needs to know about a held message.
+/// What a transaction needs to know about a waiting message.
 #[derive(Clone, Debug)]
 pub struct BatchRow {
     pub rank: Rank,
@@ -52,7 +52,7 @@ pub struct BatchRow {
 }
 
 impl BatchRow {
-    /// Records that it no longer waits for a turn.
+    /// Records that it no longer waits for a permit.
     pub fn leave_place(&self) {
         if let Some(place) = &self.place {
             place.leave();
@@ -106,7 +106,7 @@ impl WaitingOrigin {
     }
 
     /// Fails with `Superseded` if an operator or another worker has changed one of the rows since it was read, or
-    /// has made their unit rest.
+    /// has made their unit back off.
     pub(super) async fn check<DB: Store>(
         &self,
         connection: &mut DB::Connection,
@@ -119,7 +119,7 @@ impl WaitingOrigin {
             return Ok(());
         }
         let first = &self.rows[0];
-        // A job that is passing a failed retry has caused the rest itself.
+        // A batch that is passing a failed retry has caused the backoff itself.
         let may_back_off =
             is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Waiting);
         let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tokens, is_leased).await?

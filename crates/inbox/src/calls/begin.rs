@@ -30,12 +30,12 @@ pub struct CallLeaseRequest<'a> {
     pub duration: Duration,
     /// The policy to apply if an earlier call's outcome is unknown.
     pub on_unknown: OnUnknown,
-    /// The id of the dead letter being replayed.
+    /// The id of the waiting row being replayed.
     pub letter: Option<i64>,
     /// The units that the call must have to itself, or must not share with a retry.
     pub units: UnitLocks,
     pub rate_limit: Option<RateLimit>,
-    /// Set once the job has been cancelled.
+    /// Set once the batch has been cancelled.
     pub is_cancelled: Option<&'a AtomicBool>,
 }
 
@@ -164,7 +164,7 @@ pub async fn take<DB: TransactionStore>(
     let decision = calls.evaluate(request.on_unknown, decided);
     let is_unit_busy =
         decision == CallDecision::Make && !enter_units::<DB>(connection, consumer, &effect, request).await?;
-    // A call that will not start must use up neither a turn nor an operator's decision.
+    // A call that will not start must use up neither a permit nor an operator's decision.
     if request.is_cancelled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
         transaction.rollback().await.map_err(failed)?;
         return Err(Failure::cancelled(CancelCause::Interrupted, "the job was cancelled before its call"));
@@ -196,7 +196,7 @@ pub async fn take<DB: TransactionStore>(
     }))
 }
 
-/// Locks a call's dead letter, and returns whether it is open. An operator's drop either precedes this, or sees the call.
+/// Locks a call's waiting row, and returns whether it is open. An operator's drop either precedes this, or sees the call.
 async fn lock_letter<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letter: i64,

@@ -72,9 +72,6 @@ async fn update<DB: TransactionStore>(
 
 /// Extends leases to `duration` from now. Returns for each whether it is still held, or `None` if its row is locked: one
 /// transaction must not delay the other renewals.
-///
-/// # Errors
-/// `Environment`.
 pub async fn renew<DB: TransactionStore>(
     pool: &Pool<DB>,
     leases: &[Lease],
@@ -117,9 +114,7 @@ pub async fn renew<DB: TransactionStore>(
 }
 
 /// Releases a lease. The call stays open if `may_have_acted` is set.
-///
-/// # Errors
-/// `Environment`. The lease then expires on its own.
+/// The lease then expires on its own.
 pub async fn release<DB: TransactionStore>(
     connections: &Connections<DB>,
     lease: Lease,
@@ -138,9 +133,6 @@ pub async fn release<DB: TransactionStore>(
 }
 
 /// Records that no earlier call took effect.
-///
-/// # Errors
-/// `Environment`.
 pub async fn clear<DB: TransactionStore>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
     update(
         connections,
@@ -151,9 +143,6 @@ pub async fn clear<DB: TransactionStore>(connections: &Connections<DB>, lease: L
 }
 
 /// Deletes the lease of a message that another transaction has applied.
-///
-/// # Errors
-/// `Environment`.
 pub async fn finish<DB: TransactionStore>(
     connections: &Connections<DB>,
     lease: Lease,

@@ -52,10 +52,7 @@ pub async fn confirm_call<DB: TransactionStore>(
     Ok(confirmed == 1)
 }
 
-/// Returns up to 100 open calls whose lease has ended, oldest first. Omits calls whose dead letters were dropped.
-///
-/// # Errors
-/// `Environment`.
+/// Returns up to 100 open calls whose lease has ended, oldest first. Omits calls whose waiting rows were dropped.
 pub async fn abandoned<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<AbandonedCall>, Failure> {
     sql("
         SELECT c.name, l.idempotency_key, extract(epoch FROM l.called_at)::int8
@@ -95,13 +92,13 @@ pub(crate) enum OpenCalls {
     InProgress,
 }
 
-/// Returns those of these dead letters that have such a call.
+/// Returns those of these waiting rows that have such a call.
 pub(crate) async fn with_calls<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
     calls: OpenCalls,
 ) -> Result<Vec<i64>, Failure> {
-    // With a join, SQLite would read every lease for each dead letter.
+    // With a join, SQLite would read every lease for each waiting row.
     sql("
         SELECT id FROM handstamp.dead_letters
         WHERE id {in $1} AND (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases
@@ -114,7 +111,7 @@ pub(crate) async fn with_calls<DB: TransactionStore>(
     .await
 }
 
-/// Marks the calls of these dead letters as dropped.
+/// Marks the calls of these waiting rows as dropped.
 pub(crate) async fn drop_calls<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],

@@ -1,10 +1,10 @@
-//! Stores the last turn of each consumer that has a rate limit.
+//! Stores the last permit of each consumer that has a rate limit.
 
 use crate::db::{ConsumerId, sql};
 use crate::transaction::TransactionStore;
 use handstamp_flow::{RateDecision, RateLimit};
 
-/// Takes the next turn if it has come. Other processes wait until the transaction ends.
+/// Takes the next permit if it has come. Other processes wait until the transaction ends.
 pub(super) async fn take_permit<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,

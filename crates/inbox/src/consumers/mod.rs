@@ -173,9 +173,6 @@ pub(crate) async fn refresh<DB: TransactionStore>(
 }
 
 /// Returns all consumers, ordered by name.
-///
-/// # Errors
-/// `Environment`.
 pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Consumer>, Failure> {
     all::<DB>(&mut *acquire(pool).await?).timed::<DB>("reading the consumers").await
 }
@@ -262,9 +259,6 @@ pub async fn get<DB: TransactionStore>(pool: &Pool<DB>, name: &str) -> Result<Co
 }
 
 /// Records whether the jobs that are submitted from now on are ordered by their keys.
-///
-/// # Errors
-/// `Environment`.
 pub async fn declare_job_order<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,

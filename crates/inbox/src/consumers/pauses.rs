@@ -14,9 +14,6 @@ use handstamp_core::error::storable;
 pub const BY_OPERATOR: &str = "an operator paused it";
 
 /// Returns the paused consumers, each with the reason.
-///
-/// # Errors
-/// `Environment`.
 pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<BTreeMap<ConsumerId, String>, Failure> {
     let paused: Vec<(i16, String)> =
         sql("SELECT id, paused FROM handstamp.consumers WHERE paused IS NOT NULL")

@@ -73,7 +73,7 @@ pub struct QueueReport<'a> {
     pub done_until: Option<SystemTime>,
     /// `None` leaves the stored backlog and bookmark as they are.
     pub backlog: Option<&'a Backlog>,
-    /// Whether the worker has held a message since its last report.
+    /// Whether the worker has had a message in flight since its last report.
     pub is_active: bool,
 }
 
@@ -112,7 +112,7 @@ pub(super) async fn read<DB: TransactionStore>(
     .await
 }
 
-/// Records that a consumer reads a queue. Returns the time since any of its workers last held a message.
+/// Records that a consumer reads a queue. Returns the time since any of its workers last had a message in flight.
 pub async fn report<DB: TransactionStore>(
     shared: &SharedConnection<DB>,
     report: QueueReport<'_>,

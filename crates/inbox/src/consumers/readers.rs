@@ -111,9 +111,6 @@ fn evaluate(
 }
 
 /// Returns a consumer's row for a queue, unless it has never read it.
-///
-/// # Errors
-/// `Environment`.
 pub async fn find<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

@@ -5,7 +5,6 @@ use crate::keys::layout::{InboxLayout, split};
 /// The identity that a consumer declares at startup.
 #[derive(Clone, Copy, Debug)]
 pub struct Registration<'a> {
-    /// Its name.
     pub name: &'a str,
     /// The key definition from the handler's attribute.
     pub key_definition: &'a str,

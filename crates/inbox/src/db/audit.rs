@@ -6,9 +6,6 @@ use super::{Dialect, Timed as _, id_sequences, sql};
 use crate::failure::Failure;
 
 /// Writes an audit entry in an open transaction. `details` must be a JSON object.
-///
-/// # Errors
-/// `Environment`.
 pub async fn record<DB: Dialect>(
     connection: &mut DB::Connection,
     action: &str,

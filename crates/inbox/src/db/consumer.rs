@@ -8,7 +8,6 @@ pub struct ConsumerId(pub i16);
 /// A registered consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Consumer {
-    /// The consumer's id.
     pub id: ConsumerId,
     /// Its name: the scope of deduplication.
     pub name: String,

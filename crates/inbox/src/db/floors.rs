@@ -5,7 +5,7 @@ use handstamp_core::sink::KAFKA;
 use handstamp_flow::Millis;
 use handstamp_flow::poll::{IdFloors, IdStatus};
 
-/// The most rows that a search for the floor of held messages reads from one index. Every lease waits for that search.
+/// The most rows that a search for the floor of waiting messages reads from one index. Every lease waits for that search.
 const MAX_ROWS: i64 = 1_000;
 
 /// Raises the floor of each of a destination's shards. Returns whether it has any event.

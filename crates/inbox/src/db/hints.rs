@@ -94,9 +94,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WorkKind {
     Paused,
-    /// Held messages whose time has come.
+    /// Waiting messages whose time has come.
     Due,
-    /// Held messages that are scheduled, or wait for others.
+    /// Waiting messages that are scheduled, or wait for others.
     Waiting,
     /// Open dead letters with an event key.
     Parked,

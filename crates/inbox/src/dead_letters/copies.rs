@@ -18,9 +18,6 @@ pub struct Uncopied<DB: TransactionStore> {
 
 impl<DB: TransactionStore> Uncopied<DB> {
     /// Locks up to `limit` open dead letters of `consumers` with ids above `after`. Dropping the result unlocks them.
-    ///
-    /// # Errors
-    /// `Environment`.
     pub async fn take(
         pool: &Pool<DB>,
         consumers: &[ConsumerId],

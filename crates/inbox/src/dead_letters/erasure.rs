@@ -36,9 +36,6 @@ pub struct Unerased {
 }
 
 /// Finds the matching rows, open or closed. Unlike a listing, it includes stored and enqueued messages.
-///
-/// # Errors
-/// `Environment`.
 pub async fn find<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
@@ -74,9 +71,7 @@ pub async fn find<DB: TransactionStore>(
 /// Erases the closed dead letters among `ids`, and returns those that it changed.
 ///
 /// Each batch commits with an audit entry for `consumer`. It lists only ids, because a key can be personal data.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. Earlier batches stay erased, and retrying is safe.
+/// Earlier batches stay erased, and retrying is safe.
 pub async fn erase<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: Option<&str>,

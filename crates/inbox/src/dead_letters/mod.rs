@@ -40,9 +40,6 @@ pub struct Selection {
 }
 
 /// Lists the newest dead letters, optionally of one consumer. Includes closed ones only if `closed` is set.
-///
-/// # Errors
-/// `Environment`.
 pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: Option<&str>,
@@ -54,9 +51,6 @@ pub async fn list<DB: TransactionStore>(
 }
 
 /// Returns the newest dead letters that match a selection.
-///
-/// # Errors
-/// `Environment`.
 pub async fn select<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,

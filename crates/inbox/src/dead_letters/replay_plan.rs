@@ -18,7 +18,6 @@ fn may_be_done(reason: &str) -> bool {
 pub struct ReplayCandidate {
     /// The dead letter's id.
     pub id: i64,
-    /// Its consumer.
     pub consumer: ConsumerId,
     /// The order key, if messages that share it wait for each other.
     pub order_key: Option<Vec<u8>>,

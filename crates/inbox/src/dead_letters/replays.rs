@@ -78,9 +78,6 @@ impl FromIterator<(bool, bool, String)> for ReplayProgress {
 }
 
 /// Returns the ids of the open dead letters that match a selection, in ascending order.
-///
-/// # Errors
-/// `Environment`.
 pub async fn selected<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
@@ -154,9 +151,6 @@ async fn cancellable<DB: TransactionStore>(
 }
 
 /// Plans a replay without scheduling it.
-///
-/// # Errors
-/// `Environment`.
 pub async fn plan<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
@@ -176,9 +170,7 @@ async fn planned<DB: TransactionStore>(
 }
 
 /// Schedules the selected dead letters for replay.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. Retrying is safe.
+/// Retrying is safe.
 pub async fn request<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
@@ -187,9 +179,6 @@ pub async fn request<DB: TransactionStore>(
 }
 
 /// Schedules replays within `limits`.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
 pub async fn request_limited<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
@@ -225,9 +214,6 @@ pub async fn request_limited<DB: TransactionStore>(
 ///
 /// `stored` and `early` messages stay scheduled: that is how they are normally processed, and nothing would reschedule
 /// them.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
 pub async fn cancel<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
@@ -249,9 +235,6 @@ pub async fn cancel<DB: TransactionStore>(
 ///
 /// The replay closes each as a duplicate, unless its payload differs from the applied one. Returns their count,
 /// excluding the blocked dead letters that are replayed with them.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
 pub async fn request_applied<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumers: &[ConsumerId],
@@ -319,9 +302,6 @@ pub async fn request_applied<DB: TransactionStore>(
 }
 
 /// Counts the dead letters that [`request_applied`] reads.
-///
-/// # Errors
-/// `Environment`.
 pub async fn count_parked<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumers: &[ConsumerId],
@@ -333,9 +313,6 @@ pub async fn count_parked<DB: TransactionStore>(
 }
 
 /// Counts the `failed` dead letters that have no retry.
-///
-/// # Errors
-/// `Environment`.
 pub async fn count_unretried<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -415,9 +392,6 @@ async fn record<DB: TransactionStore>(
 }
 
 /// Returns the replay progress of these dead letters.
-///
-/// # Errors
-/// `Environment`.
 pub async fn progress<DB: TransactionStore>(
     pool: &Pool<DB>,
     letters: &[i64],

@@ -91,9 +91,6 @@ const PARKED: Fragments = &[
 ];
 
 /// Returns the dead letters that may belong to these messages of a queue.
-///
-/// # Errors
-/// `Environment`.
 pub async fn candidates<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

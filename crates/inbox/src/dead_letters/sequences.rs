@@ -20,7 +20,7 @@ pub struct Early<'a> {
 }
 
 impl Early<'_> {
-    /// Makes the dead letter wait for its turn. It stops blocking its message key, because the missing versions may be
+    /// Makes the dead letter wait for earlier versions. It stops blocking its message key, because the missing versions may be
     /// queued behind it.
     pub(crate) async fn defer<DB: VersionStore>(
         self,
@@ -36,7 +36,7 @@ impl Early<'_> {
         let blocked = order_keys::lock::<DB>(connection, letter).await?;
         transitions::await_versions::<DB>(connection, letter, (&entity, number), &error).await?;
         order_keys::release::<DB>(connection, blocked).await?;
-        // Its turn may have come since the replay.
+        // Its version may have become next since the replay.
         versions::raise::<DB>(
             connection,
             consumer,
@@ -51,7 +51,6 @@ impl Early<'_> {
 /// An operator's request to set the last applied version of an entity.
 #[derive(Clone, Copy, Debug)]
 pub struct SetVersion<'a> {
-    /// The consumer's name.
     pub consumer: &'a str,
     /// The stored form of the key that `per` reads.
     pub entity: &'a [u8],

@@ -1,4 +1,4 @@
-//! Why a job ended without a commit, although nothing failed.
+//! Why a batch ended without a commit, although nothing failed.
 
 /// The cause of a [`FailureKind::Cancelled`](crate::failure::FailureKind::Cancelled).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum CancelCause {
     CallDue,
     /// Another process has, or may have, the lease of its external call.
     CallElsewhere,
-    /// Its external call has no turn under the rate limit yet.
+    /// Its external call has no permit under the rate limit yet.
     RateLimited,
     /// A schema registry is unavailable.
     RegistryOutage,
@@ -34,7 +34,7 @@ pub enum CancelCause {
 }
 
 impl CancelCause {
-    /// Returns whether the job waits for other messages of its ordering unit.
+    /// Returns whether the batch waits for other messages of its ordering unit.
     #[must_use]
     pub fn is_behind_waiting(self) -> bool {
         match self {

@@ -70,7 +70,7 @@ pub enum FailureKind {
     WentBack,
     /// The stored progress was reset, or belongs to an earlier topic of the same name.
     Superseded,
-    /// The job was cancelled or postponed, or the message must wait for earlier versions in a `sequence`, for another process's
+    /// The batch was cancelled or postponed, or the message must wait for earlier versions in a `sequence`, for another process's
     /// external call, or for a schema registry. Nothing was committed. Resubmit the message later.
     Cancelled,
     /// The configuration is invalid. The error text says what to change.

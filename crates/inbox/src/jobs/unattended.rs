@@ -52,9 +52,6 @@ fn is_check_due(consumer: &str) -> bool {
 }
 
 /// Returns the consumers that have no running worker, and a job that has been due for [`HEARTBEAT_TIMEOUT`].
-///
-/// # Errors
-/// `Environment`.
 pub async fn consumers<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<String>, Failure> {
     let read = async {
         let mut transaction = begin_reading(pool).await?;

@@ -142,7 +142,6 @@ impl Migration {
 /// A migration that has been applied to a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Migrated {
-    /// The migration's version.
     pub version: i32,
     /// The file's SHA-256, or `None` if it was applied outside `migrate`.
     pub checksum: Option<Vec<u8>>,

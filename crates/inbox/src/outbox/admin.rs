@@ -94,7 +94,6 @@ pub struct OutboxEntry {
     pub event_id: String,
     /// The destination topic.
     pub topic: String,
-    /// The message key.
     pub key: Option<Vec<u8>>,
     /// The payload size, or `None` for a tombstone.
     pub payload_bytes: Option<i64>,
@@ -139,9 +138,6 @@ impl FromRow for OutboxEntry {
 }
 
 /// Counts unpublished events by consumer name. Consumers that have none are omitted.
-///
-/// # Errors
-/// `Environment`.
 pub async fn counts<DB: TransactionStore>(
     pool: &Pool<DB>,
 ) -> Result<BTreeMap<String, OutboxCounts>, Failure> {
@@ -157,9 +153,6 @@ pub async fn counts<DB: TransactionStore>(
 }
 
 /// Counts unpublished events by consumer and destination.
-///
-/// # Errors
-/// `Environment`.
 pub async fn backlogs<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Backlog>, Failure> {
     let mut backlogs: Vec<Backlog> = sql(expand!(
         "SELECT c.name, o.destination, count(*), count(o.retry_at),
@@ -177,9 +170,6 @@ pub async fn backlogs<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Backl
 }
 
 /// Lists up to `limit` matching events, oldest first.
-///
-/// # Errors
-/// `Environment`.
 pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
     filter: &OutboxFilter,
@@ -207,9 +197,6 @@ pub async fn list<DB: TransactionStore>(
 }
 
 /// Returns an event's headers and payload, or `None` if it has left the outbox.
-///
-/// # Errors
-/// `Environment`.
 pub async fn content<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
@@ -242,9 +229,6 @@ pub enum OutboxChange {
 /// Applies a change, records it in the audit table, and returns the IDs of the events it affected.
 ///
 /// Waits for a relay that is sending these events, so an event that it publishes is not reported as dropped.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
 pub async fn change<DB: OutboxStore>(
     pool: &Pool<DB>,
     change: OutboxChange,

@@ -22,9 +22,6 @@ pub struct Depth {
 }
 
 /// Returns the backlog for Kafka.
-///
-/// # Errors
-/// `Environment`.
 pub async fn depth<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Depth, Failure> {
     Ok(depths(pool).await?.remove(KAFKA).unwrap_or_default())
 }
@@ -51,9 +48,6 @@ async fn of_kafka<DB: TransactionStore>(connection: &mut DB::Connection) -> Resu
 }
 
 /// Returns the backlog of each destination that has events.
-///
-/// # Errors
-/// `Environment`.
 pub async fn depths<DB: TransactionStore>(pool: &Pool<DB>) -> Result<BTreeMap<String, Depth>, Failure> {
     let mut transaction = within(HOUSEKEEPING, begin_reading(pool)).await.map_err(unread)?;
     let connection = &mut *transaction;

@@ -84,7 +84,7 @@ pub trait OutboxStore: TransactionStore {
 
 const READING: &str = "reading the outbox";
 
-/// Starts the stored error of an event that is held back because it gets no answer. Relays recognise the event by it.
+/// Starts the stored error of an event that is blocked because it gets no answer. Relays recognise the event by it.
 pub const UNANSWERED: &str = "the broker does not answer for this event, although it accepts others: ";
 
 /// An event that is still to be sent.
@@ -92,11 +92,10 @@ pub const UNANSWERED: &str = "the broker does not answer for this event, althoug
 pub struct WaitingEvent {
     /// The row id, which increases within a shard.
     pub id: i64,
-    /// Its shard.
     pub shard: i16,
     /// The Kafka cluster that it was written for, if that is known.
     pub cluster: Option<String>,
-    /// Whether the round may send it. A held event may lack its payload.
+    /// Whether the round may send it. A blocked event may lack its payload.
     pub readiness: Readiness,
     /// The event to send.
     pub event: NewEvent,
@@ -139,11 +138,8 @@ impl FromRow for WaitingEvent {
 /// An event that the broker refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RefusedEvent {
-    /// Its shard.
     pub shard: i16,
-    /// The row id.
     pub id: i64,
-    /// The error text.
     pub error: String,
     /// The retry delay in seconds. Later events with the same topic and key wait too.
     pub retry_in_seconds: i32,
@@ -175,9 +171,6 @@ enum BatchLock<DB: TransactionStore> {
 
 impl<DB: OutboxStore> LockedEvents<DB> {
     /// Locks a round's events.
-    ///
-    /// # Errors
-    /// `Environment` or `CommitUnknown`.
     pub async fn next(
         pool: &Pool<DB>,
         destination: &str,
@@ -187,9 +180,6 @@ impl<DB: OutboxStore> LockedEvents<DB> {
     }
 
     /// Like [`Self::next`], for a relay that remembers where its events start.
-    ///
-    /// # Errors
-    /// `Environment` or `CommitUnknown`.
     pub async fn next_above(
         pool: &Pool<DB>,
         destination: &str,
@@ -218,7 +208,8 @@ impl<DB: OutboxStore> LockedEvents<DB> {
             // Dropping the transaction would close its connection.
             Err(cause) => return transaction.rollback().await.map(|()| Err(cause)).map_err(unread),
         };
-        let held = |lock, (events, shape)| Self { lock, destination: destination.to_owned(), events, shape };
+        let in_flight =
+            |lock, (events, shape)| Self { lock, destination: destination.to_owned(), events, shape };
         let lease = BatchLock::Lease { pool: pool.clone(), holder };
         // Read only after locking, because another relay may have just sent the events.
         if DB::WRITERS == 1 {
@@ -226,11 +217,11 @@ impl<DB: OutboxStore> LockedEvents<DB> {
             transaction.commit().await?;
             let selected =
                 position.select::<DB>(&mut *acquire(pool).await?, destination, None, round).await?;
-            let held = held(lease, selected);
-            if held.events.is_empty() {
-                return held.done(&[], &[]).await.map(|()| Err(NotLocked::Empty));
+            let in_flight = in_flight(lease, selected);
+            if in_flight.events.is_empty() {
+                return in_flight.done(&[], &[]).await.map(|()| Err(NotLocked::Empty));
             }
-            return Ok(Ok(held));
+            return Ok(Ok(in_flight));
         }
         let selected = match &shards {
             Some(shards) => {
@@ -243,16 +234,13 @@ impl<DB: OutboxStore> LockedEvents<DB> {
             return Ok(Err(NotLocked::Empty));
         }
         if shards.is_some() {
-            return Ok(Ok(held(BatchLock::Shards(transaction), selected)));
+            return Ok(Ok(in_flight(BatchLock::Shards(transaction), selected)));
         }
         transaction.commit().await?;
-        Ok(Ok(held(lease, selected)))
+        Ok(Ok(in_flight(lease, selected)))
     }
 
     /// Like [`route::agree`], while the events are locked.
-    ///
-    /// # Errors
-    /// `Environment` or `CommitUnknown`.
     pub async fn agree_route(&mut self, own: route::OwnRoute<'_>) -> Result<route::Agreement, Failure> {
         match &mut self.lock {
             BatchLock::Shards(transaction) => {
@@ -263,9 +251,7 @@ impl<DB: OutboxStore> LockedEvents<DB> {
     }
 
     /// Deletes the sent events and schedules retries for the refused ones.
-    ///
-    /// # Errors
-    /// `Environment` or `CommitUnknown`. All events may then be sent again.
+    /// All events may then be sent again.
     pub async fn done(self, sent: &[(i16, i64)], refused: &[RefusedEvent]) -> Result<(), Failure> {
         let (mut transaction, holder) = match self.lock {
             BatchLock::Shards(transaction) => (transaction, None),

@@ -13,7 +13,7 @@ const SHARD_LIMITS: ShardLimits = ShardLimits { events: 1_000, bytes: 1 << 20, k
 const POSTGRES_LIMITS: ShardLimits = ShardLimits { events: 2_000, bytes: 8 << 20, keys: 100 };
 const SQLITE_LIMITS: ShardLimits = ShardLimits { events: 1_000, ..POSTGRES_LIMITS };
 
-/// Where one relay's events start, and whose turn it is.
+/// Where one relay's events start, and its place in the round-robin.
 #[derive(Debug, Default)]
 pub struct RelayPosition {
     floors: IdFloors,

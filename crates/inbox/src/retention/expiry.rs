@@ -15,9 +15,6 @@ use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::transitions;
 
 /// Returns the period of each consumer that has one.
-///
-/// # Errors
-/// `Environment`.
 pub async fn periods<DB: TransactionStore>(
     pool: &Pool<DB>,
 ) -> Result<BTreeMap<ConsumerId, Duration>, Failure> {
@@ -55,9 +52,6 @@ pub async fn set<DB: TransactionStore>(
 }
 
 /// Counts the dead letters that would be erased now under `period`.
-///
-/// # Errors
-/// `Environment`.
 pub async fn count<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -77,9 +71,7 @@ pub async fn count<DB: TransactionStore>(
 /// Erases a consumer's expired dead letters, and returns their number. With `paced`, it pauses between batches.
 ///
 /// It needs no lease, because concurrent calls skip each other's rows.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. Earlier batches stay erased.
+/// Earlier batches stay erased.
 pub async fn sweep<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

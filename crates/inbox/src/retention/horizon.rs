@@ -28,9 +28,7 @@ pub struct Horizon {
 /// A partition or queue that holds back the retention cutoff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slowest {
-    /// The topic's name.
     pub topic: String,
-    /// The partition's number.
     pub partition: i32,
     /// All records published before this time are processed. `None` if it has never caught up, which prevents pruning.
     pub caught_up_at: Option<ProcessedAt>,

@@ -31,9 +31,6 @@ pub struct NamedKey<'a> {
 }
 
 /// Looks up a key's inbox entry and dead letters.
-///
-/// # Errors
-/// `Environment`.
 pub async fn look_up<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

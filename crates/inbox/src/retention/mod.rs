@@ -34,9 +34,6 @@ use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::backlog;
 
 /// Records a consumer's retention window. `None` retains keys indefinitely.
-///
-/// # Errors
-/// Fails with `Environment` or `CommitUnknown` on a database error.
 pub async fn declare<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -66,9 +63,6 @@ pub async fn declare_option<DB: TransactionStore>(
 }
 
 /// Reads a consumer's sweep record.
-///
-/// # Errors
-/// Fails with `Environment` on a database error.
 pub async fn record<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -78,18 +72,12 @@ pub async fn record<DB: TransactionStore>(
 }
 
 /// Reads the database's clock, which timestamps keys.
-///
-/// # Errors
-/// Fails with `Environment` on a database error.
 pub async fn now<DB: TransactionStore>(pool: &Pool<DB>) -> Result<ProcessedAt, Failure> {
     let mut connection = acquire(pool).await?;
     keys::now::<DB>(&mut connection).await
 }
 
 /// Computes a consumer's current retention cutoff. `unread` lists partitions that have no progress row yet.
-///
-/// # Errors
-/// Fails with `Environment` on a database error.
 pub async fn horizon<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

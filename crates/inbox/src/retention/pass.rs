@@ -121,9 +121,6 @@ impl<DB: SweepStore> SweepLease<DB> {
     }
 
     /// Returns the partitions whose end offsets `mark` needs.
-    ///
-    /// # Errors
-    /// Fails with `Environment` on a database error.
     pub async fn partitions(&self) -> Result<Vec<TrackedPartition>, Failure> {
         let mut connection = acquire(&self.pool).await?;
         let statuses = pruning::catch_up_status::<DB>(&mut connection, self.consumer).await?;
@@ -131,9 +128,6 @@ impl<DB: SweepStore> SweepLease<DB> {
     }
 
     /// Records end offsets. Fetch them after acquiring the lease, so that they cover every record published before it.
-    ///
-    /// # Errors
-    /// Fails with `Environment` or `CommitUnknown` on a database error.
     pub async fn mark(&self, ends: &[LogEnd]) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(&self.pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
@@ -151,18 +145,12 @@ impl<DB: SweepStore> SweepLease<DB> {
     }
 
     /// Computes the current retention cutoff for `window`.
-    ///
-    /// # Errors
-    /// Fails with `Environment` on a database error.
     pub async fn horizon(&self, window: Window) -> Result<Horizon, Failure> {
         horizon(&self.pool, self.consumer, window, self.unread.clone()).await
     }
 
     /// Starts the sweep. `window` overrides the recorded retention, and `interval` overrides the hour until the next
     /// sweep. Returns `None` if there is no window.
-    ///
-    /// # Errors
-    /// Fails with `Environment` on a database error.
     pub async fn begin(
         self,
         window: Option<Window>,
@@ -185,9 +173,7 @@ impl<DB: SweepStore> Pass<DB> {
     }
 
     /// Deletes the next batch of expired keys.
-    ///
-    /// # Errors
-    /// Fails with `Environment` or `CommitUnknown`. The next call retries the same batch.
+    /// The next call retries the same batch.
     pub async fn next_batch(&mut self, throttle: SweepThrottle) -> Result<Step, Failure> {
         let mut transaction = Transaction::begin(&self.pool, BATCH_TIMEOUT).await?;
         let connection = transaction.connection();
@@ -227,9 +213,7 @@ impl<DB: SweepStore> Pass<DB> {
 
     /// Runs the sweep to completion with an adaptive batch size. Returns `None` if the lease was lost. With `paced`, it
     /// pauses between batches for about 90% of the time.
-    ///
-    /// # Errors
-    /// Fails with `Environment` or `CommitUnknown`. Earlier deletions stay committed.
+    /// Earlier deletions stay committed.
     pub async fn finish(mut self, paced: bool) -> Result<Option<SweepReport>, Failure> {
         let mut throttle = SweepThrottle::default();
         loop {
@@ -261,9 +245,7 @@ impl<DB: SweepStore> Pass<DB> {
     }
 
     /// Releases the sweep lease so that another process can take over.
-    ///
-    /// # Errors
-    /// Fails with `Environment` or `CommitUnknown`. The lease then expires after two minutes.
+    /// The lease then expires after two minutes.
     pub async fn release_lease(pool: &Pool<DB>, consumer: ConsumerId, sweeper: &str) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();

@@ -23,9 +23,6 @@ pub enum ResultSelection {
 }
 
 /// Counts the selected results.
-///
-/// # Errors
-/// `Environment`.
 pub async fn count<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -58,9 +55,6 @@ pub async fn count<DB: TransactionStore>(
 }
 
 /// Returns when the newest result without a caller was stored.
-///
-/// # Errors
-/// `Environment`.
 pub async fn last_without_caller<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -77,9 +71,7 @@ pub async fn last_without_caller<DB: TransactionStore>(
 /// Deletes the selected results, and returns their number.
 ///
 /// Each batch commits with an audit entry. That omits the key or the caller, which it would outlive.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. Earlier batches stay deleted, and retrying is safe.
+/// Earlier batches stay deleted, and retrying is safe.
 pub async fn erase<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: &Consumer,

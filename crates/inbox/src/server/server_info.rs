@@ -34,7 +34,6 @@ pub struct PostgresInfo {
     pub role: String,
     /// Whether the role is a superuser.
     pub superuser: bool,
-    /// The database.
     pub database: String,
     /// The relevant settings, with their effective values for this role and database.
     pub settings: Vec<Setting>,
@@ -59,7 +58,6 @@ pub struct PostgresInfo {
 /// A setting of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Its name.
     pub name: String,
     /// Its value; times are in milliseconds.
     pub value: String,

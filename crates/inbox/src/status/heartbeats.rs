@@ -48,9 +48,7 @@ pub struct WorkerStatus {
 /// A partition in a [`WorkerStatus`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignedPartition {
-    /// The topic.
     pub topic: String,
-    /// The partition number.
     pub partition: i32,
     /// Why the worker halted it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -118,11 +116,8 @@ impl FromRow for Heartbeat {
 /// A partition that is not consumed until an operator intervenes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaltedPartition {
-    /// The consumer's name.
     pub consumer: String,
-    /// The topic.
     pub topic: String,
-    /// The partition number.
     pub partition: i32,
     /// The cause, and how to recover.
     pub reason: String,
@@ -130,9 +125,6 @@ pub struct HaltedPartition {
 
 /// Writes a heartbeat. `totals` count from the worker's start, so a failed or repeated write does not skew the
 /// activity.
-///
-/// # Errors
-/// `Environment`.
 pub async fn write<DB: StatusStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -144,9 +136,6 @@ pub async fn write<DB: StatusStore>(
 }
 
 /// Like [`write()`], for several consumers.
-///
-/// # Errors
-/// `Environment`.
 pub async fn write_all<DB: StatusStore>(
     shared: &SharedConnection<DB>,
     worker: Uuid,
@@ -163,9 +152,6 @@ pub async fn write_all<DB: StatusStore>(
 }
 
 /// Adds counts to a consumer's activity, for a process that writes no heartbeats.
-///
-/// # Errors
-/// `Environment`.
 pub async fn add_activity<DB: StatusStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -180,9 +166,6 @@ pub async fn add_activity<DB: StatusStore>(
 }
 
 /// Deletes one heartbeat.
-///
-/// # Errors
-/// `Environment`.
 pub async fn withdraw<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -199,9 +182,6 @@ pub async fn withdraw<DB: TransactionStore>(
 
 /// Returns the most and the least time that can have passed since a process applied a message of this consumer. Returns
 /// `None` if none has in the last hour.
-///
-/// # Errors
-/// `Environment`.
 pub async fn last_applied<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -218,9 +198,6 @@ pub async fn last_applied<DB: TransactionStore>(
 }
 
 /// Deletes a consumer's expired heartbeats and message counts.
-///
-/// # Errors
-/// `Environment`.
 pub async fn prune<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     let connections = Connections::of(pool);
     let mut connection = connections.acquire().await?;
@@ -248,17 +225,11 @@ pub async fn prune<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) 
 }
 
 /// Returns the workers' recent heartbeats, and each consumer's last one however old it is. The newest come first.
-///
-/// # Errors
-/// `Environment`.
 pub async fn latest<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
     read(pool, false).await
 }
 
 /// Returns the current reports of failing webhooks and `apply` calls.
-///
-/// # Errors
-/// `Environment`.
 pub async fn direct<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Heartbeat>, Failure> {
     Ok(read(pool, true).await?.into_iter().filter(Heartbeat::is_live).collect())
 }
@@ -282,9 +253,6 @@ async fn read<DB: TransactionStore>(pool: &Pool<DB>, direct: bool) -> Result<Vec
 ///
 /// A halt is listed while a running worker reports it. A halt after log truncation is recorded in the progress row, so
 /// it is also listed while no worker runs.
-///
-/// # Errors
-/// `Environment`.
 pub async fn halted_partitions<DB: TransactionStore>(
     pool: &Pool<DB>,
 ) -> Result<Vec<HaltedPartition>, Failure> {
@@ -328,9 +296,6 @@ pub async fn halted_partitions<DB: TransactionStore>(
 /// Returns each consumer's counts in `intervals` consecutive intervals of `step` seconds, oldest first.
 ///
 /// `step` must be a multiple of ten. The last interval is the current, incomplete one. Idle consumers are omitted.
-///
-/// # Errors
-/// `Environment`.
 pub async fn activity<DB: TransactionStore>(
     pool: &Pool<DB>,
     step: u16,

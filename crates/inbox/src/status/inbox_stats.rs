@@ -49,7 +49,6 @@ pub struct ConsumerStats {
 /// One consumer's key count.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyCount {
-    /// The consumer.
     pub consumer: ConsumerId,
     /// The number of keys.
     pub keys: u64,
@@ -86,9 +85,6 @@ impl FromRow for LetterCount {
 }
 
 /// Collects table statistics. On PostgreSQL, reads at most about `pages` pages of keys.
-///
-/// # Errors
-/// `Environment`.
 pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result<InboxStats, Failure> {
     let step = "reading inbox statistics";
     let mut connection = acquire(pool).await?;

@@ -1,7 +1,7 @@
 //! Stores the schedules of attributes, each as a repeating timer with an empty name.
 //!
 //! Workers renew the schedule that they declare. Another replaces or removes it only once nobody does, so two versions
-//! of a program never take turns.
+//! of a program never alternate.
 
 use std::time::Duration;
 

@@ -146,7 +146,7 @@ const DELETE: &str = "
     RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers, cluster,
               (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient";
 
-/// Deletes a batch of due timers, and adds those that must wait for their turn to `blocked`.
+/// Deletes a batch of due timers, and adds those that must wait for an earlier one to `blocked`.
 async fn take<DB: TransactionStore>(
     connection: &mut DB::Connection,
     from: i64,

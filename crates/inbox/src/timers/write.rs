@@ -90,7 +90,7 @@ impl NewTimer<'_> {
                 (schedule, next) = (Some(repeats.encode()), calendar.after(now));
                 declared_until = declared_for.map_or(0, |lease| now + DueTime::after(lease).delay_ms);
                 event.event_id = period_id(name.unwrap_or_default(), next.at);
-                // It takes no turn among the other timers.
+                // It has no round-robin share among the other timers.
                 (DueTime { delay_ms: 0, unix_ms: REPEATS }, -1)
             }
         };
@@ -164,7 +164,7 @@ pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx
     session.has_rows(delete, &[timer.name.as_str().into(), consumer, destination, topic]).await
 }
 
-/// Spreads a recipient's keys over a few turns, so that a search can visit them all.
+/// Spreads a recipient's keys over a few groups, so that a search can visit them all.
 fn key_hash(key: Option<&[u8]>) -> i32 {
     key.map_or(0, |key| 1 + waiting::key_hash(key) % 63)
 }

@@ -41,11 +41,10 @@ impl From<Duration> for Begin {
     }
 }
 
-/// A request to claim the keys of a job's messages.
+/// A request to claim the keys of a batch's messages.
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct ClaimRequest<'a> {
-    /// The consumer's name.
     pub consumer: &'a str,
     /// The consumer's key definition. It is part of the lookup, so a worker with a different one cannot claim.
     pub definition: &'a str,
@@ -61,7 +60,6 @@ pub struct ClaimRequest<'a> {
     pub starts_batch: bool,
     /// The initial version of an entity with no applied events.
     pub start: Option<i64>,
-    /// The messages.
     pub messages: &'a [ClaimItem<'a>],
     /// The units to enter in the same round trip, if nothing is in the way.
     pub units: Option<&'a UnitEntry<'a>>,
@@ -156,7 +154,7 @@ pub struct Tables {
     pub inbox: Cow<'static, str>,
     /// The table of processed keys for consumers with `inbox = by_day`.
     pub by_day: Cow<'static, str>,
-    /// The table of dead letters.
+    /// The table of waiting rows.
     pub dead_letters: Cow<'static, str>,
 }
 

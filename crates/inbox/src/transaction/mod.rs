@@ -60,9 +60,6 @@ const ROLL_BACK: &str = "ROLLBACK TO SAVEPOINT handstamp; RELEASE SAVEPOINT hand
 pub const HOUSEKEEPING: Duration = Duration::from_secs(30);
 
 /// Begins a transaction that only reads. It works on a standby, and does not wait for SQLite's writer.
-///
-/// # Errors
-/// Any database error.
 pub async fn begin_reading<DB: TransactionStore>(
     pool: &Pool<DB>,
 ) -> sqlx::Result<sqlx::Transaction<'static, DB>> {

@@ -33,7 +33,7 @@ pub trait SharingStore: ClaimStore {
         connection: &mut Self::Connection,
     ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send;
 
-    /// Waits for the consumer's turn, which lasts until the transaction ends.
+    /// Waits for the consumer's lock for serial mode, which lasts until the transaction ends.
     fn lock_serial_mode(
         connection: &mut Self::Connection,
         consumer: &str,

@@ -47,9 +47,6 @@ impl FromRow for WaitingMessages {
 }
 
 /// Samples a consumer's waiting messages. It reads at most twice [`MAX_COUNTED`] rows from each of three indexes.
-///
-/// # Errors
-/// `Environment`.
 pub async fn sample<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -125,9 +122,6 @@ async fn read<DB: TransactionStore>(
 }
 
 /// Returns whether a row of `dead_letters` exists and is open.
-///
-/// # Errors
-/// `Environment`.
 pub async fn is_open<DB: TransactionStore>(pool: &Pool<DB>, letter: i64) -> Result<bool, Failure> {
     let is_open: Option<bool> = sql("SELECT closed_at IS NULL FROM handstamp.dead_letters WHERE id = $1")
         .bind(letter)
@@ -147,9 +141,6 @@ pub struct Waiting {
 }
 
 /// Returns a consumer's backlog of stored messages.
-///
-/// # Errors
-/// `Environment`.
 pub async fn stored<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<Waiting, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let (connection, step) = (transaction.connection(), "counting stored messages");

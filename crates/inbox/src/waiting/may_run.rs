@@ -79,7 +79,7 @@ pub(super) fn may_follow(row: &WaitingRow) -> bool {
     row.is_due || row.state == WaitingState::Blocked
 }
 
-/// Returns whether a row is a retry whose unit has begun to rest since it was leased.
+/// Returns whether a row is a retry whose unit has begun to back off since it was leased.
 pub(crate) async fn backs_off<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,

@@ -1,4 +1,4 @@
-//! Blocked order keys. While a key has an open dead letter or stored message, later messages with that key wait.
+//! Blocked order keys. While a key has an open row, later messages with that key wait.
 
 use sha2::{Digest as _, Sha256};
 
@@ -87,7 +87,7 @@ pub(crate) async fn head<DB: TransactionStore>(
     })
 }
 
-/// Locks the blocked order key of an open dead letter, if it has one, against workers that park behind it.
+/// Locks the blocked order key of an open row, if it has one, against workers that park behind it.
 pub(crate) async fn lock<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
@@ -95,7 +95,7 @@ pub(crate) async fn lock<DB: TransactionStore>(
     Ok(lock_all::<DB>(connection, &[id]).await?.pop())
 }
 
-/// Locks the blocked order keys of open dead letters in sorted order, as every transaction with several does.
+/// Locks the blocked order keys of open rows in sorted order, as every transaction with several does.
 pub(crate) async fn lock_all<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
@@ -119,7 +119,7 @@ pub(crate) async fn lock_all<DB: TransactionStore>(
     Ok(locked)
 }
 
-/// Unblocks a locked key that has no open dead letter left, or queues its next one.
+/// Unblocks a locked key that has no open row left, or queues its next one.
 pub(crate) async fn release<DB: TransactionStore>(
     connection: &mut DB::Connection,
     locked: Option<LockedKey>,

@@ -26,7 +26,6 @@ pub struct NewRow<'a> {
     pub error: &'a str,
     /// The number of attempts.
     pub attempts: u32,
-    /// The message.
     pub message: &'a Message,
     /// The stored form of its key, if it has one.
     pub key: Option<&'a [u8]>,
@@ -51,7 +50,7 @@ impl NewRow<'_> {
         self.retry_in.map(db::seconds).or((self.reason == Reason::Stored).then_some(0))
     }
 
-    /// Returns the turn of a stored message whose key orders nothing.
+    /// Returns the key hash of a stored message whose key orders nothing.
     pub(crate) fn key_hash(&self) -> Option<i32> {
         self.message.key().filter(|_| self.reason == Reason::Stored && self.order_key.is_none()).map(key_hash)
     }
@@ -76,7 +75,7 @@ impl NewRow<'_> {
     }
 }
 
-/// Hashes a key for the column `turn`. Keys that collide only share their turns.
+/// Hashes a key for the column `turn`. Keys that collide only split one round-robin share.
 pub(crate) fn key_hash(key: &[u8]) -> i32 {
     i32::from_be_bytes(Sha256::digest(key).first_chunk().copied().unwrap_or_default()) & i32::MAX
 }
@@ -99,33 +98,30 @@ pub fn digest(message: &Message, key: Option<&[u8]>) -> [u8; 32] {
     digest.finalize().into()
 }
 
-/// Writes a dead letter, unless the message already has an open one. Replaces a closed one, because the message was
+/// Writes a row, unless the message already has an open one. Replaces a closed one, because the message was
 /// redelivered and parked again. Returns the id of a new row.
-///
-/// # Errors
-/// Any database error.
 pub async fn park<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> sqlx::Result<Option<i64>> {
     for _ in 0..id_sequences::INSERT_ATTEMPTS {
-        if let Some(id) = transitions::insert::<DB>(connection, letter).await? {
+        if let Some(id) = transitions::insert::<DB>(connection, row).await? {
             return Ok(Some(id));
         }
-        if transitions::remove_closed::<DB>(connection, letter).await? {
+        if transitions::remove_closed::<DB>(connection, row).await? {
             continue;
         }
-        let Some(id) = open_id::<DB>(connection, letter).await? else {
+        let Some(id) = open_id::<DB>(connection, row).await? else {
             id_sequences::repair_on::<DB>(connection).await?;
             continue;
         };
-        if letter.reason == Reason::TransactionEnded {
+        if row.reason == Reason::TransactionEnded {
             // With its earlier reason, the row would close as soon as a worker saw the committed key.
-            transitions::put_in_doubt::<DB>(connection, id, letter).await?;
+            transitions::put_in_doubt::<DB>(connection, id, row).await?;
         }
-        if letter.reason != Reason::Stored && (letter.order_key.is_some() || letter.sequence.is_some()) {
+        if row.reason != Reason::Stored && (row.order_key.is_some() || row.sequence.is_some()) {
             // The existing row has neither if its handler ended the transaction, because that message was to be run again.
-            transitions::complete_order::<DB>(connection, letter).await?;
+            transitions::complete_order::<DB>(connection, row).await?;
         }
         return Ok(None);
     }
@@ -135,7 +131,7 @@ pub async fn park<DB: TransactionStore>(
 /// Returns the id of the message's row, if that is open.
 async fn open_id<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> sqlx::Result<Option<i64>> {
     const BY_POSITION: &str = r#"
         SELECT CASE WHEN closed_at IS NULL THEN id END FROM handstamp.dead_letters
@@ -143,15 +139,15 @@ async fn open_id<DB: TransactionStore>(
     const BY_DIGEST: &str = r#"
         SELECT CASE WHEN closed_at IS NULL THEN id END FROM handstamp.dead_letters
         WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL"#;
-    let find = match letter.position {
+    let find = match row.position {
         Some((partition, offset)) => sql(BY_POSITION)
-            .bind(letter.consumer.0)
+            .bind(row.consumer.0)
             .bind(&*partition.cluster)
             .bind(partition.topic_id)
             .bind(&*partition.topic)
             .bind(partition.partition)
             .bind(offset),
-        None => sql(BY_DIGEST).bind(letter.consumer.0).bind(letter.source).bind(letter.digest().as_slice()),
+        None => sql(BY_DIGEST).bind(row.consumer.0).bind(row.source).bind(row.digest().as_slice()),
     };
     Ok(find.persistent(false).fetch_optional(connection).await?.flatten())
 }

@@ -28,15 +28,12 @@ pub(crate) const ROW: Fragments = &[(
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct WaitingRow {
-    /// The dead letter's id.
     pub id: i64,
-    /// The consumer's name.
     pub consumer: String,
     /// The reason, as returned by [`Reason::as_str`].
     pub reason: String,
     /// What it waits for.
     pub state: WaitingState,
-    /// The error text.
     pub error: String,
     /// The number of attempts.
     pub attempts: i32,
@@ -44,9 +41,7 @@ pub struct WaitingRow {
     pub topic: Option<String>,
     /// The topic's id; all zeros where the broker has none.
     pub topic_id: Option<Uuid>,
-    /// The partition.
     pub partition: Option<i32>,
-    /// The offset.
     pub offset: Option<i64>,
     /// Where it came from, for messages without a position.
     pub source: Option<String>,
@@ -58,7 +53,6 @@ pub struct WaitingRow {
     pub message_key: Option<Bytes>,
     /// The payload; `None` for a tombstone, or if it was erased.
     pub payload: Option<Bytes>,
-    /// The headers.
     pub headers: Headers,
     /// The record's time in Unix milliseconds.
     pub timestamp: Option<i64>,
@@ -86,7 +80,7 @@ pub struct WaitingRow {
     pub is_due: bool,
     /// Its partition, or a hash of its ordering unit at a queue broker. [`NO_UNIT`] if it has none, and `None` if unknown.
     pub unit: Option<i32>,
-    /// A hash of its key, if that only shares turns.
+    /// A hash of its key, if that only selects a round-robin share.
     pub key_hash: Option<i32>,
     /// Its place among the failed messages with its message key.
     pub rank: Rank,

@@ -67,10 +67,10 @@ impl Job {
         self
     }
 
-    /// Sets its key, such as an account or a tenant. Keys take turns, so one key's backlog or failures delay no other.
+    /// Sets its key, such as an account or a tenant. Keys are served round-robin, so one key's backlog or failures delay no other.
     ///
     /// A key's jobs run one at a time, in the order of their submission, and wait behind one that is failing, postponed or
-    /// parked. If the handler has `order = none`, the key only shares turns.
+    /// parked. If the handler has `order = none`, the key only selects a round-robin share.
     pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.record = self.record.map(|record| record.key(key));
         self

@@ -57,7 +57,7 @@ impl<DB: Store> Executor<'_, DB> {
             }
         }
         let units = &self.context.units;
-        // A live job with the same key would hold the unit and wait for the claim.
+        // A live batch with the same key would hold the unit and wait for the claim.
         let waited = units.locks.is_exclusive && self.lock_units(inbox).await?;
         let entry = units.entry();
         let claimed: Vec<_> = self.members.iter().map(|decoded| self.context.claimed(decoded)).collect();

@@ -114,11 +114,11 @@ impl<DB: Store> Executor<'_, DB> {
         self.failed(failure)
     }
 
-    /// Builds the result of a successful job.
+    /// Builds the result of a successful batch.
     pub(super) fn into_done(self, machine: &TransactionMachine) -> BatchDone {
         let Self { handler, members, parked, crowded, ages, times, monitor, reply, .. } = self;
         let dispositions: Vec<_> = machine.dispositions().collect();
-        // Postponed messages have no disposition. The job that processes them counts them.
+        // Postponed messages have no disposition. The batch that processes them counts them.
         let processed = &members[..dispositions.len()];
         let keys = processed.iter().filter_map(|decoded| decoded.key.as_ref());
         let mixed =

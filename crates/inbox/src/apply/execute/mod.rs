@@ -169,7 +169,7 @@ fn role_for(step: Step) -> Option<Role> {
     }
 }
 
-/// The failure for an impossible step from the transaction machine. The job is rolled back and retried.
+/// The failure for an impossible step from the transaction machine. The batch is rolled back and retried.
 fn out_of_order() -> Failure {
     Failure::new(
         FailureKind::Environment,

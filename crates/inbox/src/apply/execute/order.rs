@@ -29,7 +29,7 @@ impl<DB: Store> Executor<'_, DB> {
         }
     }
 
-    /// Checks the job's own rows if its messages are held, and otherwise the rows that block them.
+    /// Checks the batch's own rows if its messages waited in the database, and otherwise the rows that block them.
     pub(super) async fn check_waiting(
         &mut self,
         consumer: ConsumerId,

@@ -25,7 +25,7 @@ pub(super) struct Precautions {
     pub(super) clears_statements: bool,
 }
 
-/// Runs a job's messages. Returns `None` if the consumer is not registered.
+/// Runs a batch's messages. Returns `None` if the consumer is not registered.
 pub(in crate::apply) async fn execute<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
@@ -50,7 +50,7 @@ pub(in crate::apply) async fn execute<DB: Store>(
         .await
         {
             Err(failed) if failed.sharing.needs_precaution => {}
-            // The live jobs that waited behind this one are backing off, so its unit is probably free now.
+            // The live batches that waited behind this one are backing off, so its unit is probably free now.
             Err(failed)
                 if failed.failure.cancel_cause() == Some(CancelCause::OldSnapshot)
                     && batch.waiting().is_some()

@@ -7,9 +7,6 @@ use crate::transaction::tracking::{encode_anchor, multirange};
 use crate::transaction::{SharedConnection, TransactionStore};
 
 /// Returns whether the rows already hold all that these saves would write. If not, [`save`](crate::consumers::progress::save) has to run.
-///
-/// # Errors
-/// `Environment`.
 pub async fn confirm<DB: TransactionStore>(
     shared: &SharedConnection<DB>,
     saves: &[Save],

@@ -47,7 +47,6 @@ pub const UNKNOWN_END: i64 = -1;
 /// A progress row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// The partition.
     pub partition: TrackedPartition,
     /// The watermark: every offset below it is processed.
     pub next: i64,
@@ -144,7 +143,6 @@ impl FromRow for ProcessedOffsets {
 /// An update to a progress row's restart history.
 #[derive(Clone, Debug)]
 pub struct RestartUpdate {
-    /// The consumer.
     pub consumer: ConsumerId,
     /// The partition. The update is skipped if its row has since been reset.
     pub partition: Arc<TrackedPartition>,
@@ -155,7 +153,6 @@ pub struct RestartUpdate {
 /// A progress row with its consumer's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// The consumer's name.
     pub consumer: String,
     /// The row.
     pub progress: Progress,
@@ -176,7 +173,6 @@ impl FromRow for Listed {
 /// A request to persist a watermark that advanced outside an inbox transaction.
 #[derive(Clone, Debug)]
 pub struct Save {
-    /// The consumer.
     pub consumer: ConsumerId,
     /// The partition and its progress.
     pub tracking: Tracking,
@@ -194,9 +190,6 @@ pub enum Saved {
 }
 
 /// Returns a consumer's progress rows for `topic`.
-///
-/// # Errors
-/// `Environment`.
 pub async fn read<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -273,9 +266,6 @@ async fn insert<DB: TransactionStore>(
 
 /// Creates a partition's progress row if it has none, and returns the stored row. Ignores the incarnation of
 /// `partition`.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
 pub async fn create<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -293,9 +283,7 @@ pub async fn create<DB: TransactionStore>(
 }
 
 /// Creates a new consumer's progress rows for all partitions atomically. Existing rows are unchanged.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. Retrying is safe.
+/// Retrying is safe.
 pub async fn begin<DB: TransactionStore>(
     pool: &Pool<DB>,
     rows: &[(ConsumerId, TrackedPartition, i64)],
@@ -308,9 +296,7 @@ pub async fn begin<DB: TransactionStore>(
 }
 
 /// Persists the history of starts that made no progress.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. Retrying is safe.
+/// Retrying is safe.
 pub async fn save_restarts<DB: ProgressStore>(
     pool: &Pool<DB>,
     rows: &[RestartUpdate],
@@ -324,9 +310,6 @@ pub async fn save_restarts<DB: ProgressStore>(
 }
 
 /// Records that the last start of each of these rows ended without a crash.
-///
-/// # Errors
-/// `Environment`.
 pub async fn clear_starts<DB: TransactionStore>(
     pool: &Pool<DB>,
     rows: &[(ConsumerId, Arc<TrackedPartition>)],
@@ -451,7 +434,7 @@ pub(super) async fn write_reset<DB: TransactionStore>(
         .execute(connection)
         .timed::<DB>("resetting the progress")
         .await?;
-        // Other records have the offsets from `log_end` on now, so their dead letters are detached from the log.
+        // Other records have the offsets from `log_end` on now, so their waiting rows are detached from the log.
         crate::waiting::transitions::detach::<DB>(connection, consumer.id, partition, log_end).await?;
         if consumer.key_definition == KeySource::Position.to_string() {
             release_positions::<DB>(connection, consumer.id, partition, log_end..processed.end().0)
@@ -507,9 +490,6 @@ async fn release_positions<DB: TransactionStore>(
 }
 
 /// Sets the topic id in a consumer's rows that were written before the brokers had one.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
 pub async fn adopt_topic_id<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -591,9 +571,6 @@ pub async fn drop_topic<DB: TransactionStore>(
 }
 
 /// Returns all progress rows, ordered by consumer, topic and partition.
-///
-/// # Errors
-/// `Environment`.
 pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Listed>, Failure> {
     sql("
         SELECT c.name, {unix p.updated_at} AS updated_at, p.topic, p.partition, p.cluster,

@@ -60,9 +60,6 @@ enum DayOutcome {
 
 impl<DB: TransactionStore> SweepLease<DB> {
     /// Like `begin`, for a consumer with daily tables.
-    ///
-    /// # Errors
-    /// Fails with `Environment` on a database error.
     pub async fn begin_days(
         self,
         name: &str,
@@ -91,9 +88,7 @@ impl<DB: TransactionStore> DayPass<DB> {
     }
 
     /// Prunes expired tables and creates upcoming ones. Returns `None` if the sweep lease was lost.
-    ///
-    /// # Errors
-    /// Fails with `Environment` or `CommitUnknown`. Earlier deletions stay committed.
+    /// Earlier deletions stay committed.
     pub async fn finish(self) -> Result<Option<SweepReport>, Failure> {
         // Create tables first, because storing new keys depends on them.
         let ahead = self.make_ahead().await?;
@@ -277,9 +272,6 @@ impl<DB: TransactionStore> DayPass<DB> {
 }
 
 /// Counts the keys in daily tables that a sweep with the cutoff `horizon` would prune.
-///
-/// # Errors
-/// Fails with `Environment` on a database error.
 pub async fn count_days<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

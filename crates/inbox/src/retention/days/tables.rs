@@ -7,7 +7,7 @@ use super::{Closed, Day};
 use crate::db::{ConsumerId, Dialect, sql};
 use crate::keys::ProcessedAt;
 
-/// Closes a day, unless an open dead letter has one of its keys. A replay needs that key to detect that its event was
+/// Closes a day, unless an open waiting row has one of its keys. A replay needs that key to detect that its event was
 /// applied.
 const CLOSE: &str = "
 SELECT keys, youngest FROM handstamp.close_day($1, date '1970-01-01' + $2, $3)

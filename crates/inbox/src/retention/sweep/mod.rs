@@ -84,9 +84,7 @@ impl<DB: SweepStore> Sweep<DB> {
     }
 
     /// Deletes the next batch of expired keys.
-    ///
-    /// # Errors
-    /// Fails with `Environment` or `CommitUnknown`. The next call retries the same batch.
+    /// The next call retries the same batch.
     pub async fn next_batch(&mut self) -> Result<Batch, Failure> {
         let mut transaction = Transaction::begin(&self.pool, BATCH_TIMEOUT).await?;
         let swept = DB::sweep(transaction.connection(), &self.scope, &self.place)
@@ -119,9 +117,6 @@ impl<DB: SweepStore> Sweep<DB> {
 }
 
 /// Counts a consumer's keys processed before `horizon`. Scans the table in ranges to keep each statement short.
-///
-/// # Errors
-/// Fails with `Environment` on a database error.
 pub async fn count<DB: SweepStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

@@ -8,7 +8,7 @@ use crate::keys::ProcessedAt;
 /// The maximum number of rows that a batch scans. A batch blocks all other writers, even if it finds nothing to delete.
 const STRETCH: i64 = 65_536;
 
-/// The SQL condition that retains a key while an open dead letter has it. A replay needs that key to detect that its
+/// The SQL condition that retains a key while an open waiting row has it. A replay needs that key to detect that its
 /// event was applied.
 const RETAINED: Fragments = &[(
     "is_retained",

@@ -1,4 +1,4 @@
-//! Lock timeouts, turns and state checks for batches.
+//! Lock timeouts, serial mode and state checks for batches.
 //!
 //! PostgreSQL checks for a deadlock once, after a transaction has waited for `deadlock_timeout`, and aborts the
 //! transaction that runs the check. A batch therefore waits only briefly and ends well within that time, before an

@@ -1,4 +1,4 @@
-//! Chooses and leases held messages: stored ones, jobs, and dead letters that are due for a retry or a replay.
+//! Chooses and leases waiting messages: stored ones, jobs, and dead letters that are due for a retry or a replay.
 
 mod search;
 mod statements;
@@ -40,7 +40,7 @@ pub struct LeaseRequest<'a> {
     pub now: Millis,
 }
 
-/// Leases messages that may run, from the keys whose turn it is. Each is followed by successors that can run after it.
+/// Leases messages that may run, from the next keys of the round-robin. Each is followed by successors that can run after it.
 /// Those need no lease, because no worker can lease them until their predecessor closes.
 ///
 /// After an error, restart the search.
@@ -91,7 +91,7 @@ pub async fn lease<DB: TransactionStore>(
     Ok(leased)
 }
 
-/// Adds a turn's candidates to `ids` until their payloads reach [`MAX_BYTES`].
+/// Adds a share's candidates to `ids` until their payloads reach [`MAX_BYTES`].
 fn choose(share: &KeyShare, found: &Found, ids: &mut Vec<i64>, bytes: &mut i64) -> ShareResult {
     let mut after = share.after;
     for candidate in &found.candidates {

@@ -1,4 +1,4 @@
-//! Runs the scans and turns of a [`WaitingSearch`], in a transaction that has called `prepare_search`.
+//! Runs the scans and shares of a [`WaitingSearch`], in a transaction that has called `prepare_search`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,14 +11,14 @@ use crate::transaction::TransactionStore;
 use crate::waiting::may_run::MAY_RUN;
 use handstamp_flow::waiting::{DuePosition, KeyShare, Page, Scan, ShareKey};
 
-/// A row that a turn may lease.
+/// A row that a share may lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub(super) position: DuePosition,
     pub(super) bytes: i64,
 }
 
-/// What a turn has found.
+/// What a share has found.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) candidates: Vec<Candidate>,
@@ -67,7 +67,7 @@ pub(super) async fn scan<DB: TransactionStore>(
     Ok(page)
 }
 
-/// Returns what each turn finds.
+/// Returns what each share finds.
 pub(super) async fn shares<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
@@ -159,7 +159,7 @@ impl FromRow for ShareRow {
     }
 }
 
-/// Runs turns that differ only in their keys and positions.
+/// Runs shares that differ only in their keys and positions.
 async fn unordered<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,

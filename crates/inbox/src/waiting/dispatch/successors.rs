@@ -22,9 +22,9 @@ enum Chain {
 }
 
 impl Chain {
-    fn of(letter: &WaitingRow) -> Option<Self> {
-        let entity = || letter.sequence.clone().filter(|_| letter.has_reason(Reason::Early));
-        letter.order_key.clone().map(Self::OrderKey).or_else(|| Some(Self::Entity(entity()?.0)))
+    fn of(row: &WaitingRow) -> Option<Self> {
+        let entity = || row.sequence.clone().filter(|_| row.has_reason(Reason::Early));
+        row.order_key.clone().map(Self::OrderKey).or_else(|| Some(Self::Entity(entity()?.0)))
     }
 }
 
@@ -77,8 +77,8 @@ pub(super) async fn read<DB: TransactionStore>(
     Ok(runs)
 }
 
-fn version(letter: &WaitingRow) -> Option<i64> {
-    letter.sequence.as_ref().map(|(_, version)| *version)
+fn version(row: &WaitingRow) -> Option<i64> {
+    row.sequence.as_ref().map(|(_, version)| *version)
 }
 
 fn statement<DB: TransactionStore>(by_key: bool) -> Statement<DB> {

@@ -4,14 +4,14 @@ use crate::db::sql;
 use crate::transaction::TransactionStore;
 use crate::waiting::NewRow;
 
-/// Inserts a dead letter unless the message already has one. Returns the id of a new row.
+/// Inserts a row unless the message already has one. Returns the id of a new row.
 pub(crate) async fn insert<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> sqlx::Result<Option<i64>> {
-    let (partition, offset) = letter.position.unzip();
-    let (entity, version) = letter.sequence.unzip();
-    let direct = partition.is_none().then(|| letter.digest());
+    let (partition, offset) = row.position.unzip();
+    let (entity, version) = row.sequence.unzip();
+    let direct = partition.is_none().then(|| row.digest());
     let written: Vec<i64> = sql(r#"
         INSERT INTO handstamp.dead_letters
             (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
@@ -20,47 +20,47 @@ pub(crate) async fn insert<DB: TransactionStore>(
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19,
                 {now + $20::int4}, $21, CASE WHEN $22 THEN {now} END, $23, $24)
         ON CONFLICT DO NOTHING RETURNING id"#)
-    .bind(letter.consumer.0)
-    .bind(letter.reason.as_str())
-    .bind(letter.error)
-    .bind(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
+    .bind(row.consumer.0)
+    .bind(row.reason.as_str())
+    .bind(row.error)
+    .bind(i32::try_from(row.attempts).unwrap_or(i32::MAX))
     .bind(partition.map(|partition| &*partition.cluster))
     .bind(partition.map(|partition| &*partition.topic))
     .bind(partition.map(|partition| partition.topic_id))
     .bind(partition.map(|partition| partition.partition))
     .bind(offset)
-    .bind(direct.map(|_| letter.source))
+    .bind(direct.map(|_| row.source))
     .bind(direct.as_ref().map(<[u8; 32]>::as_slice))
-    .bind(letter.key)
-    .bind(letter.message.key())
-    .bind(letter.message.payload())
-    .bind(letter.message.headers().as_encoded())
-    .bind(letter.message.timestamp())
-    .bind(letter.order_key)
+    .bind(row.key)
+    .bind(row.message.key())
+    .bind(row.message.payload())
+    .bind(row.message.headers().as_encoded())
+    .bind(row.message.timestamp())
+    .bind(row.order_key)
     .bind(entity)
     .bind(version)
-    .bind(letter.due_in())
-    .bind(letter.message.id().map(str::as_bytes))
-    .bind(letter.is_retrying())
-    .bind(letter.unit)
-    .bind(letter.key_hash())
+    .bind(row.due_in())
+    .bind(row.message.id().map(str::as_bytes))
+    .bind(row.is_retrying())
+    .bind(row.unit)
+    .bind(row.key_hash())
     .fetch_all(connection)
     .await?;
     Ok(written.first().copied())
 }
 
-/// Deletes the message's dead letter if it is closed. Returns whether it was deleted.
+/// Deletes the message's row if it is closed. Returns whether it was deleted.
 pub(crate) async fn remove_closed<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> sqlx::Result<bool> {
-    let delete = match letter.position {
+    let delete = match row.position {
         Some((partition, offset)) => sql(r#"
             DELETE FROM handstamp.dead_letters
             WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5
               AND "offset" = $6
               AND closed_at IS NOT NULL"#)
-        .bind(letter.consumer.0)
+        .bind(row.consumer.0)
         .bind(&*partition.cluster)
         .bind(partition.topic_id)
         .bind(&*partition.topic)
@@ -70,21 +70,21 @@ pub(crate) async fn remove_closed<DB: TransactionStore>(
             DELETE FROM handstamp.dead_letters
             WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL
               AND closed_at IS NOT NULL"#)
-        .bind(letter.consumer.0)
-        .bind(letter.source)
-        .bind(letter.digest().as_slice()),
+        .bind(row.consumer.0)
+        .bind(row.source)
+        .bind(row.digest().as_slice()),
     };
     Ok(delete.persistent(false).execute(connection).await? == 1)
 }
 
-/// Sets the order key, entity and version of the message's open dead letter, where they are missing. A stored message
+/// Sets the order key, entity and version of the message's open row, where they are missing. A stored message
 /// has them already, and its running handler may hold the row.
 pub(crate) async fn complete_order<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> sqlx::Result<()> {
-    let (entity, version) = letter.sequence.unzip();
-    let update = match letter.position {
+    let (entity, version) = row.sequence.unzip();
+    let update = match row.position {
         Some((partition, offset)) => sql(r#"
             UPDATE handstamp.dead_letters
             SET order_key = coalesce(order_key, $7), entity = coalesce(entity, $8),
@@ -93,13 +93,13 @@ pub(crate) async fn complete_order<DB: TransactionStore>(
             WHERE consumer = $1 AND cluster = $2 AND topic_id = $3 AND topic = $4 AND partition = $5
               AND "offset" = $6
               AND closed_at IS NULL AND reason <> 'stored'"#)
-        .bind(letter.consumer.0)
+        .bind(row.consumer.0)
         .bind(&*partition.cluster)
         .bind(partition.topic_id)
         .bind(&*partition.topic)
         .bind(partition.partition)
         .bind(offset)
-        .bind(letter.order_key)
+        .bind(row.order_key)
         .bind(entity)
         .bind(version),
         None => sql(r#"
@@ -110,10 +110,10 @@ pub(crate) async fn complete_order<DB: TransactionStore>(
             WHERE consumer = $1 AND source = $2 AND payload_digest = $3 AND "offset" IS NULL
               AND closed_at IS NULL
               AND reason <> 'stored'"#)
-        .bind(letter.consumer.0)
-        .bind(letter.source)
-        .bind(letter.digest().as_slice())
-        .bind(letter.order_key)
+        .bind(row.consumer.0)
+        .bind(row.source)
+        .bind(row.digest().as_slice())
+        .bind(row.order_key)
         .bind(entity)
         .bind(version),
     };
@@ -124,11 +124,11 @@ pub(crate) async fn complete_order<DB: TransactionStore>(
 pub(crate) async fn put_in_doubt<DB: TransactionStore>(
     connection: &mut DB::Connection,
     id: i64,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> sqlx::Result<()> {
     sql("
                 UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL,
                     was_stored = was_stored OR reason = 'stored'
-                WHERE id = $1").persistent(false).bind(id).bind(letter.reason.as_str()).bind(letter.error).execute(connection).await
+                WHERE id = $1").persistent(false).bind(id).bind(row.reason.as_str()).bind(row.error).execute(connection).await
     .map(drop)
 }

@@ -7,12 +7,12 @@ use crate::waiting::NewRow;
 /// already has a row, or the database has no faster way than `park`.
 pub(crate) async fn store_all<DB: Dialect>(
     connection: &mut DB::Connection,
-    letters: &[NewRow<'_>],
+    rows: &[NewRow<'_>],
 ) -> sqlx::Result<bool> {
-    fn column<'a, T>(letters: &[NewRow<'a>], value: impl Fn(&NewRow<'a>) -> T) -> Vec<T> {
-        letters.iter().map(value).collect()
+    fn column<'a, T>(rows: &[NewRow<'a>], value: impl Fn(&NewRow<'a>) -> T) -> Vec<T> {
+        rows.iter().map(value).collect()
     }
-    let ([first, _, ..], Syntax::Postgres) = (letters, DB::SYNTAX) else { return Ok(false) };
+    let ([first, _, ..], Syntax::Postgres) = (rows, DB::SYNTAX) else { return Ok(false) };
     let partition = first.position.map(|(partition, _)| partition);
     let ids: Vec<i64> = sql(
         r#"INSERT INTO handstamp.dead_letters
@@ -25,23 +25,23 @@ pub(crate) async fn store_all<DB: Dialect>(
     .bind(first.consumer.0)
     .bind(partition.map(|partition| &*partition.topic))
     .bind(partition.is_none().then_some(first.source))
-    .bind_list(column(letters, |letter| Some(&*letter.position?.0.cluster)))
-    .bind_list(column(letters, |letter| Some(letter.position?.0.topic_id)))
-    .bind_list(column(letters, |letter| Some(letter.position?.0.partition)))
-    .bind_list(column(letters, |letter| letter.position.map(|(_, offset)| offset)))
-    .bind_list(column(letters, |letter| partition.is_none().then(|| letter.digest())))
-    .bind_list(column(letters, |letter| letter.key))
-    .bind_list(column(letters, |letter| letter.message.key()))
-    .bind_list(column(letters, |letter| letter.message.payload()))
-    .bind_list(column(letters, |letter| letter.message.headers().as_encoded().to_vec()))
-    .bind_list(column(letters, |letter| letter.message.timestamp()))
-    .bind_list(column(letters, |letter| letter.order_key))
-    .bind_list(column(letters, |letter| letter.message.id().map(str::as_bytes)))
-    .bind_list(column(letters, |letter| letter.unit))
-    .bind_list(column(letters, NewRow::key_hash))
+    .bind_list(column(rows, |row| Some(&*row.position?.0.cluster)))
+    .bind_list(column(rows, |row| Some(row.position?.0.topic_id)))
+    .bind_list(column(rows, |row| Some(row.position?.0.partition)))
+    .bind_list(column(rows, |row| row.position.map(|(_, offset)| offset)))
+    .bind_list(column(rows, |row| partition.is_none().then(|| row.digest())))
+    .bind_list(column(rows, |row| row.key))
+    .bind_list(column(rows, |row| row.message.key()))
+    .bind_list(column(rows, |row| row.message.payload()))
+    .bind_list(column(rows, |row| row.message.headers().as_encoded().to_vec()))
+    .bind_list(column(rows, |row| row.message.timestamp()))
+    .bind_list(column(rows, |row| row.order_key))
+    .bind_list(column(rows, |row| row.message.id().map(str::as_bytes)))
+    .bind_list(column(rows, |row| row.unit))
+    .bind_list(column(rows, NewRow::key_hash))
     .fetch_all(&mut *connection)
     .await?;
-    if ids.len() == letters.len() {
+    if ids.len() == rows.len() {
         return Ok(true);
     }
     // Ids give the order, so a message that replaces a closed row must be inserted before its successors.

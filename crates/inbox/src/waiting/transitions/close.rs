@@ -1,4 +1,4 @@
-//! Closes held messages, in the transaction that applies or drops them.
+//! Closes waiting messages, in the transaction that applies or drops them.
 
 use std::time::Duration;
 

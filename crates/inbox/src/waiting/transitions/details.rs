@@ -97,7 +97,6 @@ pub(crate) async fn detach<DB: TransactionStore>(
 pub struct Refusal {
     /// The dead letter's id.
     pub letter: i64,
-    /// The error text.
     pub error: String,
     /// The retry delay in seconds.
     pub retry_in_seconds: i32,

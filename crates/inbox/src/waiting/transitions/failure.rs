@@ -1,4 +1,4 @@
-//! A held message has failed.
+//! A waiting message has failed.
 
 use std::time::Duration;
 
@@ -12,9 +12,7 @@ use handstamp_core::error::storable;
 use handstamp_flow::waiting::Rank;
 
 /// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`. It then becomes due when its lease expires, and the attempt is not counted.
+/// It then becomes due when its lease expires, and the attempt is not counted.
 pub async fn retry_later<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
@@ -46,9 +44,6 @@ pub async fn retry_later<DB: TransactionStore>(
 
 /// Turns a stored message into an ordinary dead letter. If it `blocks`, later messages with its order key wait
 /// behind it.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
 pub async fn mark_dead<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
@@ -84,9 +79,6 @@ pub async fn mark_dead<DB: TransactionStore>(
 /// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
 /// changes only if it was `early` or `blocked`, or if its effects may now exist. It is retried after `retry_in`, unless
 /// an operator has cancelled that.
-///
-/// # Errors
-/// `Environment` or `CommitUnknown`.
 pub async fn replay_failed<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
@@ -133,11 +125,11 @@ pub async fn replay_failed<DB: TransactionStore>(
     transaction.commit().await
 }
 
-/// Makes the retries of a dead letter's unit wait for `rest`, in every process. They keep their turns.
+/// Makes the retries of a dead letter's unit wait for `backoff`, in every process. They keep their due times.
 pub async fn back_off_unit<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
-    rest: Duration,
+    backoff: Duration,
 ) -> Result<(), Failure> {
     // One process paces itself.
     if DB::WRITERS == 1 {
@@ -147,7 +139,7 @@ pub async fn back_off_unit<DB: TransactionStore>(
     sql("UPDATE handstamp.dead_letters SET unit_rests_until = {now + $2} WHERE id = $1")
         .persistent(false)
         .bind(id)
-        .bind(rest.as_secs_f64())
+        .bind(backoff.as_secs_f64())
         .execute(transaction.connection())
         .timed::<DB>("postponing retries")
         .await?;

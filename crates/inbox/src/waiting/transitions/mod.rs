@@ -2,7 +2,7 @@
 //!
 //! | File | From | To |
 //! |---|---|---|
-//! | `arrival`, `bulk`, `jobs` | No row | `Queued`, `Retrying`, `Dead`, `Blocked`, `Early` |
+//! | `arrival`, `bulk`, `jobs::insert` | No row | `Queued`, `Retrying`, `Dead`, `Blocked`, `Early` |
 //! | `lease` | A row that may run | `Leased`, and back |
 //! | `failure` | `Leased` | `Queued`, `Retrying`, `Dead`, `Early` |
 //! | `close` | Any open state | `Closed`, and its successor to `Queued` |

@@ -55,7 +55,7 @@ pub(crate) async fn schedule_now<DB: TransactionStore>(
     .map(drop)
 }
 
-/// Ends the rests of these rows' consumers, so that an operator's replay does not wait.
+/// Ends the backoffs of these rows' consumers, so that an operator's replay does not wait.
 pub(crate) async fn end_backoffs<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
@@ -106,9 +106,6 @@ pub(crate) async fn stop<DB: TransactionStore>(
 
 /// Makes a consumer's automatic retries due now. Leaves those alone that have not failed since they were scheduled, which
 /// are due soon or at the rate that an operator chose.
-///
-/// # Errors
-/// `Environment`.
 pub async fn retry_now<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
     sql("
         UPDATE handstamp.dead_letters SET unit_rests_until = NULL
@@ -131,9 +128,6 @@ pub async fn retry_now<DB: TransactionStore>(pool: &Pool<DB>, consumer: Consumer
     .map(drop)
 }
 /// Schedules the retries that ended before `window` had passed, because a deploy had a shorter one.
-///
-/// # Errors
-/// `Environment`.
 pub async fn resume_retries<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

@@ -31,7 +31,7 @@ pub trait VersionStore: TransactionStore {
         reached: &[(&[u8], i64)],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Returns the open and dropped dead letters for these entities' next versions, ordered by version.
+    /// Returns the open and dropped rows for these entities' next versions, ordered by version.
     fn letters_in_sequence(
         connection: &mut Self::Connection,
         consumer: ConsumerId,
@@ -42,20 +42,17 @@ pub trait VersionStore: TransactionStore {
 /// The last version of each entity that a transaction applies.
 pub(crate) type Reached = BTreeMap<Vec<u8>, i64>;
 
-/// A dead letter whose message has a place in the sequence of its entity.
+/// A row whose message has a place in the sequence of its entity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InSequence {
-    /// The dead letter's id.
+    /// The row's id.
     pub letter: i64,
-    /// The message's entity.
     pub entity: Vec<u8>,
-    /// Its version.
     pub version: i64,
-    /// The dead letter's state.
     pub state: LetterState,
 }
 
-/// The state of a dead letter in a sequence.
+/// The state of a row in a sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LetterState {
     /// It arrived early and is replayed once the earlier versions are applied.
@@ -88,7 +85,7 @@ pub(crate) async fn is_crowded<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<bool, Failure> {
-    // While any dead letter is scheduled or running, the count is 0, because others may follow that one.
+    // While any row is scheduled or running, the count is 0, because others may follow that one.
     let early: i64 = sql("
         SELECT count(*) FROM (SELECT 1 FROM handstamp.dead_letters
         WHERE consumer = $1 AND reason = 'early' AND closed_at IS NULL
@@ -136,7 +133,7 @@ pub async fn raise<DB: VersionStore>(
     DB::raise_versions(connection, consumer, &reached).timed::<DB>("writing versions").await
 }
 
-/// Advances `reached` past dropped versions and returns the dead letters that are then due. `letters` must be sorted by
+/// Advances `reached` past dropped versions and returns the rows that are then due. `letters` must be sorted by
 /// version.
 fn advance(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
     let open = letters.iter().filter(|letter| letter.state != LetterState::Dropped);
@@ -159,7 +156,7 @@ fn advance(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
     due
 }
 
-/// Advances a sequence past a dropped dead letter, if its version was next.
+/// Advances a sequence past a dropped row, if its version was next.
 pub async fn skip_dropped<DB: VersionStore>(
     connection: &mut DB::Connection,
     letter: i64,

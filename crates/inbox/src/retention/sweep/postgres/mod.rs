@@ -13,7 +13,7 @@ use crate::keys::ProcessedAt;
 /// delete.
 const STRETCH: u32 = 512;
 
-/// The SQL condition that an open dead letter has the key. A replay needs that key to detect that its event was
+/// The SQL condition that an open waiting row has the key. A replay needs that key to detect that its event was
 /// applied.
 const RETAINED: Fragments = &[(
     "is_retained row",

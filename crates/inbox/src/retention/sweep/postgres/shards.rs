@@ -57,7 +57,7 @@ impl Shards {
         Ok(Swept { deleted: deleted.rows_affected(), ..swept })
     }
 
-    /// Counts the keys that a sweep of one range would delete. Also returns the expired keys that dead letters retain.
+    /// Counts the keys that a sweep of one range would delete. Also returns the expired keys that waiting rows retain.
     pub(super) async fn scan(
         self,
         connection: &mut PgConnection,
@@ -103,7 +103,7 @@ impl FromRow<'_, PgRow> for Scanned {
     }
 }
 
-/// Citus cannot join shards with the coordinator's dead letters, but it can join a materialized result with them.
+/// Citus cannot join shards with the coordinator's waiting rows, but it can join a materialized result with them.
 static SCAN: Template = Template::new("
 -- :consumer, :horizon, :from, :until
 WITH expired AS MATERIALIZED (
