@@ -77,7 +77,7 @@ impl RateGate {
         Arc::new(Place { counted: Mutex::new(Some(self.places.subscribe())), left: Arc::clone(&self.left) })
     }
 
-    /// As [`leases::take`], but waits for a permit. Fails with `RateLimited` if none comes soon.
+    /// As [`calls::take`], but waits for a permit. Fails with `RateLimited` if none comes soon.
     pub(super) async fn take<DB: Store>(
         &self,
         connections: &Connections<DB>,

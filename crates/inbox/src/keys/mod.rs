@@ -1,4 +1,4 @@
-//! The clock that dates keys, and the bounds and result of pruning one batch.
+//! Looks up processed keys, and reads the clock that dates them.
 
 pub mod layout;
 

@@ -1,8 +1,12 @@
-//! The outbox: events that handlers write in the inbox transaction, and that a relay sends after the commit.
+//! The outbox: events that a relay sends after their commit. [`handstamp_flow::relay`] decides their order.
 //!
-//! The relay deletes sent events and skips only ids that no transaction can still commit. To preserve the
-//! order of a topic and key, it locks their shard (Kafka on PostgreSQL) or leases the whole destination. A refused
-//! event blocks later events with its key, except those already in flight.
+//! 1. **An event commits with the writes that it announces.** Checked by `published_events_commit_with_the_message`.
+//! 2. **One relay at a time sends a topic and key**, or their order would be lost. It locks their shard (Kafka on PostgreSQL)
+//!    or leases the whole destination. Checked by `two_relays_do_not_publish_an_event_twice`.
+//! 3. **The relay deletes sent events, and skips only ids that can no longer commit**, because ids commit out of order.
+//!    Checked by `c28_a_late_commit_is_relayed_and_blocks_nothing`.
+//! 4. **A refused event blocks later events with its key**, except those in flight, so that they cannot overtake it.
+//!    Checked by `a_refused_event_waits_and_blocks_its_key`.
 
 pub mod admin;
 mod depth;

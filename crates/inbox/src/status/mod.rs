@@ -1,4 +1,4 @@
-//! Reports for operators: workers' heartbeats, table statistics and checks of the server.
+//! The poll for work, workers' heartbeats and table statistics.
 
 mod caveat;
 pub mod heartbeats;

@@ -22,7 +22,7 @@ const MAX_NAME_BYTES: usize = 512;
 /// A thousand years. A larger value is a mistake of units, and could overflow a date.
 const MAX_MS: i64 = 1_000 * 365 * 86_400_000;
 
-/// Identifies a named [`Timer`], for `cancel_timer`.
+/// Identifies a named [`Timer`](crate::api::follow_up::Timer), for `cancel_timer`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimerName {
     pub(crate) recipient: Recipient,

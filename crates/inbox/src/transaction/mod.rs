@@ -1,3 +1,5 @@
+//! Connections, and the statements of an inbox transaction: BEGIN, the claim, the guard and COMMIT.
+
 mod checkout;
 pub(crate) mod claim;
 pub(crate) mod connections;

@@ -1,4 +1,4 @@
-//! The `dead_letters` table: failed, waiting, stored and enqueued messages. A record is copied byte for byte in
+//! The rows of the `dead_letters` table: jobs, stored messages and dead letters. A record is copied byte for byte in
 //! the transaction that advances the progress past it.
 
 pub(crate) mod may_run;

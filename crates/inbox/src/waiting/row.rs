@@ -78,7 +78,7 @@ pub struct WaitingRow {
     pub replay_error: Option<String>,
     /// Whether its replay is scheduled for now or earlier.
     pub is_due: bool,
-    /// Its partition, or a hash of its ordering unit at a queue broker. [`NO_UNIT`] if it has none, and `None` if unknown.
+    /// Its partition, or a hash of its ordering unit at a queue broker. `NO_UNIT` if it has none, and `None` if unknown.
     pub unit: Option<i32>,
     /// A hash of its key, if that only selects a round-robin share.
     pub key_hash: Option<i32>,

@@ -1,3 +1,21 @@
+//! The executor: runs a batch in an inbox transaction. [`TransactionMachine`] chooses each step.
+//!
+//! # Invariants
+//!
+//! 1. **Keys, the handler's writes and progress commit together.** A crash would otherwise lose or repeat an effect. Checked
+//!    by `progress_is_committed_with_the_effect` and `a_failing_handler_leaves_nothing_behind`.
+//! 2. **The claim precedes the handler**, so a concurrent delivery waits for the key and is then a duplicate. Checked by
+//!    `racing_deliveries_apply_once`.
+//! 3. **The guard precedes COMMIT**, because the handler or another worker can invalidate the claim. `transaction/guard.rs`
+//!    lists its checks and their tests.
+//! 4. **A panic, timeout or cancellation rolls back.** An open transaction would keep its keys locked. Checked by
+//!    `a_timeout_rolls_back_and_leaks_no_connection` and `cancelling_stops_the_handler_and_leaves_nothing_behind`.
+//! 5. **An unanswered COMMIT has an unknown outcome.** Only the next claim can tell whether it applied. Checked by
+//!    `a_lost_commit_response_is_unknown_then_a_duplicate` and `a_lost_commit_request_is_unknown_then_applied`.
+//!
+//! The tests are in `tests/suites/transaction`. A batch enters at `rerun`, and passes `prepare`, `claim` and `order`, then
+//! `handle` or `parking`, and `finish`.
+
 mod claim;
 mod finish;
 mod handle;

@@ -1,4 +1,4 @@
-//! Runs the scans and shares of a [`WaitingSearch`], in a transaction that has called `prepare_search`.
+//! Runs the scans and shares of a `WaitingSearch`, in a transaction that has called `prepare_search`.
 
 use std::collections::{BTreeSet, HashMap};
 
