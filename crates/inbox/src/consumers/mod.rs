@@ -236,7 +236,7 @@ pub(super) async fn apply_edit<DB: TransactionStore>(
 ) -> Result<(), Failure> {
     let update = match edit {
         Edit::KeyDefinition(definition) => sql("
-                UPDATE handstamp.consumers SET key_definition = $2, updated_at = {now} WHERE id = $1")
+            UPDATE handstamp.consumers SET key_definition = $2, updated_at = {now} WHERE id = $1")
         .bind(id.0)
         .bind(definition),
         Edit::Name(name) => sql("UPDATE handstamp.consumers SET name = $2, updated_at = {now} WHERE id = $1")

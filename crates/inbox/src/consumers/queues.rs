@@ -156,15 +156,17 @@ pub(super) async fn write<DB: TransactionStore>(
     }
     // An older release writes only `seen_at`. Its worker counts as active, because it cannot say.
     let written: Vec<i32> = sql(r#"
+        -- :consumer, :source, :now, :caught_up_at, :window, :warnings, :server, :group, :backlog, :bookmark,
+        -- :has_backlog, :is_active, :merged_with
         INSERT INTO handstamp.queues AS q (consumer, source, added_at, seen_at, probed_at, active_at,
                                            caught_up_at, window_seconds, warnings, server, "group", backlog,
                                            bookmark)
-        VALUES ($1, $2, $3, $3, $3, $3, $4, $5, $6, $7, $8, $9, $10)
+        VALUES (:consumer, :source, :now, :now, :now, :now, :caught_up_at, :window, :warnings, :server, :group, :backlog, :bookmark)
         ON CONFLICT (consumer, source) DO UPDATE
-        SET seen_at = $3, probed_at = $3, caught_up_at = coalesce($4, q.caught_up_at), window_seconds = $5,
-            warnings = $6, server = $7, "group" = $8, backlog = CASE WHEN $11 THEN $9 ELSE q.backlog END,
-            bookmark = CASE WHEN q.bookmark <> $13 THEN q.bookmark ELSE coalesce($10, q.bookmark) END,
-            active_at = CASE WHEN $12 THEN $3 WHEN q.seen_at = q.probed_at THEN q.active_at ELSE q.seen_at END
+        SET seen_at = :now, probed_at = :now, caught_up_at = coalesce(:caught_up_at, q.caught_up_at), window_seconds = :window,
+            warnings = :warnings, server = :server, "group" = :group, backlog = CASE WHEN :has_backlog THEN :backlog ELSE q.backlog END,
+            bookmark = CASE WHEN q.bookmark <> :merged_with THEN q.bookmark ELSE coalesce(:bookmark, q.bookmark) END,
+            active_at = CASE WHEN :is_active THEN :now WHEN q.seen_at = q.probed_at THEN q.active_at ELSE q.seen_at END
         RETURNING active_at"#)
     .bind(consumer.0)
     .bind(source)

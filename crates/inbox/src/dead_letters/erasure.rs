@@ -42,13 +42,14 @@ pub async fn find<DB: TransactionStore>(
     filter: &ErasureFilter,
 ) -> Result<Unerased, Failure> {
     let rows: Vec<(i64, bool)> = sql("
+        -- :ids, :consumer, :reason, :topic, :event_key, :message_key, :closed_for
         SELECT d.id, d.closed_at IS NOT NULL
         FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
-        WHERE d.erased_at IS NULL AND ($1::int8[] = {empty} OR d.id {in $1})
-          AND ($2::text IS NULL OR c.name = $2) AND ($3::text IS NULL OR d.reason = $3)
-          AND ($4::text IS NULL OR coalesce(d.topic, d.source) = $4)
-          AND ($5::bytea IS NULL OR d.event_key = $5) AND ($6::bytea IS NULL OR d.message_key = $6)
-          AND ($7::int4 IS NULL OR d.closed_at <= {now + -$7})
+        WHERE d.erased_at IS NULL AND (:ids::int8[] = {empty} OR d.id {in :ids})
+          AND (:consumer::text IS NULL OR c.name = :consumer) AND (:reason::text IS NULL OR d.reason = :reason)
+          AND (:topic::text IS NULL OR coalesce(d.topic, d.source) = :topic)
+          AND (:event_key::bytea IS NULL OR d.event_key = :event_key) AND (:message_key::bytea IS NULL OR d.message_key = :message_key)
+          AND (:closed_for::int4 IS NULL OR d.closed_at <= {now + -:closed_for})
         ORDER BY d.id")
     .bind_list(&selection.letters)
     .bind(&selection.consumer)

@@ -13,12 +13,14 @@ pub(crate) async fn insert_job(
     job: &NewJob,
 ) -> sqlx::Result<bool> {
     const INSERT: &str = "
+        -- :consumer, :source, :digest, :event_key, :payload, :headers, :attempts, :unit, :key, :order_key,
+        -- :key_hash
         INSERT INTO handstamp.dead_letters
             (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at,
              message_key, order_key, turn)
-        SELECT id, $2, $3, $4, $5, $6, $7, $8, 'stored', '', {statement_time},
-               $9, CASE WHEN orders_jobs THEN $10 END, CASE WHEN NOT orders_jobs THEN nullif($11, -1) END
-        FROM handstamp.consumers WHERE name = $1
+        SELECT id, :source, :digest, :event_key, :payload, :headers, :attempts, :unit, 'stored', '', {statement_time},
+               :key, CASE WHEN orders_jobs THEN :order_key END, CASE WHEN NOT orders_jobs THEN nullif(:key_hash, -1) END
+        FROM handstamp.consumers WHERE name = :consumer
         ON CONFLICT DO NOTHING RETURNING ''";
     let values = [
         consumer.into(),
@@ -45,26 +47,28 @@ pub(crate) async fn insert_jobs(
     jobs: &[NewJob],
 ) -> sqlx::Result<bool> {
     const INSERT: &str = "
+        -- :consumer, :source, :unit, :bytes, :starts, :event_keys, :payloads, :headers, :keys, :order_keys,
+        -- :key_hashes, :attempts, :distinct_jobs
         WITH inserted AS (
             INSERT INTO handstamp.dead_letters
                 (consumer, source, unit, reason, error, replay_at, attempts,
                  payload_digest, event_key, payload, headers, message_key, order_key, turn)
-            SELECT c.id, $2, $3, 'stored', '', {statement_time}, j.attempts,
-                   substr($4, j.start, 32), substr($4, j.start + 32, j.event_key),
-                   substr($4, j.start + 32 + j.event_key, j.payload),
-                   substr($4, j.start + 32 + j.event_key + j.payload, j.headers),
-                   substr($4, j.start + 32 + j.event_key + j.payload + j.headers, j.key),
+            SELECT c.id, :source, :unit, 'stored', '', {statement_time}, j.attempts,
+                   substr(:bytes, j.start, 32), substr(:bytes, j.start + 32, j.event_key),
+                   substr(:bytes, j.start + 32 + j.event_key, j.payload),
+                   substr(:bytes, j.start + 32 + j.event_key + j.payload, j.headers),
+                   substr(:bytes, j.start + 32 + j.event_key + j.payload + j.headers, j.key),
                    CASE WHEN c.orders_jobs
-                        THEN substr($4, j.start + 32 + j.event_key + j.payload + j.headers + j.key, j.order_key) END,
+                        THEN substr(:bytes, j.start + 32 + j.event_key + j.payload + j.headers + j.key, j.order_key) END,
                    CASE WHEN NOT c.orders_jobs THEN nullif(j.turn, -1) END
             FROM handstamp.consumers c,
-                 unnest($5::text::int4[], $6::text::int4[], $7::text::int4[], $8::text::int4[], $9::text::int4[],
-                        $10::text::int4[], $11::text::int4[], $12::text::int4[])
+                 unnest(:starts::text::int4[], :event_keys::text::int4[], :payloads::text::int4[], :headers::text::int4[],
+                        :keys::text::int4[], :order_keys::text::int4[], :key_hashes::text::int4[], :attempts::text::int4[])
                      WITH ORDINALITY AS j (start, event_key, payload, headers, key, order_key, turn, attempts, place)
-            WHERE c.name = $1 ORDER BY j.place
+            WHERE c.name = :consumer ORDER BY j.place
             ON CONFLICT DO NOTHING RETURNING id
         )
-        SELECT CASE WHEN count(*) = $13 THEN '' ELSE coalesce(array_agg(id), '{}')::text END FROM inserted";
+        SELECT CASE WHEN count(*) = :distinct_jobs THEN '' ELSE coalesce(array_agg(id), '{}')::text END FROM inserted";
 
     let (mut bytes, mut columns) = (Vec::new(), <[Vec<Option<i64>>; 8]>::default());
     for job in jobs {

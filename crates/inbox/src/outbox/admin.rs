@@ -176,13 +176,14 @@ pub async fn list<DB: TransactionStore>(
     limit: u32,
 ) -> Result<Vec<OutboxEntry>, Failure> {
     sql(expand!(
-        "SELECT o.id, c.name, o.destination, o.event_id, o.topic, o.message_key, o.bytes,
+        "-- :ids, :consumer, :topic, :refused_only, :limit, :destination
+         SELECT o.id, c.name, o.destination, o.event_id, o.topic, o.message_key, o.bytes,
                 {unix o.written_at}, {unix o.retry_at}, o.error, blocker.id
          FROM {events_with_blockers}
-         WHERE ($1::int8[] = {empty} OR o.id {in $1}) AND ($2::text IS NULL OR c.name = $2)
-           AND ($3::text IS NULL OR o.topic = $3) AND (NOT $4 OR o.retry_at IS NOT NULL)
-           AND ($6::text IS NULL OR o.destination = $6)
-         ORDER BY o.written_at, o.id LIMIT $5",
+         WHERE (:ids::int8[] = {empty} OR o.id {in :ids}) AND (:consumer::text IS NULL OR c.name = :consumer)
+           AND (:topic::text IS NULL OR o.topic = :topic) AND (NOT :refused_only OR o.retry_at IS NOT NULL)
+           AND (:destination::text IS NULL OR o.destination = :destination)
+         ORDER BY o.written_at, o.id LIMIT :limit",
         EVENTS
     ))
     .bind_list(&filter.ids)
@@ -246,9 +247,9 @@ pub async fn change<DB: OutboxStore>(
     let statements = match change {
         OutboxChange::Retry => [
             "UPDATE handstamp.outbox SET retry_at = {now}
-                 WHERE id {in $1} AND retry_at IS NOT NULL RETURNING id, event_id, topic",
+             WHERE id {in $1} AND retry_at IS NOT NULL RETURNING id, event_id, topic",
             "UPDATE handstamp.sink_outbox SET retry_at = {now}
-                 WHERE id {in $1} AND retry_at IS NOT NULL RETURNING id, event_id, topic",
+             WHERE id {in $1} AND retry_at IS NOT NULL RETURNING id, event_id, topic",
         ],
         OutboxChange::Drop => [
             "DELETE FROM handstamp.outbox WHERE id {in $1}

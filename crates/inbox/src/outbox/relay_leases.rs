@@ -28,9 +28,9 @@ pub(crate) async fn take<DB: TransactionStore>(
             // An update that loses a race changes nothing, and the relay tries again.
             let taken = sql(expand!(
                 "WITH live AS (SELECT ctid AS address {from_live_row}), taken AS (
-                 UPDATE handstamp.relay_leases SET holder = $2, expires_at = {now + $3}
-                 WHERE ctid = (TABLE live) AND expires_at <= now() AND paused_until <= now() RETURNING 1
-             ) SELECT EXISTS (TABLE taken) FROM live",
+                     UPDATE handstamp.relay_leases SET holder = $2, expires_at = {now + $3}
+                     WHERE ctid = (TABLE live) AND expires_at <= now() AND paused_until <= now() RETURNING 1
+                 ) SELECT EXISTS (TABLE taken) FROM live",
                 LIVE
             ));
             if let Some(taken) =

@@ -111,9 +111,9 @@ async fn read<DB: TransactionStore>(
             Some(row) => row,
             None => {
                 sql("
-                INSERT INTO handstamp.relay_leases AS l (destination, route) VALUES ($1, $2)
-                ON CONFLICT (destination) DO UPDATE SET route = coalesce(l.route, $2)
-                RETURNING route, is_claimed, other_route, addresses")
+                    INSERT INTO handstamp.relay_leases AS l (destination, route) VALUES ($1, $2)
+                    ON CONFLICT (destination) DO UPDATE SET route = coalesce(l.route, $2)
+                    RETURNING route, is_claimed, other_route, addresses")
                 .bind(destination)
                 .bind(default)
                 .fetch_one(connection)

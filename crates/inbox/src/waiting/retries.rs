@@ -110,24 +110,26 @@ impl RetryCursor {
             None => self.unit.into_iter().chain([UNKNOWN_UNIT]).collect(),
         };
         let page: Vec<FailedMessage> = sql("
-            SELECT * FROM handstamp.oldest_failed($1, $2, $3, $4, $5, $6, $7, $8) ORDER BY id LIMIT $8")
+            -- :consumer, :key, :source, :units, :level, :after, :later_id, :limit
+            SELECT * FROM handstamp.oldest_failed(:consumer, :key, :source, :units, :level, :after, :later_id, :limit) ORDER BY id LIMIT :limit")
         .sqlite(
-            "WITH RECURSIVE failed AS NOT MATERIALIZED (
+            "-- :consumer, :key, :source, :units, :level, :after, :later_id, :limit
+             WITH RECURSIVE failed AS NOT MATERIALIZED (
                  SELECT * FROM handstamp.dead_letters INDEXED BY handstamp.dead_letters_failed
-                 WHERE consumer = $1 AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
-                   AND (overtaken = 0 OR replay_at IS NOT NULL) AND coalesce(message_key, x'') = $2
+                 WHERE consumer = :consumer AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
+                   AND (overtaken = 0 OR replay_at IS NOT NULL) AND coalesce(message_key, x'') = :key
              ), levels (level) AS (
                  SELECT 0 UNION ALL
-                 SELECT (SELECT min(overtaken) FROM failed WHERE overtaken > level) FROM levels WHERE level < $5
+                 SELECT (SELECT min(overtaken) FROM failed WHERE overtaken > level) FROM levels WHERE level < :level
              )
              SELECT d.id, coalesce(topic, source), coalesce(partition, unit), message_key, overtaken, replay_at IS NOT NULL
-             FROM levels CROSS JOIN json_each($4) AS units CROSS JOIN handstamp.dead_letters d
-             WHERE level <= $5 AND d.id IN (
+             FROM levels CROSS JOIN json_each(:units) AS units CROSS JOIN handstamp.dead_letters d
+             WHERE level <= :level AND d.id IN (
                  SELECT id FROM failed
-                 WHERE overtaken = level AND coalesce(topic, source) = $3 AND id > $6 AND id < $7
+                 WHERE overtaken = level AND coalesce(topic, source) = :source AND id > :after AND id < :later_id
                    AND CASE WHEN message_key IS NULL THEN coalesce(partition, unit, -2) ELSE -3 END = units.value
-                 ORDER BY id LIMIT $8)
-             ORDER BY d.id LIMIT $8",
+                 ORDER BY id LIMIT :limit)
+             ORDER BY d.id LIMIT :limit",
         )
         .bind(self.consumer.0)
         .bind(self.key.as_deref().unwrap_or_default())

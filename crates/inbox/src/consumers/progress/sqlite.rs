@@ -4,6 +4,7 @@ use super::{ProgressStore, RestartUpdate, Save, StoredRestarts};
 use crate::transaction::tracking;
 
 impl ProgressStore for Sqlite {
+    /// `?1` is the watermark, `?8` the acknowledged watermark and `?9` the anchor.
     async fn save_progress(connection: &mut SqliteConnection, saves: &[Save]) -> sqlx::Result<Vec<bool>> {
         let mut written = Vec::with_capacity(saves.len());
         for Save { consumer, tracking } in saves {

@@ -189,40 +189,48 @@ async fn claim_any(
 /// duplicate, the first fingerprint is stored. Dead letters are looked up only for processed offsets, below `passed` or
 /// in `ahead`. Arrays stand behind subqueries, so that their sizes cannot make PostgreSQL plan
 /// each execution again.
+///
+/// | Parameters | Meaning |
+/// |---|---|
+/// | `$1` to `$3` | Consumer, key definition, topic |
+/// | `$4` to `$8` | Per partition: number, cluster, topic id, incarnation, offsets that its row must cover |
+/// | `$9` to `$13` | Per message: key, partition, offset, raw and canonical fingerprint |
+/// | `$14` | Order keys |
+/// | `$15` to `$19` | For `enter_units`: lock ids, source, message keys, keyless units, level |
 fn statement(table: &str, scans: Scans) -> String {
     let row = progress_row("(SELECT id FROM consumer)", "$3", "wanted");
     let restore = scans.restore();
     format!(
         r#"
-WITH consumer AS (
-    SELECT id, handstamp.enter_units(id, $15, $16, $17, $18, $19) AS has_entered
-    FROM handstamp.consumers WHERE name = $1 AND key_definition = $2
-), tracked AS (
-    SELECT part, partition, cluster, topic_id, next, passed, ahead,
-           NOT ahead + int8multirange(int8range(NULL, next)) @> ($8::text[])[part]::int8multirange AS forgot
-    FROM unnest((SELECT $4::int4[])) WITH ORDINALITY AS parts (wanted, part), LATERAL (SELECT * {row}) AS progress
-    WHERE cluster = ($5::text[])[part] AND topic_id = ($6::uuid[])[part] AND incarnation = ($7::int4[])[part]
-), asked AS (
-    SELECT key, fingerprint, canonical, number, ahead @> asked.offset AS is_ahead,
-           CASE WHEN asked.offset < passed OR ahead @> asked.offset THEN (
-               SELECT true FROM handstamp.dead_letters AS letter
-               WHERE letter.consumer = (SELECT id FROM consumer) AND letter.topic = $3 AND letter.partition = tracked.partition
-                 AND letter.cluster = tracked.cluster AND letter.topic_id = tracked.topic_id AND letter.offset = asked.offset)
-           END AS is_parked
-    FROM unnest((SELECT $9::bytea[]), (SELECT $10::int4[]), (SELECT $11::int8[]), (SELECT $12::int8[]), (SELECT $13::int8[]))
-         WITH ORDINALITY AS asked (key, partition, "offset", fingerprint, canonical, number)
-    LEFT JOIN tracked USING (partition)
-), stamped AS (
-    INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
-    SELECT {NOW}, id, key, fingerprint, canonical FROM consumer, asked WHERE key IS NOT NULL AND is_parked IS NULL
-    ORDER BY key, fingerprint IS NULL, number ON CONFLICT DO NOTHING RETURNING key
-)
-SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer,
-       (SELECT has_entered FROM consumer) IS TRUE AS has_entered, ARRAY (SELECT key FROM stamped) AS stamped,
-       ARRAY (SELECT number FROM asked WHERE is_parked) AS parked, ARRAY (SELECT number FROM asked WHERE is_ahead) AS ahead,
-       ARRAY (SELECT unnest(ARRAY[part, next, passed, forgot::int4]) FROM tracked) AS rows,
-       ARRAY (SELECT order_key FROM handstamp.blocked
-              WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ((SELECT $14)::bytea[])) AS blocked{restore}"#
+            WITH consumer AS (
+                SELECT id, handstamp.enter_units(id, $15, $16, $17, $18, $19) AS has_entered
+                FROM handstamp.consumers WHERE name = $1 AND key_definition = $2
+            ), tracked AS (
+                SELECT part, partition, cluster, topic_id, next, passed, ahead,
+                       NOT ahead + int8multirange(int8range(NULL, next)) @> ($8::text[])[part]::int8multirange AS forgot
+                FROM unnest((SELECT $4::int4[])) WITH ORDINALITY AS parts (wanted, part), LATERAL (SELECT * {row}) AS progress
+                WHERE cluster = ($5::text[])[part] AND topic_id = ($6::uuid[])[part] AND incarnation = ($7::int4[])[part]
+            ), asked AS (
+                SELECT key, fingerprint, canonical, number, ahead @> asked.offset AS is_ahead,
+                       CASE WHEN asked.offset < passed OR ahead @> asked.offset THEN (
+                           SELECT true FROM handstamp.dead_letters AS letter
+                           WHERE letter.consumer = (SELECT id FROM consumer) AND letter.topic = $3 AND letter.partition = tracked.partition
+                             AND letter.cluster = tracked.cluster AND letter.topic_id = tracked.topic_id AND letter.offset = asked.offset)
+                       END AS is_parked
+                FROM unnest((SELECT $9::bytea[]), (SELECT $10::int4[]), (SELECT $11::int8[]), (SELECT $12::int8[]), (SELECT $13::int8[]))
+                     WITH ORDINALITY AS asked (key, partition, "offset", fingerprint, canonical, number)
+                LEFT JOIN tracked USING (partition)
+            ), stamped AS (
+                INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
+                SELECT {NOW}, id, key, fingerprint, canonical FROM consumer, asked WHERE key IS NOT NULL AND is_parked IS NULL
+                ORDER BY key, fingerprint IS NULL, number ON CONFLICT DO NOTHING RETURNING key
+            )
+            SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer,
+                   (SELECT has_entered FROM consumer) IS TRUE AS has_entered, ARRAY (SELECT key FROM stamped) AS stamped,
+                   ARRAY (SELECT number FROM asked WHERE is_parked) AS parked, ARRAY (SELECT number FROM asked WHERE is_ahead) AS ahead,
+                   ARRAY (SELECT unnest(ARRAY[part, next, passed, forgot::int4]) FROM tracked) AS rows,
+                   ARRAY (SELECT order_key FROM handstamp.blocked
+                          WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ((SELECT $14)::bytea[])) AS blocked{restore}"#
     )
 }
 

@@ -183,6 +183,7 @@ impl ClaimStore for Sqlite {
         Ok(())
     }
 
+    /// `?1` is the watermark, `?8` the acknowledged watermark, `?9` the ceiling and `?10` the anchor.
     async fn guard(
         connection: &mut SqliteConnection,
         mark: &mut Savepoint,
@@ -196,10 +197,10 @@ impl ClaimStore for Sqlite {
             let Tracking { partition, watermark, acknowledged, anchor, .. } = tracking;
             let updated = sqlx::query(
                 "UPDATE handstamp_progress
-             SET next = MAX(next, ?1), passed = MAX(passed, ?1), updated_at = unixepoch(),
-                 anchor = coalesce(MAX(anchor, ?10), anchor, ?10)
-             WHERE consumer = ?2 AND topic = ?3 AND partition = ?4 AND cluster = ?5 AND topic_id = ?6
-               AND incarnation = ?7 AND next >= ?8 AND passed <= ?9",
+                 SET next = MAX(next, ?1), passed = MAX(passed, ?1), updated_at = unixepoch(),
+                     anchor = coalesce(MAX(anchor, ?10), anchor, ?10)
+                 WHERE consumer = ?2 AND topic = ?3 AND partition = ?4 AND cluster = ?5 AND topic_id = ?6
+                   AND incarnation = ?7 AND next >= ?8 AND passed <= ?9",
             )
             .bind(watermark)
             .bind(guard.consumer.0)

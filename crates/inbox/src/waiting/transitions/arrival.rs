@@ -127,8 +127,14 @@ pub(crate) async fn put_in_doubt<DB: TransactionStore>(
     row: &NewRow<'_>,
 ) -> sqlx::Result<()> {
     sql("
-                UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL,
-                    was_stored = was_stored OR reason = 'stored'
-                WHERE id = $1").persistent(false).bind(id).bind(row.reason.as_str()).bind(row.error).execute(connection).await
+        UPDATE handstamp.dead_letters SET reason = $2, error = $3, replay_at = NULL, retrying_since = NULL,
+            was_stored = was_stored OR reason = 'stored'
+        WHERE id = $1")
+    .persistent(false)
+    .bind(id)
+    .bind(row.reason.as_str())
+    .bind(row.error)
+    .execute(connection)
+    .await
     .map(drop)
 }

@@ -40,14 +40,14 @@ pub(crate) async fn record_copies<DB: TransactionStore>(
 ) -> Result<(), Failure> {
     let step = "marking dead letters as copied";
     sql("
-            UPDATE handstamp.dead_letters SET relayed_at = {now}, relay_error = NULL WHERE id {in $1}")
+        UPDATE handstamp.dead_letters SET relayed_at = {now}, relay_error = NULL WHERE id {in $1}")
     .bind_list(copied)
     .execute(connection)
     .timed::<DB>(step)
     .await?;
     for refusal in refusals {
         sql("
-                UPDATE handstamp.dead_letters SET relay_error = $2, relay_at = {now + $3} WHERE id = $1")
+            UPDATE handstamp.dead_letters SET relay_error = $2, relay_at = {now + $3} WHERE id = $1")
         .bind(refusal.letter)
         .bind(&refusal.error)
         .bind(f64::from(refusal.retry_in_seconds))
@@ -76,10 +76,10 @@ pub(crate) async fn detach<DB: TransactionStore>(
     log_end: i64,
 ) -> Result<(), Failure> {
     sql(r#"
-            UPDATE handstamp.dead_letters AS d SET cluster = d.cluster || ' before reset ' || p.incarnation
-            FROM handstamp.progress p
-            WHERE p.consumer = $1 AND p.topic = $2 AND p.partition = $3 AND d.consumer = $1 AND d.topic = $2
-              AND d.partition = $3 AND d.cluster = $4 AND d.topic_id = $5 AND d."offset" >= $6"#)
+        UPDATE handstamp.dead_letters AS d SET cluster = d.cluster || ' before reset ' || p.incarnation
+        FROM handstamp.progress p
+        WHERE p.consumer = $1 AND p.topic = $2 AND p.partition = $3 AND d.consumer = $1 AND d.topic = $2
+          AND d.partition = $3 AND d.cluster = $4 AND d.topic_id = $5 AND d."offset" >= $6"#)
     .bind(consumer.0)
     .bind(&*partition.topic)
     .bind(partition.partition)

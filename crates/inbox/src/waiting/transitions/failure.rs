@@ -57,11 +57,12 @@ pub async fn mark_dead<DB: TransactionStore>(
     let connection = transaction.connection();
     let locked = order_keys::lock::<DB>(connection, id).await?;
     sql("
+        -- :id, :reason, :error, :attempts, :retry_in, :blocks
         UPDATE handstamp.dead_letters
-        SET reason = $2, error = $3, attempts = $4, parked_at = {now}, taken = 0, was_stored = true,
-            replay_at = {now + $5::int4}, retrying_since = CASE WHEN $5 IS NOT NULL THEN {now} END,
-            order_key = CASE WHEN $6 THEN order_key END
-        WHERE id = $1 AND reason = 'stored' AND closed_at IS NULL")
+        SET reason = :reason, error = :error, attempts = :attempts, parked_at = {now}, taken = 0, was_stored = true,
+            replay_at = {now + :retry_in::int4}, retrying_since = CASE WHEN :retry_in IS NOT NULL THEN {now} END,
+            order_key = CASE WHEN :blocks THEN order_key END
+        WHERE id = :id AND reason = 'stored' AND closed_at IS NULL")
     .persistent(false)
     .bind(id)
     .bind(reason.as_str())
@@ -172,10 +173,10 @@ pub(crate) async fn await_versions<DB: TransactionStore>(
     error: &str,
 ) -> Result<(), Failure> {
     sql("
-            UPDATE handstamp.dead_letters
-            SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL,
-                taken = 0, was_stored = was_stored OR reason = 'stored', retrying_since = NULL
-            WHERE id = $1 AND closed_at IS NULL")
+        UPDATE handstamp.dead_letters
+        SET reason = 'early', error = $4, entity = $2, version = $3, order_key = NULL, replay_at = NULL,
+            taken = 0, was_stored = was_stored OR reason = 'stored', retrying_since = NULL
+        WHERE id = $1 AND closed_at IS NULL")
     .persistent(false)
     .bind(letter)
     .bind(entity)

@@ -59,11 +59,12 @@ impl VersionStore for Postgres {
         let (entities, versions): (Vec<_>, Vec<_>) =
             reached.iter().map(|(entity, version)| (entity.as_slice(), *version)).unzip();
         sql("
-            SELECT d.id, d.entity, d.version, d.closed_at IS NOT NULL, d.reason = $4
-            FROM unnest($2::bytea[], $3::int8[]) AS reached (entity, version)
-            JOIN handstamp.dead_letters d ON d.consumer = $1 AND d.entity = reached.entity
-             AND d.version > reached.version AND d.version <= reached.version + $6
-            WHERE d.closed_at IS NULL OR d.outcome = $5 ORDER BY d.version, d.id")
+            -- :consumer, :entities, :versions, :early, :dropped, :ahead
+            SELECT d.id, d.entity, d.version, d.closed_at IS NOT NULL, d.reason = :early
+            FROM unnest(:entities::bytea[], :versions::int8[]) AS reached (entity, version)
+            JOIN handstamp.dead_letters d ON d.consumer = :consumer AND d.entity = reached.entity
+             AND d.version > reached.version AND d.version <= reached.version + :ahead
+            WHERE d.closed_at IS NULL OR d.outcome = :dropped ORDER BY d.version, d.id")
         .bind(consumer.0)
         .bind_list(entities)
         .bind_list(versions)

@@ -56,9 +56,10 @@ impl VersionStore for Sqlite {
         let mut letters = Vec::new();
         for (entity, version) in reached {
             let mut rows: Vec<InSequence> = sql("
-                SELECT id, entity, version, closed_at IS NOT NULL, reason = ?4 FROM handstamp_dead_letters
-                WHERE consumer = ?1 AND entity = ?2 AND version > ?3 AND version <= ?3 + ?6
-                  AND (closed_at IS NULL OR outcome = ?5) ORDER BY version, id")
+                -- :consumer, :entity, :version, :early, :dropped, :ahead
+                SELECT id, entity, version, closed_at IS NOT NULL, reason = :early FROM handstamp_dead_letters
+                WHERE consumer = :consumer AND entity = :entity AND version > :version AND version <= :version + :ahead
+                  AND (closed_at IS NULL OR outcome = :dropped) ORDER BY version, id")
             .bind(consumer.0)
             .bind(entity)
             .bind(version)

@@ -167,21 +167,21 @@ impl fmt::Display for Tid {
 /// older PostgreSQL minor releases would delete them anyway. `consumer + 0` stops the planner from using the primary
 /// key, which would read all of the consumer's keys.
 static SWEEP: Template = Template::new("
--- :consumer, :horizon, :from, :until, :limit
-WITH walked AS MATERIALIZED (
-    SELECT ctid AS tid, consumer, at, key, row_number() OVER () AS n
-    FROM handstamp.inbox WHERE ctid > :from::text::tid AND ctid < :until::text::tid
-), expired AS MATERIALIZED (
-    SELECT tid, n FROM walked WHERE consumer = :consumer AND at < :horizon AND NOT {is_retained walked} LIMIT :limit
-), cut AS (
-    SELECT max(tid) AS tid, max(n) AS n FROM expired HAVING count(*) = :limit
-), kept AS (
-    SELECT consumer, at FROM walked LIMIT (SELECT n FROM cut)
-), deleted AS (
-    DELETE FROM handstamp.inbox
-    WHERE ctid = ANY (ARRAY(SELECT tid FROM expired)) AND consumer + 0 = :consumer AND at < :horizon
-    RETURNING at
-)
-SELECT (SELECT count(*) FROM deleted), (SELECT max(at) FROM deleted),
-       (SELECT min(at) FROM kept WHERE consumer = :consumer AND at >= :horizon), (SELECT tid::text FROM cut),
-       pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8", &[RETAINED]);
+    -- :consumer, :horizon, :from, :until, :limit
+    WITH walked AS MATERIALIZED (
+        SELECT ctid AS tid, consumer, at, key, row_number() OVER () AS n
+        FROM handstamp.inbox WHERE ctid > :from::text::tid AND ctid < :until::text::tid
+    ), expired AS MATERIALIZED (
+        SELECT tid, n FROM walked WHERE consumer = :consumer AND at < :horizon AND NOT {is_retained walked} LIMIT :limit
+    ), cut AS (
+        SELECT max(tid) AS tid, max(n) AS n FROM expired HAVING count(*) = :limit
+    ), kept AS (
+        SELECT consumer, at FROM walked LIMIT (SELECT n FROM cut)
+    ), deleted AS (
+        DELETE FROM handstamp.inbox
+        WHERE ctid = ANY (ARRAY(SELECT tid FROM expired)) AND consumer + 0 = :consumer AND at < :horizon
+        RETURNING at
+    )
+    SELECT (SELECT count(*) FROM deleted), (SELECT max(at) FROM deleted),
+           (SELECT min(at) FROM kept WHERE consumer = :consumer AND at >= :horizon), (SELECT tid::text FROM cut),
+           pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8", &[RETAINED]);

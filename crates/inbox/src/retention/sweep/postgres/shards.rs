@@ -105,16 +105,16 @@ impl FromRow<'_, PgRow> for Scanned {
 
 /// Citus cannot join shards with the coordinator's waiting rows, but it can join a materialized result with them.
 static SCAN: Template = Template::new("
--- :consumer, :horizon, :from, :until
-WITH expired AS MATERIALIZED (
-    SELECT at, key FROM handstamp.inbox
-    WHERE consumer + 0 = :consumer AND at < :horizon AND ctid > :from::text::tid AND ctid < :until::text::tid
-), unexpired AS MATERIALIZED (
-    SELECT min(at) AS oldest FROM handstamp.inbox
-    WHERE consumer + 0 = :consumer AND at >= :horizon AND ctid > :from::text::tid AND ctid < :until::text::tid
-), checked AS MATERIALIZED (
-    SELECT at, key, {is_retained expired} AS is_retained FROM expired
-)
-SELECT count(*) FILTER (WHERE NOT is_retained), max(at) FILTER (WHERE NOT is_retained), (SELECT oldest FROM unexpired),
-       coalesce(array_agg(key) FILTER (WHERE is_retained), '{}')
-FROM checked", &[RETAINED]);
+    -- :consumer, :horizon, :from, :until
+    WITH expired AS MATERIALIZED (
+        SELECT at, key FROM handstamp.inbox
+        WHERE consumer + 0 = :consumer AND at < :horizon AND ctid > :from::text::tid AND ctid < :until::text::tid
+    ), unexpired AS MATERIALIZED (
+        SELECT min(at) AS oldest FROM handstamp.inbox
+        WHERE consumer + 0 = :consumer AND at >= :horizon AND ctid > :from::text::tid AND ctid < :until::text::tid
+    ), checked AS MATERIALIZED (
+        SELECT at, key, {is_retained expired} AS is_retained FROM expired
+    )
+    SELECT count(*) FILTER (WHERE NOT is_retained), max(at) FILTER (WHERE NOT is_retained), (SELECT oldest FROM unexpired),
+           coalesce(array_agg(key) FILTER (WHERE is_retained), '{}')
+    FROM checked", &[RETAINED]);
