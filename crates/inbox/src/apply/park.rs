@@ -18,13 +18,13 @@ use handstamp_flow::Millis;
 /// neither the keys nor the progress.
 pub(super) async fn park_in_doubt<DB: Store>(
     connections: &Connections<DB>,
-    letters: &[NewRow<'_>],
+    rows: &[NewRow<'_>],
     failure: Failure,
 ) -> Failure {
     let parked = async {
         let mut transaction = Transaction::begin(connections.pool(), HOUSEKEEPING).await?;
-        for letter in letters {
-            write(&mut transaction, letter).await?;
+        for row in rows {
+            write(&mut transaction, row).await?;
         }
         transaction.commit().await
     };
@@ -75,13 +75,13 @@ impl ParkCause {
 /// one.
 pub(super) async fn write_blocking<DB: Store>(
     transaction: &mut Transaction<DB>,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> Result<Option<i64>, Failure> {
-    block_successors(transaction, letter).await?;
-    let id = write(transaction, letter).await?;
+    block_successors(transaction, row).await?;
+    let id = write(transaction, row).await?;
     // The message's row may lack the order key, and nothing would then lift the block.
-    if let (None, Some(order_key)) = (id, letter.order_key) {
-        order_keys::unblock_if_unused::<DB>(transaction.connection(), letter.consumer, order_key).await?;
+    if let (None, Some(order_key)) = (id, row.order_key) {
+        order_keys::unblock_if_unused::<DB>(transaction.connection(), row.consumer, order_key).await?;
     }
     Ok(id)
 }
@@ -92,14 +92,14 @@ pub(super) async fn write_blocking<DB: Store>(
 /// Fails with `Cancelled` if the block was lifted, so that the message can run now.
 async fn block_successors<DB: Store>(
     transaction: &mut Transaction<DB>,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> Result<(), Failure> {
-    let Some(order_key) = letter.order_key else { return Ok(()) };
+    let Some(order_key) = row.order_key else { return Ok(()) };
     let connection = transaction.connection();
-    if letter.reason != Reason::Blocked {
-        return order_keys::block::<DB>(connection, letter.consumer, order_key).await;
+    if row.reason != Reason::Blocked {
+        return order_keys::block::<DB>(connection, row.consumer, order_key).await;
     }
-    let is_blocked = keys::is_blocked::<DB>(connection, letter.consumer, order_key);
+    let is_blocked = keys::is_blocked::<DB>(connection, row.consumer, order_key);
     if is_blocked.timed::<DB>("blocking messages behind a dead letter").await? {
         return Ok(());
     }
@@ -112,12 +112,11 @@ async fn block_successors<DB: Store>(
 /// Writes a row in the open transaction. Returns its id, unless the message already has one.
 pub(super) async fn write<DB: Store>(
     transaction: &mut Transaction<DB>,
-    letter: &NewRow<'_>,
+    row: &NewRow<'_>,
 ) -> Result<Option<i64>, Failure> {
-    let error = storable(letter.error);
-    let letter = NewRow { error: &error, ..*letter };
-    let id =
-        waiting::park::<DB>(transaction.connection(), &letter).timed::<DB>("writing a dead letter").await?;
+    let error = storable(row.error);
+    let row = NewRow { error: &error, ..*row };
+    let id = waiting::park::<DB>(transaction.connection(), &row).timed::<DB>("writing a dead letter").await?;
     failpoint::reached(Point::InDeadLetter);
     Ok(id)
 }
@@ -135,33 +134,33 @@ pub(super) async fn store<DB: Store>(
         _ => (0, None),
     };
     let cause = ParkCause { reason: Reason::Stored, error: String::new(), attempts };
-    let mut letters = Vec::with_capacity(messages.len());
+    let mut rows = Vec::with_capacity(messages.len());
     for decoded @ DecodedMessage { order_key, unit_key, version, .. } in &*messages {
         let sequence = version
             .as_ref()
             .filter(|_| context.start.is_some())
             .map(|version| (&*version.entity, version.number));
         let order_key = order_key.as_ref().or(unit_key.as_ref()).map(<[u8; 16]>::as_slice);
-        let letter = cause.letter(context, decoded, consumer, order_key, sequence);
-        letters.push(NewRow { retry_in: delay, ..letter });
+        let row = cause.letter(context, decoded, consumer, order_key, sequence);
+        rows.push(NewRow { retry_in: delay, ..letter });
     }
     let keys: BTreeSet<_> =
-        letters.iter().filter_map(|letter| letter.order_key).filter(|_| context.stored_block).collect();
+        rows.iter().filter_map(|row| row.order_key).filter(|_| context.stored_block).collect();
     for key in &keys {
         order_keys::block::<DB>(transaction.connection(), consumer, key).await?;
     }
     // Dropping one of these later advances its entity, which must exist by then.
-    let entities: BTreeSet<_> = letters.iter().filter_map(|letter| Some(letter.sequence?.0)).collect();
+    let entities: BTreeSet<_> = rows.iter().filter_map(|row| Some(row.sequence?.0)).collect();
     let inserted = if entities.is_empty() {
-        within(DB::STATEMENT_TIMEOUT, transitions::store_all::<DB>(transaction.connection(), &letters)).await
+        within(DB::STATEMENT_TIMEOUT, transitions::store_all::<DB>(transaction.connection(), &rows)).await
     } else {
         let entities = Vec::from_iter(entities);
         let waiting = DB::lock_versions(transaction.connection(), consumer, &entities, context.start);
         within(DB::STATEMENT_TIMEOUT, waiting).await.map(|_| false)
     };
     if !inserted.map_err(failed)? {
-        for letter in &letters {
-            write(transaction, letter).await?;
+        for row in &rows {
+            write(transaction, row).await?;
         }
         // Nothing was stored for a key whose messages already had rows.
         for key in &keys {

@@ -59,19 +59,19 @@ impl BatchRow {
         }
     }
 
-    pub fn of(spec: &HandlerSpec, letter: &WaitingRow) -> Self {
+    pub fn of(spec: &HandlerSpec, row: &WaitingRow) -> Self {
         let is_stored = spec.options.workers.is_some();
         let by_key = spec.options.order.is_by_key(is_stored);
-        let source = letter.topic.as_deref().or(letter.source.as_deref()).unwrap_or_default();
-        let blocks_key = letter.order_key.as_ref().is_some_and(|key| key[..] >= UNIT_KEYS_END[..]);
+        let source = row.topic.as_deref().or(row.source.as_deref()).unwrap_or_default();
+        let blocks_key = row.order_key.as_ref().is_some_and(|key| key[..] >= UNIT_KEYS_END[..]);
         let is_unordered = spec.options.order == Order::None
-            || letter.source.as_deref() == Some(DIRECT_SOURCE)
-            || letter.unit == Some(NO_UNIT)
-            || (by_key && letter.message_key.is_none() && (is_stored || letter.topic.is_some()));
+            || row.source.as_deref() == Some(DIRECT_SOURCE)
+            || row.unit == Some(NO_UNIT)
+            || (by_key && row.message_key.is_none() && (is_stored || row.topic.is_some()));
         Self {
-            rank: letter.rank,
+            rank: row.rank,
             source: source.into(),
-            unit: letter.unit,
+            unit: row.unit,
             route: (!is_unordered).then_some(if by_key && blocks_key {
                 Route::WaitingWithItsKey
             } else {
@@ -79,8 +79,8 @@ impl BatchRow {
             }),
             successor: None,
             place: None,
-            replays: letter.replays,
-            has_failed: letter.has_failed(),
+            replays: row.replays,
+            has_failed: row.has_failed(),
         }
     }
 }

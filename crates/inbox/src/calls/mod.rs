@@ -126,7 +126,7 @@ pub async fn renew<DB: TransactionStore>(
 }
 
 /// Releases a lease. The call stays open if `may_have_acted` is set.
-/// The lease then expires on its own.
+/// After an error, the lease expires on its own.
 pub async fn release<DB: TransactionStore>(
     connections: &Connections<DB>,
     lease: Lease,

@@ -14,23 +14,23 @@ pub(crate) const IS_CITUS: &str = "to_regclass('pg_catalog.pg_dist_partition') I
 
 /// Selects the columns of a [`Cluster`]. It reads only catalogs, so it needs no privileges.
 pub(crate) const CLUSTER: &str = "
-    WITH tables AS (
-        SELECT relname::text AS name, CASE
-            WHEN logicalrelid IS NULL THEN 'ordinary'
-            WHEN repmodel <> 's' THEN 'other'
-            WHEN partmethod = 'n' THEN CASE colocationid WHEN 0 THEN 'local' ELSE 'single shard' END
-            WHEN partmethod = 'h' AND column_to_column_name(logicalrelid, partkey) = 'key'
-                 AND (SELECT count(*) FROM pg_catalog.pg_dist_shard s WHERE s.logicalrelid = p.logicalrelid) > 1 THEN 'by key'
-            ELSE 'other' END AS kind
-        FROM pg_catalog.pg_class c LEFT JOIN pg_catalog.pg_dist_partition p ON logicalrelid = c.oid
-        WHERE c.relnamespace = to_regnamespace('handstamp') AND (logicalrelid IS NOT NULL OR relname = 'inbox')
-    )
-    SELECT EXISTS (SELECT FROM pg_catalog.pg_dist_local_group WHERE groupid <> 0) AS is_worker_node,
-           EXISTS (SELECT FROM pg_catalog.pg_dist_node WHERE groupid <> 0) AS has_worker_nodes,
-           current_setting('citus.propagate_set_commands') <> 'none' AS propagates_settings,
-           current_setting('citus.task_assignment_policy') = 'round-robin' AS rotates_tasks,
-           (SELECT kind FROM tables WHERE name = 'inbox') AS inbox,
-           ARRAY (SELECT name FROM tables WHERE name <> 'inbox' ORDER BY name) AS others";
+WITH tables AS (
+    SELECT relname::text AS name, CASE
+        WHEN logicalrelid IS NULL THEN 'ordinary'
+        WHEN repmodel <> 's' THEN 'other'
+        WHEN partmethod = 'n' THEN CASE colocationid WHEN 0 THEN 'local' ELSE 'single shard' END
+        WHEN partmethod = 'h' AND column_to_column_name(logicalrelid, partkey) = 'key'
+             AND (SELECT count(*) FROM pg_catalog.pg_dist_shard s WHERE s.logicalrelid = p.logicalrelid) > 1 THEN 'by key'
+        ELSE 'other' END AS kind
+    FROM pg_catalog.pg_class c LEFT JOIN pg_catalog.pg_dist_partition p ON logicalrelid = c.oid
+    WHERE c.relnamespace = to_regnamespace('handstamp') AND (logicalrelid IS NOT NULL OR relname = 'inbox')
+)
+SELECT EXISTS (SELECT FROM pg_catalog.pg_dist_local_group WHERE groupid <> 0) AS is_worker_node,
+       EXISTS (SELECT FROM pg_catalog.pg_dist_node WHERE groupid <> 0) AS has_worker_nodes,
+       current_setting('citus.propagate_set_commands') <> 'none' AS propagates_settings,
+       current_setting('citus.task_assignment_policy') = 'round-robin' AS rotates_tasks,
+       (SELECT kind FROM tables WHERE name = 'inbox') AS inbox,
+       ARRAY (SELECT name FROM tables WHERE name <> 'inbox' ORDER BY name) AS others";
 
 /// A Citus cluster, as one connection sees it.
 #[derive(Debug)]

@@ -72,7 +72,7 @@ pub async fn find<DB: TransactionStore>(
 /// Erases the closed dead letters among `ids`, and returns those that it changed.
 ///
 /// Each batch commits with an audit entry for `consumer`. It lists only ids, because a key can be personal data.
-/// Earlier batches stay erased, and retrying is safe.
+/// After an error, earlier batches stay erased, and retrying is safe.
 pub async fn erase<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: Option<&str>,

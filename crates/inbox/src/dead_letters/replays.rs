@@ -170,7 +170,7 @@ async fn planned<DB: TransactionStore>(
 }
 
 /// Schedules the selected dead letters for replay.
-/// Retrying is safe.
+/// After an error, retrying is safe.
 pub async fn request<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,

@@ -255,7 +255,7 @@ impl<DB: OutboxStore> LockedEvents<DB> {
     }
 
     /// Deletes the sent events and schedules retries for the refused ones.
-    /// All events may then be sent again.
+    /// After an error, all events may be sent again.
     pub async fn done(self, sent: &[(i16, i64)], refused: &[RefusedEvent]) -> Result<(), Failure> {
         let (mut transaction, holder) = match self.lock {
             BatchLock::Shards(transaction) => (transaction, None),

@@ -71,7 +71,7 @@ pub async fn count<DB: TransactionStore>(
 /// Erases a consumer's expired dead letters, and returns their number. With `paced`, it pauses between batches.
 ///
 /// It needs no lease, because concurrent calls skip each other's rows.
-/// Earlier batches stay erased.
+/// After an error, earlier batches stay erased.
 pub async fn sweep<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

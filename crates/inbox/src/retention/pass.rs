@@ -173,7 +173,7 @@ impl<DB: SweepStore> Pass<DB> {
     }
 
     /// Deletes the next batch of expired keys.
-    /// The next call retries the same batch.
+    /// After an error, the next call retries the same batch.
     pub async fn next_batch(&mut self, throttle: SweepThrottle) -> Result<Step, Failure> {
         let mut transaction = Transaction::begin(&self.pool, BATCH_TIMEOUT).await?;
         let connection = transaction.connection();
@@ -213,7 +213,7 @@ impl<DB: SweepStore> Pass<DB> {
 
     /// Runs the sweep to completion with an adaptive batch size. Returns `None` if the lease was lost. With `paced`, it
     /// pauses between batches for about 90% of the time.
-    /// Earlier deletions stay committed.
+    /// After an error, earlier deletions stay committed.
     pub async fn finish(mut self, paced: bool) -> Result<Option<SweepReport>, Failure> {
         let mut throttle = SweepThrottle::default();
         loop {
@@ -245,7 +245,7 @@ impl<DB: SweepStore> Pass<DB> {
     }
 
     /// Releases the sweep lease so that another process can take over.
-    /// The lease then expires after two minutes.
+    /// After an error, the lease expires after two minutes.
     pub async fn release_lease(pool: &Pool<DB>, consumer: ConsumerId, sweeper: &str) -> Result<(), Failure> {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();

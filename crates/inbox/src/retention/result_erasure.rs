@@ -71,7 +71,7 @@ pub async fn last_without_caller<DB: TransactionStore>(
 /// Deletes the selected results, and returns their number.
 ///
 /// Each batch commits with an audit entry. That omits the key or the caller, which it would outlive.
-/// Earlier batches stay deleted, and retrying is safe.
+/// After an error, earlier batches stay deleted, and retrying is safe.
 pub async fn erase<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: &Consumer,

@@ -111,7 +111,8 @@ impl RetryCursor {
         };
         let page: Vec<FailedMessage> = sql("
             -- :consumer, :key, :source, :units, :level, :after, :later_id, :limit
-            SELECT * FROM handstamp.oldest_failed(:consumer, :key, :source, :units, :level, :after, :later_id, :limit) ORDER BY id LIMIT :limit")
+            SELECT * FROM handstamp.oldest_failed(:consumer, :key, :source, :units, :level, :after, :later_id, :limit)
+            ORDER BY id LIMIT :limit")
         .sqlite(
             "-- :consumer, :key, :source, :units, :level, :after, :later_id, :limit
              WITH RECURSIVE failed AS NOT MATERIALIZED (

@@ -283,7 +283,7 @@ pub async fn create<DB: TransactionStore>(
 }
 
 /// Creates a new consumer's progress rows for all partitions atomically. Existing rows are unchanged.
-/// Retrying is safe.
+/// After an error, retrying is safe.
 pub async fn begin<DB: TransactionStore>(
     pool: &Pool<DB>,
     rows: &[(ConsumerId, TrackedPartition, i64)],
@@ -296,7 +296,7 @@ pub async fn begin<DB: TransactionStore>(
 }
 
 /// Persists the history of starts that made no progress.
-/// Retrying is safe.
+/// After an error, retrying is safe.
 pub async fn save_restarts<DB: ProgressStore>(
     pool: &Pool<DB>,
     rows: &[RestartUpdate],

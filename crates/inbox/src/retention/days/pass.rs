@@ -88,7 +88,7 @@ impl<DB: TransactionStore> DayPass<DB> {
     }
 
     /// Prunes expired tables and creates upcoming ones. Returns `None` if the sweep lease was lost.
-    /// Earlier deletions stay committed.
+    /// After an error, earlier deletions stay committed.
     pub async fn finish(self) -> Result<Option<SweepReport>, Failure> {
         // Create tables first, because storing new keys depends on them.
         let ahead = self.make_ahead().await?;

@@ -10,11 +10,11 @@ use crate::keys::ProcessedAt;
 /// Closes a day, unless an open waiting row has one of its keys. A replay needs that key to detect that its event was
 /// applied.
 const CLOSE: &str = "
-    SELECT keys, youngest FROM handstamp.close_day($1, date '1970-01-01' + $2, $3)
-    WHERE NOT EXISTS (SELECT FROM handstamp.dead_letters d JOIN handstamp.inbox_by_day i ON i.consumer = $1 AND i.key = d.event_key
-                      WHERE d.consumer = $1 AND d.closed_at IS NULL AND d.reason <> 'stored'
-                        AND d.event_key >= handstamp.first_key(date '1970-01-01' + $2)
-                        AND d.event_key < handstamp.first_key(date '1970-01-01' + $2 + 1))";
+SELECT keys, youngest FROM handstamp.close_day($1, date '1970-01-01' + $2, $3)
+WHERE NOT EXISTS (SELECT FROM handstamp.dead_letters d JOIN handstamp.inbox_by_day i ON i.consumer = $1 AND i.key = d.event_key
+                  WHERE d.consumer = $1 AND d.closed_at IS NULL AND d.reason <> 'stored'
+                    AND d.event_key >= handstamp.first_key(date '1970-01-01' + $2)
+                    AND d.event_key < handstamp.first_key(date '1970-01-01' + $2 + 1))";
 
 /// Returns the days for which a consumer has tables.
 pub async fn days<DB: Dialect>(

@@ -84,7 +84,7 @@ impl<DB: SweepStore> Sweep<DB> {
     }
 
     /// Deletes the next batch of expired keys.
-    /// The next call retries the same batch.
+    /// After an error, the next call retries the same batch.
     pub async fn next_batch(&mut self) -> Result<Batch, Failure> {
         let mut transaction = Transaction::begin(&self.pool, BATCH_TIMEOUT).await?;
         let swept = DB::sweep(transaction.connection(), &self.scope, &self.place)

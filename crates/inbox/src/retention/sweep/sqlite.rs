@@ -133,10 +133,10 @@ impl SweepStore for Sqlite {
 
 /// Reads the next range's row count, its last `rowid`, and the `rowid` at which the limit is reached, if it is.
 const STRETCH_AHEAD: &str = "
-    WITH walked AS MATERIALIZED (
-        SELECT rowid AS place, consumer, at FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
-    ), expired AS (
-        SELECT place FROM walked WHERE consumer = ?3 AND at < ?4 ORDER BY place LIMIT ?5
-    )
-    SELECT (SELECT count(*) FROM walked), (SELECT max(place) FROM walked),
-           (SELECT max(place) FROM expired HAVING count(*) = ?5)";
+WITH walked AS MATERIALIZED (
+    SELECT rowid AS place, consumer, at FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
+), expired AS (
+    SELECT place FROM walked WHERE consumer = ?3 AND at < ?4 ORDER BY place LIMIT ?5
+)
+SELECT (SELECT count(*) FROM walked), (SELECT max(place) FROM walked),
+       (SELECT max(place) FROM expired HAVING count(*) = ?5)";

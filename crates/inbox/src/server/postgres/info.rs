@@ -136,47 +136,47 @@ async fn has_daily_consumer(connection: &mut PgConnection) -> sqlx::Result<bool>
 /// Reads the connection limits of the server, role and database. Superusers are exempt from the last two. Most roles
 /// cannot see other connections' activity, but can count them.
 const CONNECTION_LIMITS: &str = "
-    SELECT 'the server'::text,
-           current_setting('max_connections')::int8 - current_setting('superuser_reserved_connections')::int8
-               - coalesce(current_setting('reserved_connections', true), '0')::int8,
-           (SELECT coalesce(sum(numbackends), 0)::int8 FROM pg_catalog.pg_stat_database)
-    UNION ALL
-    SELECT format('role %I', rolname), rolconnlimit::int8,
-           (SELECT count(*) FROM pg_catalog.pg_stat_activity WHERE usesysid = r.oid)
-    FROM pg_catalog.pg_roles r WHERE rolname = current_user AND rolconnlimit >= 0 AND NOT rolsuper
-    UNION ALL
-    SELECT format('database %I', datname), datconnlimit::int8,
-           (SELECT coalesce(sum(numbackends), 0)::int8 FROM pg_catalog.pg_stat_database s WHERE s.datid = d.oid)
-    FROM pg_catalog.pg_database d WHERE datname = current_database() AND datconnlimit >= 0
-         AND NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user)";
+SELECT 'the server'::text,
+       current_setting('max_connections')::int8 - current_setting('superuser_reserved_connections')::int8
+           - coalesce(current_setting('reserved_connections', true), '0')::int8,
+       (SELECT coalesce(sum(numbackends), 0)::int8 FROM pg_catalog.pg_stat_database)
+UNION ALL
+SELECT format('role %I', rolname), rolconnlimit::int8,
+       (SELECT count(*) FROM pg_catalog.pg_stat_activity WHERE usesysid = r.oid)
+FROM pg_catalog.pg_roles r WHERE rolname = current_user AND rolconnlimit >= 0 AND NOT rolsuper
+UNION ALL
+SELECT format('database %I', datname), datconnlimit::int8,
+       (SELECT coalesce(sum(numbackends), 0)::int8 FROM pg_catalog.pg_stat_database s WHERE s.datid = d.oid)
+FROM pg_catalog.pg_database d WHERE datname = current_database() AND datconnlimit >= 0
+     AND NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user)";
 
 const TABLES: &str = "
-    SELECT 'handstamp.' || c.relname, c.relpersistence = 'u', row_security_active(c.oid),
-           EXISTS (SELECT FROM pg_options_to_table(c.reloptions)
-                   WHERE option_name = 'autovacuum_enabled' AND NOT option_value::bool)
-    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-    WHERE n.nspname = 'handstamp' AND c.relkind IN ('r', 'p')
-    ORDER BY c.relname";
+SELECT 'handstamp.' || c.relname, c.relpersistence = 'u', row_security_active(c.oid),
+       EXISTS (SELECT FROM pg_options_to_table(c.reloptions)
+               WHERE option_name = 'autovacuum_enabled' AND NOT option_value::bool)
+FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+WHERE n.nspname = 'handstamp' AND c.relkind IN ('r', 'p')
+ORDER BY c.relname";
 
 /// Physical WAL senders have no database. `sync_state` is null without `pg_read_all_stats`; the setting is then the
 /// only evidence.
 const ASYNCHRONOUS_STANDBYS: &str = "
-    SELECT DISTINCT r.application_name
-    FROM pg_catalog.pg_stat_replication r JOIN pg_catalog.pg_stat_activity a USING (pid)
-    WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
-      AND coalesce(r.sync_state = 'async', current_setting('synchronous_standby_names') = '')
-    ORDER BY 1";
+SELECT DISTINCT r.application_name
+FROM pg_catalog.pg_stat_replication r JOIN pg_catalog.pg_stat_activity a USING (pid)
+WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
+  AND coalesce(r.sync_state = 'async', current_setting('synchronous_standby_names') = '')
+ORDER BY 1";
 
 const DAILY_TABLE_PUBLICATIONS: &str = "
-    SELECT DISTINCT p.pubname::text
-    FROM pg_catalog.pg_class parent
-    JOIN pg_catalog.pg_namespace n ON n.oid = parent.relnamespace
-    JOIN pg_catalog.pg_inherits i ON i.inhparent = parent.oid
-    JOIN pg_catalog.pg_class child ON child.oid = i.inhrelid
-    JOIN pg_catalog.pg_publication_tables p
-      ON p.schemaname = n.nspname AND (p.tablename = parent.relname OR starts_with(p.tablename, child.relname))
-    WHERE n.nspname = 'handstamp' AND parent.relname = 'inbox_by_day'
-    ORDER BY 1";
+SELECT DISTINCT p.pubname::text
+FROM pg_catalog.pg_class parent
+JOIN pg_catalog.pg_namespace n ON n.oid = parent.relnamespace
+JOIN pg_catalog.pg_inherits i ON i.inhparent = parent.oid
+JOIN pg_catalog.pg_class child ON child.oid = i.inhrelid
+JOIN pg_catalog.pg_publication_tables p
+  ON p.schemaname = n.nspname AND (p.tablename = parent.relname OR starts_with(p.tablename, child.relname))
+WHERE n.nspname = 'handstamp' AND parent.relname = 'inbox_by_day'
+ORDER BY 1";
 
 /// Returns the required privileges that the role lacks. Ignores objects that do not exist.
 async fn missing_privileges(connection: &mut PgConnection) -> sqlx::Result<Vec<Privilege>> {

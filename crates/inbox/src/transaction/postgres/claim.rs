@@ -202,35 +202,35 @@ fn statement(table: &str, scans: Scans) -> String {
     let restore = scans.restore();
     format!(
         r#"
-            WITH consumer AS (
-                SELECT id, handstamp.enter_units(id, $15, $16, $17, $18, $19) AS has_entered
-                FROM handstamp.consumers WHERE name = $1 AND key_definition = $2
-            ), tracked AS (
-                SELECT part, partition, cluster, topic_id, next, passed, ahead,
-                       NOT ahead + int8multirange(int8range(NULL, next)) @> ($8::text[])[part]::int8multirange AS forgot
-                FROM unnest((SELECT $4::int4[])) WITH ORDINALITY AS parts (wanted, part), LATERAL (SELECT * {row}) AS progress
-                WHERE cluster = ($5::text[])[part] AND topic_id = ($6::uuid[])[part] AND incarnation = ($7::int4[])[part]
-            ), asked AS (
-                SELECT key, fingerprint, canonical, number, ahead @> asked.offset AS is_ahead,
-                       CASE WHEN asked.offset < passed OR ahead @> asked.offset THEN (
-                           SELECT true FROM handstamp.dead_letters AS letter
-                           WHERE letter.consumer = (SELECT id FROM consumer) AND letter.topic = $3 AND letter.partition = tracked.partition
-                             AND letter.cluster = tracked.cluster AND letter.topic_id = tracked.topic_id AND letter.offset = asked.offset)
-                       END AS is_parked
-                FROM unnest((SELECT $9::bytea[]), (SELECT $10::int4[]), (SELECT $11::int8[]), (SELECT $12::int8[]), (SELECT $13::int8[]))
-                     WITH ORDINALITY AS asked (key, partition, "offset", fingerprint, canonical, number)
-                LEFT JOIN tracked USING (partition)
-            ), stamped AS (
-                INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
-                SELECT {NOW}, id, key, fingerprint, canonical FROM consumer, asked WHERE key IS NOT NULL AND is_parked IS NULL
-                ORDER BY key, fingerprint IS NULL, number ON CONFLICT DO NOTHING RETURNING key
-            )
-            SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer,
-                   (SELECT has_entered FROM consumer) IS TRUE AS has_entered, ARRAY (SELECT key FROM stamped) AS stamped,
-                   ARRAY (SELECT number FROM asked WHERE is_parked) AS parked, ARRAY (SELECT number FROM asked WHERE is_ahead) AS ahead,
-                   ARRAY (SELECT unnest(ARRAY[part, next, passed, forgot::int4]) FROM tracked) AS rows,
-                   ARRAY (SELECT order_key FROM handstamp.blocked
-                          WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ((SELECT $14)::bytea[])) AS blocked{restore}"#
+WITH consumer AS (
+    SELECT id, handstamp.enter_units(id, $15, $16, $17, $18, $19) AS has_entered
+    FROM handstamp.consumers WHERE name = $1 AND key_definition = $2
+), tracked AS (
+    SELECT part, partition, cluster, topic_id, next, passed, ahead,
+           NOT ahead + int8multirange(int8range(NULL, next)) @> ($8::text[])[part]::int8multirange AS forgot
+    FROM unnest((SELECT $4::int4[])) WITH ORDINALITY AS parts (wanted, part), LATERAL (SELECT * {row}) AS progress
+    WHERE cluster = ($5::text[])[part] AND topic_id = ($6::uuid[])[part] AND incarnation = ($7::int4[])[part]
+), asked AS (
+    SELECT key, fingerprint, canonical, number, ahead @> asked.offset AS is_ahead,
+           CASE WHEN asked.offset < passed OR ahead @> asked.offset THEN (
+               SELECT true FROM handstamp.dead_letters AS letter
+               WHERE letter.consumer = (SELECT id FROM consumer) AND letter.topic = $3 AND letter.partition = tracked.partition
+                 AND letter.cluster = tracked.cluster AND letter.topic_id = tracked.topic_id AND letter.offset = asked.offset)
+           END AS is_parked
+    FROM unnest((SELECT $9::bytea[]), (SELECT $10::int4[]), (SELECT $11::int8[]), (SELECT $12::int8[]), (SELECT $13::int8[]))
+         WITH ORDINALITY AS asked (key, partition, "offset", fingerprint, canonical, number)
+    LEFT JOIN tracked USING (partition)
+), stamped AS (
+    INSERT INTO {table} (at, consumer, key, fingerprint, canonical)
+    SELECT {NOW}, id, key, fingerprint, canonical FROM consumer, asked WHERE key IS NOT NULL AND is_parked IS NULL
+    ORDER BY key, fingerprint IS NULL, number ON CONFLICT DO NOTHING RETURNING key
+)
+SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer,
+       (SELECT has_entered FROM consumer) IS TRUE AS has_entered, ARRAY (SELECT key FROM stamped) AS stamped,
+       ARRAY (SELECT number FROM asked WHERE is_parked) AS parked, ARRAY (SELECT number FROM asked WHERE is_ahead) AS ahead,
+       ARRAY (SELECT unnest(ARRAY[part, next, passed, forgot::int4]) FROM tracked) AS rows,
+       ARRAY (SELECT order_key FROM handstamp.blocked
+              WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ((SELECT $14)::bytea[])) AS blocked{restore}"#
     )
 }
 

@@ -6,12 +6,12 @@ use crate::transaction::footprint::{Footprint, FootprintStore};
 
 /// Each readable table: its quoted name, its timestamp columns, and this session's recent writes and deletions.
 const TABLES: &str = "
-    SELECT format('%I.%I', schemaname, relname),
-           ARRAY (SELECT attname::text FROM pg_catalog.pg_attribute
-                  WHERE attrelid = relid AND atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype)),
-           n_tup_ins + n_tup_upd, n_tup_del
-    FROM pg_catalog.pg_stat_xact_user_tables
-    WHERE schemaname <> 'handstamp' AND schemaname !~ '^pg_' AND has_table_privilege(relid, 'SELECT')";
+SELECT format('%I.%I', schemaname, relname),
+       ARRAY (SELECT attname::text FROM pg_catalog.pg_attribute
+              WHERE attrelid = relid AND atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype)),
+       n_tup_ins + n_tup_upd, n_tup_del
+FROM pg_catalog.pg_stat_xact_user_tables
+WHERE schemaname <> 'handstamp' AND schemaname !~ '^pg_' AND has_table_privilege(relid, 'SELECT')";
 
 /// A row of [`TABLES`].
 struct Table {

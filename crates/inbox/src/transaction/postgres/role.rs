@@ -10,8 +10,8 @@ pub(super) const USE_HANDLER_ROLE: &str =
 /// Sets the session's role too, so that a handler's `SET ROLE` without `LOCAL` does not stay on the connection. In the
 /// application's transaction it must not, because the saved role may be a local one.
 const USE_WORKER_ROLE: &str = "
-    WITH handler AS MATERIALIZED (SELECT set_config('handstamp.handler_role', current_setting('role'), true) AS role)
-    SELECT role <> set_config('role', $1, $2) FROM handler";
+WITH handler AS MATERIALIZED (SELECT set_config('handstamp.handler_role', current_setting('role'), true) AS role)
+SELECT role <> set_config('role', $1, $2) FROM handler";
 
 impl RoleStore for Postgres {
     async fn save_role(connection: &mut PgConnection, state: &mut TransactionState) -> sqlx::Result<()> {

@@ -188,16 +188,16 @@ WHERE pg_stat_get_backend_pid(id) = pg_backend_pid()";
 
 /// The locks tell this transaction's temporary tables from those that other users of the pool left in the session.
 const USES_TEMPORARY_TABLE: &str = "
-    SELECT EXISTS (SELECT FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON pg_class.oid = relation
-                   WHERE pid = pg_backend_pid() AND relnamespace = pg_my_temp_schema())";
+SELECT EXISTS (SELECT FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON pg_class.oid = relation
+               WHERE pid = pg_backend_pid() AND relnamespace = pg_my_temp_schema())";
 
 /// Searches the policies, and the functions that they call directly.
 const POLICY_SETTINGS: &str = r"
-    SELECT DISTINCT name[1]
-    FROM (SELECT concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid)) FROM pg_catalog.pg_policy
-          UNION
-          SELECT concat(prosrc, ' ', pg_get_function_sqlbody(pg_proc.oid))
-          FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc ON pg_proc.oid = refobjid
-          WHERE classid = 'pg_catalog.pg_policy'::regclass AND refclassid = 'pg_catalog.pg_proc'::regclass) AS sources (source),
-         regexp_matches(source, $$current_setting\s*\(\s*'(\w+\.[\w.]+)'$$, 'gi') AS name
-    ORDER BY 1";
+SELECT DISTINCT name[1]
+FROM (SELECT concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid)) FROM pg_catalog.pg_policy
+      UNION
+      SELECT concat(prosrc, ' ', pg_get_function_sqlbody(pg_proc.oid))
+      FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc ON pg_proc.oid = refobjid
+      WHERE classid = 'pg_catalog.pg_policy'::regclass AND refclassid = 'pg_catalog.pg_proc'::regclass) AS sources (source),
+     regexp_matches(source, $$current_setting\s*\(\s*'(\w+\.[\w.]+)'$$, 'gi') AS name
+ORDER BY 1";

@@ -4,12 +4,12 @@ use crate::transaction::footprint::{Footprint, FootprintStore};
 
 /// Each table, and a query for its values as literals.
 const TABLES: &str = r#"
-    SELECT tables.name,
-           printf('SELECT %s FROM "%w"', group_concat(printf('quote("%w") AS "%w"', columns.name, columns.name)), tables.name)
-    FROM pragma_table_list AS tables, pragma_table_info(tables.name) AS columns
-    WHERE tables.schema = 'main' AND tables.type = 'table'
-      AND tables.name NOT GLOB 'handstamp_*' AND tables.name NOT GLOB 'sqlite_*'
-    GROUP BY tables.name"#;
+SELECT tables.name,
+       printf('SELECT %s FROM "%w"', group_concat(printf('quote("%w") AS "%w"', columns.name, columns.name)), tables.name)
+FROM pragma_table_list AS tables, pragma_table_info(tables.name) AS columns
+WHERE tables.schema = 'main' AND tables.type = 'table'
+  AND tables.name NOT GLOB 'handstamp_*' AND tables.name NOT GLOB 'sqlite_*'
+GROUP BY tables.name"#;
 
 impl FootprintStore for Sqlite {
     async fn start_footprint(_: &mut SqliteConnection, _: &mut Footprint) -> sqlx::Result<()> {

@@ -12,7 +12,7 @@ use handstamp_core::error::storable;
 use handstamp_flow::waiting::Rank;
 
 /// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
-/// It then becomes due when its lease expires, and the attempt is not counted.
+/// After an error, it becomes due when its lease expires, and the attempt is not counted.
 pub async fn retry_later<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: i64,
