@@ -199,7 +199,7 @@ CREATE INDEX dead_letters_due ON handstamp.dead_letters
     (consumer, replay_at, id)
     WHERE replay_at IS NOT NULL AND closed_at IS NULL AND (attempts > 0 OR replays > 0);
 
--- `is_crowded`, `require_no_early`, `handstamp.poll` and `waiting::sample` find events that wait for an earlier
+-- `is_crowded`, `require_no_early`, `handstamp.poll` and `backlog::sample` find events that wait for an earlier
 -- version.
 CREATE INDEX dead_letters_early ON handstamp.dead_letters
     (consumer)
@@ -241,12 +241,12 @@ CREATE UNIQUE INDEX dead_letters_position ON handstamp.dead_letters
     (consumer, cluster, topic_id, topic, partition, "offset")
     WHERE "offset" IS NOT NULL;
 
--- `handstamp.poll`, `waiting::sample` and `is_crowded` read a consumer's scheduled rows in id order.
+-- `handstamp.poll`, `backlog::sample` and `is_crowded` read a consumer's scheduled rows in id order.
 CREATE INDEX dead_letters_replay ON handstamp.dead_letters
     (consumer, id)
     WHERE replay_at IS NOT NULL AND closed_at IS NULL;
 
--- `search::turns` and `lease` skip the ordering units whose retries back off.
+-- `search::shares` and `lease` skip the ordering units whose retries back off.
 CREATE INDEX dead_letters_resting ON handstamp.dead_letters
     (consumer, unit_rests_until)
     WHERE unit_rests_until IS NOT NULL;
@@ -402,7 +402,7 @@ CREATE INDEX outbox_refused ON handstamp.outbox
     (shard, topic, message_key)
     WHERE retry_at IS NOT NULL;
 
--- The shards 0 to 63. A relay locks a shard's row while it sends that shard's events. See `hold_shards`.
+-- The shards 0 to 63. A relay locks a shard's row while it sends that shard's events. See `lock_free_shards`.
 CREATE TABLE handstamp.outbox_shards (
     shard smallint NOT NULL,
     PRIMARY KEY (shard)
@@ -801,7 +801,7 @@ BEGIN
 END $function$;
 
 -- Counts the given rows that may still run. `tries` has each row's replays + overtaken as the worker read them. Called
--- by `are_runnable`.
+-- by `are_unchanged`.
 CREATE OR REPLACE FUNCTION handstamp.count_runnable(
     letters bigint[],
     tries integer[],

@@ -185,7 +185,7 @@ CREATE TABLE handstamp_dead_letters (
 CREATE INDEX handstamp_dead_letters_due ON handstamp_dead_letters (consumer, replay_at, id)
     WHERE replay_at IS NOT NULL AND closed_at IS NULL AND (attempts > 0 OR replays > 0);
 
--- `is_crowded`, `require_no_early` and `waiting::sample` find events that wait for an earlier version.
+-- `is_crowded`, `require_no_early` and `backlog::sample` find events that wait for an earlier version.
 CREATE INDEX handstamp_dead_letters_early ON handstamp_dead_letters (consumer)
     WHERE reason = 'early' AND closed_at IS NULL;
 
@@ -215,11 +215,11 @@ CREATE INDEX handstamp_dead_letters_order ON handstamp_dead_letters (consumer, o
 CREATE UNIQUE INDEX handstamp_dead_letters_position ON handstamp_dead_letters
     (consumer, cluster, topic_id, topic, partition, "offset") WHERE "offset" IS NOT NULL;
 
--- `waiting::sample` and `is_crowded` read a consumer's scheduled rows in id order.
+-- `backlog::sample` and `is_crowded` read a consumer's scheduled rows in id order.
 CREATE INDEX handstamp_dead_letters_replay ON handstamp_dead_letters (consumer, id)
     WHERE replay_at IS NOT NULL AND closed_at IS NULL;
 
--- `search::turns` and `lease` skip the ordering units whose retries back off.
+-- `search::shares` and `lease` skip the ordering units whose retries back off.
 CREATE INDEX handstamp_dead_letters_resting ON handstamp_dead_letters (consumer, unit_rests_until)
     WHERE unit_rests_until IS NOT NULL;
 
