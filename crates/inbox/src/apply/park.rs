@@ -142,7 +142,7 @@ pub(super) async fn store<DB: Store>(
             .map(|version| (&*version.entity, version.number));
         let order_key = order_key.as_ref().or(unit_key.as_ref()).map(<[u8; 16]>::as_slice);
         let row = cause.letter(context, decoded, consumer, order_key, sequence);
-        rows.push(NewRow { retry_in: delay, ..letter });
+        rows.push(NewRow { retry_in: delay, ..row });
     }
     let keys: BTreeSet<_> =
         rows.iter().filter_map(|row| row.order_key).filter(|_| context.stored_block).collect();
