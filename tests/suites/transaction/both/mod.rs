@@ -27,6 +27,7 @@ mod request_clients;
 mod request_retries;
 pub mod requests;
 mod responses;
+mod resubmissions;
 mod results;
 mod retention;
 mod schedules;

@@ -7,6 +7,7 @@ use crate::messages::event_header;
 
 #[path = "../both/mod.rs"]
 mod both;
+mod campaigns;
 mod classification;
 mod connection_reuse;
 mod days;
