@@ -1,42 +1,192 @@
 //! Lets a message that may crash the process run with no other batch beside it, so that a crash is attributed to it alone.
+//!
+//! A crash makes suspects of all running messages, which may be hundreds. So suspects run alone for a minute in all, and
+//! then beside other batches. One more may run at a time for each that survives, so each further crash involves fewer.
 
 use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures_util::future::Either;
-use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use super::{BatchResult, CrashStore};
 use handstamp_flow::MAX_ISOLATION;
+use handstamp_inbox::failure::Failure;
+
+/// The most suspects that run at once. Five halvings leave one, and it takes eight crashes beside others to park a message.
+const MAX_SUSPECTS: usize = 32;
 
 /// A crash ends every handler of every worker in the process, so they all share one gate.
 static GATE: RwLock<()> = RwLock::const_new(());
 
-/// A batch's permission to run.
-pub(crate) struct Permit {
-    _guard: Either<RwLockWriteGuard<'static, ()>, RwLockReadGuard<'static, ()>>,
+/// Lasts for as long as any suspect waits or runs.
+struct Isolation {
+    ends: Instant,
+    places: Semaphore,
+    /// The places that survivors have yet to add.
+    withheld: Semaphore,
 }
 
-impl Permit {
-    /// Waits until the batch may run, either `alone` or beside others that are not suspect.
-    pub(crate) async fn acquire(alone: bool) -> Self {
-        Self {
-            _guard: if alone { Either::Left(GATE.write().await) } else { Either::Right(GATE.read().await) },
+/// A batch that should run alone. It marks its messages according to whether it does.
+pub(super) struct Suspect<'a> {
+    crashes: &'a dyn CrashStore,
+    isolation: Arc<Isolation>,
+    /// Locked during a write, so that an earlier mark cannot replace a later one.
+    is_alone: tokio::sync::Mutex<bool>,
+}
+
+impl<'a> Suspect<'a> {
+    pub(super) fn new(crashes: &'a dyn CrashStore) -> Self {
+        static CURRENT: Mutex<Weak<Isolation>> = Mutex::new(Weak::new());
+
+        let mut current = CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
+        let isolation = current.upgrade().unwrap_or_else(|| {
+            let ends = Instant::now() + Duration::from(MAX_ISOLATION);
+            Arc::new(Isolation {
+                ends,
+                places: Semaphore::new(1),
+                withheld: Semaphore::new(MAX_SUSPECTS - 1),
+            })
+        });
+        *current = Arc::downgrade(&isolation);
+        Self { crashes, isolation, is_alone: false.into() }
+    }
+}
+
+#[async_trait]
+impl CrashStore for Suspect<'_> {
+    async fn mark(&self) -> Result<(), Failure> {
+        let is_alone = self.is_alone.lock().await;
+        if *is_alone { self.crashes.mark().await } else { self.crashes.mark_beside_others().await }
+    }
+
+    async fn unmark(&self, result: &BatchResult) -> Result<(), Failure> {
+        let _writing = self.is_alone.lock().await;
+        self.crashes.unmark(result).await
+    }
+
+    async fn excuse(&self) -> Result<(), Failure> {
+        self.crashes.excuse().await
+    }
+
+    fn is_isolated(&self) -> bool {
+        true
+    }
+}
+
+/// A batch's permission to run.
+pub(super) struct Permit<'a> {
+    gate: Either<RwLockWriteGuard<'static, ()>, RwLockReadGuard<'static, ()>>,
+    suspect: Option<(&'a Suspect<'a>, SemaphorePermit<'a>)>,
+}
+
+impl<'a> Permit<'a> {
+    /// Waits until the batch has its `slot` and may run. A suspect takes no slot while it waits for a place.
+    pub(super) async fn acquire<S>(
+        suspect: Option<&'a Suspect<'a>>,
+        slot: impl Future<Output = S>,
+    ) -> (S, Self) {
+        let Some(suspect) = suspect else {
+            return (slot.await, Self { gate: Either::Right(GATE.read().await), suspect: None });
+        };
+        let (place, slot) = (suspect.isolation.places.acquire().await.ok(), slot.await);
+        let alone = tokio::select! {
+            biased;
+            () = sleep_until(suspect.isolation.ends) => None,
+            alone = GATE.write() => Some(alone),
+        };
+        *suspect.is_alone.lock().await = alone.is_some();
+        let gate =
+            if let Some(alone) = alone { Either::Left(alone) } else { Either::Right(GATE.read().await) };
+        (slot, Self { gate, suspect: Some(suspect).zip(place) })
+    }
+
+    /// Runs a batch. It may take hours, so after a minute it keeps no other waiting.
+    pub(super) async fn run<T>(self, batch: impl Future<Output = T>) -> T {
+        let Self { gate, suspect } = self;
+        let (mut batch, (suspect, place)) = (pin!(batch), suspect.unzip());
+        let leave = async move {
+            let (overdue, mut gate) = (sleep(MAX_ISOLATION.into()), Some(gate));
+            if let Some(suspect) = suspect {
+                sleep_until(suspect.isolation.ends).await;
+                let mut is_alone = suspect.is_alone.lock().await;
+                if std::mem::take(&mut *is_alone) {
+                    suspect.crashes.end_isolation().await;
+                }
+                drop(gate.take());
+            }
+            overdue.await;
+            drop((gate, place));
+        };
+        let ended = tokio::select! {
+            biased;
+            ended = &mut batch => Some(ended),
+            () = leave => None,
+        };
+        if let Some(Suspect { isolation, .. }) = suspect {
+            isolation.places.add_permits(isolation.withheld.forget_permits(1));
+        }
+        if let Some(ended) = ended { ended } else { batch.await }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    /// Counts the marks that would blame a message alone.
+    #[derive(Default)]
+    struct Marks(AtomicUsize);
+
+    #[async_trait]
+    impl CrashStore for Marks {
+        async fn mark(&self) -> Result<(), Failure> {
+            self.0.fetch_add(1, Relaxed);
+            Ok(())
+        }
+
+        async fn mark_beside_others(&self) -> Result<(), Failure> {
+            Ok(())
+        }
+
+        async fn unmark(&self, _: &BatchResult) -> Result<(), Failure> {
+            Ok(())
+        }
+
+        async fn excuse(&self) -> Result<(), Failure> {
+            Ok(())
+        }
+
+        fn is_isolated(&self) -> bool {
+            true
         }
     }
 
-    /// Runs a batch. A stored message may take hours, so after a minute the batch stops keeping others waiting, as soon as
-    /// `leave` completes.
-    pub(crate) async fn run<T>(self, batch: impl Future<Output = T>, leave: impl Future<Output = ()>) -> T {
-        let mut batch = pin!(batch);
-        let leave = async {
-            tokio::time::sleep(Duration::from(MAX_ISOLATION)).await;
-            leave.await;
+    #[tokio::test(start_paused = true)]
+    async fn hundreds_of_suspects_delay_another_handler_for_a_minute_in_all() {
+        let (marks, started) = (Marks::default(), Instant::now());
+        let suspects = join_all((0..499).map(|_| async {
+            let suspect = Suspect::new(&marks);
+            let ((), permit) = Permit::acquire(Some(&suspect), async {}).await;
+            suspect.mark().await.unwrap();
+            permit.run(sleep(Duration::from_secs(11))).await;
+        }));
+        let other = async {
+            for _ in 0..100 {
+                sleep(Duration::from_millis(1)).await;
+                Permit::acquire(None, async {}).await.1.run(async {}).await;
+            }
+            started.elapsed()
         };
-        tokio::select! {
-            biased;
-            ended = &mut batch => return ended,
-            () = leave => drop(self),
-        }
-        batch.await
+        assert_eq!(tokio::join!(suspects, other).1.as_secs(), 60);
+        assert_eq!(marks.0.load(Relaxed), 6);
+        assert_eq!(started.elapsed().as_secs() / 60, 4);
     }
 }

@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tracing::{Instrument as _, Span, debug};
 
-use super::isolation::Permit;
+use super::isolation::{Permit, Suspect};
 use super::resources::{Slot, WaitingWork};
 use crate::context::{WorkerContext, stopped, until_abandoned};
 use handstamp_core::message::Message;
@@ -26,6 +26,11 @@ pub(crate) type BatchResult = Result<BatchDone, BatchFailure>;
 pub(crate) trait CrashStore: Sync {
     /// Counts a crash, before the handler runs.
     async fn mark(&self) -> Result<(), Failure>;
+
+    /// The same for an isolated batch that cannot run alone.
+    async fn mark_beside_others(&self) -> Result<(), Failure> {
+        self.mark().await
+    }
 
     /// Takes that back, because the process survived.
     async fn unmark(&self, result: &BatchResult) -> Result<(), Failure>;
@@ -98,10 +103,12 @@ impl<DB: Store> BatchRunner<DB> {
             self.waiting.added.notify_one();
             return result;
         }
-        let isolated = request.crashes.filter(|crashes| crashes.is_isolated());
+        let suspect = request.crashes.filter(|crashes| crashes.is_isolated()).map(Suspect::new);
+        let crashes = suspect.as_ref().map(|suspect| suspect as &dyn CrashStore).or(request.crashes);
+        let request = BatchRequest { crashes, ..request };
         let admission = async {
-            let slot = self.context.resources.acquire(slot).await;
-            let permit = Permit::acquire(isolated.is_some()).await;
+            let (slot, permit) =
+                Permit::acquire(suspect.as_ref(), self.context.resources.acquire(slot)).await;
             // An external call holds no lock.
             let is_only_writer = DB::WRITERS == 1 && self.consumer.options().lease.is_none();
             let writer =
@@ -123,12 +130,7 @@ impl<DB: Store> BatchRunner<DB> {
                 result => result,
             }
         };
-        let leave = async {
-            if let Some(crashes) = isolated {
-                crashes.end_isolation().await;
-            }
-        };
-        permit.run(batch, leave).await
+        permit.run(batch).await
     }
 
     /// Runs a batch's transaction inside its crash marker.

@@ -60,6 +60,11 @@ impl<F: Feed> CrashStore for FeedCrashes<'_, F> {
         self.feed.set_crashes(self.items, crashes.saturating_add(1)).await
     }
 
+    async fn mark_beside_others(&self) -> Result<(), Failure> {
+        let Some(crashes) = self.batch.crashes_beside_others() else { return Ok(()) };
+        self.feed.set_crashes(self.items, crashes).await
+    }
+
     async fn unmark(&self, result: &BatchResult) -> Result<(), Failure> {
         let (outcome, report) = summarise(result, self.items.len());
         self.feed.restore_crashes(self.items, self.batch.crashes_after(outcome, report), result.is_ok()).await
