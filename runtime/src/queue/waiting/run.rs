@@ -186,8 +186,19 @@ impl<DB: Store> WaitingFeed<DB> {
         let retry_after = *lock(&lease.retry_after);
         let request = ParkRequest { reason, error: &error, attempts, retry_after };
         let will_retry = self.binding.runner.park(&lease.waiting, request).await?;
-        // A failed replay says nothing about new messages, and `Filter` only means that `when` has changed.
-        let counts = lease.waiting.letter.has_reason(Reason::Stored) && reason != Reason::Filter;
+        let (row, config) = (&lease.waiting.letter, &self.binding.config);
+        let counts = match reason {
+            // It only means that `when` has changed.
+            Reason::Filter => false,
+            // A kill or a deploy interrupts every running call. So this counts only after a failure that the handler reported, if no
+            // circuit breaker slows those.
+            Reason::Unknown => {
+                !config.circuit_breaker && row.crashes == 0 && (row.was_tried() || config.retry.attempts == 1)
+            }
+            _ => true,
+        };
+        // A failed replay says nothing about new messages.
+        let counts = counts && row.has_reason(Reason::Stored);
         let report =
             BatchReport { parked: counts.into(), scheduled: will_retry.into(), ..BatchReport::default() };
         Ok(BatchEnd { outcome: Outcome::Done, report, cause: Some((reason, error)) })
