@@ -120,6 +120,15 @@ impl QueueScheduler {
         }
     }
 
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        self.policy.set_paused(is_paused);
+        // The database has no connection to reopen, so a resume need not wait for the running batches.
+        let is_draining = matches!(self.source, SourceState::Draining(_));
+        if is_draining && !is_paused && !self.is_stopping && self.config.defer_after.is_some() {
+            (self.source, self.busy_until) = (SourceState::Open, Millis(0));
+        }
+    }
+
     pub(super) fn drain(&mut self) {
         if self.source == SourceState::Open {
             let margin = self.limits.max_hold.map_or(self.config.drain, |Millis(max)| Millis(max / 10));

@@ -165,7 +165,7 @@ impl QueueScheduler {
             QueueEvent::Extended(results) => self.extended(&results),
             QueueEvent::Probed(works) => self.probed(works),
             QueueEvent::Closed => self.closed(),
-            QueueEvent::Paused(is_paused) => self.policy.set_paused(is_paused),
+            QueueEvent::Paused(is_paused) => self.set_paused(is_paused),
             QueueEvent::Tick => {}
             QueueEvent::Drain => self.shut_down(),
         }
