@@ -112,6 +112,23 @@ impl KeyQueue {
         keys.into_iter().map(share).collect()
     }
 
+    /// Returns a share of one message for each of the next keys, which keep their places.
+    pub(super) fn peek(&self, keys: usize, is_retry: bool) -> impl Iterator<Item = KeyShare> {
+        let share = move |key: &ShareKey| KeyShare {
+            key: key.clone(),
+            is_retry,
+            after: self.positions[key],
+            limit: 1,
+            is_reversed: false,
+        };
+        self.queue.iter().take(keys).map(share)
+    }
+
+    pub(super) fn remove(&mut self, key: &ShareKey) {
+        self.positions.remove(key);
+        self.queue.iter().position(|other| other == key).and_then(|index| self.queue.remove(index));
+    }
+
     pub(super) fn ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
         match result {
             ShareResult::More(after) => {

@@ -21,6 +21,9 @@ const MAX_BACKOFF: Millis = Millis(60_000);
 /// The most rows that a worker reads behind a leased one: a scheduler's buffer.
 const MAX_READ_AHEAD: usize = 1_000;
 
+/// The most keys that one lease checks for messages.
+const MAX_CHECKED: usize = 256;
+
 /// A request for the keys of the first `limit` due rows after a position: retries, or untried rows that have a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scan {
@@ -69,6 +72,8 @@ struct Class {
     paused_until: Millis,
     scan: Option<OpenScan>,
     cursor: DueCursor,
+    /// How many keys have turned out empty since a message was leased.
+    empty_keys: usize,
 }
 
 impl Class {
@@ -228,7 +233,31 @@ impl WaitingSearch {
     }
 
     pub fn share_ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
-        self.class(share.is_retry).keys.ended(now, share, result);
+        let class = self.class(share.is_retry);
+        class.empty_keys += usize::from(result == ShareResult::Empty);
+        class.keys.ended(now, share, result);
+    }
+
+    /// Records that the shares have leased a message.
+    pub fn leased(&mut self) {
+        (self.untried.empty_keys, self.retries.empty_keys) = (0, 0);
+    }
+
+    /// Returns the keys to check after shares that found nothing: as many as have been empty so far. A cancellation can
+    /// empty thousands, and a worker may have room to try only one at a time.
+    #[must_use]
+    pub fn doubtful_keys(&self) -> Vec<KeyShare> {
+        let classes = [(&self.untried, false), (&self.retries, true)].into_iter();
+        classes
+            .flat_map(|(class, is_retry)| class.keys.peek(class.empty_keys.min(MAX_CHECKED), is_retry))
+            .collect()
+    }
+
+    /// Forgets one of those keys.
+    pub fn found_empty(&mut self, share: &KeyShare) {
+        let class = self.class(share.is_retry);
+        class.empty_keys += 1;
+        class.keys.remove(&share.key);
     }
 
     pub fn record(&mut self, now: Millis, event: WaitingEvent) {

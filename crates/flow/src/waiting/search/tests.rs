@@ -215,3 +215,16 @@ fn a_failing_key_also_tries_its_newest_messages() {
     });
     assert_eq!(reversed, [true, false, true]);
 }
+
+#[test]
+fn the_keys_of_cancelled_jobs_are_dropped_in_bulk() {
+    let mut search = WaitingSearch::default();
+    (0..20_000).for_each(|key| search.add(ShareKey::Unordered(key), false, DuePosition::default()));
+    let mut leases = 0;
+    while let Some(share) = search.shares(Millis(0), 1, 0, false).pop() {
+        search.share_ended(Millis(0), share, ShareResult::Empty);
+        search.doubtful_keys().iter().for_each(|share| search.found_empty(share));
+        leases += 1;
+    }
+    assert!(leases < 100, "{leases}");
+}

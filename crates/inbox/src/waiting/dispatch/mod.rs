@@ -85,8 +85,17 @@ pub async fn lease<DB: TransactionStore>(
         }
         ids.retain(|id| !request.almost_due.contains(id));
         if ids.is_empty() {
+            let doubtful = search.doubtful_keys();
+            for (share, found) in
+                doubtful.iter().zip(search::shares::<DB>(connection, consumer, &doubtful, floor).await?)
+            {
+                if found.candidates.is_empty() && !found.is_busy {
+                    search.found_empty(share);
+                }
+            }
             return Ok(Vec::new());
         }
+        search.leased();
         let mut heads = transitions::lease::<DB>(connection, consumer, &ids, duration, floor).await?;
         heads.sort_by_cached_key(|head| ids.iter().position(|id| *id == head.id));
         successors::read::<DB>(connection, search, heads, request, floor).await
