@@ -4,10 +4,10 @@
 
 use std::collections::HashMap;
 
+use super::trials::Trials;
 use super::{KeyShare, ShareKey};
 use crate::Millis;
 use crate::handler::circuit::{OPEN_AT, Probes};
-use crate::handler::throttle::Throttle;
 
 /// With more failing keys than this, the consumer's breaker is open.
 const MAX_KEYS: usize = 1_000;
@@ -15,9 +15,8 @@ const MAX_KEYS: usize = 1_000;
 #[derive(Debug)]
 struct FailingKey {
     failures: usize,
-    untried: Throttle,
+    untried: Option<Trials>,
     retries: Probes,
-    was_reversed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -28,35 +27,34 @@ impl FailingKeys {
         if self.0.len() >= MAX_KEYS && !self.0.contains_key(&key) {
             self.0.clear();
         }
-        let new = FailingKey {
-            failures: 0,
-            untried: Throttle::default(),
-            retries: Probes::new(now),
-            was_reversed: false,
-        };
+        let new = FailingKey { failures: 0, untried: None, retries: Probes::new(now) };
         let key = self.0.entry(key).or_insert(new);
         // One bad message is no outage, however often it fails.
-        if !was_retry {
-            key.failures += 1;
-            key.untried.charge(now, usize::from(key.failures >= OPEN_AT));
-        }
+        key.failures += usize::from(!was_retry);
+    }
+
+    pub(super) fn refund(&mut self, key: i32) {
+        self.0.get_mut(&key).into_iter().flat_map(|key| &mut key.untried).for_each(Trials::refund);
     }
 
     pub(super) fn succeeded(&mut self, key: i32) {
         self.0.remove(&key);
     }
 
-    /// Limits how often a failing key's messages are leased, and its retries to one at a time. Returns the end of its
+    /// Limits how often a failing key's messages are leased, one at a time. Returns the end of its
     /// backoff if it gets no share now.
     pub(super) fn admit(&mut self, now: Millis, share: &mut KeyShare) -> Option<Millis> {
         let ShareKey::Unordered(key) = share.key else { return None };
         let key = self.0.get_mut(&key).filter(|key| key.failures >= OPEN_AT)?;
         if !share.is_retry {
-            // Its oldest messages may all be bad, so every other share takes the newest.
-            let until = key.untried.until(now);
-            key.was_reversed ^= until.is_none();
-            share.is_reversed = key.was_reversed;
-            return until;
+            let trials = key.untried.get_or_insert(Trials::new(now));
+            if now < trials.next {
+                return Some(trials.next);
+            }
+            (share.limit, share.is_reversed) = (1, trials.wants_newest);
+            trials.wants_newest ^= true;
+            trials.started(now);
+            return None;
         }
         if now < key.retries.next {
             return Some(key.retries.next);

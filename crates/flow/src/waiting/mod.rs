@@ -48,6 +48,7 @@ mod retry_limit;
 mod round_robin;
 mod search;
 mod state;
+mod trials;
 mod unit;
 
 pub(crate) use backoff::local_backoff;

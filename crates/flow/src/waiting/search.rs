@@ -7,6 +7,7 @@ use std::collections::HashMap;
 
 use super::failing_keys::FailingKeys;
 use super::round_robin::{DuePosition, KeyQueue, KeyShare, ShareKey, ShareResult};
+use super::trials::Trials;
 use crate::Millis;
 use crate::poll::{DueCursor, IdFloors};
 
@@ -50,10 +51,12 @@ pub enum WaitingEvent {
     Finished { order_key: Option<Vec<u8>>, was_retry: bool },
     /// It returned to the database untried, so its key keeps its place in the round-robin.
     Returned { key: ShareKey, was_retry: bool },
-    /// The handler applied a message of this unordered key.
-    Applied(i32),
+    /// The handler applied it. This and the next events have its key hash, if that orders nothing.
+    Applied(Option<i32>),
     /// Its call failed in a way that an outage could explain.
-    Failed { key: i32, was_retry: bool },
+    Failed { key: Option<i32>, was_retry: bool },
+    /// Its first attempt ended without a failure to retry.
+    Settled(Option<i32>),
 }
 
 /// A scan that may take several pages.
@@ -116,7 +119,13 @@ pub struct WaitingSearch {
     backoff: Millis,
     untried: Class,
     retries: Class,
-    was_reversed: bool,
+    /// Whether a call has failed since the last that applied.
+    has_failed: bool,
+    /// Set while that holds and the circuit breaker is open.
+    outage: Option<Trials>,
+    /// The key of the newest untried row that has one, when an outage's next trial wants it.
+    newest_key: Option<ShareKey>,
+    is_trying_oldest: bool,
     failing: FailingKeys,
     /// The keys that a worker died with, and how many more of their rows are leased one by one.
     suspects: HashMap<Vec<u8>, usize>,
@@ -214,16 +223,39 @@ impl WaitingSearch {
         if is_retry { &mut self.retries } else { &mut self.untried }
     }
 
+    /// Returns where to put the key of the newest untried row that may run, if the next shares need it.
+    pub fn newest_key(&mut self, now: Millis) -> Option<&mut Option<ShareKey>> {
+        self.outage
+            .is_some_and(|trials| trials.wants_newest && trials.next <= now)
+            .then_some(&mut self.newest_key)
+    }
+
+    /// Returns when an untried message may next be leased.
+    #[must_use]
+    pub fn next_trial(&self) -> Millis {
+        self.outage.map_or(Millis(0), |trials| trials.next)
+    }
+
     /// Returns the next shares, for up to this many untried messages and retries. Answer each with [`Self::share_ended`].
     ///
-    /// While calls are failing, the oldest messages without a key may all be one tenant's, so every other share takes the
-    /// newest.
+    /// `is_failing` says whether the circuit breaker is open.
     pub fn shares(&mut self, now: Millis, untried: usize, retries: usize, is_failing: bool) -> Vec<KeyShare> {
-        let mut shares = self.untried.keys.take(untried, false);
-        if let Some(share) = shares.iter_mut().find(|share| share.key == ShareKey::NONE) {
-            self.was_reversed = is_failing && !self.was_reversed;
-            share.is_reversed = self.was_reversed;
-        }
+        self.outage = (is_failing && self.has_failed).then(|| self.outage.unwrap_or(Trials::new(now)));
+        let newest = self.newest_key.take().into_iter().chain([ShareKey::NONE]);
+        let mut shares = match &mut self.outage {
+            None => self.untried.keys.take(untried, false),
+            Some(trials) if now < trials.next || untried == 0 => Vec::new(),
+            Some(trials) => {
+                self.is_trying_oldest = !std::mem::take(&mut trials.wants_newest);
+                let after = DuePosition::default();
+                let share = |key| KeyShare { key, is_retry: false, after, limit: 1, is_reversed: true };
+                if self.is_trying_oldest {
+                    self.untried.keys.take(1, false)
+                } else {
+                    newest.map(share).collect()
+                }
+            }
+        };
         shares.extend(self.retries.keys.take(retries, true));
         shares.retain_mut(|share| {
             let until = self.failing.admit(now, share);
@@ -238,8 +270,12 @@ impl WaitingSearch {
         class.keys.ended(now, share, result);
     }
 
-    /// Records that the shares have leased a message.
-    pub fn leased(&mut self) {
+    /// Records that the shares have leased messages, and whether any was untried.
+    pub fn leased(&mut self, now: Millis, has_untried: bool) {
+        if let Some(trials) = self.outage.as_mut().filter(|_| has_untried) {
+            trials.started(now);
+            trials.wants_newest = self.is_trying_oldest;
+        }
         (self.untried.empty_keys, self.retries.empty_keys) = (0, 0);
     }
 
@@ -264,8 +300,18 @@ impl WaitingSearch {
         match event {
             WaitingEvent::Finished { order_key, was_retry } => self.finished(order_key, was_retry),
             WaitingEvent::Returned { key, was_retry } => self.class(was_retry).keys.add_first(key),
-            WaitingEvent::Applied(key) => self.failing.succeeded(key),
-            WaitingEvent::Failed { key, was_retry } => self.failing.failed(now, key, was_retry),
+            WaitingEvent::Applied(key) => {
+                (self.has_failed, self.outage) = (false, None);
+                key.inspect(|key| self.failing.succeeded(*key));
+            }
+            WaitingEvent::Failed { key, was_retry } => {
+                self.has_failed = true;
+                key.inspect(|key| self.failing.failed(now, *key, was_retry));
+            }
+            WaitingEvent::Settled(key) => {
+                self.outage.iter_mut().for_each(Trials::refund);
+                key.inspect(|key| self.failing.refund(*key));
+            }
         }
     }
 
@@ -303,7 +349,8 @@ impl WaitingSearch {
     /// Returns when there is next something to scan or take. Retries are taken from `retries_at` on.
     #[must_use]
     pub fn due(&self, retries_at: Option<Millis>) -> Millis {
-        retries_at.map_or(self.untried.due(), |at| at.max(self.retries.due()).min(self.untried.due()))
+        let untried = self.untried.due().max(self.next_trial());
+        retries_at.map_or(untried, |at| at.max(self.retries.due()).min(untried))
     }
 
     /// Returns whether it expects nothing until the poller has seen a due row.

@@ -188,6 +188,11 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
     async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement> {
         match how {
             Settle::Ack => {
+                let untried = valid(items)
+                    .into_iter()
+                    .map(|lease| &lease.waiting.letter)
+                    .filter(|row| !row.was_tried());
+                self.record(untried.map(|row| WaitingEvent::Settled(row.key_hash)));
                 let last = items.iter().map(|item| &item.receipt).filter(|lease| lease.is_last());
                 self.record(last.map(|lease| &lease.waiting.letter).map(|letter| WaitingEvent::Finished {
                     order_key: letter.order_key.clone(),

@@ -119,7 +119,8 @@ impl<DB: Store> WaitingFeed<DB> {
             now,
         };
         let chains = dispatch::lease(&context.pool, search, request).await?;
-        lock(&self.permits).searched(!chains.is_empty(), search.has_backlog(), search.has_retries());
+        let has_untried = search.has_backlog() && search.next_trial() <= now;
+        lock(&self.permits).searched(!chains.is_empty(), has_untried, search.has_retries());
         if chains.iter().any(|chain| chain[0].was_tried()) {
             self.lease_limits().retries.found(now);
         }

@@ -79,9 +79,7 @@ impl<DB: Store> WaitingFeed<DB> {
                 self.lease_limits().succeeded(done.dispositions.len(), retries, batch.elapsed().into());
                 let applied =
                     messages.iter().zip(&done.dispositions).filter(|(_, it)| **it == Disposition::Applied);
-                self.record(
-                    applied.filter_map(|(waiting, _)| waiting.letter.key_hash).map(WaitingEvent::Applied),
-                );
+                self.record(applied.map(|(waiting, _)| WaitingEvent::Applied(waiting.letter.key_hash)));
                 if end.report.applied > 0 {
                     self.lease_limits().retries.applied(self.now());
                 }
@@ -165,9 +163,7 @@ impl<DB: Store> WaitingFeed<DB> {
         end.report.is_data_error |= self.shares_slots && !letter.has_reason(Reason::Stored);
         if self.binding.config.circuit_breaker && end.outcome == Outcome::Failed && !end.report.is_data_error
         {
-            self.record(
-                letter.key_hash.map(|key| WaitingEvent::Failed { key, was_retry: letter.was_tried() }),
-            );
+            self.record([WaitingEvent::Failed { key: letter.key_hash, was_retry: letter.was_tried() }]);
         }
         // A replay gets one attempt.
         if letter.has_failed() {

@@ -194,21 +194,21 @@ fn a_key_that_was_given_back_keeps_its_place() {
 #[test]
 fn a_failing_key_gets_few_retries_and_another_all_of_its_own() {
     let mut search = WaitingSearch::default();
-    (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: 1, was_retry: false }));
+    (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: Some(1), was_retry: false }));
     let retries = |search: &mut WaitingSearch, now, key| {
         search.add(ShareKey::Unordered(key), true, DuePosition::default());
         search.shares(Millis(now), 0, 8, false).iter().map(|share| share.limit).sum::<usize>()
     };
     assert_eq!((0..30_000).map(|now| retries(&mut search, now, 1)).sum::<usize>(), 10);
     assert_eq!(retries(&mut search, 30_000, 2), 8);
-    search.record(Millis(30_000), WaitingEvent::Applied(1));
+    search.record(Millis(30_000), WaitingEvent::Applied(Some(1)));
     assert_eq!(retries(&mut search, 30_000, 1), 8);
 }
 
 #[test]
 fn a_failing_key_also_tries_its_newest_messages() {
     let mut search = WaitingSearch::default();
-    (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: 1, was_retry: false }));
+    (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: Some(1), was_retry: false }));
     let reversed = [1_000, 2_000, 3_000].map(|now| {
         search.add(ShareKey::Unordered(1), false, DuePosition::default());
         search.shares(Millis(now), 8, 0, false)[0].is_reversed
@@ -227,4 +227,27 @@ fn the_keys_of_cancelled_jobs_are_dropped_in_bulk() {
         leases += 1;
     }
     assert!(leases < 100, "{leases}");
+}
+
+#[test]
+fn an_outage_gets_one_untried_message_a_second_within_a_minute() {
+    // The failures of one key do not open the breaker.
+    for (key, is_open) in [(None, true), (Some(1), false)] {
+        let mut search = WaitingSearch::default();
+        (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key, was_retry: false }));
+        let lease = |search: &mut WaitingSearch, now| {
+            search.add(ShareKey::Unordered(key.unwrap_or(-1)), false, DuePosition::default());
+            let share = search.shares(Millis(now), 500, 0, is_open).pop()?;
+            search.leased(Millis(now), true);
+            Some((now, (share.limit, share.is_reversed)))
+        };
+        let leases = (0..70_000).filter_map(|now| lease(&mut search, now));
+        let mut late: Vec<_> = leases.filter(|(now, _)| *now >= 60_000).map(|(_, share)| share).collect();
+        late.sort_unstable();
+        assert_eq!(late, [[(1, false); 5], [(1, true); 5]].concat());
+        search.record(Millis(69_999), WaitingEvent::Settled(key));
+        assert!(lease(&mut search, 69_999).is_some());
+        search.record(Millis(70_000), WaitingEvent::Applied(key));
+        assert_eq!(lease(&mut search, 70_000), Some((70_000, (500, false))));
+    }
 }

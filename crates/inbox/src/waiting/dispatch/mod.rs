@@ -73,6 +73,9 @@ pub async fn lease<DB: TransactionStore>(
                 break;
             }
         }
+        if let Some(newest) = search.newest_key(now) {
+            *newest = search::newest_key::<DB>(connection, consumer, floor).await?;
+        }
         let shares = search.shares(now, count, retries, is_failing);
         let found = search::shares::<DB>(connection, consumer, &shares, floor).await?;
         let (mut ids, mut bytes) = (Vec::new(), 0);
@@ -95,8 +98,8 @@ pub async fn lease<DB: TransactionStore>(
             }
             return Ok(Vec::new());
         }
-        search.leased();
         let mut heads = transitions::lease::<DB>(connection, consumer, &ids, duration, floor).await?;
+        search.leased(now, heads.iter().any(|head| !head.was_tried()));
         heads.sort_by_cached_key(|head| ids.iter().position(|id| *id == head.id));
         successors::read::<DB>(connection, search, heads, request, floor).await
     };

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::statements::{
-    FIRST_ROWS, FIRST_ROWS_ON_SQLITE, NEWEST, NEWEST_ON_SQLITE, OLDEST, OLDEST_ON_SQLITE, SCAN_RETRIES,
-    SCAN_UNTRIED,
+    FIRST_ROWS, FIRST_ROWS_ON_SQLITE, NEWEST, NEWEST_KEY, NEWEST_ON_SQLITE, OLDEST, OLDEST_ON_SQLITE,
+    SCAN_RETRIES, SCAN_UNTRIED,
 };
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Statement, expand, sql};
 use crate::transaction::TransactionStore;
@@ -96,6 +96,16 @@ pub(super) async fn shares<DB: TransactionStore>(
         unordered::<DB>(connection, consumer, alike).await?;
     }
     Ok(found)
+}
+
+pub(super) async fn newest_key<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    floor: i64,
+) -> sqlx::Result<Option<ShareKey>> {
+    let row: Option<(Option<Vec<u8>>, Option<i32>)> =
+        sql(NEWEST_KEY.text()).bind(consumer.0).bind(floor).fetch_optional(connection).await?;
+    Ok(row.and_then(|(order_key, hash)| order_key.map(ShareKey::Ordered).or(hash.map(ShareKey::Unordered))))
 }
 
 struct FirstRow {

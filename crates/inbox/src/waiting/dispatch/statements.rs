@@ -33,6 +33,17 @@ pub(super) static SCAN_UNTRIED: Template = Template::new(
     &[MAY_RUN, &[("index", "dead_letters_keyed"), ("is_listed", "{is_untried_with_key}")]],
 );
 
+/// Selects the key of the newest untried row that may run, among the last thousand that have a key.
+pub(super) static NEWEST_KEY: Template = Template::new(
+    "-- :consumer, :floor
+     SELECT order_key, turn FROM (
+         SELECT d.id, d.replay_at, d.order_key, d.turn FROM handstamp.dead_letters d {indexed dead_letters_keyed}
+         WHERE d.consumer = :consumer AND {is_due} AND {is_untried_with_key}
+         ORDER BY d.replay_at DESC, d.id DESC LIMIT 1000) AS k
+     WHERE order_key IS NULL OR id = {first_of_key k.order_key, :floor} ORDER BY replay_at DESC, id DESC LIMIT 1",
+    &[MAY_RUN],
+);
+
 /// Selects the first rows of order keys. Two workers can see different first jobs of a key. With the advisory lock, the second
 /// sees the lease of the first.
 pub(super) static FIRST_ROWS: Template = Template::new(
@@ -117,6 +128,7 @@ fn statements_match_their_snapshots() {
     let all = [
         ("SCAN_RETRIES", &SCAN_RETRIES, &SCAN_RETRIES),
         ("SCAN_UNTRIED", &SCAN_UNTRIED, &SCAN_UNTRIED),
+        ("NEWEST_KEY", &NEWEST_KEY, &NEWEST_KEY),
         ("FIRST_ROWS", &FIRST_ROWS, &FIRST_ROWS_ON_SQLITE),
         ("OLDEST", &OLDEST, &OLDEST_ON_SQLITE),
         ("NEWEST", &NEWEST, &NEWEST_ON_SQLITE),

@@ -1,0 +1,34 @@
+//! Spaces out the untried messages of a consumer or a key whose calls all fail.
+//!
+//! They start one at a time, and the gap doubles every eight seconds, up to a second. The oldest may all be bad, so every
+//! other trial takes the newest.
+
+use crate::Millis;
+
+const FIRST_GAP: u64 = 20;
+const DOUBLING: u64 = 8_000;
+const MAX_GAP: u64 = 1_000;
+
+/// Drop it after a success. `an_outage_gets_one_untried_message_a_second_within_a_minute` checks its rate.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Trials {
+    since: Millis,
+    pub(super) next: Millis,
+    pub(super) wants_newest: bool,
+}
+
+impl Trials {
+    pub(super) fn new(now: Millis) -> Self {
+        Self { since: now, next: now, wants_newest: true }
+    }
+
+    pub(super) fn started(&mut self, now: Millis) {
+        let doublings = (now.0.saturating_sub(self.since.0) / DOUBLING).min(16);
+        self.next = now + Millis((FIRST_GAP << doublings).min(MAX_GAP));
+    }
+
+    /// Lets the next start at once, because the last was a duplicate, or was rejected or postponed.
+    pub(super) fn refund(&mut self) {
+        self.next = Millis(0);
+    }
+}
