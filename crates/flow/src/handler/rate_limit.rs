@@ -1,6 +1,6 @@
 //! Spaces out the starts of a consumer's external calls.
 //!
-//! Each call takes a permit, one gap after the last. A call may be late for its permit by a fortieth of the period without
+//! Each call takes a permit, one gap after the last. A call may be late for its permit by a fortieth of the period, up to a second, without
 //! delaying the next. The gaps are a twentieth too long, which covers that and as much again on the way to the provider.
 
 use crate::Millis;
@@ -32,9 +32,9 @@ impl RateLimit {
         (self.period.0 * 1_050).div_ceil(self.calls.into())
     }
 
-    /// Returns how late a call may be for its permit.
+    /// Returns how late a call may be for its permit. That much also starts at once after an idle time.
     fn slack_micros(self) -> u64 {
-        self.period.0 * 25
+        (self.period.0 * 25).min(1_000_000)
     }
 
     #[must_use]
@@ -81,6 +81,12 @@ mod tests {
                 prop_assert!(window[calls as usize] - window[0] >= 1_025_000);
             }
         }
+    }
+
+    #[test]
+    fn an_idle_time_allows_no_burst() {
+        let starts = starts(RateLimit { calls: 5_000, period: Millis(3_600_000) }, [0; 200]);
+        assert_eq!(starts.iter().filter(|start| **start < starts[0] + 5_000_000).count(), 8);
     }
 
     #[test]

@@ -10,10 +10,12 @@ pub(super) async fn take_permit<DB: TransactionStore>(
     consumer: ConsumerId,
     limit: RateLimit,
 ) -> sqlx::Result<RateDecision> {
-    // The upsert locks the row, and only then reads the clock.
+    // The upsert locks the row, and only then reads the clock. A process that freezes with this lock stops all calls, so the
+    // server soon ends its transaction.
     let (last, now) = sql("
         INSERT INTO handstamp.rate_limits AS known (consumer, last_micros) VALUES ($1, 0)
-        ON CONFLICT (consumer) DO UPDATE SET last_micros = known.last_micros RETURNING last_micros, {micros {clock}}")
+        ON CONFLICT (consumer) DO UPDATE SET last_micros = known.last_micros
+        RETURNING last_micros, {micros {clock}}, set_config('idle_in_transaction_session_timeout', '2s', true)")
     .sqlite(
         "INSERT INTO handstamp.rate_limits AS known (consumer, last_micros) VALUES ($1, 0)
          ON CONFLICT (consumer) DO UPDATE SET last_micros = known.last_micros RETURNING last_micros, {clock} * 1000",
