@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::submit::{NewJob, are_open};
-use crate::db::{Session, Value};
+use super::submit::NewJob;
+use crate::db::{Fragments, Session, Syntax, Value, expand};
 use crate::waiting::{DIRECT_SOURCE, NO_UNIT};
 
 /// Inserts a job, unless its consumer is unknown or it has a row.
@@ -38,14 +38,14 @@ pub(crate) async fn insert_job(
     session.has_rows(INSERT, &values).await
 }
 
-/// Inserts jobs with one statement, on PostgreSQL. Returns `false`, and inserts none, unless each then has an open row.
+/// Inserts jobs with one statement, on PostgreSQL. Answers as [`resubmit`] does, and inserts none with `None`.
 ///
 /// Not every library can bind an array. So the jobs' bytes are one parameter, and their lengths are the texts of arrays.
 pub(crate) async fn insert_jobs(
     session: &mut dyn Session,
     consumer: &str,
     jobs: &[NewJob],
-) -> sqlx::Result<bool> {
+) -> sqlx::Result<Option<Vec<String>>> {
     const INSERT: &str = "
         -- :consumer, :source, :unit, :bytes, :starts, :event_keys, :payloads, :headers, :keys, :order_keys,
         -- :key_hashes, :attempts, :distinct_jobs
@@ -100,15 +100,14 @@ pub(crate) async fn insert_jobs(
     values.push(Value::Integer(i64::try_from(digests.len()).unwrap_or(i64::MAX)));
     let ids = session.fetch(INSERT, &values).await?.concat();
     if ids.is_empty() {
-        return Ok(true);
+        return Ok(Some(Vec::new()));
     }
-    let digests = Vec::from_iter(digests).concat();
-    if are_open(session, consumer, &digests).await? {
-        return Ok(true);
+    if let in_doubt @ Some(_) = resubmit(session, consumer, &Vec::from_iter(digests).concat()).await? {
+        return Ok(in_doubt);
     }
     // Ids give the order, so a job that replaces a closed row must be inserted before its successors.
     let undo = "DELETE FROM handstamp.dead_letters WHERE id = ANY ($1::text::int8[]) RETURNING ''";
-    session.fetch(undo, &[ids.as_str().into()]).await.map(|_| false)
+    session.fetch(undo, &[ids.as_str().into()]).await.map(|_| None)
 }
 
 /// Formats an array as PostgreSQL reads it.
@@ -123,4 +122,46 @@ pub(crate) async fn remove_closed_job(session: &mut dyn Session, values: &[Value
         WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
           AND "offset" IS NULL AND closed_at IS NOT NULL RETURNING ''"#;
     session.has_rows(REMOVE_CLOSED, values).await
+}
+
+/// Runs the jobs with these digests again if they have failed or were postponed. Returns the ids of those that it leaves to an
+/// operator, or `None` unless each digest has an open row. On SQLite, there is only one.
+pub(super) async fn resubmit(
+    session: &mut dyn Session,
+    consumer: &str,
+    digests: &[u8],
+) -> sqlx::Result<Option<Vec<String>>> {
+    const JOB: Fragments = &[(
+        "is_open_job",
+        r#"consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = 'apply' AND payload_digest = $2
+           AND "offset" IS NULL AND closed_at IS NULL"#,
+    )];
+    let values = [consumer.into(), digests.into()];
+    // An empty text says that all are open.
+    let mut open = match session.syntax() {
+        Syntax::Postgres => {
+            let both = "SELECT * FROM handstamp.resubmit_jobs($1, $2) UNION ALL SELECT * FROM handstamp.find_open($1, 'apply', $2)";
+            session.fetch(both, &values).await?
+        }
+        Syntax::Sqlite => {
+            let update = expand!(
+                "UPDATE handstamp.dead_letters
+                 SET replay_at = {now}, taken = 0, replay_error = NULL, reason = iif(replay_at IS NULL, 'stored', reason),
+                     attempts = iif(replay_at IS NULL, 0, attempts), retrying_since = iif(replay_at IS NULL, NULL, retrying_since)
+                 WHERE {is_open_job} AND (replay_at IS NULL OR taken = 0 AND replay_at > {now})
+                   AND reason NOT IN ('unknown', 'transaction_ended_by_handler', 'collision', 'early', 'blocked')",
+                JOB
+            );
+            session.fetch(update, &values).await?;
+            let find = expand!(
+                "SELECT CAST(id AS TEXT) FROM handstamp.dead_letters
+                 WHERE {is_open_job} AND replay_at IS NULL AND reason IN ('unknown', 'transaction_ended_by_handler')
+                 UNION ALL SELECT '' FROM handstamp.dead_letters WHERE {is_open_job}",
+                JOB
+            );
+            session.fetch(find, &values).await?
+        }
+    };
+    let are_open = open.extract_if(.., |id| id.is_empty()).count() > 0;
+    Ok(are_open.then_some(open))
 }

@@ -61,8 +61,33 @@ impl NewJobs {
         self.0.entry(consumer).or_default().push(job);
     }
 
-    /// Stores the jobs, except those that already wait.
-    pub(crate) async fn insert(&self, session: &mut dyn Session) -> sqlx::Result<()> {
+    /// Keeps this transaction from deadlocking with another that submits the same ids in another order.
+    pub(crate) async fn reserve(&self, session: &mut dyn Session) -> sqlx::Result<()> {
+        // SQLite has one writer.
+        let Syntax::Postgres = session.syntax() else { return Ok(()) };
+        for (consumer, jobs) in &self.0 {
+            let mut digests: Vec<_> = jobs.iter().map(|job| job.digest).collect();
+            digests.sort_unstable();
+            let values = [consumer.as_str().into(), digests.as_flattened().into()];
+            session.fetch("SELECT * FROM handstamp.reserve_jobs($1, $2)", &values).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::insert`], but tells the application of a job that cannot run again.
+    pub(crate) async fn submit(&self, session: &mut dyn Session) -> sqlx::Result<()> {
+        let Some(id) = self.insert(session).await?.pop() else { return Ok(()) };
+        let text = format!(
+            "a job was not submitted again, because its earlier run may have taken effect; see `handstamp dlq show {id}`, \
+             then replay or drop it"
+        );
+        Err(sqlx::Error::Encode(text.into()))
+    }
+
+    /// Stores the jobs. One that has a row already keeps it, and runs again if it has failed or was postponed. Returns the ids
+    /// of those that stay parked, because they may have taken effect.
+    pub(crate) async fn insert(&self, session: &mut dyn Session) -> sqlx::Result<Vec<String>> {
+        let mut in_doubt = Vec::new();
         for (consumer, jobs) in &self.0 {
             let mut rest = &jobs[..];
             while !rest.is_empty() {
@@ -77,9 +102,11 @@ impl NewJobs {
                     // It has no round trips to save.
                     Syntax::Sqlite => false,
                 };
-                if !(is_bulk && insert::insert_jobs(session, consumer, jobs).await?) {
+                if is_bulk && let Some(ids) = insert::insert_jobs(session, consumer, jobs).await? {
+                    in_doubt.extend(ids);
+                } else {
                     for job in jobs {
-                        insert_one(session, consumer, job).await?;
+                        in_doubt.extend(insert_one(session, consumer, job).await?);
                     }
                 }
                 rest = later;
@@ -89,34 +116,18 @@ impl NewJobs {
             }
             unattended::check(session, consumer).await?;
         }
-        Ok(())
+        Ok(in_doubt)
     }
 }
 
-/// Returns whether each of these digests has an open row. On SQLite, there is only one.
-pub(super) async fn are_open(
-    session: &mut dyn Session,
-    consumer: &str,
-    digests: &[u8],
-) -> sqlx::Result<bool> {
-    let find = match session.syntax() {
-        Syntax::Postgres => "SELECT * FROM handstamp.find_open($1, $2, $3)",
-        Syntax::Sqlite => {
-            r#"SELECT '' FROM handstamp.dead_letters
-               WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
-                 AND "offset" IS NULL AND closed_at IS NULL"#
-        }
-    };
-    session.has_rows(find, &[consumer.into(), DIRECT_SOURCE.into(), digests.into()]).await
-}
-
-async fn insert_one(session: &mut dyn Session, consumer: &str, job: &NewJob) -> sqlx::Result<()> {
+async fn insert_one(session: &mut dyn Session, consumer: &str, job: &NewJob) -> sqlx::Result<Vec<String>> {
     let identity = [consumer.into(), DIRECT_SOURCE.into(), job.digest[..].into()];
     for _ in 0..ATTEMPTS {
-        if insert::insert_job(session, consumer, job).await?
-            || are_open(session, consumer, &job.digest).await?
-        {
-            return Ok(());
+        if insert::insert_job(session, consumer, job).await? {
+            return Ok(Vec::new());
+        }
+        if let Some(in_doubt) = insert::resubmit(session, consumer, &job.digest).await? {
+            return Ok(in_doubt);
         }
         require_consumer(session, consumer).await?;
         if !insert::remove_closed_job(session, &identity).await? {

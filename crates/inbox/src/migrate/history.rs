@@ -62,6 +62,7 @@ macro_rules! include_migrations {
             "0042_callers"
             "0043_failed_jobs"
             "0044_small_guard"
+            "0045_resubmissions"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -87,7 +87,7 @@ async fn fire_on<DB: TransactionStore>(
             NewJob::new(NewEvent { event_id, topic: String::new(), key, payload, headers }, 0)?,
         );
     }
-    jobs.insert(&mut SqlxSession::<DB>(connection)).await.map(|()| fired)
+    jobs.insert(&mut SqlxSession::<DB>(connection)).await.map(|_| fired)
 }
 
 /// Returns the period of each timer that fits the batch, by its schedule's clock.

@@ -62,6 +62,9 @@ impl Job {
     ///
     /// That holds for as long as the consumer retains keys. A later job with the same id and another payload is a
     /// collision, which is parked unless the handler has `on_collision = skip`.
+    ///
+    /// Submitting a failed or postponed job again runs it. That returns an error instead if its external call may have taken
+    /// effect.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.record = self.record.map(|record| record.event_id(id));
         self

@@ -69,7 +69,7 @@ impl FollowUp {
             Recipient::Consumer(consumer) => {
                 let mut jobs = NewJobs::default();
                 jobs.push(consumer, NewJob::new(event, 0)?);
-                jobs.insert(session).await
+                jobs.submit(session).await
             }
             Recipient::Topic { destination, .. } => {
                 publish::publish(session, origin, &destination, &event).await
@@ -97,13 +97,18 @@ pub async fn submit_all(
     jobs: Vec<(Job, Option<Uuid>)>,
 ) -> sqlx::Result<Vec<String>> {
     let (mut rows, mut ids) = (NewJobs::default(), Vec::with_capacity(jobs.len()));
+    // No other transaction has a generated id.
+    let chosen = jobs.iter().filter(|(job, _)| job.record.as_ref().is_ok_and(Record::has_event_id)).count();
     for (Job { consumer, record }, derived_id) in jobs {
         let event = Recipient::Consumer(consumer.clone())
             .event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
         ids.push(event.event_id.clone());
         rows.push(consumer, NewJob::new(event, 0)?);
     }
-    rows.insert(session).await.map(|()| ids)
+    if chosen > 1 {
+        rows.reserve(session).await?;
+    }
+    rows.submit(session).await.map(|()| ids)
 }
 
 /// Cancels a timer, and returns whether it was still waiting.
