@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{insert, unattended, wakeups};
-use crate::db::{self, Session, Syntax, id_sequences};
-use crate::failure::{Failure, FailureKind};
+use crate::db::{self, Dialect, Session, SqlxSession, Syntax, id_sequences};
+use crate::failure::{Condition, Failure, FailureKind};
 use crate::waiting::{DIRECT_SOURCE, digest, key_hash, order_keys};
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
@@ -72,6 +72,26 @@ impl NewJobs {
             session.fetch("SELECT * FROM handstamp.reserve_jobs($1, $2)", &values).await?;
         }
         Ok(())
+    }
+
+    /// Inserts jobs without waiting long for a transaction that has submitted one of them. They then get rows of their own,
+    /// and the inbox applies only the first copy.
+    pub(crate) async fn insert_promptly<DB: Dialect>(
+        mut self,
+        connection: &mut DB::Connection,
+    ) -> sqlx::Result<()> {
+        if let (Syntax::Postgres, false) = (DB::SYNTAX, self.0.is_empty()) {
+            DB::run_script(connection, "SAVEPOINT jobs; SET LOCAL lock_timeout = '100ms'").await?;
+            match self.insert(&mut SqlxSession::<DB>(connection)).await {
+                Err(error) if Condition::of(&error) == Some(Condition::LockTimeout) => {}
+                inserted => return inserted.map(drop),
+            }
+            DB::run_script(connection, "ROLLBACK TO jobs").await?;
+            for job in self.0.values_mut().flatten() {
+                job.digest[16..].copy_from_slice(uuid::Uuid::now_v7().as_bytes());
+            }
+        }
+        self.insert(&mut SqlxSession::<DB>(connection)).await.map(drop)
     }
 
     /// Like [`Self::insert`], but tells the application of a job that cannot run again.

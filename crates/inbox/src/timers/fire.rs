@@ -69,7 +69,7 @@ pub async fn fire<DB: TransactionStore>(pool: &Pool<DB>, from: i64) -> Result<Ve
             publish::publish(session, origin, &destination, &event).timed::<DB>(STEP).await?;
         }
     }
-    jobs.insert(session).timed::<DB>(STEP).await?;
+    jobs.insert_promptly::<DB>(transaction.connection()).timed::<DB>(STEP).await?;
     transaction.commit().await?;
     Ok(due)
 }
