@@ -9,11 +9,11 @@ use crate::database::{self, Database};
 use crate::dlq::{LetterStates, attempts, event_key, job_page, job_state, last_error};
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
-use crate::printable::{lossless, lossless_headers, short_error};
+use crate::printable::{lossless, lossless_headers, one_line, short_error};
 use crate::utc::utc;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
-use handstamp_inbox::jobs::{self, CancelledJobs, JobRow};
+use handstamp_inbox::jobs::{self, CancelledJobs, JobFilter, JobRow};
 use handstamp_inbox::waiting::WaitingState;
 
 /// How many jobs `cancel` reads at a time.
@@ -44,6 +44,9 @@ impl Jobs {
 pub(super) struct ListJobs {
     /// Only this consumer
     consumer: Option<String>,
+    /// Only the jobs with this job key
+    #[arg(long)]
+    key: Option<String>,
     /// Maximum number of rows
     #[arg(long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
@@ -57,18 +60,21 @@ impl database::Command for ListJobs {
         if let Some(consumer) = &self.consumer {
             consumers::get(pool, consumer).await?;
         }
-        let mut found = jobs::list(pool, self.consumer.as_deref(), 0, self.limit.saturating_add(1)).await?;
+        let filter =
+            JobFilter { consumer: self.consumer.as_deref(), key: self.key.as_deref().map(str::as_bytes) };
+        let mut found = jobs::list(pool, filter, 0, self.limit.saturating_add(1)).await?;
         let more = found.len() > self.limit as usize;
         found.truncate(self.limit as usize);
         if self.json {
             return output::json(&found.iter().map(document).collect::<Vec<_>>());
         }
         let states = LetterStates::load(pool).await?;
-        let mut table = output::table(["id", "consumer", "since", "attempts", "state", "last error"]);
+        let mut table = output::table(["id", "consumer", "key", "since", "attempts", "state", "last error"]);
         for job in &found {
             table.add_row([
                 job.id.to_string(),
                 job.consumer.clone(),
+                job_key(job),
                 utc(job.parked_at),
                 attempts(job).to_string(),
                 states.describe_job(job).to_string(),
@@ -108,7 +114,8 @@ impl database::Command for ShowJob {
 
 /// Cancel jobs permanently
 ///
-/// A running handler is not interrupted, but its transaction rolls back.
+/// A running handler is not interrupted, but its transaction rolls back. A job that is making an external call is
+/// skipped and named.
 #[derive(Debug, Args)]
 pub(super) struct CancelJobs {
     /// Job IDs, from `jobs list`
@@ -117,6 +124,9 @@ pub(super) struct CancelJobs {
     /// Select all jobs of this consumer, except the failed ones
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
+    /// Select only its jobs with this job key
+    #[arg(long, requires = "consumer", conflicts_with = "ids")]
+    key: Option<String>,
     /// Apply the change instead of previewing it
     #[arg(long)]
     yes: bool,
@@ -142,9 +152,10 @@ impl CancelJobs {
             return Ok(ids);
         };
         consumers::get(pool, consumer).await?;
+        let filter = JobFilter { consumer: Some(consumer), key: self.key.as_deref().map(str::as_bytes) };
         let mut after = 0;
         loop {
-            let page = jobs::list(pool, Some(consumer), after, PAGE_SIZE).await?;
+            let page = jobs::list(pool, filter, after, PAGE_SIZE).await?;
             after = page.last().map_or(after, |job| job.id);
             ids.extend(page.iter().filter(|job| job.can_cancel()).map(|job| job.id));
             if page.len() < PAGE_SIZE as usize {
@@ -157,28 +168,66 @@ impl CancelJobs {
 impl database::Command for CancelJobs {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let ids = self.resolve(pool).await?;
-        let CancelledJobs { ids, may_have_acted } = if self.yes {
-            jobs::cancel(pool, ids).await?
+        let CancelledJobs { ids, may_have_acted, running } = if self.yes {
+            cancel(pool, ids).await?
         } else {
             CancelledJobs { ids, ..CancelledJobs::default() }
         };
         let selected = format!("{}: {}", count(ids.len(), "job"), output::ids(&ids));
         let text = match ids.len() {
-            0 => "no jobs to cancel".to_owned(),
+            0 if running.is_empty() => "no jobs to cancel".to_owned(),
+            0 => "cancelled no jobs".to_owned(),
             _ if !may_have_acted.is_empty() => format!(
                 "cancelled {selected}\nthe external calls of these jobs may have taken effect; check with the provider: {may_have_acted:?}"
             ),
             _ if self.yes => format!("cancelled {selected}"),
             _ => format!("would cancel {selected}. This cannot be undone; add --yes to confirm"),
         };
-        self.format.print(text, &json!({ "cancelled": self.yes, "jobs": ids, "may_have_acted": self.yes.then_some(may_have_acted) }))
+        let skipped = format!(
+            "skipped {}: {}; repeat the command when they have ended, or those that fail are retried",
+            count(running.len(), "running job"),
+            output::ids(&running)
+        );
+        let document = json!({
+            "cancelled": self.yes,
+            "jobs": ids,
+            "may_have_acted": self.yes.then_some(may_have_acted),
+            "running": self.yes.then_some(&running),
+        });
+        match (running.is_empty(), self.ids.is_empty()) {
+            (true, _) => self.format.print(text, &document),
+            (false, true) => self.format.print(format!("{text}\n{skipped}"), &document),
+            // A script that names a job must learn that it still runs.
+            (false, false) => self.format.print(text, &document).and(Err(CliError::failed(skipped))),
+        }
     }
+}
+
+async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJobs, CliError> {
+    let (bar, mut in_doubt) = (output::progress_bar("cancelling", ids.len() as u64), Vec::<i64>::new());
+    let observe = |batch: &CancelledJobs| {
+        bar.inc(batch.ids.len() as u64);
+        in_doubt.extend(&batch.may_have_acted);
+    };
+    let (result, done) = (jobs::cancel_observed(pool, ids, observe).await, bar.position());
+    bar.finish_and_clear();
+    result.map_err(|failure| match done {
+        0 => failure.into(),
+        _ => CliError::failed(format!(
+            "{failure}\n{done} jobs were cancelled, of which these may have taken effect: {in_doubt:?}; repeat the command for the rest"
+        )),
+    })
+}
+
+pub(crate) fn job_key(job: &JobRow) -> String {
+    one_line(&String::from_utf8_lossy(job.message_key.as_deref().unwrap_or_default()), 60)
 }
 
 fn document(job: &JobRow) -> Value {
     json!({
         "id": job.id,
         "consumer": job.consumer,
+        "key": job.message_key.as_deref().map(lossless),
         "event_id": job.event_key.as_deref().map(event_key),
         "state": job_state(job),
         "attempts": attempts(job),

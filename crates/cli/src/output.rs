@@ -91,3 +91,12 @@ pub(super) fn is_coloured() -> bool {
     let unwanted = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     io::stdout().is_terminal() && !unwanted
 }
+
+/// Returns a progress bar on standard error, which stays hidden unless that is a terminal.
+pub(crate) fn progress_bar(verb: &str, count: u64) -> indicatif::ProgressBar {
+    let style = indicatif::ProgressStyle::with_template(&format!(
+        "{verb} {{bar:30}} {{pos}}/{{len}} {{msg}} {{eta}}"
+    ));
+    indicatif::ProgressBar::new(count)
+        .with_style(style.unwrap_or_else(|_| indicatif::ProgressStyle::default_bar()))
+}

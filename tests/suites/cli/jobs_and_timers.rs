@@ -157,7 +157,7 @@ on_both! {
     }
 
     #[tokio::test]
-    async fn cancelling_is_atomic_and_names_calls_that_may_have_acted() {
+    async fn cancelling_skips_running_calls_and_names_those_that_may_have_acted() {
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);
         mark_dead(pool, 3, Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
@@ -173,10 +173,24 @@ on_both! {
             INSERT INTO handstamp.leases (effect, consumer, open_calls, locked_until, event_key, idempotency_key)
             SELECT event_key, consumer, 1, {later}, event_key, 'k' FROM handstamp.dead_letters WHERE id = 3")).await;
         let cancel = ["jobs", "cancel", "--consumer=charges", "--yes", "--json"];
-        assert!(cli.run(cancel).await.refused().contains("nothing was dropped"));
+        assert_eq!(cli.run(["jobs", "cancel", "3", "--yes"]).await.code, 1);
+        assert_eq!(cli.json(cancel).await, json!({ "cancelled": true, "jobs": [2, 4], "may_have_acted": [], "running": [3] }));
 
         fixture.execute("UPDATE handstamp.leases SET locked_until = NULL").await;
-        assert_eq!(cli.json(cancel).await, json!({ "cancelled": true, "jobs": [2, 3, 4], "may_have_acted": [3] }));
+        assert_eq!(cli.json(cancel).await, json!({ "cancelled": true, "jobs": [3], "may_have_acted": [3], "running": [] }));
+    }
+
+    #[tokio::test]
+    async fn jobs_are_listed_and_cancelled_by_key() {
+        let fixture = populated().await.unwrap();
+        let jobs = ["spring", "spring\x1b[2J", "spring"].map(|key| Job::untyped("charges", &1).key(key));
+        Outbox::without_relay().submit_all(&mut *fixture.pool.acquire().await.unwrap(), jobs).await.unwrap();
+        let listed = fixture.cli.json(["jobs", "list", "--key=spring", "--json"]).await;
+        assert_eq!(listed[0]["key"]["text"], "spring");
+        let cancelled = fixture.cli.json(["jobs", "cancel", "--consumer=charges", "--key=spring", "--yes", "--json"]).await;
+        assert_eq!(cancelled["jobs"], json!([listed[0]["id"], listed[1]["id"]]));
+        let left = fixture.cli.run(["jobs", "list"]).await.stdout;
+        assert!(left.matches("spring").count() == 1 && !left.contains('\x1b'), "{left}");
     }
 
     #[tokio::test]

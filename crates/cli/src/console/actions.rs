@@ -141,7 +141,11 @@ pub(super) async fn cancel_job<DB: Store>(
     if cancelled.ids.is_empty() && job.closed_at.is_none() {
         return Err(Page::error(
             StatusCode::CONFLICT,
-            "The job has failed or finished, so it was not cancelled.",
+            if cancelled.running.is_empty() {
+                "The job has failed or finished, so it was not cancelled."
+            } else {
+                "The job is running, so it was not cancelled."
+            },
         ));
     }
     let url = format!("/jobs/{id}");

@@ -27,8 +27,8 @@ pub(super) async fn list<DB: Store>(
 ) -> Result<Page, Page> {
     let selected = query.consumer.as_str();
     let consumers = consumers::list(&context.pool).await?;
-    let found =
-        jobs::list(&context.pool, (!selected.is_empty()).then_some(selected), 0, MAX_JOBS.into()).await?;
+    let filter = jobs::JobFilter { consumer: (!selected.is_empty()).then_some(selected), key: None };
+    let found = jobs::list(&context.pool, filter, 0, MAX_JOBS.into()).await?;
     let states = LetterStates::load(&context.pool).await?;
     let body = html! {
         h1 { "Jobs" }
@@ -41,10 +41,11 @@ pub(super) async fn list<DB: Store>(
         }
         @if !found.is_empty() {
             div.card.scroll { table.stacked {
-                thead { tr { @for name in ["ID", "Consumer", "State", "Since", "Attempts", "Last error"] { th { (name) } } } }
+                thead { tr { @for name in ["ID", "Consumer", "Key", "State", "Since", "Attempts", "Last error"] { th { (name) } } } }
                 tbody { @for job in &found { tr {
                     td data-label="ID" { a href={ "/jobs/" (job.id) } { (job.id) } }
                     td data-label="Consumer" { (job.consumer) }
+                    td.wrap data-label="Key" { (crate::jobs::job_key(job)) }
                     td data-label="State" { span.error[job.needs_operator()] { (states.describe_job(job)) } }
                     td data-label="Since" { (RelativeTime(job.parked_at)) }
                     td data-label="Attempts" { (attempts(job)) }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt as _;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 use sqlx::Pool;
 use tokio::time::{Instant, sleep};
@@ -157,11 +156,7 @@ async fn wait<DB: Store>(
     patience: Duration,
 ) -> Result<ReplayProgress, CliError> {
     let count = u64::try_from(plan.letters.len()).unwrap_or(u64::MAX);
-    let target =
-        if stderr().is_terminal() { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
-    let style = ProgressStyle::with_template("replaying {bar:30} {pos}/{len} {msg} {eta}")
-        .unwrap_or_else(|_| ProgressStyle::default_bar());
-    let bar = ProgressBar::with_draw_target(Some(count), target).with_style(style);
+    let bar = output::progress_bar("replaying", count);
     let mut progress = replays::progress(pool, &plan.letters).await?;
     let mut last_progress = Instant::now();
     while progress.waiting > 0 && last_progress.elapsed() < patience {

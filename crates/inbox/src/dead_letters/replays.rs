@@ -19,7 +19,7 @@ use crate::db::{
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use crate::waiting::versions::{self, VersionStore};
-use crate::waiting::{APPLIED_ELSEWHERE, DROPPED, REPLAYED, STALE, STOPPED, transitions};
+use crate::waiting::{APPLIED_ELSEWHERE, REPLAYED, STALE, STOPPED, transitions};
 
 /// The reasons whose dead letters are closed once their key is applied. Excludes `collision`, whose key is applied from
 /// the start, and handlers that ended their transaction, whose key may be.
@@ -349,38 +349,39 @@ pub async fn drop_letters<DB: VersionStore>(
     selection: &Selection,
 ) -> Result<Vec<i64>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let dropped = drop_in::<DB>(transaction.connection(), selection).await?;
+    let connection = transaction.connection();
+    let mut dropped = Vec::new();
+    for ids in open_ids::<DB>(connection, selection).await?.chunks(DROP_BATCH) {
+        transitions::lock_for_closing::<DB>(connection, ids).await?;
+        // The rows are locked now, so no further call can begin.
+        let called = calls::with_calls::<DB>(connection, ids, calls::OpenCalls::InProgress).await?;
+        if let Some(letter) = called.first() {
+            let text = format!(
+                "dead letter {letter} has an external call in progress, so nothing was dropped; retry when its \
+             lease expires"
+            );
+            return Err(Failure::new(FailureKind::Configuration, text));
+        }
+        dropped.extend(drop_locked::<DB>(connection, ids).await?);
+    }
+    record::<DB>(connection, "dlq drop", selection, &dropped).await?;
     transaction.commit().await.map(|()| dropped)
 }
 
-/// Like [`drop_letters`], in the caller's transaction.
-pub(crate) async fn drop_in<DB: VersionStore>(
+/// How many rows one statement drops.
+pub(crate) const DROP_BATCH: usize = 500;
+
+/// Drops rows that the transaction has locked, and returns those that were open.
+pub(crate) async fn drop_locked<DB: VersionStore>(
     connection: &mut DB::Connection,
-    selection: &Selection,
+    ids: &[i64],
 ) -> Result<Vec<i64>, Failure> {
-    let selected = open_ids::<DB>(connection, selection).await?;
-    let mut dropped = Vec::new();
-    for id in selected {
-        if transitions::close::<DB>(connection, id, DROPPED).await? {
-            versions::skip_dropped::<DB>(connection, id).await?;
-            dropped.push(id);
-        }
-    }
-    // The rows are locked now, so no further call can begin.
-    let called = calls::with_calls::<DB>(connection, &dropped, calls::OpenCalls::InProgress).await?;
-    if let Some(letter) = called.first() {
-        let text = format!(
-            "dead letter {letter} has an external call in progress, so nothing was dropped; retry when its \
-             lease expires"
-        );
-        return Err(Failure::new(FailureKind::Configuration, text));
-    }
-    calls::drop_calls::<DB>(connection, &dropped).await?;
-    record::<DB>(connection, "dlq drop", selection, &dropped).await?;
-    Ok(dropped)
+    let dropped = transitions::drop_rows::<DB>(connection, ids).await?;
+    versions::skip_dropped::<DB>(connection, &dropped).await?;
+    calls::drop_calls::<DB>(connection, &dropped).await.map(|()| dropped)
 }
 
-async fn record<DB: TransactionStore>(
+pub(crate) async fn record<DB: TransactionStore>(
     connection: &mut DB::Connection,
     action: &str,
     selection: &Selection,

@@ -1,39 +1,50 @@
-//! Lists and cancels jobs for operators.
+//! Lists jobs for operators.
 
 use sqlx::Pool;
 
 use super::JobRow;
-use crate::calls;
-use crate::db::{Timed as _, acquire, expand, sql};
-use crate::dead_letters::{self, Selection, replays};
+use crate::db::{Timed as _, expand, prepare_search, sql};
+use crate::dead_letters;
 use crate::failure::{Failure, FailureKind};
-use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
-use crate::waiting::versions::VersionStore;
-use crate::waiting::{DIRECT_SOURCE, ROW, WaitingRow, transitions};
+use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
+use crate::waiting::{DIRECT_SOURCE, ROW, WaitingRow};
 
-/// How many jobs, with their payloads, a cancellation holds in memory.
-const PAGE_SIZE: usize = 500;
+/// Selects the jobs that match every field that is set.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct JobFilter<'a> {
+    pub consumer: Option<&'a str>,
+    pub key: Option<&'a [u8]>,
+}
 
 /// Returns the oldest jobs, including failed ones, with ids above `after`.
 pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
-    consumer: Option<&str>,
+    filter: JobFilter<'_>,
     mut after: i64,
     limit: u32,
 ) -> Result<Vec<JobRow>, Failure> {
     let mut jobs = Vec::new();
     // Only the decoded headers tell a job from another stored message.
     while jobs.len() < limit as usize {
-        let page: Vec<WaitingRow> = sql(expand!("{select_rows} WHERE (d.reason = 'stored' OR d.was_stored) AND d.source = $1 AND d.closed_at IS NULL
-               AND ($2::text IS NULL OR c.name = $2) AND d.id > $3
-             ORDER BY d.id LIMIT $4", ROW))
-        .bind(DIRECT_SOURCE)
-        .bind(consumer)
-        .bind(after)
-        .bind(i64::from(limit))
-        .fetch_all(&mut *acquire(pool).await?)
-        .timed::<DB>("reading jobs")
-        .await?;
+        let statement = sql(expand!(
+            "-- :source, :consumer, :key, :after, :limit
+             {select_rows} WHERE d.id > :after
+               AND ((d.reason = 'stored' OR d.was_stored) AND d.source = :source AND d.closed_at IS NULL
+                    AND (:consumer::text IS NULL OR c.name = :consumer) AND (:key::bytea IS NULL OR d.message_key = :key)) IS TRUE
+             ORDER BY d.id LIMIT :limit", ROW));
+        let statement = statement
+            .bind(DIRECT_SOURCE)
+            .bind(filter.consumer)
+            .bind(filter.key)
+            .bind(after)
+            .bind(i64::from(limit));
+        let read = async {
+            let mut transaction = begin_reading(pool).await?;
+            prepare_search::<DB>(&mut transaction).await?;
+            let page: Vec<WaitingRow> = statement.fetch_all(&mut *transaction).await?;
+            transaction.commit().await.map(|()| page)
+        };
+        let page = read.timed_by(HOUSEKEEPING, "reading jobs").await?;
         let Some(last) = page.last() else { break };
         after = last.id;
         jobs.extend(page.into_iter().filter_map(JobRow::of));
@@ -53,39 +64,4 @@ pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<JobR
         Err(failure) => return Err(failure),
     };
     Err(Failure::new(FailureKind::Configuration, text))
-}
-
-/// The result of [`cancel`].
-#[derive(Debug, Default)]
-pub struct CancelledJobs {
-    pub ids: Vec<i64>,
-    /// Those with an external call whose outcome is unknown. No other report lists such a call afterwards.
-    pub may_have_acted: Vec<i64>,
-}
-
-/// Drops those of these jobs that pass [`JobRow::can_cancel`], in one transaction.
-pub async fn cancel<DB: VersionStore>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJobs, Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let connection = transaction.connection();
-    // A worker could otherwise park a job between the check and the drop.
-    transitions::lock_for_closing::<DB>(connection, &ids).await?;
-    let mut selection = Selection::default();
-    for page in ids.chunks(PAGE_SIZE) {
-        let jobs: Vec<WaitingRow> = sql(expand!("{select_rows} WHERE d.id {in $1}", ROW))
-            .bind_list(page)
-            .fetch_all(connection)
-            .timed::<DB>("reading jobs")
-            .await?;
-        selection
-            .letters
-            .extend(jobs.into_iter().filter_map(JobRow::of).filter(JobRow::can_cancel).map(|job| job.id));
-    }
-    let mut cancelled = CancelledJobs::default();
-    // A selection without ids matches every row.
-    if !selection.letters.is_empty() {
-        cancelled.ids = replays::drop_in::<DB>(connection, &selection).await?;
-        cancelled.may_have_acted =
-            calls::with_calls::<DB>(connection, &cancelled.ids, calls::OpenCalls::All).await?;
-    }
-    transaction.commit().await.map(|()| cancelled)
 }

@@ -1,6 +1,7 @@
 //! Jobs: messages that the application writes in its own transaction.
 
-pub mod admin;
+mod admin;
+mod cancellation;
 mod insert;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
@@ -9,6 +10,7 @@ pub(crate) mod submit;
 pub mod unattended;
 mod wakeups;
 
-pub use self::admin::{CancelledJobs, cancel, list, show};
+pub use self::admin::{JobFilter, list, show};
+pub use self::cancellation::{CancelledJobs, cancel, cancel_observed};
 pub use self::row::JobRow;
 pub use self::wakeups::listen;

@@ -102,8 +102,10 @@ pub(crate) async fn lock_all<DB: TransactionStore>(
 ) -> Result<Vec<LockedKey>, Failure> {
     let step = "locking a message key";
     let keys: Vec<(i16, Vec<u8>)> = sql("
-        SELECT DISTINCT consumer, order_key FROM handstamp.dead_letters
-        WHERE id {in $1} AND (order_key IS NOT NULL AND closed_at IS NULL) IS TRUE ORDER BY order_key")
+        SELECT DISTINCT consumer, order_key FROM handstamp.dead_letters d
+        WHERE id {in $1} AND (closed_at IS NULL) IS TRUE
+          AND (SELECT true FROM handstamp.blocked b WHERE b.consumer = d.consumer AND b.order_key = d.order_key)
+        ORDER BY order_key")
     .persistent(false)
     .bind_list(ids)
     .fetch_all(connection)

@@ -47,7 +47,7 @@ async fn jobs_submitted_together_equal_those_submitted_alone() {
         for jobs in jobs().collect::<Vec<_>>().chunks(size) {
             submit_all(&database, jobs.to_vec()).await.unwrap();
         }
-        let mut rows = jobs::list(&database.pool, None, 0, 100).await.unwrap();
+        let mut rows = jobs::list(&database.pool, jobs::JobFilter::default(), 0, 100).await.unwrap();
         rows.sort_by(|one, other| one.consumer.cmp(&other.consumer));
         let rows = rows.into_iter().map(|row| {
             (

@@ -127,6 +127,7 @@ async fn a_cancellation_leaves_only_running_calls_and_locked_rows() {
 
     let cancelled = jobs::cancel(&database.pool, (1..=1_203).collect()).await.unwrap();
     assert_eq!(cancelled.ids, (5..=1_203).collect::<Vec<_>>());
+    assert_eq!(cancelled.running, [1, 2, 3, 4]);
     campaign.provider.answer.notify_waiters();
     until_count(database, "effect", 3).await;
     worker.stop().await.unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::db::{ConsumerId, Syntax, Timed as _, expand, seconds, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
+use crate::waiting::may_run::MAY_RUN;
 use crate::waiting::{STOPPED, order_keys};
 
 /// Closes applied messages, each with its outcome. Returns `false` if one was already closed.
@@ -54,30 +55,43 @@ pub(crate) async fn close_applied<DB: TransactionStore>(
     .map(|_| true)
 }
 
-/// Closes one message, and queues its successor or unblocks its order key. Returns `false` if it was already closed.
-pub(crate) async fn close<DB: TransactionStore>(
+/// Closes those of these rows that are open, without applying them, and returns their ids. Queues their successors, or unblocks
+/// their order keys.
+pub(crate) async fn drop_rows<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    id: i64,
-    outcome: &str,
-) -> Result<bool, Failure> {
-    let locked = order_keys::lock::<DB>(connection, id).await?;
-    let was_open = rows::<DB>(connection, &[id], outcome).await?;
-    // No worker follows this key, so the next row needs a new due time for a scan to find it soon.
+    ids: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    let step = "closing waiting messages";
+    let locked = order_keys::lock_all::<DB>(connection, ids).await?;
+    let mut dropped: Vec<i64> = sql("
+        UPDATE handstamp.dead_letters SET closed_at = {now}, outcome = 'dropped', replay_at = NULL
+        WHERE id {in $1} AND (closed_at IS NULL) IS TRUE RETURNING id")
+    .persistent(false)
+    .bind_list(ids)
+    .fetch_all(connection)
+    .timed::<DB>(step)
+    .await?;
+    // No worker follows these keys, so each first row needs a new due time for a scan to find it soon.
+    let heads: Vec<Option<i64>> = sql(expand!(
+        "SELECT {lowest_of_key k.consumer, k.order_key, 0}
+         FROM (SELECT DISTINCT consumer, order_key FROM handstamp.dead_letters WHERE id {in $1}) AS k",
+        MAY_RUN
+    ))
+    .persistent(false)
+    .bind_list(&dropped)
+    .fetch_all(connection)
+    .timed::<DB>(step)
+    .await?;
     sql("
         UPDATE handstamp.dead_letters SET replay_at = {statement_time}
-        WHERE id = (SELECT (SELECT b.id FROM handstamp.dead_letters b
-                            WHERE b.consumer = d.consumer AND (b.order_key, b.id) > (d.order_key, d.id)
-                              AND b.order_key <= d.order_key AND b.closed_at IS NULL
-                            ORDER BY b.order_key, b.id LIMIT 1)
-                    FROM handstamp.dead_letters d WHERE d.id = $1 AND d.order_key IS NOT NULL)
-          AND (replay_at <= {now} AND taken = 0) IS TRUE")
-    .persistent(false)
-    .bind(id)
-    .execute(connection)
-    .timed::<DB>("closing a dead letter")
-    .await?;
-    order_keys::release::<DB>(connection, locked).await?;
-    Ok(was_open)
+        WHERE id {in $1} AND id IN (SELECT id FROM handstamp.dead_letters
+                                    WHERE id {in $1} AND (replay_at <= {now} AND taken = 0) IS TRUE {FOR UPDATE SKIP LOCKED})")
+    .persistent(false).bind_list(heads.into_iter().flatten().collect::<Vec<_>>()).execute(connection).timed::<DB>(step).await?;
+    for key in locked {
+        order_keys::release::<DB>(connection, Some(key)).await?;
+    }
+    dropped.sort_unstable();
+    Ok(dropped)
 }
 
 /// Returns whether all rows were open. A stored message is deleted once it is applied.

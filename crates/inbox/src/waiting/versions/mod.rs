@@ -156,23 +156,23 @@ fn advance(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
     due
 }
 
-/// Advances a sequence past a dropped row, if its version was next.
+/// Advances sequences past dropped rows whose versions were next.
 pub async fn skip_dropped<DB: VersionStore>(
     connection: &mut DB::Connection,
-    letter: i64,
+    ids: &[i64],
 ) -> Result<(), Failure> {
-    let place: Option<(i16, Vec<u8>)> = sql("
-        SELECT consumer, entity FROM handstamp.dead_letters WHERE id = $1 AND entity IS NOT NULL")
-    .bind(letter)
-    .fetch_optional(connection)
-    .timed::<DB>("skipping a dead letter's version")
-    .await?;
-    let Some((consumer, entity)) = place else { return Ok(()) };
-    let consumer = ConsumerId(consumer);
-    // The entity's row has existed since the message was parked.
-    let Some(last) = hold::<DB>(connection, consumer, &entity, None).await? else { return Ok(()) };
-    let versions = Versions::Sequence { first: 0, gaps: OnGap::Buffer };
-    raise::<DB>(connection, consumer, versions, Reached::from([(entity, last)])).await
+    let entities: Vec<(i16, Vec<u8>)> = sql("
+        SELECT consumer, entity FROM handstamp.dead_letters WHERE id {in $1} AND (entity IS NOT NULL) IS TRUE ORDER BY id")
+    .persistent(false).bind_list(ids).fetch_all(connection).timed::<DB>("skipping a dead letter's version").await?;
+    for (consumer, entity) in entities {
+        let (consumer, versions) =
+            (ConsumerId(consumer), Versions::Sequence { first: 0, gaps: OnGap::Buffer });
+        // The entity's row has existed since the message was parked.
+        if let Some(last) = hold::<DB>(connection, consumer, &entity, None).await? {
+            raise::<DB>(connection, consumer, versions, Reached::from([(entity, last)])).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Locks an entity until the transaction ends and returns its version. A new entity begins at `start`.
