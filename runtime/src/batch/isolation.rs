@@ -92,6 +92,10 @@ impl<'a> Permit<'a> {
         let Some(suspect) = suspect else {
             return (slot.await, Self { gate: Either::Right(GATE.read().await), suspect: None });
         };
+        if suspect.crashes.must_stay_alone() {
+            *suspect.is_alone.lock().await = true;
+            return (slot.await, Self { gate: Either::Left(GATE.write().await), suspect: None });
+        }
         let (place, slot) = (suspect.isolation.places.acquire().await.ok(), slot.await);
         let alone = tokio::select! {
             biased;
@@ -104,9 +108,12 @@ impl<'a> Permit<'a> {
         (slot, Self { gate, suspect: Some(suspect).zip(place) })
     }
 
-    /// Runs a batch. It may take hours, so after a minute it keeps no other waiting.
+    /// Runs a batch. It may take hours, so after a minute it keeps no other waiting, unless it must stay alone.
     pub(super) async fn run<T>(self, batch: impl Future<Output = T>) -> T {
         let Self { gate, suspect } = self;
+        if let (Either::Left(_), None) = (&gate, &suspect) {
+            return batch.await;
+        }
         let (mut batch, (suspect, place)) = (pin!(batch), suspect.unzip());
         let leave = async move {
             let (overdue, mut gate) = (sleep(MAX_ISOLATION.into()), Some(gate));
@@ -141,12 +148,16 @@ mod tests {
 
     use super::*;
 
-    /// Counts the marks that would blame a message alone.
+    /// Counts the marks that would blame a message alone. The flag says whether it must stay alone.
     #[derive(Default)]
-    struct Marks(AtomicUsize);
+    struct Marks(AtomicUsize, bool);
 
     #[async_trait]
     impl CrashStore for Marks {
+        fn must_stay_alone(&self) -> bool {
+            self.1
+        }
+
         async fn mark(&self) -> Result<(), Failure> {
             self.0.fetch_add(1, Relaxed);
             Ok(())
@@ -188,5 +199,11 @@ mod tests {
         assert_eq!(tokio::join!(suspects, other).1.as_secs(), 60);
         assert_eq!(marks.0.load(Relaxed), 6);
         assert_eq!(started.elapsed().as_secs() / 60, 4);
+
+        let (marks, started) = (Marks(AtomicUsize::new(0), true), Instant::now());
+        let record = Suspect::new(&marks);
+        let ((), permit) = Permit::acquire(Some(&record), async {}).await;
+        let other = async { Permit::acquire(None, async {}).await.1.run(async { started.elapsed() }).await };
+        assert_eq!(tokio::join!(permit.run(sleep(Duration::from_secs(90))), other).1.as_secs(), 90);
     }
 }

@@ -41,7 +41,12 @@ pub(crate) trait CrashStore: Sync {
     /// Returns whether no other batch may run, so that a crash is attributed to these messages only.
     fn is_isolated(&self) -> bool;
 
-    /// Completes once other batches may run beside an isolated one that takes long.
+    /// Returns whether that holds however long isolated batches take.
+    fn must_stay_alone(&self) -> bool {
+        false
+    }
+
+    /// Records that other batches now run beside an isolated one.
     async fn end_isolation(&self) {}
 }
 

@@ -144,9 +144,9 @@ impl<DB: Store> CrashStore for RowCrashes<'_, DB> {
         true
     }
 
-    /// A progress row cannot record that its suspect ran beside others, so a suspect stays alone until its timeout.
-    async fn end_isolation(&self) {
-        std::future::pending::<()>().await;
+    /// A progress row cannot record that a crash may have had another cause. The log scheduler limits its own isolation.
+    fn must_stay_alone(&self) -> bool {
+        true
     }
 }
 
