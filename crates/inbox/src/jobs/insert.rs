@@ -134,8 +134,9 @@ pub(super) async fn resubmit(
     const JOB: Fragments = &[(
         "is_open_job",
         r#"consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = 'apply' AND payload_digest = $2
-           AND "offset" IS NULL AND closed_at IS NULL"#,
-    )];
+           AND "offset" IS NULL AND closed_at IS NULL"#), ("needs_operator", "replay_at IS NULL AND (
+            reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error IS NOT DISTINCT FROM 'stopped by an operator'
+            OR (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0))")];
     let values = [consumer.into(), digests.into()];
     // An empty text says that all are open.
     let mut open = match session.syntax() {
@@ -146,16 +147,14 @@ pub(super) async fn resubmit(
         Syntax::Sqlite => {
             let update = expand!(
                 "UPDATE handstamp.dead_letters
-                 SET replay_at = {now}, taken = 0, replay_error = NULL, reason = iif(replay_at IS NULL, 'stored', reason),
-                     attempts = iif(replay_at IS NULL, 0, attempts), retrying_since = iif(replay_at IS NULL, NULL, retrying_since)
-                 WHERE {is_open_job} AND (replay_at IS NULL OR taken = 0 AND replay_at > {now})
-                   AND reason NOT IN ('unknown', 'transaction_ended_by_handler', 'collision', 'early', 'blocked')",
+                 SET replay_at = {now}, reason = 'stored', attempts = 0, taken = 0, replay_error = NULL, retrying_since = NULL
+                 WHERE {is_open_job} AND (replay_at IS NULL OR taken + attempts = 0 AND replay_at > {now})
+                   AND reason NOT IN ('collision', 'early', 'blocked') AND NOT ({needs_operator})",
                 JOB
             );
             session.fetch(update, &values).await?;
             let find = expand!(
-                "SELECT CAST(id AS TEXT) FROM handstamp.dead_letters
-                 WHERE {is_open_job} AND replay_at IS NULL AND reason IN ('unknown', 'transaction_ended_by_handler')
+                "SELECT CAST(id AS TEXT) FROM handstamp.dead_letters WHERE {is_open_job} AND {needs_operator}
                  UNION ALL SELECT '' FROM handstamp.dead_letters WHERE {is_open_job}",
                 JOB
             );

@@ -68,44 +68,62 @@ impl NewJobs {
         for (consumer, jobs) in &self.0 {
             let mut digests: Vec<_> = jobs.iter().map(|job| job.digest).collect();
             digests.sort_unstable();
-            let values = [consumer.as_str().into(), digests.as_flattened().into()];
-            session.fetch("SELECT * FROM handstamp.reserve_jobs($1, $2)", &values).await?;
+            for digests in digests.chunks(MAX_JOBS) {
+                let values = [consumer.as_str().into(), digests.as_flattened().into()];
+                session.fetch("SELECT * FROM handstamp.reserve_jobs($1, $2)", &values).await?;
+            }
         }
         Ok(())
     }
 
-    /// Inserts jobs without waiting long for a transaction that has submitted one of them. They then get rows of their own,
-    /// and the inbox applies only the first copy.
+    /// Inserts jobs without waiting long for a transaction that has submitted one of them. That job then gets a second row,
+    /// and the inbox applies only one.
     pub(crate) async fn insert_promptly<DB: Dialect>(
-        mut self,
+        self,
         connection: &mut DB::Connection,
     ) -> sqlx::Result<()> {
-        if let (Syntax::Postgres, false) = (DB::SYNTAX, self.0.is_empty()) {
-            DB::run_script(connection, "SAVEPOINT jobs; SET LOCAL lock_timeout = '100ms'").await?;
-            match self.insert(&mut SqlxSession::<DB>(connection)).await {
-                Err(error) if Condition::of(&error) == Some(Condition::LockTimeout) => {}
-                inserted => return inserted.map(drop),
-            }
-            DB::run_script(connection, "ROLLBACK TO jobs").await?;
-            for job in self.0.values_mut().flatten() {
-                job.digest[16..].copy_from_slice(uuid::Uuid::now_v7().as_bytes());
+        if self.0.is_empty() || self.try_insert::<DB>(connection).await? {
+            return Ok(());
+        }
+        for (consumer, jobs) in self.0 {
+            for job in jobs {
+                let mut one = Self([(consumer.clone(), vec![job])].into());
+                if !one.try_insert::<DB>(connection).await? {
+                    for job in one.0.values_mut().flatten() {
+                        job.digest[16..].copy_from_slice(uuid::Uuid::now_v7().as_bytes());
+                    }
+                    one.insert(&mut SqlxSession::<DB>(connection)).await?;
+                }
             }
         }
-        self.insert(&mut SqlxSession::<DB>(connection)).await.map(drop)
+        Ok(())
+    }
+
+    /// Returns `false`, and inserts nothing, if it meets a lock.
+    async fn try_insert<DB: Dialect>(&self, connection: &mut DB::Connection) -> sqlx::Result<bool> {
+        if let Syntax::Postgres = DB::SYNTAX {
+            DB::run_script(connection, "SAVEPOINT jobs; SET LOCAL lock_timeout = '10ms'").await?;
+        }
+        match self.insert(&mut SqlxSession::<DB>(connection)).await {
+            Err(error) if Condition::of(&error) == Some(Condition::LockTimeout) => {
+                DB::run_script(connection, "ROLLBACK TO jobs").await.map(|()| false)
+            }
+            inserted => inserted.map(|_| true),
+        }
     }
 
     /// Like [`Self::insert`], but tells the application of a job that cannot run again.
     pub(crate) async fn submit(&self, session: &mut dyn Session) -> sqlx::Result<()> {
         let Some(id) = self.insert(session).await?.pop() else { return Ok(()) };
         let text = format!(
-            "a job was not submitted again, because its earlier run may have taken effect; see `handstamp dlq show {id}`, \
-             then replay or drop it"
+            "a job was not submitted again, because its earlier run may have taken effect or an operator stopped it; see \
+             `handstamp dlq show {id}`, then replay or drop it"
         );
         Err(sqlx::Error::Encode(text.into()))
     }
 
     /// Stores the jobs. One that has a row already keeps it, and runs again if it has failed or was postponed. Returns the ids
-    /// of those that stay parked, because they may have taken effect.
+    /// of those that only an operator may run again.
     pub(crate) async fn insert(&self, session: &mut dyn Session) -> sqlx::Result<Vec<String>> {
         let mut in_doubt = Vec::new();
         for (consumer, jobs) in &self.0 {

@@ -170,6 +170,19 @@ async fn submissions_in_opposite_orders_do_not_deadlock() {
 }
 
 #[tokio::test]
+async fn a_resubmission_overrides_neither_a_backoff_nor_an_operator() {
+    let jobs = || vec![job("quick").id("a"), job("quick").id("b")];
+    let campaign = Campaign::of(jobs()).await;
+    let database = &campaign.database;
+    execute(database, "UPDATE {dead_letters} SET attempts = 3, replay_at = now() + interval '1 hour'").await;
+    campaign.submit(jobs()).await.unwrap();
+    assert_eq!(number(database, "SELECT count(*) FROM {dead_letters} WHERE replay_at > now()").await, 2);
+    execute(database, "UPDATE {dead_letters} SET replay_at = NULL, replay_error = 'stopped by an operator'")
+        .await;
+    assert!(campaign.submit(jobs()).await.unwrap_err().to_string().contains("an operator stopped it"));
+}
+
+#[tokio::test]
 async fn resubmitting_a_call_that_may_have_acted_is_an_error() {
     let unanswered = || job("unanswered").id("a");
     let campaign = Campaign::of(vec![unanswered()]).await;
