@@ -3,8 +3,10 @@
 use axum::handler::Handler as _;
 use handstamp::testing::MemoryQueue;
 use handstamp::{
-    BoxError, Inbox, Kafka, Message, Outbox, Signature, Worker, apply, idempotent, reject, webhook,
+    BoxError, Inbox, Job, Kafka, Message, Outbox, Signature, Worker, apply, idempotent, reject, webhook,
 };
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::waiting::transitions::mark_dead;
 use handstamp_ops::Intervals;
 use handstamp_tests::{PrivateKafka, TestTopic};
 use serde_json::json;
@@ -93,6 +95,65 @@ on_both! {
     async fn job(_: &mut Inbox<Db>) -> Result<(), BoxError> {
         tokio::task::yield_now().await;
         Err(reject("not now").into())
+    }
+
+    /// Submits a job for each key, and parks the first after five attempts.
+    async fn with_failed_job(keys: &[&str]) -> anyhow::Result<Fixture<Db>> {
+        let fixture = Fixture::<Db>::new().await;
+        // This registers the consumer and takes id 1.
+        apply::<job>(&fixture.pool, &event("unrelated")).await?;
+        let (outbox, mut transaction) = (Outbox::without_relay(), fixture.pool.begin().await?);
+        for key in keys {
+            outbox.submit(&mut transaction, Job::untyped("jobs", &0).key(*key)).await?;
+        }
+        transaction.commit().await?;
+        mark_dead(&fixture.pool, 2, Reason::Failed, "timeout", 5, None, true).await?;
+        Ok(fixture)
+    }
+
+    #[tokio::test]
+    async fn a_dead_letter_counts_the_jobs_that_it_blocks_and_they_name_it() {
+        let fixture = with_failed_job(&["news", "news", "news", "other", "other"]).await.unwrap();
+        let cli = &fixture.cli;
+        let (blocks, blocked) = ("blocks 2 jobs", "waiting, blocked by dead letter 2");
+        for (command, phrase, times) in [
+            ("dlq list", blocks, 1),
+            ("dlq show 2", blocks, 1),
+            ("jobs show 2", blocks, 1),
+            ("jobs list", blocked, 2),
+            ("jobs show 4", blocked, 1),
+            ("stats", "2 jobs", 1),
+            ("doctor", "dead letter 2 blocks 2 jobs", 1),
+        ] {
+            let text = cli.run_with(command.split(' ')).await.stdout;
+            let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+            assert_eq!(text.matches(phrase).count(), times, "{command}: {text}");
+        }
+        let jobs = cli.json(["jobs", "list", "--json"]).await;
+        let links = [0, 1, 2, 3, 4].map(|index| [&jobs[index]["blocks"], &jobs[index]["blocked_by"]]);
+        assert_eq!(json!(links), json!([[2, null], [0, 2], [0, 2], [0, null], [0, null]]));
+        assert_eq!(cli.json(["dlq", "show", "2", "--json"]).await["blocks"], 2);
+        assert_eq!(cli.json(["stats", "--json"]).await[0]["blocked_messages"], 2);
+
+        let console = ConsoleServer::start(&fixture.url, &[]).await;
+        for (path, phrase) in [("/", "2 jobs blocked"), ("/letters", blocks), ("/jobs", blocked), ("/jobs/4", blocked)] {
+            console.wait_for(path, &[phrase]).await;
+        }
+        console.stop().await;
+
+        cli.run(["dlq", "drop", "2", "--yes"]).await.done();
+        assert!(!cli.run(["jobs", "list"]).await.done().contains("block"));
+        assert_eq!(cli.json(["stats", "--json"]).await[0]["blocked_messages"], 0);
+    }
+
+    #[tokio::test]
+    async fn both_lists_count_retries_as_attempts() {
+        let fixture = with_failed_job(&["news"]).await.unwrap();
+        fixture.execute("UPDATE handstamp.dead_letters SET replays = 8 WHERE id = 2").await;
+        for group in ["dlq", "jobs"] {
+            let table = fixture.cli.run([group, "list"]).await;
+            assert!(table.done().contains(" 13 "), "{table:?}");
+        }
     }
 
     #[tokio::test]

@@ -9,9 +9,11 @@ use axum::http::{Request, StatusCode};
 use handstamp::source::{Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp::testing::{MemoryQueue, MemorySource};
 use handstamp::{
-    BoxError, EventId, Health, Message, Outbox, Problem, Signature, Source, Warning, Worker, WorkerBuilder,
-    apply, apply_in, idempotent, reject, webhook,
+    BoxError, EventId, Health, Job, Message, Outbox, Problem, Signature, Source, Warning, Worker,
+    WorkerBuilder, apply, apply_in, idempotent, reject, webhook,
 };
+use handstamp_inbox::consumers;
+use handstamp_inbox::waiting::backlog;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use sqlx::{PgConnection, PgPool, Postgres};
@@ -46,6 +48,7 @@ handler!(late, "outcomes-late", attempts = 1, retry_for = "1 hour");
 handler!(by_key, "outcomes-by-key", order = key);
 handler!(called, "outcomes-called");
 handler!(stalled, "outcomes-stalled");
+handler!(campaign, "outcomes-campaign");
 handler!(stored, "outcomes-stored", mode = stored, workers = 1);
 handler!(one_subject, "outcomes-subject", mode = stored);
 
@@ -267,6 +270,40 @@ async fn a_stored_consumer_whose_only_key_is_blocked_is_not_ready() {
     fixture.execute("DELETE FROM handstamp.dead_letters WHERE reason = 'rejected'").await;
     until_problems(&health, <[_]>::is_empty).await;
     running.stop().await.unwrap();
+}
+
+/// Submits the jobs `first` and five more, all with one key.
+async fn blocked_jobs_only_warn(first: &[&str]) -> anyhow::Result<()> {
+    let fixture = MetricsFixture::new().await;
+    let (health, running) = start(Worker::builder(fixture.pool.clone()).consume_enqueued::<campaign>()).await;
+    let (outbox, mut transaction) = (Outbox::without_relay(), fixture.pool.begin().await?);
+    for id in first.iter().chain(&["a", "b", "c", "d", "e"]) {
+        outbox.submit(&mut transaction, Job::untyped("outcomes-campaign", &0).id(*id).key("news")).await?;
+    }
+    transaction.commit().await?;
+    let until_warned = async |expected: bool| {
+        eventually(SOON, async || {
+            let warnings = health.report().warnings;
+            let is_warned = warnings.iter().any(|warning| warning.to_string().contains("blocks later"));
+            ensure!(is_warned == expected, "{warnings:?}");
+            Ok(())
+        })
+        .await;
+    };
+    until_warned(true).await;
+    let consumer = consumers::get(&fixture.pool, "outcomes-campaign").await?;
+    let sample = backlog::sample(&fixture.pool, consumer.id).await?.backlog;
+    ensure!(sample.obstructed == 5 && sample.obstructed_within.is_none(), "readiness would end: {sample:?}");
+    fixture.execute("DELETE FROM handstamp.dead_letters WHERE reason = 'rejected'").await;
+    until_warned(false).await;
+    running.stop().await.expect("a clean stop");
+    Ok(())
+}
+
+#[tokio::test]
+async fn blocked_jobs_are_a_warning_whenever_they_arrived() {
+    blocked_jobs_only_warn(&["reject"]).await.unwrap();
+    blocked_jobs_only_warn(&["good", "reject"]).await.unwrap();
 }
 
 #[tokio::test]
