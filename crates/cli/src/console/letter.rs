@@ -11,7 +11,7 @@ use super::contents::{excerpt, header_rows, payload_view};
 use super::context::SharedContext;
 use super::format::url;
 use super::layout::Page;
-use crate::dlq::{LetterStates, event_key, origin};
+use crate::dlq::{LetterStates, attempts, event_key, origin};
 use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::{Failure, FailureKind};
@@ -64,7 +64,7 @@ fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> P
                 dt { "Reason" } dd { (letter.reason) }
             }
             dt { @if is_job { "Submitted" } @else { "Parked" } } dd { (RelativeTime(letter.parked_at)) }
-            dt { "Attempts" } dd { (letter.attempts) }
+            dt { "Attempts" } dd { (attempts(letter)) }
             @if !letter.error.is_empty() { dt { "Error" } dd { (excerpt(letter.error.as_bytes())) } }
             @if let Some(error) = &letter.replay_error { dt { "Last replay" } dd { (excerpt(error.as_bytes())) } }
             dt { "Event key" }

@@ -24,9 +24,9 @@ pub(crate) fn origin(letter: &WaitingRow) -> String {
     parts.map(|part| one_line(part, ORIGIN_WIDTH)).collect::<Vec<_>>().join("@")
 }
 
-/// Counts a job's attempts, before and after it was parked.
-pub(crate) fn attempts(job: &WaitingRow) -> i32 {
-    job.attempts.saturating_add(job.replays)
+/// Counts a message's attempts, before and after it was parked.
+pub(crate) fn attempts(row: &WaitingRow) -> i32 {
+    row.attempts.saturating_add(row.replays)
 }
 
 pub(crate) fn last_error(job: &WaitingRow) -> &str {

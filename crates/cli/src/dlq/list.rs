@@ -2,7 +2,7 @@ use clap::Args;
 use sqlx::Pool;
 
 use super::LetterStates;
-use super::format::{document, origin};
+use super::format::{attempts, document, origin};
 use crate::error::CliError;
 use crate::printable::short_error;
 use crate::utc::utc;
@@ -63,7 +63,7 @@ impl database::Command for List {
                 letter.consumer.clone(),
                 letter.reason.clone(),
                 origin(letter),
-                letter.attempts.to_string(),
+                attempts(letter).to_string(),
                 utc(letter.parked_at),
                 states.describe(letter).to_string(),
                 short_error(&letter.error),

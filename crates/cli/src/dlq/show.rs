@@ -62,7 +62,7 @@ fn page(letter: &WaitingRow, states: &LetterStates, full: bool) -> String {
         details.field("message id", id);
     }
     details.field("reason", &letter.reason);
-    details.field("attempts", letter.attempts.to_string());
+    details.field("attempts", attempts(letter).to_string());
     details.field("parked", utc(letter.parked_at));
     if let Some(closed_at) = letter.closed_at {
         details.field("closed", utc(closed_at));
