@@ -65,10 +65,10 @@ impl database::Command for ListJobs {
         let mut found = jobs::list(pool, filter, 0, self.limit.saturating_add(1)).await?;
         let more = found.len() > self.limit as usize;
         found.truncate(self.limit as usize);
+        let states = LetterStates::load(pool, found.iter().map(|job| job.id).collect()).await?;
         if self.json {
-            return output::json(&found.iter().map(document).collect::<Vec<_>>());
+            return output::json(&found.iter().map(|job| document(job, &states)).collect::<Vec<_>>());
         }
-        let states = LetterStates::load(pool).await?;
         let mut table = output::table(["id", "consumer", "key", "since", "attempts", "state", "last error"]);
         for job in &found {
             table.add_row([
@@ -102,10 +102,11 @@ pub(super) struct ShowJob {
 impl database::Command for ShowJob {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let job = jobs::show(pool, self.id).await?;
+        let states = LetterStates::load(pool, vec![job.id]).await?;
         if !self.json {
-            return output::text(job_page(&job, &LetterStates::load(pool).await?, self.full));
+            return output::text(job_page(&job, &states, self.full));
         }
-        let mut document = document(&job);
+        let mut document = document(&job, &states);
         document["headers"] = lossless_headers(&job.headers);
         document["payload"] = json!(job.payload.as_deref().map(lossless));
         output::json(&document)
@@ -223,13 +224,15 @@ pub(crate) fn job_key(job: &JobRow) -> String {
     one_line(&String::from_utf8_lossy(job.message_key.as_deref().unwrap_or_default()), 60)
 }
 
-fn document(job: &JobRow) -> Value {
+fn document(job: &JobRow, states: &LetterStates) -> Value {
     json!({
         "id": job.id,
         "consumer": job.consumer,
         "key": job.message_key.as_deref().map(lossless),
         "event_id": job.event_key.as_deref().map(event_key),
         "state": job_state(job),
+        "blocks": states.blocking(job).blocks,
+        "blocked_by": states.blocking(job).blocked_by,
         "attempts": attempts(job),
         "error": Some(last_error(job)).filter(|error| !error.is_empty()),
         "enqueued_at": utc(job.parked_at),

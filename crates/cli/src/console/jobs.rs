@@ -29,7 +29,7 @@ pub(super) async fn list<DB: Store>(
     let consumers = consumers::list(&context.pool).await?;
     let filter = jobs::JobFilter { consumer: (!selected.is_empty()).then_some(selected), key: None };
     let found = jobs::list(&context.pool, filter, 0, MAX_JOBS.into()).await?;
-    let states = LetterStates::load(&context.pool).await?;
+    let states = LetterStates::load(&context.pool, found.iter().map(|job| job.id).collect()).await?;
     let body = html! {
         h1 { "Jobs" }
         form.card { (consumer_select(&consumers, selected)) button { "Filter" } }

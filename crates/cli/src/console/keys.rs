@@ -42,11 +42,10 @@ pub(super) async fn show<DB: Store>(
     Query(query): Query<KeyQuery>,
 ) -> Result<Page, Page> {
     let consumers = consumers::list(&context.pool).await?;
-    let states = LetterStates::load(&context.pool).await?;
     let mut results = Vec::new();
     for consumer in &consumers {
         if !query.key.is_empty() && (query.consumer.is_empty() || query.consumer == consumer.name) {
-            results.push((consumer, look_up(&context.pool, consumer, &query, &states).await?));
+            results.push((consumer, look_up(&context.pool, consumer, &query).await?));
         }
     }
     let body = html! {
@@ -78,7 +77,6 @@ async fn look_up<DB: Store>(
     pool: &Pool<DB>,
     consumer: &Consumer,
     query: &KeyQuery,
-    states: &LetterStates,
 ) -> Result<Markup, Failure> {
     let (definition, _) = layout::split(&consumer.key_definition);
     let key = match stored(definition, &query.key, KeyEncoding::from_str(&query.format, true).ok()) {
@@ -86,6 +84,7 @@ async fn look_up<DB: Store>(
         Err(error) => return Ok(html! { span.badge.muted { "Invalid key" } " " (error) }),
     };
     let known = lookup::look_up(pool, consumer.id, &key).await?;
+    let states = LetterStates::load(pool, known.letters.iter().map(|letter| letter.id).collect()).await?;
     let pruned_before =
         retention::record(pool, consumer.id).await?.and_then(|record| record.forgotten_before);
     Ok(html! {

@@ -24,7 +24,7 @@ pub(super) async fn show<DB: Store>(
     headers: HeaderMap,
 ) -> Result<Page, Page> {
     let letter = find(&context.pool, id).await?;
-    let states = LetterStates::load(&context.pool).await?;
+    let states = LetterStates::load(&context.pool, vec![id]).await?;
     Ok(page(&letter, &states, context.permission(&headers)))
 }
 
@@ -34,7 +34,7 @@ pub(super) async fn show_job<DB: Store>(
     headers: HeaderMap,
 ) -> Result<Page, Page> {
     let job = jobs::show(&context.pool, id).await.map_err(lookup_error)?;
-    let states = LetterStates::load(&context.pool).await?;
+    let states = LetterStates::load(&context.pool, vec![id]).await?;
     Ok(page(&job, &states, context.permission(&headers)))
 }
 

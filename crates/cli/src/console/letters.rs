@@ -71,7 +71,7 @@ pub(super) async fn show<DB: Store>(
     let is_truncated = letters.len() == usize::from(MAX_LETTERS);
     letters.retain(|letter| query.matches(letter));
     let (groups, permission) = (group(&letters), context.permission(&headers));
-    let states = LetterStates::load(&context.pool).await?;
+    let states = LetterStates::load(&context.pool, letters.iter().map(|letter| letter.id).collect()).await?;
     let can_write = permission == Permission::Write;
     let body = html! {
         h1 { "Dead letters" }

@@ -66,6 +66,8 @@ pub(crate) fn document(letter: &WaitingRow, states: &LetterStates) -> Value {
         "replay_at": letter.replay_at.map(utc),
         "retry_at": letter.retry_at().map(utc),
         "needs_operator": states.needs_operator(letter),
+        "blocks": states.blocking(letter).blocks,
+        "blocked_by": states.blocking(letter).blocked_by,
         "replays": letter.replays,
         "replay_error": letter.replay_error,
         "relay_error": letter.relay_error,

@@ -51,7 +51,7 @@ impl database::Command for List {
         let shown = usize::try_from(self.limit).unwrap_or(usize::MAX);
         let more = letters.len() > shown;
         letters.truncate(shown);
-        let states = LetterStates::load(pool).await?;
+        let states = LetterStates::load(pool, letters.iter().map(|letter| letter.id).collect()).await?;
         if self.json {
             return output::json(&letters.iter().map(|letter| document(letter, &states)).collect::<Vec<_>>());
         }

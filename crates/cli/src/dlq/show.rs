@@ -29,7 +29,7 @@ pub(crate) struct Show {
 impl database::Command for Show {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let letter = dead_letters::show(pool, self.id).await?;
-        let states = LetterStates::load(pool).await?;
+        let states = LetterStates::load(pool, vec![letter.id]).await?;
         if self.json {
             output::json(&full_document(&letter, &states))
         } else if letter.is_job() {

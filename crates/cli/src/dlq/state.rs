@@ -1,17 +1,19 @@
 //! Tells what a dead letter waits for. Whether that needs an operator also depends on the time and on the workers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 
 use maud::{Markup, Render, html};
 use sqlx::Pool;
 
+use crate::amounts::count;
 use crate::utc::{RelativeTime, now, utc};
 use handstamp_flow::health::{is_long_gap, is_overdue};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::status::heartbeats;
+use handstamp_inbox::waiting::blockers::{self, Blocking};
 use handstamp_inbox::waiting::{DROPPED, WaitingRow, WaitingState};
 
 /// Returns a job's state in one word, which is also its value in JSON.
@@ -32,22 +34,32 @@ fn is_delayed(job: &WaitingRow) -> bool {
     !job.is_due && !matches!(job.state, WaitingState::Leased | WaitingState::Closed)
 }
 
-/// A state for people, which may end with a time.
+/// A state for people, which may end with a time and with its place in a blocked key.
 pub(crate) struct StateText {
     text: String,
     at: Option<i64>,
+    /// The rows that wait for it, such as "2 jobs".
+    blocks: Option<String>,
+    blocked_by: Option<i64>,
 }
 
 impl Display for StateText {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)?;
-        self.at.map_or(Ok(()), |at| write!(f, " at {}", utc(at)))
+        self.at.map_or(Ok(()), |at| write!(f, " at {}", utc(at)))?;
+        self.blocks.as_ref().map_or(Ok(()), |rows| write!(f, ", blocks {rows}"))?;
+        self.blocked_by.map_or(Ok(()), |id| write!(f, ", blocked by dead letter {id}"))
     }
 }
 
 impl Render for StateText {
     fn render(&self) -> Markup {
-        html! { (self.text) @if let Some(at) = self.at { " " (RelativeTime(at)) } }
+        html! {
+            (self.text)
+            @if let Some(at) = self.at { " " (RelativeTime(at)) }
+            @if let Some(rows) = &self.blocks { ", blocks " (rows) }
+            @if let Some(id) = self.blocked_by { ", blocked by " a href={ "/letters/" (id) } { "dead letter " (id) } }
+        }
     }
 }
 
@@ -55,10 +67,13 @@ pub(crate) struct LetterStates {
     now: i64,
     /// The consumers without a running worker.
     unattended: BTreeSet<String>,
+    blocking: BTreeMap<i64, Blocking>,
 }
 
 impl LetterStates {
-    pub(crate) async fn load<DB: Store>(pool: &Pool<DB>) -> Result<Self, Failure> {
+    /// Loads the facts that describe the rows `ids`.
+    pub(crate) async fn load<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<Self, Failure> {
+        let blocking = blockers::look_up(pool, &ids).await?;
         let mut consumers = consumers::list(pool).await?;
         // A role that may read dead letters need not be allowed to read heartbeats.
         let heartbeats = heartbeats::latest(pool).await;
@@ -67,7 +82,15 @@ impl LetterStates {
                 .as_ref()
                 .is_ok_and(|all| !all.iter().any(|it| it.consumer == consumer.id && it.is_live()))
         });
-        Ok(Self { now: now(), unattended: consumers.into_iter().map(|consumer| consumer.name).collect() })
+        Ok(Self {
+            now: now(),
+            unattended: consumers.into_iter().map(|consumer| consumer.name).collect(),
+            blocking,
+        })
+    }
+
+    pub(crate) fn blocking(&self, row: &WaitingRow) -> Blocking {
+        self.blocking.get(&row.id).copied().unwrap_or_default()
     }
 
     pub(crate) fn needs_operator(&self, letter: &WaitingRow) -> bool {
@@ -87,9 +110,10 @@ impl LetterStates {
             (.., Some(at)) => ("will be retried".to_owned(), Some(at)),
             _ if letter.replay_at.is_some() => ("to be replayed".to_owned(), None),
             _ if letter.needs_operator() => ("needs you".to_owned(), None),
+            _ if self.blocking(letter).blocked_by.is_some() => ("waiting".to_owned(), None),
             _ => ("waits for an earlier message".to_owned(), None),
         };
-        StateText { text, at }
+        self.state_text(letter, text, at)
     }
 
     /// Returns a job's state for display, in the same words before and after it was parked.
@@ -97,10 +121,16 @@ impl LetterStates {
         let state = job_state(job);
         let at = job.replay_at.filter(|_| is_delayed(job));
         match (self.endless_wait(job), at) {
-            (Some(cause), _) => StateText { text: format!("needs you: {cause}"), at: None },
-            (None, Some(_)) => StateText { text: format!("{state}, runs"), at },
-            (None, None) => StateText { text: state.to_owned(), at },
+            (Some(cause), _) => self.state_text(job, format!("needs you: {cause}"), None),
+            (None, Some(_)) => self.state_text(job, format!("{state}, runs"), at),
+            (None, None) => self.state_text(job, state.to_owned(), at),
         }
+    }
+
+    fn state_text(&self, row: &WaitingRow, text: String, at: Option<i64>) -> StateText {
+        let Blocking { blocks, blocked_by } = self.blocking(row);
+        let noun = if row.began_as_job() { "job" } else { "message" };
+        StateText { text, at, blocks: (blocks > 0).then(|| count(blocks, noun)), blocked_by }
     }
 
     fn endless_wait(&self, letter: &WaitingRow) -> Option<&'static str> {

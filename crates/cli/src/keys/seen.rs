@@ -33,7 +33,8 @@ impl database::Command for Seen {
         let record = retention::record(pool, resolved.consumer.id).await?;
         let pruned_before = record.and_then(|record| record.forgotten_before);
         let ResolvedKey { consumer, name, .. } = &resolved;
-        let letter_states = LetterStates::load(pool).await?;
+        let letter_states =
+            LetterStates::load(pool, status.letters.iter().map(|letter| letter.id).collect()).await?;
         if self.json {
             output::json(&document(&resolved, &status, &letter_states, pruned_before))?;
         } else {

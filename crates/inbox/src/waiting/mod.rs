@@ -4,6 +4,7 @@
 pub(crate) mod may_run;
 
 pub mod backlog;
+pub mod blockers;
 pub mod dispatch;
 pub(crate) mod order_keys;
 pub(crate) mod park;
