@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use sqlx::Pool;
 use tokio::task::spawn_blocking;
 
+use super::amounts;
 use super::brokers::Brokers;
 use super::error::CliError;
 use super::progress::{KafkaView, fetch_views};
@@ -19,7 +20,7 @@ use handstamp_inbox::consumers::progress::{self, Listed};
 use handstamp_inbox::consumers::pruning::SweepRecord;
 use handstamp_inbox::consumers::queues::{self, Queue};
 use handstamp_inbox::db::{Consumer, ConsumerId};
-use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::outbox;
 use handstamp_inbox::outbox::admin::OutboxCounts;
@@ -222,10 +223,23 @@ impl StatsReport {
         self.progress.iter().map(|(row, view)| view.as_ref()?.lag(row)).sum()
     }
 
+    /// Formats a number of waiting rows, as jobs if no other messages wait.
+    pub(super) fn format_waiting(&self, rows: u64) -> String {
+        let ConsumerStats { stored, stored_jobs, letters, .. } = &self.counts;
+        let are_jobs =
+            *stored > 0 && stored == stored_jobs && !letters.contains_key(Reason::Blocked.as_str());
+        amounts::count(rows, if are_jobs { "job" } else { "message" })
+    }
+
+    /// Formats the number of rows that wait behind dead letters, if any do.
+    pub(super) fn blocked(&self) -> Option<String> {
+        (self.counts.blocked_messages > 0).then(|| self.format_waiting(self.counts.blocked_messages))
+    }
+
     fn cells(&self, outbox: OutboxCounts) -> [String; 11] {
         let none = || "-".to_owned();
         let time = |at: Option<ProcessedAt>| at.map_or_else(none, |at| utc(at.unix()));
-        let ConsumerStats { keys, letters, retrying, stored, stored_jobs, jobs, blocked, .. } = &self.counts;
+        let ConsumerStats { keys, letters, retrying, stored, stored_jobs, jobs, .. } = &self.counts;
         let mut letters: Vec<_> = letters.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
         letters.extend((*retrying > 0).then(|| format!("{retrying} to be retried")));
         [
@@ -237,7 +251,7 @@ impl StatsReport {
             jobs.to_string(),
             (stored - stored_jobs).to_string(),
             if letters.is_empty() { "0".to_owned() } else { letters.join(", ") },
-            blocked.to_string(),
+            self.blocked().unwrap_or_else(|| "0".to_owned()),
             match outbox.refused {
                 0 => outbox.pending.to_string(),
                 refused => format!("{} ({refused} refused)", outbox.pending),
@@ -272,6 +286,7 @@ impl StatsReport {
             "open_dead_letters": self.counts.letters,
             "retrying_dead_letters": self.counts.retrying,
             "blocked_order_keys": self.counts.blocked,
+            "blocked_messages": self.counts.blocked_messages,
             "abandoned_calls": self.calls.iter().map(|call| &call.idempotency_key).collect::<Vec<_>>(),
             "outbox": {
                 "pending": outbox.pending,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Evidence, Finding, Severity};
-use crate::amounts::count;
+use crate::amounts::{count, number};
 use crate::consumer_state::ConsumerState;
 use crate::consumers::pause::DIRECT_CALLS;
 use crate::stats::StatsReport;
@@ -130,15 +130,21 @@ fn workers(name: &str, heartbeats: &[Heartbeat], state: ConsumerState, reason: &
     }
 }
 
-fn dead_letters(StatsReport { consumer, counts, .. }: &StatsReport) -> Option<Finding> {
+fn dead_letters(stats: &StatsReport) -> Option<Finding> {
+    let StatsReport { consumer, counts, .. } = stats;
     let reasons: Vec<_> = counts.letters.iter().map(|(reason, total)| format!("{total} {reason}")).collect();
-    let blocked =
-        (counts.blocked > 0).then(|| format!(" and block {}", count(counts.blocked, "message key")));
+    let blocked = counts.worst_blocker.map(|(rows, id)| {
+        let others = match counts.blocked_messages - rows {
+            0 => String::new(),
+            rest => format!(", and others block {}", number(rest)),
+        };
+        format!("; dead letter {id} blocks {}{others}", stats.format_waiting(rows))
+    });
     (!reasons.is_empty()).then(|| {
         Finding::warning(
             "dead_letters",
             format!("consumer `{consumer}` has {}", count(counts.letters.values().sum::<u64>(), "dead letter")),
-            format!("these are not applied ({}){}; {} will be retried automatically", reasons.join(", "), blocked.unwrap_or_default(), counts.retrying),
+            format!("these are not applied ({}); {} will be retried automatically{}", reasons.join(", "), counts.retrying, blocked.unwrap_or_default()),
             format!("Read the errors with `handstamp dlq list {consumer}`, fix the cause, then run `handstamp dlq replay {consumer}`"),
         ).with_evidence(Evidence::DeadLetters { consumer: consumer.clone() })
     })

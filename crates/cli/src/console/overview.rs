@@ -83,7 +83,10 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
             tbody { @for snapshot in snapshots { tr {
                 @let name = &snapshot.consumer.name;
                 td { a href={ "#consumer-" (snapshot.consumer.id.0) } { (name) } }
-                td data-label="State" { (snapshot.state) " " span.muted { (snapshot.reason) } }
+                td data-label="State" {
+                    (snapshot.state) " " span.muted { (snapshot.reason) }
+                    @if let Some(rows) = snapshot.stats.blocked() { " " span.badge.warning { (rows) " blocked" } }
+                }
                 td.number data-label="Lag age" { @if let Some(age) = snapshot.lag.age.max(snapshot.stats.waiting.age) { (duration::approximate(age)) } @else { "–" } }
                 (cell("Lag", snapshot.stats.total_lag(snapshot.lag.total())))
                 (cell("Applied", snapshot.totals().map(|totals| totals.applied)))

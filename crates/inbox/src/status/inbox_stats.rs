@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use sqlx::Pool;
 
 use super::StatusStore;
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, Reason};
 use crate::keys::ProcessedAt;
 use crate::transaction::HOUSEKEEPING;
 use crate::waiting::DIRECT_SOURCE;
+use crate::waiting::blockers::BLOCKS;
 
 /// The encoded name of a job's first header.
 const JOB_HEADER: &[u8] = b"\0\0\0\x08event_id";
@@ -44,6 +45,10 @@ pub struct ConsumerStats {
     pub waiting: u64,
     /// The number of order keys blocked by a dead letter.
     pub blocked: u64,
+    /// The number of jobs and messages that wait behind a dead letter.
+    pub blocked_messages: u64,
+    /// The most that one dead letter blocks, and its id.
+    pub worst_blocker: Option<(u64, i64)>,
 }
 
 /// One consumer's key count.
@@ -106,6 +111,16 @@ pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result
         .fetch_all(&mut *connection)
         .timed::<DB>(step)
         .await?;
+    let heads: Vec<(i16, i64, i64)> = sql(expand!(
+        "SELECT consumer, first_id, behind
+         FROM (SELECT consumer, min(id) AS first_id, count(*) - 1 AS behind FROM handstamp.dead_letters
+               WHERE order_key IS NOT NULL AND closed_at IS NULL GROUP BY consumer, order_key HAVING count(*) > 1) AS k
+         WHERE {blocks k.first_id}",
+        BLOCKS
+    ))
+    .fetch_all(&mut *connection)
+    .timed::<DB>(step)
+    .await?;
     let mut consumers: BTreeMap<ConsumerId, ConsumerStats> = BTreeMap::new();
     for KeyCount { consumer, keys, oldest } in keys {
         let stats = consumers.entry(consumer).or_default();
@@ -124,6 +139,11 @@ pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result
     }
     for (consumer, count) in blocked {
         consumers.entry(ConsumerId(consumer)).or_default().blocked = count.unsigned_abs();
+    }
+    for (consumer, id, behind) in heads {
+        let stats = consumers.entry(ConsumerId(consumer)).or_default();
+        stats.blocked_messages += behind.unsigned_abs();
+        stats.worst_blocker = stats.worst_blocker.max(Some((behind.unsigned_abs(), id)));
     }
     Ok(InboxStats { counted, consumers })
 }
