@@ -46,7 +46,8 @@ pub struct BacklogSample {
     pub newest: Option<i64>,
     /// Those behind a failed or postponed message with their order key.
     pub obstructed: u64,
-    /// The time in which the last [`MIN_OBSTRUCTED`] of those arrived, if there are as many.
+    /// The time in which the last [`MIN_OBSTRUCTED`] of those arrived from a broker, if there are as many. Jobs and direct
+    /// calls do not count, because an unready service loses the requests whose success would make it ready again.
     pub obstructed_within: Option<Millis>,
     /// The blocked ones whose key is free again.
     pub draining: u64,
@@ -59,7 +60,7 @@ pub struct BacklogSample {
 pub enum BacklogFault {
     /// Messages are due, and none finishes.
     Stalled,
-    /// Messages wait behind failed or postponed ones, and nothing is applied.
+    /// A broker's messages wait behind failed or postponed ones, and nothing is applied.
     Obstructed,
     /// Blocked keys receive messages faster than they drain.
     Outpaced,

@@ -2,6 +2,7 @@
 
 use sqlx::Pool;
 
+use super::blockers::BLOCKS;
 use super::may_run::MAY_RUN;
 use crate::db::{
     ConsumerId, Dialect, Fragments, FromRow, Row, Timed as _, acquire, expand, prepare_search, sql,
@@ -21,6 +22,8 @@ pub struct WaitingMessages {
     pub due_for: Option<i64>,
     /// The age of the oldest message that waits for an earlier version.
     pub gap_age: Option<i64>,
+    /// The oldest dead letter that blocks any of them.
+    pub blocker: Option<i64>,
 }
 
 impl FromRow for WaitingMessages {
@@ -42,6 +45,7 @@ impl FromRow for WaitingMessages {
             age: row.get("age")?,
             due_for: row.get("due_for")?,
             gap_age: row.get("gap_age")?,
+            blocker: row.get("blocker")?,
         })
     }
 }
@@ -58,7 +62,7 @@ pub async fn sample<DB: TransactionStore>(
 const SAMPLE: Fragments = &[
     (
         "columns",
-        "id, order_key, reason, parked_at, replay_at, closed_at, taken, attempts, replays, turn, partition, unit",
+        "id, order_key, reason, parked_at, replay_at, closed_at, taken, attempts, replays, turn, partition, unit, source",
     ),
     ("first_id", "first_id"),
 ];
@@ -102,8 +106,10 @@ async fn read<DB: TransactionStore>(
         )
         SELECT count(*) AS waiting, (SELECT id FROM handstamp.dead_letters ORDER BY id DESC LIMIT 1) AS newest,
                count(*) FILTER (WHERE is_obstructed) AS obstructed,
-               (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed ORDER BY id DESC LIMIT 1 OFFSET :tolerated)
-                   AS obstructed_within,
+               (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed AND coalesce(source, '') <> 'apply'
+                ORDER BY id DESC LIMIT 1 OFFSET :tolerated) AS obstructed_within,
+               (SELECT min(k.first_id) FROM (SELECT DISTINCT first_id FROM held WHERE is_obstructed) AS k
+                WHERE {blocks k.first_id}) AS blocker,
                count(*) FILTER (WHERE reason = 'blocked' AND is_flowing) AS draining,
                count(*) FILTER (WHERE is_taken) AS leased,
                min(id) FILTER (WHERE may_run OR is_taken) AS first_due,
@@ -111,7 +117,7 @@ async fn read<DB: TransactionStore>(
                {unix {now} - min(parked_at)} AS age,
                {unix {now} - min(replay_at) FILTER (WHERE may_run)} AS due_for,
                (SELECT {unix {now} - min(parked_at)} FROM early WHERE replay_at IS NULL) AS gap_age
-        FROM held", MAY_RUN, SAMPLE))
+        FROM held", MAY_RUN, BLOCKS, SAMPLE))
     .bind(consumer.0)
     .bind(2 * MAX_COUNTED.cast_signed())
     .bind(MIN_OBSTRUCTED.cast_signed() - 1)

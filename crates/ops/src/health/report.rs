@@ -360,6 +360,13 @@ pub enum Warning {
         /// The consumer.
         consumer: String,
     },
+    /// Jobs or messages wait behind a dead letter with their key.
+    Blocked {
+        /// The consumer.
+        consumer: &'static str,
+        /// The id of the oldest such dead letter.
+        letter: i64,
+    },
 }
 
 /// The health of one assigned partition.
@@ -489,6 +496,10 @@ impl fmt::Display for Warning {
                     "consumer {consumer} waits for a missing version; see `handstamp dlq list {consumer} --reason early`"
                 )
             }
+            Self::Blocked { consumer, letter } => write!(
+                f,
+                "a dead letter of consumer {consumer} blocks later jobs or messages; see `handstamp dlq show {letter}`"
+            ),
             Self::TimersOverdue { seconds } => {
                 write!(f, "a timer is overdue by {seconds} s; see `handstamp timers list --overdue`")
             }

@@ -153,7 +153,7 @@ impl ConsumerScope {
             }
         }
         // The outbox warnings cover the whole database. Readers count each consumer's events in the outbox itself,
-        // and find gaps, overdue timers and missing workers in the tables too.
+        // and find gaps, blocked messages, overdue timers and missing workers in the tables too.
         let warnings = report.warnings.iter().filter(|warning| {
             !matches!(
                 warning,
@@ -161,6 +161,7 @@ impl ConsumerScope {
                     | Warning::OutboxDelayed { .. }
                     | Warning::Failing { .. }
                     | Warning::SequenceGap { .. }
+                    | Warning::Blocked { .. }
                     | Warning::TimersOverdue { .. }
                     | Warning::NoWorker { .. }
             )

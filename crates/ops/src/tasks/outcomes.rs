@@ -40,6 +40,7 @@ struct ConsumerWatch {
     backlog: BacklogHealth,
     problem: Option<Problem>,
     has_long_gap: bool,
+    blocker: Option<i64>,
     sampled_at: Millis,
     /// How many rows the last sample had.
     rows: u64,
@@ -108,6 +109,8 @@ impl<DB: Store> OutcomeMonitor<DB> {
             problems.extend(consumer.problem.clone());
             warnings
                 .extend(consumer.has_long_gap.then_some(Warning::SequenceGap { consumer: consumer.name }));
+            warnings
+                .extend(consumer.blocker.map(|letter| Warning::Blocked { consumer: consumer.name, letter }));
         }
         self.health.update(|health| health.outcomes_evaluated(problems, warnings));
     }
@@ -134,6 +137,7 @@ impl ConsumerWatch {
             backlog: BacklogHealth::new(patience.into(), options.timeout.into()),
             problem: None,
             has_long_gap: false,
+            blocker: None,
             sampled_at: Millis(0),
             rows: 0,
             unfinished: ProblemGauge::new(name, "database", "backlog"),
@@ -164,6 +168,7 @@ impl ConsumerWatch {
         self.age.set(seconds(sample.age));
         self.gap_age.set(seconds(sample.gap_age));
         self.has_long_gap = sample.gap_age.is_some_and(is_long_gap);
+        self.blocker = sample.blocker;
 
         // Nothing is due during a pause.
         let backlog = if is_paused { BacklogSample::default() } else { sample.backlog };
