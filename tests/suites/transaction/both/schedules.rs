@@ -308,3 +308,38 @@ async fn an_invalid_repeating_timer_is_refused() {
     }
     assert!(timers(&database).await.is_empty());
 }
+
+#[tokio::test]
+async fn a_repeating_timer_is_refused_if_its_periods_would_be_duplicates() {
+    let database = prepared().await;
+    for (key, is_accepted) in [
+        (r#"json("/event_id")"#, false),
+        (r#"header("tenant")"#, false),
+        ("content_hash", false),
+        (r#"(json("/id"), uuid(header("event_id")))"#, true),
+        (r#"(message_key, header("period_due"))"#, true),
+        (r#"http_header("Event_Id")"#, true),
+        ("with(period_key)", true),
+    ] {
+        execute(&database, &format!("UPDATE {{consumers}} SET key_definition = '{key}'")).await;
+        for job in [job("a"), Job::untyped("notes", &"a")] {
+            let set = schedule(&database, Timer::repeating("a", Schedule::every(HOUR), job)).await;
+            assert_eq!(
+                set.err().map(|error| error.to_string().contains(key)),
+                (!is_accepted).then_some(true),
+                "{key}"
+            );
+        }
+        assert_eq!(timers(&database).await.len(), usize::from(is_accepted));
+    }
+}
+
+#[tokio::test]
+async fn a_version_without_the_schedule_loses_no_period_after_an_outage() {
+    let database = new_database().await;
+    run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
+    execute(&database, "UPDATE {timers} SET next_ms = next_ms - 3600000, declared_until = 1").await;
+    let old = start(builder(&database).consume_enqueued::<unscheduled>());
+    until_count(&database, "effect", 1).await;
+    old.stop().await.unwrap();
+}
