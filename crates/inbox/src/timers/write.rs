@@ -7,14 +7,14 @@ use sqlx::Pool;
 use uuid::Uuid;
 
 use super::TimerName;
-use super::timing::{Due, DueTime, Recipient, Timing};
+use super::timing::{Due, DueTime, Recipient, Timing, invalid};
 use crate::db::{REPEATS, Session, Syntax, Template, Timed as _, Value, id_sequences, sql};
 use crate::failure::Failure;
 use crate::jobs::{submit, unattended};
 use crate::outbox::publish::EventOrigin;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::{self, WaitingRow, transitions};
-use handstamp_core::message::Message;
+use handstamp_core::message::{Message, Period};
 use handstamp_core::record::{EVENT_ID, NewEvent};
 use handstamp_schedule::Occurrence;
 
@@ -36,11 +36,37 @@ pub(crate) async fn set(
     event: NewEvent,
     timing: &Timing,
 ) -> sqlx::Result<String> {
+    if let (Due::Repeats(_), Recipient::Consumer(consumer)) = (&timing.due, recipient) {
+        check_key(session, consumer).await?;
+    }
     let id = NewTimer { origin, recipient, event, timing, declared_for: None }.write(session).await?;
     if let Recipient::Consumer(consumer) = recipient {
         unattended::check(session, consumer).await?;
     }
     Ok(id)
+}
+
+/// Refuses a consumer whose idempotency key cannot tell one period from the next.
+async fn check_key(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
+    if let Syntax::Sqlite = session.syntax() {
+        // Takes the write lock, which SQLite may refuse after a read.
+        session.fetch("UPDATE handstamp.timers SET missed = 0 WHERE false RETURNING ''", &[]).await?;
+    }
+    let select = "SELECT key_definition FROM handstamp.consumers WHERE name = $1";
+    let key = session.fetch(select, &[consumer.into()]).await?.pop();
+    let Some(key) = key.filter(|key| !may_differ_by_period(key)) else { return Ok(()) };
+    Err(invalid(format!(
+        "the key of `{consumer}` is {key}, which cannot tell the periods of a repeating timer apart; use a handler \
+         with `key = header(\"event_id\")`"
+    )))
+}
+
+/// Two headers identify a period, and a key function may read them.
+fn may_differ_by_period(key_definition: &str) -> bool {
+    // `http_header` ignores case.
+    let key = key_definition.to_ascii_lowercase();
+    key.contains("with(")
+        || [EVENT_ID, Period::DUE].iter().any(|name| key.contains(&format!("header({name:?})")))
 }
 
 /// A repeating timer `t` keeps its next period if its schedule is the same, that period is due, or a new interval would

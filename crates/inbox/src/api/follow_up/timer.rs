@@ -55,7 +55,7 @@ impl Timer {
     /// Creates a named timer that submits a job for each period of a schedule, until it is cancelled or replaced.
     ///
     /// Setting it again with the same schedule changes only its job, and a period that is already due always runs. Each
-    /// period has its own `event_id`, so that header must be the handler's key.
+    /// period has its own `event_id`, and setting the timer fails if the handler's key cannot tell periods apart.
     pub fn repeating(name: impl Into<String>, schedule: Schedule, job: Job) -> Self {
         Self::new(Due::Repeats(schedule), job.into()).name(name)
     }
