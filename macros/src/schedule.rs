@@ -1,4 +1,4 @@
-//! Parses `schedule = every("…")` and `schedule = cron("…", "…")`.
+//! Parses `schedule = every("…")` and `schedule = cron("…", "…")`, with an optional `.without_overlap()`.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use syn::{Error, Ident, LitStr, Result, Token};
 use crate::duration;
 
 const SHAPE: &str = "`schedule` must be `every(\"5 minutes\")`, or a cron expression with a time zone, as in \
-                     `cron(\"0 2 * * *\", \"Europe/Berlin\")`";
+                     `cron(\"0 2 * * *\", \"Europe/Berlin\")`; only `.without_overlap()` may follow";
 
 /// A valid schedule.
 #[derive(Clone)]
@@ -28,9 +28,12 @@ pub fn parse(input: ParseStream) -> Result<Declared> {
         let (word, content): (Ident, _);
         word = input.parse()?;
         syn::parenthesized!(content in input);
-        Ok((word.to_string(), Vec::from_iter(Punctuated::<LitStr, Token![,]>::parse_terminated(&content)?)))
+        let arguments = Punctuated::<LitStr, Token![,]>::parse_terminated(&content)?;
+        let suffix: String = input.parse::<TokenStream>()?.to_string().split_whitespace().collect();
+        Ok((word.to_string(), arguments, suffix))
     };
-    let (word, arguments) = call.parse2(tokens.clone()).map_err(|_| Error::new_spanned(&tokens, SHAPE))?;
+    let (word, arguments, suffix) =
+        call.parse2(tokens.clone()).map_err(|_| Error::new_spanned(&tokens, SHAPE))?;
     let arguments: Vec<_> = arguments.iter().map(LitStr::value).collect();
     let schedule = match (word.as_str(), &arguments[..]) {
         ("every", [interval]) => duration::milliseconds(interval)
@@ -44,11 +47,16 @@ pub fn parse(input: ParseStream) -> Result<Declared> {
         }
         _ => Err(SHAPE.to_owned()),
     };
+    let schedule = match suffix.as_str() {
+        "" => schedule,
+        ".without_overlap()" => schedule.map(Schedule::without_overlap),
+        _ => Err(SHAPE.to_owned()),
+    };
     let encoded = schedule
         .and_then(|schedule| {
             schedule.calendar().map(|_| schedule.encode()).map_err(|error| error.to_string())
         })
         .map_err(|message| Error::new_spanned(&tokens, message))?;
     let arguments: Vec<_> = arguments.iter().map(|argument| format!("{argument:?}")).collect();
-    Ok(Declared { encoded, source: format!("{word}({})", arguments.join(", ")) })
+    Ok(Declared { encoded, source: format!("{word}({}){suffix}", arguments.join(", ")) })
 }

@@ -501,7 +501,7 @@ CREATE TABLE handstamp_sweeps (
 CREATE TABLE handstamp_timers (
     -- When it fires. A schedule has 253402300799000, in the year 9999, so that older releases never fire it.
     due_ms INTEGER NOT NULL,
-    -- The failed attempts of a postponed job.
+    -- The failed attempts of a postponed job, or the periods that a schedule has missed since its last run.
     attempts INTEGER NOT NULL DEFAULT 0,
     -- A job's consumer, or 0 for an event.
     consumer INTEGER NOT NULL,
@@ -530,7 +530,7 @@ CREATE TABLE handstamp_timers (
     local_ms INTEGER NOT NULL DEFAULT 0,
     -- How far a test has moved the schedule's clock ahead of the database's.
     ahead_ms INTEGER NOT NULL DEFAULT 0,
-    -- How many periods were skipped because a later one was also due.
+    -- How many periods never ran.
     missed INTEGER NOT NULL DEFAULT 0,
     -- Until when no other schedule may replace a declared one. The workers that declare it renew this.
     declared_until INTEGER NOT NULL DEFAULT 0

@@ -386,7 +386,7 @@ pub(super) const TIMERS_FIRED: Metric = define_counter(
 pub(super) const PERIODS_MISSED: Metric = define_counter(
     "handstamp_periods_missed_total",
     &["consumer"],
-    "Periods of schedules that never ran, because a later one was due before a worker fired them.",
+    "Periods of schedules that never ran, because no worker fired them in time or an earlier run was unfinished.",
 );
 pub(super) const TIMERS_OVERDUE: Metric = define_gauge(
     "handstamp_timers_overdue_seconds",

@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn stored_schedules_stay_readable() {
-        for text in ["every 60000", "cron Europe/Berlin 0 2 * * MON-FRI"] {
+        for text in ["every 60000", "every 60000 without overlap", "cron Europe/Berlin 0 2 * * MON-FRI"] {
             assert_eq!(Schedule::decode(text).unwrap().encode(), text);
         }
         assert!(Schedule::decode("solar dawn").is_err());

@@ -11,7 +11,7 @@ use crate::key::Key;
 pub struct Period {
     /// When the period was due, however late the job runs.
     pub due: SystemTime,
-    /// How many periods directly before it never ran, because no worker did. For a cron schedule, at most 1,000.
+    /// How many periods directly before it never ran. A cron schedule counts at most 1,000 for one downtime.
     pub missed: u64,
 }
 

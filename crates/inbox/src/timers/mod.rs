@@ -6,6 +6,7 @@ pub mod admin;
 mod backdate;
 pub mod declarations;
 mod fire;
+mod overlap;
 mod run_now;
 pub mod schedules;
 pub(crate) mod timing;

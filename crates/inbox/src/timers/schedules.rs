@@ -1,11 +1,12 @@
 //! Fires repeating timers. One transaction moves a timer to its next period, and submits the job of the due one.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use sqlx::Pool;
 
 use super::admin::OVERDUE_MS;
 use super::fire::{MAX_BYTES, MAX_TIMERS};
+use super::overlap;
 use super::write::period_id;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, prepare_search, sql};
 use crate::failure::Failure;
@@ -53,7 +54,7 @@ async fn fire_on<DB: TransactionStore>(
 ) -> sqlx::Result<Fired> {
     prepare_search::<DB>(connection).await?;
     let due: Vec<DueTimer> = sql("
-        SELECT t.id, t.name, t.schedule, t.next_ms, t.local_ms, t.ahead_ms, {unix_ms} AS now_ms,
+        SELECT t.id, t.name, t.schedule, t.next_ms, t.local_ms, t.ahead_ms, {unix_ms} AS now_ms, t.attempts::int8 AS unreported,
                coalesce(length(t.payload), 0)::int8 + length(t.headers) AS bytes
         FROM handstamp.timers t {indexed timers_repeating}
         WHERE t.consumer = $1 AND t.due_ms = {repeats} AND t.next_ms BETWEEN $2 AND {unix_ms} AND NOT t.schedule {in $3}
@@ -65,9 +66,16 @@ async fn fire_on<DB: TransactionStore>(
     .bind(MAX_TIMERS)
     .fetch_all(connection)
     .await?;
-    let periods = periods(&due, unreadable);
+    let mut periods = periods(&due, unreadable);
+    let names: Vec<_> =
+        due.iter().filter(|timer| timer.skips_overlap()).map(|timer| timer.name.as_str()).collect();
+    let skipped = overlap::unfinished::<DB>(connection, consumer, names).await?;
+    for (timer, firing) in &mut periods {
+        firing.missed += i64::from(skipped.contains(timer.name.as_str()));
+    }
+    let runs: Vec<_> = periods.iter().filter(|(timer, _)| !skipped.contains(timer.name.as_str())).collect();
     let fired = Fired {
-        jobs: periods.len(),
+        jobs: runs.len(),
         missed: periods.iter().map(|(_, firing)| firing.missed.unsigned_abs()).sum(),
         has_more: periods.len() < due.len() || i64::try_from(due.len()) == Ok(MAX_TIMERS),
         oldest: due.first().map(|timer| timer.next_ms),
@@ -75,13 +83,15 @@ async fn fire_on<DB: TransactionStore>(
     if periods.is_empty() {
         return Ok(fired);
     }
-    let mut contents = advance::<DB>(connection, &periods).await?;
+    let mut contents = advance::<DB>(connection, &periods, &skipped).await?;
     let mut jobs = NewJobs::default();
-    for (timer, firing) in &periods {
+    for (timer, firing) in runs {
         let Contents { recipient, key, payload, headers, .. } =
             contents.remove(&timer.id).ok_or(sqlx::Error::RowNotFound)?;
-        let (event_id, headers) =
-            (period_id(&timer.name, firing.due), with_period(&headers, firing.due, firing.missed));
+        let (event_id, headers) = (
+            period_id(&timer.name, firing.due),
+            with_period(&headers, firing.due, timer.unreported + firing.missed),
+        );
         jobs.push(
             recipient,
             NewJob::new(NewEvent { event_id, topic: String::new(), key, payload, headers }, 0)?,
@@ -114,16 +124,28 @@ fn periods<'a>(due: &'a [DueTimer], unreadable: &mut Unreadable) -> Vec<(&'a Due
 async fn advance<DB: TransactionStore>(
     connection: &mut DB::Connection,
     periods: &[(&DueTimer, Firing)],
+    skipped: &HashSet<&str>,
 ) -> sqlx::Result<HashMap<String, Contents>> {
+    let unreported: Vec<i32> = periods
+        .iter()
+        .map(
+            |(timer, firing)| {
+                if skipped.contains(timer.name.as_str()) { timer.unreported + firing.missed } else { 0 }
+            },
+        )
+        .map(|missed| i32::try_from(missed).unwrap_or(i32::MAX))
+        .collect();
     let contents: Vec<Contents> = sql("
         UPDATE handstamp.timers t
         SET next_ms = ($2::int8[])[array_position($1, t.id)] - ahead_ms, local_ms = ($5::int8[])[array_position($1, t.id)],
-            missed = missed + ($3::int8[])[array_position($1, t.id)], event_id = ($4::text[])[array_position($1, t.id)]
+            missed = missed + ($3::int8[])[array_position($1, t.id)], event_id = ($4::text[])[array_position($1, t.id)],
+            attempts = ($6::int4[])[array_position($1, t.id)]
         WHERE t.id = ANY ($1::text[])
         RETURNING id, message_key, payload, headers, (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient")
     .sqlite(
         "UPDATE handstamp.timers
-         SET next_ms = ($2 ->> place) - ahead_ms, local_ms = $5 ->> place, missed = missed + ($3 ->> place), event_id = $4 ->> place
+         SET next_ms = ($2 ->> place) - ahead_ms, local_ms = $5 ->> place, missed = missed + ($3 ->> place), event_id = $4 ->> place,
+             attempts = $6 ->> place
          FROM (SELECT key AS place, value AS wanted FROM json_each($1)) WHERE id = wanted
          RETURNING id, message_key, payload, headers, (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient",
     )
@@ -132,6 +154,7 @@ async fn advance<DB: TransactionStore>(
     .bind_list(periods.iter().map(|(_, firing)| firing.missed).collect::<Vec<_>>())
     .bind_list(periods.iter().map(|(timer, firing)| period_id(&timer.name, firing.next.at)).collect::<Vec<_>>())
     .bind_list(periods.iter().map(|(_, firing)| firing.next.local).collect::<Vec<_>>())
+    .bind_list(unreported)
     .fetch_all(connection)
     .await?;
     Ok(contents.into_iter().map(|contents| (contents.id.clone(), contents)).collect())
@@ -170,7 +193,15 @@ struct DueTimer {
     local_ms: i64,
     ahead_ms: i64,
     now_ms: i64,
+    /// The periods missed since its last run, which the next run reports.
+    unreported: i64,
     bytes: i64,
+}
+
+impl DueTimer {
+    fn skips_overlap(&self) -> bool {
+        Schedule::decode(&self.schedule).is_ok_and(|schedule| schedule.skips_overlap())
+    }
 }
 
 impl FromRow for DueTimer {
@@ -183,6 +214,7 @@ impl FromRow for DueTimer {
             local_ms: row.get("local_ms")?,
             ahead_ms: row.get("ahead_ms")?,
             now_ms: row.get("now_ms")?,
+            unreported: row.get("unreported")?,
             bytes: row.get("bytes")?,
         })
     }

@@ -93,6 +93,7 @@ static UPSERT: Template = Template::new(
          next_ms = CASE WHEN {period_stays} THEN t.next_ms ELSE excluded.next_ms END,
          ahead_ms = CASE WHEN {period_stays} THEN t.ahead_ms ELSE excluded.ahead_ms END,
          missed = CASE WHEN {period_stays} THEN t.missed ELSE excluded.missed END,
+         attempts = CASE WHEN {period_stays} THEN t.attempts ELSE 0 END,
          local_ms = CASE WHEN {period_stays} THEN CASE WHEN t.schedule = excluded.schedule THEN t.local_ms ELSE 0 END
                          ELSE excluded.local_ms END,
          due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,

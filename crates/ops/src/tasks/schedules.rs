@@ -83,7 +83,7 @@ impl<DB: Store> ScheduleTask<DB> {
                 consumer,
                 missed = fired.missed,
                 repeats,
-                "a schedule has missed periods; only its latest runs"
+                "a schedule has missed periods, because no worker fired them in time or an earlier run is unfinished"
             );
         }
         if let Some(error) = unreadable.values().next()

@@ -38,6 +38,7 @@ macro_rules! version {
 version!(each_second, every("1 second"));
 version!(hourly, every("1 hour"));
 version!(nightly, cron("30 2 * * *", "Asia/Kolkata"));
+version!(skipping, every("1 hour").without_overlap());
 version!(unscheduled);
 
 fn builder(database: &Database<Store>) -> WorkerBuilder<Store, ()> {
@@ -342,4 +343,43 @@ async fn a_version_without_the_schedule_loses_no_period_after_an_outage() {
     let old = start(builder(&database).consume_enqueued::<unscheduled>());
     until_count(&database, "effect", 1).await;
     old.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn periods_are_missed_while_a_run_is_unfinished() {
+    let database = new_database().await;
+    let worker = builder(&database).consume_enqueued::<skipping>();
+    run_pending(&worker).await.unwrap();
+    for steps in [&[1, 0, 0][..], &[1], &[1]] {
+        for jobs in steps {
+            assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), *jobs);
+        }
+        assert_eq!(run_pending(&worker).await.unwrap(), 1);
+    }
+    assert!(periods(&database, HOUR).await.iter().map(|(_, missed)| *missed).eq([0, 2, 0]));
+    assert_eq!(timers(&database).await[0].missed, 2);
+}
+
+#[idempotent(consumer = "exports", key = header("event_id"))]
+async fn export(Json(waits): Json<bool>, _: &mut Connection) -> Result<(), BoxError> {
+    tokio::task::yield_now().await;
+    Err(if waits { handstamp::postpone(DAY).into() } else { reject("no such account").into() })
+}
+
+#[tokio::test]
+async fn a_postponed_run_skips_periods_and_a_dead_letter_does_not() {
+    let database = new_database().await;
+    let worker = builder(&database).consume_enqueued::<export>();
+    run_pending(&worker).await.unwrap();
+    for waits in [true, false] {
+        let hours = Schedule::every(HOUR).without_overlap();
+        schedule(&database, Timer::repeating(waits.to_string(), hours, Job::new::<export>(&waits)))
+            .await
+            .unwrap();
+    }
+    for jobs in [2, 1, 1] {
+        assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), jobs);
+        run_pending(&worker).await.unwrap();
+    }
+    assert_eq!(number(&database, "SELECT missed FROM {timers} WHERE name = 'true'").await, 2);
 }
