@@ -1,7 +1,8 @@
 //! Decides whose schedule holds while several versions of a program run.
 //!
 //! The stored schedule stays for as long as any worker declares it. After that, any worker of the consumer replaces it
-//! with its own, or removes it.
+//! with its own, or removes it. No worker can renew during an outage, so an expired declaration counts only for a worker
+//! that has itself reached the database for a whole lease.
 
 use crate::Millis;
 
@@ -12,58 +13,106 @@ const LEASE_INTERVALS: u64 = 4;
 #[derive(Clone, Copy, Debug)]
 pub struct StoredDeclaration<'a> {
     pub schedule: &'a str,
-    /// How much longer it holds, or `None` if no worker has renewed it in time.
-    pub left: Option<Millis>,
+    /// When it expires, unless a worker renews it.
+    pub until: Millis,
+    /// When it was read. Both times are on the database's clock.
+    pub now: Millis,
 }
 
 /// What a worker does about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeclarationStep<'a> {
     Keep,
-    Set { schedule: &'a str, lease: Millis },
+    /// Stores or renews its own schedule.
+    Set {
+        schedule: &'a str,
+        lease: Millis,
+    },
+    /// Replaces another version's.
+    Replace {
+        schedule: &'a str,
+        lease: Millis,
+    },
     Remove,
 }
 
-impl<'a> DeclarationStep<'a> {
-    /// Decides for a worker that declares `own`, and decides again every `interval`.
+/// One worker's view of a consumer's stored schedule.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DeclarationWatch {
+    /// The first and the last of the uninterrupted reads that found another version's schedule.
+    reads: Option<(Millis, Millis)>,
+}
+
+impl DeclarationWatch {
+    /// Returns whether the last read found another version's schedule.
     #[must_use]
-    pub fn of(own: Option<&'a str>, stored: Option<StoredDeclaration<'_>>, interval: Millis) -> Self {
+    pub fn is_waiting(&self) -> bool {
+        self.reads.is_some()
+    }
+
+    /// Decides for a worker that declares `own`, and decides again every `interval`.
+    pub fn step<'a>(
+        &mut self,
+        own: Option<&'a str>,
+        stored: Option<StoredDeclaration<'_>>,
+        interval: Millis,
+    ) -> DeclarationStep<'a> {
         let lease = Millis(interval.0 * LEASE_INTERVALS);
-        match (own, stored) {
-            (_, Some(StoredDeclaration { schedule, left: Some(left) }))
-                if own != Some(schedule) || left + interval > lease =>
-            {
-                Self::Keep
-            }
-            (Some(schedule), _) => Self::Set { schedule, lease },
-            (None, Some(_)) => Self::Remove,
-            (None, None) => Self::Keep,
+        let Some(StoredDeclaration { until, now, .. }) = stored.filter(|stored| own != Some(stored.schedule))
+        else {
+            self.reads = None;
+            let is_due = stored.is_none_or(|stored| stored.until + interval <= stored.now + lease);
+            return own
+                .filter(|_| is_due)
+                .map_or(DeclarationStep::Keep, |schedule| DeclarationStep::Set { schedule, lease });
+        };
+        // A late read reveals an outage, even one without errors. A shorter one cannot make a declaration expire.
+        let max_gap = Millis(interval.0 * 3 / 2);
+        let first = self.reads.filter(|(_, last)| now <= *last + max_gap).map_or(now, |(first, _)| first);
+        if now <= until || now < first + lease {
+            self.reads = Some((first, now));
+            return DeclarationStep::Keep;
         }
+        // If this write fails, renewals may have failed too, so the wait starts again.
+        self.reads = Some((now, now));
+        own.map_or(DeclarationStep::Remove, |schedule| DeclarationStep::Replace { schedule, lease })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::DeclarationStep::{Keep, Remove};
+    use super::DeclarationStep::{Keep, Remove, Replace, Set};
     use super::*;
+
+    const LEASE: Millis = Millis(20);
+
+    /// Reads a declaration that expires at 30, and returns the first change with its time.
+    fn first_change(own: Option<&'static str>, reads: &[u64]) -> Option<(u64, DeclarationStep<'static>)> {
+        let mut watch = DeclarationWatch::default();
+        reads.iter().find_map(|&now| {
+            let stored = StoredDeclaration { schedule: "old", until: Millis(30), now: Millis(now) };
+            let step = watch.step(own, Some(stored), Millis(5));
+            (step != Keep).then_some((now, step))
+        })
+    }
 
     #[test]
     fn a_schedule_changes_only_once_no_worker_declares_it() {
-        let set = |schedule| DeclarationStep::Set { schedule, lease: Millis(20) };
-        for (left, steps) in [
-            (Some(16), [Keep, Keep, Keep]),
-            (Some(15), [set("old"), Keep, Keep]),
-            (None, [set("old"), set("new"), Remove]),
-        ] {
-            let stored = Some(StoredDeclaration { schedule: "old", left: left.map(Millis) });
-            assert_eq!(
-                [Some("old"), Some("new"), None].map(|own| DeclarationStep::of(own, stored, Millis(5))),
-                steps
-            );
-        }
+        let reads = [10, 14, 15, 20, 25, 30, 31];
+        assert_eq!(first_change(Some("old"), &reads), Some((15, Set { schedule: "old", lease: LEASE })));
+        assert_eq!(first_change(Some("new"), &reads), Some((31, Replace { schedule: "new", lease: LEASE })));
+        assert_eq!(first_change(None, &reads), Some((31, Remove)));
         assert_eq!(
-            [Some("new"), None].map(|own| DeclarationStep::of(own, None, Millis(5))),
-            [set("new"), Keep]
+            [Some("new"), None].map(|own| DeclarationWatch::default().step(own, None, Millis(5))),
+            [Set { schedule: "new", lease: LEASE }, Keep]
         );
+    }
+
+    #[test]
+    fn a_worker_waits_one_lease_after_an_outage_or_a_restart() {
+        let reads = [0, 5, 10, 40, 45, 50, 55, 60];
+        assert_eq!(first_change(None, &reads), Some((60, Remove)));
+        assert_eq!(first_change(None, &reads[3..]), Some((60, Remove)));
+        assert_eq!(first_change(Some("old"), &reads), Some((40, Set { schedule: "old", lease: LEASE })));
     }
 }

@@ -31,7 +31,7 @@ mod transaction;
 pub mod waiting;
 
 pub use self::batch::{BatchReport, Outcome, Task};
-pub use self::declaration::{DeclarationStep, StoredDeclaration};
+pub use self::declaration::{DeclarationStep, DeclarationWatch, StoredDeclaration};
 pub use self::handler::circuit::CircuitBreaker;
 pub use self::handler::contention::{BatchMode, Coordination};
 pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};

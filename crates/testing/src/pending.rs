@@ -47,8 +47,8 @@ pub async fn run_until_idle<DB: Store>(
         let id = consumers::register(pool, &consumer.registration(None, &[])).await?;
         consumers::declare_job_order(pool, id, consumer.spec().options.order).await?;
         retention::declare_option(pool, id, consumer.options().retention).await?;
-        let own = Declaration { id, name: consumer.name(), schedule: consumer.options().schedule };
-        declare(pool, &[own], Duration::ZERO).await?;
+        let own = Declaration::new(id, consumer.name(), consumer.options().schedule);
+        declare(pool, &mut [own], Duration::ZERO).await?;
     }
     let mut run = PendingRun { pool, subscribers, rounds: 0, messages: 0 };
     loop {

@@ -6,57 +6,96 @@
 use std::time::Duration;
 
 use sqlx::Pool;
+use tracing::info;
 
 use super::timing::{Due, Recipient, Timing};
-use super::write::NewTimer;
-use crate::db::{ConsumerId, SqlxSession, Timed as _, acquire, sql};
+use super::write::{NewTimer, period_id};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::outbox::publish::EventOrigin;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::message::Message;
 use handstamp_core::record::NewEvent;
-use handstamp_flow::{DeclarationStep, Millis, StoredDeclaration};
-use handstamp_schedule::Schedule;
+use handstamp_flow::{DeclarationStep, DeclarationWatch, Millis, StoredDeclaration};
+use handstamp_schedule::{Firing, Occurrence, Schedule};
 
 const STEP: &str = "declaring a schedule";
+const SELECT: &str =
+    "SELECT consumer, schedule, declared_until, next_ms, local_ms, ahead_ms, {unix_ms} AS now_ms
+                      FROM handstamp.timers WHERE name = ''";
 
 /// A consumer, and its attribute's schedule as the database stores it.
 #[derive(Clone, Copy, Debug)]
 pub struct Declaration {
     pub id: ConsumerId,
     pub name: &'static str,
-    pub schedule: Option<&'static str>,
+    schedule: Option<&'static str>,
+    watch: DeclarationWatch,
+    /// The periods that were missed because their schedule ended. The caller takes and reports them.
+    pub missed: u64,
 }
 
-/// Brings the stored schedules in line with this worker's, which calls again within `interval`.
+impl Declaration {
+    pub fn new(id: ConsumerId, name: &'static str, schedule: Option<&'static str>) -> Self {
+        Self { id, name, schedule, watch: DeclarationWatch::default(), missed: 0 }
+    }
+
+    /// Returns whether it has a schedule to renew, or another version's to watch.
+    pub fn is_active(&self) -> bool {
+        self.schedule.is_some() || self.watch.is_waiting()
+    }
+
+    fn step(&mut self, stored: Option<&StoredSchedule>, interval: Duration) -> DeclarationStep<'static> {
+        let (consumer, was_waiting) = (self.name, self.watch.is_waiting());
+        let step = self.watch.step(self.schedule, stored.map(StoredSchedule::declaration), interval.into());
+        match (was_waiting, self.watch.is_waiting(), self.schedule) {
+            (false, true, _) => info!(
+                consumer,
+                "a changed schedule waits until the workers that declare the stored one have stopped"
+            ),
+            (true, false, Some(_)) => info!(consumer, "a changed schedule took effect"),
+            (true, false, None) => info!(consumer, "removed a schedule that no running worker declares"),
+            _ => {}
+        }
+        step
+    }
+}
+
+/// Brings the stored schedules in line with this worker's, which calls again within `interval` while one is active.
 pub async fn declare<DB: TransactionStore>(
     pool: &Pool<DB>,
-    own: &[Declaration],
+    own: &mut [Declaration],
     interval: Duration,
 ) -> Result<(), Failure> {
-    let stored: Vec<(i16, String, i64)> =
-        sql("SELECT consumer, schedule, declared_until - {unix_ms} FROM handstamp.timers WHERE name = ''")
-            .fetch_all(&mut *acquire(pool).await?)
-            .timed::<DB>(STEP)
-            .await?;
+    let stored: Vec<StoredSchedule> =
+        sql(SELECT).fetch_all(&mut *acquire(pool).await?).timed::<DB>(STEP).await?;
     for own in own {
-        let stored = stored.iter().find(|(consumer, ..)| *consumer == own.id.0).map(|(_, schedule, left)| {
-            StoredDeclaration { schedule, left: u64::try_from(*left).ok().map(Millis) }
-        });
-        match DeclarationStep::of(own.schedule, stored, interval.into()) {
-            DeclarationStep::Keep => {}
-            DeclarationStep::Set { schedule, lease } => set(pool, own, schedule, lease.into()).await?,
-            DeclarationStep::Remove => {
-                remove(pool, own.id).await?;
-                tracing::info!(consumer = own.name, "removed a schedule that no running worker declares");
-            }
+        let stored = stored.iter().find(|stored| stored.consumer == own.id.0);
+        let step = own.step(stored, interval);
+        if step == DeclarationStep::Keep {
+            continue;
         }
+        let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+        let connection = transaction.connection();
+        let missed: i64 = match step {
+            DeclarationStep::Keep | DeclarationStep::Set { .. } => 0,
+            DeclarationStep::Replace { .. } => {
+                skip_to_latest::<DB>(connection, own.id).timed::<DB>(STEP).await?
+            }
+            DeclarationStep::Remove => remove::<DB>(connection, own.id).timed::<DB>(STEP).await?,
+        };
+        if let DeclarationStep::Set { schedule, lease } | DeclarationStep::Replace { schedule, lease } = step
+        {
+            set::<DB>(connection, own, schedule, lease.into()).await?;
+        }
+        transaction.commit().await?;
+        own.missed += missed.unsigned_abs();
     }
     Ok(())
 }
 
 async fn set<DB: TransactionStore>(
-    pool: &Pool<DB>,
+    connection: &mut DB::Connection,
     own: &Declaration,
     schedule: &str,
     lease: Duration,
@@ -76,18 +115,91 @@ async fn set<DB: TransactionStore>(
         timing: &Timing { due: Due::Repeats(schedule), name: Some(String::new()), if_absent: false },
         declared_for: Some(lease),
     };
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    timer.write(&mut SqlxSession::<DB>(transaction.connection())).timed::<DB>(STEP).await?;
-    transaction.commit().await
+    timer.write(&mut SqlxSession::<DB>(connection)).timed::<DB>(STEP).await.map(drop)
 }
 
-async fn remove<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    sql("DELETE FROM handstamp.timers WHERE name = '' AND consumer = $1 AND declared_until < {unix_ms}")
+async fn lock_expired<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+) -> sqlx::Result<Option<StoredSchedule>> {
+    let select = expand!(
+        "{select} AND consumer = $1 AND declared_until < {unix_ms} {FOR UPDATE}",
+        &[("select", SELECT)]
+    );
+    sql(select).persistent(false).bind(consumer.0).fetch_optional(connection).await
+}
+
+/// Moves an expired schedule to its latest due period, because its successor cannot count the earlier ones. Returns their number.
+async fn skip_to_latest<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+) -> sqlx::Result<i64> {
+    let stored = lock_expired::<DB>(connection, consumer).await?;
+    let Some(firing) = stored.as_ref().and_then(StoredSchedule::firing) else { return Ok(0) };
+    sql("UPDATE handstamp.timers SET next_ms = $2 - ahead_ms, event_id = $3, missed = missed + $4, attempts = attempts + $4
+         WHERE name = '' AND consumer = $1")
+    .persistent(false)
+    .bind(consumer.0)
+    .bind(firing.due)
+    .bind(period_id("", firing.due))
+    .bind(firing.missed)
+    .execute(connection)
+    .await?;
+    Ok(firing.missed)
+}
+
+/// Removes an expired schedule. Returns how many of its periods were due.
+async fn remove<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+) -> sqlx::Result<i64> {
+    let Some(stored) = lock_expired::<DB>(connection, consumer).await? else { return Ok(0) };
+    sql("DELETE FROM handstamp.timers WHERE name = '' AND consumer = $1")
         .persistent(false)
         .bind(consumer.0)
-        .execute(transaction.connection())
-        .timed::<DB>(STEP)
+        .execute(connection)
         .await?;
-    transaction.commit().await
+    Ok(i64::from(stored.is_due()) + stored.firing().map_or(0, |firing| firing.missed))
+}
+
+struct StoredSchedule {
+    consumer: i16,
+    text: String,
+    declared_until: i64,
+    next_ms: i64,
+    local_ms: i64,
+    ahead_ms: i64,
+    now_ms: i64,
+}
+
+impl StoredSchedule {
+    fn declaration(&self) -> StoredDeclaration<'_> {
+        let [until, now] = [self.declared_until, self.now_ms].map(|time| Millis(time.unsigned_abs()));
+        StoredDeclaration { schedule: &self.text, until, now }
+    }
+
+    fn is_due(&self) -> bool {
+        self.next_ms <= self.now_ms
+    }
+
+    /// Returns `None` unless it is due and this program can read it.
+    fn firing(&self) -> Option<Firing> {
+        let calendar = Schedule::decode(&self.text).ok()?.calendar().ok()?;
+        let next = Occurrence { at: self.next_ms + self.ahead_ms, local: self.local_ms };
+        self.is_due().then(|| calendar.fire(next, self.now_ms + self.ahead_ms))
+    }
+}
+
+impl FromRow for StoredSchedule {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            consumer: row.get("consumer")?,
+            text: row.get("schedule")?,
+            declared_until: row.get("declared_until")?,
+            next_ms: row.get("next_ms")?,
+            local_ms: row.get("local_ms")?,
+            ahead_ms: row.get("ahead_ms")?,
+            now_ms: row.get("now_ms")?,
+        })
+    }
 }

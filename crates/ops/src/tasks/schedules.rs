@@ -39,6 +39,22 @@ struct ConsumerSchedules {
     log: Limiter,
 }
 
+impl ConsumerSchedules {
+    fn report_missed(&mut self, consumer: &str, missed: u64) {
+        self.missed.increment(missed);
+        if missed > 0
+            && let Some(repeats) = self.log.should_log("missed", Instant::now())
+        {
+            warn!(
+                consumer,
+                missed,
+                repeats,
+                "a schedule has missed periods, because no worker fired them in time or an earlier run is unfinished"
+            );
+        }
+    }
+}
+
 impl<DB: Store> ScheduleTask<DB> {
     pub fn new(pool: &Pool<DB>, known: &KnownWork, scopes: &[ConsumerScope], interval: Duration) -> Self {
         let consumer = |scope: &ConsumerScope| ConsumerSchedules {
@@ -47,11 +63,8 @@ impl<DB: Store> ScheduleTask<DB> {
             missed: names::PERIODS_MISSED.counter(&[Label::new("consumer", scope.name)]),
             log: Limiter::default(),
         };
-        let declaration = |scope: &ConsumerScope| Declaration {
-            id: scope.id,
-            name: scope.name,
-            schedule: scope.options.schedule,
-        };
+        let declaration =
+            |scope: &ConsumerScope| Declaration::new(scope.id, scope.name, scope.options.schedule);
         Self {
             pool: pool.clone(),
             known: known.clone(),
@@ -66,7 +79,7 @@ impl<DB: Store> ScheduleTask<DB> {
     /// Fires a batch for one consumer. Returns whether more may be due.
     async fn fire(&mut self, index: usize) -> Result<bool, Failure> {
         let Declaration { id, name: consumer, .. } = self.declarations[index];
-        let ConsumerSchedules { cursor, unreadable, missed, log } = &mut self.consumers[index];
+        let ConsumerSchedules { cursor, unreadable, log, .. } = &mut self.consumers[index];
         let started = self.clock_origin.elapsed().into();
         let from = cursor.start(started);
         let fired = schedules::fire(&self.pool, id, from, unreadable).await?;
@@ -75,22 +88,12 @@ impl<DB: Store> ScheduleTask<DB> {
         }
         fired.oldest.inspect(|oldest| cursor.reached(*oldest));
         self.fired.increment(fired.jobs as u64);
-        missed.increment(fired.missed);
-        if fired.missed > 0
-            && let Some(repeats) = log.should_log("missed", Instant::now())
-        {
-            warn!(
-                consumer,
-                missed = fired.missed,
-                repeats,
-                "a schedule has missed periods, because no worker fired them in time or an earlier run is unfinished"
-            );
-        }
         if let Some(error) = unreadable.values().next()
             && log.should_log("unreadable", Instant::now()).is_some()
         {
             warn!(consumer, "this worker cannot fire a repeating timer: {}", Escaped(error));
         }
+        self.consumers[index].report_missed(consumer, fired.missed);
         Ok(fired.has_more)
     }
 }
@@ -99,11 +102,12 @@ impl<DB: Store> MaintenanceTask for ScheduleTask<DB> {
     const ACTIVITY: &'static str = "firing schedules";
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        // This comes first, so that a schedule that was removed during downtime does not fire.
-        declarations::declare(&self.pool, &self.declarations, self.interval).await?;
+        declarations::declare(&self.pool, &mut self.declarations, self.interval).await?;
         let mut has_more = false;
         for index in 0..self.declarations.len() {
-            if self.known.has(WorkKind::Schedules, Some(self.declarations[index].name)) {
+            let own = &mut self.declarations[index];
+            self.consumers[index].report_missed(own.name, std::mem::take(&mut own.missed));
+            if self.known.has(WorkKind::Schedules, Some(own.name)) {
                 has_more |= self.fire(index).await?;
             }
         }
@@ -112,10 +116,10 @@ impl<DB: Store> MaintenanceTask for ScheduleTask<DB> {
 
     async fn wait(&mut self, delay: Duration) {
         tokio::time::sleep(delay).await;
-        let declares = self.declarations.iter().any(|own| own.schedule.is_some());
+        let is_active = self.declarations.iter().any(Declaration::is_active);
         tokio::select! {
             () = self.known.until(WorkKind::Schedules, None) => {}
-            () = tokio::time::sleep(self.interval), if declares => {}
+            () = tokio::time::sleep(self.interval), if is_active => {}
         }
     }
 }

@@ -9,6 +9,7 @@ use handstamp::{
 };
 use handstamp_inbox::timers;
 use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
+use handstamp_inbox::timers::declarations::{Declaration, declare};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use sqlx::pool::PoolOptions;
@@ -382,4 +383,20 @@ async fn a_postponed_run_skips_periods_and_a_dead_letter_does_not() {
         run_pending(&worker).await.unwrap();
     }
     assert_eq!(number(&database, "SELECT missed FROM {timers} WHERE name = 'true'").await, 2);
+}
+
+#[tokio::test]
+async fn the_due_periods_of_a_replaced_or_removed_schedule_run_or_are_missed() {
+    let database = new_database().await;
+    for (successor, missed, jobs) in [(None, 3, 0), (Some("every 86400000"), 2, 1)] {
+        run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
+        execute(&database, "UPDATE {timers} SET next_ms = next_ms - 3 * 3600000, declared_until = 1").await;
+        let id = handstamp_inbox::consumers::list(&database.pool).await.unwrap()[0].id;
+        let mut own = [Declaration::new(id, "reports", successor)];
+        declare(&database.pool, &mut own, Duration::ZERO).await.unwrap();
+        assert_eq!(
+            (own[0].missed, advance_timers(&database.pool, Duration::ZERO).await.unwrap()),
+            (missed, jobs)
+        );
+    }
 }
