@@ -138,6 +138,26 @@ mod tests {
     }
 
     #[test]
+    fn the_dialect_is_as_documented() {
+        for (expression, day) in [
+            ("0 0 1-7 * MON", "01-11"),
+            ("0 0 */2 * MON", "01-09"),
+            ("0 0 1-7 * +MON", "02-01"),
+            ("0 0 ? * mon#1", "02-01"),
+            ("0 0 * * FRI#L", "01-29"),
+            ("0 0 L * *", "01-31"),
+            ("0 0 LW * *", "01-29"),
+            ("0 0 16W * *", "01-15"),
+            ("@weekly", "01-10"),
+        ] {
+            assert_runs(expression, "UTC", "2027-01-08T00:00", &[&format!("2027-{day}T00:00")]);
+        }
+        for expression in ["@reboot", "0/15 * * * *", "0 0 * * FRI-MON"] {
+            assert!(Schedule::cron(expression, "UTC").is_err(), "{expression}");
+        }
+    }
+
+    #[test]
     fn only_the_latest_missed_period_runs() {
         for (expression, now, due, missed, next) in [
             ("0 2 * * *", "2027-01-04T09:00", "2027-01-04T02:00", 3, "2027-01-05T02:00"),
