@@ -4,6 +4,7 @@ mod adopting;
 mod alerts;
 mod both_databases;
 mod browser;
+mod campaign;
 mod clusters;
 mod completions;
 mod console;
