@@ -1,4 +1,5 @@
 //! Random histories against a naive model: a job runs unless it is stuck itself, or follows such a job of its key.
+//! The same holds for stored messages. A cancelled job never applies, and a paused consumer starts nothing.
 //!
 //! Meanwhile, each period of a schedule runs or is counted as missed, and external calls stay within their rate limit.
 
@@ -6,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::{Job, Schedule, Timer, TimerName};
-use handstamp_inbox::consumers;
+use handstamp::{Job, Problem, Schedule, Timer, TimerName};
+use handstamp_inbox::consumers::{self, pauses};
 use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::jobs;
 use handstamp_inbox::waiting::{WaitingRow, backlog};
 use handstamp_tests::eventually;
 use proptest::prelude::RngExt as _;
@@ -20,7 +22,7 @@ use super::super::{CONCURRENT_WRITERS, Store, execute, limited_calls, number, un
 use super::service::{Behaviour, Service, Work, tick};
 use crate::database::WAIT_TIMEOUT;
 
-const STEPS: usize = 30;
+const STEPS: usize = 40;
 const POSTPONED: i64 = 20_000;
 const ROWS_READ: &str =
     "SELECT sum(pg_stat_get_tuples_returned(oid))::int8 FROM pg_class WHERE relname LIKE 'dead\\_letters%'";
@@ -28,12 +30,14 @@ const ROWS_READ: &str =
 struct Model {
     service: Service,
     random: TestRng,
-    /// The committed jobs that were not dropped.
+    /// The committed jobs and stored messages that were not dropped or cancelled.
     jobs: BTreeMap<u32, Work>,
     /// Jobs that follow this one in their key, although they may have run first: those below the number.
     late: BTreeMap<u32, u32>,
     uncommitted: Option<(Transaction<'static, Store>, Work)>,
     snapshot: Option<Transaction<'static, Store>>,
+    /// A job or stored message that arrived after its consumer was paused, while that pause lasts.
+    paused: Option<Work>,
     kills: u32,
     limited_calls: i64,
 }
@@ -72,8 +76,89 @@ impl Model {
         works
     }
 
-    /// Waits for the runnable jobs, and checks that no other has run, and that each key ran in order.
-    async fn settle(&self) {
+    async fn store(&mut self, key: u32, behaviour: Behaviour) -> Work {
+        let work = self.service.store(key, behaviour).await;
+        self.jobs.insert(work.number, work);
+        work
+    }
+
+    /// Stores a message that may fail, and a few behind it.
+    async fn store_several(&mut self, key: u32) {
+        let first = match self.random.random_range(0..6) {
+            0 => Behaviour::FailsOnce,
+            1 => Behaviour::PostponesOnce,
+            2 => Behaviour::Rejects,
+            3 if key == 4 => Behaviour::Postpones,
+            _ => Behaviour::Succeeds,
+        };
+        self.store(key, first).await;
+        for _ in 0..self.random.random_range(0..10) {
+            self.store(key, Behaviour::Succeeds).await;
+        }
+    }
+
+    /// Pauses or resumes a consumer, and waits until every worker knows.
+    async fn set_paused(&self, consumer: &str, is_paused: bool) {
+        let reason = is_paused.then_some("maintenance");
+        assert!(pauses::set(&self.service.database.pool, consumer, reason).await.unwrap());
+        eventually(WAIT_TIMEOUT, async || {
+            for health in &self.service.health {
+                let is_reported =
+                    health.report().problems.iter().any(|it| matches!(it, Problem::Paused { .. }));
+                ensure!(is_reported == is_paused, "{health:?}");
+            }
+            Ok(())
+        })
+        .await;
+    }
+
+    /// Pauses one consumer for the next steps.
+    async fn pause(&mut self) {
+        let consumer = ["ordered", "unordered", "stored"][self.random.random_range(0..3_usize)];
+        self.set_paused(consumer, true).await;
+        // Another consumer continues. Meanwhile, a search for work that began before the pause ends.
+        let other = self.submit(1, consumer != "ordered", None, Behaviour::Succeeds).await;
+        self.service.until_applied(&other).await;
+        self.paused = Some(if consumer == "stored" {
+            // No other step uses this key, so nothing else blocks the message.
+            self.store(5, Behaviour::Succeeds).await
+        } else {
+            self.submit(1, consumer == "ordered", None, Behaviour::Succeeds).await[0]
+        });
+    }
+
+    async fn resume(&mut self) {
+        let Some(work) = self.paused.take() else { return };
+        let other = self.submit(1, work.consumer() != "ordered", None, Behaviour::Succeeds).await;
+        self.service.until_applied(&other).await;
+        assert_eq!(self.service.calls(&[work]), 0, "{work:?} ran during a pause");
+        self.set_paused(work.consumer(), false).await;
+    }
+
+    /// Cancels about half of the newest jobs, while the workers run them.
+    async fn cancel(&mut self) {
+        let pool = &self.service.database.pool;
+        // A key's next job does not wait for a cancelled one to roll back, which would count as an overlap.
+        let (mut spared, _) = self.expected();
+        spared.retain(|work| work.consumer() == "ordered" && work.key.is_some());
+        let waiting = Selection { reason: Some("stored".to_owned()), ..Selection::default() };
+        let mut chosen = BTreeMap::new();
+        for row in dead_letters::select(pool, &waiting, 200).await.unwrap() {
+            let Ok(work) = row.message().json::<Work>() else { continue };
+            // The rows depend on timing, so a random choice would change the seed's later steps.
+            if work.number % 2 == 1 && spared.iter().all(|it| it.number != work.number) {
+                chosen.insert(row.id, work);
+            }
+        }
+        for id in jobs::cancel(pool, chosen.keys().copied().collect()).await.unwrap().ids {
+            assert_ne!(chosen[&id].consumer(), "stored", "only jobs can be cancelled");
+            self.jobs.remove(&chosen[&id].number);
+        }
+    }
+
+    /// Ends any pause and waits for the runnable jobs. Checks that no other has run, and that each key ran in order.
+    async fn settle(&mut self) {
+        self.resume().await;
         let (runnable, _) = self.expected();
         self.service.until_applied(&runnable).await;
         let applied = self.service.applied().await;
@@ -93,14 +178,19 @@ impl Model {
     /// Waits until health sees what the model does: nothing to run, and the same jobs behind others.
     async fn check_health(&self) {
         let pool = &self.service.database.pool;
-        let id = consumers::list(pool).await.unwrap().iter().find(|it| it.name == "ordered").unwrap().id;
-        let behind = self.expected().1.len() as u64;
-        eventually(WAIT_TIMEOUT, async || {
-            let sample = backlog::sample(pool, id).await?.backlog;
-            ensure!(sample.due.is_none() && sample.obstructed == behind, "{behind} wait: {sample:?}");
-            Ok(())
-        })
-        .await;
+        for consumer in ["ordered", "stored"] {
+            let id = consumers::get(pool, consumer).await.unwrap().id;
+            let behind = self.expected().1.iter().filter(|work| work.consumer() == consumer).count() as u64;
+            eventually(WAIT_TIMEOUT, async || {
+                let sample = backlog::sample(pool, id).await?.backlog;
+                ensure!(
+                    sample.due.is_none() && sample.obstructed == behind,
+                    "{behind} wait in {consumer}: {sample:?}"
+                );
+                Ok(())
+            })
+            .await;
+        }
     }
 
     /// Replays or drops a rejected job, as an operator would.
@@ -149,7 +239,7 @@ impl Model {
         until_count(database, "(SELECT 1 FROM ticks LIMIT 2) AS first", 2).await;
         let name = TimerName::job::<tick>("tick");
         assert!(OUTBOX.cancel_timer(&mut *database.pool.acquire().await.unwrap(), name).await.unwrap());
-        until_count(database, "{dead_letters} WHERE consumer > 2", 0).await;
+        until_count(database, "{dead_letters} WHERE consumer > 3", 0).await;
         let irregular = "SELECT count(*) FROM (SELECT missed, due - lag(due) OVER (ORDER BY due) AS gap FROM ticks) AS gaps
                          WHERE gap <> 1000 * (missed + 1)";
         assert_eq!(number(database, irregular).await, 0, "a period was lost or repeated");
@@ -162,7 +252,7 @@ impl Model {
     async fn step(&mut self) {
         let (is_ordered, key) = (self.random.random_bool(0.7), self.random.random_range(0..5));
         let key = (key > 0).then_some(key);
-        match self.random.random_range(0..16) {
+        match self.random.random_range(0..21) {
             0 | 1 => drop(self.submit(1, is_ordered, key, Behaviour::FailsOnce).await),
             2 => drop(self.submit(1, is_ordered, key, Behaviour::PostponesOnce).await),
             3 | 4 => drop(self.submit(1, is_ordered, key, Behaviour::Rejects).await),
@@ -183,6 +273,13 @@ impl Model {
             }
             12 => self.settle().await,
             13 => self.add_timed_work().await,
+            14..=16 => self.store_several(key.unwrap_or(0)).await,
+            17 if self.paused.is_some() => self.resume().await,
+            17 => self.pause().await,
+            18 => {
+                self.submit(40, is_ordered, key, Behaviour::Succeeds).await;
+                self.cancel().await;
+            }
             _ => {
                 let count = self.random.random_range(1..60);
                 self.submit(count, is_ordered, key, Behaviour::Succeeds).await;
@@ -249,6 +346,7 @@ async fn history(seed: u8, finale: impl AsyncFnOnce(&mut Model)) {
         late: BTreeMap::new(),
         uncommitted: None,
         snapshot: None,
+        paused: None,
         kills: 0,
         limited_calls: 0,
     };

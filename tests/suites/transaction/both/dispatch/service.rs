@@ -1,12 +1,15 @@
-//! Two workers whose jobs do what their payload says.
+//! Two workers whose jobs and stored messages do what their payload says.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use handstamp::testing::register;
-use handstamp::{BoxError, Health, Job, Json, Period, State, Worker, idempotent, postpone, reject};
+use handstamp::{BoxError, Health, Job, Json, Message, Period, State, Worker, idempotent, postpone, reject};
+use handstamp_inbox::apply::{Batch, Consumer, Origin, QueueOrigin};
+use handstamp_inbox::transaction::Connections;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually, reached};
 use serde::{Deserialize, Serialize};
@@ -16,6 +19,9 @@ use super::super::handlers::record;
 use super::super::timers::{HOUR, OUTBOX};
 use super::super::{Connection, Store, effects, execute, limited_calls, new_database};
 use crate::database::{Database, WAIT_TIMEOUT};
+
+/// Stored messages have the keys from this one on, so that none shares a key with a job.
+const FIRST_STORED_KEY: u32 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum Behaviour {
@@ -38,6 +44,14 @@ pub struct Work {
 }
 
 impl Work {
+    pub fn consumer(self) -> &'static str {
+        match self.key {
+            Some(FIRST_STORED_KEY..) => "stored",
+            _ if self.is_ordered => "ordered",
+            _ => "unordered",
+        }
+    }
+
     pub fn job(self) -> Job {
         let job = if self.is_ordered { Job::new::<ordered>(&self) } else { Job::new::<unordered>(&self) };
         self.key.into_iter().fold(job, |job, key| job.key(key.to_string()))
@@ -108,6 +122,15 @@ async fn unordered(
     run(work, &script, conn).await
 }
 
+#[idempotent(consumer = "stored", key = header("event_id"), timeout = "5 minutes", mode = stored, workers = 1)]
+async fn stored(
+    Json(work): Json<Work>,
+    State(script): State<Shared>,
+    conn: &mut Connection,
+) -> Result<(), BoxError> {
+    run(work, &script, conn).await
+}
+
 #[idempotent(consumer = "ticks", key = header("event_id"))]
 pub async fn tick(period: Period, conn: &mut Connection) -> Result<(), BoxError> {
     let (due, missed) =
@@ -133,6 +156,7 @@ impl Service {
         let database = new_database().await;
         register::<ordered>(&database.pool).await.unwrap();
         register::<unordered>(&database.pool).await.unwrap();
+        register::<stored>(&database.pool).await.unwrap();
         execute(&database, "CREATE TABLE ticks (due int8, missed int8); CREATE TABLE starts (at int8)").await;
         Self { database, script: Shared::default(), health: Vec::new(), workers: Vec::new(), next: 0 }
     }
@@ -143,10 +167,10 @@ impl Service {
 
     pub async fn start_with(&mut self, intervals: Intervals) {
         let options = (*self.database.pool.connect_options()).clone();
-        let pool = PoolOptions::<Store>::new().max_connections(8).connect_lazy_with(options);
+        let pool = PoolOptions::<Store>::new().max_connections(9).connect_lazy_with(options);
         let worker = Worker::builder(pool).state(Arc::clone(&self.script));
         let worker = worker.consume_enqueued::<ordered>().consume_enqueued::<unordered>();
-        let worker = limited_calls::add(worker.consume_enqueued::<tick>());
+        let worker = limited_calls::add(worker.consume_enqueued::<stored>().consume_enqueued::<tick>());
         let health = worker.health();
         self.workers.push(Running::with_intervals(worker, intervals));
         eventually(WAIT_TIMEOUT, async || {
@@ -199,6 +223,18 @@ impl Service {
         OUTBOX.submit_all(&mut transaction, works.iter().map(|work| work.job())).await.unwrap();
         transaction.commit().await.unwrap();
         works
+    }
+
+    /// Stores a message as a queue's reader does. Two workers that read one queue would store in no known order.
+    pub async fn store(&mut self, key: u32, behaviour: Behaviour) -> Work {
+        let work = self.work(true, Some(FIRST_STORED_KEY + key), behaviour);
+        let message = Message::builder().header("event_id", work.number.to_string()).key(key.to_string());
+        let message = message.payload(serde_json::to_string(&work).unwrap()).build();
+        let batch = Batch { origin: Origin::Queue(QueueOrigin::from("events")), ..Batch::direct() };
+        let consumer = Consumer::<Store>::of::<stored>(&self.script);
+        let connections = Connections::of(&self.database.pool);
+        consumer.run(&connections, &[&message], &batch, Box::pin(pending())).await.unwrap();
+        work
     }
 
     pub fn release(&self, works: &[Work]) {
