@@ -51,6 +51,8 @@ pub enum Experiment {
     Drain(drain::Arguments),
     /// Compare jobs with River and graphile-worker.
     Jobs(jobs::Arguments),
+    /// Measure the time and memory to submit, run and cancel a campaign of jobs.
+    Campaign(jobs::campaign::Arguments),
     /// Measure what waiting timers cost, and how promptly due ones fire.
     Timers(timers::Arguments),
     /// Measure storage per key, and claim time by inbox size.
@@ -71,7 +73,7 @@ pub enum Experiment {
     /// One process of `costs`.
     #[command(hide = true)]
     CostProgram(costs::program::Arguments),
-    /// One process of `jobs`.
+    /// One process of `jobs` or `campaign`.
     #[command(hide = true)]
     JobProgram(jobs::program::Arguments),
 }
@@ -98,6 +100,7 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Stored(arguments) => stored::run(arguments).await,
             Experiment::Drain(arguments) => drain::run(arguments).await,
             Experiment::Jobs(arguments) => Box::pin(jobs::run(arguments)).await,
+            Experiment::Campaign(arguments) => Box::pin(jobs::campaign::run(arguments)).await,
             Experiment::JobProgram(arguments) => {
                 Box::pin(jobs::program::run(arguments)).await.map(|()| Vec::new())
             }

@@ -1,5 +1,6 @@
 //! Compares jobs with other job queues on the same PostgreSQL server.
 
+pub mod campaign;
 pub mod program;
 mod trial;
 
@@ -89,8 +90,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
 }
 
 fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
-    let (program, prefix) = (std::env::current_exe()?, vec!["job-program".to_owned()]);
-    let mut queues = vec![JobQueue { name: "handstamp", program, prefix, work: ["credit", "call"] }];
+    let mut queues = vec![JobQueue::handstamp(["credit", "call"])?];
     if let Some(program) = &arguments.river {
         for (name, work) in [("River", "2000 20 tx"), ("River, not atomic", "2000 20 after")] {
             queues.push(JobQueue { name, program: program.clone(), prefix: Vec::new(), work: [work; 2] });

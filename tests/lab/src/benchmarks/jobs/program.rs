@@ -36,7 +36,9 @@ pub enum Kind {
     Credit,
     /// The same, after an external call of 100 ms.
     Call,
-    /// One job of each consumer in turn.
+    /// Such calls with one job key and `order = none`.
+    Campaign,
+    /// `Credit` and `Call` in turn.
     Both,
 }
 
@@ -54,10 +56,23 @@ async fn credit(Json(job): Json<Credit>, conn: &mut PgConnection) -> sqlx::Resul
 
 #[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 500)]
 async fn call(Json(job): Json<Credit>, fx: &mut Effects) -> Result<(), BoxError> {
+    call_and_credit(job, fx).await;
+    Ok(())
+}
+
+#[idempotent(
+    consumer = "campaign", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 500,
+    order = none
+)]
+async fn campaign(Json(job): Json<Credit>, fx: &mut Effects) -> Result<(), BoxError> {
+    call_and_credit(job, fx).await;
+    Ok(())
+}
+
+async fn call_and_credit(job: Credit, fx: &mut Effects) {
     tokio::time::sleep(Duration::from_millis(100)).await;
     fx.execute(CREDIT, (1_i64, job.account_id));
     fx.execute(RECORD, (job.n.to_string(), job.account_id, 1_i64));
-    Ok(())
 }
 
 pub async fn run(&Arguments { action, kind, silent }: &Arguments) -> Result<()> {
@@ -66,6 +81,9 @@ pub async fn run(&Arguments { action, kind, silent }: &Arguments) -> Result<()> 
         (Action::Submit, _) => submit(&pool, kind, silent).await,
         (Action::Work, Kind::Credit) => Ok(Worker::builder(pool).consume_enqueued::<credit>().run().await?),
         (Action::Work, Kind::Call) => Ok(Worker::builder(pool).consume_enqueued::<call>().run().await?),
+        (Action::Work, Kind::Campaign) => {
+            Ok(Worker::builder(pool).consume_enqueued::<campaign>().run().await?)
+        }
         (Action::Work, Kind::Both) => bail!("a worker runs one kind"),
     }
 }
@@ -74,9 +92,16 @@ async fn submit(pool: &PgPool, kind: Kind, is_silent: bool) -> Result<()> {
     handstamp::migrate(pool).await?;
     handstamp::testing::register::<credit>(pool).await?;
     handstamp::testing::register::<call>(pool).await?;
+    handstamp::testing::register::<campaign>(pool).await?;
+    // Only a worker records `order = none`, and none has started yet.
+    sqlx::query("UPDATE handstamp.consumers SET orders_jobs = false WHERE name = 'campaign'")
+        .execute(pool)
+        .await?;
     let job = |n: i64| {
         let payload = Credit { n, account_id: (n * n * 7_919 + n) % 1_000_003 % 1_000 + 1 };
-        if kind == Kind::Call || (kind == Kind::Both && n % 2 == 0) {
+        if kind == Kind::Campaign {
+            Job::new::<campaign>(&payload).key("campaign")
+        } else if kind == Kind::Call || (kind == Kind::Both && n % 2 == 0) {
             Job::new::<call>(&payload)
         } else {
             Job::new::<credit>(&payload)

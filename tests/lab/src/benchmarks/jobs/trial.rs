@@ -5,8 +5,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum as _;
 use futures_util::future::try_join_all;
-use handstamp_tests::{ChildProcess, TestDatabase};
+use handstamp_tests::{ChildProcess, TestDatabase, eventually};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::sleep;
@@ -47,7 +48,26 @@ pub struct JobQueue {
     pub work: [&'static str; 2],
 }
 
+impl JobQueue {
+    pub fn handstamp(work: [&'static str; 2]) -> Result<Self> {
+        Ok(Self {
+            name: "handstamp",
+            program: std::env::current_exe()?,
+            prefix: vec!["job-program".to_owned()],
+            work,
+        })
+    }
+}
+
+pub struct Cancellation {
+    pub jobs: i64,
+    pub seconds: f64,
+    pub peak_mb: f64,
+}
+
 pub struct Backlog {
+    /// From the worker's start until all jobs have applied.
+    pub run_seconds: f64,
     pub submitted_per_second: f64,
     pub applied_per_second: f64,
     pub peak_mb: f64,
@@ -70,13 +90,33 @@ impl<'a> Trial<'a> {
     /// Submits jobs, 1,000 to a transaction, and then starts a worker.
     pub async fn backlog(self, jobs: u32) -> Result<Backlog> {
         let took = self.submitter().await?.submit([0, jobs.into(), 1_000, 0]).await?;
-        let worker = self.worker();
+        let (started, worker) = (Instant::now(), self.worker());
         self.until_applied(jobs.into(), &worker).await?;
         Ok(Backlog {
+            run_seconds: started.elapsed().as_secs_f64(),
             submitted_per_second: f64::from(jobs) / took.as_secs_f64(),
             applied_per_second: sqlx::query_scalar(RATE).fetch_one(self.database.pool()).await?,
             peak_mb: worker.peak_mb()?,
         })
+    }
+
+    /// Cancels a backlog once a worker has begun it, and checks that exactly the other jobs apply.
+    pub async fn cancel(self, jobs: u32) -> Result<Cancellation> {
+        self.submitter().await?.submit([0, jobs.into(), 1_000, 0]).await?;
+        let pool = self.database.pool();
+        let ids: Vec<i64> =
+            sqlx::query_scalar("SELECT id FROM handstamp.dead_letters ORDER BY id").fetch_all(pool).await?;
+        let worker = self.worker();
+        eventually(MAX_STALL, async || {
+            let first = sqlx::query("SELECT 1 FROM ledger LIMIT 1").fetch_optional(pool).await?;
+            first.map(drop).with_context(|| worker.describe_output())
+        })
+        .await;
+        let started = Instant::now();
+        let cancelled = i64::try_from(handstamp_inbox::jobs::cancel(pool, ids).await?.ids.len())?;
+        let seconds = started.elapsed().as_secs_f64();
+        self.until_applied(i64::from(jobs) - cancelled, &worker).await?;
+        Ok(Cancellation { jobs: cancelled, seconds, peak_mb: worker.peak_mb()? })
     }
 
     /// Returns the median time in milliseconds from a submitter's last statement to a job's writes.
@@ -135,7 +175,8 @@ impl<'a> Trial<'a> {
     }
 
     async fn submitter(&self) -> Result<Submitter> {
-        self.start_submitter(if self.kind == Kind::Call { "submit call" } else { "submit credit" }).await
+        let kind = self.kind.to_possible_value().context("a kind has no name")?;
+        self.start_submitter(&format!("submit {}", kind.get_name())).await
     }
 
     async fn start_submitter(&self, arguments: &str) -> Result<Submitter> {
