@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::console::populated;
 use crate::console_server::ConsoleServer;
 use crate::role::execute;
-use crate::runner::{CONSUMER, CliRunner};
+use crate::runner::{CONSUMER, CliRunner, migrated};
 
 /// The check, the severity and a part of the subject of each incident.
 const EXPECTED: [(&str, &str, &str); 12] = [
@@ -118,4 +118,25 @@ async fn the_console_and_doctor_report_the_same_incidents() {
     assert!(!page.contains("<b>") && !page.contains('\u{1b}'), "{page}");
     let report = cli.run(["doctor"]).await;
     assert!(report.code == 1 && report.stdout.contains(r"<b>slow\u{1b}[2J"), "{report:?}");
+}
+
+#[tokio::test]
+async fn a_killed_worker_is_one_error_for_all_its_consumers() {
+    let database = migrated().await;
+    let pool = database.pool();
+    for name in ["mails", "reports", "retired", "remote"] {
+        let key_definition = r#"header("event_id")"#;
+        let registration = Registration { name, key_definition, handler: name, group: None, topics: &[] };
+        consumers::register(pool, &registration).await.unwrap();
+    }
+    let heartbeats = "INSERT INTO handstamp.heartbeats (consumer, worker, seen_at, applied, duplicates, status)
+        SELECT id, gen_random_uuid(), extract(epoch FROM now()) - age, 0, 0, json_build_object('host', host)::text
+        FROM handstamp.consumers
+        JOIN (VALUES ('mails', 60, 'a'), ('reports', 61, 'a'), ('retired', 600, 'a'), ('remote', 60, 'b'))
+            AS beats (name, age, host) USING (name)";
+    execute(pool, heartbeats).await;
+
+    let report = CliRunner::on(&database.url()).run(["doctor", "--json"]).await.stdout;
+    assert!(report.contains("consumers `mails`, `reports` have no running worker"), "{report}");
+    assert_eq!(report.matches("no running worker").count(), 3, "{report}");
 }

@@ -201,17 +201,11 @@ async fn the_startup_log_is_a_short_summary() {
         fixture.topic.name(),
         "worker::credit::credit",
         &fixture.group,
-        r#"key: header("event_id")"#,
-        "retained in handstamp.inbox",
-        "order: by partition",
-        "offsets committed after COMMIT",
-        "3 times",
-        "30 s",
-        "handstamp.dead_letters",
+        r#"key = header("event_id"), attempts = 3;"#,
         "<topic>.dlq",
         "`attempts` turns off",
     ] {
         assert!(printed(fact), "nothing says {fact}: {start:#?}");
     }
-    assert!(start.len() <= 6, "{start:#?}");
+    assert!(start.len() <= 3, "{start:#?}");
 }

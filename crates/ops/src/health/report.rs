@@ -553,3 +553,14 @@ pub fn relay_advice(destination: &str) -> String {
         sink => format!("Check that a worker with `.publish_to({sink:?}, …)` is running and can reach its broker"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Problem;
+
+    #[test]
+    fn failing_jobs_do_not_blame_the_database() {
+        let problem = Problem::Failing { consumer: "mails", source: "database".into(), error: "503".into() };
+        assert_eq!(problem.to_string(), "consumer mails fails on every job or waiting message: 503");
+    }
+}

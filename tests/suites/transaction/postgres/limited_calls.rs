@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use handstamp::testing::{MemoryQueue, register};
+use handstamp::testing::{MemoryQueue, register, run_pending};
 use handstamp::{
     BoxError, Effects, FailureKind, Job, Json, State, Worker, WorkerBuilder, apply_with_state, idempotent,
     may_have_acted,
@@ -176,6 +176,19 @@ async fn a_long_wait_holds_nothing_and_ends_with_a_higher_limit() {
     let worker = start(&database, &provider, 0).await;
     until_count(&database, "effect", 3).await;
     worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn run_pending_neither_needs_nor_uses_a_permit() {
+    let (database, provider) = (new_database().await, Provider::default());
+    let worker = Worker::builder(database.pool.clone()).state(provider.clone()).consume_enqueued::<rare>();
+    run_pending(&worker).await.unwrap();
+    submit(&database, "plain", 3).await;
+    assert_eq!(run_pending(&worker).await.unwrap(), 3);
+
+    apply_with_state::<rare>(&database.pool, &provider, &message("a")).await.unwrap();
+    apply_with_state::<rare>(&database.pool, &provider, &message("b")).await.unwrap_err();
+    assert_eq!(provider.texts().len(), 4);
 }
 
 #[tokio::test]
