@@ -18,17 +18,6 @@ pub enum Order {
 }
 
 impl Order {
-    /// Describes it for the startup log.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn describe(self) -> &'static str {
-        match self {
-            Self::Partition => "by partition",
-            Self::Key => "by message key",
-            Self::None => "none",
-        }
-    }
-
     /// Returns whether messages with one Kafka key wait for each other, rather than for the partition or for nothing.
     #[doc(hidden)]
     #[must_use]

@@ -172,9 +172,8 @@ impl<DB: Store> LogSupervisor<DB> {
             register(&self.context.pool, consumer, &registration, &[], &self.scopes)
                 .await
                 .map_err(WorkerError::startup)?;
-            for line in banner::lines(&registration, &consumer.options(), &DB::tables(), self.copies) {
-                info!("{line}");
-            }
+            let copies = if self.copies { "; dead letters are copied to <topic>.dlq" } else { "" };
+            info!("{}{copies}", banner::line(&registration, &consumer.spec().options));
         }
         Ok(())
     }

@@ -75,11 +75,7 @@ impl<DB: Store> WorkerConsumer<DB> {
                 startup::register(pool, handler, &handler.registration(None, &[]), &queues, scopes).await?
             }
         };
-        for line in
-            banner::lines(&handler.registration(None, &queues), &handler.options(), &DB::tables(), false)
-        {
-            info!("{line}");
-        }
+        info!("{}", banner::line(&handler.registration(None, &queues), &handler.spec().options));
         if self.group.is_none() && !queues.is_empty() {
             startup::warn_of_unread_topics(pool, handler.name()).await?;
         }

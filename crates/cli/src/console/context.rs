@@ -50,7 +50,7 @@ fn describe<DB: Store>(pool: &Pool<DB>) -> String {
             Some(socket) => socket.display().to_string(),
             None => format!("{}:{}", options.get_host(), options.get_port()),
         };
-        let table = DB::tables().inbox;
+        let table = DB::inbox_table();
         let schema = table.split('.').next().unwrap_or_default();
         format!("PostgreSQL {name} at {server}, schema {schema}")
     } else if let Some(options) = pool.downcast_ref().map(SqlitePool::connect_options) {

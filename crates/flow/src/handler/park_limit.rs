@@ -11,18 +11,6 @@ pub enum OnFailure {
     Stop,
 }
 
-impl OnFailure {
-    /// Describes it for the startup log. `parked` says where dead letters go.
-    #[doc(hidden)]
-    pub fn describe(self, parked: impl FnOnce() -> String) -> String {
-        match self {
-            Self::Park => parked(),
-            Self::Block => "retried until it succeeds, blocking later messages".to_owned(),
-            Self::Stop => "the worker stops".to_owned(),
-        }
-    }
-}
-
 /// Pauses or stops a handler that parks too many messages, so that a bad deployment cannot dead-letter a whole topic.
 #[derive(Debug, Default)]
 pub struct ParkLimiter {

@@ -1,133 +1,91 @@
-//! The configuration summary that the worker logs at startup.
+//! The line that the worker logs for each handler at startup.
 
-use crate::api::handler::{OnCollision, OnTombstone, Options, StartAt};
+use std::fmt::Debug;
+use std::time::Duration;
+
+use crate::api::handler::Options;
 use crate::consumers::Registration;
 use crate::timers::admin::describe_schedule;
-use crate::transaction::claim::Tables;
-use handstamp_core::duration;
-use handstamp_flow::{OnFailure, Order};
+use handstamp_core::duration::exact;
 
-/// Returns the summary lines for one consumer.
-pub fn lines(consumer: &Registration<'_>, options: &Options, tables: &Tables, copies: bool) -> Vec<String> {
-    let Registration { name, handler, topics, key_definition, .. } = consumer;
-    let start = match options.start_at {
-        StartAt::Earliest => "the earliest offset",
-        StartAt::Latest => "the latest offset",
+/// Returns a handler's sources, its key, and those of its declared options that differ from the defaults.
+pub fn line(consumer: &Registration<'_>, options: &Options) -> String {
+    let Registration { name, handler, topics, key_definition, group } = consumer;
+    let sources = match group {
+        Some(group) => format!("[{}] in group {group}", topics.join(", ")),
+        None if options.is_request => "requests".to_owned(),
+        None if topics.is_empty() => "jobs".to_owned(),
+        None => topics.join(", "),
     };
-    let tombstones = match options.on_tombstone {
-        OnTombstone::Skip => "skipped",
-        OnTombstone::Park => "parked",
-    };
-    // Only its key orders a job, and its failures are always parked.
-    let options =
-        &if topics.is_empty() { options.order(Order::None).on_failure(OnFailure::Park) } else { *options };
-    let order = if topics.is_empty() {
-        "none, except among one job key's jobs, unless `order = none`"
-    } else {
-        options.order.describe()
-    };
-    let order = match options.workers {
-        Some(workers) => {
-            let order = if options.order == Order::None { order } else { "by message key" };
-            format!("{order}; messages are stored first, then processed up to {workers} at a time")
+    let defaults = settings(&if options.is_request { Options::new().request() } else { Options::new() });
+    let mut shown = vec![format!("key = {key_definition}")];
+    shown.extend(settings(options).into_iter().filter(|setting| !defaults.contains(setting)));
+    format!("consumer {name}: {sources} → {handler}; {}", shown.join(", "))
+}
+
+fn settings(options: &Options) -> Vec<String> {
+    let list = |items: &[&str]| format!("{items:?}");
+    let window = |window: Duration| if window.is_zero() { "off".to_owned() } else { exact(window) };
+    let park_limit = options.park_limit.map_or_else(|| "off".to_owned(), |limit| limit.to_string());
+    let rate = options.rate_limit.map(|limit| format!("{} per {}", limit.calls, exact(limit.period.into())));
+    let settings = [
+        ("schedule", options.schedule.map(describe_schedule)),
+        ("mode", options.workers.map(|_| "stored".to_owned())),
+        ("mode", options.upsert.then(|| "upsert".to_owned())),
+        ("effect", options.lease.map(|lease| format!("lease({})", exact(lease)))),
+        ("on_unknown", options.lease.map(|_| keyword(&options.on_unknown))),
+        ("rate_limit", rate),
+        ("workers", options.workers.or(options.job_workers).map(|workers| workers.to_string())),
+        ("order", Some(keyword(&options.order))),
+        ("batch", options.batch.map(|batch| batch.to_string())),
+        ("isolation", options.isolation.as_ref().map(keyword)),
+        ("timeout", Some(exact(options.timeout))),
+        // Stating either of these changes the failure policy, even with the default's value.
+        ("attempts", options.has_explicit_attempts.then(|| options.attempts.to_string())),
+        ("park_limit", options.has_explicit_park_limit.then_some(park_limit)),
+        ("retry_for", options.retry_for.map(window)),
+        ("retention", options.retention.map(exact)),
+        ("start_at", Some(keyword(&options.start_at))),
+        ("on_failure", Some(keyword(&options.on_failure))),
+        ("on_stuck", Some(keyword(&options.on_stuck))),
+        ("on_collision", Some(keyword(&options.on_collision))),
+        ("on_late", Some(keyword(&options.on_late))),
+        ("on_tombstone", Some(keyword(&options.on_tombstone))),
+        ("on_out_of_range", Some(keyword(&options.on_out_of_range))),
+        ("volatile", Some(list(options.volatile))),
+        ("forward", Some(list(options.forward))),
+    ];
+    settings.into_iter().filter_map(|(name, value)| Some(format!("{name} = {}", value?))).collect()
+}
+
+/// Spells a variant as the attribute does.
+fn keyword(variant: &impl Debug) -> String {
+    let mut word = String::new();
+    for letter in format!("{variant:?}").chars() {
+        if letter.is_uppercase() && !word.is_empty() {
+            word.push('_');
         }
-        None => order.to_owned(),
-    };
-    let batch = match options.batch_size() {
-        1 => "one message".to_owned(),
-        most => format!("up to {most} messages"),
-    };
-    let inbox = if options.by_day { &tables.by_day } else { &tables.inbox };
-    let retention = match options.retention {
-        _ if options.upsert => "not stored (`mode = upsert`)".to_owned(),
-        None => format!("retained in {inbox} indefinitely"),
-        Some(retention) => format!("retained in {inbox} for at least {}", duration::compact(retention)),
-    };
-    let collisions = match options.on_collision {
-        OnCollision::Park => "a key reused with another payload is parked",
-        OnCollision::Skip => "a key reused with another payload is skipped",
-        OnCollision::Off => "payloads are not compared",
-    };
-    let on_failure = options.on_failure.describe(|| {
-        let copies = if copies { " and copied to <topic>.dlq" } else { "" };
-        let limit = match options.park_limit {
-            Some(limit) if options.pauses_at_park_limit() => {
-                format!(" (the consumer pauses at {limit} of {})", limit.saturating_mul(2))
-            }
-            Some(limit) => format!(" (the worker stops at {limit} of {})", limit.saturating_mul(2)),
-            None => String::new(),
-        };
-        let retries = options.retry_schedule().map(|schedule| {
-            format!(", and retried from there for {}", duration::compact(schedule.window.into()))
-        });
-        format!("parked in {}{copies}{limit}{}", tables.dead_letters, retries.unwrap_or_default())
-    });
-    let on_failure = if options.on_failure == OnFailure::Park {
-        on_failure
-    } else {
-        format!("{on_failure} (but a job is parked)")
-    };
-    let sources = if topics.is_empty() { "jobs and replays".to_owned() } else { topics.join(", ") };
-    let schedule = options.schedule.map(|schedule| format!(", and a job {}", describe_schedule(schedule)));
-    let sources = sources + &schedule.unwrap_or_default();
-    let group = consumer
-        .group
-        .map(|group| format!(", group {group}, new consumers start at {start}"))
-        .unwrap_or_default();
-    let acknowledged = if group.is_empty() {
-        "acknowledged after COMMIT"
-    } else {
-        "offsets committed after COMMIT, every 100 ms"
-    };
-    vec![
-        format!("consumer {name}: {sources} → {handler}{group}"),
-        format!("  key: {key_definition}, {retention}; {collisions}"),
-        format!("  order: {order}; {batch} per transaction, {acknowledged}"),
-        format!(
-            "  on error: database failures are retried; a failing message is tried {} times with backoff \
-             (timeout {}), then {on_failure}; tombstones that the handler cannot accept are {tombstones}",
-            options.attempts,
-            duration::compact(options.timeout),
-        ),
-    ]
+        word.push(letter.to_ascii_lowercase());
+    }
+    word
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use handstamp_flow::Order;
 
     #[test]
-    fn banner_summarizes_the_options() {
-        let registration = Registration {
-            name: "wallet-credits",
-            key_definition: "header(\"event_id\")",
-            handler: "wallet::credit",
-            group: Some("wallet-credits"),
-            topics: &["wallet.deposits"],
-        };
-        let tables = Tables {
-            inbox: "handstamp.inbox".into(),
-            by_day: "handstamp.inbox_by_day".into(),
-            dead_letters: "handstamp.dead_letters".into(),
-        };
-        let lines = lines(&registration, &Options::new(), &tables, true);
-        let text = lines.join("\n");
-        for fact in [
-            "wallet-credits",
-            "wallet.deposits",
-            "header(\"event_id\")",
-            "handstamp.inbox",
-            "by partition",
-            "up to 500 messages",
-            "5 times",
-            "30 s",
-            "handstamp.dead_letters",
-            "<topic>.dlq",
-            "at 100 of 200",
-            "every 100 ms",
-        ] {
-            assert!(text.contains(fact), "{fact} is missing in:\n{text}");
-        }
-        assert!(lines.len() <= 5);
+    fn the_line_has_only_what_differs_from_the_defaults() {
+        let consumer =
+            Registration { name: "a", key_definition: "k", handler: "f", group: None, topics: &[] };
+        assert_eq!(line(&consumer, &Options::new()), "consumer a: jobs → f; key = k");
+        assert_eq!(line(&consumer, &Options::new().request()), "consumer a: requests → f; key = k");
+        let mails = Options::new().lease_ms(30_000).rate_limit(5, 2_000).job_workers(20).order(Order::None);
+        assert_eq!(
+            line(&consumer, &mails),
+            "consumer a: jobs → f; key = k, effect = lease(30 seconds), on_unknown = park, \
+             rate_limit = 5 per 2 seconds, workers = 20, order = none"
+        );
     }
 }

@@ -147,17 +147,6 @@ pub enum Activity {
     LockWait,
 }
 
-/// Table names for display.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tables {
-    /// The table of processed keys.
-    pub inbox: Cow<'static, str>,
-    /// The table of processed keys for consumers with `inbox = by_day`.
-    pub by_day: Cow<'static, str>,
-    /// The table of waiting rows.
-    pub dead_letters: Cow<'static, str>,
-}
-
 /// The statements of one inbox transaction, in the order they are run.
 pub trait ClaimStore: Dialect {
     /// Per-transaction state, which distinguishes a transaction from later ones on its connection.
@@ -172,8 +161,8 @@ pub trait ClaimStore: Dialect {
     /// The timeout for BEGIN. The connection is closed when it expires.
     const BEGIN_TIMEOUT: Duration;
 
-    /// Returns the table names for display.
-    fn tables() -> Tables;
+    /// Returns the name of the table of processed keys, for display.
+    fn inbox_table() -> Cow<'static, str>;
 
     /// Opens a transaction.
     fn begin(

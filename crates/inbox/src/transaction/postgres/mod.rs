@@ -8,6 +8,7 @@ mod settings;
 mod sharing;
 pub(crate) mod units;
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use sqlx::{
@@ -19,7 +20,7 @@ use self::claim::{Claimed, Scans};
 use self::settings::SessionCache;
 use self::sharing::BatchBaseline;
 use super::Isolation;
-use super::claim::{Activity, Begin, Claim, ClaimRequest, ClaimStore, Tables};
+use super::claim::{Activity, Begin, Claim, ClaimRequest, ClaimStore};
 use super::guard::{Guard, GuardFailure, Guarded};
 use crate::db::ConsumerId;
 use crate::db::schema::{here, query, query_scalar, raw_sql};
@@ -65,12 +66,8 @@ impl ClaimStore for Postgres {
 
     const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-    fn tables() -> Tables {
-        Tables {
-            inbox: here("handstamp.inbox"),
-            by_day: here("handstamp.inbox_by_day"),
-            dead_letters: here("handstamp.dead_letters"),
-        }
+    fn inbox_table() -> Cow<'static, str> {
+        here("handstamp.inbox")
     }
 
     async fn begin(

@@ -6,6 +6,7 @@
 pub(crate) mod footprint;
 mod isolation;
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use sqlx::{AssertSqlSafe, Executor as _, Pool, SqlSafeStr, Sqlite, SqliteConnect
 use sqlx_core::transaction::TransactionManager;
 use uuid::Uuid;
 
-use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Tables};
+use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore};
 use super::guard::{Guard, GuardFailure, Guarded, GuardedPartition};
 use super::{Tracking, tracking};
 use crate::db::{ConsumerId, Dialect as _};
@@ -39,9 +40,8 @@ impl ClaimStore for Sqlite {
 
     const BEGIN_TIMEOUT: Duration = Self::STATEMENT_TIMEOUT;
 
-    fn tables() -> Tables {
-        let inbox = "handstamp_inbox";
-        Tables { inbox: inbox.into(), by_day: inbox.into(), dead_letters: "handstamp_dead_letters".into() }
+    fn inbox_table() -> Cow<'static, str> {
+        "handstamp_inbox".into()
     }
 
     /// Uses BEGIN IMMEDIATE. A deferred transaction fails on its first write if another has written since it started
