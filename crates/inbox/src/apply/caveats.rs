@@ -57,7 +57,7 @@ fn on_jobs(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
         (
             options.has_explicit_order && options.order == Order::Partition,
             "order",
-            "they have no partitions, and only `Batch::key` orders them",
+            "they have no partitions, and only `Job::key` orders them",
         ),
         (
             options.on_failure == OnFailure::Block,
