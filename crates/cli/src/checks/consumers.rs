@@ -8,6 +8,7 @@ use crate::consumer_state::ConsumerState;
 use crate::consumers::pause::DIRECT_CALLS;
 use crate::stats::StatsReport;
 use crate::status::ConsumerStatus;
+use handstamp_inbox::db::consumer::HEARTBEAT_TIMEOUT;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::status::heartbeats::Heartbeat;
 
@@ -26,9 +27,62 @@ pub(super) fn evaluate(
         only.is_empty() || sources.any(|source| only.contains(source))
     };
     match consumers {
-        Ok(all) => all.iter().filter(is_selected).flat_map(|status| consumer(status, now)).collect(),
+        Ok(all) => {
+            let selected: Vec<_> = all.iter().filter(is_selected).collect();
+            let mut findings = stopped_workers(&selected, now);
+            findings.extend(selected.into_iter().flat_map(|status| consumer(status, now)));
+            findings
+        }
         Err(failure) => vec![Finding::unchecked(CHECK, "consumers", failure)],
     }
+}
+
+/// Returns one finding for each worker that was the last to run some consumers.
+fn stopped_workers(consumers: &[&ConsumerStatus], now: i64) -> Vec<Finding> {
+    let mut stopped: Vec<(&Heartbeat, String, BTreeSet<&str>)> = Vec::new();
+    for status in consumers {
+        let (ConsumerState::Stopped, reason) = status.state(0, now) else { continue };
+        let Some(last) = status.heartbeats.first() else { continue };
+        let name = status.consumer.name.as_str();
+        if let Some((.., names)) = stopped.iter_mut().find(|(other, ..)| is_same_stop(last, other)) {
+            names.insert(name);
+        } else {
+            stopped.push((last, reason, BTreeSet::from([name])));
+        }
+    }
+    stopped
+        .into_iter()
+        .map(|(last, reason, names)| stopped_worker(last, &reason, &Vec::from_iter(names)))
+        .collect()
+}
+
+fn is_same_stop(a: &Heartbeat, b: &Heartbeat) -> bool {
+    (&a.status.host, a.status.exited, &a.status.error) == (&b.status.host, b.status.exited, &b.status.error)
+        && (a.age - b.age).abs() < HEARTBEAT_TIMEOUT
+}
+
+fn stopped_worker(Heartbeat { status: last, age, .. }: &Heartbeat, reason: &str, names: &[&str]) -> Finding {
+    let error = last.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+    let is_deploying = last.exited && last.error.is_none() && *age < DEPLOYMENT_SECONDS;
+    let finding = if is_deploying { Finding::warning } else { Finding::danger };
+    let start =
+        if last.exited { "Start a worker" } else { "Check that a worker runs and can reach this database" };
+    let (subject, retire) = match names {
+        [name] => (
+            format!("consumer `{name}` has"),
+            format!("the consumer with `handstamp consumers release {name}`"),
+        ),
+        _ => (
+            format!("consumers `{}` have", names.join("`, `")),
+            "each with `handstamp consumers release`".to_owned(),
+        ),
+    };
+    finding(
+        CHECK,
+        format!("{subject} no running worker"),
+        format!("the last worker, on {}, {reason}{error}", last.host),
+        format!("{start}, or retire {retire}"),
+    )
 }
 
 fn consumer(status: &ConsumerStatus, now: i64) -> impl Iterator<Item = Finding> {
@@ -42,11 +96,16 @@ fn consumer(status: &ConsumerStatus, now: i64) -> impl Iterator<Item = Finding> 
     let (state, reason) = status.state(0, now);
     let workers = workers(name, heartbeats, state, &reason)
         .filter(|finding| pause.is_none() || finding.severity != Severity::Ok);
+    // The error for a silent worker already says why nothing runs.
+    let is_silent =
+        state == ConsumerState::Stopped && heartbeats.first().is_some_and(|last| !last.status.exited);
+    let mut outcomes = super::outcomes::evaluate(stats, heartbeats);
+    outcomes.retain(|finding| !is_silent || finding.check != super::outcomes::DUE_WORK);
     [pause, workers, dead_letters(stats), abandoned_calls(stats)]
         .into_iter()
         .flatten()
         .chain(worker_reports(name, heartbeats, state))
-        .chain(super::outcomes::evaluate(stats, heartbeats))
+        .chain(outcomes)
         .chain(options(name, heartbeats))
 }
 
@@ -101,23 +160,6 @@ fn workers(name: &str, heartbeats: &[Heartbeat], state: ConsumerState, reason: &
                 format!("consumer `{name}` is degraded"),
                 Vec::from_iter(problems).join("; "),
                 "Fix the cause; running workers recover without a restart",
-            ))
-        }
-        ConsumerState::Stopped => {
-            let Heartbeat { status: last, age, .. } = heartbeats.first()?;
-            let error = last.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-            let is_deploying = last.exited && last.error.is_none() && *age < DEPLOYMENT_SECONDS;
-            let finding = if is_deploying { Finding::warning } else { Finding::danger };
-            let start = if last.exited {
-                "Start a worker"
-            } else {
-                "Check that a worker runs and can reach this database"
-            };
-            Some(finding(
-                CHECK,
-                format!("consumer `{name}` has no running worker"),
-                format!("its last worker, on {}, {reason}{error}", last.host),
-                format!("{start}, or retire the consumer with `handstamp consumers release {name}`"),
             ))
         }
         ConsumerState::Unknown => Some(Finding::warning(

@@ -9,6 +9,8 @@ use handstamp_core::duration;
 use handstamp_flow::health::{is_long_gap, is_overdue};
 use handstamp_inbox::status::heartbeats::Heartbeat;
 
+pub(super) const DUE_WORK: &str = "due_work";
+
 /// `heartbeats` are those of the consumer's workers.
 pub(crate) fn evaluate(stats: &StatsReport, heartbeats: &[Heartbeat]) -> Vec<Finding> {
     [direct_calls(stats, heartbeats), unattended(stats, heartbeats), gap(stats)]
@@ -39,7 +41,7 @@ fn unattended(stats: &StatsReport, heartbeats: &[Heartbeat]) -> Option<Finding> 
     let has_worker = heartbeats.iter().any(Heartbeat::is_live) || waiting.backlog.is_leased;
     let due_for = waiting.due_for.filter(|seconds| is_overdue(*seconds) && !has_worker)?;
     Some(Finding::danger(
-        "due_work",
+        DUE_WORK,
         format!("consumer `{consumer}` has {} that no worker runs", count(counts.waiting, "waiting message")),
         format!("one has been due for {}", duration::approximate(due_for)),
         "Start a worker with this handler; add it with `consume_enqueued` if it reads no broker",
