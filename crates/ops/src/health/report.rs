@@ -460,6 +460,9 @@ impl fmt::Display for Problem {
                     Escaped(reason)
                 )
             }
+            Self::Failing { consumer, source, error } if &**source == "database" => {
+                write!(f, "consumer {consumer} fails on every job or waiting message: {}", Escaped(error))
+            }
             Self::Failing { consumer, source, error } => {
                 write!(f, "consumer {consumer} fails on every message from {source}: {}", Escaped(error))
             }
