@@ -2,6 +2,7 @@
 
 use super::WorkerBuilder;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::apply::without_rate_limits;
 use handstamp_inbox::failure::Failure;
 use handstamp_testing::{Subscriber, run_until_idle};
 
@@ -15,7 +16,8 @@ use handstamp_testing::{Subscriber, run_until_idle};
 /// 3. It passes each outbox event to the handlers that name its Kafka topic, as [`apply`](crate::apply()) does, and
 ///    removes it. Patterns and queues receive nothing. Other events stay for [`published`](crate::testing::published).
 ///
-/// No worker may run on the database meanwhile. [`docs::testing`](crate::docs::testing) has an example.
+/// It ignores `rate_limit`. No worker may run on the database meanwhile.
+/// [`docs::testing`](crate::docs::testing) has an example.
 ///
 /// # Errors
 /// Returns the first other failure, whose message waits for the next call. Returns `Configuration` if work remains after
@@ -30,5 +32,5 @@ pub async fn run_pending<DB: Store, S>(worker: &WorkerBuilder<DB, S>) -> Result<
         let topics = Vec::new();
         subscribers.push(Subscriber { consumer, topics });
     }
-    Box::pin(run_until_idle(&config.pool, &subscribers)).await
+    without_rate_limits(Box::pin(run_until_idle(&config.pool, &subscribers))).await
 }

@@ -69,6 +69,11 @@ impl<DB: Store> HandlerInstance<DB> {
         }
     }
 
+    /// Returns the gate that the current task's calls must pass.
+    pub(super) fn enforced_gate(&self) -> Option<&RateGate> {
+        self.rate_gate.as_ref().filter(|_| RateGate::is_enforced())
+    }
+
     pub(super) fn with_recalls<T>(&self, act: impl FnOnce(&mut RecallBudget, Millis) -> T) -> T {
         act(
             &mut self.recalls.lock().unwrap_or_else(PoisonError::into_inner),

@@ -126,10 +126,10 @@ impl<DB: Store> CallBatch<'_, DB> {
             on_unknown: handler.spec.options.on_unknown,
             letter: batch.letter(),
             units: BatchUnits::of(&handler.spec, batch, &[message]).locks,
-            rate_limit: handler.spec.options.rate_limit,
+            rate_limit: handler.enforced_gate().and(handler.spec.options.rate_limit),
             is_cancelled: Some(is_cancelled),
         };
-        let taken = match &handler.rate_gate {
+        let taken = match handler.enforced_gate() {
             Some(gate) => gate.take(connections, &request).await,
             None => calls::take(connections, &request).await,
         };
@@ -303,7 +303,7 @@ impl<DB: Store> Leased<'_, DB> {
                     self.call.may_have_acted = false;
                     log_failure(calls::clear(self.connections, self.lease).await);
                     // The check has used the permit, and may have taken long.
-                    if let Some(gate) = &self.handler.rate_gate {
+                    if let Some(gate) = self.handler.enforced_gate() {
                         log_failure(calls::release(self.connections, self.lease, false).await);
                         return Err(gate.refusal());
                     }

@@ -37,7 +37,7 @@ pub use self::batch::{
 pub use self::caveats::{CallPath, caveats};
 pub use self::consumer::Consumer;
 pub use self::instance::key_definition;
-pub use self::rate_gate::RateGate;
+pub use self::rate_gate::{RateGate, without_rate_limits};
 pub use self::waiting::{BatchRow, Tenure, WaitingOrigin};
 use crate::api::DatabaseOf;
 use crate::api::handler::Handler;

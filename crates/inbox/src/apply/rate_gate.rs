@@ -19,6 +19,15 @@ const LEAD: Duration = Duration::from_millis(250);
 /// The longest random delay, which gives each process the same chance of a permit. It is within every limit's slack.
 const MAX_JITTER_MICROS: u64 = 15_000;
 
+tokio::task_local! {
+    static UNLIMITED: ();
+}
+
+/// Runs `work` without rate limits, for the test kit. A worker with the same handlers keeps its limits.
+pub async fn without_rate_limits<T>(work: impl Future<Output = T>) -> T {
+    UNLIMITED.scope((), work).await
+}
+
 /// One handler's calls in this process.
 pub struct RateGate {
     limit: RateLimit,
@@ -60,6 +69,10 @@ impl RateGate {
             places: watch::Sender::default(),
             left: Arc::default(),
         }
+    }
+
+    pub(super) fn is_enforced() -> bool {
+        UNLIMITED.try_with(|()| ()).is_err()
     }
 
     /// Waits until messages could soon have their permits, and returns how many.
