@@ -61,8 +61,20 @@ const SYNONYMS: [(&str, &[&str]); 9] = [
     ("rate_limit", &["rate", "throttle"]),
     ("on_failure", &["error"]),
     ("when", &["filter"]),
-    ("key", &["id", "unique"]),
+    ("key", &["id"]),
 ];
+
+/// Returns the advice for another library's option that is set on each job here.
+fn job_advice(name: &str) -> Option<&'static str> {
+    name.split('_').find_map(|word| match word {
+        "unique" => Some("to run a job only once, submit it with `Job::id`"),
+        "priority" => Some(
+            "jobs have no priorities: give bulk jobs one `Job::key`, so that others do not wait behind them, \
+             or give urgent jobs their own handler",
+        ),
+        _ => None,
+    })
+}
 
 /// Returns the options that an unknown name may stand for: a misspelt one, or those that one of its words names.
 fn similar_options(name: &str) -> Vec<&'static str> {
@@ -117,7 +129,9 @@ impl Args {
         let name = arg.name.to_string();
         if !OPTIONS.contains(&name.as_str()) {
             let meant = similar_options(&name);
-            let hint = if meant.is_empty() {
+            let hint = if let Some(advice) = job_advice(&name) {
+                advice.to_owned()
+            } else if meant.is_empty() {
                 "the documentation of `#[idempotent]` lists the options".to_owned()
             } else {
                 format!("did you mean `{}`?", meant.join("` or `"))
