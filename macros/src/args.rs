@@ -69,7 +69,7 @@ fn job_advice(name: &str) -> Option<&'static str> {
     name.split('_').find_map(|word| match word {
         "unique" => Some("to run a job only once, submit it with `Job::id`"),
         "priority" => Some(
-            "jobs have no priorities: give bulk jobs one `Job::key`, so that others do not wait behind them, \
+            "jobs have no priorities: give bulk jobs one `Job::key` and `order = none`, so that others do not wait behind them, \
              or give urgent jobs their own handler",
         ),
         _ => None,
