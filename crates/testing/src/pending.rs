@@ -134,8 +134,9 @@ async fn run_job<DB: Store>(
     letter: &WaitingRow,
 ) -> Result<bool, Failure> {
     let attempt = letter.attempts.unsigned_abs() + 1;
-    let job = Batch { attempt, origin: Origin::replay(letter.id), ..Batch::direct() };
-    let result = consumer.run(&Connections::of(pool), &[&letter.message()], &job, Box::pin(pending())).await;
+    let batch = Batch { attempt, origin: Origin::replay(letter.id), ..Batch::direct() };
+    let result =
+        consumer.run(&Connections::of(pool), &[&letter.message()], &batch, Box::pin(pending())).await;
     let Err(BatchFailure { failure, .. }) = result else { return Ok(true) };
     if let Some(delay) = failure.postponed_for() {
         timers::postpone(pool, letter, delay).await.map(|()| false)

@@ -5,11 +5,11 @@
 //! 1. **The lease row commits before the call.** No rollback undoes a call, so a crash must leave a record of it. Checked by
 //!    `c29_a_crashed_call_is_retried_with_its_key_after_the_lease`.
 //! 2. **Only the lease's holder calls**, or two workers would both act. Leases use the database's clock, and a worker that
-//!    cannot renew one cancels its call. Checked by `c29_a_failed_renewal_cancels_the_call_before_a_takeover`.
+//!    cannot renew one cancels its call. `c29_a_failed_renewal_cancels_the_call_before_a_takeover` checks the cancellation.
 //! 3. **The transaction that applies the message deletes the row, and needs its token.** That fences a former holder. Checked
 //!    by `c29_a_worker_that_lost_the_lease_writes_nothing`.
 //! 4. **[`take`] looks up the key after it locks the row**, because the previous holder may just have applied the message.
-//!    Checked by `a_message_applied_after_its_check_causes_no_call`.
+//!    Exercised by `a_message_applied_after_its_check_causes_no_call`.
 //! 5. **An open call is repeated only if the handler's options or an operator allow it**, because it could act twice. Checked
 //!    by `c29_an_unknown_outcome_without_a_key_needs_an_operator`.
 //!

@@ -39,7 +39,7 @@ pub(crate) use self::planner::prepare_search;
 pub use self::row::{FromRow, Row};
 pub use self::session::{Session, SqlxSession, Value};
 pub use self::statement::{Rendered, Statement, sql};
-#[cfg(test)]
+#[cfg(all(test, any(feature = "postgres", feature = "sqlite")))]
 pub(crate) use self::template::assert_snapshot;
 pub(crate) use self::template::{Fragments, Template, expand};
 pub use self::timeout::{Timed, acquire, within};

@@ -6,7 +6,7 @@
 //! 3. **The relay deletes sent events, and skips only ids that can no longer commit**, because ids commit out of order.
 //!    Checked by `c28_a_late_commit_is_relayed_and_blocks_nothing`.
 //! 4. **A refused event blocks later events with its key**, except those in flight, so that they cannot overtake it.
-//!    Checked by `a_refused_event_waits_and_blocks_its_key`.
+//!    Checked by `no_event_passes_one_of_its_key_that_the_topic_has_begun_to_refuse`.
 
 pub mod admin;
 mod depth;

@@ -1,14 +1,14 @@
 //! The one definition of when a waiting row may run: it is due, is first of its order key, and is not a retry whose unit
 //! backs off.
 //!
-//! The lease (`transitions::lease`) and health (`backlog`) test all of `{may_run}`. Three other places ask less, and need
+//! The lease (`transitions::lease`) and health (`backlog`) test all of `{may_run}`. Other places ask less, and need
 //! attention when the definition changes:
 //!
 //! | Place | Asks | Must change if |
 //! |---|---|---|
 //! | The searches in `dispatch`, and the routine `poll` | Which rows are due, to suggest them | A row may run before it is due |
-//! | [`may_follow`] | Whether a row may run under its predecessor's lease | A new condition also applies to successors |
-//! | [`are_unchanged`], and the routine `count_runnable` | Whether a lease still holds | A new condition must stop leased rows |
+//! | [`may_follow`], `close_applied`, and the routine `close_held` | Whether a row may run under its predecessor's lease | A new condition also applies to successors |
+//! | [`are_unchanged`], [`backs_off`], and the routine `count_runnable` | Whether a lease still holds | A new condition must stop leased rows |
 //!
 //! A routine changes with a new migration. `schema/postgres.sql` has the current ones.
 

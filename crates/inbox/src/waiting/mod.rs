@@ -1,5 +1,5 @@
 //! The rows of the `dead_letters` table: jobs, stored messages and dead letters. A record is copied byte for byte in
-//! the transaction that advances the progress past it.
+//! the transaction that advances the progress past it. `may_run` defines when a row may run.
 
 pub(crate) mod may_run;
 

@@ -1,6 +1,6 @@
 //! Runs the statements that find and lease waiting rows. [`handstamp_flow::waiting`] has the policy and its invariants.
 //!
-//! 1. **The lease tests `may_run` again**, because a row can change after the search. Checked by
+//! 1. **The lease tests `may_run` again**, because the search only suggests rows. Checked by
 //!    `a_job_that_commits_late_waits_for_the_running_one_of_its_key`.
 //! 2. **Searches use indexes, whatever the statistics say**, because a backlog grows faster than those are updated. So they
 //!    follow `prepare_search`. `idle_workers_read_no_postponed_messages` checks how much they read.
