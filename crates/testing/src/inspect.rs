@@ -60,8 +60,9 @@ pub async fn register<H: Handler>(pool: &Pool<DatabaseOf<H>>) -> Result<(), Fail
     let key_definition = &key_definition(&H::KEY, H::FORMAT, &H::OPTIONS);
     let registration =
         Registration { name: H::CONSUMER, key_definition, handler: H::path(), group: None, topics: &[] };
-    retention::declare_option(pool, consumers::register(pool, &registration).await?, H::OPTIONS.retention)
-        .await
+    let id = consumers::register(pool, &registration).await?;
+    consumers::declare_job_order(pool, id, H::OPTIONS.order).await?;
+    retention::declare_option(pool, id, H::OPTIONS.retention).await
 }
 
 /// Returns the events that were published and not yet sent. Those of one destination are in the order written.
