@@ -109,7 +109,12 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_waits_one_lease_after_an_outage_or_a_restart() {
+    fn a_short_lived_worker_replaces_an_expired_schedule() {
+        assert_eq!(first_change(Some("new"), &[40]), Some((40, Replace { schedule: "new", lease: LEASE })));
+    }
+
+    #[test]
+    fn a_removal_waits_one_lease_after_an_outage_or_a_restart() {
         let reads = [0, 5, 10, 40, 45, 50, 55, 60];
         assert_eq!(first_change(None, &reads), Some((60, Remove)));
         assert_eq!(first_change(None, &reads[3..]), Some((60, Remove)));

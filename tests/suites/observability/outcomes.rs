@@ -12,8 +12,6 @@ use handstamp::{
     BoxError, EventId, Health, Job, Message, Outbox, Problem, Signature, Source, Warning, Worker,
     WorkerBuilder, apply, apply_in, idempotent, reject, webhook,
 };
-use handstamp_inbox::consumers;
-use handstamp_inbox::waiting::backlog;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use sqlx::{PgConnection, PgPool, Postgres};
@@ -291,9 +289,10 @@ async fn blocked_jobs_only_warn(first: &[&str]) -> anyhow::Result<()> {
         .await;
     };
     until_warned(true).await;
-    let consumer = consumers::get(&fixture.pool, "outcomes-campaign").await?;
-    let sample = backlog::sample(&fixture.pool, consumer.id).await?.backlog;
-    ensure!(sample.obstructed == 5 && sample.obstructed_within.is_none(), "readiness would end: {sample:?}");
+    if !first.contains(&"good") {
+        until_total("handstamp_unhealthy", &["outcomes-campaign", "backlog"], 1.0).await;
+    }
+    ensure!(health.is_ready(), "{health:?}");
     fixture.execute("DELETE FROM handstamp.dead_letters WHERE reason = 'rejected'").await;
     until_warned(false).await;
     running.stop().await.expect("a clean stop");

@@ -337,13 +337,22 @@ async fn a_repeating_timer_is_refused_if_its_periods_would_be_duplicates() {
 }
 
 #[tokio::test]
-async fn a_version_without_the_schedule_loses_no_period_after_an_outage() {
+async fn a_version_without_the_schedule_leaves_its_due_period_after_an_outage() {
     let database = new_database().await;
     run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
     execute(&database, "UPDATE {timers} SET next_ms = next_ms - 3600000, declared_until = 1").await;
-    let old = start(builder(&database).consume_enqueued::<unscheduled>());
+    // A named timer shows when the worker has fired all that it will.
+    let named = Timer::repeating("a", Schedule::every(DAY), Job::untyped("reports", &0));
+    schedule(&database, named).await.unwrap();
+    execute(&database, "UPDATE {timers} SET next_ms = next_ms - 86400000 WHERE name = 'a'").await;
+    let next = "SELECT next_ms FROM {timers} WHERE name = ''";
+    let due = number(&database, next).await;
+    let old =
+        Running::with_intervals(builder(&database).consume_enqueued::<unscheduled>(), Intervals::default());
     until_count(&database, "effect", 1).await;
     old.stop().await.unwrap();
+    assert_eq!(number(&database, next).await, due);
+    assert_eq!(run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap(), 1);
 }
 
 #[tokio::test]
