@@ -1,8 +1,8 @@
 //! Decides whose schedule holds while several versions of a program run.
 //!
 //! The stored schedule stays for as long as any worker declares it. After that, any worker of the consumer replaces it
-//! with its own, or removes it. No worker can renew during an outage, so an expired declaration counts only for a worker
-//! that has itself reached the database for a whole lease.
+//! with its own, or removes it. No worker can renew during an outage, and a removal discards the due period, so a
+//! worker removes a schedule only after it has itself reached the database for a whole lease.
 
 use crate::Millis;
 
@@ -69,7 +69,7 @@ impl DeclarationWatch {
         // A late read reveals an outage, even one without errors. A shorter one cannot make a declaration expire.
         let max_gap = Millis(interval.0 * 3 / 2);
         let first = self.reads.filter(|(_, last)| now <= *last + max_gap).map_or(now, |(first, _)| first);
-        if now <= until || now < first + lease {
+        if now <= until || (own.is_none() && now < first + lease) {
             self.reads = Some((first, now));
             return DeclarationStep::Keep;
         }
