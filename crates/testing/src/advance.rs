@@ -113,7 +113,7 @@ pub(crate) async fn fire_due<DB: Store>(pool: &Pool<DB>) -> Result<usize, Failur
     let mut unreadable = Unreadable::new();
     for consumer in consumers::list(pool).await? {
         loop {
-            let fired = schedules::fire(pool, consumer.id, 0, &mut unreadable).await?;
+            let fired = schedules::fire(pool, consumer.id, 0, true, &mut unreadable).await?;
             total += fired.jobs;
             if !fired.has_more {
                 break;

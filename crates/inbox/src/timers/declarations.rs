@@ -29,7 +29,7 @@ const SELECT: &str =
 pub struct Declaration {
     pub id: ConsumerId,
     pub name: &'static str,
-    schedule: Option<&'static str>,
+    pub schedule: Option<&'static str>,
     watch: DeclarationWatch,
     /// The periods that were missed because their schedule ended. The caller takes and reports them.
     pub missed: u64,

@@ -35,14 +35,19 @@ pub struct Fired {
 }
 
 /// Fires a batch of a consumer's repeating timers that became due at `from` or later, unless the consumer is paused.
+///
+/// A schedule whose declaration has expired may have been removed from the code, so it fires only if `declares_schedule`.
 pub async fn fire<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     from: i64,
+    declares_schedule: bool,
     unreadable: &mut Unreadable,
 ) -> Result<Fired, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let fired = fire_on::<DB>(transaction.connection(), consumer, from, unreadable).timed::<DB>(STEP).await?;
+    let fired = fire_on::<DB>(transaction.connection(), consumer, from, declares_schedule, unreadable)
+        .timed::<DB>(STEP)
+        .await?;
     transaction.commit().await.map(|()| fired)
 }
 
@@ -50,6 +55,7 @@ async fn fire_on<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     from: i64,
+    declares_schedule: bool,
     unreadable: &mut Unreadable,
 ) -> sqlx::Result<Fired> {
     prepare_search::<DB>(connection).await?;
@@ -58,12 +64,14 @@ async fn fire_on<DB: TransactionStore>(
                coalesce(length(t.payload), 0)::int8 + length(t.headers) AS bytes
         FROM handstamp.timers t {indexed timers_repeating}
         WHERE t.consumer = $1 AND t.due_ms = {repeats} AND t.next_ms BETWEEN $2 AND {unix_ms} AND NOT t.schedule {in $3}
+          AND ($5 OR t.name <> '' OR t.declared_until >= {unix_ms})
           AND EXISTS (SELECT 1 FROM handstamp.consumers WHERE id = $1 AND paused IS NULL)
         ORDER BY t.next_ms, t.id LIMIT $4 {FOR UPDATE SKIP LOCKED}")
     .bind(consumer.0)
     .bind(from)
     .bind_list(unreadable.keys().map(String::as_str).collect::<Vec<_>>())
     .bind(MAX_TIMERS)
+    .bind(declares_schedule)
     .fetch_all(connection)
     .await?;
     let mut periods = periods(&due, unreadable);

@@ -78,11 +78,11 @@ impl<DB: Store> ScheduleTask<DB> {
 
     /// Fires a batch for one consumer. Returns whether more may be due.
     async fn fire(&mut self, index: usize) -> Result<bool, Failure> {
-        let Declaration { id, name: consumer, .. } = self.declarations[index];
+        let Declaration { id, name: consumer, schedule, .. } = self.declarations[index];
         let ConsumerSchedules { cursor, unreadable, log, .. } = &mut self.consumers[index];
         let started = self.clock_origin.elapsed().into();
         let from = cursor.start(started);
-        let fired = schedules::fire(&self.pool, id, from, unreadable).await?;
+        let fired = schedules::fire(&self.pool, id, from, schedule.is_some(), unreadable).await?;
         if from == 0 {
             cursor.back_off(started, self.known.recent().backoff);
         }
