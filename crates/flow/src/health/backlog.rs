@@ -46,8 +46,7 @@ pub struct BacklogSample {
     pub newest: Option<i64>,
     /// Those behind a failed or postponed message with their order key.
     pub obstructed: u64,
-    /// The time in which the last [`MIN_OBSTRUCTED`] of those arrived from a broker, if there are as many. Jobs and direct
-    /// calls do not count, because an unready service loses the requests whose success would make it ready again.
+    /// The time in which the last [`MIN_OBSTRUCTED`] of those arrived, if there are as many.
     pub obstructed_within: Option<Millis>,
     /// The blocked ones whose key is free again.
     pub draining: u64,
@@ -60,7 +59,7 @@ pub struct BacklogSample {
 pub enum BacklogFault {
     /// Messages are due, and none finishes.
     Stalled,
-    /// A broker's messages wait behind failed or postponed ones, and nothing is applied.
+    /// Messages wait behind failed or postponed ones, and nothing is applied.
     Obstructed,
     /// Blocked keys receive messages faster than they drain.
     Outpaced,

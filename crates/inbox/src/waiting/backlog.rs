@@ -24,6 +24,8 @@ pub struct WaitingMessages {
     pub gap_age: Option<i64>,
     /// The oldest dead letter that blocks any of them.
     pub blocker: Option<i64>,
+    /// Whether a broker's messages alone are enough to obstruct the consumer.
+    pub is_broker_obstructed: bool,
 }
 
 impl FromRow for WaitingMessages {
@@ -46,6 +48,7 @@ impl FromRow for WaitingMessages {
             due_for: row.get("due_for")?,
             gap_age: row.get("gap_age")?,
             blocker: row.get("blocker")?,
+            is_broker_obstructed: count("obstructed_from_brokers")? >= MIN_OBSTRUCTED,
         })
     }
 }
@@ -106,8 +109,9 @@ async fn read<DB: TransactionStore>(
         )
         SELECT count(*) AS waiting, (SELECT id FROM handstamp.dead_letters ORDER BY id DESC LIMIT 1) AS newest,
                count(*) FILTER (WHERE is_obstructed) AS obstructed,
-               (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed AND coalesce(source, '') <> 'apply'
-                ORDER BY id DESC LIMIT 1 OFFSET :tolerated) AS obstructed_within,
+               (SELECT {unix {now} - parked_at} FROM held WHERE is_obstructed ORDER BY id DESC LIMIT 1 OFFSET :tolerated)
+                   AS obstructed_within,
+               count(*) FILTER (WHERE is_obstructed AND coalesce(source, '') <> 'apply') AS obstructed_from_brokers,
                (SELECT min(k.first_id) FROM (SELECT DISTINCT first_id FROM held WHERE is_obstructed) AS k
                 WHERE {blocks k.first_id}) AS blocker,
                count(*) FILTER (WHERE reason = 'blocked' AND is_flowing) AS draining,

@@ -39,6 +39,8 @@ struct ConsumerWatch {
     name: &'static str,
     backlog: BacklogHealth,
     problem: Option<Problem>,
+    /// Whether the problem ends readiness. It always raises the alert.
+    ends_readiness: bool,
     has_long_gap: bool,
     blocker: Option<i64>,
     sampled_at: Millis,
@@ -106,7 +108,7 @@ impl<DB: Store> OutcomeMonitor<DB> {
         for consumer in &mut self.consumers {
             consumer.awaiting_broker.set(awaiting);
             consumer.unfinished.set(consumer.problem.as_ref());
-            problems.extend(consumer.problem.clone());
+            problems.extend(consumer.problem.clone().filter(|_| consumer.ends_readiness));
             warnings
                 .extend(consumer.has_long_gap.then_some(Warning::SequenceGap { consumer: consumer.name }));
             warnings
@@ -136,6 +138,7 @@ impl ConsumerWatch {
             name,
             backlog: BacklogHealth::new(patience.into(), options.timeout.into()),
             problem: None,
+            ends_readiness: false,
             has_long_gap: false,
             blocker: None,
             sampled_at: Millis(0),
@@ -180,6 +183,8 @@ impl ConsumerWatch {
         (self.sampled_at, self.rows) = (now(), sample.backlog.waiting);
         let fault =
             self.backlog.sampled(self.sampled_at, backlog, ran_at, idle.map(|idle| idle.map(Millis::from)));
+        // An unready service would lose the jobs and webhooks whose success makes it ready again.
+        self.ends_readiness = fault != Some(BacklogFault::Obstructed) || sample.is_broker_obstructed;
         self.problem = fault.map(|fault| Problem::Backlog {
             consumer: self.name,
             reason: match fault {
