@@ -132,7 +132,7 @@ pub struct InvalidSchedule(String);
 
 impl fmt::Display for InvalidSchedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.rule)
+        f.write_str(&self.0)
     }
 }
 

@@ -93,10 +93,6 @@ async fn submit(pool: &PgPool, kind: Kind, is_silent: bool) -> Result<()> {
     handstamp::testing::register::<credit>(pool).await?;
     handstamp::testing::register::<call>(pool).await?;
     handstamp::testing::register::<campaign>(pool).await?;
-    // Only a worker records `order = none`, and none has started yet.
-    sqlx::query("UPDATE handstamp.consumers SET orders_jobs = false WHERE name = 'campaign'")
-        .execute(pool)
-        .await?;
     let job = |n: i64| {
         let payload = Credit { n, account_id: (n * n * 7_919 + n) % 1_000_003 % 1_000 + 1 };
         if kind == Kind::Campaign {
