@@ -7,12 +7,12 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::future::Either;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{BatchResult, CrashStore};
+use handstamp_core::source::async_trait;
 use handstamp_flow::MAX_ISOLATION;
 use handstamp_inbox::failure::Failure;
 

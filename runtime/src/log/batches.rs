@@ -16,9 +16,7 @@ use handstamp_flow::{
 };
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{self, BatchFailure};
-use handstamp_inbox::consumers;
-use handstamp_inbox::consumers::progress;
-use handstamp_inbox::consumers::progress::RestartUpdate;
+use handstamp_inbox::consumers::progress::{self, RestartUpdate};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::transaction::{SharedConnection, Tracking};
 use handstamp_ops::spans;
@@ -121,8 +119,7 @@ struct RowCrashes<'a, DB: Store> {
 impl<DB: Store> RowCrashes<'_, DB> {
     async fn save(&self, restarts: Restarts) -> Result<(), Failure> {
         let ProgressRow { consumer, partition, .. } = self.row.clone();
-        consumers::progress::save_restarts(self.pool, &[RestartUpdate { consumer, partition, restarts }])
-            .await
+        progress::save_restarts(self.pool, &[RestartUpdate { consumer, partition, restarts }]).await
     }
 }
 
@@ -169,15 +166,15 @@ pub(super) async fn save<DB: Store>(
                 ahead: OutOfOrderOffsets { relied: save.relied.clone(), added: Offsets::default() },
                 anchor: row.anchor,
             };
-            Some(consumers::progress::Save { consumer: row.consumer, tracking })
+            Some(progress::Save { consumer: row.consumer, tracking })
         })
         .collect();
     failpoint::reached(Point::InProgressSave);
     let saving = async {
         if progress::confirm(&shared, &writes).await? {
-            return Ok(vec![consumers::progress::Saved::Written; writes.len()]);
+            return Ok(vec![progress::Saved::Written; writes.len()]);
         }
-        consumers::progress::save(shared.pool(), &writes).await
+        progress::save(shared.pool(), &writes).await
     };
     let mut written = match saving.await {
         Ok(rows) => rows.into_iter().map(result).collect(),
@@ -199,10 +196,10 @@ pub(super) async fn save<DB: Store>(
     let _closed = completion_sender.send(Completion::Saved(results));
 }
 
-fn result(saved: consumers::progress::Saved) -> SavedResult {
+fn result(saved: progress::Saved) -> SavedResult {
     match saved {
-        consumers::progress::Saved::Written => SavedResult::Ok,
-        consumers::progress::Saved::WentBack => SavedResult::WentBack,
-        consumers::progress::Saved::Superseded => SavedResult::Superseded,
+        progress::Saved::Written => SavedResult::Ok,
+        progress::Saved::WentBack => SavedResult::WentBack,
+        progress::Saved::Superseded => SavedResult::Superseded,
     }
 }

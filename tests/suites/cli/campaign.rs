@@ -199,10 +199,10 @@ impl Campaign {
                       WHERE reason = 'rejected' AND closed_at IS NULL
             ORDER BY 1";
         let mails: Vec<i32> = sqlx::query_scalar(outcomes).fetch_all(pool).await?;
-        assert_eq!(mails, Vec::from_iter(0..self.resets.end), "each mail has one outcome");
+        assert_eq!(mails, (0..self.resets.end).collect::<Vec<_>>(), "each mail has one outcome");
         let invoices: Vec<i32> =
             sqlx::query_scalar("SELECT number FROM invoices ORDER BY 1").fetch_all(pool).await?;
-        assert_eq!(invoices, Vec::from_iter(self.resets.clone()));
+        assert_eq!(invoices, self.resets.clone().collect::<Vec<_>>());
         for (violation, rows) in [
             ("sent without a call", "sent WHERE mail NOT IN (SELECT mail FROM calls WHERE is_accepted)"),
             (

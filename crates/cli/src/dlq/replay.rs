@@ -1,4 +1,3 @@
-use std::io::{IsTerminal as _, stderr};
 use std::num::NonZeroUsize;
 use std::pin::pin;
 use std::time::Duration;

@@ -132,7 +132,7 @@ impl KeyQueue {
     pub(super) fn ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
         match result {
             ShareResult::More(after) => {
-                self.add(share.key, if share.is_reversed { share.after } else { after })
+                self.add(share.key, if share.is_reversed { share.after } else { after });
             }
             ShareResult::Busy => self.put_off(&share, now + BUSY_DELAY),
             ShareResult::Empty => {}

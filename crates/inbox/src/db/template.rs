@@ -83,10 +83,10 @@ pub(super) fn number_parameters(mut text: &str) -> String {
         let rest = part.trim_start_matches(|letter: char| letter.is_ascii_alphanumeric() || letter == '_');
         let index = names.iter().position(|name| part.strip_suffix(rest) == Some(name));
         // Two colons are a cast.
-        numbered += &match index.filter(|_| !numbered.ends_with(':')) {
-            Some(index) => format!("${}{rest}", index + 1),
-            None => format!(":{part}"),
-        };
+        match index.filter(|_| !numbered.ends_with(':')) {
+            Some(index) => numbered.extend(["$", &(index + 1).to_string(), rest]),
+            None => numbered.extend([":", part]),
+        }
     }
     numbered
 }

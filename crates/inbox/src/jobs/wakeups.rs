@@ -25,7 +25,7 @@ pub async fn listen<DB: Database>(
 ) -> sqlx::Result<Infallible> {
     #[cfg(feature = "postgres")]
     if let Some(pool) = <dyn std::any::Any + Send + Sync>::downcast_ref(pool) {
-        return super::postgres::listen(pool, wake).await;
+        return Box::pin(super::postgres::listen(pool, wake)).await;
     }
     std::future::pending().await
 }

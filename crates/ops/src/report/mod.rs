@@ -29,7 +29,7 @@ use handstamp_inbox::status::heartbeats::MessageCounts;
 pub struct Reporters {
     health: Health,
     consumers: Arc<Mutex<BTreeMap<&'static str, Arc<ConsumerReport>>>>,
-    reporters: Arc<Mutex<Vec<Weak<BatchReporter>>>>,
+    all: Arc<Mutex<Vec<Weak<BatchReporter>>>>,
 }
 
 /// What the reporters of one consumer share.
@@ -45,7 +45,7 @@ struct ConsumerReport {
 
 impl Reporters {
     pub fn new(health: &Health) -> Self {
-        Self { health: health.clone(), consumers: Arc::default(), reporters: Arc::default() }
+        Self { health: health.clone(), consumers: Arc::default(), all: Arc::default() }
     }
 
     /// Creates the reporter of a consumer's batches from one source, and registers its metrics.
@@ -60,13 +60,13 @@ impl Reporters {
             })
         }));
         let reporter = Arc::new(BatchReporter::new(shared, source));
-        lock(&self.reporters).push(Arc::downgrade(&reporter));
+        lock(&self.all).push(Arc::downgrade(&reporter));
         reporter
     }
 
     /// Returns the reporters that are still in use.
     pub(crate) fn active(&self) -> Vec<Arc<BatchReporter>> {
-        let mut reporters = lock(&self.reporters);
+        let mut reporters = lock(&self.all);
         reporters.retain(|reporter| reporter.strong_count() > 0);
         reporters.iter().filter_map(Weak::upgrade).collect()
     }

@@ -270,7 +270,7 @@ async fn park(database: &Database<Store>, reason: Reason, payload: &'static str)
         retry_in: None,
     };
     let mut transaction = database.pool.begin().await.unwrap();
-    let id = handstamp_inbox::waiting::park::<Store>(&mut transaction, &letter).await.unwrap();
+    let id = waiting::park::<Store>(&mut transaction, &letter).await.unwrap();
     transaction.commit().await.unwrap();
     id
 }

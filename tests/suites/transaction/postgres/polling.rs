@@ -26,7 +26,6 @@ use super::faults::holding;
 use super::{Store, execute, new_database};
 use crate::database::{Database, direct};
 use crate::messages::{Assigned, message_at, run_alone};
-use handstamp_inbox::dead_letters;
 use handstamp_inbox::timers;
 
 const ROWS: i64 = 30_000;

@@ -177,7 +177,7 @@ impl Run {
                         QueueAction::Receive(messages) => room = messages,
                         QueueAction::Prefetch(messages) => prefetch = Some(messages),
                         QueueAction::Start(batch) if batch.store.is_some() => {
-                            self.store(batch.id, &batch.tickets)
+                            self.store(batch.id, &batch.tickets);
                         }
                         QueueAction::Start(batch) => {
                             let task = batch.park.map_or(Task::Apply, |_| Task::Park);
