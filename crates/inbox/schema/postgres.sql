@@ -3,7 +3,7 @@
 -- The definitions are generated from a migrated database. Edit only this header and the comments above objects and
 -- columns, which are kept when you regenerate the file:
 --
---     UPDATE_EXPECT=1 tests/run --package handstamp-tests --test transaction schema_file
+--     UPDATE_EXPECT=1 tests/run --workspace --test transaction schema_file
 --
 -- Tables are in alphabetical order, each with its indexes. The view and the routines follow. Privileges are omitted.
 --
@@ -963,7 +963,7 @@ BEGIN
       AND (d.id <= last) IS TRUE AND sha256(coalesce(d.message_key, '')) = ANY (ARRAY(SELECT sha256(k) FROM unnest(keys) AS k));
 END $function$;
 
--- Returns a row if each of the concatenated 32-byte digests has an open row in `dead_letters`. Called by `are_open` and
+-- Returns a row if each of the concatenated 32-byte digests has an open row in `dead_letters`. Called by `resubmit` and
 -- `notify_of_job`.
 CREATE OR REPLACE FUNCTION handstamp.find_open(of_consumer text, of_source text, digests bytea)
  RETURNS SETOF text
@@ -1605,6 +1605,57 @@ BEGIN
                        greatest(lagging.highest, handstamp.last_id(lagging.of_table)) + 100000);
         RETURN NEXT lagging.of_table;
     END LOOP;
+END $function$;
+
+-- Locks job ids in one order, so that two calls of `submit_all` cannot deadlock. An insert waits for the transaction that
+-- inserted its digest, even if that has deleted the row again. Called by `NewJobs::reserve`.
+CREATE OR REPLACE FUNCTION handstamp.reserve_jobs(of_consumer text, digests bytea)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    ids int8[];
+BEGIN
+    IF NOT has_table_privilege('handstamp.dead_letters', 'DELETE') THEN RETURN; END IF;
+    WITH reserved AS (
+        INSERT INTO handstamp.dead_letters (consumer, source, payload_digest, reason, error, attempts, headers, closed_at, erased_at)
+        SELECT c.id, 'reserved', substr(digests, start, 32), 'stored', '', 0, '', now(), now()
+        FROM handstamp.consumers c, generate_series(1, length(digests), 32) AS start WHERE c.name = of_consumer ORDER BY start
+        ON CONFLICT DO NOTHING RETURNING id
+    )
+    SELECT array_agg(id) INTO ids FROM reserved;
+    DELETE FROM handstamp.dead_letters WHERE id = ANY (ids);
+END $function$;
+
+-- Makes failed and postponed jobs due, and returns the ids of those that only an operator may run. Called by `resubmit`.
+CREATE OR REPLACE FUNCTION handstamp.resubmit_jobs(of_consumer text, digests bytea)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    target int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
+    ids int8[];
+    kept int8[];
+BEGIN
+    ids := ARRAY(SELECT id FROM generate_series(1, length(digests), 32) AS start,
+        LATERAL (SELECT id, closed_at, replay_at, taken, attempts FROM handstamp.dead_letters
+                 WHERE consumer = target AND source = 'apply' AND payload_digest = substr(digests, start, 32)
+                   AND "offset" IS NULL LIMIT 1) AS job
+        WHERE closed_at IS NULL AND (replay_at IS NULL OR taken + attempts = 0 AND replay_at > clock_timestamp()));
+    IF ids = '{}' THEN RETURN; END IF;
+    PERFORM FROM handstamp.dead_letters WHERE id = ANY (ids) ORDER BY id FOR UPDATE;
+    kept := ARRAY(SELECT id FROM handstamp.dead_letters WHERE id = ANY (ids) AND (closed_at IS NULL AND replay_at IS NULL AND (
+            reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error IS NOT DISTINCT FROM 'stopped by an operator'
+            OR (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0))) IS TRUE);
+    UPDATE handstamp.dead_letters
+    SET replay_at = statement_timestamp(), reason = 'stored', attempts = 0, taken = 0, replay_error = NULL, retrying_since = NULL
+    WHERE id = ANY (ids) AND (id <> ALL (kept) AND closed_at IS NULL AND (replay_at IS NULL OR taken + attempts = 0)
+                              AND reason NOT IN ('collision', 'early', 'blocked')) IS TRUE;
+    RETURN QUERY SELECT unnest(kept)::text;
 END $function$;
 
 -- Returns up to `max_rows` failed messages per message key, up to an `overtaken` level and an id. An empty key stands

@@ -3,7 +3,7 @@
 -- The definitions are generated from a migrated database. Edit only this header and the comments above objects and
 -- columns, which are kept when you regenerate the file:
 --
---     UPDATE_EXPECT=1 tests/run --package handstamp-tests --test transaction schema_file
+--     UPDATE_EXPECT=1 tests/run --workspace --test transaction schema_file
 --
 -- Tables are in alphabetical order, each with its indexes. The view follows. Comments omit the prefix `handstamp_`.
 --

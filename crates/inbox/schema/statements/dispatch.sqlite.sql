@@ -1,0 +1,252 @@
+-- Generated. To update: UPDATE_EXPECT=1 cargo test --workspace --lib statements_match
+
+-- SCAN_RETRIES
+-- :consumer, :after_micros, :after_id, :limit, :floor
+WITH page AS MATERIALIZED (
+    SELECT d.id, d.replay_at, d.order_key, CASE WHEN d.order_key IS NULL THEN CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
+    ELSE coalesce(d.turn, -1) END END AS turn
+    FROM handstamp_dead_letters d INDEXED BY handstamp_dead_letters_due
+    WHERE d.consumer = :consumer AND (d.replay_at, d.id) > (:after_micros / 1000000, :after_id)
+    AND d.replay_at <= unixepoch() AND d.closed_at IS NULL AND (d.attempts > 0 OR d.replays > 0)
+    ORDER BY d.replay_at, d.id LIMIT :limit
+    ), keys AS MATERIALIZED (
+    SELECT order_key, turn, min(replay_at) AS replay_at FROM page GROUP BY order_key, turn
+    )
+SELECT order_key, turn, replay_at * 1000000 AS micros, 0 AS id, 0 AS total, 0 AS now_micros
+FROM keys k WHERE order_key IS NULL OR (
+    SELECT d.replay_at <= unixepoch() AND d.closed_at IS NULL OR d.taken > 0 AND d.replay_at IS NOT NULL FROM handstamp_dead_letters d
+    WHERE d.id = coalesce(
+        (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_taken
+            WHERE b.consumer = :consumer AND b.order_key <= k.order_key AND b.closed_at IS NULL
+            AND b.taken > 0 AND b.source = 'apply'
+            AND (b.order_key, b.id + 0) >= (k.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                            SELECT g.id FROM handstamp_dead_letters g
+                            WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                            ORDER BY g.id + 0 LIMIT 1)) END))
+            ORDER BY b.order_key, b.id + 0 LIMIT 1),
+        (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_order
+            WHERE b.consumer = :consumer AND b.order_key <= k.order_key AND b.closed_at IS NULL
+            AND (b.order_key, b.id) >= (k.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                            SELECT g.id FROM handstamp_dead_letters g
+                            WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                            ORDER BY g.id + 0 LIMIT 1)) END))
+            ORDER BY b.order_key, b.id LIMIT 1)))
+UNION ALL
+SELECT NULL, NULL, coalesce(max(replay_at) * 1000000, 0),
+(SELECT coalesce(max(id), 0) FROM page WHERE replay_at = (SELECT max(replay_at) FROM page)),
+count(*), unixepoch() * 1000000
+FROM page;
+
+-- SCAN_UNTRIED
+-- :consumer, :after_micros, :after_id, :limit, :floor
+WITH page AS MATERIALIZED (
+    SELECT d.id, d.replay_at, d.order_key, CASE WHEN d.order_key IS NULL THEN CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
+    ELSE coalesce(d.turn, -1) END END AS turn
+    FROM handstamp_dead_letters d INDEXED BY handstamp_dead_letters_keyed
+    WHERE d.consumer = :consumer AND (d.replay_at, d.id) > (:after_micros / 1000000, :after_id)
+    AND d.replay_at <= unixepoch() AND d.closed_at IS NULL AND d.attempts = 0 AND d.replays = 0 AND (d.order_key IS NOT NULL OR d.turn IS NOT NULL)
+    ORDER BY d.replay_at, d.id LIMIT :limit
+    ), keys AS MATERIALIZED (
+    SELECT order_key, turn, min(replay_at) AS replay_at FROM page GROUP BY order_key, turn
+    )
+SELECT order_key, turn, replay_at * 1000000 AS micros, 0 AS id, 0 AS total, 0 AS now_micros
+FROM keys k WHERE order_key IS NULL OR (
+    SELECT d.replay_at <= unixepoch() AND d.closed_at IS NULL OR d.taken > 0 AND d.replay_at IS NOT NULL FROM handstamp_dead_letters d
+    WHERE d.id = coalesce(
+        (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_taken
+            WHERE b.consumer = :consumer AND b.order_key <= k.order_key AND b.closed_at IS NULL
+            AND b.taken > 0 AND b.source = 'apply'
+            AND (b.order_key, b.id + 0) >= (k.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                            SELECT g.id FROM handstamp_dead_letters g
+                            WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                            ORDER BY g.id + 0 LIMIT 1)) END))
+            ORDER BY b.order_key, b.id + 0 LIMIT 1),
+        (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_order
+            WHERE b.consumer = :consumer AND b.order_key <= k.order_key AND b.closed_at IS NULL
+            AND (b.order_key, b.id) >= (k.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                            SELECT g.id FROM handstamp_dead_letters g
+                            WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                            ORDER BY g.id + 0 LIMIT 1)) END))
+            ORDER BY b.order_key, b.id LIMIT 1)))
+UNION ALL
+SELECT NULL, NULL, coalesce(max(replay_at) * 1000000, 0),
+(SELECT coalesce(max(id), 0) FROM page WHERE replay_at = (SELECT max(replay_at) FROM page)),
+count(*), unixepoch() * 1000000
+FROM page;
+
+-- NEWEST_KEY
+-- :consumer, :floor
+SELECT order_key, turn FROM (
+    SELECT d.id, d.replay_at, d.order_key, d.turn FROM handstamp_dead_letters d INDEXED BY handstamp_dead_letters_keyed
+    WHERE d.consumer = :consumer AND d.replay_at <= unixepoch() AND d.closed_at IS NULL AND d.attempts = 0 AND d.replays = 0 AND (d.order_key IS NOT NULL OR d.turn IS NOT NULL)
+    ORDER BY d.replay_at DESC, d.id DESC LIMIT 1000) AS k
+WHERE order_key IS NULL OR id = coalesce(
+    (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_taken
+        WHERE b.consumer = :consumer AND b.order_key <= k.order_key AND b.closed_at IS NULL
+        AND b.taken > 0 AND b.source = 'apply'
+        AND (b.order_key, b.id + 0) >= (k.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                            SELECT g.id FROM handstamp_dead_letters g
+                            WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                            ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                        SELECT g.id FROM handstamp_dead_letters g
+                        WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                        ORDER BY g.id + 0 LIMIT 1)) END))
+        ORDER BY b.order_key, b.id + 0 LIMIT 1),
+    (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_order
+        WHERE b.consumer = :consumer AND b.order_key <= k.order_key AND b.closed_at IS NULL
+        AND (b.order_key, b.id) >= (k.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                            SELECT g.id FROM handstamp_dead_letters g
+                            WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                            ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                        SELECT g.id FROM handstamp_dead_letters g
+                        WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                        ORDER BY g.id + 0 LIMIT 1)) END))
+        ORDER BY b.order_key, b.id LIMIT 1)) ORDER BY replay_at DESC, id DESC LIMIT 1;
+
+-- FIRST_ROWS
+-- :consumer, :keys, :floor
+SELECT d.order_key, d.id, coalesce(length(d.payload), 0), (d.attempts > 0 OR d.replays > 0), d.taken > 0 AND d.replay_at IS NOT NULL, CASE WHEN d.replay_at <= unixepoch() AND d.closed_at IS NULL THEN true END
+FROM handstamp_dead_letters d
+WHERE d.id IN (SELECT coalesce(
+        (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_taken
+            WHERE b.consumer = :consumer AND b.order_key <= k.order_key AND b.closed_at IS NULL
+            AND b.taken > 0 AND b.source = 'apply'
+            AND (b.order_key, b.id + 0) >= (k.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                            SELECT g.id FROM handstamp_dead_letters g
+                            WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                            ORDER BY g.id + 0 LIMIT 1)) END))
+            ORDER BY b.order_key, b.id + 0 LIMIT 1),
+        (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_order
+            WHERE b.consumer = :consumer AND b.order_key <= k.order_key AND b.closed_at IS NULL
+            AND (b.order_key, b.id) >= (k.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                            SELECT g.id FROM handstamp_dead_letters g
+                            WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                            ORDER BY g.id + 0 LIMIT 1)) END))
+            ORDER BY b.order_key, b.id LIMIT 1))
+    FROM (SELECT unhex(value) AS order_key FROM json_each(:keys)) AS k);
+
+-- OLDEST
+-- :consumer, :keys, :after_micros, :after_ids, :is_retry, :limit
+WITH t AS MATERIALIZED (
+    SELECT value AS turn, :after_micros ->> key AS micros, :after_ids ->> key AS id FROM json_each(:keys))
+SELECT t.turn, next.replay_at * 1000000, next.id, coalesce(length(next.payload), 0)
+FROM t CROSS JOIN handstamp_dead_letters next ON next.id IN (SELECT d.id
+    FROM handstamp_dead_letters d INDEXED BY handstamp_dead_letters_turns
+    WHERE d.consumer = :consumer AND d.order_key IS NULL AND (d.attempts > 0 OR d.replays > 0) = :is_retry AND CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
+    ELSE coalesce(d.turn, -1) END = t.turn
+    AND (d.replay_at, d.id) > (t.micros / 1000000, t.id) AND d.replay_at <= unixepoch() AND d.closed_at IS NULL
+    ORDER BY d.replay_at ASC, d.id ASC LIMIT :limit );
+
+-- NEWEST
+-- :consumer, :keys, :after_micros, :after_ids, :is_retry, :limit
+WITH t AS MATERIALIZED (
+    SELECT value AS turn, :after_micros ->> key AS micros, :after_ids ->> key AS id FROM json_each(:keys))
+SELECT t.turn, next.replay_at * 1000000, next.id, coalesce(length(next.payload), 0)
+FROM t CROSS JOIN handstamp_dead_letters next ON next.id IN (SELECT d.id
+    FROM handstamp_dead_letters d INDEXED BY handstamp_dead_letters_turns
+    WHERE d.consumer = :consumer AND d.order_key IS NULL AND (d.attempts > 0 OR d.replays > 0) = :is_retry AND CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
+    ELSE coalesce(d.turn, -1) END = t.turn
+    AND (d.replay_at, d.id) > (t.micros / 1000000, t.id) AND d.replay_at <= unixepoch() AND d.closed_at IS NULL
+    ORDER BY d.replay_at DESC, d.id DESC LIMIT :limit );
+
+-- LEASE
+-- :consumer, :seconds, :floor, :ids
+SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+d.parked_at AS parked_at,
+d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
+d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
+unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT value FROM json_each(:ids)) AND (d.replay_at <= unixepoch() AND d.closed_at IS NULL AND (d.order_key IS NULL OR d.id = coalesce(
+            (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_taken
+                WHERE b.consumer = :consumer AND b.order_key <= d.order_key AND b.closed_at IS NULL
+                AND b.taken > 0 AND b.source = 'apply'
+                AND (b.order_key, b.id + 0) >= (d.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                    SELECT g.id FROM handstamp_dead_letters g
+                                    WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                    ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)) END))
+                ORDER BY b.order_key, b.id + 0 LIMIT 1),
+            (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_order
+                WHERE b.consumer = :consumer AND b.order_key <= d.order_key AND b.closed_at IS NULL
+                AND (b.order_key, b.id) >= (d.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                    SELECT g.id FROM handstamp_dead_letters g
+                                    WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                    ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)) END))
+                ORDER BY b.order_key, b.id LIMIT 1))) AND NOT ((d.attempts > 0 OR d.replays > 0) AND d.order_key IS NULL AND CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
+        ELSE coalesce(d.turn, -1) END IN (SELECT coalesce(m.turn, m.partition, m.unit, -1) FROM handstamp_dead_letters m INDEXED BY handstamp_dead_letters_resting
+            WHERE m.consumer = :consumer AND m.unit_rests_until > unixepoch() ORDER BY m.unit_rests_until))) IS TRUE ORDER BY d.id;
+
+-- NEXT_OF_KEY
+-- :heads, :rows_each, :bytes, :floor
+SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+d.parked_at AS parked_at,
+d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
+d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
+unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT id FROM (
+        SELECT next.id, total(length(next.payload)) OVER (ORDER BY next.id) AS total
+        FROM handstamp_dead_letters h CROSS JOIN handstamp_dead_letters next ON next.id IN (
+            SELECT id FROM handstamp_dead_letters WHERE consumer = h.consumer AND (order_key, id) > (h.order_key, h.id) AND order_key <= h.order_key AND closed_at IS NULL ORDER BY order_key, id LIMIT :rows_each)
+        WHERE h.id IN (SELECT value FROM json_each(:heads)) AND
+        (h.source IS DISTINCT FROM 'apply' OR h.order_key IS NULL OR h.id = (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_order
+                WHERE b.consumer = h.consumer AND b.order_key <= h.order_key AND b.closed_at IS NULL
+                AND (b.order_key, b.id) >= (h.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                    SELECT g.id FROM handstamp_dead_letters g
+                                    WHERE g.consumer = h.consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                    ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = h.consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)) END))
+                ORDER BY b.order_key, b.id LIMIT 1))) WHERE total <= :bytes);
+
+-- NEXT_VERSIONS
+-- :heads, :rows_each, :bytes, :floor
+SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+d.parked_at AS parked_at,
+d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
+d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
+unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT id FROM (
+        SELECT next.id, total(length(next.payload)) OVER (ORDER BY next.version) AS total
+        FROM handstamp_dead_letters h CROSS JOIN handstamp_dead_letters next ON next.id IN (
+            SELECT id FROM handstamp_dead_letters WHERE consumer = h.consumer AND entity = h.entity AND version > h.version AND (reason = 'early') IS TRUE ORDER BY version LIMIT :rows_each)
+        WHERE h.id IN (SELECT value FROM json_each(:heads)) AND
+        (h.source IS DISTINCT FROM 'apply' OR h.order_key IS NULL OR h.id = (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_order
+                WHERE b.consumer = h.consumer AND b.order_key <= h.order_key AND b.closed_at IS NULL
+                AND (b.order_key, b.id) >= (h.order_key, (SELECT CASE WHEN :floor = 0 THEN 0 ELSE coalesce(min(:floor, (
+                                    SELECT g.id FROM handstamp_dead_letters g
+                                    WHERE g.consumer = h.consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                    ORDER BY g.id + 0 LIMIT 1)), :floor, (
+                                SELECT g.id FROM handstamp_dead_letters g
+                                WHERE g.consumer = h.consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
+                                ORDER BY g.id + 0 LIMIT 1)) END))
+                ORDER BY b.order_key, b.id LIMIT 1))) WHERE total <= :bytes);
