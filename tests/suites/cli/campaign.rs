@@ -24,7 +24,7 @@ const STALLS: i64 = 5;
 const TIMEOUT: Duration = Duration::from_mins(2);
 
 const TABLES: &str = "
-    CREATE TABLE provider AS SELECT false AS is_down, 0::int8 AS stalled_process, 0::int8 AS stalls;
+    CREATE TABLE provider AS SELECT false AS is_down, 0::int8 AS stalled_process, 0::int8 AS stalls, false AS of_resets;
     CREATE TABLE calls (mail int4, is_repeat bool, is_accepted bool, is_stalled bool, at timestamptz DEFAULT now());
     CREATE TABLE campaign (id int8, mail int4);
     CREATE TABLE reported (list text, id int8);
@@ -32,7 +32,8 @@ const TABLES: &str = "
     CREATE TABLE invoices (number int4)";
 const CALL: &str = "
     WITH stall AS (UPDATE provider SET stalls = stalls - 1
-                   WHERE stalls > 0 AND stalled_process = $3 AND NOT $2 AND $1 IN (SELECT mail FROM campaign) RETURNING 1)
+                   WHERE stalls > 0 AND stalled_process = $3 AND $1 NOT IN (SELECT mail FROM calls)
+                     AND of_resets <> ($1 IN (SELECT mail FROM campaign)) RETURNING 1)
     INSERT INTO calls (mail, is_repeat, is_accepted, is_stalled)
     SELECT $1, $2, NOT is_down, EXISTS (SELECT FROM stall) FROM provider RETURNING is_accepted, is_stalled";
 
@@ -141,10 +142,12 @@ impl Campaign {
         Ok(())
     }
 
-    /// Makes the provider accept a few of this worker's calls without answering.
-    async fn stall(&self, worker: &ChildProcess) -> Result<()> {
-        self.execute(&format!("UPDATE provider SET stalled_process = {}, stalls = {STALLS}", worker.id()))
-            .await?;
+    /// Makes the provider accept a few of this worker's calls without answering: password resets, or the campaign's.
+    async fn stall(&mut self, worker: &ChildProcess, of_resets: bool) -> Result<()> {
+        let process = worker.id();
+        let arm = format!("stalled_process = {process}, stalls = {STALLS}, of_resets = {of_resets}");
+        self.execute(&format!("UPDATE provider SET {arm}")).await?;
+        self.submit_others(100).await?;
         self.until_count("provider WHERE stalls = 0", 1).await;
         Ok(())
     }
@@ -169,8 +172,7 @@ impl Campaign {
         ensure!(
             cli.run(["jobs", "list", "mails", "--key", "newsletter"]).await.done().contains("newsletter")
         );
-        self.stall(worker).await?;
-        self.submit_others(100).await?;
+        self.stall(worker, false).await?;
         let report = cli
             .json(["jobs", "cancel", "--consumer", "mails", "--key", "newsletter", "--yes", "--json"])
             .await;
@@ -183,6 +185,7 @@ impl Campaign {
             "calls JOIN campaign USING (mail) JOIN reported USING (id) WHERE is_stalled AND list = 'running'";
         assert_eq!(self.count(skipped).await?, STALLS, "{report}");
         ensure!(self.count("reported WHERE list = 'jobs'").await? > 0, "{report}");
+        ensure!(self.count("reported WHERE list = 'may_have_acted'").await? >= STALLS, "{report}");
         let missed =
             "handstamp.dead_letters JOIN campaign USING (id) WHERE closed_at IS NULL AND reason <> 'rejected'
                       AND id NOT IN (SELECT id FROM reported WHERE list = 'running')";
@@ -240,16 +243,16 @@ async fn every_job_is_accounted_for_after_faults_and_a_cancellation() -> Result<
     campaign.outage().await?;
     campaign.until_progress().await?;
 
-    for worker in &mut workers {
-        campaign.stall(worker).await?;
+    for (worker, of_resets) in workers.iter_mut().zip([false, true]) {
+        campaign.stall(worker, of_resets).await?;
         worker.kill_running().await?;
         *worker = campaign.start_worker()?;
         campaign.check_others_start().await?;
     }
-    // Other jobs also start once the interrupted calls are being repeated.
+    // Other jobs also start once the interrupted calls are being repeated. The campaign's wait behind its backlog.
     campaign.until_count("(SELECT FROM calls WHERE is_repeat LIMIT 1) AS first", 1).await;
     campaign.check_others_start().await?;
-    campaign.until_count("calls JOIN sent USING (mail) WHERE is_stalled", 2 * STALLS).await;
+    campaign.until_count("calls JOIN sent USING (mail) WHERE is_stalled", STALLS).await;
 
     campaign.cancel(&workers[0]).await?;
     campaign.check_others_start().await?;
