@@ -73,6 +73,7 @@ impl Table {
 
     fn run(mut self, until: u64) -> Self {
         let (mut search, mut now) = (WaitingSearch::new(Millis(POLL)), 0);
+        search.record(Millis(0), WaitingEvent::Failed { key: None, was_retry: false });
         while now < until && !self.rows.is_empty() {
             for scan in search.scans(Millis(now), false) {
                 let page = self.page(scan, now);
@@ -85,6 +86,7 @@ impl Table {
                 self.by_due.remove(&position(due, id));
                 self.by_key.get_mut(&key).unwrap().remove(&id);
                 self.finished.insert(id, now);
+                search.leased(Millis(now), true);
                 if let ShareKey::Ordered(key) = key {
                     search.share_ended(Millis(now), share, ShareResult::Busy);
                     search.finished(Some(key), false);
@@ -151,9 +153,9 @@ fn a_row_that_commits_late_is_found() {
 
 #[test]
 fn while_calls_fail_every_other_share_takes_the_newest() {
-    for (is_failing, expected) in [(false, [1, 2, 3, 4]), (true, [1, 2, 99, 100])] {
+    for (is_failing, until, expected) in [(false, 4, [1, 2, 3, 4]), (true, 80, [1, 2, 99, 100])] {
         let table = Table { is_failing, ..Table::of(100, |_| Row { key: ShareKey::NONE, ..ordered(0, 0) }) };
-        assert_eq!(table.run(4).finished.into_keys().collect::<Vec<_>>(), expected);
+        assert_eq!(table.run(until).finished.into_keys().collect::<Vec<_>>(), expected);
     }
 }
 
