@@ -173,7 +173,10 @@ impl<DB: Store> LogSupervisor<DB> {
                 .await
                 .map_err(WorkerError::startup)?;
             let copies = if self.copies { "; dead letters are copied to <topic>.dlq" } else { "" };
-            info!("{}{copies}", banner::line(&registration, &consumer.spec().options));
+            info!(
+                "{}{copies}",
+                banner::line(&registration, &consumer.spec().options, &DB::qualify("handstamp"))
+            );
         }
         Ok(())
     }

@@ -75,7 +75,14 @@ impl<DB: Store> WorkerConsumer<DB> {
                 startup::register(pool, handler, &handler.registration(None, &[]), &queues, scopes).await?
             }
         };
-        info!("{}", banner::line(&handler.registration(None, &queues), &handler.spec().options));
+        info!(
+            "{}",
+            banner::line(
+                &handler.registration(None, &queues),
+                &handler.spec().options,
+                &DB::qualify("handstamp")
+            )
+        );
         if self.group.is_none() && !queues.is_empty() {
             startup::warn_of_unread_topics(pool, handler.name()).await?;
         }

@@ -49,7 +49,7 @@ async fn c23_two_installations_share_a_database_and_nothing_else() {
         .await;
         worker.signal(Signal::Terminate);
         assert!(worker.wait(SOON).await.success(), "{}", worker.output());
-        assert!(worker.output().contains(&format!("{schema}.inbox")), "{}", worker.output());
+        assert!(worker.output().contains(&format!("in schema {schema}")), "{}", worker.output());
         let findings = cli.json(["doctor", "--json"]).await;
         assert!(findings.to_string().contains("up to date"), "{findings:#}");
     }

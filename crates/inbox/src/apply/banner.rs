@@ -9,7 +9,7 @@ use crate::timers::admin::describe_schedule;
 use handstamp_core::duration::exact;
 
 /// Returns a handler's sources, its key, and those of its declared options that differ from the defaults.
-pub fn line(consumer: &Registration<'_>, options: &Options) -> String {
+pub fn line(consumer: &Registration<'_>, options: &Options, schema: &str) -> String {
     let Registration { name, handler, topics, key_definition, group } = consumer;
     let sources = match group {
         Some(group) => format!("[{}] in group {group}", topics.join(", ")),
@@ -20,6 +20,7 @@ pub fn line(consumer: &Registration<'_>, options: &Options) -> String {
     let defaults = settings(&if options.is_request { Options::new().request() } else { Options::new() });
     let mut shown = vec![format!("key = {key_definition}")];
     shown.extend(settings(options).into_iter().filter(|setting| !defaults.contains(setting)));
+    shown.extend((schema != "handstamp").then(|| format!("in schema {schema}")));
     format!("consumer {name}: {sources} → {handler}; {}", shown.join(", "))
 }
 
@@ -79,11 +80,14 @@ mod tests {
     fn the_line_has_only_what_differs_from_the_defaults() {
         let consumer =
             Registration { name: "a", key_definition: "k", handler: "f", group: None, topics: &[] };
-        assert_eq!(line(&consumer, &Options::new()), "consumer a: jobs → f; key = k");
-        assert_eq!(line(&consumer, &Options::new().request()), "consumer a: requests → f; key = k");
+        assert_eq!(line(&consumer, &Options::new(), "handstamp"), "consumer a: jobs → f; key = k");
+        assert_eq!(
+            line(&consumer, &Options::new().request(), "handstamp"),
+            "consumer a: requests → f; key = k"
+        );
         let mails = Options::new().lease_ms(30_000).rate_limit(5, 2_000).job_workers(20).order(Order::None);
         assert_eq!(
-            line(&consumer, &mails),
+            line(&consumer, &mails, "handstamp"),
             "consumer a: jobs → f; key = k, effect = lease(30 seconds), on_unknown = park, \
              rate_limit = 5 per 2 seconds, workers = 20, order = none"
         );
