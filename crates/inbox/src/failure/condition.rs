@@ -1,6 +1,7 @@
 //! Names the database errors that the inbox handles individually, so that shared logic compares no error codes.
 
-use super::{Failure, sqlstate};
+use super::Failure;
+use super::class::sqlstate;
 
 /// The cause of a database error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,6 @@
 use std::error::Error;
 use std::iter;
 
-use crate::failure;
 use handstamp_core::error::storable;
 
 /// Formats an error. sqlx ends a PostgreSQL error with a line number in the server's source code, which this replaces
@@ -42,7 +41,7 @@ pub(super) fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item 
             return Some(cause as &dyn Error);
         }
         #[cfg(feature = "sea-orm")]
-        match error.downcast_ref::<sea_orm::TransactionError<failure::BoxError>>() {
+        match error.downcast_ref::<sea_orm::TransactionError<super::BoxError>>() {
             Some(sea_orm::TransactionError::Connection(cause)) => return Some(cause as &dyn Error),
             Some(sea_orm::TransactionError::Transaction(cause)) => return Some(&**cause as &dyn Error),
             None => {}

@@ -6,10 +6,11 @@ use sqlx::pool::PoolConnection;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
+use super::checkout::CheckedOutConnection;
 use super::claim::Begin;
 use super::link::{InboxConnection, JoinedTransaction};
 use super::pools::ConnectionCache;
-use super::{CheckedOutConnection, HOUSEKEEPING, TransactionStore};
+use super::{HOUSEKEEPING, TransactionStore};
 use crate::db::acquire;
 use crate::failure::{Failure, FailureKind};
 

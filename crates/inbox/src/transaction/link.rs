@@ -4,7 +4,8 @@ use std::ops::{Deref, DerefMut};
 
 use sqlx_core::transaction::TransactionManager as _;
 
-use super::{CheckedOutConnection, TransactionStore};
+use super::TransactionStore;
+use super::checkout::CheckedOutConnection;
 
 #[derive(Debug)]
 pub enum InboxConnection<DB: TransactionStore> {

@@ -7,9 +7,10 @@ use sqlx::Pool;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
+use super::checkout::CheckedOutConnection;
 use super::checkout::is_full;
 use super::connections::MAX_CHECKOUT;
-use super::{CheckedOutConnection, Connections, TransactionStore};
+use super::{Connections, TransactionStore};
 use crate::failure::Failure;
 
 /// How long a statement waits for another before it uses the pool, so that a slow one delays no others.
