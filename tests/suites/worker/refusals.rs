@@ -207,5 +207,6 @@ async fn the_startup_log_is_a_short_summary() {
     ] {
         assert!(printed(fact), "nothing says {fact}: {start:#?}");
     }
-    assert!(start.len() <= 3, "{start:#?}");
+    assert!(!printed("on error:"), "the defaults are left out: {start:#?}");
+    assert!(start.len() <= 6, "{start:#?}");
 }
