@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
 """Generate src/api/COMMIT.rs: one item for each line of a release's public-api.txt.
 
+An item that a newer release also has, under the same features, is written only there.
 A line that the generator does not understand is an error.
 """
 
 import re
+import textwrap
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -45,6 +47,7 @@ EXEMPT = {
 }
 
 # The features that an item needed in each release, by the names that it mentions.
+# The oldest release comes first.
 FEATURES = {
     "ac3c584": {
         "kafka": r"handstamp::(consumers|Health|Partition|Problem|Warning|Kafka|Publish"
@@ -375,27 +378,43 @@ def exemption(line: str) -> str | None:
     return next((why for key, why in EXEMPT.items() if re.search(key, line)), None)
 
 
-def generate(release: str, listing: str) -> str:
+def list_repeated(numbers: set[int]) -> list[str]:
+    """Return comments that list these line numbers as ranges."""
+    starts = sorted(number for number in numbers if number - 1 not in numbers)
+    ends = sorted(number for number in numbers if number + 1 not in numbers)
+    ranges = " ".join(f"{a}-{b}" for a, b in zip(starts, ends, strict=True))
+    rows = textwrap.wrap(ranges, 80, break_on_hyphens=False)
+    return [f"// A newer release checks lines {row}" for row in rows]
+
+
+def generate(release: str, listing: str, checked: set[str]) -> str:
+    """Return a module with the items that `checked` lacks, and add them to it."""
     listing = use_public_paths(listing)
     for pattern, replacement in REWRITES:
         listing = re.sub(pattern, replacement, listing)
     lines = listing.splitlines()
     owner, output = Owner(), [HEADER.format(release=release)]
+    newer, repeated = frozenset(checked), set[int]()
     for number, line in enumerate(lines, start=1):
         name, line = f"line_{number}", line.removeprefix("#[non_exhaustive] ")
         if reason := exemption(line):
             output.append(f"// {name} is exempt: {reason}")
             continue
         owner, items = translate(line, owner, lines)
-        for item in items:
-            output.append(gate(item.replace("$name", name), FEATURES[release]))
-    return "\n".join(output) + "\n"
+        items = [gate(item, FEATURES[release]) for item in items]
+        if newer.issuperset(items):
+            repeated.add(number)
+        else:
+            checked.update(items)
+            output += [item.replace("$name", name) for item in items]
+    return "\n".join(output + list_repeated(repeated)) + "\n"
 
 
 if __name__ == "__main__":
-    for folder in (PACKAGE / "released").iterdir():
-        recorded = (folder / "public-api.txt").read_text(encoding="utf-8")
-        source = generate(folder.name, recorded)
+    written: set[str] = set()
+    for commit in reversed(FEATURES):
+        recorded = PACKAGE / "released" / commit / "public-api.txt"
+        source = generate(commit, recorded.read_text(encoding="utf-8"), written)
         # A module's name cannot start with a digit.
-        module = re.sub(r"^(?=\d)", "r", folder.name)
+        module = re.sub(r"^(?=\d)", "r", commit)
         (PACKAGE / f"src/api/{module}.rs").write_text(source, encoding="utf-8")

@@ -76,8 +76,14 @@ fn compile_test_covers_every_line_of_the_released_api() {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/api/{module}.rs"));
         let source = fs::read_to_string(source).expect("read the compile test");
         let items = source.split(" line_").skip(1);
-        let covered: BTreeSet<usize> =
+        let mut covered: BTreeSet<usize> =
             items.filter_map(|item| item.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()).collect();
+        let repeated =
+            source.lines().filter_map(|line| line.strip_prefix("// A newer release checks lines "));
+        for range in repeated.flat_map(str::split_whitespace) {
+            let (first, last) = range.split_once('-').expect("a range");
+            covered.extend(first.parse::<usize>().expect("a number")..=last.parse().expect("a number"));
+        }
         let listing = fs::read_to_string(release.file("public-api.txt")).expect("read the list");
         let missing: Vec<_> =
             (1..).zip(listing.lines()).filter(|(line, _)| !covered.contains(line)).collect();

@@ -4,11 +4,6 @@
 
 use core::marker::PhantomData;
 
-use handstamp as line_1;
-#[cfg(feature = "kafka")] use handstamp::consumers as line_2;
-use handstamp::idempotent as line_3;
-#[cfg(feature = "cli")] use handstamp::cli as line_4;
-#[cfg(feature = "cli")] fn line_5() -> std::process::ExitCode { handstamp::cli::main() }
 // line_6 is exempt: exists only under cfg(doc)
 // line_7 is exempt: exists only under cfg(doc)
 // line_8 is exempt: exists only under cfg(doc)
@@ -19,212 +14,13 @@ use handstamp::idempotent as line_3;
 // line_13 is exempt: exists only under cfg(doc)
 // line_14 is exempt: exists only under cfg(doc)
 // line_15 is exempt: exists only under cfg(doc)
-use handstamp::handler as line_16;
-fn line_17(_: handstamp::handler::Filter) {}
-fn line_18(a0: &'static [handstamp::handler::Filter]) -> handstamp::handler::Filter { handstamp::handler::Filter::All(a0) }
-fn line_19(a0: &'static [handstamp::handler::Filter]) -> handstamp::handler::Filter { handstamp::handler::Filter::Any(a0) }
-fn line_20() -> handstamp::handler::Filter { handstamp::handler::Filter::Everything }
-fn line_21(a0: &'static str, a1: &'static str) -> handstamp::handler::Filter { handstamp::handler::Filter::Header(a0, a1) }
-fn line_22(a0: &'static str, a1: &'static str) -> handstamp::handler::Filter { handstamp::handler::Filter::HttpHeader(a0, a1) }
-fn line_23(a0: &'static str, a1: handstamp::handler::JsonScalar) -> handstamp::handler::Filter { handstamp::handler::Filter::Json(a0, a1) }
-fn line_24(a0: &'static handstamp::handler::Filter) -> handstamp::handler::Filter { handstamp::handler::Filter::Not(a0) }
-fn line_25(a0: handstamp::handler::FilterFunction) -> handstamp::handler::Filter { handstamp::handler::Filter::With(a0) }
-fn line_26(v: handstamp::handler::Filter) -> impl Sized { v }
-fn line_27<'s>(a0: &'s handstamp::handler::Filter, a1: &handstamp::Message) -> core::result::Result<bool, handstamp::KeyError> { <handstamp::handler::Filter>::matches(a0, a1) }
-fn line_28(_: handstamp::handler::JsonScalar) {}
-fn line_29(a0: bool) -> handstamp::handler::JsonScalar { handstamp::handler::JsonScalar::Bool(a0) }
-fn line_30(a0: &'static str) -> handstamp::handler::JsonScalar { handstamp::handler::JsonScalar::Integer(a0) }
-fn line_31(a0: &'static str) -> handstamp::handler::JsonScalar { handstamp::handler::JsonScalar::Text(a0) }
-fn line_32(_: handstamp::handler::KeySource) {}
-fn line_33() -> handstamp::handler::KeySource { handstamp::handler::KeySource::CloudEvents }
-fn line_34(a0: &'static [handstamp::handler::KeySource]) -> handstamp::handler::KeySource { handstamp::handler::KeySource::Composite(a0) }
-fn line_35(a0: &'static [&'static str]) -> handstamp::handler::KeySource { handstamp::handler::KeySource::ContentHash(a0) }
-fn line_36(a0: &'static str) -> handstamp::handler::KeySource { handstamp::handler::KeySource::Header(a0) }
-fn line_37(a0: &'static str) -> handstamp::handler::KeySource { handstamp::handler::KeySource::HttpHeader(a0) }
-fn line_38(a0: &'static str) -> handstamp::handler::KeySource { handstamp::handler::KeySource::Json(a0) }
-fn line_39() -> handstamp::handler::KeySource { handstamp::handler::KeySource::MessageKey }
-fn line_40() -> handstamp::handler::KeySource { handstamp::handler::KeySource::Position }
-fn line_41(a0: &'static handstamp::handler::KeySource) -> handstamp::handler::KeySource { handstamp::handler::KeySource::Unquoted(a0) }
-fn line_42(a0: &'static handstamp::handler::KeySource) -> handstamp::handler::KeySource { handstamp::handler::KeySource::Uuid(a0) }
-fn line_43(a0: handstamp::handler::KeyFunction) -> handstamp::handler::KeySource { handstamp::handler::KeySource::With(a0) }
-fn line_44(v: handstamp::handler::KeySource) -> impl Sized { v }
-const fn line_45<'s>(a0: &'s handstamp::handler::KeySource) -> bool { <handstamp::handler::KeySource>::needs_payload(a0) }
-fn line_46<'s>(a0: &'s handstamp::handler::KeySource, a1: &handstamp::Message) -> core::result::Result<handstamp::Key, handstamp::KeyError> { <handstamp::handler::KeySource>::read(a0, a1) }
-fn line_47(v: handstamp::handler::KeySource) -> impl core::fmt::Display { v }
-fn line_48<'s>(a0: &'s handstamp::handler::KeySource, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::handler::KeySource as core::fmt::Display>::fmt(a0, a1) }
-fn line_49(_: handstamp::handler::OnCollision) {}
-fn line_50() -> handstamp::handler::OnCollision { handstamp::handler::OnCollision::Off }
-fn line_51() -> handstamp::handler::OnCollision { handstamp::handler::OnCollision::Park }
-fn line_52() -> handstamp::handler::OnCollision { handstamp::handler::OnCollision::Skip }
-fn line_53(_: handstamp::handler::OnEqual) {}
-fn line_54() -> handstamp::handler::OnEqual { handstamp::handler::OnEqual::Apply }
-fn line_55() -> handstamp::handler::OnEqual { handstamp::handler::OnEqual::Park }
-fn line_56() -> handstamp::handler::OnEqual { handstamp::handler::OnEqual::Skip }
-fn line_57(_: handstamp::handler::OnFailure) {}
-fn line_58() -> handstamp::handler::OnFailure { handstamp::handler::OnFailure::Block }
-fn line_59() -> handstamp::handler::OnFailure { handstamp::handler::OnFailure::Park }
-fn line_60() -> handstamp::handler::OnFailure { handstamp::handler::OnFailure::Stop }
-fn line_61(_: handstamp::handler::OnGap) {}
-fn line_62() -> handstamp::handler::OnGap { handstamp::handler::OnGap::Buffer }
-fn line_63() -> handstamp::handler::OnGap { handstamp::handler::OnGap::Park }
-fn line_64(_: handstamp::handler::OnLate) {}
-fn line_65() -> handstamp::handler::OnLate { handstamp::handler::OnLate::Apply }
-fn line_66() -> handstamp::handler::OnLate { handstamp::handler::OnLate::Park }
-fn line_67() -> handstamp::handler::OnLate { handstamp::handler::OnLate::Skip }
-fn line_68(_: handstamp::handler::OnOutOfRange) {}
-fn line_69() -> handstamp::handler::OnOutOfRange { handstamp::handler::OnOutOfRange::Earliest }
-fn line_70() -> handstamp::handler::OnOutOfRange { handstamp::handler::OnOutOfRange::Stop }
-fn line_71(_: handstamp::handler::OnStuck) {}
-fn line_72() -> handstamp::handler::OnStuck { handstamp::handler::OnStuck::Park }
-fn line_73() -> handstamp::handler::OnStuck { handstamp::handler::OnStuck::Wait }
-fn line_74(_: handstamp::handler::OnTombstone) {}
-fn line_75() -> handstamp::handler::OnTombstone { handstamp::handler::OnTombstone::Park }
-fn line_76() -> handstamp::handler::OnTombstone { handstamp::handler::OnTombstone::Skip }
-fn line_77(_: handstamp::handler::OnUnknown) {}
-fn line_78() -> handstamp::handler::OnUnknown { handstamp::handler::OnUnknown::Check }
-fn line_79() -> handstamp::handler::OnUnknown { handstamp::handler::OnUnknown::Park }
-fn line_80() -> handstamp::handler::OnUnknown { handstamp::handler::OnUnknown::Retry }
-fn line_81(_: handstamp::handler::Order) {}
-fn line_82() -> handstamp::handler::Order { handstamp::handler::Order::Key }
-fn line_83() -> handstamp::handler::Order { handstamp::handler::Order::None }
-fn line_84() -> handstamp::handler::Order { handstamp::handler::Order::Partition }
-fn line_85(_: handstamp::handler::StartAt) {}
-fn line_86() -> handstamp::handler::StartAt { handstamp::handler::StartAt::Earliest }
-fn line_87() -> handstamp::handler::StartAt { handstamp::handler::StartAt::Latest }
-fn line_88(v: handstamp::handler::Versions) { match v { handstamp::handler::Versions::Newer { .. } => {} handstamp::handler::Versions::Sequence { .. } => {} } }
-fn line_89(v: handstamp::handler::Versions) -> bool { matches!(v, handstamp::handler::Versions::Newer { equal: _ }) }
-fn line_90(v: handstamp::handler::Versions) { if let handstamp::handler::Versions::Newer { equal: field, .. } = v { let _: handstamp::handler::OnEqual = field; } }
-fn line_91(v: handstamp::handler::Versions) -> bool { matches!(v, handstamp::handler::Versions::Sequence { first: _, gaps: _ }) }
-fn line_92(v: handstamp::handler::Versions) { if let handstamp::handler::Versions::Sequence { first: field, .. } = v { let _: i64 = field; } }
-fn line_93(v: handstamp::handler::Versions) { if let handstamp::handler::Versions::Sequence { gaps: field, .. } = v { let _: handstamp::handler::OnGap = field; } }
-fn line_94(v: handstamp::handler::Versions) -> impl Sized { v }
-fn line_95(a0: handstamp::handler::Versions) -> core::option::Option<i64> { <handstamp::handler::Versions>::start(a0) }
-fn line_96(v: handstamp::handler::FilterFunction) { let handstamp::handler::FilterFunction { matches: _, path: _ } = v; }
-fn line_97(v: handstamp::handler::FilterFunction) { if let handstamp::handler::FilterFunction { matches: field, .. } = v { let _: fn(&handstamp::Message) -> bool = field; } }
-fn line_98(v: handstamp::handler::FilterFunction) { if let handstamp::handler::FilterFunction { path: field, .. } = v { let _: &'static str = field; } }
-fn line_99(v: handstamp::handler::FilterFunction) -> impl core::fmt::Debug { v }
-fn line_100<'s>(a0: &'s handstamp::handler::FilterFunction, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::handler::FilterFunction as core::fmt::Debug>::fmt(a0, a1) }
-fn line_101(v: handstamp::handler::KeyFunction) { let handstamp::handler::KeyFunction { path: _, read: _ } = v; }
-fn line_102(v: handstamp::handler::KeyFunction) { if let handstamp::handler::KeyFunction { path: field, .. } = v { let _: &'static str = field; } }
-fn line_103(v: handstamp::handler::KeyFunction) { if let handstamp::handler::KeyFunction { read: field, .. } = v { let _: fn(&handstamp::Message) -> core::result::Result<handstamp::Key, handstamp::KeyError> = field; } }
-fn line_104(v: handstamp::handler::KeyFunction) -> impl core::fmt::Debug { v }
-fn line_105<'s>(a0: &'s handstamp::handler::KeyFunction, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::handler::KeyFunction as core::fmt::Debug>::fmt(a0, a1) }
-fn line_106(v: handstamp::handler::Options) { let handstamp::handler::Options { .. } = v; }
-fn line_107(v: handstamp::handler::Options) -> impl Sized { v }
-const fn line_108(a0: handstamp::handler::Options, a1: u32) -> handstamp::handler::Options { <handstamp::handler::Options>::attempts(a0, a1) }
-const fn line_109(a0: handstamp::handler::Options, a1: usize) -> handstamp::handler::Options { <handstamp::handler::Options>::batch(a0, a1) }
-const fn line_110(a0: handstamp::handler::Options) -> handstamp::handler::Options { <handstamp::handler::Options>::by_day(a0) }
-const fn line_111(a0: handstamp::handler::Options, a1: u64) -> handstamp::handler::Options { <handstamp::handler::Options>::lease_ms(a0, a1) }
-const fn line_112() -> handstamp::handler::Options { <handstamp::handler::Options>::new() }
-const fn line_113(a0: handstamp::handler::Options, a1: handstamp::handler::OnCollision) -> handstamp::handler::Options { <handstamp::handler::Options>::on_collision(a0, a1) }
-const fn line_114(a0: handstamp::handler::Options, a1: handstamp::handler::OnFailure) -> handstamp::handler::Options { <handstamp::handler::Options>::on_failure(a0, a1) }
-const fn line_115(a0: handstamp::handler::Options, a1: handstamp::handler::OnLate) -> handstamp::handler::Options { <handstamp::handler::Options>::on_late(a0, a1) }
-const fn line_116(a0: handstamp::handler::Options, a1: handstamp::handler::OnOutOfRange) -> handstamp::handler::Options { <handstamp::handler::Options>::on_out_of_range(a0, a1) }
-const fn line_117(a0: handstamp::handler::Options, a1: handstamp::handler::OnStuck) -> handstamp::handler::Options { <handstamp::handler::Options>::on_stuck(a0, a1) }
-const fn line_118(a0: handstamp::handler::Options, a1: handstamp::handler::OnTombstone) -> handstamp::handler::Options { <handstamp::handler::Options>::on_tombstone(a0, a1) }
-const fn line_119(a0: handstamp::handler::Options, a1: handstamp::handler::OnUnknown) -> handstamp::handler::Options { <handstamp::handler::Options>::on_unknown(a0, a1) }
-const fn line_120(a0: handstamp::handler::Options, a1: handstamp::handler::Order) -> handstamp::handler::Options { <handstamp::handler::Options>::order(a0, a1) }
-const fn line_121(a0: handstamp::handler::Options, a1: u32) -> handstamp::handler::Options { <handstamp::handler::Options>::park_limit(a0, a1) }
-const fn line_122(a0: handstamp::handler::Options, a1: u64) -> handstamp::handler::Options { <handstamp::handler::Options>::retention_ms(a0, a1) }
-const fn line_123(a0: handstamp::handler::Options, a1: handstamp::handler::StartAt) -> handstamp::handler::Options { <handstamp::handler::Options>::start_at(a0, a1) }
-const fn line_124(a0: handstamp::handler::Options, a1: u16) -> handstamp::handler::Options { <handstamp::handler::Options>::stored(a0, a1) }
-const fn line_125(a0: handstamp::handler::Options, a1: u64) -> handstamp::handler::Options { <handstamp::handler::Options>::timeout_ms(a0, a1) }
-const fn line_126(a0: handstamp::handler::Options) -> handstamp::handler::Options { <handstamp::handler::Options>::upsert(a0) }
-fn line_127(v: handstamp::handler::Options) -> impl core::default::Default { v }
-fn line_128() -> handstamp::handler::Options { <handstamp::handler::Options as core::default::Default>::default() }
-fn line_129(v: handstamp::handler::VersionGuard) { let handstamp::handler::VersionGuard { per: _, version: _, versions: _ } = v; }
-fn line_130(v: handstamp::handler::VersionGuard) { if let handstamp::handler::VersionGuard { per: field, .. } = v { let _: handstamp::handler::KeySource = field; } }
-fn line_131(v: handstamp::handler::VersionGuard) { if let handstamp::handler::VersionGuard { version: field, .. } = v { let _: handstamp::handler::KeySource = field; } }
-fn line_132(v: handstamp::handler::VersionGuard) { if let handstamp::handler::VersionGuard { versions: field, .. } = v { let _: handstamp::handler::Versions = field; } }
-fn line_133(v: handstamp::handler::VersionGuard) -> impl core::fmt::Display { v }
-fn line_134<'s>(a0: &'s handstamp::handler::VersionGuard, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::handler::VersionGuard as core::fmt::Display>::fmt(a0, a1) }
-fn line_135<X: handstamp::handler::Handler>(v: X) -> impl core::marker::Send + core::marker::Sync + 'static { v }
-fn line_136<X: handstamp::handler::Handler>(v: <X as handstamp::handler::Handler>::Access) -> impl handstamp::Access { v }
-fn line_137<X: handstamp::handler::Handler>(v: <X as handstamp::handler::Handler>::Arguments) -> impl core::marker::Send { v }
-fn line_138<X: handstamp::handler::Handler>(v: <X as handstamp::handler::Handler>::Output) -> impl handstamp::handler::Outcome { v }
-fn line_139<X: handstamp::handler::Handler>() -> &'static str { <X as handstamp::handler::Handler>::CONSUMER }
-fn line_140<X: handstamp::handler::Handler>() -> core::option::Option<handstamp::handler::KeySource> { <X as handstamp::handler::Handler>::EVENT_TIME }
-fn line_141<X: handstamp::handler::Handler>() -> handstamp::handler::Filter { <X as handstamp::handler::Handler>::FILTER }
-fn line_142<X: handstamp::handler::Handler>() -> handstamp::handler::KeySource { <X as handstamp::handler::Handler>::KEY }
-fn line_143<X: handstamp::handler::Handler>() -> handstamp::handler::Options { <X as handstamp::handler::Handler>::OPTIONS }
-fn line_144<X: handstamp::handler::Handler>() -> core::option::Option<handstamp::handler::VersionGuard> { <X as handstamp::handler::Handler>::VERSIONS }
-fn line_145<X: handstamp::handler::Handler>(a0: <X as handstamp::handler::Handler>::Arguments, a1: &mut <X as handstamp::handler::Handler>::Access) -> impl core::future::Future<Output = <X as handstamp::handler::Handler>::Output> + core::marker::Send { <X as handstamp::handler::Handler>::call(a0, a1) }
-fn line_146<X: handstamp::handler::Handler>() -> &'static str { <X as handstamp::handler::Handler>::path() }
-fn line_147<X: handstamp::handler::Outcome>(v: X) -> impl core::marker::Send { v }
-fn line_148<X: handstamp::handler::Outcome>(a0: X) -> core::result::Result<(), handstamp::Failure> { <X as handstamp::handler::Outcome>::into_result(a0) }
-fn line_149<E: core::convert::Into<handstamp::BoxError> + core::marker::Send + 'static>(v: core::result::Result<(), E>) -> impl handstamp::handler::Outcome { v }
-fn line_150<E: core::convert::Into<handstamp::BoxError> + core::marker::Send + 'static>(a0: core::result::Result<(), E>) -> core::result::Result<(), handstamp::Failure> { <core::result::Result<(), E> as handstamp::handler::Outcome>::into_result(a0) }
-#[cfg(feature = "testing")] use handstamp::testing as line_151;
-#[cfg(feature = "testing")] fn line_152(_: handstamp::testing::Trial) {}
-#[cfg(feature = "testing")] fn line_153() -> handstamp::testing::Trial { handstamp::testing::Trial::Again }
-#[cfg(feature = "testing")] fn line_154() -> handstamp::testing::Trial { handstamp::testing::Trial::Applied }
-#[cfg(feature = "testing")] fn line_155() -> handstamp::testing::Trial { handstamp::testing::Trial::Backwards }
-#[cfg(feature = "testing")] fn line_156(v: handstamp::testing::Trial) -> bool { matches!(v, handstamp::testing::Trial::CalledOff { after: _ }) }
-#[cfg(feature = "testing")] fn line_157(v: handstamp::testing::Trial) { if let handstamp::testing::Trial::CalledOff { after: field, .. } = v { let _: usize = field; } }
-#[cfg(feature = "testing")] fn line_158() -> handstamp::testing::Trial { handstamp::testing::Trial::RolledBack }
-#[cfg(feature = "testing")] fn line_159(v: handstamp::testing::Trial) -> impl core::fmt::Display { v }
-#[cfg(feature = "testing")] fn line_160<'s>(a0: &'s handstamp::testing::Trial, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::testing::Trial as core::fmt::Display>::fmt(a0, a1) }
-#[cfg(feature = "testing")] fn line_161(v: handstamp::testing::Fault) { let handstamp::testing::Fault { message: _, trial: _, why: _, .. } = v; }
-#[cfg(feature = "testing")] fn line_162(v: handstamp::testing::Fault) { if let handstamp::testing::Fault { message: field, .. } = v { let _: usize = field; } }
-#[cfg(feature = "testing")] fn line_163(v: handstamp::testing::Fault) { if let handstamp::testing::Fault { trial: field, .. } = v { let _: handstamp::testing::Trial = field; } }
-#[cfg(feature = "testing")] fn line_164(v: handstamp::testing::Fault) { if let handstamp::testing::Fault { why: field, .. } = v { let _: std::string::String = field; } }
-#[cfg(feature = "kafka")] #[cfg(feature = "testing")] fn line_165(v: handstamp::testing::MockBroker) { let handstamp::testing::MockBroker { .. } = v; }
-#[cfg(feature = "kafka")] #[cfg(feature = "testing")] fn line_166(v: handstamp::testing::MockBroker) -> impl Sized { v }
-#[cfg(feature = "kafka")] #[cfg(feature = "testing")] fn line_167<'s>(a0: &'s handstamp::testing::MockBroker) -> handstamp::Kafka { <handstamp::testing::MockBroker>::kafka(a0) }
-#[cfg(feature = "kafka")] #[cfg(feature = "testing")] fn line_168(a0: &[&str]) -> core::result::Result<handstamp::testing::MockBroker, handstamp::BoxError> { <handstamp::testing::MockBroker>::start(a0) }
-#[cfg(feature = "kafka")] #[cfg(feature = "testing")] fn line_169(v: handstamp::testing::MockBroker) -> impl core::fmt::Debug { v }
-#[cfg(feature = "kafka")] #[cfg(feature = "testing")] fn line_170<'s>(a0: &'s handstamp::testing::MockBroker, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::testing::MockBroker as core::fmt::Debug>::fmt(a0, a1) }
-#[cfg(feature = "testing")] fn line_171(v: handstamp::testing::TortureError) { let handstamp::testing::TortureError { .. } = v; }
-#[cfg(feature = "testing")] fn line_172(v: handstamp::testing::TortureError) -> impl Sized { v }
-#[cfg(feature = "testing")] fn line_173<'s>(a0: &'s handstamp::testing::TortureError) -> &'s [handstamp::testing::Fault] { <handstamp::testing::TortureError>::faults(a0) }
-#[cfg(feature = "testing")] fn line_174(v: handstamp::testing::TortureError) -> impl core::error::Error { v }
-#[cfg(feature = "testing")] fn line_175(v: handstamp::testing::TortureError) -> impl core::fmt::Debug { v }
-#[cfg(feature = "testing")] fn line_176<'s>(a0: &'s handstamp::testing::TortureError, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::testing::TortureError as core::fmt::Debug>::fmt(a0, a1) }
-#[cfg(feature = "testing")] fn line_177(v: handstamp::testing::TortureError) -> impl core::fmt::Display { v }
-#[cfg(feature = "testing")] fn line_178<'s>(a0: &'s handstamp::testing::TortureError, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::testing::TortureError as core::fmt::Display>::fmt(a0, a1) }
-#[cfg(feature = "testing")] fn line_179<X: handstamp::testing::Look>(v: X) -> impl Sized { v }
-#[cfg(feature = "testing")] fn line_180<X: handstamp::testing::Look>(v: <X as handstamp::testing::Look>::Seen) -> impl core::cmp::PartialEq + core::fmt::Debug { v }
-#[cfg(feature = "testing")] fn line_181<'s, X: handstamp::testing::Look>(a0: &'s X) -> impl core::future::Future<Output = <X as handstamp::testing::Look>::Seen> { <X as handstamp::testing::Look>::look(a0) }
-#[cfg(feature = "testing")] fn line_182<F: core::ops::AsyncFn() -> T, T: core::cmp::PartialEq + core::fmt::Debug>(v: F) -> impl handstamp::testing::Look { v }
 #[cfg(feature = "testing")] fn line_183<F: core::ops::AsyncFn() -> T, T: core::cmp::PartialEq + core::fmt::Debug>(v: PhantomData<<F as handstamp::testing::Look>::Seen>) -> PhantomData<T> { v }
 #[cfg(feature = "testing")] fn line_184<'s, F: core::ops::AsyncFn() -> T, T: core::cmp::PartialEq + core::fmt::Debug>(a0: &'s F) -> impl core::future::Future<Output = T> { <F as handstamp::testing::Look>::look(a0) }
 #[cfg(feature = "testing")] async fn line_185<H: handstamp::handler::Handler>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: core::time::Duration) -> core::result::Result<u64, handstamp::Failure> { handstamp::testing::advance::<H>(a0, a1).await }
 #[cfg(feature = "testing")] async fn line_186<H>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &[handstamp::Message], a2: impl handstamp::testing::Look) -> core::result::Result<usize, handstamp::testing::TortureError> where H: handstamp::handler::Handler<Arguments = ()> { handstamp::testing::torture::<H>(a0, a1, a2).await }
 #[cfg(feature = "testing")] async fn line_187<H: handstamp::handler::Handler<Arguments = ()>>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &impl Sized, a2: &[handstamp::Message], a3: impl handstamp::testing::Look) -> core::result::Result<usize, handstamp::testing::TortureError> { handstamp::testing::torture_with_state::<H>(a0, a1, a2, a3).await }
-fn line_188(_: handstamp::Disposition) {}
-fn line_189() -> handstamp::Disposition { handstamp::Disposition::AlreadyParked }
-fn line_190() -> handstamp::Disposition { handstamp::Disposition::Applied }
-fn line_191() -> handstamp::Disposition { handstamp::Disposition::Collision }
-fn line_192() -> handstamp::Disposition { handstamp::Disposition::Duplicate }
-fn line_193() -> handstamp::Disposition { handstamp::Disposition::Expired }
-fn line_194() -> handstamp::Disposition { handstamp::Disposition::Filtered }
-fn line_195() -> handstamp::Disposition { handstamp::Disposition::LateDuplicate }
-fn line_196() -> handstamp::Disposition { handstamp::Disposition::Parked }
-fn line_197() -> handstamp::Disposition { handstamp::Disposition::Skipped }
-fn line_198() -> handstamp::Disposition { handstamp::Disposition::Stale }
-fn line_199() -> handstamp::Disposition { handstamp::Disposition::Stored }
-fn line_200(v: handstamp::Disposition) -> impl Sized { v }
-const fn line_201(a0: handstamp::Disposition) -> &'static str { <handstamp::Disposition>::as_str(a0) }
-fn line_202(_: handstamp::FailureKind) {}
-fn line_203() -> handstamp::FailureKind { handstamp::FailureKind::Cancelled }
-fn line_204() -> handstamp::FailureKind { handstamp::FailureKind::CommitUnknown }
-fn line_205() -> handstamp::FailureKind { handstamp::FailureKind::Configuration }
-fn line_206() -> handstamp::FailureKind { handstamp::FailureKind::Decode }
-fn line_207() -> handstamp::FailureKind { handstamp::FailureKind::Environment }
-fn line_208() -> handstamp::FailureKind { handstamp::FailureKind::Handler }
-fn line_209() -> handstamp::FailureKind { handstamp::FailureKind::Key }
-fn line_210() -> handstamp::FailureKind { handstamp::FailureKind::Rejected }
-fn line_211() -> handstamp::FailureKind { handstamp::FailureKind::Superseded }
-fn line_212() -> handstamp::FailureKind { handstamp::FailureKind::TransactionEnded }
-fn line_213() -> handstamp::FailureKind { handstamp::FailureKind::WentBack }
 // line_214 is exempt: conversion to an internal type
 // line_215 is exempt: conversion to an internal type
-#[cfg(feature = "kafka")] fn line_216(_: handstamp::KafkaConfigError) {}
-#[cfg(feature = "kafka")] fn line_217() -> handstamp::KafkaConfigError { handstamp::KafkaConfigError::NoBrokers }
-#[cfg(feature = "kafka")] fn line_218(a0: std::string::String) -> handstamp::KafkaConfigError { handstamp::KafkaConfigError::Refused(a0) }
-#[cfg(feature = "kafka")] fn line_219(v: handstamp::KafkaConfigError) -> bool { matches!(v, handstamp::KafkaConfigError::Reserved { instead: _, property: _ }) }
-#[cfg(feature = "kafka")] fn line_220(v: handstamp::KafkaConfigError) { if let handstamp::KafkaConfigError::Reserved { instead: field, .. } = v { let _: &'static str = field; } }
-#[cfg(feature = "kafka")] fn line_221(v: handstamp::KafkaConfigError) { if let handstamp::KafkaConfigError::Reserved { property: field, .. } = v { let _: std::string::String = field; } }
 #[cfg(feature = "kafka")] fn line_222(_: handstamp::Notice) {}
 #[cfg(feature = "kafka")] fn line_223(v: handstamp::Notice) -> bool { matches!(v, handstamp::Notice::ClientRebuilt { error: _, group: _, .. }) }
 #[cfg(feature = "kafka")] fn line_224(v: handstamp::Notice) { if let handstamp::Notice::ClientRebuilt { error: field, .. } = v { let _: std::string::String = field; } }
@@ -348,73 +144,8 @@ fn line_213() -> handstamp::FailureKind { handstamp::FailureKind::WentBack }
 #[cfg(feature = "kafka")] fn line_342(v: handstamp::WorkerError) { if let handstamp::WorkerError::TransactionEnded { consumer: field, .. } = v { let _: std::string::String = field; } }
 #[cfg(feature = "kafka")] fn line_343(v: handstamp::WorkerError) { if let handstamp::WorkerError::TransactionEnded { error: field, .. } = v { let _: std::string::String = field; } }
 #[cfg(feature = "kafka")] fn line_344(v: handstamp::WorkerError) { if let handstamp::WorkerError::TransactionEnded { handler: field, .. } = v { let _: std::string::String = field; } }
-fn line_345(v: handstamp::Call) { let handstamp::Call { attempt: _, idempotency_key: _, may_have_acted: _ } = v; }
-fn line_346(v: handstamp::Call) { if let handstamp::Call { attempt: field, .. } = v { let _: u32 = field; } }
-fn line_347(v: handstamp::Call) { if let handstamp::Call { idempotency_key: field, .. } = v { let _: std::string::String = field; } }
-fn line_348(v: handstamp::Call) { if let handstamp::Call { may_have_acted: field, .. } = v { let _: bool = field; } }
-fn line_349<T>(v: handstamp::CloudEvent<T>) { let handstamp::CloudEvent { data: _, data_schema: _, id: _, source: _, subject: _, time: _, ty: _ } = v; }
-fn line_350<T>(v: handstamp::CloudEvent<T>) { if let handstamp::CloudEvent { data: field, .. } = v { let _: T = field; } }
-fn line_351<T>(v: handstamp::CloudEvent<T>) { if let handstamp::CloudEvent { data_schema: field, .. } = v { let _: core::option::Option<std::string::String> = field; } }
-fn line_352<T>(v: handstamp::CloudEvent<T>) { if let handstamp::CloudEvent { id: field, .. } = v { let _: std::string::String = field; } }
-fn line_353<T>(v: handstamp::CloudEvent<T>) { if let handstamp::CloudEvent { source: field, .. } = v { let _: std::string::String = field; } }
-fn line_354<T>(v: handstamp::CloudEvent<T>) { if let handstamp::CloudEvent { subject: field, .. } = v { let _: core::option::Option<std::string::String> = field; } }
-fn line_355<T>(v: handstamp::CloudEvent<T>) { if let handstamp::CloudEvent { time: field, .. } = v { let _: core::option::Option<std::string::String> = field; } }
-fn line_356<T>(v: handstamp::CloudEvent<T>) { if let handstamp::CloudEvent { ty: field, .. } = v { let _: std::string::String = field; } }
-fn line_357<T: serde::de::DeserializeOwned + core::marker::Send>(v: handstamp::CloudEvent<T>) -> impl handstamp::FromMessage { v }
-fn line_358<T: serde::de::DeserializeOwned + core::marker::Send>() -> bool { <handstamp::CloudEvent<T> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_359<T: serde::de::DeserializeOwned + core::marker::Send>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::CloudEvent<T>, handstamp::BoxError> { <handstamp::CloudEvent<T> as handstamp::FromMessage>::from_message(a0, a1) }
-#[cfg(feature = "postgres")] fn line_360(v: handstamp::Effect) { let handstamp::Effect { .. } = v; }
-#[cfg(feature = "postgres")] fn line_361(v: handstamp::Effect) -> impl Sized { v }
-#[cfg(feature = "postgres")] fn line_362<'s, A: handstamp::EffectArguments>(a0: &'s handstamp::Effect) -> core::option::Option<&'s A> { <handstamp::Effect>::arguments::<A>(a0) }
-#[cfg(feature = "postgres")] fn line_363<'s>(a0: &'s mut handstamp::Effect, a1: u64) { <handstamp::Effect>::expect_rows(a0, a1) }
-#[cfg(feature = "postgres")] fn line_364<'s>(a0: &'s handstamp::Effect) -> core::option::Option<u64> { <handstamp::Effect>::expected_rows(a0) }
-#[cfg(feature = "postgres")] fn line_365<'s>(a0: &'s handstamp::Effect) -> &'s str { <handstamp::Effect>::sql(a0) }
-#[cfg(feature = "postgres")] fn line_366(v: handstamp::Effects) { let handstamp::Effects { .. } = v; }
-#[cfg(feature = "postgres")] fn line_367(v: handstamp::Effects) -> impl Sized { v }
-#[cfg(feature = "postgres")] fn line_368<'s>(a0: &'s handstamp::Effects) -> &'s handstamp::Call { <handstamp::Effects>::call(a0) }
-#[cfg(feature = "postgres")] fn line_369<'s>(a0: &'s mut handstamp::Effects, a1: impl sqlx::SqlSafeStr, a2: impl handstamp::EffectArguments) -> &'s mut handstamp::Effect { <handstamp::Effects>::execute(a0, a1, a2) }
-#[cfg(feature = "postgres")] fn line_370(a0: handstamp::Call) -> handstamp::Effects { <handstamp::Effects>::for_call(a0) }
-#[cfg(feature = "postgres")] fn line_371() -> handstamp::Effects { <handstamp::Effects>::new() }
 #[cfg(feature = "kafka")] #[cfg(feature = "postgres")] fn line_372<'s>(a0: &'s mut handstamp::Effects, a1: handstamp::Record) { <handstamp::Effects>::publish(a0, a1) }
 #[cfg(feature = "kafka")] #[cfg(feature = "postgres")] fn line_373<'s>(a0: &'s handstamp::Effects) -> &'s [handstamp::Record] { <handstamp::Effects>::published(a0) }
-#[cfg(feature = "postgres")] fn line_374<'s>(a0: &'s handstamp::Effects) -> &'s [handstamp::Effect] { <handstamp::Effects>::recorded(a0) }
-#[cfg(feature = "postgres")] fn line_375<'s>(a0: &'s mut handstamp::Effects, a1: &impl serde::ser::Serialize) -> core::result::Result<(), serde_json::error::Error> { <handstamp::Effects>::store_result(a0, a1) }
-#[cfg(feature = "postgres")] fn line_376(v: handstamp::Effects) -> impl handstamp::Access { v }
-#[cfg(feature = "postgres")] fn line_377(v: PhantomData<<handstamp::Effects as handstamp::Access>::Database>) -> PhantomData<sqlx::Postgres> { v }
-#[cfg(feature = "postgres")] fn line_378(a0: &mut handstamp::Inbox<sqlx::Postgres>) -> &mut handstamp::Effects { <handstamp::Effects as handstamp::Access>::of(a0) }
-fn line_379(v: std::string::String) -> handstamp::EventId { handstamp::EventId(v) }
-fn line_380(v: handstamp::EventId) -> impl handstamp::FromMessage { v }
-fn line_381() -> bool { <handstamp::EventId as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_382(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::EventId, handstamp::BoxError> { <handstamp::EventId as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_383(v: handstamp::Failure) { let handstamp::Failure { .. } = v; }
-fn line_384(v: handstamp::Failure) -> impl Sized { v }
-fn line_385<'s>(a0: &'s handstamp::Failure) -> bool { <handstamp::Failure>::is_retryable(a0) }
-fn line_386<'s>(a0: &'s handstamp::Failure) -> handstamp::FailureKind { <handstamp::Failure>::kind(a0) }
-fn line_387<'s>(a0: &'s handstamp::Failure) -> core::option::Option<core::time::Duration> { <handstamp::Failure>::retry_after(a0) }
-fn line_388(v: handstamp::Failure) -> impl core::error::Error { v }
-fn line_389<'s>(a0: &'s handstamp::Failure) -> core::option::Option<&'s (dyn core::error::Error + 'static)> { <handstamp::Failure as core::error::Error>::source(a0) }
-fn line_390(v: handstamp::Failure) -> impl core::fmt::Display { v }
-fn line_391<'s>(a0: &'s handstamp::Failure, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Failure as core::fmt::Display>::fmt(a0, a1) }
-fn line_392(v: handstamp::Headers) { let handstamp::Headers { .. } = v; }
-fn line_393(v: handstamp::Headers) -> impl Sized { v }
-fn line_394<'s>(a0: &'s handstamp::Headers) -> &'s [u8] { <handstamp::Headers>::as_encoded(a0) }
-fn line_395(a0: bytes::Bytes) -> handstamp::Headers { <handstamp::Headers>::from_encoded(a0) }
-fn line_396<'a>(a0: &'a handstamp::Headers, a1: &'a str) -> impl core::iter::Iterator<Item = core::option::Option<&'a [u8]>> + 'a { <handstamp::Headers>::get_all(a0, a1) }
-fn line_397<'s>(a0: &'s handstamp::Headers) -> handstamp::HeadersIter<'_> { <handstamp::Headers>::iter(a0) }
-fn line_398(v: handstamp::Headers) -> impl core::fmt::Debug { v }
-fn line_399<'s>(a0: &'s handstamp::Headers, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Headers as core::fmt::Debug>::fmt(a0, a1) }
-fn line_400(v: handstamp::Headers) -> impl handstamp::FromMessage { v }
-fn line_401() -> bool { <handstamp::Headers as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_402(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Headers, handstamp::BoxError> { <handstamp::Headers as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_403<'a>(v: &'a handstamp::Headers) -> impl core::iter::IntoIterator { v }
-fn line_404<'a>(v: PhantomData<<&'a handstamp::Headers as core::iter::IntoIterator>::IntoIter>) -> PhantomData<handstamp::HeadersIter<'a>> { v }
-fn line_405<'a>(v: PhantomData<<&'a handstamp::Headers as core::iter::IntoIterator>::Item>) -> PhantomData<(&'a [u8], core::option::Option<&'a [u8]>)> { v }
-fn line_406<'a>(a0: &'a handstamp::Headers) -> handstamp::HeadersIter<'a> { <&'a handstamp::Headers as core::iter::IntoIterator>::into_iter(a0) }
-fn line_407<'a>(v: handstamp::HeadersIter<'a>) { let handstamp::HeadersIter { .. } = v; }
-fn line_408(v: handstamp::HeadersIter<'_>) -> impl core::iter::FusedIterator { v }
-fn line_409<'a>(v: handstamp::HeadersIter<'a>) -> impl core::iter::Iterator { v }
-fn line_410<'a>(v: PhantomData<<handstamp::HeadersIter<'a> as core::iter::Iterator>::Item>) -> PhantomData<(&'a [u8], core::option::Option<&'a [u8]>)> { v }
-fn line_411<'a, 's>(a0: &'s mut handstamp::HeadersIter<'a>) -> core::option::Option<<handstamp::HeadersIter<'a> as core::iter::Iterator>::Item> { <handstamp::HeadersIter<'a> as core::iter::Iterator>::next(a0) }
 #[cfg(feature = "kafka")] fn line_412(v: handstamp::Health) { let handstamp::Health { .. } = v; }
 #[cfg(feature = "kafka")] fn line_413(v: handstamp::Health) -> impl Sized { v }
 #[cfg(feature = "kafka")] fn line_414<'s>(a0: &'s handstamp::Health) -> bool { <handstamp::Health>::is_live(a0) }
@@ -430,112 +161,13 @@ fn line_411<'a, 's>(a0: &'s mut handstamp::HeadersIter<'a>) -> core::option::Opt
 #[cfg(feature = "kafka")] fn line_424(v: handstamp::HealthReport) { if let handstamp::HealthReport { problems: field, .. } = v { let _: std::vec::Vec<handstamp::Problem> = field; } }
 #[cfg(feature = "kafka")] fn line_425(v: handstamp::HealthReport) { if let handstamp::HealthReport { ready: field, .. } = v { let _: bool = field; } }
 #[cfg(feature = "kafka")] fn line_426(v: handstamp::HealthReport) { if let handstamp::HealthReport { warnings: field, .. } = v { let _: std::vec::Vec<handstamp::Warning> = field; } }
-fn line_427<DB: handstamp::Store>(v: handstamp::Inbox<DB>) { let handstamp::Inbox { .. } = v; }
-fn line_428<DB: handstamp::Store>(v: handstamp::Inbox<DB>) -> impl Sized { v }
-fn line_429<'s, DB: handstamp::Store>(a0: &'s handstamp::Inbox<DB>) -> u32 { <handstamp::Inbox<DB>>::attempt(a0) }
 #[cfg(feature = "kafka")] async fn line_430<'s, DB: handstamp::Store>(a0: &'s mut handstamp::Inbox<DB>, a1: &str, a2: &impl serde::ser::Serialize) -> sqlx::Result<std::string::String> { <handstamp::Inbox<DB>>::enqueue(a0, a1, a2).await }
-fn line_431<'s, DB: handstamp::Store>(a0: &'s handstamp::Inbox<DB>) -> core::option::Option<std::string::String> { <handstamp::Inbox<DB>>::idempotency_key(a0) }
-fn line_432<'s, DB: handstamp::Store>(a0: &'s handstamp::Inbox<DB>) -> core::option::Option<&'s handstamp::Key> { <handstamp::Inbox<DB>>::key(a0) }
 #[cfg(feature = "kafka")] async fn line_433<'s, DB: handstamp::Store>(a0: &'s mut handstamp::Inbox<DB>, a1: handstamp::Record) -> sqlx::Result<std::string::String> { <handstamp::Inbox<DB>>::publish(a0, a1).await }
-async fn line_434<'s, DB: handstamp::Store>(a0: &'s mut handstamp::Inbox<DB>, a1: &impl serde::ser::Serialize) -> sqlx::Result<()> { <handstamp::Inbox<DB>>::store_result(a0, a1).await }
-fn line_435<DB: handstamp::Store>(v: handstamp::Inbox<DB>) -> impl core::ops::Deref { v }
-fn line_436<DB: handstamp::Store>(v: PhantomData<<handstamp::Inbox<DB> as core::ops::Deref>::Target>) -> PhantomData<<DB as sqlx::Database>::Connection> { v }
-fn line_437<'s, DB: handstamp::Store>(a0: &'s handstamp::Inbox<DB>) -> &'s <DB as sqlx::Database>::Connection { <handstamp::Inbox<DB> as core::ops::Deref>::deref(a0) }
-fn line_438<DB: handstamp::Store>(v: handstamp::Inbox<DB>) -> impl core::ops::DerefMut { v }
-fn line_439<'s, DB: handstamp::Store>(a0: &'s mut handstamp::Inbox<DB>) -> &'s mut <DB as sqlx::Database>::Connection { <handstamp::Inbox<DB> as core::ops::DerefMut>::deref_mut(a0) }
-fn line_440<DB: handstamp::Store>(v: handstamp::Inbox<DB>) -> impl handstamp::Access { v }
-fn line_441<DB: handstamp::Store>(v: PhantomData<<handstamp::Inbox<DB> as handstamp::Access>::Database>) -> PhantomData<DB> { v }
-fn line_442<DB: handstamp::Store>(a0: &mut handstamp::Inbox<DB>) -> &mut handstamp::Inbox<DB> { <handstamp::Inbox<DB> as handstamp::Access>::of(a0) }
-fn line_443<T>(v: T) -> handstamp::Json<T> { handstamp::Json(v) }
-fn line_444<T: serde::de::DeserializeOwned + core::marker::Send>(v: handstamp::Json<T>) -> impl handstamp::FromMessage { v }
-fn line_445<T: serde::de::DeserializeOwned + core::marker::Send>() -> bool { <handstamp::Json<T> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_446<T: serde::de::DeserializeOwned + core::marker::Send>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Json<T>, handstamp::BoxError> { <handstamp::Json<T> as handstamp::FromMessage>::from_message(a0, a1) }
-#[cfg(feature = "kafka")] fn line_447(v: handstamp::Kafka) { let handstamp::Kafka { .. } = v; }
-#[cfg(feature = "kafka")] fn line_448(v: handstamp::Kafka) -> impl Sized { v }
-#[cfg(feature = "kafka")] fn line_449() -> core::result::Result<handstamp::Kafka, handstamp::KafkaConfigError> { <handstamp::Kafka>::from_env() }
-#[cfg(feature = "kafka")] fn line_450(a0: handstamp::Kafka, a1: impl core::convert::Into<std::string::String>) -> handstamp::Kafka { <handstamp::Kafka>::group_instance_id(a0, a1) }
-#[cfg(feature = "kafka")] fn line_451(a0: impl core::convert::Into<std::string::String>) -> handstamp::Kafka { <handstamp::Kafka>::new(a0) }
-#[cfg(feature = "kafka")] fn line_452(a0: handstamp::Kafka, a1: impl core::convert::Into<std::string::String>, a2: impl core::convert::Into<std::string::String>) -> handstamp::Kafka { <handstamp::Kafka>::property(a0, a1, a2) }
-fn line_453(v: handstamp::Key) { let handstamp::Key { .. } = v; }
-fn line_454(v: handstamp::Key) -> impl Sized { v }
-fn line_455() -> usize { <handstamp::Key>::LIMIT }
-fn line_456(a0: &[u8]) -> core::result::Result<handstamp::Key, handstamp::KeyError> { <handstamp::Key>::bytes(a0) }
-fn line_457(a0: impl core::iter::IntoIterator<Item = handstamp::Key>) -> core::result::Result<handstamp::Key, handstamp::KeyError> { <handstamp::Key>::composite(a0) }
-fn line_458(a0: &str) -> core::result::Result<handstamp::Key, handstamp::KeyError> { <handstamp::Key>::text(a0) }
-fn line_459(a0: uuid::Uuid) -> core::result::Result<handstamp::Key, handstamp::KeyError> { <handstamp::Key>::uuid(a0) }
-fn line_460(v: handstamp::Key) -> impl Sized { v }
-fn line_461<'s>(a0: &'s handstamp::Key) -> std::vec::Vec<u8> { <handstamp::Key>::stored(a0) }
-fn line_462(v: handstamp::Key) -> impl core::fmt::Debug { v }
-fn line_463<'s>(a0: &'s handstamp::Key, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Key as core::fmt::Debug>::fmt(a0, a1) }
-fn line_464(v: handstamp::Key) -> impl core::fmt::Display { v }
-fn line_465<'s>(a0: &'s handstamp::Key, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Key as core::fmt::Display>::fmt(a0, a1) }
-fn line_466(v: handstamp::KeyError) { let handstamp::KeyError { .. } = v; }
-fn line_467(v: handstamp::KeyError) -> impl Sized { v }
-fn line_468(a0: impl core::convert::Into<std::string::String>) -> handstamp::KeyError { <handstamp::KeyError>::new(a0) }
-#[cfg(feature = "kafka")] fn line_469<H>(v: handstamp::Listed<H>) { let handstamp::Listed { .. } = v; }
-fn line_470(v: handstamp::MayHaveActed) { let handstamp::MayHaveActed { .. } = v; }
-fn line_471(v: handstamp::MayHaveActed) -> impl core::error::Error { v }
-fn line_472<'s>(a0: &'s handstamp::MayHaveActed) -> core::option::Option<&'s (dyn core::error::Error + 'static)> { <handstamp::MayHaveActed as core::error::Error>::source(a0) }
-fn line_473(v: handstamp::MayHaveActed) -> impl core::fmt::Display { v }
-fn line_474<'s>(a0: &'s handstamp::MayHaveActed, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::MayHaveActed as core::fmt::Display>::fmt(a0, a1) }
-fn line_475(v: handstamp::Message) { let handstamp::Message { .. } = v; }
-fn line_476(v: handstamp::Message) -> impl Sized { v }
-fn line_477() -> handstamp::MessageBuilder { <handstamp::Message>::builder() }
-fn line_478<'s>(a0: &'s handstamp::Message) -> handstamp::Headers { <handstamp::Message>::headers(a0) }
-fn line_479<'s>(a0: &'s handstamp::Message) -> core::option::Option<&'s [u8]> { <handstamp::Message>::key(a0) }
-fn line_480<'s>(a0: &'s handstamp::Message) -> core::option::Option<&'s [u8]> { <handstamp::Message>::payload(a0) }
-fn line_481<'s>(a0: &'s handstamp::Message) -> core::option::Option<bytes::Bytes> { <handstamp::Message>::payload_bytes(a0) }
-fn line_482<'s>(a0: &'s handstamp::Message) -> core::option::Option<&'s handstamp::Position> { <handstamp::Message>::position(a0) }
-fn line_483<'s>(a0: &'s handstamp::Message) -> usize { <handstamp::Message>::size(a0) }
-fn line_484<'s>(a0: &'s handstamp::Message) -> core::option::Option<i64> { <handstamp::Message>::timestamp(a0) }
-fn line_485(v: handstamp::Message) -> impl core::fmt::Debug { v }
-fn line_486<'s>(a0: &'s handstamp::Message, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Message as core::fmt::Debug>::fmt(a0, a1) }
-fn line_487(v: handstamp::Message) -> impl handstamp::FromMessage { v }
-fn line_488() -> bool { <handstamp::Message as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_489(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Message, handstamp::BoxError> { <handstamp::Message as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_490(v: handstamp::MessageBuilder) { let handstamp::MessageBuilder { .. } = v; }
-fn line_491(v: handstamp::MessageBuilder) -> impl Sized { v }
-fn line_492(a0: handstamp::MessageBuilder) -> handstamp::Message { <handstamp::MessageBuilder>::build(a0) }
-fn line_493(a0: handstamp::MessageBuilder, a1: impl core::convert::AsRef<[u8]>, a2: impl core::convert::AsRef<[u8]>) -> handstamp::MessageBuilder { <handstamp::MessageBuilder>::header(a0, a1, a2) }
-fn line_494(a0: handstamp::MessageBuilder, a1: impl core::convert::AsRef<[u8]>) -> handstamp::MessageBuilder { <handstamp::MessageBuilder>::key(a0, a1) }
-fn line_495(a0: handstamp::MessageBuilder, a1: impl core::convert::AsRef<[u8]>) -> handstamp::MessageBuilder { <handstamp::MessageBuilder>::null_header(a0, a1) }
-fn line_496(a0: handstamp::MessageBuilder, a1: impl core::convert::AsRef<[u8]>) -> handstamp::MessageBuilder { <handstamp::MessageBuilder>::payload(a0, a1) }
-fn line_497(a0: handstamp::MessageBuilder, a1: handstamp::Position) -> handstamp::MessageBuilder { <handstamp::MessageBuilder>::position(a0, a1) }
-fn line_498(a0: handstamp::MessageBuilder, a1: i64) -> handstamp::MessageBuilder { <handstamp::MessageBuilder>::timestamp(a0, a1) }
-fn line_499(a0: usize) -> handstamp::MessageBuilder { <handstamp::MessageBuilder>::with_capacity(a0) }
 #[cfg(feature = "kafka")] fn line_500(v: handstamp::PartitionHealth) { let handstamp::PartitionHealth { group: _, partition: _, state: _, topic: _, .. } = v; }
 #[cfg(feature = "kafka")] fn line_501(v: handstamp::PartitionHealth) { if let handstamp::PartitionHealth { group: field, .. } = v { let _: std::sync::Arc<str> = field; } }
 #[cfg(feature = "kafka")] fn line_502(v: handstamp::PartitionHealth) { if let handstamp::PartitionHealth { partition: field, .. } = v { let _: i32 = field; } }
 #[cfg(feature = "kafka")] fn line_503(v: handstamp::PartitionHealth) { if let handstamp::PartitionHealth { state: field, .. } = v { let _: handstamp::PartitionState = field; } }
 #[cfg(feature = "kafka")] fn line_504(v: handstamp::PartitionHealth) { if let handstamp::PartitionHealth { topic: field, .. } = v { let _: std::sync::Arc<str> = field; } }
-fn line_505(v: bytes::Bytes) -> handstamp::Payload { handstamp::Payload(v) }
-fn line_506(v: handstamp::Payload) -> impl handstamp::FromMessage { v }
-fn line_507() -> bool { <handstamp::Payload as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_508(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Payload, handstamp::BoxError> { <handstamp::Payload as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_509(v: handstamp::Position) { let handstamp::Position { offset: _, partition: _, topic: _, topic_id: _, .. } = v; }
-fn line_510(v: handstamp::Position) { if let handstamp::Position { offset: field, .. } = v { let _: i64 = field; } }
-fn line_511(v: handstamp::Position) { if let handstamp::Position { partition: field, .. } = v { let _: i32 = field; } }
-fn line_512(v: handstamp::Position) { if let handstamp::Position { topic: field, .. } = v { let _: std::sync::Arc<str> = field; } }
-fn line_513(v: handstamp::Position) { if let handstamp::Position { topic_id: field, .. } = v { let _: core::option::Option<uuid::Uuid> = field; } }
-fn line_514(v: handstamp::Position) -> impl Sized { v }
-fn line_515(a0: impl core::convert::Into<std::sync::Arc<str>>, a1: i32, a2: i64) -> handstamp::Position { <handstamp::Position>::new(a0, a1, a2) }
-fn line_516(a0: handstamp::Position, a1: uuid::Uuid) -> handstamp::Position { <handstamp::Position>::with_topic_id(a0, a1) }
-fn line_517(v: handstamp::Position) -> impl core::fmt::Display { v }
-fn line_518<'s>(a0: &'s handstamp::Position, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Position as core::fmt::Display>::fmt(a0, a1) }
-fn line_519(v: handstamp::Position) -> impl handstamp::FromMessage { v }
-fn line_520() -> bool { <handstamp::Position as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_521(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Position, handstamp::BoxError> { <handstamp::Position as handstamp::FromMessage>::from_message(a0, a1) }
-#[cfg(feature = "protobuf")] fn line_522<T>(v: T) -> handstamp::Protobuf<T> { handstamp::Protobuf(v) }
-#[cfg(feature = "protobuf")] fn line_523<T: prost::Message + core::default::Default>(v: handstamp::Protobuf<T>) -> impl handstamp::FromMessage { v }
-#[cfg(feature = "protobuf")] fn line_524<T: prost::Message + core::default::Default>() -> bool { <handstamp::Protobuf<T> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-#[cfg(feature = "protobuf")] fn line_525<T: prost::Message + core::default::Default>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Protobuf<T>, handstamp::BoxError> { <handstamp::Protobuf<T> as handstamp::FromMessage>::from_message(a0, a1) }
-#[cfg(feature = "kafka")] fn line_526(v: handstamp::Publisher) { let handstamp::Publisher { .. } = v; }
-#[cfg(feature = "kafka")] fn line_527(v: handstamp::Publisher) -> impl Sized { v }
-#[cfg(feature = "kafka")] fn line_528<'s>(a0: &'s handstamp::Publisher, a1: core::time::Duration) -> core::result::Result<(), handstamp::BoxError> { <handstamp::Publisher>::flush(a0, a1) }
-#[cfg(feature = "kafka")] fn line_529(a0: &handstamp::Kafka) -> core::result::Result<handstamp::Publisher, handstamp::KafkaConfigError> { <handstamp::Publisher>::new(a0) }
-#[cfg(feature = "kafka")] async fn line_530<'s>(a0: &'s handstamp::Publisher, a1: handstamp::Record) -> core::result::Result<std::string::String, handstamp::PublishError> { <handstamp::Publisher>::publish(a0, a1).await }
-#[cfg(feature = "kafka")] fn line_531(v: handstamp::Publisher) -> impl core::fmt::Debug { v }
-#[cfg(feature = "kafka")] fn line_532<'s>(a0: &'s handstamp::Publisher, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Publisher as core::fmt::Debug>::fmt(a0, a1) }
 #[cfg(feature = "kafka")] fn line_533(v: handstamp::Record) { let handstamp::Record { .. } = v; }
 #[cfg(feature = "kafka")] fn line_534(v: handstamp::Record) -> impl Sized { v }
 #[cfg(feature = "kafka")] fn line_535(a0: handstamp::Record, a1: impl core::convert::Into<std::string::String>) -> handstamp::Record { <handstamp::Record>::event_id(a0, a1) }
@@ -544,16 +176,6 @@ fn line_521(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Resul
 #[cfg(feature = "kafka")] fn line_538(a0: handstamp::Record, a1: impl core::convert::Into<std::vec::Vec<u8>>) -> handstamp::Record { <handstamp::Record>::key(a0, a1) }
 #[cfg(feature = "kafka")] fn line_539(a0: handstamp::Record, a1: impl core::convert::Into<std::vec::Vec<u8>>) -> handstamp::Record { <handstamp::Record>::payload(a0, a1) }
 #[cfg(feature = "kafka")] fn line_540(a0: impl core::convert::Into<std::string::String>) -> handstamp::Record { <handstamp::Record>::to(a0) }
-fn line_541(v: handstamp::Rejection) { let handstamp::Rejection { .. } = v; }
-fn line_542(v: handstamp::Rejection) -> impl core::error::Error { v }
-fn line_543<'s>(a0: &'s handstamp::Rejection) -> core::option::Option<&'s (dyn core::error::Error + 'static)> { <handstamp::Rejection as core::error::Error>::source(a0) }
-fn line_544(v: handstamp::Rejection) -> impl core::fmt::Display { v }
-fn line_545<'s>(a0: &'s handstamp::Rejection, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Rejection as core::fmt::Display>::fmt(a0, a1) }
-fn line_546(v: handstamp::RetryAfter) { let handstamp::RetryAfter { .. } = v; }
-fn line_547(v: handstamp::RetryAfter) -> impl core::error::Error { v }
-fn line_548<'s>(a0: &'s handstamp::RetryAfter) -> core::option::Option<&'s (dyn core::error::Error + 'static)> { <handstamp::RetryAfter as core::error::Error>::source(a0) }
-fn line_549(v: handstamp::RetryAfter) -> impl core::fmt::Display { v }
-fn line_550<'s>(a0: &'s handstamp::RetryAfter, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::RetryAfter as core::fmt::Display>::fmt(a0, a1) }
 #[cfg(feature = "axum")] fn line_551(v: handstamp::Signature) { let handstamp::Signature { .. } = v; }
 #[cfg(feature = "axum")] fn line_552(v: handstamp::Signature) -> impl Sized { v }
 #[cfg(feature = "axum")] fn line_553(a0: impl core::convert::Into<std::vec::Vec<u8>>) -> handstamp::Signature { <handstamp::Signature>::github(a0) }
@@ -563,7 +185,6 @@ fn line_550<'s>(a0: &'s handstamp::RetryAfter, a1: &mut core::fmt::Formatter<'_>
 #[cfg(feature = "axum")] fn line_557(a0: handstamp::Signature, a1: core::time::Duration) -> handstamp::Signature { <handstamp::Signature>::tolerance(a0, a1) }
 #[cfg(feature = "axum")] fn line_558(v: handstamp::Signature) -> impl core::fmt::Debug { v }
 #[cfg(feature = "axum")] fn line_559<'s>(a0: &'s handstamp::Signature, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::Signature as core::fmt::Debug>::fmt(a0, a1) }
-fn line_560<T>(v: T) -> handstamp::State<T> { handstamp::State(v) }
 // line_561 is exempt: hidden trait; src/attribute.rs checks State arguments
 // line_562 is exempt: hidden trait; src/attribute.rs checks State arguments
 // line_563 is exempt: hidden trait; src/attribute.rs checks State arguments
@@ -572,10 +193,6 @@ fn line_560<T>(v: T) -> handstamp::State<T> { handstamp::State(v) }
 // line_566 is exempt: hidden trait; src/attribute.rs checks State arguments
 // line_567 is exempt: hidden trait; src/attribute.rs checks State arguments
 // line_568 is exempt: hidden trait; src/attribute.rs checks State arguments
-fn line_569(v: std::string::String) -> handstamp::Text { handstamp::Text(v) }
-fn line_570(v: handstamp::Text) -> impl handstamp::FromMessage { v }
-fn line_571() -> bool { <handstamp::Text as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_572(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Text, handstamp::BoxError> { <handstamp::Text as handstamp::FromMessage>::from_message(a0, a1) }
 #[cfg(feature = "axum")] fn line_573<H: handstamp::handler::Handler<Arguments = ()>>(v: handstamp::Webhook<H>) { let handstamp::Webhook { .. } = v; }
 #[cfg(feature = "axum")] fn line_574<H: handstamp::handler::Handler<Arguments = ()>>(v: handstamp::Webhook<H>) -> impl Sized { v }
 #[cfg(feature = "axum")] fn line_575<H: handstamp::handler::Handler<Arguments = ()>>(a0: handstamp::Webhook<H>, a1: usize) -> handstamp::Webhook<H> { <handstamp::Webhook<H>>::body_limit(a0, a1) }
@@ -589,99 +206,20 @@ fn line_572(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Resul
 #[cfg(feature = "kafka")] fn line_583<DB: handstamp::Store, S>(v: handstamp::WorkerBuilder<DB, S>) { let handstamp::WorkerBuilder { .. } = v; }
 #[cfg(feature = "kafka")] fn line_584<DB: handstamp::Store, S>(v: handstamp::WorkerBuilder<DB, S>) -> impl Sized { v }
 #[cfg(feature = "kafka")] fn line_585<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>, a1: impl core::convert::Into<std::path::PathBuf>) -> handstamp::WorkerBuilder<DB, S> { <handstamp::WorkerBuilder<DB, S>>::archive_days_in(a0, a1) }
-#[cfg(feature = "kafka")] fn line_586<DB: handstamp::Store, S, H>(a0: handstamp::WorkerBuilder<DB, S>, a1: impl core::convert::Into<std::sync::Arc<str>>) -> handstamp::WorkerBuilder<DB, S> where H: handstamp::handler::Handler<Arguments = ()>, DB: handstamp::Store, H::Access: handstamp::Access<Database = DB> { <handstamp::WorkerBuilder<DB, S>>::consume::<H>(a0, a1) }
 #[cfg(feature = "kafka")] fn line_587<DB: handstamp::Store, S, H>(a0: handstamp::WorkerBuilder<DB, S>) -> handstamp::WorkerBuilder<DB, S> where H: handstamp::handler::Handler<Arguments = ()>, DB: handstamp::Store, H::Access: handstamp::Access<Database = DB> { <handstamp::WorkerBuilder<DB, S>>::consume_enqueued::<H>(a0) }
-#[cfg(feature = "kafka")] fn line_588<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>, a1: impl handstamp::ConsumerList<DB, S>) -> handstamp::WorkerBuilder<DB, S> { <handstamp::WorkerBuilder<DB, S>>::consumers(a0, a1) }
-#[cfg(feature = "kafka")] fn line_589<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>) -> handstamp::WorkerBuilder<DB, S> { <handstamp::WorkerBuilder<DB, S>>::copy_dead_letters(a0) }
-#[cfg(feature = "kafka")] fn line_590<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>, a1: impl core::convert::Into<std::sync::Arc<str>>) -> handstamp::WorkerBuilder<DB, S> { <handstamp::WorkerBuilder<DB, S>>::group(a0, a1) }
 #[cfg(feature = "kafka")] fn line_591<'s, DB: handstamp::Store, S>(a0: &'s handstamp::WorkerBuilder<DB, S>) -> handstamp::Health { <handstamp::WorkerBuilder<DB, S>>::health(a0) }
-#[cfg(feature = "kafka")] fn line_592<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>, a1: handstamp::Kafka) -> handstamp::WorkerBuilder<DB, S> { <handstamp::WorkerBuilder<DB, S>>::kafka(a0, a1) }
 #[cfg(feature = "kafka")] fn line_593<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>, a1: impl core::ops::Fn(&handstamp::Notice) + core::marker::Send + core::marker::Sync + 'static) -> handstamp::WorkerBuilder<DB, S> { <handstamp::WorkerBuilder<DB, S>>::observe(a0, a1) }
 #[cfg(feature = "kafka")] async fn line_594<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>) -> core::result::Result<(), handstamp::WorkerError> { <handstamp::WorkerBuilder<DB, S>>::run(a0).await }
 #[cfg(feature = "kafka")] fn line_595<DB: handstamp::Store, S, T>(a0: handstamp::WorkerBuilder<DB, S>, a1: T) -> handstamp::WorkerBuilder<DB, T> { <handstamp::WorkerBuilder<DB, S>>::state::<T>(a0, a1) }
 #[cfg(feature = "kafka")] fn line_596<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>, a1: impl core::future::Future<Output = ()> + core::marker::Send + 'static) -> handstamp::WorkerBuilder<DB, S> { <handstamp::WorkerBuilder<DB, S>>::with_graceful_shutdown(a0, a1) }
 #[cfg(feature = "kafka")] fn line_597<DB: handstamp::Store, S>(v: handstamp::WorkerBuilder<DB, S>) -> impl core::fmt::Debug { v }
 #[cfg(feature = "kafka")] fn line_598<'s, DB: handstamp::Store, S>(a0: &'s handstamp::WorkerBuilder<DB, S>, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::WorkerBuilder<DB, S> as core::fmt::Debug>::fmt(a0, a1) }
-fn line_599<X: handstamp::Access>(v: X) -> impl core::marker::Send { v }
-fn line_600<X: handstamp::Access>(v: <X as handstamp::Access>::Database) -> impl handstamp::Store { v }
-fn line_601<X: handstamp::Access>(a0: &mut handstamp::Inbox<<X as handstamp::Access>::Database>) -> &mut X { <X as handstamp::Access>::of(a0) }
-#[cfg(feature = "postgres")] fn line_602(v: handstamp::Effects) -> impl handstamp::Access { v }
-#[cfg(feature = "postgres")] fn line_603(v: PhantomData<<handstamp::Effects as handstamp::Access>::Database>) -> PhantomData<sqlx::Postgres> { v }
-#[cfg(feature = "postgres")] fn line_604(a0: &mut handstamp::Inbox<sqlx::Postgres>) -> &mut handstamp::Effects { <handstamp::Effects as handstamp::Access>::of(a0) }
-#[cfg(feature = "postgres")] fn line_605(v: sqlx::PgConnection) -> impl handstamp::Access { v }
 #[cfg(feature = "postgres")] fn line_606(v: PhantomData<<sqlx::PgConnection as handstamp::Access>::Database>) -> PhantomData<sqlx::Postgres> { v }
-#[cfg(feature = "postgres")] fn line_607(a0: &mut handstamp::Inbox<sqlx::Postgres>) -> &mut sqlx::PgConnection { <sqlx::PgConnection as handstamp::Access>::of(a0) }
-#[cfg(feature = "sqlite")] fn line_608(v: sqlx::SqliteConnection) -> impl handstamp::Access { v }
 #[cfg(feature = "sqlite")] fn line_609(v: PhantomData<<sqlx::SqliteConnection as handstamp::Access>::Database>) -> PhantomData<sqlx::Sqlite> { v }
-#[cfg(feature = "sqlite")] fn line_610(a0: &mut handstamp::Inbox<sqlx::Sqlite>) -> &mut sqlx::SqliteConnection { <sqlx::SqliteConnection as handstamp::Access>::of(a0) }
-fn line_611<DB: handstamp::Store>(v: handstamp::Inbox<DB>) -> impl handstamp::Access { v }
-fn line_612<DB: handstamp::Store>(v: PhantomData<<handstamp::Inbox<DB> as handstamp::Access>::Database>) -> PhantomData<DB> { v }
-fn line_613<DB: handstamp::Store>(a0: &mut handstamp::Inbox<DB>) -> &mut handstamp::Inbox<DB> { <handstamp::Inbox<DB> as handstamp::Access>::of(a0) }
-#[cfg(feature = "kafka")] fn line_614<DB: handstamp::Store, S, X: handstamp::ConsumerList<DB, S>>(v: X) -> impl Sized { v }
-#[cfg(feature = "kafka")] fn line_615<DB, S, H, R>(v: (handstamp::Listed<H>, R)) -> impl handstamp::ConsumerList<DB, S> where H: handstamp::handler::Handler<Arguments = ()>, DB: handstamp::Store, H::Access: handstamp::Access<Database = DB>, R: handstamp::ConsumerList<DB, S> { v }
-#[cfg(feature = "kafka")] fn line_616<DB: handstamp::Store, S>(v: ()) -> impl handstamp::ConsumerList<DB, S> { v }
-#[cfg(feature = "postgres")] fn line_617<X: handstamp::EffectArguments>(v: X) -> impl core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_618(v: ()) -> impl handstamp::EffectArguments { v }
-#[cfg(feature = "postgres")] fn line_619<A, B, C, D, E, F, G, H, I, J, K, L>(v: (A, B, C, D, E, F, G, H, I, J, K, L)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, E: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, F: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, G: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, H: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, I: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, J: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, K: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, L: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_620<A, B, C, D, E, F, G, H, I, J, K>(v: (A, B, C, D, E, F, G, H, I, J, K)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, E: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, F: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, G: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, H: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, I: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, J: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, K: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_621<A, B, C, D, E, F, G, H, I, J>(v: (A, B, C, D, E, F, G, H, I, J)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, E: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, F: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, G: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, H: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, I: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, J: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_622<A, B, C, D, E, F, G, H, I>(v: (A, B, C, D, E, F, G, H, I)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, E: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, F: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, G: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, H: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, I: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_623<A, B, C, D, E, F, G, H>(v: (A, B, C, D, E, F, G, H)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, E: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, F: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, G: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, H: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_624<A, B, C, D, E, F, G>(v: (A, B, C, D, E, F, G)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, E: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, F: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, G: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_625<A, B, C, D, E, F>(v: (A, B, C, D, E, F)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, E: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, F: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_626<A, B, C, D, E>(v: (A, B, C, D, E)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, E: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_627<A, B, C, D>(v: (A, B, C, D)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, D: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_628<A, B, C>(v: (A, B, C)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, C: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_629<A, B>(v: (A, B)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static, B: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-#[cfg(feature = "postgres")] fn line_630<A>(v: (A,)) -> impl handstamp::EffectArguments where A: for<'q> sqlx::Encode<'q, sqlx::Postgres> + sqlx::Type<sqlx::Postgres> + sqlx::postgres::PgHasArrayType + core::fmt::Debug + core::marker::Send + core::marker::Sync + 'static { v }
-fn line_631<X: handstamp::FromMessage>(v: X) -> impl core::marker::Sized + core::marker::Send { v }
-fn line_632<X: handstamp::FromMessage>() -> bool { <X as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_633<X: handstamp::FromMessage>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<X, handstamp::BoxError> { <X as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_634(v: handstamp::EventId) -> impl handstamp::FromMessage { v }
-fn line_635() -> bool { <handstamp::EventId as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_636(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::EventId, handstamp::BoxError> { <handstamp::EventId as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_637(v: handstamp::Headers) -> impl handstamp::FromMessage { v }
-fn line_638() -> bool { <handstamp::Headers as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_639(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Headers, handstamp::BoxError> { <handstamp::Headers as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_640(v: handstamp::Message) -> impl handstamp::FromMessage { v }
-fn line_641() -> bool { <handstamp::Message as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_642(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Message, handstamp::BoxError> { <handstamp::Message as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_643(v: handstamp::Payload) -> impl handstamp::FromMessage { v }
-fn line_644() -> bool { <handstamp::Payload as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_645(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Payload, handstamp::BoxError> { <handstamp::Payload as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_646(v: handstamp::Position) -> impl handstamp::FromMessage { v }
-fn line_647() -> bool { <handstamp::Position as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_648(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Position, handstamp::BoxError> { <handstamp::Position as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_649(v: handstamp::Text) -> impl handstamp::FromMessage { v }
-fn line_650() -> bool { <handstamp::Text as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_651(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Text, handstamp::BoxError> { <handstamp::Text as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_652<A: handstamp::FromMessage, B: handstamp::FromMessage, C: handstamp::FromMessage, D: handstamp::FromMessage>(v: (A, B, C, D)) -> impl handstamp::FromMessage { v }
 fn line_653<A: handstamp::FromMessage, B: handstamp::FromMessage, C: handstamp::FromMessage, D: handstamp::FromMessage>() -> bool { <(A, B, C, D) as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_654<A: handstamp::FromMessage, B: handstamp::FromMessage, C: handstamp::FromMessage, D: handstamp::FromMessage>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<(A, B, C, D), handstamp::BoxError> { <(A, B, C, D) as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_655<A: handstamp::FromMessage, B: handstamp::FromMessage, C: handstamp::FromMessage>(v: (A, B, C)) -> impl handstamp::FromMessage { v }
 fn line_656<A: handstamp::FromMessage, B: handstamp::FromMessage, C: handstamp::FromMessage>() -> bool { <(A, B, C) as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_657<A: handstamp::FromMessage, B: handstamp::FromMessage, C: handstamp::FromMessage>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<(A, B, C), handstamp::BoxError> { <(A, B, C) as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_658<A: handstamp::FromMessage, B: handstamp::FromMessage>(v: (A, B)) -> impl handstamp::FromMessage { v }
 fn line_659<A: handstamp::FromMessage, B: handstamp::FromMessage>() -> bool { <(A, B) as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_660<A: handstamp::FromMessage, B: handstamp::FromMessage>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<(A, B), handstamp::BoxError> { <(A, B) as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_661<T: handstamp::FromMessage>(v: core::option::Option<T>) -> impl handstamp::FromMessage { v }
 fn line_662<T: handstamp::FromMessage>() -> bool { <core::option::Option<T> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_663<T: handstamp::FromMessage>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<core::option::Option<T>, handstamp::BoxError> { <core::option::Option<T> as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_664<T: handstamp::FromMessage>(v: core::result::Result<T, handstamp::BoxError>) -> impl handstamp::FromMessage { v }
-fn line_665<T: handstamp::FromMessage>() -> bool { <core::result::Result<T, handstamp::BoxError> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_666<T: handstamp::FromMessage>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<core::result::Result<T, handstamp::BoxError>, handstamp::BoxError> { <core::result::Result<T, handstamp::BoxError> as handstamp::FromMessage>::from_message(a0, a1) }
-#[cfg(feature = "protobuf")] fn line_667<T: prost::Message + core::default::Default>(v: handstamp::Protobuf<T>) -> impl handstamp::FromMessage { v }
-#[cfg(feature = "protobuf")] fn line_668<T: prost::Message + core::default::Default>() -> bool { <handstamp::Protobuf<T> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-#[cfg(feature = "protobuf")] fn line_669<T: prost::Message + core::default::Default>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Protobuf<T>, handstamp::BoxError> { <handstamp::Protobuf<T> as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_670<T: serde::de::DeserializeOwned + core::marker::Send>(v: handstamp::CloudEvent<T>) -> impl handstamp::FromMessage { v }
-fn line_671<T: serde::de::DeserializeOwned + core::marker::Send>() -> bool { <handstamp::CloudEvent<T> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_672<T: serde::de::DeserializeOwned + core::marker::Send>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::CloudEvent<T>, handstamp::BoxError> { <handstamp::CloudEvent<T> as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_673<T: serde::de::DeserializeOwned + core::marker::Send>(v: handstamp::Json<T>) -> impl handstamp::FromMessage { v }
-fn line_674<T: serde::de::DeserializeOwned + core::marker::Send>() -> bool { <handstamp::Json<T> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_675<T: serde::de::DeserializeOwned + core::marker::Send>(a0: &handstamp::Message, a1: &handstamp::Key) -> core::result::Result<handstamp::Json<T>, handstamp::BoxError> { <handstamp::Json<T> as handstamp::FromMessage>::from_message(a0, a1) }
-fn line_676<S, X: handstamp::FromRef<S>>(v: X) -> impl Sized { v }
-fn line_677<S, X: handstamp::FromRef<S>>(a0: &S) -> X { <X as handstamp::FromRef<S>>::from_ref(a0) }
-fn line_678<T: core::clone::Clone>(v: T) -> impl handstamp::FromRef<T> { v }
 fn line_679<T: core::clone::Clone>(a0: &T) -> T { <T as handstamp::FromRef<T>>::from_ref(a0) }
 fn line_680<X: handstamp::Handler>(v: X) -> impl core::marker::Send + core::marker::Sync + 'static { v }
 fn line_681<X: handstamp::Handler>(v: <X as handstamp::Handler>::Access) -> impl handstamp::Access { v }
@@ -695,19 +233,13 @@ fn line_688<X: handstamp::Handler>() -> handstamp::handler::Options { <X as hand
 fn line_689<X: handstamp::Handler>() -> core::option::Option<handstamp::handler::VersionGuard> { <X as handstamp::Handler>::VERSIONS }
 fn line_690<X: handstamp::Handler>(a0: <X as handstamp::Handler>::Arguments, a1: &mut <X as handstamp::Handler>::Access) -> impl core::future::Future<Output = <X as handstamp::Handler>::Output> + core::marker::Send { <X as handstamp::Handler>::call(a0, a1) }
 fn line_691<X: handstamp::Handler>() -> &'static str { <X as handstamp::Handler>::path() }
-fn line_692<X: handstamp::Store>(v: X) -> impl sqlx::Database { v }
 #[cfg(feature = "postgres")] fn line_693_postgres() -> impl handstamp::Store { sqlx::Postgres }
 #[cfg(feature = "sqlite")] fn line_693_sqlite() -> impl handstamp::Store { sqlx::Sqlite }
 async fn line_694<H>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &handstamp::Message) -> core::result::Result<handstamp::Disposition, handstamp::Failure> where H: handstamp::handler::Handler<Arguments = ()> { handstamp::apply::<H>(a0, a1).await }
 async fn line_695<H: handstamp::handler::Handler<Arguments = ()>>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &impl Sized, a2: &handstamp::Message) -> core::result::Result<handstamp::Disposition, handstamp::Failure> { handstamp::apply_with_state::<H>(a0, a1, a2).await }
-async fn line_696<DB: handstamp::Store>(a0: &sqlx::Pool<DB>, a1: &str) -> core::result::Result<bool, handstamp::Failure> { handstamp::confirm_call::<DB>(a0, a1).await }
-fn line_697(a0: impl core::convert::Into<handstamp::BoxError>) -> handstamp::MayHaveActed { handstamp::may_have_acted(a0) }
-async fn line_698<DB: handstamp::Store>(a0: &sqlx::Pool<DB>) -> core::result::Result<(), handstamp::Failure> { handstamp::migrate::<DB>(a0).await }
-fn line_699<DB: handstamp::Store>(a0: &str, a1: i32) -> std::string::String { handstamp::migration_sql::<DB>(a0, a1) }
-fn line_700(a0: impl core::convert::Into<handstamp::BoxError>) -> handstamp::Rejection { handstamp::reject(a0) }
-async fn line_701<DB: handstamp::Store>(a0: &sqlx::Pool<DB>) -> core::result::Result<(), handstamp::Failure> { handstamp::require_migrated::<DB>(a0).await }
-fn line_702(a0: core::time::Duration, a1: impl core::convert::Into<handstamp::BoxError>) -> handstamp::RetryAfter { handstamp::retry_after(a0, a1) }
 async fn line_703<H, T>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &handstamp::Message) -> core::result::Result<core::option::Option<T>, handstamp::Failure> where H: handstamp::handler::Handler, T: serde::de::DeserializeOwned { handstamp::stored_result::<H, T>(a0, a1).await }
 #[cfg(feature = "axum")] fn line_704<H>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: handstamp::Signature) -> handstamp::Webhook<H> where H: handstamp::handler::Handler<Arguments = ()> { handstamp::webhook::<H>(a0, a1) }
 #[cfg(feature = "axum")] fn line_705<H: handstamp::handler::Handler<Arguments = ()>>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &impl Sized, a2: handstamp::Signature) -> handstamp::Webhook<H> { handstamp::webhook_with_state::<H>(a0, a1, a2) }
-fn line_706(v: PhantomData<handstamp::BoxError>) -> PhantomData<std::boxed::Box<(dyn core::error::Error + core::marker::Send + core::marker::Sync)>> { v }
+// A newer release checks lines 1-5 16-182 188-213 216-221 345-371 374-411 427-429 431-432 434-499 505-532
+// A newer release checks lines 541-550 560-560 569-572 586-586 588-590 592-592 599-605 607-608 610-652 654-655
+// A newer release checks lines 657-658 660-661 663-678 692-692 696-702 706-706
