@@ -23,7 +23,6 @@ mod snapshot;
 mod statistics;
 mod storage;
 mod stored;
-mod sweep;
 mod throughput;
 mod timers;
 mod windows;
@@ -57,8 +56,6 @@ pub enum Experiment {
     Timers(timers::Arguments),
     /// Measure storage per key, and claim time by inbox size.
     Storage(storage::Arguments),
-    /// Measure latency during pruning.
-    Sweep(sweep::Arguments),
     /// Measure the inbox's size over many retention windows.
     Windows(windows::Arguments),
     /// Measure the outbox relay's throughput.
@@ -106,7 +103,6 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             }
             Experiment::Timers(arguments) => Box::pin(timers::run(arguments)).await,
             Experiment::Storage(arguments) => storage::run(arguments).await,
-            Experiment::Sweep(arguments) => sweep::run(arguments).await,
             Experiment::Windows(arguments) => windows::run(arguments).await,
             Experiment::Relay(arguments) => relay::run(arguments).await,
             Experiment::Snapshot(arguments) => snapshot::run(arguments).await,

@@ -3,7 +3,6 @@
 mod contents;
 mod delay;
 mod latency;
-mod old_snapshot;
 mod ratios;
 mod report;
 mod summary;
@@ -19,7 +18,6 @@ use clap::builder::PossibleValuesParser;
 
 use self::contents::Contents;
 use self::latency::{Comparison, LOADS};
-pub use self::latency::{Latency, Load, measure};
 use self::report::Report;
 use self::summary::Summary;
 use self::variant::{VARIANTS, Variant};
@@ -45,9 +43,6 @@ pub struct Arguments {
     /// How long to measure latency at each load; 0 skips it.
     #[arg(long, default_value_t = 15)]
     latency_seconds: u64,
-    /// Measure only handstamp, for this many minutes, while another session holds a snapshot open.
-    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["messages", "rounds", "only", "record"])]
-    old_snapshot: Option<f64>,
     /// Append finished runs to this file, and skip the runs that it already has.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
@@ -69,9 +64,6 @@ fn names() -> PossibleValuesParser {
 /// Runs the variants in interleaved rounds, so that a slow period of the machine affects all of them.
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     services::require()?;
-    if let Some(minutes) = arguments.old_snapshot {
-        return old_snapshot::run(minutes, &arguments.output).await;
-    }
     let Arguments { messages, rounds, .. } = *arguments;
     let (summaries, mut failures) = all_variants(arguments).await?;
     let workloads = Workloads::run(arguments).await?;
