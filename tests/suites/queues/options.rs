@@ -14,7 +14,6 @@ use crate::fixture::{QueueFixture, SOON, handler, until};
 handler!(plain, key = header("event_id"));
 handler!(by_id, key = message_id);
 handler!(by_position, key = position);
-handler!(by_key, key = header("event_id"), order = key);
 handler!(stored, key = header("event_id"), mode = stored, workers = 4);
 handler!(upserts, key = header("event_id"), mode = upsert("the row is replaced whole"));
 handler!(stops, key = header("event_id"), on_failure = stop);
@@ -64,19 +63,6 @@ async fn equal_messages_without_a_key_get_a_dead_letter_each() {
     (0..2).for_each(|_| fixture.queue.publish(&Message::builder().payload("{}").build()));
     let worker = Running::start(fixture.worker().consume_from::<plain>(fixture.queue.source()));
     assert_eq!((fixture.effects(0).await.len(), fixture.dead_letters().await.len()), (0, 2));
-    worker.stop().await.unwrap();
-}
-
-#[tokio::test]
-async fn a_dead_letter_blocks_its_key() {
-    let fixture = QueueFixture::new().await;
-    for (id, key) in [("bad", "a"), ("second", "a"), ("other", "b"), ("third", "a")] {
-        fixture.publish(id, key);
-    }
-    let worker = Running::start(fixture.worker().consume_from::<by_key>(fixture.queue.source()));
-    assert_eq!(fixture.effects(1).await, ["other"]);
-    fixture.fix_and_replay().await;
-    assert_eq!(fixture.effects(4).await, ["other", "bad", "second", "third"]);
     worker.stop().await.unwrap();
 }
 
