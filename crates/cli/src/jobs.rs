@@ -47,12 +47,8 @@ pub(super) struct ListJobs {
     /// Only the jobs with this job key
     #[arg(long)]
     key: Option<String>,
-    /// Maximum number of rows
-    #[arg(long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    limit: u32,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    listing: output::Listing,
 }
 
 impl database::Command for ListJobs {
@@ -62,16 +58,11 @@ impl database::Command for ListJobs {
         }
         let filter =
             JobFilter { consumer: self.consumer.as_deref(), key: self.key.as_deref().map(str::as_bytes) };
-        let mut found = jobs::list(pool, filter, 0, self.limit.saturating_add(1)).await?;
-        let more = found.len() > self.limit as usize;
-        found.truncate(self.limit as usize);
+        let found = jobs::list(pool, filter, 0, self.listing.to_fetch()).await?;
         let states = LetterStates::load(pool, found.iter().map(|job| job.id).collect()).await?;
-        if self.json {
-            return output::json(&found.iter().map(|job| document(job, &states)).collect::<Vec<_>>());
-        }
-        let mut table = output::table(["id", "consumer", "key", "since", "attempts", "state", "last error"]);
-        for job in &found {
-            table.add_row([
+        let columns = ["id", "consumer", "key", "since", "attempts", "state", "last error"];
+        let cells = |job: &JobRow| {
+            [
                 job.id.to_string(),
                 job.consumer.clone(),
                 job_key(job),
@@ -79,10 +70,10 @@ impl database::Command for ListJobs {
                 attempts(job).to_string(),
                 states.describe_job(job).to_string(),
                 short_error(last_error(job)),
-            ]);
-        }
-        output::table_or(&table, "no jobs; `handstamp timers list` shows those that wait for their time")?;
-        if more { output::more_rows(self.limit) } else { Ok(()) }
+            ]
+        };
+        let empty = "no jobs; `handstamp timers list` shows those that wait for their time";
+        self.listing.print(&found, |job| document(job, &states), columns, cells, empty)
     }
 }
 

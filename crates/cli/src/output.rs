@@ -73,9 +73,42 @@ pub(super) fn table_or(table: &Table, empty: impl Display) -> Result<(), CliErro
     if table.is_empty() { text(empty) } else { text(table.trim_fmt()) }
 }
 
-/// Says that a list has more than `limit` rows.
-pub(super) fn more_rows(limit: u32) -> Result<(), CliError> {
-    text(format_args!("… and more; use --limit {} to see more rows", limit.saturating_mul(2)))
+/// The options of a command that lists rows.
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct Listing {
+    /// Maximum number of rows
+    #[arg(long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Listing {
+    /// Returns how many rows to fetch. The extra one shows whether the list goes on.
+    pub(super) fn to_fetch(self) -> u32 {
+        self.limit.saturating_add(1)
+    }
+
+    /// Prints the rows within the limit, as JSON or as a table.
+    pub(super) fn print<Row, const N: usize>(
+        self,
+        rows: &[Row],
+        document: impl Fn(&Row) -> Value,
+        columns: [&str; N],
+        cells: impl Fn(&Row) -> [String; N],
+        empty: &str,
+    ) -> Result<(), CliError> {
+        let shown = rows.iter().take(self.limit as usize);
+        if self.json {
+            return json(&shown.map(document).collect::<Vec<_>>());
+        }
+        table_or(table(columns).add_rows(shown.map(cells)), empty)?;
+        if rows.len() > self.limit as usize {
+            text(format_args!("… and more; use --limit {} to see more rows", self.limit.saturating_mul(2)))?;
+        }
+        Ok(())
+    }
 }
 
 /// Joins IDs with commas, truncating a long list.

@@ -85,32 +85,18 @@ impl TimerSelection {
 pub(super) struct ListTimers {
     #[command(flatten)]
     selection: TimerSelection,
-    /// Maximum number of rows
-    #[arg(long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    limit: u32,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    listing: output::Listing,
 }
 
 impl database::Command for ListTimers {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let filter = self.selection.resolve(pool).await?;
-        let mut timers = timers::admin::list(pool, &filter, self.limit.saturating_add(1)).await?;
-        let more = timers.len() > self.limit as usize;
-        timers.truncate(self.limit as usize);
-        if self.json {
-            return output::json(&timers.iter().map(document).collect::<Vec<_>>());
-        }
-        let mut table = output::table(["id", "name", "sends", "due", "state"]);
-        for timer in &timers {
-            table.add_row([timer.id.clone(), name(timer), target(timer), due_at(timer), state(timer)]);
-        }
-        output::table_or(
-            &table,
-            if filter == TimerFilter::default() { "no timers" } else { "no timers match" },
-        )?;
-        if more { output::more_rows(self.limit) } else { Ok(()) }
+        let timers = timers::admin::list(pool, &filter, self.listing.to_fetch()).await?;
+        let cells =
+            |timer: &TimerEntry| [timer.id.clone(), name(timer), target(timer), due_at(timer), state(timer)];
+        let empty = if filter == TimerFilter::default() { "no timers" } else { "no timers match" };
+        self.listing.print(&timers, document, ["id", "name", "sends", "due", "state"], cells, empty)
     }
 }
 

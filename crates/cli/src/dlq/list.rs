@@ -10,6 +10,7 @@ use crate::{database, output};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::dead_letters::{self, Selection};
+use handstamp_inbox::waiting::WaitingRow;
 
 /// List dead letters, newest first
 #[derive(Debug, Args)]
@@ -25,12 +26,8 @@ pub(crate) struct List {
     /// Include closed dead letters
     #[arg(long)]
     all: bool,
-    /// Maximum number of rows
-    #[arg(long, default_value_t = 50, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    limit: u32,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    listing: output::Listing,
 }
 
 impl database::Command for List {
@@ -45,20 +42,11 @@ impl database::Command for List {
             topic: self.topic,
             closed: self.all,
         };
-        // Fetch one extra row to detect truncation.
-        let wanted = self.limit.saturating_add(1);
-        let mut letters = dead_letters::select(pool, &selection, wanted).await?;
-        let shown = usize::try_from(self.limit).unwrap_or(usize::MAX);
-        let more = letters.len() > shown;
-        letters.truncate(shown);
+        let letters = dead_letters::select(pool, &selection, self.listing.to_fetch()).await?;
         let states = LetterStates::load(pool, letters.iter().map(|letter| letter.id).collect()).await?;
-        if self.json {
-            return output::json(&letters.iter().map(|letter| document(letter, &states)).collect::<Vec<_>>());
-        }
-        let mut table =
-            output::table(["id", "consumer", "reason", "from", "attempts", "parked", "state", "error"]);
-        for letter in &letters {
-            table.add_row([
+        let columns = ["id", "consumer", "reason", "from", "attempts", "parked", "state", "error"];
+        let cells = |letter: &WaitingRow| {
+            [
                 letter.id.to_string(),
                 letter.consumer.clone(),
                 letter.reason.clone(),
@@ -67,12 +55,9 @@ impl database::Command for List {
                 utc(letter.parked_at),
                 states.describe(letter).to_string(),
                 short_error(&letter.error),
-            ]);
-        }
-        output::table_or(&table, if self.all { "no dead letters" } else { "no open dead letters" })?;
-        if more {
-            output::more_rows(self.limit)?;
-        }
-        Ok(())
+            ]
+        };
+        let empty = if self.all { "no dead letters" } else { "no open dead letters" };
+        self.listing.print(&letters, |letter| document(letter, &states), columns, cells, empty)
     }
 }
