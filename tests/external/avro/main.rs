@@ -102,7 +102,7 @@ async fn one_handler_reads_every_writer_schema_and_fetches_each_once() {
             "{name}"
         );
     }
-    assert_eq!(Consumer::of::<credit>(&()).stored_key(&message(sample("avro"))).unwrap(), b"\x02e1");
+    assert_eq!(Consumer::of::<credit>(&()).stored_key_alone(&message(sample("avro"))).unwrap(), b"\x02e1");
     assert_eq!(SERVER.requests(), 5);
 }
 
@@ -333,7 +333,7 @@ async fn message_key_without_a_pointer_keeps_its_bytes_and_needs_no_registry() {
     let (database, event) = (database().await, keyed(sample("key"), "e1", 5));
     SERVER.set_status(DOWN);
     assert_eq!(apply::<credit>(database.pool(), &event).await.unwrap(), Applied);
-    let stored = Consumer::of::<credit>(&()).stored_key(&event).unwrap();
+    let stored = Consumer::of::<credit>(&()).stored_key_alone(&event).unwrap();
     assert_eq!((&stored[1..], SERVER.requests()), (&sample("key")[..], 0));
 }
 

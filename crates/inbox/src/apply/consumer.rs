@@ -181,14 +181,8 @@ impl<DB: Store> Consumer<DB> {
         DecodedMessage::of(self.spec(), message, &Batch::direct()).park_cause.map(|cause| cause.error)
     }
 
-    /// Returns the stored form of a message's key. An Avro message must have run before, which caches its schema.
-    pub fn stored_key(&self, message: &Message) -> Option<Vec<u8>> {
-        let message = &format::decode_offline(self.spec().format, message)?;
-        DecodedMessage::of(self.spec(), message, &Batch::direct()).stored
-    }
-
-    /// Returns the same without decoding the handler's arguments, which may be what crashed a process. An unreadable key
-    /// is empty.
+    /// Returns the stored form of a message's key without decoding the handler's arguments, which may be what crashed a
+    /// process. An unreadable key is empty. An Avro message must have run before, which caches its schema.
     pub fn stored_key_alone(&self, message: &Message) -> Option<Vec<u8>> {
         let message = &format::decode_offline(self.spec().format, message)?;
         Some(caught(|| self.spec().key.read(message)).map_or_else(|_| Vec::new(), |key| key.stored()))
