@@ -24,6 +24,7 @@ pub mod record;
 pub mod round;
 pub mod sink;
 pub mod source;
+pub mod sync;
 #[cfg(feature = "otel")]
 pub mod trace;
 pub mod version;

@@ -9,9 +9,10 @@ use uuid::Uuid;
 
 use super::channel::{Command, Denial};
 use super::client::REQUEST_TIMEOUT;
-use super::poll::{Poll, Slot, lock};
+use super::poll::{Poll, Slot};
 use super::rebalance::Consumer;
 use super::{Kafka, Topics, assignment, ffi, metadata};
+use handstamp_core::sync::lock;
 use handstamp_flow::TopicPartition;
 
 /// A handle for a consumer's offset commits and lookups. Each request has its own timeout and runs on a blocking

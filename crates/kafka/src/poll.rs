@@ -1,6 +1,6 @@
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::mpsc::{Receiver, TryRecvError};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use super::client::Client;
 use super::rebalance::{Consumer, Context};
 use super::{Kafka, Topics, convert, ffi};
 use handstamp_core::failpoint::{self, Point};
+use handstamp_core::sync::lock;
 
 /// The timeout of one poll, and therefore how long a command may wait.
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
@@ -284,8 +285,4 @@ impl Poll {
             }
         }
     }
-}
-
-pub(super) fn lock(slot: &Slot) -> std::sync::MutexGuard<'_, Option<Arc<Consumer>>> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,5 +1,5 @@
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::diagnostics::Diagnostics;
 use super::{Kafka, KafkaConfigError, client, ffi};
+use handstamp_core::sync::lock;
 
 /// How long to wait for an acknowledgement before re-adding the bootstrap brokers, and between repeats.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -176,10 +177,6 @@ fn create_client(
 
 fn has_fatal_error(client: &Client) -> bool {
     client.client().fatal_error().is_some()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::future::ready;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::connection::State;
@@ -14,6 +14,7 @@ use async_nats::{
     ServerAddr, ServerError,
 };
 use handstamp_core::source::SourceError;
+use handstamp_core::sync::lock;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -164,8 +165,4 @@ pub(crate) fn server_error(text: &str) -> SourceError {
         return SourceError::Misconfigured(format!("NATS refused the request: {text}; {remedy}"));
     }
     SourceError::unavailable(format!("NATS reported an error: {text}"))
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use async_nats::Subject;
 use handstamp_core::source::{Delivery, Demand, SourceError};
+use handstamp_core::sync::lock;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::connection::lock;
 use crate::consumer::Consumer;
 use crate::delivery::StreamMessage;
 use crate::frame::RawMessage;

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use async_nats::{StatusCode, Subject};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError};
+use handstamp_core::sync::lock;
 use serde_json::json;
 use tokio::sync::Mutex;
 
-use crate::connection::lock;
 use crate::consumer::Consumer;
 use crate::reader::{Pin, Reader};
 use crate::returned::Returned;

@@ -9,8 +9,9 @@ use async_nats::Subject;
 use handstamp_core::source::{
     Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
 };
+use handstamp_core::sync::lock;
 
-use crate::connection::{Connection, lock};
+use crate::connection::Connection;
 use crate::consumer::{Consumer, ConsumerSpec};
 use crate::endpoint::NatsEndpoint;
 use crate::returned::Returned;

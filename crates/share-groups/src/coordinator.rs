@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use handstamp_core::sync::lock;
 use krafka::__private::protocol::{
     ApiKey, FindCoordinatorRequest, FindCoordinatorResponse, ShareGroupDescribeRequest,
     ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, VersionedDecode,
@@ -16,7 +17,6 @@ use tokio::time::sleep;
 
 use crate::client::{Client, REQUEST_TIMEOUT, require};
 use crate::error::{check, code, unanswered};
-use crate::lock;
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const FIND_VERSION: i16 = 3;

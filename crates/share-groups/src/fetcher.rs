@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
+use handstamp_core::sync::lock;
 use krafka::__private::kafka_metadata;
 use krafka::{ConsumerRecord, KrafkaError};
 use tokio::time::{Instant, sleep_until};
@@ -15,7 +16,6 @@ use tracing::debug;
 
 use crate::coordinator::Coordinator;
 use crate::error::remedy;
-use crate::lock;
 use crate::membership::{Member, Membership};
 use crate::session::{FetchPlan, Fetched, ShareSession};
 

@@ -34,10 +34,4 @@ mod source;
 mod start;
 mod survey;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use source::ShareGroup;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

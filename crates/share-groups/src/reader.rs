@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use handstamp_core::source::{Backlog, Delivery, Demand, SourceError, Terms};
+use handstamp_core::sync::lock;
 use krafka::__private::kafka_metadata;
 use krafka::error::ErrorCode;
 use tracing::{error, info, warn};
@@ -19,7 +20,7 @@ use crate::offsets::{self, Snapshot};
 use crate::session::ShareSession;
 use crate::settings::{self, Settings};
 use crate::survey::survey;
-use crate::{lock, records, reread, start};
+use crate::{records, reread, start};
 
 const REREAD_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The most that one fetch asks for. The client holds a response several times over while it decodes it.

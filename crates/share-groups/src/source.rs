@@ -8,12 +8,12 @@ use futures_util::future::join_all;
 use handstamp_core::source::{
     Backlog, Delivery, Demand, Settle, Settled, Source, SourceError, Terms, async_trait,
 };
+use handstamp_core::sync::lock;
 use handstamp_kafka::{Kafka, KafkaConfigError};
 use tokio::time::timeout;
 
 use crate::acknowledgement::AckType;
 use crate::client::Client;
-use crate::lock;
 use crate::reader::{Holder, Reader, ShareReceipt};
 use crate::session::ShareSession;
 

@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 
 use handstamp_core::source::Demand;
+use handstamp_core::sync::lock;
 use krafka::KrafkaError;
 use krafka::error::ErrorCode;
 use tracing::{debug, error};
@@ -10,7 +11,6 @@ use tracing::{debug, error};
 use crate::audit::Audit;
 use crate::client::Client;
 use crate::error::code;
-use crate::lock;
 use crate::offsets::{self, Snapshot};
 
 /// The highest epoch of a group that has never had a member.

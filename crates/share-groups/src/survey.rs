@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use handstamp_core::sync::lock;
 use krafka::__private::kafka_metadata;
 use krafka::KrafkaError;
 use krafka::admin::{OffsetForLeaderEpochOptions, TopicPartition};
@@ -12,8 +13,8 @@ use crate::audit::Audit;
 use crate::client::{Client, REQUEST_TIMEOUT};
 use crate::error::unanswered;
 use crate::offsets::{PartitionOffsets, Snapshot};
+use crate::reread;
 use crate::settings::Settings;
-use crate::{lock, reread};
 
 /// Each request can return a whole batch.
 const MAX_CONCURRENT: usize = 8;

@@ -3,12 +3,13 @@
 //! A caller's transaction does not reveal its pool, so a hint reaches the pollers of every database.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use handstamp_core::sync::lock;
 use handstamp_flow::Millis;
 use handstamp_flow::poll::EarlyPolls;
 
@@ -84,10 +85,6 @@ impl HintListener {
             self.changed.notify_one();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What a poll can find for a consumer or a destination.

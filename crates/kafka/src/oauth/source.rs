@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::OAuthToken;
 use handstamp_core::error::{BoxError, report};
+use handstamp_core::sync::lock;
 
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_DELAY: Duration = Duration::from_millis(500);
@@ -151,10 +152,6 @@ async fn fetch(provider: &Provider) -> Update {
         .map_err(|error| format!("the token provider failed: {}", report(&*error)))?;
     token.check()?;
     Ok(token)
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ mod scheduler;
 mod waiting;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 pub use batch::{BatchInfo, BatchReporter, BatchSource};
 pub(crate) use counters::PRUNE_INTERVAL;
@@ -22,6 +22,7 @@ pub use waiting::WaitingFailure;
 use self::log::LogState;
 use self::metrics::WaitingMetrics;
 use crate::health::Health;
+use handstamp_core::sync::lock;
 use handstamp_inbox::status::heartbeats::MessageCounts;
 
 /// Creates a worker's [`BatchReporter`]s, and keeps what those of one consumer share.
@@ -74,8 +75,4 @@ impl Reporters {
     pub(crate) fn totals(&self, consumer: &str) -> MessageCounts {
         lock(&self.consumers).get(consumer).map(|shared| *lock(&shared.counts)).unwrap_or_default()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
