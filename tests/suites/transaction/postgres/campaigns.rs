@@ -3,8 +3,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::ensure;
 use handstamp::testing::register;
-use handstamp::{BoxError, Effects, Job, Json, State, Timer, Worker, idempotent, may_have_acted};
+use handstamp::{
+    BoxError, Effects, Health, Job, Json, Problem, State, Timer, Worker, idempotent, may_have_acted,
+};
 use handstamp_inbox::consumers::pauses;
 use handstamp_inbox::{jobs, timers};
 use handstamp_tests::{Running, eventually, reached};
@@ -67,8 +70,15 @@ impl Campaign {
     }
 
     fn start(&self) -> Running {
+        self.start_with_health().1
+    }
+
+    fn start_with_health(&self) -> (Health, Running) {
         let worker = Worker::builder(self.database.pool.clone()).state(Arc::clone(&self.provider));
-        Running::start(worker.grace_period(Duration::from_secs(1)).consume_enqueued::<mail>())
+        (
+            worker.health(),
+            Running::start(worker.grace_period(Duration::from_secs(1)).consume_enqueued::<mail>()),
+        )
     }
 
     fn calls(&self) -> usize {
@@ -96,11 +106,15 @@ async fn calls_that_a_deploy_interrupted_do_not_pause_the_consumer() {
 #[tokio::test]
 async fn a_resume_starts_free_workers_beside_a_running_job() {
     let campaign = Campaign::of(vec![job("slow")]).await;
-    let (worker, pool) = (campaign.start(), &campaign.database.pool);
+    let ((health, worker), pool) = (campaign.start_with_health(), &campaign.database.pool);
     campaign.until_calls(1).await;
     pauses::set(pool, "mails", Some("brief")).await.unwrap();
-    // Several polls.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    eventually(WAIT_TIMEOUT, async || {
+        let problems = health.report().problems;
+        ensure!(problems.iter().any(|problem| matches!(problem, Problem::Paused { .. })), "{problems:?}");
+        Ok(())
+    })
+    .await;
     pauses::set(pool, "mails", None).await.unwrap();
     campaign.submit(vec![job("quick")]).await.unwrap();
     until_count(&campaign.database, "effect", 1).await;

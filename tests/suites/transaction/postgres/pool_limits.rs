@@ -106,9 +106,9 @@ async fn a_burst_takes_back_the_connections_that_an_idle_worker_keeps() {
 }
 
 #[idempotent(consumer = "wide-jobs", key = header("event_id"), workers = 6, batch = 1)]
-async fn wide_job(State(pool): State<PgPool>, conn: &mut PgConnection) -> sqlx::Result<()> {
-    // Long enough for all six to get a connection.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+async fn wide_job(State((pool, gate)): State<(PgPool, Gate)>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    gate.entered.add_permits(1);
+    gate.go.acquire().await.unwrap().forget();
     read_and_record(&pool, conn).await
 }
 
@@ -118,15 +118,21 @@ async fn a_worker_takes_back_the_connections_that_another_keeps() {
     let pool = &pool_of(&database, 8, Duration::from_secs(30));
     register::<reading_job>(pool).await.unwrap();
     register::<wide_job>(pool).await.unwrap();
-    let worker = || Worker::builder(pool.clone()).state(pool.clone());
+    let worker = || Worker::builder(pool.clone());
     let jobs = vec![Job::new::<reading_job>(&()); BURST];
     OUTBOX.submit_all(&mut *pool.acquire().await.unwrap(), jobs).await.unwrap();
     let never = Intervals { inspect: Duration::from_hours(1), ..Intervals::default() };
-    let idle = Running::with_intervals(worker().consume_enqueued::<reading_job>(), never);
+    let idle = Running::with_intervals(worker().state(pool.clone()).consume_enqueued::<reading_job>(), never);
     until_count(&database, "effect", BURST.try_into().unwrap()).await;
     let jobs = vec![Job::new::<wide_job>(&()); 6];
     OUTBOX.submit_all(&mut *pool.acquire().await.unwrap(), jobs).await.unwrap();
-    let busy = Running::start(worker().consume_enqueued::<wide_job>());
+    let gate = Gate::new();
+    let busy = Running::start(worker().state((pool.clone(), gate.clone())).consume_enqueued::<wide_job>());
+    // All six hold a connection before any asks for a second one.
+    for _ in 0..6 {
+        gate.wait_until_entered().await;
+    }
+    gate.go.add_permits(6);
     let applied = until_count(&database, "effect", (BURST + 6).try_into().unwrap());
     tokio::time::timeout(Duration::from_secs(20), applied).await.unwrap();
     busy.stop().await.unwrap();
