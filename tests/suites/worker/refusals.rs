@@ -193,7 +193,9 @@ async fn the_startup_log_is_a_short_summary() {
     let mut worker = Running::start(worker);
     worker.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
     worker.stop().await.expect("a clean stop");
-    let lines = logs.with("");
+    // A busy machine adds lines: sqlx's about slow statements, and the worker's about a slow group.
+    let mut lines = logs.with("");
+    lines.retain(|line| !line.contains(" sqlx::") && !line.contains("no partitions"));
     let start: Vec<_> = lines.iter().take_while(|line| !line.contains("reading")).collect();
     let printed = |fact: &str| start.iter().any(|line| line.contains(fact));
     for fact in [
@@ -208,5 +210,7 @@ async fn the_startup_log_is_a_short_summary() {
         assert!(printed(fact), "nothing says {fact}: {start:#?}");
     }
     assert!(!printed("on error:"), "the defaults are left out: {start:#?}");
+    assert!(start.iter().filter(|line| line.contains(" INFO handstamp")).count() <= 2, "{start:#?}");
+    // This leaves room for warnings from background tasks, which race with the first partition.
     assert!(start.len() <= 6, "{start:#?}");
 }
