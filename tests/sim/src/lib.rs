@@ -92,7 +92,7 @@ pub fn regressions() -> impl Iterator<Item = (u64, &'static str)> {
 mod tests {
     use super::*;
 
-    /// `.ci/run` runs 500 seeds with `lab sim`.
+    /// `.ci/run` runs 500 seeds.
     #[test]
     fn every_invariant_holds_on_the_regressions_and_twenty_seeds() {
         for seed in regressions().map(|(seed, _)| seed).chain(0..20) {
