@@ -253,7 +253,7 @@ fn check_collisions(options: &Options, errors: &mut Errors) {
 
 /// Validates the options for external calls. The user must choose how to handle a call with an unknown outcome.
 fn check_external_call(options: &Options, errors: &mut Errors) {
-    let Options { effect, on_unknown, check, around, batch, .. } = options;
+    let Options { effect, on_unknown, check, around, .. } = options;
     if !effect.is_present() {
         for site in [&on_unknown.site, &check.site, &options.rate_limit.site] {
             let name = site.name;
@@ -277,7 +277,6 @@ fn check_external_call(options: &Options, errors: &mut Errors) {
     let message = "`around` runs inside the handler's transaction, and an external call has none; remove `around`, and \
                    record its statements in the handler's `Effects`";
     around.reject(message, errors);
-    batch.reject("`effect = lease(…)` runs one transaction per message; remove `batch`", errors);
 }
 
 /// Checks that each period's job, which has only an `event_id`, reaches the handler and has its own key.

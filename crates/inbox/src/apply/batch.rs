@@ -1,3 +1,4 @@
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -151,7 +152,7 @@ impl Batch {
 }
 
 /// The result of a successful batch.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct BatchDone {
     /// The outcome of each message, in order. It lacks the last ones if the batch postponed them.
     pub dispositions: Vec<Disposition>,
@@ -177,6 +178,21 @@ pub struct BatchDone {
     pub reply: Option<crate::api::request::Reply>,
     /// What it learned about sharing transactions and locks.
     pub sharing: SharingReport,
+}
+
+impl BatchDone {
+    /// Splits the result of a batch that parked nothing by message. What concerns the whole transaction goes to the first.
+    pub(super) fn split(mut self) -> Vec<Self> {
+        let mut duplicates = take(&mut self.duplicates).into_iter();
+        let messages = take(&mut self.dispositions).into_iter().zip(take(&mut self.keys));
+        let part = |(disposition, key)| Self {
+            dispositions: vec![disposition],
+            keys: vec![key],
+            duplicates: duplicates.by_ref().take((disposition == Disposition::Duplicate).into()).collect(),
+            ..take(&mut self)
+        };
+        messages.map(part).collect()
+    }
 }
 
 /// A message that a batch parked.

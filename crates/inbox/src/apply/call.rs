@@ -28,7 +28,7 @@ pub(crate) struct Work<'a, DB: Store> {
 pub(super) enum HandlerStep<'a, DB: Store> {
     Call(Input),
     /// Writes the effects that the handler recorded in this transaction, or the given ones from before it.
-    Write(Option<&'a DB::Effects>),
+    Write(&'a [&'a DB::Effects]),
 }
 
 impl<DB: Store> Work<'_, DB> {
@@ -67,7 +67,7 @@ impl<DB: Store> Work<'_, DB> {
                 is_intact(inbox)?;
                 inbox.write_output(reply).await?;
                 // Recorded statements must run under the settings that the hook made for their message.
-                if self.handler.spec.has_hook { Box::pin(inbox.write(None)).await } else { Ok(()) }
+                if self.handler.spec.has_hook { Box::pin(inbox.write(&[])).await } else { Ok(()) }
             }
         }
     }

@@ -86,7 +86,7 @@ impl<DB: Store> Consumer<DB> {
         let spec = self.spec();
         let options = Options { order: spec.options.order.with_writers(DB::WRITERS), ..spec.options };
         match options.lease {
-            // Each external call has its own lease, so calls cannot be batched.
+            // Each external call is a batch of its own, which may share its transactions with others.
             Some(_) if options.workers.is_none() => options.batch(1),
             // A hook and `forward` see one message.
             None if spec.span == Span::Many && (spec.has_hook || !options.forward.is_empty()) => {

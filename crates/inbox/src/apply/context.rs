@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use super::Batch;
 use super::read::DecodedMessage;
 use super::units::BatchUnits;
@@ -90,15 +92,18 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
 pub(super) enum CallPhase<DB: Store> {
     /// There is no external call. The handler runs inside the transaction.
     None,
-    /// The call has not been made. The transaction checks whether the message is new.
-    Before,
-    /// The message is new, so the call should be made now.
-    Due,
-    /// The call is complete, and its effects are ready to write.
-    Made {
-        lease: Lease,
-        effects: DB::Effects,
-        /// The records to publish and the result to store.
-        output: PendingOutput,
-    },
+    /// The calls have not been made. The transaction checks for each message whether it is new, so that its call is due.
+    Before { due: Vec<bool> },
+    /// Each message's call is complete.
+    Made(Vec<Arc<MadeCall<DB>>>),
+}
+
+/// A call whose effects are ready to write.
+pub(super) struct MadeCall<DB: Store> {
+    pub(super) lease: Lease,
+    pub(super) effects: DB::Effects,
+    /// The records to publish and the result to store.
+    pub(super) output: PendingOutput,
+    /// The span whose trace those records continue.
+    pub(super) span: tracing::Span,
 }

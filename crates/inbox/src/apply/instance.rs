@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use super::RateGate;
 use super::ingest::IngestGate;
-use super::renewals::Renewals;
+use super::leased::{CallGroups, Renewals};
 use super::sharing::COUNT_INTERVAL;
 use crate::api::handler::Options;
 use crate::api::spec::Invoke;
@@ -33,6 +33,7 @@ pub(super) struct HandlerInstance<DB: Store> {
     clock_origin: Instant,
     pub(super) ingest: Arc<IngestGate>,
     pub(super) renewals: Arc<Renewals>,
+    pub(super) call_groups: CallGroups<DB>,
     pub(super) rate_gate: Option<RateGate>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
@@ -59,6 +60,7 @@ impl<DB: Store> HandlerInstance<DB> {
             clock_origin: Instant::now(),
             ingest: Arc::new(IngestGate::new()),
             renewals: Arc::default(),
+            call_groups: CallGroups::default(),
             rate_gate: spec.options.rate_limit.map(RateGate::new),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),

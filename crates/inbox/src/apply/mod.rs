@@ -18,7 +18,6 @@ mod leased;
 mod park;
 mod rate_gate;
 mod read;
-mod renewals;
 pub mod requests;
 mod rescued;
 mod sharing;

@@ -6,10 +6,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::api::Store;
-use crate::calls::{self, CallLeaseRequest, CallLeaseResult};
+use crate::calls::CallLeaseResult;
 use crate::failure::{CancelCause, Failure};
-use crate::transaction::Connections;
 use handstamp_flow::{RateDecision, RateLimit};
 
 /// A message that would wait longer goes back to the table, or to the caller of `apply`.
@@ -90,17 +88,16 @@ impl RateGate {
         Arc::new(Place { counted: Mutex::new(Some(self.places.subscribe())), left: Arc::clone(&self.left) })
     }
 
-    /// As [`calls::take`], but waits for a permit. Fails with `RateLimited` if none comes soon.
-    pub(super) async fn take<DB: Store>(
+    /// Requests a lease with `begin` until it comes with a permit. Fails with `RateLimited` if none comes soon.
+    pub(super) async fn take<F: Future<Output = Result<Option<CallLeaseResult>, Failure>>>(
         &self,
-        connections: &Connections<DB>,
-        request: &CallLeaseRequest<'_>,
+        begin: impl Fn() -> F,
     ) -> Result<Option<CallLeaseResult>, Failure> {
         let deadline = Instant::now() + MAX_WAIT;
         let _asking = timeout_at(deadline, self.asking.lock()).await.map_err(|_| self.refusal())?;
         while self.next() <= deadline && Instant::now() <= deadline {
             sleep_until(self.next()).await;
-            let result = calls::take(connections, request).await?;
+            let result = begin().await?;
             let Some(RateDecision { permit, wait_micros }) = result.as_ref().and_then(|result| result.rate)
             else {
                 return Ok(result);

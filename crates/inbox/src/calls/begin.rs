@@ -1,13 +1,15 @@
-//! Decides whether a call may begin, and records that it does.
+//! Decides whether calls may begin, and records that they do. Only PostgreSQL runs handlers under a lease.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{HASHED, Lease, effect, milliseconds, rate_limits};
+use super::{HASHED, Lease, effect, milliseconds, rate_limits, release};
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
-use crate::failure::{CancelCause, Failure};
+use crate::failure::Failure;
 use crate::keys;
 use crate::transaction::claim::UnitWait;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
@@ -15,28 +17,36 @@ use crate::waiting::transitions;
 use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{CallDecision, CallHistory, OnUnknown, RateDecision, RateLimit};
 
-/// A request for a lease.
+const STEP: &str = "acquiring a lease";
+
+/// What all calls of a handler have in common.
 #[derive(Clone, Copy, Debug)]
-pub struct CallLeaseRequest<'a> {
-    /// The consumer whose handler makes the call.
+pub struct CallTerms<'a> {
     pub consumer: &'a str,
     /// The consumer's key definition.
     pub key_definition: &'a str,
-    /// The key of its message, as the inbox stores it.
-    pub key: &'a [u8],
-    /// `consumer:key`, for the provider.
-    pub idempotency_key: &'a str,
-    /// How long the lease lasts unless it is renewed.
+    /// How long a lease lasts unless it is renewed.
     pub duration: Duration,
     /// The policy to apply if an earlier call's outcome is unknown.
     pub on_unknown: OnUnknown,
-    /// The id of the waiting row being replayed.
-    pub letter: Option<i64>,
+    pub rate_limit: Option<RateLimit>,
+}
+
+/// A request for one call's lease.
+#[derive(Debug, Default)]
+pub struct CallLeaseRequest {
+    /// The key of its message, as the inbox stores it.
+    pub key: Vec<u8>,
+    /// `consumer:key`, for the provider.
+    pub idempotency_key: String,
+    /// The id of its waiting row.
+    pub row: Option<i64>,
     /// The units that the call must have to itself, or must not share with a retry.
     pub units: UnitLocks,
-    pub rate_limit: Option<RateLimit>,
-    /// Set once the batch has been cancelled.
-    pub is_cancelled: Option<&'a AtomicBool>,
+    /// Set once its batch has been cancelled.
+    pub is_cancelled: Arc<AtomicBool>,
+    /// The token that [`take`] wrote for it, whether or not that committed. 0 until then.
+    pub token: AtomicI64,
 }
 
 /// The result of a lease request.
@@ -60,6 +70,7 @@ pub struct CallLeaseResult {
 
 /// A locked lease row.
 struct LockedLease {
+    effect: Vec<u8>,
     consumer: ConsumerId,
     calls: CallHistory,
     /// The last fencing token.
@@ -77,7 +88,13 @@ impl FromRow for LockedLease {
             confirmed: row.at(2)?,
             age: Duration::from_secs(age),
         };
-        Ok(Self { consumer: ConsumerId(row.at(6)?), calls, token: row.at(3)?, idempotency_key: row.at(5)? })
+        Ok(Self {
+            effect: row.at(7)?,
+            consumer: ConsumerId(row.at(6)?),
+            calls,
+            token: row.at(3)?,
+            idempotency_key: row.at(5)?,
+        })
     }
 }
 
@@ -86,134 +103,189 @@ fn provider_key(key: &str) -> String {
     if key.len() <= 255 { key.to_owned() } else { format!("{HASHED}{}", hex::encode(effect(key))) }
 }
 
-/// Requests the lease for a call. Returns `None` if the message has since been applied, or the consumer's name or key
-/// definition has changed.
+/// Requests the leases of calls in one transaction. A call's result is `None` if its message has since been applied, dropped or
+/// cancelled, or the consumer's name or key definition has changed.
 ///
 /// # Errors
-/// `Environment`, `CommitUnknown` or `Cancelled`. Nothing was called.
+/// `Environment`, also if two requests have one key, or `CommitUnknown`. The caller must then [`withdraw`] each request.
 pub async fn take<DB: TransactionStore>(
     connections: &Connections<DB>,
-    request: &CallLeaseRequest<'_>,
-) -> Result<Option<CallLeaseResult>, Failure> {
-    let step = "acquiring a lease";
-    let failed = |error| Failure::environment(step, error);
-    let effect = effect(request.idempotency_key);
+    terms: &CallTerms<'_>,
+    requests: &[Arc<CallLeaseRequest>],
+) -> Result<Vec<Option<CallLeaseResult>>, Failure> {
     let connection = connections.acquire().await?;
     let since = Instant::now();
     let mut transaction = Transaction::begin_on(connection, connections, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    if let Some(letter) = request.letter
-        && !lock_letter::<DB>(connection, letter, request.key).timed::<DB>(step).await?
-    {
-        return transaction.commit().await.map(|()| None);
+    let open = lock_rows::<DB>(connection, requests).timed::<DB>(STEP).await?;
+    let locked =
+        lock_leases::<DB>(connection, terms, open.iter().map(|index| &*requests[*index]).collect()).await?;
+    // The previous holder may have applied the message since this worker checked. The lease row is then gone and the key is in
+    // the inbox. While the row has a call, waiting for its holder's claim would deadlock, because that then deletes the row.
+    let lookups = open.iter().zip(&locked).map(|(index, LockedLease { calls, .. })| {
+        (&*requests[*index].key, calls.open == 0 && !calls.confirmed)
+    });
+    let applied = match locked.first() {
+        Some(first) => {
+            keys::are_committed::<DB>(connection, first.consumer, lookups.collect()).timed::<DB>(STEP).await?
+        }
+        None => Vec::new(),
+    };
+    let (mut results, mut begun, mut unused) = (vec![None; requests.len()], HashMap::new(), Vec::new());
+    for ((&index, locked), is_applied) in open.iter().zip(&locked).zip(applied) {
+        if !is_applied {
+            results[index] = decide::<DB>(connection, terms, &requests[index], locked, since).await?;
+        }
+        match &results[index] {
+            Some(CallLeaseResult { decision: CallDecision::Make, .. }) => {
+                begun.insert(&*locked.effect, index);
+            }
+            None | Some(CallLeaseResult { rate: Some(_), .. }) => unused.push(&*locked.effect),
+            Some(_) => {}
+        }
     }
-    // The upsert locks the row, and the consumer's name and key definition, on which the idempotency key depends.
-    let locked = sql("
+    if unused.len() == locked.len() {
+        return transaction
+            .rollback()
+            .await
+            .map(|()| results)
+            .map_err(|error| Failure::environment(STEP, error));
+    }
+    for (effect, token) in
+        record::<DB>(connection, begun.keys().copied().collect(), unused, terms.duration).await?
+    {
+        let index = begun[&*effect];
+        requests[index].token.store(token, Ordering::Relaxed);
+        if let Some(CallLeaseResult { lease: Some(lease), .. }) = &mut results[index] {
+            lease.token = token;
+        }
+    }
+    transaction.commit().await.map(|()| results)
+}
+
+/// Undoes what [`take`] may have recorded for a call that will not start.
+pub async fn withdraw<DB: TransactionStore>(
+    connections: &Connections<DB>,
+    terms: &CallTerms<'_>,
+    request: &CallLeaseRequest,
+) -> Result<(), Failure> {
+    let token = request.token.load(Ordering::Relaxed);
+    if token == 0 {
+        return Ok(());
+    }
+    // The server may still be running an unanswered COMMIT, and only an insert waits for its new row.
+    let mut transaction =
+        Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
+    lock_leases::<DB>(transaction.connection(), terms, vec![request]).await?;
+    transaction.rollback().await.map_err(|error| Failure::environment(STEP, error))?;
+    release(connections, Lease { effect: effect(&request.idempotency_key), token }, false).await?;
+    request.token.store(0, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Locks the calls' waiting rows, and returns the indexes of the requests that have no closed one. An operator's drop either
+/// precedes this, or sees the call.
+async fn lock_rows<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    requests: &[Arc<CallLeaseRequest>],
+) -> sqlx::Result<Vec<usize>> {
+    let mut ids: Vec<_> = requests.iter().filter_map(|request| request.row).collect();
+    ids.sort_unstable();
+    let mut keys: HashMap<i64, Option<Vec<u8>>> = HashMap::new();
+    if !ids.is_empty() {
+        let lock = sql(
+            "SELECT id, stored_key FROM unnest($1::int8[]) AS id, handstamp.lock_letter(id) WHERE is_open",
+        );
+        keys = lock.bind_list(ids).fetch_all(connection).await?.into_iter().collect();
+    }
+    let mut open = Vec::new();
+    for (index, request) in requests.iter().enumerate() {
+        if let Some(id) = request.row {
+            let Some(key) = keys.get(&id) else { continue };
+            // A drop finds the call by this key, but a job is stored under its id, whatever its handler's `key` reads.
+            if key.as_ref() != Some(&request.key) {
+                transitions::set_event_key::<DB>(connection, id, &request.key).await?;
+            }
+        }
+        open.push(index);
+    }
+    Ok(open)
+}
+
+/// Creates or locks each request's lease row. Also locks the consumer's name and key definition, on which idempotency keys
+/// depend, and returns no rows if they have changed.
+async fn lock_leases<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    terms: &CallTerms<'_>,
+    requests: Vec<&CallLeaseRequest>,
+) -> Result<Vec<LockedLease>, Failure> {
+    let effects: Vec<_> = requests.iter().map(|request| effect(&request.idempotency_key).to_vec()).collect();
+    // The settings keep the next statements from caching a scan while their tables are still small.
+    let locked: Vec<LockedLease> = sql("
         INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
-        SELECT $1, id, $3, $4 FROM handstamp.consumers WHERE name = $2 AND key_definition = $5 FOR SHARE
+        SELECT effect, id, key, provider_key
+        FROM (SELECT id FROM handstamp.consumers WHERE name = $1 AND key_definition = $2 FOR SHARE) AS consumer,
+             unnest($3::bytea[], $4::bytea[], $5::text[]) AS asked (effect, key, provider_key)
+        ORDER BY effect
         ON CONFLICT (effect) DO UPDATE SET token = held.token
         RETURNING open_calls, coalesce(locked_until > clock_timestamp(), false), confirmed, token,
                   extract(epoch FROM clock_timestamp() - coalesce(first_called_at, called_at))::int8,
-                  idempotency_key, (SELECT id FROM handstamp.consumers WHERE name = $2)")
-    .sqlite(
-        "INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
-         SELECT $1, id, $3, $4 FROM handstamp.consumers WHERE name = $2 AND key_definition = $5
-         ON CONFLICT (effect) DO UPDATE SET token = held.token
-         RETURNING open_calls, coalesce(locked_until > {clock}, 0), confirmed, token,
-                   unixepoch() - coalesce(first_called_at, called_at) / 1000, idempotency_key,
-                   (SELECT id FROM handstamp.consumers WHERE name = $2)",
-    )
-    .bind(effect.as_slice())
-    .bind(request.consumer)
-    .bind(request.key)
-    .bind(provider_key(request.idempotency_key))
-    .bind(request.key_definition)
-    .fetch_optional(connection)
-    .timed::<DB>(step)
+                  idempotency_key, (SELECT id FROM handstamp.consumers WHERE name = $1), effect,
+                  (SELECT set_config('enable_seqscan', 'off', true) || set_config('jit', 'off', true))")
+    .bind(terms.consumer)
+    .bind(terms.key_definition)
+    .bind_list(&effects)
+    .bind_list(requests.iter().map(|request| &*request.key).collect::<Vec<_>>())
+    .bind_list(requests.iter().map(|request| provider_key(&request.idempotency_key)).collect::<Vec<_>>())
+    .fetch_all(connection)
+    .timed::<DB>(STEP)
     .await?;
-    let Some(LockedLease { consumer, calls, token, idempotency_key }) = locked else {
-        transaction.rollback().await.map_err(failed)?;
-        return Ok(None);
-    };
-    // The previous holder may have applied the message since this worker checked. The lease row is then gone and the
-    // key is in the inbox.
-    let is_applied = if calls.open == 0 && !calls.confirmed {
-        keys::is_committed::<DB>(connection, consumer, request.key).timed::<DB>(step).await?
-    } else {
-        // Waiting for the holder's claim would deadlock, because it then deletes the lease row.
-        keys::processed_at::<DB>(connection, consumer, request.key).timed::<DB>(step).await?.is_some()
-    };
-    if is_applied {
-        transaction.rollback().await.map_err(failed)?;
-        return Ok(None);
-    }
+    let mut locked: HashMap<_, _> = locked.into_iter().map(|lease| (lease.effect.clone(), lease)).collect();
+    Ok(effects.iter().map_while(|effect| locked.remove(effect)).collect())
+}
+
+/// Decides on one call, and takes its units and its permit. Returns `None` if it was cancelled.
+async fn decide<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    terms: &CallTerms<'_>,
+    request: &CallLeaseRequest,
+    locked: &LockedLease,
+    since: Instant,
+) -> Result<Option<CallLeaseResult>, Failure> {
+    let &LockedLease { consumer, calls, token, .. } = locked;
     // An operator's decision covers only the calls made before it.
-    let decided = match request.letter.filter(|_| calls.open > 0) {
-        Some(letter) => {
-            sql("
-                SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d, handstamp.leases l
-                               WHERE d.id = $1 AND l.effect = $2 AND d.asked_at > l.called_at)")
-            .bind(letter)
-            .bind(effect.as_slice())
-            .fetch_one(connection)
-            .timed::<DB>(step)
-            .await?
-        }
-        None => false,
-    };
-    let decision = calls.evaluate(request.on_unknown, decided);
-    let is_unit_busy =
-        decision == CallDecision::Make && !enter_units::<DB>(connection, consumer, &effect, request).await?;
+    let is_requested = calls.open > 0
+        && sql("
+            SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d, handstamp.leases l
+                           WHERE d.id = $1 AND l.effect = $2 AND d.asked_at > l.called_at)")
+        .bind(request.row)
+        .bind(&*locked.effect)
+        .fetch_one(connection)
+        .timed::<DB>(STEP)
+        .await?;
+    let decision = calls.evaluate(terms.on_unknown, is_requested);
+    let is_unit_busy = decision == CallDecision::Make
+        && !enter_units::<DB>(connection, terms, locked, request.units).await?;
     // A call that will not start must use up neither a permit nor an operator's decision.
-    if request.is_cancelled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
-        transaction.rollback().await.map_err(failed)?;
-        return Err(Failure::cancelled(CancelCause::Interrupted, "the job was cancelled before its call"));
+    if request.is_cancelled.load(Ordering::Relaxed) {
+        return Ok(None);
     }
     let mut rate = None;
-    if let Some(limit) = request.rate_limit.filter(|_| decision == CallDecision::Make && !is_unit_busy) {
-        rate = Some(rate_limits::take_permit::<DB>(connection, consumer, limit).timed::<DB>(step).await?);
+    if let Some(limit) = terms.rate_limit.filter(|_| decision == CallDecision::Make && !is_unit_busy) {
+        rate = Some(rate_limits::take_permit::<DB>(connection, consumer, limit).timed::<DB>(STEP).await?);
     }
     let is_early = rate.is_some_and(|rate| rate.permit.is_none());
     let decision = if is_unit_busy || is_early { CallDecision::Wait } else { decision };
-    let token = match decision {
-        CallDecision::Wait | CallDecision::Park => None,
-        CallDecision::Skip => Some(token),
-        CallDecision::Make => Some(begin_call::<DB>(connection, &effect, request.duration).await?),
-    };
-    if is_early {
-        transaction.rollback().await.map_err(failed)?;
-    } else {
-        transaction.commit().await?;
-    }
+    let lease = Lease { effect: effect(&request.idempotency_key), token };
     Ok(Some(CallLeaseResult {
-        idempotency_key,
+        idempotency_key: locked.idempotency_key.clone(),
         decision,
-        lease: token.map(|token| Lease { effect, token }),
+        lease: matches!(decision, CallDecision::Make | CallDecision::Skip).then_some(lease),
         open: calls.open,
         is_unit_busy,
         rate,
         since,
     }))
-}
-
-/// Locks a call's waiting row, and returns whether it is open. An operator's drop either precedes this, or sees the call.
-async fn lock_letter<DB: TransactionStore>(
-    connection: &mut DB::Connection,
-    letter: i64,
-    key: &[u8],
-) -> sqlx::Result<bool> {
-    let row: Option<(bool, Option<Vec<u8>>)> =
-        sql("SELECT is_open, stored_key FROM handstamp.lock_letter($1)")
-            .sqlite("SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = $1")
-            .bind(letter)
-            .fetch_optional(connection)
-            .await?;
-    let Some((true, event_key)) = row else { return Ok(false) };
-    // A drop finds the call by this key, but a job is stored under its id, whatever its handler's `key` reads.
-    if event_key.as_deref() != Some(key) {
-        transitions::set_event_key::<DB>(connection, letter, key).await?;
-    }
-    Ok(true)
 }
 
 /// How long a waiting retry keeps live calls out of its unit. It asks again within half of that.
@@ -222,17 +294,15 @@ const RESERVATION: Duration = Duration::from_secs(1);
 /// Returns whether a call may begin in its units. A call outlasts any transaction, so its lease holds them.
 async fn enter_units<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    consumer: ConsumerId,
-    effect: &[u8],
-    request: &CallLeaseRequest<'_>,
+    terms: &CallTerms<'_>,
+    locked: &LockedLease,
+    units: UnitLocks,
 ) -> Result<bool, Failure> {
-    let CallLeaseRequest { units, .. } = *request;
     if units.slots == 0 {
         return Ok(true);
     }
-    let step = "acquiring a lease";
     if let UnitWait::TimedOut(_) =
-        DB::lock_units(connection, request.consumer, units, RESERVATION / 2).timed::<DB>(step).await?
+        DB::lock_units(connection, terms.consumer, units, RESERVATION / 2).timed::<DB>(STEP).await?
     {
         return Ok(false);
     }
@@ -242,34 +312,29 @@ async fn enter_units<DB: TransactionStore>(
                              WHERE consumer = $1 AND effect <> $2 AND units & $3 <> 0 AND ($4 OR is_exclusive)
                                AND (locked_until > {clock} OR NOT $4 AND reserved_until > {clock})) AS is_busy) AS others
         WHERE effect = $2 RETURNING NOT is_busy")
-    .bind(consumer.0).bind(effect).bind(units.slots.cast_signed()).bind(units.is_exclusive).bind(milliseconds(RESERVATION))
-    .fetch_one(connection).timed::<DB>(step).await
+    .bind(locked.consumer.0).bind(&*locked.effect).bind(units.slots.cast_signed()).bind(units.is_exclusive).bind(milliseconds(RESERVATION))
+    .fetch_one(connection).timed::<DB>(STEP).await
 }
 
-/// Records the start of a call and returns the new token.
-async fn begin_call<DB: TransactionStore>(
+/// Records the start of the `begun` calls, and returns their new tokens. Deletes the `unused` rows that record no call.
+async fn record<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    effect: &[u8],
+    begun: Vec<&[u8]>,
+    unused: Vec<&[u8]>,
     duration: Duration,
-) -> Result<i64, Failure> {
+) -> Result<Vec<(Vec<u8>, i64)>, Failure> {
     // The row may have been deleted and recreated, so a counter alone could repeat a frozen worker's token.
     sql("
+        WITH unused AS (DELETE FROM handstamp.leases WHERE effect = ANY ($2) AND open_calls = 0 AND NOT confirmed)
         UPDATE handstamp.leases
-        SET token = GREATEST(token + 1, (extract(epoch FROM clock_timestamp()) * 1000000)::int8),
-            open_calls = open_calls + 1, dropped = false, called_at = clock_timestamp(),
+        SET token = GREATEST(token + 1, {micros {clock}}), open_calls = open_calls + 1, dropped = false, called_at = {clock},
             first_called_at = CASE WHEN open_calls > 0 THEN coalesce(first_called_at, called_at) END,
-            locked_until = clock_timestamp() + $2 * interval '1 ms'
-        WHERE effect = $1 RETURNING token")
-    .sqlite(
-        "UPDATE handstamp.leases
-         SET token = token + 1, open_calls = open_calls + 1, dropped = 0, called_at = {clock},
-             first_called_at = CASE WHEN open_calls > 0 THEN coalesce(first_called_at, called_at) END,
-             locked_until = {clock} + $2
-         WHERE effect = $1 RETURNING token",
-    )
-    .bind(effect)
+            locked_until = {clock + $3}
+        WHERE effect = ANY ($1) RETURNING effect, token")
+    .bind_list(begun)
+    .bind_list(unused)
     .bind(milliseconds(duration))
-    .fetch_one(connection)
-    .timed::<DB>("acquiring a lease")
+    .fetch_all(connection)
+    .timed::<DB>(STEP)
     .await
 }

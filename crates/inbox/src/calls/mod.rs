@@ -1,4 +1,4 @@
-//! Leases for external calls, which `apply/leased.rs` makes. A call is *open* while it runs or may have taken effect.
+//! Leases for external calls, which `apply/leased` makes. A call is *open* while it runs or may have taken effect.
 //!
 //! # Invariants
 //!
@@ -12,8 +12,10 @@
 //!    Exercised by `a_message_applied_after_its_check_causes_no_call`.
 //! 5. **An open call is repeated only if the handler's options or an operator allow it**, because it could act twice. Checked
 //!    by `c29_an_unknown_outcome_without_a_key_needs_an_operator`.
+//! 6. **A worker withdraws a call that it has recorded but will not start**, or its outcome would count as unknown. Checked by
+//!    `a_lost_commit_repeats_no_call_and_leaves_none_unknown`.
 //!
-//! The tests are in `tests/suites/transaction/postgres/leases.rs`.
+//! The tests are in `leases.rs` and `call_groups.rs` of `tests/suites/transaction/postgres`.
 
 mod begin;
 mod open;
@@ -25,7 +27,7 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
-pub use self::begin::{CallLeaseRequest, CallLeaseResult, take};
+pub use self::begin::{CallLeaseRequest, CallLeaseResult, CallTerms, take, withdraw};
 pub use self::open::{AbandonedCall, abandoned, confirm_call};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
 use crate::db::{Timed as _, sql};
@@ -93,7 +95,7 @@ pub async fn renew<DB: TransactionStore>(
     let mut connection = connections.acquire().await?;
     let held: Result<Vec<(Vec<u8>, i64, bool)>, _> = sql("
         WITH asked AS (
-            SELECT decode(effect, 'hex') AS effect, token FROM unnest($1::text[], $2::int8[]) AS asked (effect, token)
+            SELECT * FROM unnest($1::bytea[], $2::int8[]) AS asked (effect, token)
         ), renewed AS (
             UPDATE handstamp.leases SET locked_until = {clock + $3}
             WHERE effect = ANY (ARRAY(SELECT effect FROM handstamp.leases l JOIN asked USING (effect, token)
@@ -102,12 +104,7 @@ pub async fn renew<DB: TransactionStore>(
         )
         SELECT effect, token, effect IN (SELECT effect FROM renewed) FROM handstamp.leases JOIN asked USING (effect, token)
         WHERE locked_until IS NOT NULL")
-    .sqlite(
-        "UPDATE handstamp.leases SET locked_until = {clock + $3}
-         WHERE (lower(hex(effect)), token) IN (SELECT value, $2 ->> key FROM json_each($1)) AND locked_until IS NOT NULL
-         RETURNING effect, token, true",
-    )
-    .bind_list(leases.iter().map(|lease| hex::encode(lease.effect)).collect::<Vec<_>>())
+    .bind_list(leases.iter().map(|lease| &lease.effect[..]).collect::<Vec<_>>())
     .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
     .bind(milliseconds(duration))
     .fetch_all(&mut **connection)
@@ -159,23 +156,22 @@ pub async fn finish<DB: TransactionStore>(
     connections: &Connections<DB>,
     lease: Lease,
 ) -> Result<(), Failure> {
-    update(connections, lease, &[DELETE]).await
+    update(connections, lease, &["DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2"]).await
 }
 
-const DELETE: &str = "DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2";
-
-/// Deletes a lease. Returns `false` if another worker has taken it.
+/// Deletes leases. Returns `false` if another worker has taken one, and the caller must then roll back.
 pub(crate) async fn delete<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    lease: Lease,
+    leases: &[Lease],
 ) -> Result<bool, Failure> {
-    let deleted = sql(DELETE)
-        .bind(lease.effect.as_slice())
-        .bind(lease.token)
+    let deleted = sql("
+        DELETE FROM handstamp.leases WHERE effect = ANY ($1) AND (effect, token) IN (SELECT * FROM unnest($1, $2::int8[]))")
+        .bind_list(leases.iter().map(|lease| &lease.effect[..]).collect::<Vec<_>>())
+        .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
         .execute(connection)
         .timed::<DB>("releasing a lease")
         .await?;
-    Ok(deleted == 1)
+    Ok(deleted == leases.len() as u64)
 }
 
 fn milliseconds(duration: Duration) -> i64 {

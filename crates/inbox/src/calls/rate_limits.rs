@@ -16,10 +16,6 @@ pub(super) async fn take_permit<DB: TransactionStore>(
         INSERT INTO handstamp.rate_limits AS known (consumer, last_micros) VALUES ($1, 0)
         ON CONFLICT (consumer) DO UPDATE SET last_micros = known.last_micros
         RETURNING last_micros, {micros {clock}}, set_config('idle_in_transaction_session_timeout', '2s', true)")
-    .sqlite(
-        "INSERT INTO handstamp.rate_limits AS known (consumer, last_micros) VALUES ($1, 0)
-         ON CONFLICT (consumer) DO UPDATE SET last_micros = known.last_micros RETURNING last_micros, {clock} * 1000",
-    )
     .bind(consumer.0)
     .fetch_one(connection)
     .await?;

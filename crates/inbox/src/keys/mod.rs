@@ -89,29 +89,36 @@ pub(crate) async fn is_blocked<DB: Dialect>(
     Ok(found.is_some())
 }
 
-/// Returns whether a key is in the inbox, or committed and about to appear there. May wait for an open claim.
-pub(crate) async fn is_committed<DB: Dialect>(
+/// Returns for each key whether it is in the inbox. For a key with `true`, it may wait for a claim that has committed and is
+/// about to appear there. Needs PostgreSQL.
+pub(crate) async fn are_committed<DB: Dialect>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    key: &[u8],
-) -> sqlx::Result<bool> {
-    let (is_visible, is_citus): (bool, bool) = sql("
-        SELECT count(*) > 0, to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
-        FROM (SELECT at FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+    keys: Vec<(&[u8], bool)>,
+) -> sqlx::Result<Vec<bool>> {
+    let (visible, is_citus): (String, bool) = sql("
+        SELECT coalesce(string_agg(encode(key, 'hex'), ' '), ''), to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
+        FROM (SELECT key FROM handstamp.inbox WHERE consumer = $1 AND key = ANY ($2)
               UNION ALL
-              SELECT at FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2) AS claims")
-    .sqlite("SELECT count(*) > 0, false FROM handstamp.inbox WHERE consumer = $1 AND key = $2")
+              SELECT key FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = ANY ($2)) AS claims")
     .bind(consumer.0)
-    .bind(key)
+    .bind_list(keys.iter().map(|(key, _)| *key).collect::<Vec<_>>())
     .fetch_one(connection)
     .await?;
-    if is_visible || !is_citus {
-        return Ok(is_visible);
+    let visible: Vec<_> = visible.split_whitespace().flat_map(hex::decode).collect();
+    let mut committed = Vec::new();
+    for (key, may_wait) in keys {
+        let mut is_committed = visible.iter().any(|visible| visible == key);
+        if is_citus && may_wait && !is_committed {
+            // A Citus node commits after the coordinator, much later if it crashes. Only an insert waits for that.
+            let mut savepoint = sqlx::Connection::begin(&mut *connection).await?;
+            let insert = sql(
+                "INSERT INTO handstamp.inbox (at, consumer, key) VALUES (0, $1, $2) ON CONFLICT DO NOTHING",
+            );
+            is_committed = insert.bind(consumer.0).bind(key).execute(&mut *savepoint).await? == 0;
+            savepoint.rollback().await?;
+        }
+        committed.push(is_committed);
     }
-    // A Citus node commits after the coordinator, much later if it crashes. Only an insert waits for that.
-    let mut savepoint = sqlx::Connection::begin(connection).await?;
-    let insert =
-        sql("INSERT INTO handstamp.inbox (at, consumer, key) VALUES (0, $1, $2) ON CONFLICT DO NOTHING");
-    let inserted = insert.bind(consumer.0).bind(key).execute(&mut *savepoint).await?;
-    savepoint.rollback().await.map(|()| inserted == 0)
+    Ok(committed)
 }

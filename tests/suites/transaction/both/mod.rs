@@ -4,7 +4,6 @@ mod application;
 mod batches;
 mod blocked;
 mod bulk;
-mod calls;
 mod collisions;
 mod delivery;
 mod dispatch;

@@ -1,6 +1,5 @@
 use handstamp::{Disposition, FailureKind, Message, MessageBuilder, Position, apply};
 use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
-use handstamp_inbox::calls;
 use handstamp_inbox::dead_letters::copies::Uncopied;
 use handstamp_inbox::dead_letters::replays;
 use handstamp_inbox::failure::Reason;
@@ -273,28 +272,6 @@ async fn park(database: &Database<Store>, reason: Reason, payload: &'static str)
     let id = waiting::park::<Store>(&mut transaction, &letter).await.unwrap();
     transaction.commit().await.unwrap();
     id
-}
-
-#[tokio::test]
-async fn a_dropped_dead_letter_gets_no_lease() {
-    let database = new_database().await;
-    let letter = park(&database, Reason::Failed, "a").await;
-    let consumer = Consumer::of::<Credits>(&());
-    let request = calls::CallLeaseRequest {
-        consumer: consumer.name(),
-        key_definition: consumer.registration(None, &[]).key_definition,
-        key: b"a",
-        idempotency_key: "a",
-        duration: std::time::Duration::ZERO,
-        on_unknown: handstamp_flow::OnUnknown::Retry,
-        letter,
-        units: handstamp_flow::waiting::UnitLocks::default(),
-        rate_limit: None,
-        is_cancelled: None,
-    };
-    assert!(calls::take(&Connections::of(&database.pool), &request).await.unwrap().is_some());
-    replays::drop_letters(&database.pool, &dead_letters::Selection::default()).await.unwrap();
-    assert!(calls::take(&Connections::of(&database.pool), &request).await.unwrap().is_none());
 }
 
 #[tokio::test]

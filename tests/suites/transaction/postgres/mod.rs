@@ -7,6 +7,8 @@ use crate::messages::event_header;
 
 #[path = "../both/mod.rs"]
 mod both;
+mod call_groups;
+mod calls;
 mod campaigns;
 mod classification;
 mod connection_reuse;

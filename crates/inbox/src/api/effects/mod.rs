@@ -29,7 +29,7 @@ pub trait EffectsStore: Dialect {
     /// Runs the recorded statements in order.
     fn write_effects(
         connection: &mut Self::Connection,
-        effects: &Self::Effects,
+        effects: &[&Self::Effects],
     ) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 

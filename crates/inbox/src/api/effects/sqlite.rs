@@ -15,7 +15,7 @@ impl EffectsStore for Sqlite {
         PendingOutput::default()
     }
 
-    async fn write_effects(_: &mut SqliteConnection, (): &()) -> Result<(), Failure> {
+    async fn write_effects(_: &mut SqliteConnection, _: &[&()]) -> Result<(), Failure> {
         Ok(())
     }
 }

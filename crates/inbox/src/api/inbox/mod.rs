@@ -11,12 +11,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::{Instrument as _, Span};
 
 use self::id_seed::IdSeed;
 use super::Store;
 #[cfg(feature = "postgres")]
 use super::effects::Call;
-use super::follow_up::RecordedStep;
 use super::request::Identity;
 use crate::calls::{self, Lease};
 use crate::consumers::pruning;
@@ -64,8 +64,9 @@ pub struct Inbox<DB: Store> {
     effects: DB::Effects,
     /// The number of events published or enqueued for the current message.
     published: u32,
-    /// Recorded events with their ids. They are written after the recorded statements, whose locks order them.
-    unwritten: Vec<(RecordedStep, Option<uuid::Uuid>)>,
+    /// Recorded events, by the span whose trace they continue. They are written after the recorded statements, whose locks
+    /// order them.
+    unwritten: Vec<(Span, output::Steps)>,
     /// The current message's headers that `forward` names.
     forwarded: Vec<(&'static str, Vec<u8>)>,
     id_seed: IdSeed,
@@ -257,12 +258,12 @@ impl<DB: Store> Inbox<DB> {
         DB::discard_call(&mut self.effects);
     }
 
-    /// Deletes the lease of the handler's call in this transaction.
+    /// Deletes the leases of the handler's calls in this transaction.
     ///
     /// # Errors
-    /// `Cancelled` if another process has taken it.
-    pub(crate) async fn finish_call(&mut self, lease: Lease) -> Result<(), Failure> {
-        if calls::delete::<DB>(self.transaction.connection(), lease).await? {
+    /// `Cancelled` if another process has taken one.
+    pub(crate) async fn finish_calls(&mut self, leases: &[Lease]) -> Result<(), Failure> {
+        if calls::delete::<DB>(self.transaction.connection(), leases).await? {
             return Ok(());
         }
         let text = "the lease expired and another process took over the call; this attempt was rolled back";
@@ -271,11 +272,14 @@ impl<DB: Store> Inbox<DB> {
 
     /// Runs the recorded statements, then writes the recorded events. `before` holds the statements if
     /// the handler ran before this transaction began.
-    pub(crate) async fn write(&mut self, before: Option<&DB::Effects>) -> Result<(), Failure> {
+    pub(crate) async fn write(&mut self, before: &[&DB::Effects]) -> Result<(), Failure> {
         let effects = std::mem::take(&mut self.effects);
         let events = std::mem::take(&mut self.unwritten);
-        DB::write_effects(self.transaction.connection(), before.unwrap_or(&effects)).await?;
-        if events.is_empty() { Ok(()) } else { Box::pin(self.write_steps(events)).await }
+        DB::write_effects(self.transaction.connection(), &[before, &[&effects]].concat()).await?;
+        for (span, steps) in events {
+            Box::pin(self.write_steps(steps)).instrument(span).await?;
+        }
+        Ok(())
     }
 
     /// Classifies the failure of a handler that failed or was cancelled.

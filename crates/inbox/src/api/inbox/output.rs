@@ -19,6 +19,9 @@ use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::Record;
 
+/// Recorded steps with their derived ids.
+pub(super) type Steps = Vec<(RecordedStep, Option<Uuid>)>;
+
 impl<DB: Store> Inbox<DB> {
     /// Publishes an event if and only if the transaction commits. Returns the event's id.
     ///
@@ -202,16 +205,16 @@ impl<DB: Store> Inbox<DB> {
                 step = RecordedStep::write(follow_up.inherit(&self.forwarded));
                 self.published = self.published.saturating_add(1);
             }
-            self.unwritten.push((step, id));
+            match (self.unwritten.last_mut(), tracing::Span::current()) {
+                (Some((last, steps)), span) if last.id() == span.id() => steps.push((step, id)),
+                (_, span) => self.unwritten.push((span, vec![(step, id)])),
+            }
         }
         Ok(())
     }
 
     /// Writes what handlers have recorded. Jobs are submitted together, because no other step depends on them.
-    pub(super) async fn write_steps(
-        &mut self,
-        steps: Vec<(RecordedStep, Option<Uuid>)>,
-    ) -> Result<(), Failure> {
+    pub(super) async fn write_steps(&mut self, steps: Steps) -> Result<(), Failure> {
         let mut jobs = Vec::new();
         for (step, id) in steps {
             match step.into_job() {

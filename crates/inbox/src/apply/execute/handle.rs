@@ -1,13 +1,14 @@
 //! The executor's steps that call the handler.
 
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
 use super::savepoint::Savepoints;
 use super::{Executor, out_of_order};
 use crate::api::spec::Input;
 use crate::api::{Inbox, Store};
 use crate::apply::call::{HandlerStep, Work};
-use crate::apply::context::CallPhase;
+use crate::apply::context::{CallPhase, MadeCall};
 use crate::failure::{CancelCause, Failure};
 use handstamp_flow::{Step, StepResult, TransactionMachine};
 
@@ -28,13 +29,12 @@ impl<DB: Store> Executor<'_, DB> {
             Step::Call(index) if self.shares_savepoint(index, machine) => {
                 Box::pin(self.call_in_savepoint(index, machine, inbox)).await
             }
-            Step::Call(index) => self.call(index, inbox).await,
+            Step::Call(index) => self.call(index, machine, inbox).await,
             Step::CallTogether => self.call_together(machine, inbox).await,
             _ => {
-                let before =
-                    if let CallPhase::Made { effects, .. } = &*self.phase { Some(effects) } else { None };
+                let before: Vec<_> = handled_calls(self.phase, machine).map(|call| &call.effects).collect();
                 let work =
-                    Work { handler: self.handler, step: HandlerStep::Write(before), has_savepoint: false };
+                    Work { handler: self.handler, step: HandlerStep::Write(&before), has_savepoint: false };
                 let written = work.run(None, inbox, self.cancel.as_mut()).await;
                 self.answer(written)
             }
@@ -47,23 +47,33 @@ impl<DB: Store> Executor<'_, DB> {
         }
     }
 
-    async fn call(&mut self, index: usize, inbox: &mut Inbox<DB>) -> StepResult {
+    async fn call(
+        &mut self,
+        index: usize,
+        machine: &TransactionMachine,
+        inbox: &mut Inbox<DB>,
+    ) -> StepResult {
         self.at = index;
-        match self.phase {
+        match &*self.phase {
             CallPhase::None => {}
-            CallPhase::Made { lease, output, .. } => {
+            CallPhase::Made(calls) => {
                 let key = self.members.get(index).and_then(|decoded| decoded.key.clone());
                 let Some(key) = key else { return self.failed(out_of_order()) };
                 inbox.select_message(key);
                 inbox.inherit(&self.handler.spec, self.members[index].message);
-                let finished = match inbox.finish_call(*lease).await {
-                    Ok(()) => inbox.write_pending(output).await,
-                    Err(failure) => Err(failure),
-                };
-                return self.answer(finished);
+                if !(0..index).any(|earlier| machine.is_handled(earlier)) {
+                    let leases: Vec<_> = handled_calls(self.phase, machine).map(|call| call.lease).collect();
+                    if let Err(failure) = inbox.finish_calls(&leases).await {
+                        return self.failed(failure);
+                    }
+                }
+                let MadeCall { output, span, .. } = &*calls[index];
+                let written = inbox.write_pending(output).instrument(span.clone()).await;
+                return self.answer(written);
             }
-            CallPhase::Before | CallPhase::Due => {
-                *self.phase = CallPhase::Due;
+            CallPhase::Before { .. } => {
+                let due = (0..self.members.len()).map(|index| machine.is_handled(index)).collect();
+                *self.phase = CallPhase::Before { due };
                 let text = "the external call must run before the transaction";
                 return self.failed(Failure::cancelled(CancelCause::CallDue, text));
             }
@@ -109,4 +119,13 @@ impl<DB: Store> Executor<'_, DB> {
         };
         work.run(Some(self.members[self.at].message), inbox, self.cancel.as_mut()).await
     }
+}
+
+/// Returns the completed calls whose messages are still new.
+fn handled_calls<'a, DB: Store>(
+    phase: &'a CallPhase<DB>,
+    machine: &TransactionMachine,
+) -> impl Iterator<Item = &'a MadeCall<DB>> {
+    let calls = if let CallPhase::Made(calls) = phase { &calls[..] } else { &[] };
+    (0..).zip(calls).filter(|(index, _)| machine.is_handled(*index)).map(|(_, call)| &**call)
 }

@@ -40,7 +40,7 @@ impl<DB: Store> Executor<'_, DB> {
         let batch = self.context.batch;
         if let Some(waiting) = batch.waiting() {
             // A call that was made is recorded, even if its replay was cancelled meanwhile.
-            if !matches!(self.phase, CallPhase::Made { .. }) {
+            if !matches!(self.phase, CallPhase::Made(_)) {
                 waiting.check::<DB>(connection, consumer, batch.run_mode()).await?;
             }
             if claim.uses_snapshot {

@@ -47,7 +47,7 @@ pub(super) async fn execute_once<DB: Store>(
         start,
         batch,
         // After an external call, its lease holds the units.
-        units: if matches!(phase, CallPhase::Made { .. }) {
+        units: if matches!(phase, CallPhase::Made(_)) {
             BatchUnits::default()
         } else {
             BatchUnits::of(spec, batch, messages).recalling_overtaken(

@@ -22,7 +22,7 @@ const MAX_STATEMENTS: usize = 16;
 /// block fetches each row and runs the statement that it belongs to. Statements appear in the block as the handler
 /// wrote them, so each is planned once.
 pub(super) struct Block<'a> {
-    recorded: &'a [Effect],
+    recorded: Vec<&'a Effect>,
     distinct: Vec<Distinct<'a>>,
     /// The index into `distinct` of each recorded statement.
     which: Vec<usize>,
@@ -36,11 +36,11 @@ struct Distinct<'a> {
 
 impl<'a> Block<'a> {
     /// Builds a block, or returns `None` if the statements cannot be combined.
-    pub(super) fn of(recorded: &'a [Effect]) -> Option<Self> {
+    pub(super) fn of(recorded: Vec<&'a Effect>) -> Option<Self> {
         let mut known: HashMap<(&str, TypeId, Option<u64>), usize> = HashMap::new();
         let mut distinct: Vec<Distinct<'a>> = Vec::new();
         let mut which = Vec::with_capacity(recorded.len());
-        for effect in recorded {
+        for &effect in &recorded {
             let same = (effect.sql(), effect.arguments.as_any().type_id(), effect.rows);
             let index = match known.get(&same) {
                 Some(&index) => index,
@@ -156,7 +156,7 @@ mod tests {
         effects.execute("UPDATE a SET b = b + $1 WHERE id = $2 -- no $3", (1_i64, 2_i64)).expect_rows(1);
         effects.execute("SELECT credit($1)", ("$handstamp$".to_owned(),));
         effects.execute("UPDATE a SET b = b + $1 WHERE id = $2 -- no $3", (3_i64, 4_i64)).expect_rows(1);
-        let block = Block::of(effects.recorded()).expect("they go together");
+        let block = Block::of(effects.recorded().iter().collect()).expect("they go together");
         assert_eq!(block.which, [0, 1, 0]);
         expect![[r"
             DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT unnest($1) AS statement, unnest($2) AS s0_1, unnest($3) AS s0_2, unnest($4) AS s1_1
@@ -180,7 +180,7 @@ mod tests {
     fn dollar_quote_does_not_occur_in_the_block() {
         let mut effects = Effects::new();
         effects.execute("INSERT INTO a VALUES ($$ $handstamp$ $$)", ());
-        let block = Block::of(effects.recorded()).expect("it can go with others");
+        let block = Block::of(effects.recorded().iter().collect()).expect("it can go with others");
         assert!(block.block().starts_with("DO $_handstamp$"));
     }
 
@@ -189,7 +189,7 @@ mod tests {
         let mut effects = Effects::new();
         effects.execute("DELETE FROM a WHERE b = $1", (1_i64,));
         effects.execute("DELETE FROM a WHERE b = $1", (1_i32,));
-        assert_eq!(Block::of(effects.recorded()).expect("they go together").which, [0, 1]);
+        assert_eq!(Block::of(effects.recorded().iter().collect()).expect("they go together").which, [0, 1]);
     }
 
     #[test]
@@ -198,6 +198,6 @@ mod tests {
         for number in 0..=MAX_STATEMENTS {
             effects.execute(AssertSqlSafe(format!("DELETE FROM t{number}")), ());
         }
-        assert!(Block::of(effects.recorded()).is_none());
+        assert!(Block::of(effects.recorded().iter().collect()).is_none());
     }
 }

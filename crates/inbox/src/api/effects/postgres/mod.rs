@@ -247,10 +247,10 @@ impl EffectsStore for Postgres {
         std::mem::take(&mut effects.output)
     }
 
-    async fn write_effects(connection: &mut PgConnection, effects: &Effects) -> Result<(), Failure> {
-        let recorded = &effects.recorded[..];
+    async fn write_effects(connection: &mut PgConnection, effects: &[&Effects]) -> Result<(), Failure> {
+        let recorded: Vec<_> = effects.iter().flat_map(|effects| &effects.recorded).collect();
         if recorded.len() > FEW
-            && let Some(block) = Block::of(recorded)
+            && let Some(block) = Block::of(recorded.clone())
         {
             return block.run(connection).await;
         }

@@ -3,7 +3,13 @@
 //! The call runs outside any transaction, under a lease that excludes other processes. The inbox transaction then
 //! writes the effects that the handler recorded.
 
+mod call;
+mod groups;
+mod renewals;
+mod steps;
+
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -11,28 +17,34 @@ use futures_util::FutureExt as _;
 use futures_util::future::maybe_done;
 use tokio::time::{Instant, sleep};
 
-use super::call::{Cancel, cancelled, caught, limited};
-use super::context::CallPhase;
+use self::call::Leased;
+pub(super) use self::renewals::Renewals;
+pub(super) use self::steps::CallGroups;
+use super::call::{Cancel, cancelled, caught};
+use super::context::{CallPhase, MadeCall};
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::units::BatchUnits;
 use super::{Batch, BatchDone, BatchFailure, BatchRow, Task, slot};
 use crate::api::Store;
 use crate::api::effects::Call;
-use crate::api::spec::{Input, Target};
-use crate::calls::{self, CallLeaseRequest, CallLeaseResult, Lease};
+use crate::api::spec::Input;
+use crate::calls::{self, CallLeaseRequest, CallLeaseResult, CallTerms, Lease};
 use crate::failure::{CancelCause, Failure, FailureKind, Reason, report};
 use crate::transaction::Connections;
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
-use handstamp_flow::{CallDecision, Disposition, OnUnknown, outage_delay};
+use handstamp_flow::{CallDecision, Disposition, outage_delay};
 
 /// How long a cancelled batch may still take to record a call that has succeeded.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
 /// How long a cancelled batch may take in all. Its lease then expires on its own.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs one message. Returns `None` if the consumer is not registered.
+/// A message's result, which is `None` if the consumer is not registered.
+type Ended = Result<Option<BatchDone>, BatchFailure>;
+
+/// Runs one message.
 pub(super) async fn run<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
@@ -40,8 +52,8 @@ pub(super) async fn run<DB: Store>(
     batch: &Batch,
     duration: Duration,
     cancel: Cancel<'_>,
-) -> Result<Option<BatchDone>, BatchFailure> {
-    let (cancel, is_cancelled) = (cancel.shared(), &AtomicBool::new(false));
+) -> Ended {
+    let (cancel, is_cancelled) = (cancel.shared(), &Arc::new(AtomicBool::new(false)));
     let own_cancel = pin!(maybe_done(cancel.clone()));
     let abandoned = async {
         cancel.await;
@@ -56,27 +68,21 @@ pub(super) async fn run<DB: Store>(
     }
 }
 
-async fn check_and_call<DB: Store>(
-    call_batch: &CallBatch<'_, DB>,
-    mut cancel: Cancel<'_>,
-) -> Result<Option<BatchDone>, BatchFailure> {
+async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: Cancel<'_>) -> Ended {
     let CallBatch { handler, connections, message, batch, .. } = *call_batch;
-    let (messages, mut phase) = ([message], CallPhase::Before);
-    let checked = slot::execute(handler, connections, &messages, batch, cancel.as_mut(), &mut phase).await;
+    let checked = call_batch.execute(None, cancel.as_mut()).await;
     // Only a new message needs the call. Any other outcome is final.
-    if !matches!(phase, CallPhase::Due) {
-        return checked;
+    if !checked.is_due {
+        return checked.ended;
     }
     let DecodedMessage { key: Some(key), stored: Some(stored), each: Some(_), .. } =
         DecodedMessage::of(&handler.spec, message, batch)
     else {
-        return checked;
+        return checked.ended;
     };
-    match call_batch.call(&key, &stored, cancel.as_mut()).await.map_err(BatchFailure::elsewhere)? {
+    match call_batch.call(&key, stored, cancel.as_mut()).await.map_err(BatchFailure::elsewhere)? {
         CallOutcome::Made(lease, effects) => call_batch.write_effects(lease, effects, cancel).await,
-        CallOutcome::AlreadyApplied => {
-            slot::execute(handler, connections, &messages, batch, cancel, &mut CallPhase::Before).await
-        }
+        CallOutcome::AlreadyApplied => call_batch.execute(None, cancel).await.ended,
         CallOutcome::UnitBusy => Err(BatchFailure::waiting()),
         CallOutcome::Park(failure) => park(handler, connections, message, batch, &failure).await,
     }
@@ -100,7 +106,7 @@ struct CallBatch<'a, DB: Store> {
     message: &'a Message,
     batch: &'a Batch,
     duration: Duration,
-    is_cancelled: &'a AtomicBool,
+    is_cancelled: &'a Arc<AtomicBool>,
 }
 
 impl<DB: Store> CallBatch<'_, DB> {
@@ -108,7 +114,7 @@ impl<DB: Store> CallBatch<'_, DB> {
     async fn call(
         &self,
         key: &Key,
-        stored_key: &[u8],
+        stored_key: Vec<u8>,
         cancel: Cancel<'_>,
     ) -> Result<CallOutcome<DB::Effects>, Failure> {
         let Self { handler, connections, message, batch, duration, is_cancelled } = *self;
@@ -116,28 +122,34 @@ impl<DB: Store> CallBatch<'_, DB> {
             let extracted = caught(|| (handler.spec.extract)(message, key));
             extracted.map(Input::One).map_err(|error| Failure::new(FailureKind::Handler, error))
         };
-        let idempotency_key = format!("{}:{key}", handler.spec.consumer);
-        let request = CallLeaseRequest {
+        let terms = CallTerms {
             consumer: handler.spec.consumer,
             key_definition: &handler.key_definition,
-            key: stored_key,
-            idempotency_key: &idempotency_key,
             duration,
             on_unknown: handler.spec.options.on_unknown,
-            letter: batch.letter(),
-            units: BatchUnits::of(&handler.spec, batch, &[message]).locks,
             rate_limit: handler.enforced_gate().and(handler.spec.options.rate_limit),
-            is_cancelled: Some(is_cancelled),
         };
+        let request = Arc::new(CallLeaseRequest {
+            key: stored_key,
+            idempotency_key: format!("{}:{key}", handler.spec.consumer),
+            row: batch.letter(),
+            units: BatchUnits::of(&handler.spec, batch, &[message]).locks,
+            is_cancelled: Arc::clone(is_cancelled),
+            ..CallLeaseRequest::default()
+        });
         let taken = match handler.enforced_gate() {
-            Some(gate) => gate.take(connections, &request).await,
-            None => calls::take(connections, &request).await,
+            Some(gate) => gate.take(|| self.begin(&terms, &request)).await,
+            None => self.begin(&terms, &request).await,
         };
         batch.waiting().into_iter().flat_map(|waiting| &waiting.rows).for_each(BatchRow::leave_place);
         let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy, since, .. }) =
             taken?
         else {
-            return Ok(CallOutcome::AlreadyApplied);
+            return if is_cancelled.load(Ordering::Relaxed) {
+                Err(cancelled())
+            } else {
+                Ok(CallOutcome::AlreadyApplied)
+            };
         };
         match (decision, lease) {
             _ if is_unit_busy => Ok(CallOutcome::UnitBusy),
@@ -159,22 +171,17 @@ impl<DB: Store> CallBatch<'_, DB> {
     }
 
     /// Commits a call's effects and releases its lease. The call cannot be undone, so only the transaction is retried.
-    async fn write_effects(
-        &self,
-        lease: Lease,
-        mut effects: DB::Effects,
-        cancel: Cancel<'_>,
-    ) -> Result<Option<BatchDone>, BatchFailure> {
+    async fn write_effects(&self, lease: Lease, mut effects: DB::Effects, cancel: Cancel<'_>) -> Ended {
         let mut cancel = pin!(maybe_done(async {
             cancel.await;
             sleep(WRITE_GRACE).await;
         }));
         let connections = self.connections;
         let output = DB::take_output(&mut effects);
-        let mut phase = CallPhase::Made { lease, effects, output };
+        let made = Arc::new(MadeCall { lease, effects, output, span: tracing::Span::current() });
         let (mut failures, seed) = (1_u32, uuid::Uuid::now_v7().as_u64_pair().1);
         loop {
-            let result = self.execute_renewing(lease, &mut phase, cancel.as_mut()).await;
+            let result = self.execute_renewing(Arc::clone(&made), cancel.as_mut()).await;
             let is_transient = match &result {
                 Ok(done) => {
                     leave(connections, lease, done.as_ref()).await;
@@ -199,17 +206,11 @@ impl<DB: Store> CallBatch<'_, DB> {
     }
 
     /// Runs the inbox transaction once, and renews the lease meanwhile.
-    async fn execute_renewing(
-        &self,
-        lease: Lease,
-        phase: &mut CallPhase<DB>,
-        cancel: Cancel<'_>,
-    ) -> Result<Option<BatchDone>, BatchFailure> {
-        let Self { handler, connections, message, batch, duration, .. } = *self;
-        let messages = [message];
-        let execute = slot::execute(handler, connections, &messages, batch, cancel, phase);
+    async fn execute_renewing(&self, made: Arc<MadeCall<DB>>, cancel: Cancel<'_>) -> Ended {
+        let (Self { handler, connections, duration, .. }, lease) = (self, made.lease);
+        let execute = async { self.execute(Some(made), cancel).await.ended };
         let mut since = Instant::now();
-        let lost = handler.renewals.until_lost(connections.pool(), lease, duration, &mut since);
+        let lost = handler.renewals.until_lost(connections.pool(), lease, *duration, &mut since);
         let (mut execute, mut lost) = (pin!(execute), pin!(lost));
         tokio::select! {
             biased;
@@ -255,7 +256,7 @@ async fn park<DB: Store>(
     message: &Message,
     batch: &Batch,
     failure: &Failure,
-) -> Result<Option<BatchDone>, BatchFailure> {
+) -> Ended {
     let (reason, error) = (failure.reason().unwrap_or(Reason::Rejected), report(failure));
     if batch.letter().is_some() {
         return Err(BatchFailure::elsewhere(Failure::new(FailureKind::Rejected, error).with_reason(reason)));
@@ -269,104 +270,5 @@ async fn park<DB: Store>(
 fn log_failure(left: Result<(), Failure>) {
     if let Err(error) = left {
         tracing::debug!(%error, "failed to release a lease; it will expire");
-    }
-}
-
-/// An external call, and the lease that makes it exclusive.
-struct Leased<'a, DB: Store> {
-    handler: &'a HandlerInstance<DB>,
-    connections: &'a Connections<DB>,
-    lease: Lease,
-    duration: Duration,
-    /// A lower bound on when the lease was last acquired or renewed.
-    since: Instant,
-    call: Call,
-    is_cancelled: &'a AtomicBool,
-}
-
-impl<DB: Store> Leased<'_, DB> {
-    /// Calls the handler outside any transaction, unless `check` finds that an earlier call took effect. Returns the
-    /// effects recorded by the handler or the check.
-    async fn make(
-        mut self,
-        arguments: impl Fn() -> Result<Input, Failure>,
-        mut cancel: Cancel<'_>,
-    ) -> Result<DB::Effects, Failure> {
-        let code = &self.handler.code;
-        if self.call.may_have_acted {
-            let mut effects = DB::Effects::default();
-            DB::set_call(&mut effects, self.call.clone());
-            let check = async { code.check(arguments()?, &mut effects).await };
-            match self.waiting(check, cancel.as_mut()).await {
-                Ok(Some(true)) => return Ok(effects),
-                Ok(Some(false)) => {
-                    self.call.may_have_acted = false;
-                    log_failure(calls::clear(self.connections, self.lease).await);
-                    // The check has used the permit, and may have taken long.
-                    if let Some(gate) = self.handler.enforced_gate() {
-                        log_failure(calls::release(self.connections, self.lease, false).await);
-                        return Err(gate.refusal());
-                    }
-                }
-                Ok(None) => {}
-                Err(failure) => {
-                    // Only the check ran, so this attempt had no external effect.
-                    log_failure(calls::release(self.connections, self.lease, false).await);
-                    return Err(failure);
-                }
-            }
-        }
-        let mut effects = DB::Effects::default();
-        DB::set_call(&mut effects, self.call.clone());
-        // An interrupted call would need an operator.
-        if self.is_cancelled.load(Ordering::Relaxed) {
-            log_failure(calls::release(self.connections, self.lease, false).await);
-            return Err(cancelled());
-        }
-        let mut is_running = false;
-        let handler = async {
-            is_running = true;
-            let result = code.call(arguments()?, Target::Recording(&mut effects)).await;
-            is_running = false;
-            result
-        };
-        let Err(failure) = self.waiting(handler, cancel).await else { return Ok(effects) };
-        // A returned error means no effect unless it is marked `may_have_acted`. An interrupted call's
-        // outcome is unknown.
-        let may_have_acted = is_running || failure.may_have_acted();
-        if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
-            // Let the lease expire first: an immediate check could miss a request that the provider is
-            // still processing.
-            log_failure(calls::leave_units(self.connections, self.lease).await);
-            return Err(failure);
-        }
-        log_failure(calls::release(self.connections, self.lease, may_have_acted).await);
-        // This may have been its last attempt, and a bulk replay must not include it.
-        let is_unknown = may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Park;
-        Err(if is_unknown { failure.with_reason(Reason::Unknown) } else { failure })
-    }
-
-    /// Runs user code while renewing the lease. Cancels it if the lease is lost.
-    async fn waiting<T>(
-        &mut self,
-        work: impl Future<Output = Result<T, Failure>>,
-        cancel: Cancel<'_>,
-    ) -> Result<T, Failure> {
-        let is_valid = self.since.elapsed() < self.duration;
-        let lost = self.handler.renewals.until_lost(
-            self.connections.pool(),
-            self.lease,
-            self.duration,
-            &mut self.since,
-        );
-        tokio::select! {
-            biased;
-            // Nothing renews the lease between a check and its call.
-            done = limited(&self.handler.spec, work, cancel), if is_valid => done,
-            () = lost => Err(Failure::cancelled(
-                CancelCause::CallElsewhere,
-                "the lease expired before it could be renewed, so another process may be making the external call",
-            )),
-        }
     }
 }

@@ -14,7 +14,7 @@ use crate::api::Store;
 use crate::calls::{self, Lease};
 
 #[derive(Default)]
-pub(super) struct Renewals {
+pub(in crate::apply) struct Renewals {
     waiting: Mutex<Vec<(Lease, oneshot::Sender<Option<bool>>)>>,
     /// Held while a statement runs.
     sending: tokio::sync::Mutex<()>,

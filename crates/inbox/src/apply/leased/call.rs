@@ -1,0 +1,116 @@
+//! Makes one external call under its lease.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::log_failure;
+use crate::api::Store;
+use crate::api::effects::Call;
+use crate::api::spec::{Input, Target};
+use crate::apply::call::{Cancel, cancelled, limited};
+use crate::apply::instance::HandlerInstance;
+use crate::calls::{self, Lease};
+use crate::failure::{CancelCause, Failure, Reason};
+use crate::transaction::Connections;
+use handstamp_flow::OnUnknown;
+
+/// An external call, and the lease that makes it exclusive.
+pub(super) struct Leased<'a, DB: Store> {
+    pub(super) handler: &'a HandlerInstance<DB>,
+    pub(super) connections: &'a Connections<DB>,
+    pub(super) lease: Lease,
+    pub(super) duration: Duration,
+    /// A lower bound on when the lease was last acquired or renewed.
+    pub(super) since: Instant,
+    pub(super) call: Call,
+    pub(super) is_cancelled: &'a AtomicBool,
+}
+
+impl<DB: Store> Leased<'_, DB> {
+    /// Calls the handler outside any transaction, unless `check` finds that an earlier call took effect. Returns the
+    /// effects recorded by the handler or the check.
+    pub(super) async fn make(
+        mut self,
+        arguments: impl Fn() -> Result<Input, Failure>,
+        mut cancel: Cancel<'_>,
+    ) -> Result<DB::Effects, Failure> {
+        let code = &self.handler.code;
+        if self.call.may_have_acted {
+            let mut effects = DB::Effects::default();
+            DB::set_call(&mut effects, self.call.clone());
+            let check = async { code.check(arguments()?, &mut effects).await };
+            match self.waiting(check, cancel.as_mut()).await {
+                Ok(Some(true)) => return Ok(effects),
+                Ok(Some(false)) => {
+                    self.call.may_have_acted = false;
+                    log_failure(calls::clear(self.connections, self.lease).await);
+                    // The check has used the permit, and may have taken long.
+                    if let Some(gate) = self.handler.enforced_gate() {
+                        log_failure(calls::release(self.connections, self.lease, false).await);
+                        return Err(gate.refusal());
+                    }
+                }
+                Ok(None) => {}
+                Err(failure) => {
+                    // Only the check ran, so this attempt had no external effect.
+                    log_failure(calls::release(self.connections, self.lease, false).await);
+                    return Err(failure);
+                }
+            }
+        }
+        let mut effects = DB::Effects::default();
+        DB::set_call(&mut effects, self.call.clone());
+        // An interrupted call would need an operator.
+        if self.is_cancelled.load(Ordering::Relaxed) {
+            log_failure(calls::release(self.connections, self.lease, false).await);
+            return Err(cancelled());
+        }
+        let mut is_running = false;
+        let handler = async {
+            is_running = true;
+            let result = code.call(arguments()?, Target::Recording(&mut effects)).await;
+            is_running = false;
+            result
+        };
+        let Err(failure) = self.waiting(handler, cancel).await else { return Ok(effects) };
+        // A returned error means no effect unless it is marked `may_have_acted`. An interrupted call's
+        // outcome is unknown.
+        let may_have_acted = is_running || failure.may_have_acted();
+        if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
+            // Let the lease expire first: an immediate check could miss a request that the provider is
+            // still processing.
+            log_failure(calls::leave_units(self.connections, self.lease).await);
+            return Err(failure);
+        }
+        log_failure(calls::release(self.connections, self.lease, may_have_acted).await);
+        // This may have been its last attempt, and a bulk replay must not include it.
+        let is_unknown = may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Park;
+        Err(if is_unknown { failure.with_reason(Reason::Unknown) } else { failure })
+    }
+
+    /// Runs user code while renewing the lease. Cancels it if the lease is lost.
+    async fn waiting<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Failure>>,
+        cancel: Cancel<'_>,
+    ) -> Result<T, Failure> {
+        let is_valid = self.since.elapsed() < self.duration;
+        let lost = self.handler.renewals.until_lost(
+            self.connections.pool(),
+            self.lease,
+            self.duration,
+            &mut self.since,
+        );
+        tokio::select! {
+            biased;
+            // Nothing renews the lease between a check and its call.
+            done = limited(&self.handler.spec, work, cancel), if is_valid => done,
+            () = lost => Err(Failure::cancelled(
+                CancelCause::CallElsewhere,
+                "the lease expired before it could be renewed, so another process may be making the external call",
+            )),
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The three transactions around a call: check its message, begin the call, and write its effects. Each runs for a
+//! [group](super::groups), which may be a single call.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::time::sleep;
+
+use super::groups::{Groups, Joined};
+use super::{CallBatch, Ended};
+use crate::api::Store;
+use crate::api::handler::BULK;
+use crate::apply::call::Cancel;
+use crate::apply::context::{CallPhase, MadeCall};
+use crate::apply::{Batch, BatchFailure, BatchRow, Origin, Task, Tenure, slot};
+use crate::calls::{self, CallLeaseRequest, CallLeaseResult, CallTerms};
+use crate::failure::{Failure, FailureKind};
+use handstamp_core::message::Message;
+use handstamp_flow::waiting::Route;
+use handstamp_flow::{FIRST_WRITE_GROUP, outage_delay, write_group_limit};
+
+/// The groups of one handler's calls.
+pub(in crate::apply) struct CallGroups<DB: Store> {
+    checks: Groups<Arc<Member<DB>>, Executed>,
+    begins: Groups<Arc<CallLeaseRequest>, Option<CallLeaseResult>>,
+    writes: Groups<Arc<Member<DB>>, Executed>,
+    /// See [`write_group_limit`].
+    write_limit: AtomicUsize,
+}
+
+impl<DB: Store> Default for CallGroups<DB> {
+    fn default() -> Self {
+        Self {
+            checks: Groups::default(),
+            begins: Groups::default(),
+            writes: Groups::default(),
+            write_limit: FIRST_WRITE_GROUP.into(),
+        }
+    }
+}
+
+/// A message in an inbox transaction.
+struct Member<DB: Store> {
+    message: Message,
+    row: Option<BatchRow>,
+    made: Option<Arc<MadeCall<DB>>>,
+}
+
+/// How an inbox transaction ended for one message.
+pub(super) struct Executed {
+    pub(super) ended: Ended,
+    /// Whether it rolled back because the message is new, and its call comes first.
+    pub(super) is_due: bool,
+}
+
+impl<DB: Store> CallBatch<'_, DB> {
+    /// Returns the largest group that this call may lead. It stays alone if it has failed before, or if its outcome
+    /// depends on another message's.
+    fn group_limit(&self) -> usize {
+        let (spec, batch) = (&self.handler.spec, self.batch);
+        let is_independent = spec.versions.is_none()
+            && batch.waiting().is_some_and(|waiting| {
+                matches!(waiting.tenure, Tenure::Leased(_)) && waiting.rows[0].route != Some(Route::Waiting)
+            });
+        let is_first_attempt = batch.attempt == 1 && matches!(batch.task, Task::Apply);
+        if is_independent && is_first_attempt { spec.options.batch.unwrap_or(BULK) } else { 1 }
+    }
+
+    /// Runs the inbox transaction. It writes the effects of a call that was `made`, and otherwise checks whether one is due.
+    pub(super) async fn execute(&self, made: Option<Arc<MadeCall<DB>>>, mut cancel: Cancel<'_>) -> Executed {
+        let CallGroups { checks, writes, write_limit, .. } = &self.handler.call_groups;
+        let (groups, limit) =
+            if made.is_some() { (writes, write_limit.load(Ordering::Relaxed)) } else { (checks, usize::MAX) };
+        let row = self.batch.waiting().and_then(|waiting| waiting.rows.first().cloned());
+        let member = Arc::new(Member { message: self.message.clone(), row, made });
+        let mut group = match groups.join(member, limit.min(self.group_limit())).await {
+            Joined::Done(executed) => return executed,
+            Joined::Leads(group) => group,
+        };
+        loop {
+            let results = self.execute_for(&group.members, cancel.as_mut()).await;
+            if let Some(executed) = group.finish(results) {
+                return executed;
+            }
+        }
+    }
+
+    async fn execute_for(&self, members: &[Arc<Member<DB>>], cancel: Cancel<'_>) -> Vec<Option<Executed>> {
+        let mut batch = self.batch.clone();
+        if let Batch { origin: Origin::Waiting(waiting), coordination, .. } = &mut batch {
+            waiting.rows = members.iter().filter_map(|member| member.row.clone()).collect();
+            *coordination = None;
+        }
+        let messages: Vec<_> = members.iter().map(|member| &member.message).collect();
+        let made: Option<_> = members.iter().map(|member| member.made.clone()).collect();
+        let mut phase = made.map_or(CallPhase::Before { due: Vec::new() }, CallPhase::Made);
+        let ended =
+            slot::execute(self.handler, self.connections, &messages, &batch, cancel, &mut phase).await;
+        if let (CallPhase::Made(calls), Ok(Some(done))) = (&phase, &ended) {
+            let limit = write_group_limit(calls.len(), done.times.handlers);
+            self.handler.call_groups.write_limit.store(limit, Ordering::Relaxed);
+        }
+        let is_due = |index| matches!(&phase, CallPhase::Before { due } if due.get(index) == Some(&true));
+        let executed = |index, ended| Executed { ended, is_due: is_due(index) };
+        match ended {
+            ended if members.len() == 1 => vec![Some(executed(0, ended))],
+            Ok(Some(done)) => {
+                (0..).zip(done.split()).map(|(at, done)| Some(executed(at, Ok(Some(done))))).collect()
+            }
+            Ok(None) => Vec::new(),
+            Err(BatchFailure { failure, .. }) => {
+                // A recorded COMMIT may have applied any member, so none may run again.
+                let is_final = |index| is_due(index) || failure.kind() == FailureKind::TransactionEnded;
+                let failed = |index| executed(index, Err(BatchFailure::elsewhere(failure.clone())));
+                (0..members.len()).map(|index| is_final(index).then(|| failed(index))).collect()
+            }
+        }
+    }
+
+    /// Requests the call's lease. See [`calls::take`].
+    pub(super) async fn begin(
+        &self,
+        terms: &CallTerms<'_>,
+        request: &Arc<CallLeaseRequest>,
+    ) -> Result<Option<CallLeaseResult>, Failure> {
+        // A call may have to wait for its units or its permit, which must delay no other.
+        let may_wait = request.units.slots != 0 || terms.rate_limit.is_some();
+        let limit = if may_wait { 1 } else { self.group_limit() };
+        let mut group = match self.handler.call_groups.begins.join(Arc::clone(request), limit).await {
+            Joined::Done(result) => return Ok(result),
+            Joined::Leads(group) => group,
+        };
+        loop {
+            self.withdraw(terms, request).await;
+            let results = match Box::pin(calls::take(self.connections, terms, &group.members)).await {
+                Err(failure) if group.is_single() => {
+                    drop(group);
+                    self.withdraw(terms, request).await;
+                    return Err(failure);
+                }
+                results => results.unwrap_or_default(),
+            };
+            if let Some(result) = group.finish(results.into_iter().map(Some)) {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Removes the record of a call that has not started, if it may have one. Otherwise its outcome would count as unknown,
+    /// so this outlasts an outage.
+    async fn withdraw(&self, terms: &CallTerms<'_>, request: &CallLeaseRequest) {
+        let mut failures = 0;
+        while let Err(error) = Box::pin(calls::withdraw(self.connections, terms, request)).await {
+            tracing::debug!(%error, "failed to withdraw a call that never started; retrying");
+            failures += 1;
+            sleep(outage_delay(failures, uuid::Uuid::now_v7().as_u64_pair().1).into()).await;
+        }
+    }
+}

@@ -1,8 +1,0 @@
-use handstamp::{BoxError, Effects, idempotent};
-
-#[idempotent(consumer = "a", key = header("id"), effect = lease("60 seconds"), on_unknown = retry, batch = 10)]
-async fn charge(_: &mut Effects) -> Result<(), BoxError> {
-    Ok(())
-}
-
-fn main() {}

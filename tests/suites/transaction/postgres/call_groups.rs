@@ -1,0 +1,312 @@
+//! Calls that share their transactions keep the guarantees of single ones.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use handstamp::testing::register;
+use handstamp::{BoxError, Effects, Job, Json, State, Worker, WorkerBuilder, idempotent};
+use handstamp_tests::{Proxy, Running, eventually, reached};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{AssertSqlSafe, Postgres};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
+
+use super::both::timers::OUTBOX;
+use super::both::{number, until_count};
+use super::{execute, new_database};
+use crate::database::{Database, WAIT_TIMEOUT};
+
+const JOBS: i64 = 40;
+
+/// Counts calls. It answers when told, so that they finish together.
+#[derive(Clone, Default)]
+struct Provider {
+    calls: Arc<Mutex<Vec<i64>>>,
+    answers: watch::Sender<bool>,
+}
+
+#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100)]
+async fn call(
+    Json(job): Json<i64>,
+    State(provider): State<Provider>,
+    fx: &mut Effects,
+) -> Result<(), BoxError> {
+    provider.calls.lock().unwrap().push(job);
+    provider.answers.subscribe().wait_for(|answers| *answers).await?;
+    fx.execute("INSERT INTO effect (event) VALUES ($1)", (job.to_string(),));
+    Ok(())
+}
+
+#[idempotent(
+    consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100, batch = 1
+)]
+async fn alone(job: Json<i64>, provider: State<Provider>, fx: &mut Effects) -> Result<(), BoxError> {
+    call(job, provider, fx).await
+}
+
+/// Where the first group of several calls is held.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Point {
+    Check,
+    Begin,
+    BeginCommit,
+    Write,
+    WriteCommit,
+}
+
+struct Scene {
+    database: Database<Postgres>,
+    proxy: Proxy,
+    provider: Provider,
+}
+
+/// A worker on its own runtime, so that all its tasks can end at once.
+struct Process(Running, Runtime);
+
+impl Process {
+    async fn stop(self) {
+        self.0.stop().await.unwrap();
+        self.1.shutdown_background();
+    }
+}
+
+type Setup = WorkerBuilder<Postgres, Provider>;
+
+impl Scene {
+    async fn new() -> Self {
+        let database = new_database().await;
+        register::<call>(&database.pool).await.unwrap();
+        let proxy = Proxy::to(&database.direct_options()).await;
+        let this = Self { database, proxy, provider: Provider::default() };
+        this.submit(0..JOBS).await;
+        this
+    }
+
+    async fn submit(&self, jobs: impl Iterator<Item = i64>) {
+        let jobs = jobs.map(|job| Job::new::<call>(&job).event_id(job.to_string()));
+        let mut transaction = self.database.pool.begin().await.unwrap();
+        OUTBOX.submit_all(&mut transaction, jobs).await.unwrap();
+        transaction.commit().await.unwrap();
+    }
+
+    fn start_with(&self, consume: fn(Setup) -> Setup) -> Process {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let context = runtime.enter();
+        let options = self.proxy.route(self.database.direct_options());
+        let worker = Worker::builder(PgPoolOptions::new().max_connections(8).connect_lazy_with(options));
+        let running =
+            Running::start(consume(worker.grace_period(Duration::ZERO).state(self.provider.clone())));
+        drop(context);
+        Process(running, runtime)
+    }
+
+    fn start(&self) -> Process {
+        self.start_with(Setup::consume_enqueued::<call>)
+    }
+
+    fn calls(&self) -> Vec<i64> {
+        let mut calls = self.provider.calls.lock().unwrap().clone();
+        calls.sort_unstable();
+        calls
+    }
+
+    async fn until_calls(&self, count: i64) {
+        eventually(WAIT_TIMEOUT, async || reached(self.calls().len().try_into()?, count)).await;
+    }
+
+    async fn answer_together(&self) {
+        self.until_calls(JOBS).await;
+        self.provider.answers.send_replace(true);
+    }
+
+    /// Starts a worker, and returns once a group is held at `point`. The hold is no lock wait, which the worker would cancel.
+    async fn held_at(point: Point) -> (Self, Process) {
+        let this = Self::new().await;
+        let (table, timing) = match point {
+            Point::Check => ("handstamp.inbox", ""),
+            Point::Begin => ("handstamp.leases", ""),
+            Point::BeginCommit => ("handstamp.leases", "INITIALLY DEFERRED"),
+            Point::Write => ("effect", ""),
+            Point::WriteCommit => ("closed", "INITIALLY DEFERRED"),
+        };
+        // A group runs deferred triggers before it closes its rows, so the last hold must be deferred again.
+        let script = format!(
+            "CREATE SEQUENCE holds; CREATE TABLE released (); CREATE TABLE closed ();
+             CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                 IF current_setting('test.has_row', true) = 'on' THEN
+                     IF nextval('holds') = 1 THEN
+                         SET LOCAL client_connection_check_interval = 0;
+                         WHILE NOT EXISTS (SELECT FROM released) LOOP PERFORM pg_sleep(0.01); END LOOP;
+                     END IF;
+                 END IF;
+                 SET LOCAL test.has_row = 'on';
+                 RETURN NULL;
+             END $$;
+             CREATE CONSTRAINT TRIGGER hold AFTER INSERT ON {table} {timing} FOR EACH ROW EXECUTE FUNCTION hold();
+             CREATE FUNCTION close() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                 SET CONSTRAINTS ALL DEFERRED; INSERT INTO closed DEFAULT VALUES; RETURN NULL;
+             END $$;
+             CREATE TRIGGER close AFTER DELETE ON handstamp.dead_letters FOR EACH ROW EXECUTE FUNCTION close()"
+        );
+        sqlx::raw_sql(AssertSqlSafe(script)).execute(&this.database.pool).await.unwrap();
+        let worker = this.start();
+        if matches!(point, Point::Write | Point::WriteCommit) {
+            this.until_calls(JOBS).await;
+        }
+        this.provider.answers.send_replace(true);
+        until_count(&this.database, "holds WHERE is_called", 1).await;
+        (this, worker)
+    }
+
+    async fn release(&self) {
+        execute(&self.database, "INSERT INTO released DEFAULT VALUES").await;
+    }
+
+    /// Starts another worker without waiting for the leases of the last. The table locks wait for its transactions.
+    async fn take_over(&self) -> Process {
+        execute(&self.database, "LOCK {leases}; UPDATE {leases} SET locked_until = NULL").await;
+        let expire = "LOCK {dead_letters}; UPDATE {dead_letters} SET replay_at = now(), taken = 0 WHERE replay_at > now()";
+        execute(&self.database, expire).await;
+        self.start()
+    }
+
+    async fn jobs(&self, query: &'static str) -> Vec<i64> {
+        sqlx::query_scalar(query).fetch_all(&self.database.pool).await.unwrap()
+    }
+
+    /// Waits until every job is applied or parked, checks that none was called or applied twice, and returns the parked ones.
+    async fn parked(&self, worker: Process) -> Vec<i64> {
+        until_count(&self.database, "{dead_letters} WHERE reason = 'stored'", 0).await;
+        worker.stop().await;
+        let applied = self.jobs("SELECT event::int8 FROM effect").await;
+        let parked =
+            self.jobs("SELECT convert_from(payload, 'UTF8')::int8 FROM handstamp.dead_letters").await;
+        let (mut all, calls) = ([&applied[..], &parked].concat(), self.calls());
+        all.sort_unstable();
+        assert_eq!(all, (0..JOBS).collect::<Vec<_>>());
+        assert!(calls.is_sorted_by(|one, next| one < next), "a call was repeated: {calls:?}");
+        assert!(applied.iter().all(|job| calls.contains(job)));
+        assert_eq!(
+            number(&self.database, "SELECT count(*) FROM {leases}").await,
+            i64::try_from(parked.len()).unwrap()
+        );
+        parked
+    }
+
+    async fn transactions(&self, rows: &str) -> i64 {
+        number(&self.database, &format!("SELECT count(DISTINCT xmin::text) FROM {rows}")).await
+    }
+}
+
+const POINTS: [Point; 5] = [Point::Check, Point::Begin, Point::BeginCommit, Point::Write, Point::WriteCommit];
+
+#[tokio::test]
+async fn calls_share_transactions_unless_batch_is_1() {
+    let consumers: [fn(Setup) -> Setup; 2] =
+        [Setup::consume_enqueued::<call>, Setup::consume_enqueued::<alone>];
+    for (consume, expected) in consumers.into_iter().zip([1..=JOBS / 2, JOBS..=JOBS]) {
+        let scene = Scene::new().await;
+        let worker = scene.start_with(consume);
+        scene.until_calls(JOBS).await;
+        until_count(&scene.database, "{leases} WHERE open_calls = 1", JOBS).await;
+        let begins = scene.transactions("{leases}").await;
+        scene.answer_together().await;
+        assert!(scene.parked(worker).await.is_empty());
+        let writes = scene.transactions("effect").await;
+        assert!(expected.contains(&begins) && expected.contains(&writes), "{begins} begins, {writes} writes");
+    }
+}
+
+#[tokio::test]
+async fn a_failed_write_or_a_lost_lease_repeats_no_other_call() {
+    let scene = Scene::new().await;
+    execute(&scene.database, "ALTER TABLE effect ADD CHECK (event <> '5')").await;
+    let worker = scene.start();
+    scene.until_calls(JOBS).await;
+    execute(
+        &scene.database,
+        "UPDATE {leases} SET token = 1, locked_until = NULL WHERE idempotency_key = 'calls:30'",
+    )
+    .await;
+    scene.answer_together().await;
+    let mut parked = scene.parked(worker).await;
+    parked.sort_unstable();
+    assert_eq!(parked, [5, 30]);
+}
+
+#[tokio::test]
+async fn a_duplicate_in_a_group_is_not_called() {
+    let scene = Scene::new().await;
+    scene.provider.answers.send_replace(true);
+    assert!(scene.parked(scene.start()).await.is_empty());
+    scene.submit((0..JOBS).flat_map(|job| [job, JOBS + job])).await;
+    let worker = scene.start();
+    until_count(&scene.database, "{dead_letters}", 0).await;
+    worker.stop().await;
+    assert_eq!(scene.calls(), (0..2 * JOBS).collect::<Vec<_>>());
+    assert_eq!(number(&scene.database, "SELECT count(*) FROM effect").await, 2 * JOBS);
+}
+
+#[tokio::test]
+async fn a_lost_commit_repeats_no_call_and_leaves_none_unknown() {
+    for point in POINTS {
+        let (scene, worker) = Scene::held_at(point).await;
+        scene.proxy.close_for(Duration::from_millis(50)).await;
+        scene.release().await;
+        assert_eq!(scene.parked(worker).await, [0_i64; 0], "{point:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_shutdown_leaves_no_job_unknown_that_never_started() {
+    for point in POINTS {
+        let (scene, mut worker) = Scene::held_at(point).await;
+        worker.0.ask_to_stop();
+        scene.release().await;
+        worker.stop().await;
+        let called = scene.calls();
+        let parked = scene.parked(scene.take_over().await).await;
+        assert!(parked.iter().all(|job| called.contains(job)), "{point:?}: {parked:?} of {called:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_kill_leaves_only_recorded_calls_unknown() {
+    for point in POINTS {
+        let (scene, Process(_running, runtime)) = Scene::held_at(point).await;
+        tokio::task::spawn_blocking(|| drop(runtime)).await.unwrap();
+        scene.release().await;
+        execute(&scene.database, "BEGIN; LOCK {leases}; COMMIT").await;
+        let recorded = number(&scene.database, "SELECT count(*) FROM {leases}").await;
+        let parked = scene.parked(scene.take_over().await).await;
+        assert_eq!(i64::try_from(parked.len()).unwrap(), recorded, "{point:?}");
+        let is_between_commits = matches!(point, Point::BeginCommit | Point::Write);
+        assert!(if is_between_commits { recorded > 1 } else { recorded < JOBS - 1 }, "{point:?}: {recorded}");
+    }
+}
+
+#[tokio::test]
+async fn jobs_that_are_cancelled_during_their_check_are_not_called() {
+    let (scene, worker) = Scene::held_at(Point::Check).await;
+    let cancelled =
+        handstamp_inbox::jobs::cancel(&scene.database.pool, (1..=JOBS).collect()).await.unwrap().ids;
+    scene.release().await;
+    scene.submit(JOBS..=JOBS).await;
+    until_count(&scene.database, "{dead_letters} WHERE closed_at IS NULL", 0).await;
+    worker.stop().await;
+    assert!(cancelled.len() > 1);
+    assert_eq!(scene.calls(), (0..=JOBS).filter(|job| !cancelled.contains(&(job + 1))).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn slow_statements_of_calls_run_concurrently() {
+    let scene = Scene::new().await;
+    execute(&scene.database, "ALTER TABLE effect ADD slow text DEFAULT pg_sleep(0.06)::text").await;
+    let worker = scene.start();
+    scene.answer_together().await;
+    until_count(&scene.database, "effect", JOBS).await;
+    scene.submit(JOBS..2 * JOBS).await;
+    until_count(&scene.database, "effect", 2 * JOBS).await;
+    worker.stop().await;
+    assert_eq!(scene.transactions(&format!("effect WHERE event::int8 >= {JOBS}")).await, JOBS);
+}
