@@ -1,6 +1,6 @@
 use anyhow::{Context as _, ensure};
-use handstamp::{Kafka, Publisher};
-use handstamp_tests::{Running, eventually, kafka_brokers};
+use handstamp::{BoxError, Effects, Job, Json, Kafka, Outbox, Publisher, Worker, idempotent};
+use handstamp_tests::{Running, TestDatabase, eventually, kafka_brokers};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TraceId;
 use opentelemetry_sdk::trace::SpanData;
@@ -99,4 +99,31 @@ async fn spans_carry_messaging_attributes() {
         ];
         assert_eq!(found.cloned().collect::<Vec<_>>(), expected);
     }
+}
+
+#[idempotent(consumer = "traced-calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 50)]
+async fn call(Json(trace): Json<String>, fx: &mut Effects) -> Result<(), BoxError> {
+    fx.publish(handstamp::Record::to("called").payload(trace));
+    Ok(())
+}
+
+#[tokio::test]
+async fn calls_that_share_a_transaction_continue_their_own_traces() {
+    traced();
+    let database = TestDatabase::with_inbox().await;
+    let pool = database.pool();
+    handstamp::testing::register::<call>(pool).await.unwrap();
+    let traces = (1..=30).map(|number| format!("00-{number:032}-"));
+    let jobs =
+        traces.map(|trace| Job::new::<call>(&trace).header("traceparent", format!("{trace}{:016}-01", 1)));
+    Outbox::without_relay().submit_all(&mut *pool.acquire().await.unwrap(), jobs).await.unwrap();
+    let running = Running::start(Worker::builder(pool.clone()).consume_enqueued::<call>());
+    eventually(SOON, async || {
+        let own = "SELECT count(*), count(DISTINCT xmin::text) FROM handstamp.outbox WHERE position(payload IN headers) > 0";
+        let (events, transactions): (i64, i64) = sqlx::query_as(own).fetch_one(pool).await?;
+        ensure!(events == 30 && transactions < 30, "{events} events in {transactions} transactions");
+        Ok(())
+    })
+    .await;
+    running.stop().await.expect("a clean stop");
 }

@@ -107,7 +107,7 @@ fn provider_key(key: &str) -> String {
 /// cancelled, or the consumer's name or key definition has changed.
 ///
 /// # Errors
-/// `Environment`, also if two requests have one key, or `CommitUnknown`. The caller must then [`withdraw`] each request.
+/// `Environment`, also if two requests have one key, or `CommitUnknown`. The caller must then [`retract`] each request.
 pub async fn take<DB: TransactionStore>(
     connections: &Connections<DB>,
     terms: &CallTerms<'_>,
@@ -117,12 +117,12 @@ pub async fn take<DB: TransactionStore>(
     let since = Instant::now();
     let mut transaction = Transaction::begin_on(connection, connections, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let open = lock_rows::<DB>(connection, requests).timed::<DB>(STEP).await?;
+    let wanted = lock_rows::<DB>(connection, requests).timed::<DB>(STEP).await?;
     let locked =
-        lock_leases::<DB>(connection, terms, open.iter().map(|index| &*requests[*index]).collect()).await?;
+        lock_leases::<DB>(connection, terms, wanted.iter().map(|index| &*requests[*index]).collect()).await?;
     // The previous holder may have applied the message since this worker checked. The lease row is then gone and the key is in
     // the inbox. While the row has a call, waiting for its holder's claim would deadlock, because that then deletes the row.
-    let lookups = open.iter().zip(&locked).map(|(index, LockedLease { calls, .. })| {
+    let lookups = wanted.iter().zip(&locked).map(|(index, LockedLease { calls, .. })| {
         (&*requests[*index].key, calls.open == 0 && !calls.confirmed)
     });
     let applied = match locked.first() {
@@ -132,7 +132,7 @@ pub async fn take<DB: TransactionStore>(
         None => Vec::new(),
     };
     let (mut results, mut begun, mut unused) = (vec![None; requests.len()], HashMap::new(), Vec::new());
-    for ((&index, locked), is_applied) in open.iter().zip(&locked).zip(applied) {
+    for ((&index, locked), is_applied) in wanted.iter().zip(&locked).zip(applied) {
         if !is_applied {
             results[index] = decide::<DB>(connection, terms, &requests[index], locked, since).await?;
         }
@@ -164,7 +164,7 @@ pub async fn take<DB: TransactionStore>(
 }
 
 /// Undoes what [`take`] may have recorded for a call that will not start.
-pub async fn withdraw<DB: TransactionStore>(
+pub async fn retract<DB: TransactionStore>(
     connections: &Connections<DB>,
     terms: &CallTerms<'_>,
     request: &CallLeaseRequest,
@@ -198,7 +198,7 @@ async fn lock_rows<DB: TransactionStore>(
         );
         keys = lock.bind_list(ids).fetch_all(connection).await?.into_iter().collect();
     }
-    let mut open = Vec::new();
+    let mut wanted = Vec::new();
     for (index, request) in requests.iter().enumerate() {
         if let Some(id) = request.row {
             let Some(key) = keys.get(&id) else { continue };
@@ -207,9 +207,9 @@ async fn lock_rows<DB: TransactionStore>(
                 transitions::set_event_key::<DB>(connection, id, &request.key).await?;
             }
         }
-        open.push(index);
+        wanted.push(index);
     }
-    Ok(open)
+    Ok(wanted)
 }
 
 /// Creates or locks each request's lease row. Also locks the consumer's name and key definition, on which idempotency keys

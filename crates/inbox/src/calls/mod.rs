@@ -12,8 +12,8 @@
 //!    Exercised by `a_message_applied_after_its_check_causes_no_call`.
 //! 5. **An open call is repeated only if the handler's options or an operator allow it**, because it could act twice. Checked
 //!    by `c29_an_unknown_outcome_without_a_key_needs_an_operator`.
-//! 6. **A worker withdraws a call that it has recorded but will not start**, or its outcome would count as unknown. Checked by
-//!    `a_lost_commit_repeats_no_call_and_leaves_none_unknown`.
+//! 6. **A worker retracts a call that it has recorded but will not start**, or its outcome would count as unknown. Checked by
+//!    `a_lost_commit_repeats_no_call_and_leaves_none_unknown`. A worker that dies between the two cannot.
 //!
 //! The tests are in `leases.rs` and `call_groups.rs` of `tests/suites/transaction/postgres`.
 
@@ -27,7 +27,7 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
-pub use self::begin::{CallLeaseRequest, CallLeaseResult, CallTerms, take, withdraw};
+pub use self::begin::{CallLeaseRequest, CallLeaseResult, CallTerms, retract, take};
 pub use self::open::{AbandonedCall, abandoned, confirm_call};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
 use crate::db::{Timed as _, sql};

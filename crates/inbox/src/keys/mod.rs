@@ -2,6 +2,8 @@
 
 pub mod layout;
 
+use std::collections::HashSet;
+
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
 
@@ -105,20 +107,23 @@ pub(crate) async fn are_committed<DB: Dialect>(
     .bind_list(keys.iter().map(|(key, _)| *key).collect::<Vec<_>>())
     .fetch_one(connection)
     .await?;
-    let visible: Vec<_> = visible.split_whitespace().flat_map(hex::decode).collect();
-    let mut committed = Vec::new();
-    for (key, may_wait) in keys {
-        let mut is_committed = visible.iter().any(|visible| visible == key);
-        if is_citus && may_wait && !is_committed {
-            // A Citus node commits after the coordinator, much later if it crashes. Only an insert waits for that.
-            let mut savepoint = sqlx::Connection::begin(&mut *connection).await?;
-            let insert = sql(
-                "INSERT INTO handstamp.inbox (at, consumer, key) VALUES (0, $1, $2) ON CONFLICT DO NOTHING",
-            );
-            is_committed = insert.bind(consumer.0).bind(key).execute(&mut *savepoint).await? == 0;
-            savepoint.rollback().await?;
+    let mut committed: HashSet<_> = visible.split_whitespace().map(str::to_owned).collect();
+    if is_citus {
+        // A Citus node commits after the coordinator, much later if it crashes. Only an insert waits for that.
+        let awaited: Vec<_> = keys
+            .iter()
+            .filter(|(key, may_wait)| *may_wait && !committed.contains(&hex::encode(key)))
+            .map(|(key, _)| *key)
+            .collect();
+        committed.extend(awaited.iter().map(hex::encode));
+        let mut savepoint = sqlx::Connection::begin(connection).await?;
+        let insert = sql("
+            INSERT INTO handstamp.inbox (at, consumer, key) SELECT 0, $1, key FROM unnest($2::bytea[]) AS key ORDER BY key
+            ON CONFLICT DO NOTHING RETURNING encode(key, 'hex')");
+        for key in insert.bind(consumer.0).bind_list(awaited).fetch_all::<String, _>(&mut *savepoint).await? {
+            committed.remove(&key);
         }
-        committed.push(is_committed);
+        savepoint.rollback().await?;
     }
-    Ok(committed)
+    Ok(keys.iter().map(|(key, _)| committed.contains(&hex::encode(key))).collect())
 }

@@ -44,7 +44,7 @@ async fn alone(job: Json<i64>, provider: State<Provider>, fx: &mut Effects) -> R
     call(job, provider, fx).await
 }
 
-/// Where the first group of several calls is held.
+/// Where the first group of several calls is blocked.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Point {
     Check,
@@ -119,8 +119,8 @@ impl Scene {
         self.provider.answers.send_replace(true);
     }
 
-    /// Starts a worker, and returns once a group is held at `point`. The hold is no lock wait, which the worker would cancel.
-    async fn held_at(point: Point) -> (Self, Process) {
+    /// Starts a worker, and returns once a group is blocked at `point`. That is no lock wait, which the worker would cancel.
+    async fn blocked_at(point: Point) -> (Self, Process) {
         let this = Self::new().await;
         let (table, timing) = match point {
             Point::Check => ("handstamp.inbox", ""),
@@ -129,20 +129,19 @@ impl Scene {
             Point::Write => ("effect", ""),
             Point::WriteCommit => ("closed", "INITIALLY DEFERRED"),
         };
-        // A group runs deferred triggers before it closes its rows, so the last hold must be deferred again.
+        // A group runs deferred triggers before it closes its rows, so the last trigger must be deferred again.
         let script = format!(
-            "CREATE SEQUENCE holds; CREATE TABLE released (); CREATE TABLE closed ();
-             CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-                 IF current_setting('test.has_row', true) = 'on' THEN
-                     IF nextval('holds') = 1 THEN
-                         SET LOCAL client_connection_check_interval = 0;
-                         WHILE NOT EXISTS (SELECT FROM released) LOOP PERFORM pg_sleep(0.01); END LOOP;
-                     END IF;
+            "CREATE SEQUENCE blocks; CREATE TABLE released (); CREATE TABLE closed ();
+             CREATE FUNCTION block() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                 IF current_setting('test.has_row', true) = 'on' OR (SELECT is_called FROM blocks) THEN
+                     PERFORM nextval('blocks');
+                     SET LOCAL client_connection_check_interval = 0;
+                     WHILE NOT EXISTS (SELECT FROM released) LOOP PERFORM pg_sleep(0.01); END LOOP;
                  END IF;
                  SET LOCAL test.has_row = 'on';
                  RETURN NULL;
              END $$;
-             CREATE CONSTRAINT TRIGGER hold AFTER INSERT ON {table} {timing} FOR EACH ROW EXECUTE FUNCTION hold();
+             CREATE CONSTRAINT TRIGGER block AFTER INSERT ON {table} {timing} FOR EACH ROW EXECUTE FUNCTION block();
              CREATE FUNCTION close() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                  SET CONSTRAINTS ALL DEFERRED; INSERT INTO closed DEFAULT VALUES; RETURN NULL;
              END $$;
@@ -154,7 +153,7 @@ impl Scene {
             this.until_calls(JOBS).await;
         }
         this.provider.answers.send_replace(true);
-        until_count(&this.database, "holds WHERE is_called", 1).await;
+        until_count(&this.database, "blocks WHERE is_called", 1).await;
         (this, worker)
     }
 
@@ -250,7 +249,7 @@ async fn a_duplicate_in_a_group_is_not_called() {
 #[tokio::test]
 async fn a_lost_commit_repeats_no_call_and_leaves_none_unknown() {
     for point in POINTS {
-        let (scene, worker) = Scene::held_at(point).await;
+        let (scene, worker) = Scene::blocked_at(point).await;
         scene.proxy.close_for(Duration::from_millis(50)).await;
         scene.release().await;
         assert_eq!(scene.parked(worker).await, [0_i64; 0], "{point:?}");
@@ -260,7 +259,7 @@ async fn a_lost_commit_repeats_no_call_and_leaves_none_unknown() {
 #[tokio::test]
 async fn a_shutdown_leaves_no_job_unknown_that_never_started() {
     for point in POINTS {
-        let (scene, mut worker) = Scene::held_at(point).await;
+        let (scene, mut worker) = Scene::blocked_at(point).await;
         worker.0.ask_to_stop();
         scene.release().await;
         worker.stop().await;
@@ -273,7 +272,7 @@ async fn a_shutdown_leaves_no_job_unknown_that_never_started() {
 #[tokio::test]
 async fn a_kill_leaves_only_recorded_calls_unknown() {
     for point in POINTS {
-        let (scene, Process(_running, runtime)) = Scene::held_at(point).await;
+        let (scene, Process(_running, runtime)) = Scene::blocked_at(point).await;
         tokio::task::spawn_blocking(|| drop(runtime)).await.unwrap();
         scene.release().await;
         execute(&scene.database, "BEGIN; LOCK {leases}; COMMIT").await;
@@ -287,7 +286,7 @@ async fn a_kill_leaves_only_recorded_calls_unknown() {
 
 #[tokio::test]
 async fn jobs_that_are_cancelled_during_their_check_are_not_called() {
-    let (scene, worker) = Scene::held_at(Point::Check).await;
+    let (scene, worker) = Scene::blocked_at(Point::Check).await;
     let cancelled =
         handstamp_inbox::jobs::cancel(&scene.database.pool, (1..=JOBS).collect()).await.unwrap().ids;
     scene.release().await;
@@ -301,12 +300,42 @@ async fn jobs_that_are_cancelled_during_their_check_are_not_called() {
 #[tokio::test]
 async fn slow_statements_of_calls_run_concurrently() {
     let scene = Scene::new().await;
-    execute(&scene.database, "ALTER TABLE effect ADD slow text DEFAULT pg_sleep(0.06)::text").await;
+    execute(
+        &scene.database,
+        "ALTER TABLE effect ADD number bigserial, ADD slow text DEFAULT pg_sleep(0.06)::text",
+    )
+    .await;
     let worker = scene.start();
     scene.answer_together().await;
     until_count(&scene.database, "effect", JOBS).await;
+    let largest = "SELECT count(*) FROM effect GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1";
+    assert!(number(&scene.database, largest).await < 16, "a group kept its locks for a second");
     scene.submit(JOBS..2 * JOBS).await;
     until_count(&scene.database, "effect", 2 * JOBS).await;
     worker.stop().await;
     assert_eq!(scene.transactions(&format!("effect WHERE event::int8 >= {JOBS}")).await, JOBS);
+    let numbers = format!("SELECT max(number) - min(number) + 1 FROM effect WHERE event::int8 >= {JOBS}");
+    assert_eq!(number(&scene.database, &numbers).await, JOBS, "a later group was rolled back");
+}
+
+#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100)]
+async fn for_tenants(job: Json<i64>, provider: State<Provider>, fx: &mut Effects) -> Result<(), BoxError> {
+    if job.0 % 2 == 0 {
+        fx.execute("SELECT set_config('app.tenant', $1, true)", (job.0.to_string(),));
+    }
+    call(job, provider, fx).await
+}
+
+#[tokio::test]
+async fn no_call_sees_another_calls_tenant() {
+    let scene = Scene::new().await;
+    execute(
+        &scene.database,
+        "ALTER TABLE effect ADD tenant text DEFAULT current_setting('app.tenant', true)",
+    )
+    .await;
+    let worker = scene.start_with(Setup::consume_enqueued::<for_tenants>);
+    scene.answer_together().await;
+    assert!(scene.parked(worker).await.is_empty());
+    assert_eq!(number(&scene.database, "SELECT count(*) FROM effect WHERE tenant <> ''").await, JOBS / 2);
 }

@@ -26,6 +26,9 @@ pub trait EffectsStore: Dialect {
     /// Takes the result and events of the last handler call.
     fn take_output(effects: &mut Self::Effects) -> PendingOutput;
 
+    /// Returns whether the recorded statements only write rows, and so leave no setting or role to those that follow.
+    fn only_write_rows(effects: &Self::Effects) -> bool;
+
     /// Runs the recorded statements in order.
     fn write_effects(
         connection: &mut Self::Connection,

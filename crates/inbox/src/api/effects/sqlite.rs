@@ -15,6 +15,10 @@ impl EffectsStore for Sqlite {
         PendingOutput::default()
     }
 
+    fn only_write_rows((): &()) -> bool {
+        true
+    }
+
     async fn write_effects(_: &mut SqliteConnection, _: &[&()]) -> Result<(), Failure> {
         Ok(())
     }

@@ -42,7 +42,7 @@ const WRITE_GRACE: Duration = Duration::from_secs(1);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A message's result, which is `None` if the consumer is not registered.
-type Ended = Result<Option<BatchDone>, BatchFailure>;
+type CallResult = Result<Option<BatchDone>, BatchFailure>;
 
 /// Runs one message.
 pub(super) async fn run<DB: Store>(
@@ -52,7 +52,7 @@ pub(super) async fn run<DB: Store>(
     batch: &Batch,
     duration: Duration,
     cancel: Cancel<'_>,
-) -> Ended {
+) -> CallResult {
     let (cancel, is_cancelled) = (cancel.shared(), &Arc::new(AtomicBool::new(false)));
     let own_cancel = pin!(maybe_done(cancel.clone()));
     let abandoned = async {
@@ -68,7 +68,7 @@ pub(super) async fn run<DB: Store>(
     }
 }
 
-async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: Cancel<'_>) -> Ended {
+async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: Cancel<'_>) -> CallResult {
     let CallBatch { handler, connections, message, batch, .. } = *call_batch;
     let checked = call_batch.execute(None, cancel.as_mut()).await;
     // Only a new message needs the call. Any other outcome is final.
@@ -82,7 +82,7 @@ async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: C
     };
     match call_batch.call(&key, stored, cancel.as_mut()).await.map_err(BatchFailure::elsewhere)? {
         CallOutcome::Made(lease, effects) => call_batch.write_effects(lease, effects, cancel).await,
-        CallOutcome::AlreadyApplied => call_batch.execute(None, cancel).await.ended,
+        CallOutcome::Obsolete => call_batch.execute(None, cancel).await.ended,
         CallOutcome::UnitBusy => Err(BatchFailure::waiting()),
         CallOutcome::Park(failure) => park(handler, connections, message, batch, &failure).await,
     }
@@ -92,8 +92,8 @@ async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: C
 enum CallOutcome<E> {
     /// The call took effect, now or earlier, and these effects remain to be written.
     Made(Lease, E),
-    /// Another process applied the message in the meantime.
-    AlreadyApplied,
+    /// Another process applied the message, or an operator dropped it, in the meantime.
+    Obsolete,
     Park(Failure),
     /// Another message of its unit is being called.
     UnitBusy,
@@ -148,7 +148,7 @@ impl<DB: Store> CallBatch<'_, DB> {
             return if is_cancelled.load(Ordering::Relaxed) {
                 Err(cancelled())
             } else {
-                Ok(CallOutcome::AlreadyApplied)
+                Ok(CallOutcome::Obsolete)
             };
         };
         match (decision, lease) {
@@ -171,7 +171,7 @@ impl<DB: Store> CallBatch<'_, DB> {
     }
 
     /// Commits a call's effects and releases its lease. The call cannot be undone, so only the transaction is retried.
-    async fn write_effects(&self, lease: Lease, mut effects: DB::Effects, cancel: Cancel<'_>) -> Ended {
+    async fn write_effects(&self, lease: Lease, mut effects: DB::Effects, cancel: Cancel<'_>) -> CallResult {
         let mut cancel = pin!(maybe_done(async {
             cancel.await;
             sleep(WRITE_GRACE).await;
@@ -206,7 +206,7 @@ impl<DB: Store> CallBatch<'_, DB> {
     }
 
     /// Runs the inbox transaction once, and renews the lease meanwhile.
-    async fn execute_renewing(&self, made: Arc<MadeCall<DB>>, cancel: Cancel<'_>) -> Ended {
+    async fn execute_renewing(&self, made: Arc<MadeCall<DB>>, cancel: Cancel<'_>) -> CallResult {
         let (Self { handler, connections, duration, .. }, lease) = (self, made.lease);
         let execute = async { self.execute(Some(made), cancel).await.ended };
         let mut since = Instant::now();
@@ -256,7 +256,7 @@ async fn park<DB: Store>(
     message: &Message,
     batch: &Batch,
     failure: &Failure,
-) -> Ended {
+) -> CallResult {
     let (reason, error) = (failure.reason().unwrap_or(Reason::Rejected), report(failure));
     if batch.letter().is_some() {
         return Err(BatchFailure::elsewhere(Failure::new(FailureKind::Rejected, error).with_reason(reason)));

@@ -1,29 +1,31 @@
 //! The three transactions around a call: check its message, begin the call, and write its effects. Each runs for a
 //! [group](super::groups), which may be a single call.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures_util::future::maybe_done;
 use tokio::time::sleep;
 
-use super::groups::{Groups, Joined};
-use super::{CallBatch, Ended};
+use super::groups::{GROUP_TIMEOUT, Groups, Joined};
+use super::{CallBatch, CallResult};
 use crate::api::Store;
 use crate::api::handler::BULK;
 use crate::apply::call::Cancel;
 use crate::apply::context::{CallPhase, MadeCall};
-use crate::apply::{Batch, BatchFailure, BatchRow, Origin, Task, Tenure, slot};
+use crate::apply::{BatchFailure, BatchRow, Origin, Task, Tenure, slot};
 use crate::calls::{self, CallLeaseRequest, CallLeaseResult, CallTerms};
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{CancelCause, Failure};
 use handstamp_core::message::Message;
 use handstamp_flow::waiting::Route;
 use handstamp_flow::{FIRST_WRITE_GROUP, outage_delay, write_group_limit};
 
 /// The groups of one handler's calls.
 pub(in crate::apply) struct CallGroups<DB: Store> {
-    checks: Groups<Arc<Member<DB>>, Executed>,
+    checks: Groups<Arc<Member<DB>>, TransactionResult>,
     begins: Groups<Arc<CallLeaseRequest>, Option<CallLeaseResult>>,
-    writes: Groups<Arc<Member<DB>>, Executed>,
+    writes: Groups<Arc<Member<DB>>, TransactionResult>,
     /// See [`write_group_limit`].
     write_limit: AtomicUsize,
 }
@@ -47,8 +49,8 @@ struct Member<DB: Store> {
 }
 
 /// How an inbox transaction ended for one message.
-pub(super) struct Executed {
-    pub(super) ended: Ended,
+pub(super) struct TransactionResult {
+    pub(super) ended: CallResult,
     /// Whether it rolled back because the message is new, and its call comes first.
     pub(super) is_due: bool,
 }
@@ -67,10 +69,18 @@ impl<DB: Store> CallBatch<'_, DB> {
     }
 
     /// Runs the inbox transaction. It writes the effects of a call that was `made`, and otherwise checks whether one is due.
-    pub(super) async fn execute(&self, made: Option<Arc<MadeCall<DB>>>, mut cancel: Cancel<'_>) -> Executed {
+    pub(super) async fn execute(
+        &self,
+        made: Option<Arc<MadeCall<DB>>>,
+        mut cancel: Cancel<'_>,
+    ) -> TransactionResult {
         let CallGroups { checks, writes, write_limit, .. } = &self.handler.call_groups;
-        let (groups, limit) =
-            if made.is_some() { (writes, write_limit.load(Ordering::Relaxed)) } else { (checks, usize::MAX) };
+        let (groups, limit) = match &made {
+            None => (checks, usize::MAX),
+            Some(made) if DB::only_write_rows(&made.effects) => (writes, write_limit.load(Ordering::Relaxed)),
+            // A setting, such as its tenant, would reach the other calls' statements and deferred triggers.
+            Some(_) => (writes, 1),
+        };
         let row = self.batch.waiting().and_then(|waiting| waiting.rows.first().cloned());
         let member = Arc::new(Member { message: self.message.clone(), row, made });
         let mut group = match groups.join(member, limit.min(self.group_limit())).await {
@@ -85,12 +95,21 @@ impl<DB: Store> CallBatch<'_, DB> {
         }
     }
 
-    async fn execute_for(&self, members: &[Arc<Member<DB>>], cancel: Cancel<'_>) -> Vec<Option<Executed>> {
+    async fn execute_for(
+        &self,
+        members: &[Arc<Member<DB>>],
+        cancel: Cancel<'_>,
+    ) -> Vec<Option<TransactionResult>> {
         let mut batch = self.batch.clone();
-        if let Batch { origin: Origin::Waiting(waiting), coordination, .. } = &mut batch {
+        if let Origin::Waiting(waiting) = &mut batch.origin {
             waiting.rows = members.iter().filter_map(|member| member.row.clone()).collect();
-            *coordination = None;
         }
+        let cancel = pin!(maybe_done(async {
+            tokio::select! {
+                () = cancel => {}
+                () = sleep(GROUP_TIMEOUT), if members.len() > 1 => {}
+            }
+        }));
         let messages: Vec<_> = members.iter().map(|member| &member.message).collect();
         let made: Option<_> = members.iter().map(|member| member.made.clone()).collect();
         let mut phase = made.map_or(CallPhase::Before { due: Vec::new() }, CallPhase::Made);
@@ -101,7 +120,7 @@ impl<DB: Store> CallBatch<'_, DB> {
             self.handler.call_groups.write_limit.store(limit, Ordering::Relaxed);
         }
         let is_due = |index| matches!(&phase, CallPhase::Before { due } if due.get(index) == Some(&true));
-        let executed = |index, ended| Executed { ended, is_due: is_due(index) };
+        let executed = |index, ended| TransactionResult { ended, is_due: is_due(index) };
         match ended {
             ended if members.len() == 1 => vec![Some(executed(0, ended))],
             Ok(Some(done)) => {
@@ -109,10 +128,11 @@ impl<DB: Store> CallBatch<'_, DB> {
             }
             Ok(None) => Vec::new(),
             Err(BatchFailure { failure, .. }) => {
-                // A recorded COMMIT may have applied any member, so none may run again.
-                let is_final = |index| is_due(index) || failure.kind() == FailureKind::TransactionEnded;
+                if failure.cancel_cause() != Some(CancelCause::CallDue) {
+                    tracing::debug!(%failure, calls = members.len(), "a group of calls failed; each continues alone");
+                }
                 let failed = |index| executed(index, Err(BatchFailure::elsewhere(failure.clone())));
-                (0..members.len()).map(|index| is_final(index).then(|| failed(index))).collect()
+                (0..members.len()).map(|index| is_due(index).then(|| failed(index))).collect()
             }
         }
     }
@@ -131,11 +151,11 @@ impl<DB: Store> CallBatch<'_, DB> {
             Joined::Leads(group) => group,
         };
         loop {
-            self.withdraw(terms, request).await;
+            self.retract(terms, request).await;
             let results = match Box::pin(calls::take(self.connections, terms, &group.members)).await {
                 Err(failure) if group.is_single() => {
                     drop(group);
-                    self.withdraw(terms, request).await;
+                    self.retract(terms, request).await;
                     return Err(failure);
                 }
                 results => results.unwrap_or_default(),
@@ -148,10 +168,10 @@ impl<DB: Store> CallBatch<'_, DB> {
 
     /// Removes the record of a call that has not started, if it may have one. Otherwise its outcome would count as unknown,
     /// so this outlasts an outage.
-    async fn withdraw(&self, terms: &CallTerms<'_>, request: &CallLeaseRequest) {
+    async fn retract(&self, terms: &CallTerms<'_>, request: &CallLeaseRequest) {
         let mut failures = 0;
-        while let Err(error) = Box::pin(calls::withdraw(self.connections, terms, request)).await {
-            tracing::debug!(%error, "failed to withdraw a call that never started; retrying");
+        while let Err(error) = Box::pin(calls::retract(self.connections, terms, request)).await {
+            tracing::debug!(%error, "failed to retract a call that never started; retrying");
             failures += 1;
             sleep(outage_delay(failures, uuid::Uuid::now_v7().as_u64_pair().1).into()).await;
         }

@@ -247,6 +247,14 @@ impl EffectsStore for Postgres {
         std::mem::take(&mut effects.output)
     }
 
+    fn only_write_rows(effects: &Effects) -> bool {
+        effects.recorded.iter().all(|effect| {
+            statement::Statement::parse(effect.sql(), effect.arguments.count())
+                .is_some_and(|parsed| parsed.opening.is_empty())
+                && !effect.sql().to_ascii_lowercase().contains("set_config")
+        })
+    }
+
     async fn write_effects(connection: &mut PgConnection, effects: &[&Effects]) -> Result<(), Failure> {
         let recorded: Vec<_> = effects.iter().flat_map(|effects| &effects.recorded).collect();
         if recorded.len() > FEW
