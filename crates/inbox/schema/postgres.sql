@@ -397,12 +397,19 @@ CREATE TABLE handstamp.outbox (
     PRIMARY KEY (shard, id)
 );
 
--- `waiting_events` checks whether a refused event blocks a later one. `depth` counts refused events.
+-- `read_outbox` steps from one topic or key to the next. The condition is always true, and keeps other statements
+-- from using this index.
+CREATE INDEX outbox_keys ON handstamp.outbox
+    (shard, hashtextextended(topic, 0::bigint),
+     (CASE WHEN message_key IS NULL THEN '\x6e6f206b657920'::bytea || int8send(id) WHEN length(message_key) > 64 THEN sha256(message_key) ELSE message_key END), (id + 0))
+    WHERE length(topic) >= 0;
+
+-- A relay of 0.1.4 checks whether a refused event blocks a later one. `depth` counts refused events.
 CREATE INDEX outbox_refused ON handstamp.outbox
     (shard, topic, message_key)
     WHERE retry_at IS NOT NULL;
 
--- The shards 0 to 63. A relay locks a shard's row while it sends that shard's events. See `lock_free_shards`.
+-- The shards 0 to 63. A relay locks a shard's row while it sends that shard's events. See `outbox::lock`.
 CREATE TABLE handstamp.outbox_shards (
     shard smallint NOT NULL,
     PRIMARY KEY (shard)
@@ -549,11 +556,17 @@ CREATE TABLE handstamp.sink_outbox (
     PRIMARY KEY (id)
 );
 
--- `waiting_events` reads a sink's events in order. `depths` and `handstamp.poll` list the sinks that have events.
+-- As `outbox_keys`.
+CREATE INDEX sink_outbox_keys ON handstamp.sink_outbox
+    (destination, hashtextextended(topic, 0::bigint),
+     (CASE WHEN message_key IS NULL THEN '\x6e6f206b657920'::bytea || int8send(id) WHEN length(message_key) > 64 THEN sha256(message_key) ELSE message_key END), (id + 0))
+    WHERE length(topic) >= 0;
+
+-- `read_outbox` reads a sink's events in order. `depths` and `handstamp.poll` list the sinks that have events.
 CREATE INDEX sink_outbox_next ON handstamp.sink_outbox
     (destination, id);
 
--- `waiting_events` finds the refused events that block later ones. A B-tree would limit the length of keys.
+-- A relay of 0.1.4 finds the refused events that block later ones. A B-tree would limit the length of keys.
 CREATE INDEX sink_outbox_refused ON handstamp.sink_outbox USING hash (message_key)
     WHERE retry_at IS NOT NULL;
 

@@ -337,6 +337,12 @@ CREATE TABLE handstamp_outbox (
     cluster TEXT
 ) STRICT;
 
+-- `read_outbox` steps from one topic or key to the next. The condition is always true, and keeps other statements
+-- from using this index.
+CREATE INDEX handstamp_outbox_keys ON handstamp_outbox
+    (topic, coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)), (id + 0))
+    WHERE length(topic) >= 0;
+
 -- Each consumer's position in each Kafka partition. The guard advances it in the handler's transaction.
 CREATE TABLE handstamp_progress (
     consumer INTEGER NOT NULL REFERENCES handstamp_consumers (id),
@@ -471,10 +477,15 @@ CREATE TABLE handstamp_sink_outbox (
     error TEXT
 ) STRICT;
 
--- `waiting_events` reads a sink's events in order. `depths` and `poll::run` list the sinks that have events.
+-- As `outbox_keys`.
+CREATE INDEX handstamp_sink_outbox_keys ON handstamp_sink_outbox
+    (destination, topic, coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)), (id + 0))
+    WHERE length(topic) >= 0;
+
+-- `read_outbox` reads a sink's events in order. `depths` and `poll::run` list the sinks that have events.
 CREATE INDEX handstamp_sink_outbox_next ON handstamp_sink_outbox (destination, id);
 
--- `waiting_events` finds the refused events that block later ones. The statement does not force this index, and the
+-- A relay of 0.1.4 finds the refused events that block later ones. The statement does not force this index, and the
 -- planner may prefer `sink_outbox_next`.
 CREATE INDEX handstamp_sink_outbox_refused ON handstamp_sink_outbox (destination, topic, message_key)
     WHERE retry_at IS NOT NULL;

@@ -20,7 +20,7 @@ use handstamp_core::escape::Escaped;
 use handstamp_core::round::is_unanswered;
 use handstamp_core::sink::{KAFKA, NewEvent, RefusalScope, Sent, Sink};
 use handstamp_flow::Millis;
-use handstamp_flow::relay::{Attempt, RelayScheduler, Round, RoundResult, SendOutcome};
+use handstamp_flow::relay::{Attempt, EventRow, RelayScheduler, Round, RoundResult, SendOutcome};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::outbox::route::agree;
@@ -161,10 +161,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 .await?
             {
                 Ok(locked) => locked,
-                Err(NotLocked::Empty) => {
-                    self.position.round_robin.found_nothing(&round, now);
-                    return Ok(self.finish_round(&round, &RoundResult::Empty));
-                }
+                Err(NotLocked::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
                 Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
             };
         let resolved = self.route.resolve(&mut self.sender).await;
@@ -180,7 +177,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             Err(error) => waiting.iter().map(|_| Sent::Unknown(error.clone())).collect(),
         };
         let send_time = sending.elapsed().into();
-        let is_blocked = self.record(&waiting, &results);
+        let is_blocked = self.record(&round, &locked.rows, &results);
         let (mut sent, mut refused, mut outcomes, mut failed) = (Vec::new(), Vec::new(), Vec::new(), None);
         for (waiting, result) in waiting.iter().zip(results) {
             let topic = waiting.event.topic.as_str();
@@ -211,19 +208,20 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     }
 
     /// Records a round's results. Returns whether its only event must be stored as refused, because it gets no answer.
-    fn record(&mut self, waiting: &[WaitingEvent], results: &[Sent]) -> bool {
-        let attempts = waiting.iter().zip(results).map(|(waiting, result)| Attempt {
-            row: waiting.row(),
+    fn record(&mut self, round: &Round, rows: &[EventRow], results: &[Sent]) -> bool {
+        let attempts = rows.iter().zip(results).map(|(row, result)| Attempt {
+            row,
             outcome: outcome(result),
             is_unanswered: is_unanswered(result),
         });
         let now = self.now();
-        self.position.round_robin.finish(&attempts.collect::<Vec<_>>(), now)
+        self.position.round_robin.finish(round, &attempts.collect::<Vec<_>>(), now)
     }
 
     fn finish_round(&mut self, round: &Round, result: &RoundResult<'_>) -> Duration {
         let delay = self.scheduler.finish(round, result, self.now());
-        let has_unconfirmed = self.scheduler.has_unconfirmed() || self.position.round_robin.has_unconfirmed();
+        let has_unconfirmed =
+            self.scheduler.has_unconfirmed() || self.position.round_robin.suspects.has_unconfirmed();
         if self.error.take_if(|_| !has_unconfirmed).is_some() {
             self.errors.reset(Self::ACTIVITY);
             info!(destination = self.destination, "{} works again", Self::ACTIVITY);

@@ -71,12 +71,6 @@ impl IdFloors {
         self.floors = firsts.iter().map(|first| first.unwrap_or(i64::MAX).min(self.settled + 1)).collect();
     }
 
-    /// Returns the id up to which no more rows will appear, and the epoch in which that holds.
-    #[must_use]
-    pub fn settled(&self) -> (i64, &str) {
-        (self.settled, &self.epoch)
-    }
-
     /// Returns the floors. A missing one is 0.
     #[must_use]
     pub fn get(&self) -> &[i64] {

@@ -1,20 +1,22 @@
 //! Decides which outbox events a relay sends next.
 //!
 //! A *round* reads some events, sends them, and deletes those that the broker acknowledged. A key's *share* is the most
-//! events that it may add to a round. A *cycle* is the rounds that give every topic and key one share.
+//! events that it may add to a round.
+//!
+//! A round takes the oldest events. If they exceed it, it first *walks* an index: it takes some events of the next topics
+//! and keys, starting after those that the previous round served.
 //!
 //! # Invariants
 //!
 //! 1. **The events of one topic and key are sent in the order of their ids.** Consumers rely on that. A round therefore takes
-//!    a key's events from a single read, from the oldest on, and none behind a blocked one. Different keys have no order.
+//!    a key's events from the oldest on, and none behind a blocked one. Different keys have no order.
 //!    Checked by `every_event_is_sent_in_the_order_of_its_key`.
-//! 2. **No cursor passes an event that can still commit.** Ids are assigned before the commit, so such an event would be
-//!    overtaken. Cursors stop after the id given to [`RelayRoundRobin::settle`]. Checked by
-//!    `an_event_that_commits_late_is_sent_before_its_successor` and `an_open_transaction_bounds_the_search_but_hides_no_event`.
+//! 2. **No read skips an event that committed late.** Ids are assigned before the commit, so reads start at the
+//!    [`IdFloors`](crate::poll::IdFloors). Checked by `an_event_that_commits_late_is_sent_before_its_successor`.
 //! 3. **A backlog delays only its own topic or key.** In plain id order, one bulk import would delay every other event.
 //!    Checked by `an_event_waits_for_no_other_keys_backlog` and `a_topic_waits_for_no_other_topics_many_keys`.
-//! 4. **A backlog is scanned once.** Reading past it in every round would take quadratic time, so cursors record where the
-//!    events of each topic and key start. Checked by `a_backlog_is_passed_once`.
+//! 4. **No round scans a key's backlog.** That would take quadratic time, so the walk passes it with one index lookup.
+//!    Checked by `a_round_reads_no_more_of_a_larger_backlog`.
 //! 5. **A failure blocks only its own topic or key.** A broker can fail a whole request for one event, so a failing topic is
 //!    *isolated* in rounds of its own, and an event without an answer is *probed*: sent alone. Checked by
 //!    `a_failing_topic_at_the_head_costs_the_others_one_round` and `an_unanswered_event_is_blocked_and_blocks_only_its_key`.
@@ -27,18 +29,15 @@
 //!
 //! 1. **Topics:** [`RelayScheduler::start`] alternates between a round of all healthy topics and a round of the isolated
 //!    topic that has been due longest. It also sets [`Round::size`] and [`Round::key_share`].
-//! 2. **Shards:** [`RelayRoundRobin::first_shard`] starts after the last shard of the previous such round, or at a probe's.
-//! 3. **Keys:** [`Selection::next_read`] asks for a probe if one is due. Otherwise it asks for the oldest events, without the
-//!    topics and keys that this cycle has served. The store must answer a [`Read`] in the order of each shard's ids.
-//! 4. **Events:** [`Selection::take`], in `take_from_shard`, takes each key's first events up to its share.
-//! 5. **Within the round:** the store's `select`, which runs the [`Selection`], interleaves the events of its reads, because
-//!    a sink that runs out of time leaves the last ones unsent. The events of one read keep their order.
-//! 6. **On the wire:** `Sink::send` must leave a key's later events pending if an earlier one is not acknowledged.
+//! 2. **Shards:** [`RelayRoundRobin::sort_shards`] starts after the last shard of the previous such round. A probe from
+//!    [`Suspects::next`] replaces this step and the next.
+//! 3. **Events:** [`Selection::finish`] takes the walk's events and then the oldest, up to each key's share.
+//! 4. **On the wire:** `Sink::send` must leave a key's later events pending if an earlier one is not acknowledged.
 //!
-//! Steps 1 and 2 affect only fairness. A change to steps 3 to 6 can break the first invariant.
+//! Steps 1 and 2 affect only fairness. A change to steps 3 and 4 can break the first invariant.
 
 mod cluster;
-mod cursors;
+mod read;
 mod round;
 mod round_robin;
 mod route;
@@ -48,9 +47,10 @@ mod size;
 mod suspects;
 
 pub use self::cluster::{Admission, ClusterNames, cluster_of};
+pub use self::read::{EventRow, OutboxKey, Read, ReadKind, ReadPart, Readiness};
 pub use self::round::{Round, RoundResult, RoundShape, SendOutcome};
 pub use self::round_robin::RelayRoundRobin;
 pub use self::route::{RouteDecision, StoredRoute};
 pub use self::scheduler::RelayScheduler;
-pub use self::selection::{EventRow, Read, Readiness, Selection, ShardLimits, ShardRead};
-pub use self::suspects::Attempt;
+pub use self::selection::Selection;
+pub use self::suspects::{Attempt, Suspects};

@@ -6,7 +6,7 @@ use crate::Millis;
 /// Selects the events for one call of a sink. The default selects as many as possible, of all topics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Round {
-    /// The topic of an isolated round, or the topics that a shared round leaves out.
+    /// The topic of an isolated round, or the topics that a shared round leaves out, sorted.
     pub topics: Vec<String>,
     /// Whether the round sends only `topics`, instead of all others.
     pub is_isolated: bool,
@@ -24,6 +24,16 @@ impl Default for Round {
     fn default() -> Self {
         let size = RoundSize::MAX.get();
         Self { topics: Vec::new(), is_isolated: false, retries: true, probes: true, size, key_share: size }
+    }
+}
+
+impl Round {
+    pub(super) fn own_topic(&self) -> Option<&String> {
+        self.topics.first().filter(|_| self.is_isolated)
+    }
+
+    pub(super) fn includes(&self, topic: &String) -> bool {
+        self.topics.binary_search(topic).is_ok() == self.is_isolated
     }
 }
 

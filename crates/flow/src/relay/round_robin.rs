@@ -1,140 +1,95 @@
 //! What a relay remembers about its destination's events between rounds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 
-use super::cursors::{Scope, ShardCursors, ShareState};
+use super::read::{EventRow, OutboxKey, Read, ReadKind, ReadPart, Readiness};
 use super::round::{Round, SendOutcome};
-use super::selection::{EventRow, Read, ShardRead};
 use super::suspects::{Attempt, Suspects};
 use crate::Millis;
 
-/// The age from which an empty round discards the cursors. This finds a row that an operator inserted with a low id.
-const LIFETIME: Millis = Millis(60_000);
+/// Bounds the memory for topics that no longer have events. Beyond it, every walk starts from the beginning.
+const MAX_TOPICS: usize = 100_000;
 
-/// Which topics and keys are served next, where each backlog starts, and which events got no answer.
+/// Which shards, topics and keys were served last, and which events got no answer.
 #[derive(Debug, Default)]
 pub struct RelayRoundRobin {
-    shards: BTreeMap<i16, ShardCursors>,
-    /// The shard that is served next, by [`own_topic`].
-    first_shards: BTreeMap<String, i16>,
-    /// That entry before the last round.
-    last_round: (String, i16),
-    epoch: String,
-    settled: i64,
-    expires_at: Option<Millis>,
-    pub(super) suspects: Suspects,
-    /// Whether the last selection found a suspect in a shard that it had not locked.
-    pub(super) missed_suspect: bool,
+    /// By the topic of an isolated round.
+    last_shards: HashMap<Option<String>, i16>,
+    /// By shard.
+    last_topics: HashMap<i16, String>,
+    /// By shard and topic.
+    last_keys: HashMap<(i16, String), Vec<u8>>,
+    /// The current round's last shard, and the ids that its walk found.
+    pub(super) last_shard: Option<i16>,
+    pub(super) walked: HashSet<i64>,
+    pub suspects: Suspects,
 }
 
 impl RelayRoundRobin {
-    /// Records the id up to which later reads see every event. `epoch` changes if the database may have lost commits.
-    pub fn settle(&mut self, epoch: String, settled: i64) {
-        if epoch != self.epoch || settled < self.settled {
-            self.shards.clear();
-            self.suspects = Suspects::default();
+    /// Takes each shard's oldest event. Returns the shards where the round can send that event, and a read that finds
+    /// the other shards with events for it.
+    pub fn ready_shards(&mut self, round: &Round, firsts: &[EventRow]) -> (Vec<i16>, Read) {
+        for row in firsts {
+            self.suspects.add_if_due(row);
         }
-        (self.epoch, self.settled) = (epoch, settled);
+        let (ready, others): (Vec<_>, Vec<_>) = firsts.iter().partition(|row| self.may_send(round, row));
+        let read = self.next_topics(round, others.iter().map(|row| (row.key.shard, 1)));
+        (ready.iter().map(|row| row.key.shard).collect(), read)
     }
 
-    /// Records that a round found nothing to send.
-    pub fn found_nothing(&mut self, round: &Round, now: Millis) {
-        if !std::mem::take(&mut self.missed_suspect) && round.probes {
-            self.suspects.remove_unconfirmed(&Scope::of(round));
-        }
-        if *self.expires_at.get_or_insert(now + LIFETIME) <= now {
-            self.shards.clear();
-            self.expires_at = None;
-        }
-    }
-
-    /// Returns the lowest id that a round's events can have in each shard. `floors` has those of all topics.
-    pub fn floors(&mut self, round: &Round, floors: &[i64]) -> Vec<i64> {
-        let scope = Scope::of(round);
-        let of_shard = |(shard, &floor): (i16, &i64)| {
-            let cursors = self.shard(shard);
-            cursors.prepare(&scope);
-            cursors.floor(&scope).max(floor)
-        };
-        (0..).zip(floors).map(of_shard).collect()
-    }
-
-    /// Returns a read of each shard's first event, if the round would otherwise search through isolated topics. It needs
-    /// no lock. Pass its rows to [`Self::raise_floors`].
-    pub fn first_events(&mut self, round: &Round, floors: &[i64]) -> Option<Read> {
-        (!round.is_isolated && !round.topics.is_empty()).then(|| {
-            let first =
-                |(shard, from)| ShardRead { shard, from, until: i64::MAX, limit: 1, skips_blocked: false };
-            Read { shards: (0..).zip(self.floors(round, floors)).map(first).collect(), ..Read::default() }
-        })
-    }
-
-    /// Records the result of [`Self::first_events`].
-    pub fn raise_floors(&mut self, round: &Round, read: &Read, rows: &[EventRow<'_>]) {
-        let (scope, horizon) = (Scope::of(round), self.horizon());
-        for &ShardRead { shard, .. } in &read.shards {
-            let first = rows.iter().find(|row| row.shard == shard);
-            self.shard(shard).raise_floor(&scope, first.map_or(horizon, |row| row.id.min(horizon)));
-        }
+    /// Puts shards in the order of locking, which starts after the last shard of the previous such round.
+    pub fn sort_shards(&self, round: &Round, shards: &mut [i16]) {
+        let last = self.last_shards.get(&round.own_topic().cloned()).copied();
+        shards.sort_by_key(|&shard| (Some(shard) <= last, shard));
     }
 
     /// Records a round's outcomes. Returns whether its only event must be stored as refused, because it gets no answer.
-    pub fn finish(&mut self, attempts: &[Attempt<'_>], now: Millis) -> bool {
-        // Smaller rounds over the same events narrow down which of them fails.
-        if attempts.len() > 1 && attempts.iter().all(|attempt| attempt.outcome == SendOutcome::Unknown) {
-            self.first_shards.extend([self.last_round.clone()]);
+    pub fn finish(&mut self, round: &Round, attempts: &[Attempt<'_>], now: Millis) -> bool {
+        if self.last_keys.len() + self.last_shards.len() > MAX_TOPICS {
+            (self.last_keys, self.last_shards) = Default::default();
         }
-        let failed = attempts.iter().filter(|attempt| attempt.outcome == SendOutcome::Unknown);
-        for (shard, topic) in
-            failed.map(|Attempt { row, .. }| (row.shard, row.topic)).collect::<BTreeSet<_>>()
-        {
-            for cursor in
-                self.shard(shard).topic(topic).all().filter(|cursor| cursor.share == ShareState::Current)
-            {
-                cursor.share = ShareState::Pending;
+        // Smaller rounds over the same events narrow down which of them fails.
+        let repeats =
+            attempts.len() > 1 && attempts.iter().all(|attempt| attempt.outcome == SendOutcome::Unknown);
+        if let Some(shard) = self.last_shard.take().filter(|_| !repeats) {
+            self.last_shards.insert(round.own_topic().cloned(), shard);
+            let mut keys = HashSet::new();
+            for Attempt { row: EventRow { key, id, .. }, outcome, .. } in attempts {
+                let is_served = *outcome != SendOutcome::Pending || attempts.len() == 1;
+                if is_served && self.walked.contains(id) && keys.insert(key) {
+                    self.last_keys.insert((key.shard, key.topic.clone()), key.value.clone());
+                    self.last_topics.extend((!round.is_isolated).then(|| (key.shard, key.topic.clone())));
+                }
             }
         }
         self.suspects.record(attempts, now)
     }
 
-    /// Returns whether an event that got no answer waits for a probe, without being stored as refused.
-    #[must_use]
-    pub fn has_unconfirmed(&self) -> bool {
-        self.suspects.has_unconfirmed()
+    /// Returns whether a round that is no probe may send an event, unless an earlier one blocks it.
+    pub(super) fn may_send(&self, round: &Round, row: &EventRow) -> bool {
+        matches!(row.readiness, Readiness::Ready | Readiness::Refused)
+            && round.includes(&row.key.topic)
+            && !self.suspects.contains(row.id)
     }
 
-    /// Returns the shard from which a round locks those that have events, in ascending order and wrapping around.
-    #[must_use]
-    pub fn first_shard(&self, round: &Round) -> i16 {
-        let probe = round.probes.then(|| self.suspects.next(&Scope::of(round))).flatten();
-        probe.map_or_else(|| self.next_shard(round), |(shard, _)| shard)
-    }
-
-    fn next_shard(&self, round: &Round) -> i16 {
-        self.first_shards.get(own_topic(round)).copied().unwrap_or(0)
-    }
-
-    /// Makes the next such round start after these shards, which are in the order of locking.
-    pub(super) fn pass_shards(&mut self, round: &Round, shards: &[i16]) {
-        if !round.is_isolated {
-            let shared = Scope::of(round);
-            self.first_shards.retain(|topic, _| topic.is_empty() || !shared.contains(topic));
+    /// Asks each shard for this many of its next topics. An isolated round only asks whether its topic has a ready key.
+    pub(super) fn next_topics(&self, round: &Round, shards: impl IntoIterator<Item = (i16, usize)>) -> Read {
+        let parts = shards.into_iter().map(|(shard, limit)| {
+            let topic = round.own_topic().or(self.last_topics.get(&shard)).cloned().unwrap_or_default();
+            ReadPart { start: OutboxKey { shard, topic, value: Vec::new() }, limit }
+        });
+        if round.is_isolated {
+            return self.next_keys(parts.map(|part| ReadPart { limit: 1, ..part }).collect());
         }
-        self.last_round = (own_topic(round).to_owned(), self.next_shard(round));
-        self.first_shards.extend(shards.last().map(|last| (own_topic(round).to_owned(), last + 1)));
+        Read { kind: ReadKind::Topics, parts: parts.collect(), suspects: self.suspects.ids() }
     }
 
-    /// Returns the highest id that a cursor may have. An event above it can still commit late.
-    pub(super) fn horizon(&self) -> i64 {
-        self.settled + 1
+    /// Asks for the next keys of each part's topic.
+    pub(super) fn next_keys(&self, mut parts: Vec<ReadPart>) -> Read {
+        for ReadPart { start, .. } in &mut parts {
+            start.value =
+                self.last_keys.get(&(start.shard, start.topic.clone())).cloned().unwrap_or_default();
+        }
+        Read { kind: ReadKind::Keys, parts, suspects: self.suspects.ids() }
     }
-
-    pub(super) fn shard(&mut self, shard: i16) -> &mut ShardCursors {
-        self.shards.entry(shard).or_default()
-    }
-}
-
-/// Returns the topic of an isolated round. It is empty for a shared round.
-fn own_topic(round: &Round) -> &str {
-    round.topics.first().filter(|_| round.is_isolated).map_or("", String::as_str)
 }

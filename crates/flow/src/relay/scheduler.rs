@@ -109,7 +109,7 @@ impl RelayScheduler {
         if !round.is_isolated {
             self.shared_is_empty = !matches!(result, RoundResult::Sent { .. });
         }
-        let own_topic = round.topics.first().filter(|_| round.is_isolated);
+        let own_topic = round.own_topic();
         let is_unconfirmed =
             own_topic.and_then(|name| self.isolated.get(name)).is_some_and(|topic| topic.is_unconfirmed);
         match (result, own_topic) {
@@ -124,7 +124,6 @@ impl RelayScheduler {
             (RoundResult::Sent { outcomes, shape, send_time }, _) => {
                 return self.sent(round, outcomes, *shape, *send_time, now);
             }
-            (RoundResult::Busy, _) => return Self::POLL_INTERVAL,
             (RoundResult::Empty, Some(name)) if is_unconfirmed && !round.probes => {
                 self.isolated.entry(name.clone()).and_modify(|topic| topic.probes = true);
             }
@@ -133,9 +132,7 @@ impl RelayScheduler {
                 self.isolated.entry(name.clone()).and_modify(|topic| topic.retries = true);
             }
             (RoundResult::Empty, None) if !self.is_idle(now) => {}
-            (RoundResult::Empty, None) if self.isolated.is_empty() => return Self::POLL_INTERVAL,
-            // A poll may read past the backlogs of the isolated topics.
-            (RoundResult::Empty, None) => return backoff(took).clamp(Self::POLL_INTERVAL, RETRY_DELAY),
+            (RoundResult::Empty, None) | (RoundResult::Busy, _) => return Self::POLL_INTERVAL,
         }
         Millis(0)
     }

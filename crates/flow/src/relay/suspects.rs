@@ -4,23 +4,22 @@
 //! and suspects are probed round-robin: a probe sends one of them alone. A suspect is stored as refused once it has
 //! failed three times, over at least 30 seconds, with acknowledgements in its topic in between.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 
-use super::cursors::Scope;
-use super::round::SendOutcome;
-use super::selection::EventRow;
+use super::read::{EventRow, OutboxKey, Read, ReadKind, ReadPart, Readiness};
+use super::round::{Round, SendOutcome};
 use crate::Millis;
 
 const MAX_FAILURES: u8 = 3;
 /// How long an event must get no answer before it is stored as refused. This outlasts a leader election.
 const MIN_SILENCE: Millis = Millis(30_000);
-/// Beyond this number, a new suspect replaces another. Every cycle must read past each suspect.
+/// Beyond this number, a new suspect replaces another. Every walk must read past each suspect.
 const MAX_SUSPECTS: usize = 1_000;
 
 /// An event of a round, and what became of it.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempt<'a> {
-    pub row: EventRow<'a>,
+    pub row: &'a EventRow,
     pub outcome: SendOutcome,
     /// Whether the outcome is unknown for lack of an answer. A broker that throttles has answered.
     pub is_unanswered: bool,
@@ -28,7 +27,7 @@ pub struct Attempt<'a> {
 
 /// Each suspect is the oldest event of its key, so a probe can send it without reading any other.
 #[derive(Debug, Default)]
-pub(super) struct Suspects {
+pub struct Suspects {
     /// In the order of their next probes.
     queue: VecDeque<Suspect>,
     ids: HashSet<i64>,
@@ -37,8 +36,7 @@ pub(super) struct Suspects {
 #[derive(Debug)]
 struct Suspect {
     id: i64,
-    shard: i16,
-    topic: String,
+    key: OutboxKey,
     /// `None` once it is stored as refused.
     evidence: Option<Evidence>,
 }
@@ -63,36 +61,50 @@ impl Suspects {
     }
 
     /// Returns whether a suspect is not stored as refused.
-    pub(super) fn has_unconfirmed(&self) -> bool {
+    #[must_use]
+    pub fn has_unconfirmed(&self) -> bool {
         self.queue.iter().any(|suspect| suspect.evidence.is_some())
     }
 
-    /// Returns the shard and id of the scope's next probe.
-    pub(super) fn next(&self, scope: &Scope<'_>) -> Option<(i16, i64)> {
-        let next = self.queue.iter().find(|suspect| scope.contains(&suspect.topic));
-        next.map(|suspect| (suspect.shard, suspect.id))
+    pub(super) fn ids(&self) -> Vec<i64> {
+        self.queue.iter().map(|suspect| suspect.id).collect()
     }
 
-    /// Queues an event that is stored as refused and is due again.
-    pub(super) fn add_due(&mut self, row: &EventRow<'_>) {
-        if self.ids.insert(row.id) {
+    /// Returns the id of the suspect that a round should probe, and a read of its key's first event for [`Self::confirm`].
+    #[must_use]
+    pub fn next(&self, round: &Round) -> Option<(i64, Read)> {
+        let next = self.queue.iter().find(|suspect| round.probes && round.includes(&suspect.key.topic))?;
+        let parts = vec![ReadPart { start: next.key.clone(), limit: 1 }];
+        Some((next.id, Read { kind: ReadKind::Events, parts, suspects: Vec::new() }))
+    }
+
+    /// Returns the event to probe. Removes the suspect if another relay or an operator has sent, refused or dropped it.
+    pub fn confirm(&mut self, id: i64, first: Option<EventRow>) -> Option<EventRow> {
+        let probe = first.filter(|row| row.id == id && row.readiness != Readiness::Deferred);
+        // It goes last now, because another relay may hold its shard.
+        if probe.is_some() {
+            self.put_last(id);
+        } else {
+            self.remove(id);
+        }
+        probe
+    }
+
+    /// Queues a key's first event, if it is stored as refused and is due for a probe.
+    pub(super) fn add_if_due(&mut self, row: &EventRow) {
+        if row.readiness == Readiness::Unanswered && self.ids.insert(row.id) {
             self.queue.push_back(Suspect::new(row, None));
         }
     }
 
-    pub(super) fn put_last(&mut self, id: i64) {
+    fn put_last(&mut self, id: i64) {
         let position = self.queue.iter().position(|suspect| suspect.id == id);
         let suspect = position.and_then(|position| self.queue.remove(position));
         self.queue.extend(suspect);
     }
 
-    pub(super) fn remove(&mut self, id: i64) {
+    fn remove(&mut self, id: i64) {
         self.retain(|suspect| suspect.id != id);
-    }
-
-    /// Removes the scope's suspects, except those that are stored as refused.
-    pub(super) fn remove_unconfirmed(&mut self, scope: &Scope<'_>) {
-        self.retain(|suspect| suspect.evidence.is_none() || !scope.contains(&suspect.topic));
     }
 
     /// Records a round. Returns whether its only event must be stored as refused.
@@ -105,22 +117,22 @@ impl Suspects {
         let mut works = BTreeMap::<_, bool>::new();
         for Attempt { row, outcome, is_unanswered } in attempts {
             if *is_unanswered || *outcome == SendOutcome::Acknowledged {
-                *works.entry(row.topic).or_default() |= !is_unanswered;
+                *works.entry(&row.key.topic).or_default() |= !is_unanswered;
             }
         }
-        for Suspect { topic, evidence, .. } in &mut self.queue {
-            match (evidence, works.get(topic.as_str())) {
+        for Suspect { key, evidence, .. } in &mut self.queue {
+            match (evidence, works.get(&key.topic)) {
                 (Some(evidence), Some(true)) => evidence.topic_works = true,
                 // An outage may explain its failures.
                 (Some(evidence), Some(false)) => *evidence = Evidence::new(now),
                 _ => {}
             }
         }
-        let mut keys = BTreeSet::new();
+        let mut keys = HashSet::new();
         for Attempt { row, is_unanswered, .. } in attempts {
             // An acknowledged predecessor is sent again if its deletion fails, and a probe would overtake it.
-            let is_oldest = keys.insert((row.topic, row.key));
-            let is_suspect = is_oldest && *is_unanswered && (attempts.len() == 1 || works[row.topic]);
+            let is_oldest = keys.insert(&row.key);
+            let is_suspect = is_oldest && *is_unanswered && (attempts.len() == 1 || works[&row.key.topic]);
             // A new suspect goes first, because it is the most likely to succeed.
             if is_suspect && self.ids.insert(row.id) {
                 if self.queue.len() >= MAX_SUSPECTS
@@ -141,7 +153,7 @@ impl Suspects {
         if !is_unanswered {
             // An outage has probably ended. It explains the suspects that have not failed while their topic worked.
             self.retain(|other| {
-                other.topic != row.topic || other.evidence.is_none_or(|other| other.failures > 1)
+                other.key.topic != row.key.topic || other.evidence.is_none_or(|other| other.failures > 1)
             });
             return false;
         }
@@ -151,7 +163,7 @@ impl Suspects {
             return true;
         }
         self.ids.insert(row.id);
-        self.queue.push_back(Suspect::new(&row, Some(Evidence { since, failures, topic_works: false })));
+        self.queue.push_back(Suspect::new(row, Some(Evidence { since, failures, topic_works: false })));
         false
     }
 
@@ -161,7 +173,7 @@ impl Suspects {
 }
 
 impl Suspect {
-    fn new(row: &EventRow<'_>, evidence: Option<Evidence>) -> Self {
-        Self { id: row.id, shard: row.shard, topic: row.topic.to_owned(), evidence }
+    fn new(row: &EventRow, evidence: Option<Evidence>) -> Self {
+        Self { id: row.id, key: row.key.clone(), evidence }
     }
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Millis;
 use crate::relay::SendOutcome::{Acknowledged, Pending, RecordRefused, TopicRefused, Unknown};
 use crate::relay::{
-    Attempt, EventRow, Read, Readiness, RelayRoundRobin, RelayScheduler, Round, RoundResult, RoundShape,
-    Selection, SendOutcome, ShardLimits,
+    Attempt, EventRow, OutboxKey, Read, ReadKind, ReadPart, Readiness, RelayRoundRobin, RelayScheduler,
+    Round, RoundResult, RoundShape, Selection, SendOutcome,
 };
 
 pub(super) const TIMEOUT: u64 = 5_000;
@@ -20,8 +20,6 @@ pub(super) struct Event {
     pub(super) topic: usize,
     pub(super) key: [u8; 4],
     shard: i16,
-    /// The last id that had been written when it committed. It need not precede the events up to that one.
-    committed_at: i64,
     retry_at: Option<u64>,
     is_unanswered: bool,
 }
@@ -58,6 +56,10 @@ pub(super) fn pipelined(round_trip: u64) -> impl Broker {
 pub(super) struct Outbox {
     /// The committed events of each shard.
     shards: Vec<BTreeMap<i64, Event>>,
+    /// The ids of each shard, topic and key.
+    index: BTreeMap<(i16, usize), BTreeMap<Vec<u8>, BTreeSet<i64>>>,
+    /// The size of every event.
+    pub(super) event_bytes: usize,
     uncommitted: Vec<Event>,
     last_id: i64,
     relays: [(RelayScheduler, RelayRoundRobin); 2],
@@ -88,20 +90,17 @@ impl Outbox {
         self.last_id += 1;
         let shard = i16::try_from(usize::try_from(key).unwrap() % self.shards.len()).unwrap();
         let (id, key) = (self.last_id, key.to_be_bytes());
-        self.uncommitted.push(Event {
-            id,
-            topic,
-            key,
-            shard,
-            committed_at: 0,
-            retry_at: None,
-            is_unanswered: false,
-        });
+        self.uncommitted.push(Event { id, topic, key, shard, retry_at: None, is_unanswered: false });
     }
 
     pub(super) fn commit(&mut self) {
         if let Some(event) = self.uncommitted.pop() {
-            let event = Event { committed_at: self.last_id, ..event };
+            self.index
+                .entry((event.shard, event.topic))
+                .or_default()
+                .entry(event.key.into())
+                .or_default()
+                .insert(event.id);
             self.shard(event.shard).insert(event.id, event);
         }
     }
@@ -126,8 +125,17 @@ impl Outbox {
 
     /// Deletes an event, like an operator or another relay.
     pub(super) fn delete(&mut self, id: i64) {
-        for shard in &mut self.shards {
-            shard.remove(&id);
+        let event = self.shards.iter().find_map(|shard| shard.get(&id));
+        self.remove(*event.unwrap());
+    }
+
+    fn remove(&mut self, event: Event) {
+        self.shard(event.shard).remove(&event.id).unwrap();
+        let keys = self.index.get_mut(&(event.shard, event.topic)).unwrap();
+        let ids = keys.get_mut(&event.key[..]).unwrap();
+        ids.remove(&event.id);
+        if ids.is_empty() {
+            keys.remove(&event.key[..]);
         }
     }
 
@@ -147,7 +155,7 @@ impl Outbox {
     }
 
     pub(super) fn has_suspects(&self) -> bool {
-        self.relays[0].1.has_unconfirmed()
+        self.relays[0].1.suspects.has_unconfirmed()
     }
 
     pub(super) fn shard_count(&self) -> usize {
@@ -181,31 +189,24 @@ impl Outbox {
     pub(super) fn round(&mut self, relay: usize, broker: &impl Broker) {
         let (mut scheduler, mut round_robin) = std::mem::take(&mut self.relays[relay]);
         let round = scheduler.start(Millis(self.now));
-        round_robin
-            .settle(String::new(), self.uncommitted.first().map_or(self.last_id, |event| event.id - 1));
-        let (events, shape) = self.select(&round, &mut round_robin);
-        let sent: Vec<_> = events.iter().map(|&(event, _)| event).collect();
+        let selected = self.select(&round, &mut round_robin);
+        let is_empty = selected.is_none();
+        let (events, shape) = selected.unwrap_or_default();
+        let sent: Vec<_> = events.iter().map(|row| self.shard(row.key.shard)[&row.id]).collect();
         assert!(sent.len() <= round.size.into());
-        self.check_order(&sent, shape.is_probe);
+        self.check_order(&sent);
         self.now += OVERHEAD;
-        let is_busy = |event: &Event| {
-            self.busy_shard == Some(event.shard)
-                && is_selected(event, &round)
-                && is_due(event, &round, self.now)
-        };
-        let result = if sent.is_empty() && self.busy_shard.is_some() && self.count(is_busy) > 0 {
-            RoundResult::Busy
-        } else if sent.is_empty() {
-            round_robin.found_nothing(&round, Millis(self.now));
+        let result = if is_empty {
             RoundResult::Empty
+        } else if sent.is_empty() {
+            RoundResult::Busy
         } else {
             let (took, outcomes) = broker(&sent);
             (self.now, self.rounds) = (self.now + took, self.rounds + 1);
             self.timed_out += if took >= TIMEOUT { took } else { 0 };
-            let attempt =
-                |(event, &outcome)| Attempt { row: row(event), outcome, is_unanswered: outcome == Unknown };
+            let attempt = |(row, &outcome)| Attempt { row, outcome, is_unanswered: outcome == Unknown };
             let attempts: Vec<_> = events.iter().zip(&outcomes).map(attempt).collect();
-            if round_robin.finish(&attempts, Millis(self.now)) {
+            if round_robin.finish(&round, &attempts, Millis(self.now)) {
                 self.unanswered.insert(sent[0].id);
                 self.store(&sent, &[RecordRefused], true);
             } else {
@@ -218,107 +219,103 @@ impl Outbox {
         self.relays[relay] = (scheduler, round_robin);
     }
 
-    /// Reads a round's events. While the locked shards have none to send, it locks the next ones.
+    /// Reads a round's events. Returns `None` if it finds no shard to lock.
     fn select(
         &mut self,
         round: &Round,
         round_robin: &mut RelayRoundRobin,
-    ) -> (Vec<(Event, Readiness)>, RoundShape) {
-        let limits = match self.shards.len() {
-            1 => ShardLimits { events: 2_000, bytes: 8 << 20, keys: 100 },
-            _ => ShardLimits { events: 1_000, bytes: 1 << 20, keys: 25 },
-        };
-        let (mut tried, mut events) = (Vec::new(), Vec::new());
-        while tried.len() < self.shards.len() {
-            let mut shards = self.lock(round, round_robin);
-            shards.retain(|shard| !tried.contains(shard));
-            if shards.is_empty() {
-                break;
-            }
-            let mut selection = Selection::new(round_robin, round, &shards, &[], limits);
-            while let Some(read) = selection.next_read() {
-                let found = self.read(round, &read);
-                let taken = selection.take(&found.iter().map(row).collect::<Vec<_>>());
-                events.extend(
-                    found.into_iter().zip(taken).filter_map(|(event, is_taken)| is_taken.then_some(event)),
-                );
-            }
-            if !events.is_empty() {
-                return (events, selection.shape());
-            }
-            tried.append(&mut shards);
+    ) -> Option<(Vec<EventRow>, RoundShape)> {
+        let firsts = self.events(round, &Read::oldest((0..).take(self.shards.len()), 1));
+        let (mut shards, read) = round_robin.ready_shards(round, &firsts);
+        shards.extend(self.walk(round, &read).iter().map(|key| key.shard));
+        round_robin.sort_shards(round, &mut shards);
+        let mut probe = None;
+        while probe.is_none()
+            && let Some((id, read)) = round_robin.suspects.next(round)
+        {
+            probe = round_robin.suspects.confirm(id, self.events(round, &read).pop());
         }
-        (events, RoundShape::default())
+        match probe {
+            Some(row) if self.busy_shard != Some(row.key.shard) => {
+                return Some((vec![row], RoundShape { depth: 1, has_more: true, is_probe: true }));
+            }
+            None if shards.is_empty() => return None,
+            _ => {}
+        }
+        shards.retain(|shard| self.busy_shard != Some(*shard));
+        shards.truncate(round.size.min(16).into());
+        let (mut selection, read) = Selection::new(round_robin, round, &shards, 2_000);
+        let oldest = self.events(round, &read);
+        let topics = self.walk(round, &selection.topics(oldest));
+        let keys = self.walk(round, &selection.keys(&topics));
+        let events = self.events(round, &selection.events(&keys));
+        Some(selection.finish(events))
     }
 
     fn shard(&mut self, shard: i16) -> &mut BTreeMap<i64, Event> {
         &mut self.shards[usize::from(shard.unsigned_abs())]
     }
 
-    /// Picks some of the shards that have events for a round.
-    fn lock(&mut self, round: &Round, round_robin: &mut RelayRoundRobin) -> Vec<i16> {
-        let zeros = vec![0; self.shards.len()];
-        if let Some(read) = round_robin.first_events(round, &zeros) {
-            let found = self.read(round, &read);
-            round_robin.raise_floors(round, &read, &found.iter().map(row).collect::<Vec<_>>());
-        }
-        let mut shards = Vec::new();
-        for ((number, shard), floor) in (0..).zip(&self.shards).zip(round_robin.floors(round, &zeros)) {
-            let mut events = shard.range(floor..).map(|(_, event)| event).inspect(|_| self.rows_read += 1);
-            if events.any(|event| is_selected(event, round) && is_due(event, round, self.now)) {
-                shards.push(number);
+    fn events(&mut self, round: &Round, read: &Read) -> Vec<EventRow> {
+        let mut found = Vec::new();
+        for ReadPart { start, limit } in &read.parts {
+            let shard = &self.shards[usize::from(start.shard.unsigned_abs())];
+            if read.kind == ReadKind::Oldest {
+                found.extend(shard.values().take(*limit));
+            } else {
+                let ids = self.index[&(start.shard, start.topic.parse().unwrap())].get(&start.value);
+                found.extend(ids.into_iter().flatten().take(*limit).map(|id| &shard[id]));
             }
         }
-        shards.retain(|shard| self.busy_shard != Some(*shard));
-        shards.sort_by_key(|&shard| shard < round_robin.first_shard(round));
-        shards.truncate(round.size.min(16).into());
-        shards
+        self.rows_read += found.len();
+        let row = |event: &Event| {
+            let readiness = match event.retry_at {
+                None => Readiness::Ready,
+                Some(_) if !is_due(event, round, self.now) => Readiness::Deferred,
+                Some(_) if event.is_unanswered => Readiness::Unanswered,
+                Some(_) => Readiness::Refused,
+            };
+            EventRow { key: key_of(event), id: event.id, bytes: self.event_bytes, readiness }
+        };
+        found.into_iter().map(row).collect()
     }
 
-    fn read(&mut self, round: &Round, read: &Read) -> Vec<(Event, Readiness)> {
-        let topics: BTreeSet<_> =
-            read.passed_topics.iter().map(|(shard, topic)| (*shard, &**topic)).collect();
-        let keys: BTreeSet<_> =
-            read.passed_keys.iter().map(|(shard, topic, key)| (*shard, &**topic, &**key)).collect();
+    fn walk(&mut self, round: &Round, read: &Read) -> Vec<OutboxKey> {
         let mut found = Vec::new();
-        for part in &read.shards {
-            let (mut blocked, end) = (BTreeSet::new(), found.len() + usize::from(part.limit));
-            for (_, event) in self.shards[usize::from(part.shard.unsigned_abs())].range(part.from..) {
-                if found.len() == end {
-                    break;
-                }
-                self.rows_read += 1;
-                let is_blocked =
-                    !is_due(event, round, self.now) || blocked.contains(&(event.topic, event.key));
-                blocked.extend(event.retry_at.map(|_| (event.topic, event.key)));
-                let topic = TOPICS[event.topic];
-                let is_passed = topics.contains(&(part.shard, topic))
-                    || keys.contains(&(part.shard, topic, &event.key[..]));
-                if is_selected(event, round) && is_passed && event.id >= part.until {
-                    found.push((*event, Readiness::Passed));
-                    break;
-                }
-                if is_selected(event, round) && !is_passed && !(is_blocked && part.skips_blocked) {
-                    let due = if event.is_unanswered { Readiness::Unanswered } else { Readiness::Ready };
-                    found.push((*event, if is_blocked { Readiness::Blocked } else { due }));
-                }
+        for ReadPart { start, limit } in &read.parts {
+            let shard = &self.shards[usize::from(start.shard.unsigned_abs())];
+            let mut ready_keys = |topic: usize, limit: usize| -> Vec<_> {
+                let Some(keys) = self.index.get(&(start.shard, topic)) else { return Vec::new() };
+                let after = [&start.value[..], &[0]].concat();
+                keys.range(after.clone()..)
+                    .chain(keys.range(..after))
+                    .inspect(|_| self.rows_read += 1)
+                    .map(|(_, ids)| &shard[ids.first().unwrap()])
+                    .filter(|first| is_due(first, round, self.now) && !read.suspects.contains(&first.id))
+                    .take(limit)
+                    .map(key_of)
+                    .collect()
+            };
+            if read.kind == ReadKind::Keys {
+                found.extend(ready_keys(start.topic.parse().unwrap(), *limit));
+            } else {
+                let mut topics: Vec<_> =
+                    (0..TOPICS.len()).filter(|topic| !round.topics.contains(&topic.to_string())).collect();
+                topics.sort_by_key(|&topic| *TOPICS[topic] <= *start.topic);
+                found.extend(topics.into_iter().flat_map(|topic| ready_keys(topic, 1)).take(*limit));
             }
         }
-        found.sort_by_key(|(event, _)| event.id);
         found
     }
 
-    fn check_order(&self, sent: &[Event], is_probe: bool) {
+    fn check_order(&self, sent: &[Event]) {
         let mut keys = BTreeMap::<_, Vec<_>>::new();
         for event in sent {
             keys.entry((event.topic, event.key)).or_default().push(event.id);
         }
         // This is quadratic, so it leaves out the large backlogs of the tests of cost.
         for shard in self.shards.iter().filter(|_| self.last_id <= 10_000) {
-            for event in shard
-                .values()
-                .filter(|event| !is_probe || event.id >= sent[0].id || event.committed_at < sent[0].id)
-            {
+            for event in shard.values() {
                 if let Some(ids) = keys.get_mut(&(event.topic, event.key)).filter(|ids| !ids.is_empty()) {
                     assert_eq!(ids.remove(0), event.id, "an event overtakes {event:?}");
                 }
@@ -331,7 +328,10 @@ impl Outbox {
         let retry_at = Some(self.now + RelayScheduler::REFUSAL_DELAY.0);
         for (&event, outcome) in sent.iter().zip(outcomes) {
             match outcome {
-                Acknowledged => self.sent += usize::from(self.shard(event.shard).remove(&event.id).is_some()),
+                Acknowledged => {
+                    self.remove(event);
+                    self.sent += 1;
+                }
                 RecordRefused | TopicRefused => {
                     let refused = Event { retry_at, is_unanswered, ..event };
                     self.shard(event.shard).insert(event.id, refused);
@@ -342,15 +342,10 @@ impl Outbox {
     }
 }
 
-fn is_selected(event: &Event, round: &Round) -> bool {
-    round.topics.iter().any(|topic| topic == TOPICS[event.topic]) == round.is_isolated
-}
-
 fn is_due(event: &Event, round: &Round, now: u64) -> bool {
     event.retry_at.is_none_or(|due| round.retries && due <= now)
 }
 
-fn row((event, readiness): &(Event, Readiness)) -> EventRow<'_> {
-    let Event { shard, id, topic, ref key, .. } = *event;
-    EventRow { shard, id, topic: TOPICS[topic], key, bytes: 1, readiness: *readiness }
+fn key_of(event: &Event) -> OutboxKey {
+    OutboxKey { shard: event.shard, topic: TOPICS[event.topic].to_owned(), value: event.key.into() }
 }

@@ -59,6 +59,19 @@ fn a_small_backlog_waits_for_no_large_one() {
 }
 
 #[test]
+fn a_backlog_that_fills_every_round_leaves_others_a_quarter_of_it() {
+    // The backlog's number of keys, and the topic and number of keys of the others.
+    for (backlog_keys, topic, keys) in [(1, 0, 1), (1, 0, 1_000), (20_000, 1, 1_000)] {
+        let mut outbox = Outbox::with_shards(1);
+        outbox.write(0, (0..20_000).map(|n| n % backlog_keys));
+        outbox.run_for(120, &pipelined(20));
+        outbox.write(topic, (0..1_000).map(|n| 1 + n % keys));
+        outbox.run_for(60, &pipelined(20));
+        assert_eq!(outbox.count(|event| event.id > 20_000), 0, "{backlog_keys}, {keys}");
+    }
+}
+
+#[test]
 fn shares_keep_the_throughput() {
     // Each limit is a tenth above the time that rounds in write order take.
     for (keys, limit) in [(1, 88_000), (10, 8_800), (4_000, 66)] {
@@ -81,7 +94,7 @@ fn latency_alone_does_not_keep_shares_small() {
 }
 
 #[test]
-fn a_backlog_is_passed_once() {
+fn a_round_reads_no_more_of_a_larger_backlog() {
     for first in [Acknowledged, RecordRefused, TopicRefused] {
         let broker = stepwise(20, move |event| if event.topic == 0 { first } else { Acknowledged });
         for shards in [1, 64] {
@@ -171,18 +184,19 @@ fn an_event_that_commits_late_is_sent_before_its_successor() {
 }
 
 #[test]
-fn a_huge_backlog_is_passed_in_parts() {
+fn large_events_make_small_rounds_that_reach_every_topic_and_key() {
     let mut outbox = Outbox::with_shards(1);
-    outbox.write(0, vec![0; 1_000_000]);
-    let id = outbox.write(0, [1]);
-    outbox.round(0, &distant());
-    assert!(outbox.sent > 0 && outbox.rows_read < 810_000, "{}", outbox.rows_read);
-    outbox.round(0, &distant());
-    assert!(!outbox.has(id) && outbox.rows_read < 1_010_000, "{}", outbox.rows_read);
+    outbox.event_bytes = 1 << 20;
+    let ids = [outbox.write(0, (0..=1_000).map(|n| n / 50)), outbox.write(1, [0])];
+    for round in 1..=3 {
+        outbox.round(0, &pipelined(20));
+        assert_eq!(outbox.sent, 8 * round);
+    }
+    assert!(!ids.iter().any(|&id| outbox.has(id)));
 }
 
 #[test]
-fn an_open_transaction_bounds_the_search_but_hides_no_event() {
+fn an_open_transaction_hides_no_event() {
     for mut outbox in Outbox::both() {
         outbox.begin(1, 0);
         outbox.write(0, 0..100_000);

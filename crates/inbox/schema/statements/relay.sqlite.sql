@@ -1,49 +1,93 @@
 -- Generated. To update: UPDATE_EXPECT=1 cargo test --workspace --lib statements_match
 
--- ANY_FOR_KAFKA
--- :sink, :topics, :is_isolated, :retries, :floor
-WITH events AS NOT MATERIALIZED (
-    SELECT retry_at IS NOT NULL AND NOT (:retries AND retry_at <= unixepoch()) AS is_blocked, * FROM handstamp_outbox WHERE
-    id >= :floor AND (topic IN (SELECT value FROM json_each(:topics))) = :is_isolated) SELECT id FROM events WHERE NOT is_blocked ORDER BY id LIMIT 1;
+-- OLDEST
+-- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
+SELECT :shard, e.topic, coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)), e.id, coalesce(length(e.payload), 0) + length(e.headers), (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())),
+CASE WHEN e.retry_at IS NOT NULL THEN coalesce(e.error, '') END FROM handstamp_outbox e WHERE true ORDER BY e.id LIMIT :limit;
 
--- ANY_FOR_SINK
--- :sink, :topics, :is_isolated, :retries, :floor
-WITH events AS NOT MATERIALIZED (
-    SELECT retry_at IS NOT NULL AND NOT (:retries AND retry_at <= unixepoch()) AS is_blocked, *, NULL AS cluster FROM handstamp_sink_outbox WHERE destination = :sink AND
-    id >= :floor AND (topic IN (SELECT value FROM json_each(:topics))) = :is_isolated) SELECT id FROM events WHERE NOT is_blocked ORDER BY id LIMIT 1;
+-- TOPICS
+-- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
+WITH RECURSIVE topic_ring (place, origin) AS (
+    SELECT place, place FROM (SELECT coalesce(
+            (SELECT e.topic FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic > start.place ORDER BY e.topic LIMIT 1),
+            (SELECT e.topic FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor ORDER BY e.topic LIMIT 1)) AS place FROM (SELECT :topic AS place) AS start LIMIT 1) AS first
+    UNION ALL
+    SELECT nullif(coalesce(
+            (SELECT e.topic FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic > topic_ring.place ORDER BY e.topic LIMIT 1),
+            (SELECT e.topic FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor ORDER BY e.topic LIMIT 1)), origin), origin FROM topic_ring WHERE place IS NOT NULL) SELECT :shard, place, x'' FROM topic_ring
+WHERE CASE WHEN place IS NULL OR place IN (SELECT value FROM json_each(:topics)) THEN false ELSE EXISTS (
+    WITH RECURSIVE walk (topic) AS (SELECT topic_ring.place), key_ring (place, origin) AS (
+        SELECT place, place FROM (SELECT coalesce(
+                (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) > start.place ORDER BY 1 LIMIT 1),
+                (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) ORDER BY 1 LIMIT 1)) AS place FROM (SELECT :key AS place) AS start LIMIT 1) AS first
+        UNION ALL
+        SELECT nullif(coalesce(
+                (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) > key_ring.place ORDER BY 1 LIMIT 1),
+                (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) ORDER BY 1 LIMIT 1)), origin), origin FROM key_ring WHERE place IS NOT NULL) SELECT 1 FROM key_ring WHERE (
+        SELECT NOT ((e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) OR e.id IN (SELECT value FROM json_each(:suspects))) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) = key_ring.place ORDER BY e.id + 0 LIMIT 1)) END
+LIMIT :limit;
 
--- READ_FOR_KAFKA
--- :sink, :topics, :is_isolated, :retries, :floor, :skips_blocked, :passed_topics, :passed_keys, :limit, :until
-WITH events AS NOT MATERIALIZED (
-    SELECT retry_at IS NOT NULL AND NOT (:retries AND retry_at <= unixepoch()) AS is_blocked, * FROM handstamp_outbox WHERE
-    id >= :floor AND (topic IN (SELECT value FROM json_each(:topics))) = :is_isolated), blockers AS MATERIALIZED (
-    SELECT topic, message_key, min(id) AS id FROM events WHERE :skips_blocked AND retry_at IS NOT NULL
-    GROUP BY topic, message_key
-    )
-SELECT 0, e.id, e.event_id, e.topic, e.message_key, CASE WHEN NOT is_blocked THEN e.payload END AS payload, e.headers,
-e.cluster, e.error, is_blocked, e.retry_at IS NOT NULL AS is_refused, e.id >= :until AND is_passed AS is_passed
-FROM (SELECT *, CASE WHEN topic IN (SELECT value FROM json_each(:passed_topics)) THEN TRUE
-    WHEN :passed_keys = '[]' THEN FALSE
-    ELSE hex(coalesce(message_key, event_id)) || ' ' || topic IN (SELECT value FROM json_each(:passed_keys))
-    END AS is_passed FROM events) e
-LEFT JOIN blockers b ON b.topic = e.topic AND b.message_key = e.message_key
-WHERE CASE WHEN e.is_passed THEN e.id >= :until ELSE NOT (:skips_blocked AND is_blocked) END AND coalesce(b.id >= e.id, TRUE)
-ORDER BY e.id LIMIT :limit;
+-- KEYS
+-- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
+WITH RECURSIVE walk (topic) AS (SELECT :topic), key_ring (place, origin) AS (
+    SELECT place, place FROM (SELECT coalesce(
+            (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) > start.place ORDER BY 1 LIMIT 1),
+            (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) ORDER BY 1 LIMIT 1)) AS place FROM (SELECT :key AS place) AS start LIMIT 1) AS first
+    UNION ALL
+    SELECT nullif(coalesce(
+            (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) > key_ring.place ORDER BY 1 LIMIT 1),
+            (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) ORDER BY 1 LIMIT 1)), origin), origin FROM key_ring WHERE place IS NOT NULL)
+SELECT :shard, :topic, place FROM key_ring WHERE (
+    SELECT NOT ((e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) OR e.id IN (SELECT value FROM json_each(:suspects))) FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) = key_ring.place ORDER BY e.id + 0 LIMIT 1) LIMIT :limit;
 
--- READ_FOR_SINK
--- :sink, :topics, :is_isolated, :retries, :floor, :skips_blocked, :passed_topics, :passed_keys, :limit, :until
-WITH events AS NOT MATERIALIZED (
-    SELECT retry_at IS NOT NULL AND NOT (:retries AND retry_at <= unixepoch()) AS is_blocked, *, NULL AS cluster FROM handstamp_sink_outbox WHERE destination = :sink AND
-    id >= :floor AND (topic IN (SELECT value FROM json_each(:topics))) = :is_isolated), blockers AS MATERIALIZED (
-    SELECT topic, message_key, min(id) AS id FROM events WHERE :skips_blocked AND retry_at IS NOT NULL
-    GROUP BY topic, message_key
-    )
-SELECT 0, e.id, e.event_id, e.topic, e.message_key, CASE WHEN NOT is_blocked THEN e.payload END AS payload, e.headers,
-e.cluster, e.error, is_blocked, e.retry_at IS NOT NULL AS is_refused, e.id >= :until AND is_passed AS is_passed
-FROM (SELECT *, CASE WHEN topic IN (SELECT value FROM json_each(:passed_topics)) THEN TRUE
-    WHEN :passed_keys = '[]' THEN FALSE
-    ELSE hex(coalesce(message_key, event_id)) || ' ' || topic IN (SELECT value FROM json_each(:passed_keys))
-    END AS is_passed FROM events) e
-LEFT JOIN blockers b ON b.topic = e.topic AND b.message_key = e.message_key
-WHERE CASE WHEN e.is_passed THEN e.id >= :until ELSE NOT (:skips_blocked AND is_blocked) END AND coalesce(b.id >= e.id, TRUE)
-ORDER BY e.id LIMIT :limit;
+-- EVENTS
+-- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
+SELECT :shard, e.topic, coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)), e.id, coalesce(length(e.payload), 0) + length(e.headers), (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())),
+CASE WHEN e.retry_at IS NOT NULL THEN coalesce(e.error, '') END FROM handstamp_outbox e INDEXED BY handstamp_outbox_keys WHERE length(e.topic) >= 0 AND true AND e.id + 0 >= :floor AND e.topic = :topic AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) = :key
+ORDER BY e.id + 0 LIMIT :limit;
+
+-- SINK_OLDEST
+-- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
+SELECT :shard, e.topic, coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)), e.id, coalesce(length(e.payload), 0) + length(e.headers), (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())),
+CASE WHEN e.retry_at IS NOT NULL THEN coalesce(e.error, '') END FROM handstamp_sink_outbox e WHERE e.destination = :sink ORDER BY e.id LIMIT :limit;
+
+-- SINK_TOPICS
+-- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
+WITH RECURSIVE topic_ring (place, origin) AS (
+    SELECT place, place FROM (SELECT coalesce(
+            (SELECT e.topic FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic > start.place ORDER BY e.topic LIMIT 1),
+            (SELECT e.topic FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor ORDER BY e.topic LIMIT 1)) AS place FROM (SELECT :topic AS place) AS start LIMIT 1) AS first
+    UNION ALL
+    SELECT nullif(coalesce(
+            (SELECT e.topic FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic > topic_ring.place ORDER BY e.topic LIMIT 1),
+            (SELECT e.topic FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor ORDER BY e.topic LIMIT 1)), origin), origin FROM topic_ring WHERE place IS NOT NULL) SELECT :shard, place, x'' FROM topic_ring
+WHERE CASE WHEN place IS NULL OR place IN (SELECT value FROM json_each(:topics)) THEN false ELSE EXISTS (
+    WITH RECURSIVE walk (topic) AS (SELECT topic_ring.place), key_ring (place, origin) AS (
+        SELECT place, place FROM (SELECT coalesce(
+                (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) > start.place ORDER BY 1 LIMIT 1),
+                (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) ORDER BY 1 LIMIT 1)) AS place FROM (SELECT :key AS place) AS start LIMIT 1) AS first
+        UNION ALL
+        SELECT nullif(coalesce(
+                (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) > key_ring.place ORDER BY 1 LIMIT 1),
+                (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) ORDER BY 1 LIMIT 1)), origin), origin FROM key_ring WHERE place IS NOT NULL) SELECT 1 FROM key_ring WHERE (
+        SELECT NOT ((e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) OR e.id IN (SELECT value FROM json_each(:suspects))) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) = key_ring.place ORDER BY e.id + 0 LIMIT 1)) END
+LIMIT :limit;
+
+-- SINK_KEYS
+-- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
+WITH RECURSIVE walk (topic) AS (SELECT :topic), key_ring (place, origin) AS (
+    SELECT place, place FROM (SELECT coalesce(
+            (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) > start.place ORDER BY 1 LIMIT 1),
+            (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) ORDER BY 1 LIMIT 1)) AS place FROM (SELECT :key AS place) AS start LIMIT 1) AS first
+    UNION ALL
+    SELECT nullif(coalesce(
+            (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) > key_ring.place ORDER BY 1 LIMIT 1),
+            (SELECT coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND NOT (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) ORDER BY 1 LIMIT 1)), origin), origin FROM key_ring WHERE place IS NOT NULL)
+SELECT :shard, :topic, place FROM key_ring WHERE (
+    SELECT NOT ((e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())) OR e.id IN (SELECT value FROM json_each(:suspects))) FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = (SELECT walk.topic FROM walk) AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) = key_ring.place ORDER BY e.id + 0 LIMIT 1) LIMIT :limit;
+
+-- SINK_EVENTS
+-- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
+SELECT :shard, e.topic, coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)), e.id, coalesce(length(e.payload), 0) + length(e.headers), (e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= unixepoch())),
+CASE WHEN e.retry_at IS NOT NULL THEN coalesce(e.error, '') END FROM handstamp_sink_outbox e INDEXED BY handstamp_sink_outbox_keys WHERE length(e.topic) >= 0 AND e.destination = :sink AND e.id + 0 >= :floor AND e.topic = :topic AND coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)) = :key
+ORDER BY e.id + 0 LIMIT :limit;

@@ -1,37 +1,11 @@
 //! Raises [`IdFloors`] on PostgreSQL. Call these in the transaction that uses the floors, after `prepare_search`.
 
 use super::{ConsumerId, Dialect, sql};
-use handstamp_core::sink::KAFKA;
 use handstamp_flow::Millis;
 use handstamp_flow::poll::{IdFloors, IdStatus};
 
 /// The most rows that a search for the floor of waiting messages reads from one index. Every lease waits for that search.
 const MAX_ROWS: i64 = 1_000;
-
-/// Raises the floor of each of a destination's shards. Returns whether it has any event.
-pub(crate) async fn of_outbox<DB: Dialect>(
-    connection: &mut DB::Connection,
-    destination: &str,
-    floors: &mut IdFloors,
-    now: Millis,
-) -> sqlx::Result<bool> {
-    observe::<DB>(connection, if destination == KAFKA { "outbox" } else { "sink_outbox" }, floors, now)
-        .await?;
-    let firsts = match destination {
-        KAFKA => sql("
-            SELECT (SELECT id FROM handstamp.outbox WHERE shard = number AND id >= coalesce($1[number + 1], 0)
-                    ORDER BY id LIMIT 1)
-            FROM generate_series(0, 63) AS number"),
-        sink => sql("
-            SELECT (SELECT id FROM handstamp.sink_outbox
-                    WHERE (destination, id) >= ($1, coalesce($2[1], 0)) AND destination <= $1
-                    ORDER BY destination, id LIMIT 1)")
-        .bind(sink),
-    };
-    let firsts = firsts.bind_list(floors.get()).fetch_all(connection).await?;
-    floors.raise(&firsts);
-    Ok(firsts.iter().any(Option::is_some))
-}
 
 /// Returns the floor of a consumer's open messages that have an order key.
 pub(crate) async fn of_waiting<DB: Dialect>(
@@ -60,7 +34,8 @@ pub(crate) async fn of_waiting<DB: Dialect>(
     Ok(floors.get()[0])
 }
 
-async fn observe<DB: Dialect>(
+/// Returns the id up to which a later snapshot has every row of a table.
+pub(crate) async fn observe<DB: Dialect>(
     connection: &mut DB::Connection,
     table: &str,
     floors: &mut IdFloors,

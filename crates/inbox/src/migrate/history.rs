@@ -63,6 +63,7 @@ macro_rules! include_migrations {
             "0043_failed_jobs"
             "0044_small_guard"
             "0045_resubmissions"
+            "0046_outbox_keys"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -14,11 +14,15 @@ mod position;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 pub mod publish;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+mod reads;
 mod relay_leases;
 pub mod route;
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite;
 mod writer;
+
+use std::collections::HashMap;
 
 use sha2::{Digest, Sha256};
 use sqlx::Pool;
@@ -26,34 +30,27 @@ use uuid::Uuid;
 
 pub use self::depth::{Depth, depth, depths};
 pub use self::position::RelayPosition;
+use self::position::has_shards;
 pub use self::writer::EventWriter;
-use crate::db::{Dialect, FromRow, Row, Syntax, Timed as _, acquire, prepare_search};
+use crate::db::{Dialect, Fragments, FromRow, Row, Timed as _, acquire, expand, prepare_search, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::message::Headers;
 pub use handstamp_core::sink::{KAFKA, NewEvent};
 use handstamp_flow::Millis;
-use handstamp_flow::relay::{EventRow, RoundShape};
+use handstamp_flow::relay::{EventRow, OutboxKey, RoundShape};
 pub use handstamp_flow::relay::{Read, Readiness, Round};
 
 /// The relay's statements.
 pub trait OutboxStore: TransactionStore {
-    /// Returns whether a round selects any event. It may count blocked events.
-    fn has_events(
-        connection: &mut Self::Connection,
-        destination: &str,
-        round: &Round,
-        floors: &[i64],
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
-
-    /// Runs one of a round's reads. Each shard's events end at about `bytes` of payload.
-    fn waiting_events(
+    /// Runs one of a round's reads. `floors` has the lowest id of each shard, if that is known.
+    fn read_outbox<T: FromRow + Send>(
         connection: &mut Self::Connection,
         destination: &str,
         round: &Round,
         read: &Read,
-        bytes: usize,
-    ) -> impl Future<Output = sqlx::Result<Vec<WaitingEvent>>> + Send;
+        floors: &[i64],
+    ) -> impl Future<Output = sqlx::Result<Vec<T>>> + Send;
 
     /// Deletes events by shard and row id.
     fn delete_events(
@@ -69,22 +66,22 @@ pub trait OutboxStore: TransactionStore {
         events: &[RefusedEvent],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Locks some shards that have events for a round until the transaction ends, starting at `first`. Skips locked
-    /// shards. Returns `None` if the destination has no shards.
-    fn lock_free_shards(
-        connection: &mut Self::Connection,
-        destination: &str,
-        round: &Round,
-        floors: &[i64],
-        first: i16,
-    ) -> impl Future<Output = sqlx::Result<Option<Vec<i16>>>> + Send;
-
     /// Locks the shards of these outbox events, waiting for a relay that holds them.
     fn lock_shards(
         connection: &mut Self::Connection,
         ids: &[i64],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }
+
+/// Selects Kafka's events on PostgreSQL by their ids `$1` and shards `$2`. Neighbours share one index scan. Its range is
+/// narrow, because PostgreSQL 15 may apply `ANY` as a filter.
+const BY_ID: Fragments = &[(
+    "select_events",
+    "SELECT e.* FROM (SELECT shard, array_agg(id) AS ids, min(id) AS low, max(id) AS high
+                      FROM unnest($1::int8[], $2::int2[]) AS chosen (id, shard) GROUP BY shard, id / 1024) AS near,
+     LATERAL (SELECT {columns} FROM handstamp.outbox
+              WHERE shard = near.shard AND id BETWEEN low AND high AND id = ANY (ids) OFFSET 0) AS e",
+)];
 
 const READING: &str = "reading the outbox";
 
@@ -99,43 +96,40 @@ pub struct WaitingEvent {
     pub shard: i16,
     /// The Kafka cluster that it was written for, if that is known.
     pub cluster: Option<String>,
-    /// Whether the round may send it. A blocked event may lack its payload.
-    pub readiness: Readiness,
     /// The event to send.
     pub event: NewEvent,
 }
 
-impl WaitingEvent {
-    /// Returns what the relay's scheduling needs to know about it.
-    #[must_use]
-    pub fn row(&self) -> EventRow<'_> {
-        let Self { id, shard, readiness, ref event, .. } = *self;
-        let key = event.key.as_deref().unwrap_or(event.event_id.as_bytes());
-        let bytes = event.payload.as_ref().map_or(0, Vec::len);
-        EventRow { shard, id, topic: &event.topic, key, bytes, readiness }
+impl FromRow for WaitingEvent {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let headers = Headers::from_encoded(row.at::<Vec<u8>>(7)?.into());
+        let event = NewEvent {
+            event_id: row.at(3)?,
+            topic: row.at(4)?,
+            key: row.at(5)?,
+            payload: row.at(6)?,
+            headers,
+        };
+        Ok(Self { shard: row.at(0)?, cluster: row.at(1)?, id: row.at(2)?, event })
     }
 }
 
-impl FromRow for WaitingEvent {
+impl FromRow for OutboxKey {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
-        let headers = Headers::from_encoded(row.get::<Vec<u8>>("headers")?.into());
-        let event = NewEvent {
-            event_id: row.get("event_id")?,
-            topic: row.get("topic")?,
-            key: row.get("message_key")?,
-            payload: row.get("payload")?,
-            headers,
+        Ok(Self { shard: row.at(0)?, topic: row.at(1)?, value: row.at(2)? })
+    }
+}
+
+impl FromRow for EventRow {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let readiness = match row.at::<Option<String>>(6)? {
+            None => Readiness::Ready,
+            Some(_) if row.at(5)? => Readiness::Deferred,
+            Some(error) if error.starts_with(UNANSWERED) => Readiness::Unanswered,
+            Some(_) => Readiness::Refused,
         };
-        let readiness = if row.get("is_passed")? {
-            Readiness::Passed
-        } else if row.get("is_blocked")? {
-            Readiness::Blocked
-        } else if row.get::<Option<String>>("error")?.is_some_and(|error| error.starts_with(UNANSWERED)) {
-            Readiness::Unanswered
-        } else {
-            Readiness::Ready
-        };
-        Ok(Self { id: row.get("id")?, shard: row.at(0)?, cluster: row.get("cluster")?, readiness, event })
+        let bytes = usize::try_from(row.at::<i64>(4)?).unwrap_or_default();
+        Ok(Self { key: OutboxKey::from_row(row)?, id: row.at(3)?, bytes, readiness })
     }
 }
 
@@ -155,6 +149,8 @@ pub struct LockedEvents<DB: TransactionStore> {
     destination: String,
     /// The events. Those of one key are in the order they were written.
     pub events: Vec<WaitingEvent>,
+    /// The same events, as the round-robin knows them.
+    pub rows: Vec<EventRow>,
     /// What the scheduler learns from them.
     pub shape: RoundShape,
 }
@@ -164,7 +160,7 @@ pub struct LockedEvents<DB: TransactionStore> {
 pub enum NotLocked {
     /// None can be sent now.
     Empty,
-    /// Other relays hold them.
+    /// Other relays hold them, or have just sent them.
     Busy,
 }
 
@@ -191,57 +187,60 @@ impl<DB: OutboxStore> LockedEvents<DB> {
         position: &mut RelayPosition,
         now: Millis,
     ) -> Result<Result<Self, NotLocked>, Failure> {
-        // Check before taking the database's only write lock.
+        // Reads must not hold SQLite's only write lock, so they run outside the transaction there.
+        let mut located = None;
         if DB::WRITERS == 1 {
-            let connection = &mut *acquire(pool).await?;
-            let has_events = async {
-                let floors = position.locate::<DB>(connection, destination, round, now).await?;
-                DB::has_events(connection, destination, round, &floors.unwrap_or_default()).await
-            };
-            if !has_events.timed::<DB>(READING).await? {
-                return Ok(Err(NotLocked::Empty));
+            match position
+                .locate::<DB>(&mut *acquire(pool).await?, destination, round, now)
+                .timed::<DB>(READING)
+                .await?
+            {
+                (shards, None) if shards.is_empty() => return Ok(Err(NotLocked::Empty)),
+                found => located = Some(found),
             }
         }
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let (connection, holder) = (transaction.connection(), Uuid::now_v7());
-        let shards = match lock::<DB>(connection, destination, round, holder, position, now)
-            .timed::<DB>(READING)
-            .await?
-        {
-            Ok(shards) => shards,
+        prepare_search::<DB>(connection).timed::<DB>(READING).await?;
+        let (ready, mut probe) = match located {
+            Some(found) => found,
+            None => position.locate::<DB>(connection, destination, round, now).timed::<DB>(READING).await?,
+        };
+        let cause = if ready.is_empty() && probe.is_none() { NotLocked::Empty } else { NotLocked::Busy };
+        let of_probe = Vec::from_iter(probe.as_ref().map(|row| row.key.shard));
+        let mut shards = lock::<DB>(connection, destination, round, holder, of_probe).await?;
+        if shards.is_empty() {
+            (probe, shards) = (None, lock::<DB>(connection, destination, round, holder, ready).await?);
+        }
+        if shards.is_empty() {
             // Dropping the transaction would close its connection.
-            Err(cause) => return transaction.rollback().await.map(|()| Err(cause)).map_err(unread),
-        };
-        let in_flight =
-            |lock, (events, shape)| Self { lock, destination: destination.to_owned(), events, shape };
-        let lease = BatchLock::Lease { pool: pool.clone(), holder };
-        // Read only after locking, because another relay may have just sent the events.
-        if DB::WRITERS == 1 {
-            // The read may pass a large backlog, and must not hold the database's only write lock meanwhile.
+            return transaction.rollback().await.map(|()| Err(cause)).map_err(unread);
+        }
+        let (mut pooled, mut open) = (None, None);
+        let connection = if DB::WRITERS == 1 {
             transaction.commit().await?;
-            let selected =
-                position.select::<DB>(&mut *acquire(pool).await?, destination, None, round).await?;
-            let in_flight = in_flight(lease, selected);
-            if in_flight.events.is_empty() {
-                return in_flight.done(&[], &[]).await.map(|()| Err(NotLocked::Empty));
-            }
-            return Ok(Ok(in_flight));
-        }
-        let selected = match &shards {
-            Some(shards) => {
-                position.select_from_any::<DB>(connection, destination, shards.clone(), round).await?
-            }
-            None => position.select::<DB>(connection, destination, None, round).await?,
+            &mut **pooled.insert(acquire(pool).await?)
+        } else {
+            open.insert(transaction).connection()
         };
-        if selected.0.is_empty() {
-            transaction.rollback().await.map_err(unread)?;
-            return Ok(Err(NotLocked::Empty));
+        // Read only after locking, because another relay may have just sent the events.
+        let (rows, shape) = match probe {
+            Some(row) => (vec![row], RoundShape { depth: 1, has_more: true, is_probe: true }),
+            None => {
+                position.select::<DB>(connection, destination, round, &shards).timed::<DB>(READING).await?
+            }
+        };
+        let (events, rows) = load::<DB>(connection, destination, rows).timed::<DB>(READING).await?;
+        drop(pooled);
+        if let Some(transaction) = open.take_if(|_| !has_shards::<DB>(destination)) {
+            transaction.commit().await?;
         }
-        if shards.is_some() {
-            return Ok(Ok(in_flight(BatchLock::Shards(transaction), selected)));
+        let lock = open.map_or_else(|| BatchLock::Lease { pool: pool.clone(), holder }, BatchLock::Shards);
+        let locked = Self { lock, destination: destination.to_owned(), events, rows, shape };
+        if locked.events.is_empty() {
+            return locked.done(&[], &[]).await.map(|()| Err(NotLocked::Busy));
         }
-        transaction.commit().await?;
-        Ok(Ok(in_flight(lease, selected)))
+        Ok(Ok(locked))
     }
 
     /// Like [`route::agree`], while the events are locked.
@@ -278,45 +277,51 @@ impl<DB: OutboxStore> LockedEvents<DB> {
     }
 }
 
-/// Locks shards and returns them, or leases a destination that has none.
+/// Locks the first free ones of these shards, or leases a destination that has only one. Returns those that it got.
 async fn lock<DB: OutboxStore>(
     connection: &mut DB::Connection,
     destination: &str,
     round: &Round,
     holder: Uuid,
-    position: &mut RelayPosition,
-    now: Millis,
-) -> sqlx::Result<Result<Option<Vec<i16>>, NotLocked>> {
-    match DB::SYNTAX {
-        Syntax::Postgres => {
-            prepare_search::<DB>(connection).await?;
-            let Some(floors) = position.locate::<DB>(connection, destination, round, now).await? else {
-                return Ok(Err(NotLocked::Empty));
-            };
-            let shards = DB::lock_free_shards(
-                connection,
-                destination,
-                round,
-                &floors,
-                position.round_robin.first_shard(round),
-            )
-            .await?;
-            if shards.as_ref().is_some_and(|shards| !shards.is_empty()) {
-                return Ok(Ok(shards));
-            }
-            if !DB::has_events(connection, destination, round, &floors).await? {
-                return Ok(Err(NotLocked::Empty));
-            }
-            if shards.is_some() {
-                return Ok(Err(NotLocked::Busy));
-            }
-        }
-        Syntax::Sqlite => {}
+    shards: Vec<i16>,
+) -> Result<Vec<i16>, Failure> {
+    const LOCK: &str = "
+        SELECT shard FROM handstamp.outbox_shards WHERE shard = ANY ($1)
+        ORDER BY array_position($1, shard) LIMIT least($2, 16) FOR UPDATE SKIP LOCKED";
+    if shards.is_empty() {
+        Ok(shards)
+    } else if has_shards::<DB>(destination) {
+        sql(LOCK)
+            .bind_list(shards)
+            .bind(i64::from(round.size))
+            .fetch_all(connection)
+            .timed::<DB>(READING)
+            .await
+    } else {
+        let is_leased =
+            relay_leases::take::<DB>(connection, destination, holder).timed::<DB>(READING).await?;
+        Ok(if is_leased { shards } else { Vec::new() })
     }
-    Ok(relay_leases::take::<DB>(connection, destination, holder)
-        .await?
-        .then_some(None)
-        .ok_or(NotLocked::Busy))
+}
+
+/// Reads the content of these events, in their order. Leaves out those that have been deleted.
+async fn load<DB: OutboxStore>(
+    connection: &mut DB::Connection,
+    destination: &str,
+    rows: Vec<EventRow>,
+) -> sqlx::Result<(Vec<WaitingEvent>, Vec<EventRow>)> {
+    let statement = match destination {
+        KAFKA => sql(expand!("{select_events}", BY_ID, &[("columns", "shard, cluster, id, event_id, topic, message_key, payload, headers")]))
+        .sqlite("SELECT 0, cluster, id, event_id, topic, message_key, payload, headers FROM handstamp.outbox WHERE id {in $1}"),
+        _ => sql("
+            SELECT 0::int2, NULL::text, id, event_id, topic, message_key, payload, headers FROM handstamp.sink_outbox
+            WHERE id {in $1} ORDER BY id"),
+    };
+    let (ids, shards): (Vec<_>, Vec<_>) = rows.iter().map(|row| (row.id, row.key.shard)).unzip();
+    let events: Vec<WaitingEvent> = statement.bind_list(ids).bind_list(shards).fetch_all(connection).await?;
+    let mut events: HashMap<_, _> =
+        events.into_iter().map(|event| ((event.shard, event.id), event)).collect();
+    Ok(rows.into_iter().filter_map(|row| Some((events.remove(&(row.key.shard, row.id))?, row))).unzip())
 }
 
 /// Derives the id of the `number`th event published for a message. It is the same on every delivery.

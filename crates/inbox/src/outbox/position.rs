@@ -1,17 +1,11 @@
 //! Runs the reads that fill a round, and keeps a relay's place in the outbox between rounds.
 
-use super::{OutboxStore, READING, WaitingEvent};
-use crate::db::{Syntax, Timed as _, floors, sql};
-use crate::failure::Failure;
+use super::OutboxStore;
+use crate::db::{FromRow, Syntax, floors};
 use handstamp_core::sink::KAFKA;
 use handstamp_flow::Millis;
 use handstamp_flow::poll::IdFloors;
-use handstamp_flow::relay::{RelayRoundRobin, Round, RoundShape, Selection, ShardLimits};
-
-/// A round takes up to 16 of Kafka's shards on PostgreSQL.
-const SHARD_LIMITS: ShardLimits = ShardLimits { events: 1_000, bytes: 1 << 20, keys: 25 };
-const POSTGRES_LIMITS: ShardLimits = ShardLimits { events: 2_000, bytes: 8 << 20, keys: 100 };
-const SQLITE_LIMITS: ShardLimits = ShardLimits { events: 1_000, ..POSTGRES_LIMITS };
+use handstamp_flow::relay::{EventRow, OutboxKey, Read, RelayRoundRobin, Round, RoundShape, Selection};
 
 /// Where one relay's events start, and its place in the round-robin.
 #[derive(Debug, Default)]
@@ -20,100 +14,74 @@ pub struct RelayPosition {
     pub round_robin: RelayRoundRobin,
 }
 
+/// Only Kafka's outbox on PostgreSQL has shards. Any other counts as shard 0.
+pub(super) fn has_shards<DB: OutboxStore>(destination: &str) -> bool {
+    destination == KAFKA && DB::WRITERS > 1
+}
+
 impl RelayPosition {
-    /// Returns the lowest id that a round's events can have in each shard, or `None` if the outbox is known to be empty.
+    /// Returns the shards that have events for a round, in the order of locking, and the suspect to probe. Needs no lock.
     pub(super) async fn locate<DB: OutboxStore>(
         &mut self,
         connection: &mut DB::Connection,
         destination: &str,
         round: &Round,
         now: Millis,
-    ) -> sqlx::Result<Option<Vec<i64>>> {
+    ) -> sqlx::Result<(Vec<i16>, Option<EventRow>)> {
         let table = if destination == KAFKA { "outbox" } else { "sink_outbox" };
-        let floors = match DB::SYNTAX {
-            Syntax::Postgres => {
-                if !floors::of_outbox::<DB>(connection, destination, &mut self.floors, now).await? {
-                    return Ok(None);
-                }
-                let (settled, epoch) = self.floors.settled();
-                self.round_robin.settle(epoch.to_owned(), settled);
-                self.floors.get()
-            }
-            Syntax::Sqlite => {
-                // With one writer, ids commit in order.
-                let last = sql("SELECT seq FROM sqlite_sequence WHERE name = 'handstamp_' || $1").bind(table);
-                self.round_robin.settle(String::new(), last.fetch_optional(connection).await?.unwrap_or(0));
-                &[0]
-            }
-        };
-        if let Some(read) = self.round_robin.first_events(round, floors) {
-            let events = DB::waiting_events(connection, destination, round, &read, 1).await?;
-            self.round_robin.raise_floors(
-                round,
-                &read,
-                &events.iter().map(WaitingEvent::row).collect::<Vec<_>>(),
-            );
+        match DB::SYNTAX {
+            Syntax::Postgres => drop(floors::observe::<DB>(connection, table, &mut self.floors, now).await?),
+            Syntax::Sqlite => {}
         }
-        Ok(Some(self.round_robin.floors(round, floors)))
+        let mut reader = Reader::<DB> { connection, destination, round, floors: self.floors.get() };
+        let all = 0..if has_shards::<DB>(destination) { 64 } else { 1 };
+        let firsts: Vec<EventRow> = reader.run(Read::oldest(all.clone(), 1)).await?;
+        let (mut shards, read) = self.round_robin.ready_shards(round, &firsts);
+        shards.extend(reader.run::<OutboxKey>(read).await?.iter().map(|key| key.shard));
+        self.round_robin.sort_shards(round, &mut shards);
+        let (suspects, mut probe) = (&mut self.round_robin.suspects, None);
+        while probe.is_none()
+            && let Some((id, read)) = suspects.next(round)
+        {
+            probe = suspects.confirm(id, reader.run(read).await?.pop());
+        }
+        let first_id = |shard| firsts.iter().find(|row| row.key.shard == shard).map(|row| row.id);
+        self.floors.raise(&all.map(first_id).collect::<Vec<_>>());
+        Ok((shards, probe))
     }
 
-    /// Reads a round's events from these locked shards. While they have only blocked events, it locks the next ones.
-    pub(super) async fn select_from_any<DB: OutboxStore>(
-        &mut self,
-        connection: &mut DB::Connection,
-        destination: &str,
-        mut shards: Vec<i16>,
-        round: &Round,
-    ) -> Result<(Vec<WaitingEvent>, RoundShape), Failure> {
-        let mut tried = Vec::new();
-        loop {
-            let selected = self.select::<DB>(connection, destination, Some(&shards), round).await?;
-            if !selected.0.is_empty() {
-                return Ok(selected);
-            }
-            tried.append(&mut shards);
-            let (floors, first) =
-                (self.round_robin.floors(round, self.floors.get()), self.round_robin.first_shard(round));
-            let next =
-                DB::lock_free_shards(connection, destination, round, &floors, first).timed::<DB>(READING);
-            shards = next.await?.unwrap_or_default();
-            shards.retain(|shard| !tried.contains(shard));
-            if shards.is_empty() {
-                return Ok(selected);
-            }
-        }
-    }
-
-    /// Reads a round's events from these locked shards, or from a leased destination.
+    /// Chooses a round's events from these locked shards.
     pub(super) async fn select<DB: OutboxStore>(
         &mut self,
         connection: &mut DB::Connection,
         destination: &str,
-        shards: Option<&[i16]>,
         round: &Round,
-    ) -> Result<(Vec<WaitingEvent>, RoundShape), Failure> {
-        let limits = match (shards, DB::SYNTAX) {
-            (Some(_), _) => SHARD_LIMITS,
-            (None, Syntax::Postgres) => POSTGRES_LIMITS,
-            (None, Syntax::Sqlite) => SQLITE_LIMITS,
-        };
-        let mut selection =
-            Selection::new(&mut self.round_robin, round, shards.unwrap_or(&[0]), self.floors.get(), limits);
-        let mut events = Vec::new();
-        while let Some(read) = selection.next_read() {
-            let found = DB::waiting_events(connection, destination, round, &read, limits.bytes);
-            let found = found.timed::<DB>(READING).await?;
-            let taken = selection.take(&found.iter().map(WaitingEvent::row).collect::<Vec<_>>());
-            events.extend(
-                found
-                    .into_iter()
-                    .zip(taken)
-                    .filter_map(|(event, is_taken)| is_taken.then_some(event))
-                    .enumerate(),
-            );
+        shards: &[i16],
+    ) -> sqlx::Result<(Vec<EventRow>, RoundShape)> {
+        // Deleting a round's events takes SQLite's only write lock.
+        let max_per_shard = if DB::WRITERS == 1 { 1_000 } else { 2_000 };
+        let mut reader = Reader::<DB> { connection, destination, round, floors: self.floors.get() };
+        let (mut selection, read) = Selection::new(&mut self.round_robin, round, shards, max_per_shard);
+        let oldest = reader.run(read).await?;
+        let topics = reader.run(selection.topics(oldest)).await?;
+        let keys = reader.run(selection.keys(&topics)).await?;
+        let events = reader.run(selection.events(&keys)).await?;
+        Ok(selection.finish(events))
+    }
+}
+
+struct Reader<'a, DB: OutboxStore> {
+    connection: &'a mut DB::Connection,
+    destination: &'a str,
+    round: &'a Round,
+    floors: &'a [i64],
+}
+
+impl<DB: OutboxStore> Reader<'_, DB> {
+    async fn run<T: FromRow + Send>(&mut self, read: Read) -> sqlx::Result<Vec<T>> {
+        if read.parts.is_empty() {
+            return Ok(Vec::new());
         }
-        // A sink that runs out of time leaves the end of the round, so the reads' events alternate.
-        events.sort_by_key(|&(place, _)| place);
-        Ok((events.into_iter().map(|(_, event)| event).collect(), selection.shape()))
+        DB::read_outbox(self.connection, self.destination, self.round, &read, self.floors).await
     }
 }

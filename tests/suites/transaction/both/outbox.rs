@@ -83,3 +83,29 @@ async fn a_retried_event_is_due_and_still_blocks_its_key() {
     let locked = LockedEvents::next(&database.pool, "kafka", &Round::default()).await.unwrap().unwrap();
     assert_eq!(locked.events.iter().map(|event| event.id).collect::<Vec<_>>(), [1, 3, 4]);
 }
+
+#[tokio::test]
+async fn long_empty_and_missing_keys_pass_a_busy_key() {
+    let database = new_database().await;
+    // These bytes do not compress, and exceed an index row.
+    let long: Vec<u8> = (0..4_000_u64).map(|n| (n.pow(5) % 65_521).to_le_bytes()[0]).collect();
+    let record = || Record::to("invoices").via("billing");
+    let others = [
+        record().key(long.clone()),
+        record().key([long, vec![0]].concat()),
+        record().key(""),
+        record(),
+        record(),
+    ];
+    let mut transaction = database.pool.begin().await.unwrap();
+    let mut ids = Vec::new();
+    for record in (0..10).map(|_| record().key("busy")).chain(others) {
+        ids.push(handstamp::Outbox::without_relay().publish(&mut *transaction, record).await.unwrap());
+    }
+    transaction.commit().await.unwrap();
+    let round = Round { size: 10, key_share: 1, ..Round::default() };
+    let mut locked = LockedEvents::next(&database.pool, "billing", &round).await.unwrap().unwrap();
+    locked.events.sort_by_key(|event| event.id);
+    ids.drain(1..10);
+    assert_eq!(locked.events.iter().map(|event| event.event.event_id.clone()).collect::<Vec<_>>(), ids);
+}

@@ -324,7 +324,7 @@ async fn the_check_for_overdue_schedules_reads_one_per_consumer() {
 }
 
 #[tokio::test]
-async fn a_relay_passes_a_keys_backlog_once() {
+async fn a_relay_never_scans_a_keys_backlog() {
     let fixture = Fixture::new().await;
     let _snapshot = fixture.snapshot().await;
     let write = |key: i32, rows: i64| {
@@ -349,7 +349,8 @@ async fn a_relay_passes_a_keys_backlog_once() {
         write(key, 1).await;
         for (destination, position) in DESTINATIONS.into_iter().zip(&mut positions) {
             let read = fixture.reads(round(destination, position)).await;
-            assert!(read < if key == 1 { 2 * ROWS } else { 1_000 }, "{destination}, round {key}: {read}");
+            // A round reads the 2,000 oldest events without their content.
+            assert!(read < 2_500, "{destination}, round {key}: {read}");
         }
     }
 }
