@@ -8,7 +8,7 @@ use handstamp::{
     reject,
 };
 use serde_json::{Value, json};
-use sqlx::{PgPool, PgTransaction, Postgres};
+use sqlx::{PgConnection, PgPool, Postgres};
 
 use crate::error::Error;
 use crate::events::OrderEvent;
@@ -82,8 +82,8 @@ pub async fn expire_order(Json(id): Json<String>, inbox: &mut Inbox<Postgres>) -
     consumer = "stock-reports", key = header("event_id"), retention = "14d",
     schedule = cron("30 2 * * *", "Europe/Berlin")
 )]
-pub async fn report_stock(period: Period, tx: &mut PgTransaction<'_>) -> Result<(), Error> {
-    Ok(repository::insert_stock_report(tx, period.due).await?)
+pub async fn report_stock(period: Period, conn: &mut PgConnection) -> Result<(), Error> {
+    Ok(repository::insert_stock_report(conn, period.due).await?)
 }
 
 /// With `order = key`, an order's later events wait while an earlier one is parked.
@@ -91,12 +91,14 @@ pub async fn report_stock(period: Period, tx: &mut PgTransaction<'_>) -> Result<
 pub async fn fulfil(
     Json(event): Json<OrderEvent>,
     State(Warehouse(warehouse)): State<Warehouse>,
-    tx: &mut PgTransaction<'_>,
+    conn: &mut PgConnection,
 ) -> Result<(), Error> {
     match event {
-        OrderEvent::Placed { sku, quantity, .. } => repository::reserve_stock(tx, &sku, quantity).await?,
-        OrderEvent::Paid { order_id } => repository::insert_shipment(tx, &order_id, &warehouse).await?,
-        OrderEvent::Cancelled { sku, quantity, .. } => repository::reserve_stock(tx, &sku, -quantity).await?,
+        OrderEvent::Placed { sku, quantity, .. } => repository::reserve_stock(conn, &sku, quantity).await?,
+        OrderEvent::Paid { order_id } => repository::insert_shipment(conn, &order_id, &warehouse).await?,
+        OrderEvent::Cancelled { sku, quantity, .. } => {
+            repository::reserve_stock(conn, &sku, -quantity).await?
+        }
         OrderEvent::Unknown => {}
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
-use sqlx::{PgExecutor, PgTransaction};
+use sqlx::{PgConnection, PgExecutor};
 
 #[derive(Deserialize)]
 pub struct NewOrder {
@@ -48,25 +48,21 @@ pub async fn mark_paid(db: impl PgExecutor<'_>, id: &str) -> sqlx::Result<bool> 
     Ok(update.bind(id).execute(db).await?.rows_affected() == 1)
 }
 
-pub async fn reserve_stock(tx: &mut PgTransaction<'_>, sku: &str, quantity: i32) -> sqlx::Result<()> {
+pub async fn reserve_stock(conn: &mut PgConnection, sku: &str, quantity: i32) -> sqlx::Result<()> {
     let reserve = sqlx::query(
         "INSERT INTO stock (sku, reserved) VALUES ($1, $2)
          ON CONFLICT (sku) DO UPDATE SET reserved = stock.reserved + excluded.reserved",
     );
-    reserve.bind(sku).bind(quantity).execute(&mut **tx).await.map(drop)
+    reserve.bind(sku).bind(quantity).execute(conn).await.map(drop)
 }
 
-pub async fn insert_shipment(
-    tx: &mut PgTransaction<'_>,
-    order_id: &str,
-    warehouse: &str,
-) -> sqlx::Result<()> {
+pub async fn insert_shipment(conn: &mut PgConnection, order_id: &str, warehouse: &str) -> sqlx::Result<()> {
     let insert = sqlx::query("INSERT INTO shipments (order_id, warehouse) VALUES ($1, $2)");
-    insert.bind(order_id).bind(warehouse).execute(&mut **tx).await.map(drop)
+    insert.bind(order_id).bind(warehouse).execute(conn).await.map(drop)
 }
 
-pub async fn insert_stock_report(tx: &mut PgTransaction<'_>, night: SystemTime) -> sqlx::Result<()> {
+pub async fn insert_stock_report(conn: &mut PgConnection, night: SystemTime) -> sqlx::Result<()> {
     let insert = sqlx::query("INSERT INTO stock_reports SELECT to_timestamp($1), sku, reserved FROM stock");
     let seconds = night.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-    insert.bind(seconds).execute(&mut **tx).await.map(drop)
+    insert.bind(seconds).execute(conn).await.map(drop)
 }

@@ -1,5 +1,5 @@
 use handstamp::{BoxError, Effects, EventId, Json, State, idempotent};
-use sqlx::{PgConnection, PgTransaction};
+use sqlx::PgConnection;
 
 use crate::{CREDIT, Deposit, RECORD, Work};
 
@@ -33,7 +33,11 @@ pub async fn credit_alone(
     Ok(work.credit(conn, &event, &deposit).await?)
 }
 
-/// Keeps order per message key.
+/// Keeps order per message key, as the guide's handler does.
+///
+/// # Errors
+///
+/// Fails as [`credit()`] does.
 #[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
 pub async fn credit_by_key(
     event: EventId,
@@ -42,21 +46,6 @@ pub async fn credit_by_key(
     conn: &mut PgConnection,
 ) -> Result<(), BoxError> {
     credit(event, deposit, work, conn).await
-}
-
-/// Has the order and the transaction argument of the service example.
-///
-/// # Errors
-///
-/// Fails as [`credit()`] does.
-#[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
-pub async fn credit_as_guide(
-    event: EventId,
-    deposit: Json<Deposit>,
-    work: State<Work>,
-    tx: &mut PgTransaction<'_>,
-) -> Result<(), BoxError> {
-    credit(event, deposit, work, tx).await
 }
 
 /// Stores each message first, and applies it from the database.

@@ -8,7 +8,7 @@ mod work;
 mod worker;
 
 pub use deposit::Deposit;
-pub use handlers::{credit, credit_as_guide};
+pub use handlers::{credit, credit_by_key};
 pub use relay::{relay, relay_application};
 pub use stall::Stall;
 pub use work::{CREDIT, OnCall, RECORD, Work};

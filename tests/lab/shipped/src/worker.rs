@@ -2,9 +2,7 @@ use handstamp::{Failure, Kafka, Message, Notice, Worker, WorkerError};
 use sqlx::PgPool;
 
 use crate::Work;
-use crate::handlers::{
-    credit, credit_all, credit_alone, credit_as_guide, credit_by_key, credit_stored, record,
-};
+use crate::handlers::{credit, credit_all, credit_alone, credit_by_key, credit_stored, record};
 
 /// A worker's Kafka configuration.
 #[derive(Clone, Debug)]
@@ -34,8 +32,6 @@ pub enum Handling {
     Stored,
     /// With `order = key`.
     OrderKey,
-    /// With `order = key` and `&mut PgTransaction`.
-    Guide,
 }
 
 /// A message that a worker has processed.
@@ -71,7 +67,6 @@ pub async fn run(
         Handling::Adaptive => worker.consume::<credit>(source.topic),
         Handling::Batch1 => worker.consume::<credit_alone>(source.topic),
         Handling::OrderKey => worker.consume::<credit_by_key>(source.topic),
-        Handling::Guide => worker.consume::<credit_as_guide>(source.topic),
         Handling::Bulk => worker.consume::<credit_all>(source.topic),
         Handling::WriteOnly => worker.consume::<record>(source.topic),
         Handling::Stored => worker.consume::<credit_stored>(source.topic),

@@ -46,8 +46,6 @@ pub enum Consumer {
     Stored,
     /// c with `order = key`.
     OrderKey,
-    /// c with `order = key` and `&mut PgTransaction`.
-    Guide,
     SeedLoop,
     Handwritten,
     HandwrittenKept,
@@ -136,7 +134,6 @@ impl Consumer {
             Self::WriteOnly => Some(Handling::WriteOnly),
             Self::Stored => Some(Handling::Stored),
             Self::OrderKey => Some(Handling::OrderKey),
-            Self::Guide => Some(Handling::Guide),
             _ => None,
         }
     }

@@ -29,7 +29,7 @@ pub enum Client {
     /// An inbox, on a connection that it keeps.
     Handwritten,
     Default,
-    /// With `order = key` and `&mut PgTransaction`.
+    /// With `order = key`.
     Guide,
     /// The same, ahead of an unfinished message of its partition.
     OutOfOrder,
@@ -79,13 +79,8 @@ pub async fn run(&Arguments { client, messages, transactions }: &Arguments) -> R
         }
         Client::Default => consume(&pool, &Consumer::of::<shipped::credit>(&work), batches, true).await?,
         Client::Guide | Client::OutOfOrder => {
-            consume(
-                &pool,
-                &Consumer::of::<shipped::credit_as_guide>(&work),
-                batches,
-                client == Client::Guide,
-            )
-            .await?;
+            consume(&pool, &Consumer::of::<shipped::credit_by_key>(&work), batches, client == Client::Guide)
+                .await?;
         }
     }
     ensure!(backend().await? == first_backend, "the connection was replaced");

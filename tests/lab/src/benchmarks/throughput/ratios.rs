@@ -14,17 +14,16 @@ struct Claim {
     limit: Option<&'static str>,
 }
 
-const CLAIMS: [Claim; 17] = [
+const CLAIMS: [Claim; 16] = [
     claim("batch1_vs_handwritten", "batch1", "handwritten", 0.95),
     claim("batch1_vs_handwritten_kept", "batch1", "handwritten_kept", 0.8),
     Claim { limit: Some("raw"), ..claim("adaptive_vs_seed_loop", "adaptive", "seed_loop", 10.0) },
     claim("adaptive_vs_handwritten_batch", "adaptive", "handwritten_batch", 0.95),
     claim("remote_vs_handwritten_remote", "remote", "handwritten_remote", 0.95),
-    claim("order_key_vs_adaptive", "order_key", "adaptive", 0.85),
-    claim("guide_vs_adaptive", "guide", "adaptive", 0.8),
+    claim("guide_vs_adaptive", "guide", "adaptive", 0.85),
     claim("apply_vs_handwritten_apply", "apply", "handwritten_apply", 0.75),
     claim("jobs_vs_handwritten_jobs", "jobs", "handwritten_jobs", 0.7),
-    claim("order_key_vs_handwritten_batch", "order_key", "handwritten_batch", 1.0),
+    claim("guide_vs_handwritten_batch", "guide", "handwritten_batch", 1.0),
     claim("adaptive_vs_raw", "adaptive", "raw", 0.85),
     Claim { limit: Some("bulk_raw"), ..claim("bulk_vs_seed_loop", "bulk", "seed_loop", 100.0) },
     claim("bulk_vs_handwritten_bulk", "bulk", "handwritten_bulk", 1.05),

@@ -27,7 +27,7 @@ pub enum Kind {
 
 /// Each variant has a line here, a consumer of the same name, and targets in `ratios.rs`. All have six lanes and a
 /// matching pool, unless their description says one lane.
-pub const VARIANTS: [Variant; 26] = [
+pub const VARIANTS: [Variant; 25] = [
     published("a1", Consumer::A1, 445.1, "one lane, no inbox, automatic offset commits"),
     published("a2", Consumer::A2, 447.5, "the same, 100 messages at a time"),
     published("b", Consumer::B, 347.8, "one lane, no inbox, an offset commit for each message"),
@@ -58,8 +58,7 @@ pub const VARIANTS: [Variant; 26] = [
     variant("pipelined", Consumer::Pipelined, Kind::Batch, 4, "500 per transaction, statements pipelined"),
     variant("no_inbox", Consumer::NoInbox, Kind::Batch, 4, "500 per transaction, no inbox"),
     variant("adaptive", Consumer::C, Kind::Batch, 4, "handstamp with default options"),
-    variant("order_key", Consumer::OrderKey, Kind::Batch, 4, "handstamp with order = key"),
-    variant("guide", Consumer::Guide, Kind::Batch, 4, "the same, with &mut PgTransaction"),
+    variant("guide", Consumer::OrderKey, Kind::Batch, 4, "handstamp with order = key"),
     variant("write_only", Consumer::WriteOnly, Kind::Batch, 4, "handstamp with an Effects handler"),
     variant("raw", Consumer::Raw, Kind::Batch, 4, "statements only, 500 per transaction, from memory"),
     variant(

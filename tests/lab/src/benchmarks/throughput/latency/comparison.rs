@@ -69,7 +69,7 @@ impl Comparison {
             for Runs { load, handstamp, guide, handwritten, .. } in &mut all {
                 let mut sides = [
                     (Consumer::C, handstamp),
-                    (Consumer::Guide, guide),
+                    (Consumer::OrderKey, guide),
                     (Consumer::HandwrittenBatch, handwritten),
                 ];
                 sides.rotate_left(usize::try_from(round % 3)?);

@@ -33,8 +33,6 @@ struct Rates {
     default: f64,
     /// `None` in a `--record` file that lacks it.
     guide: Option<f64>,
-    /// Likewise.
-    order_key: Option<f64>,
     /// `None` if the handler sleeps, which one that takes `Effects` cannot.
     effects: Option<f64>,
 }
@@ -54,8 +52,7 @@ impl Workloads {
                     Ok(Rates {
                         batch1: backlog.consume(Consumer::Batch1, limit).await?,
                         default: backlog.consume(Consumer::C, limit).await?,
-                        guide: Some(backlog.consume(Consumer::Guide, limit).await?),
-                        order_key: Some(backlog.consume(Consumer::OrderKey, limit).await?),
+                        guide: Some(backlog.consume(Consumer::OrderKey, limit).await?),
                         effects: match workload.pause_ms {
                             0 => Some(backlog.consume(Consumer::WriteOnly, limit).await?),
                             _ => None,
@@ -85,11 +82,7 @@ impl Workloads {
             ),
             ("transfers_default_vs_batch1", find("transfers").and_then(WorkloadResult::default_ratio), 1.5),
             ("transfers_effects_vs_batch1", find("transfers").and_then(WorkloadResult::effects_ratio), 6.0),
-            (
-                "order_key_vs_default",
-                find("spare_connections").and_then(WorkloadResult::order_key_ratio),
-                0.85,
-            ),
+            ("guide_vs_default", find("spare_connections").and_then(WorkloadResult::guide_ratio), 0.85),
             (
                 "rejects_vs_wallet",
                 rate("rejects").zip(rate("wallet")).map(|(rejects, wallet)| rejects / wallet),
@@ -103,11 +96,9 @@ impl Workloads {
             "workload",
             "batch = 1",
             "default",
-            "order = key",
             "guide",
             "Effects",
             "default / batch = 1",
-            "order = key / default",
             "guide / default",
             "Effects / batch = 1",
         ]);
@@ -119,12 +110,10 @@ impl Workloads {
                 result.name.to_owned(),
                 cell(result.median(|rates| Some(rates.batch1)), 0),
                 cell(result.median(|rates| Some(rates.default)), 0),
-                cell(result.median(|rates| rates.order_key), 0),
                 cell(result.median(|rates| rates.guide), 0),
                 cell(result.median(|rates| rates.effects), 0),
                 cell(result.default_ratio(), 2),
-                cell(result.order_key_ratio(), 2),
-                cell(result.ratio(|rates| rates.guide, |rates| rates.default), 2),
+                cell(result.guide_ratio(), 2),
                 cell(result.effects_ratio(), 2),
             ]);
         }
@@ -141,8 +130,8 @@ impl WorkloadResult {
         Some(self.median(rate)? / median(self.rounds.iter().map(baseline)))
     }
 
-    fn order_key_ratio(&self) -> Option<f64> {
-        self.ratio(|rates| rates.order_key, |rates| rates.default)
+    fn guide_ratio(&self) -> Option<f64> {
+        self.ratio(|rates| rates.guide, |rates| rates.default)
     }
 
     fn default_ratio(&self) -> Option<f64> {
@@ -160,13 +149,7 @@ mod tests {
 
     #[test]
     fn a_run_of_every_workload_has_every_ratio() {
-        let rates = || Rates {
-            batch1: 1.0,
-            default: 4.0,
-            guide: Some(2.0),
-            order_key: Some(3.0),
-            effects: Some(8.0),
-        };
+        let rates = || Rates { batch1: 1.0, default: 4.0, guide: Some(3.0), effects: Some(8.0) };
         let results = WORKLOADS.map(|workload| WorkloadResult { name: workload.name, rounds: vec![rates()] });
         let ratios = Workloads(results.into()).ratios().map(|(_, ratio, _)| ratio);
         assert_eq!(ratios, [4.0, 4.0, 8.0, 0.75, 1.0].map(Some));

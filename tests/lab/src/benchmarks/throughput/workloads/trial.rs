@@ -77,8 +77,7 @@ impl Backlog {
             until_working(member, Duration::from_mins(1)).await?;
         }
         sleep(limit / 10).await;
-        let (is_by_key, effects) =
-            (matches!(consumer, Consumer::Guide | Consumer::OrderKey), bench_db.effects().await?);
+        let (is_by_key, effects) = (matches!(consumer, Consumer::OrderKey), bench_db.effects().await?);
         let (first, started) = (bench_db.progress().await?, Instant::now());
         ensure!(first < self.records, "the backlog is too small to measure: raise --messages");
         let mut last = first;
