@@ -121,6 +121,7 @@ CREATE TABLE handstamp.crashes (
 CREATE TABLE handstamp.dead_letters (
     -- Also orders the rows of an order key.
     id bigint NOT NULL GENERATED ALWAYS AS IDENTITY,
+    -- Has no foreign key, which would be checked for each job. No statement deletes a consumer.
     consumer smallint NOT NULL,
     -- A `Reason`. 'stored' is a job or stored message, 'blocked' waits for its order key, and 'early' waits for an
     -- earlier version. The others are failures.
@@ -190,8 +191,7 @@ CREATE TABLE handstamp.dead_letters (
     turn integer,
     -- Whether it was a job or stored message before it was parked.
     was_stored boolean NOT NULL DEFAULT false,
-    PRIMARY KEY (id),
-    FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
+    PRIMARY KEY (id)
 );
 
 -- `search::scan` and `handstamp.poll` find due retries.
@@ -282,7 +282,7 @@ CREATE INDEX dead_letters_unerased ON handstamp.dead_letters
 -- `Uncopied::take` finds the dead letters to copy to Kafka.
 CREATE INDEX dead_letters_unrelayed ON handstamp.dead_letters
     (id)
-    WHERE relayed_at IS NULL AND closed_at IS NULL;
+    WHERE relayed_at IS NULL AND closed_at IS NULL AND reason <> 'stored'::text AND "offset" IS NOT NULL;
 
 -- `count_unretried`, `resume_retries` and `handstamp.poll` find failed messages that have no scheduled retry.
 CREATE INDEX dead_letters_unretried ON handstamp.dead_letters

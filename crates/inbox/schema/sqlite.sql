@@ -249,7 +249,7 @@ CREATE INDEX handstamp_dead_letters_unerased ON handstamp_dead_letters (consumer
 
 -- `Uncopied::take` finds the dead letters to copy to Kafka.
 CREATE INDEX handstamp_dead_letters_unrelayed ON handstamp_dead_letters (id)
-    WHERE relayed_at IS NULL AND closed_at IS NULL;
+    WHERE relayed_at IS NULL AND closed_at IS NULL AND reason <> 'stored' AND "offset" IS NOT NULL;
 
 -- Each worker's latest report, for the console and diagnostics. Counts are totals since the worker started.
 CREATE TABLE handstamp_heartbeats (

@@ -64,6 +64,7 @@ macro_rules! include_migrations {
             "0044_small_guard"
             "0045_resubmissions"
             "0046_outbox_keys"
+            "0047_cheaper_jobs"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -96,6 +96,17 @@ async fn a_migration_passes_slow_handlers_that_overlap_without_a_gap() {
 }
 
 #[tokio::test]
+async fn dropping_the_jobs_foreign_key_does_not_deadlock_with_a_submission() {
+    let database = database_at(46).await;
+    // A job's insert takes these two locks, in this order.
+    let mut submitter = session(&database, "BEGIN; LOCK handstamp.dead_letters IN ROW EXCLUSIVE MODE").await;
+    let migration = start_migrate(&database.pool);
+    until_waiting(&mut session(&database, "").await, "relation").await;
+    submitter.execute("LOCK handstamp.consumers IN ACCESS SHARE MODE NOWAIT; COMMIT").await.unwrap();
+    migration.await.unwrap();
+}
+
+#[tokio::test]
 async fn a_request_that_autovacuum_yields_to_does_not_block_claims() {
     let database = database_at(19).await;
     let mut vacuum = session(&database, "BEGIN; LOCK handstamp.inbox IN SHARE UPDATE EXCLUSIVE MODE").await;
