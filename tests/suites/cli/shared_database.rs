@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use handstamp::{
-    BoxError, Disposition, Kafka, Message, Outbox, Partitioner, Record, Worker, apply, idempotent, reject,
+    BoxError, Disposition, Job, Kafka, Message, Outbox, Partitioner, Record, Worker, apply, idempotent,
+    reject,
 };
 use handstamp_tests::{Running, TestTopic, kafka_brokers};
 use sqlx::{PgConnection, Postgres, Sqlite, SqliteConnection};
@@ -33,6 +34,9 @@ async fn a_move_that_misses_the_sequences_loses_nothing() {
         assert_eq!(apply::<rejects>(pool, &event).await.unwrap(), Disposition::Parked);
         restart().await;
         outbox.enqueue(&mut *pool.acquire().await.unwrap(), "rejects", &round).await.unwrap();
+        restart().await;
+        let jobs = vec![Job::untyped("rejects", &round); 3];
+        outbox.submit_all(&mut *pool.acquire().await.unwrap(), jobs).await.unwrap();
         for destination in ["kafka", "billing"] {
             restart().await;
             outbox
@@ -46,7 +50,7 @@ async fn a_move_that_misses_the_sequences_loses_nothing() {
     let counts =
         "SELECT (SELECT count(*) FROM handstamp.dead_letters), (SELECT count(*) FROM handstamp.outbox),
                          (SELECT count(*) FROM handstamp.sink_outbox)";
-    assert_eq!(sqlx::query_as::<_, (i64, i64, i64)>(counts).fetch_one(pool).await.unwrap(), (8, 4, 4));
+    assert_eq!(sqlx::query_as::<_, (i64, i64, i64)>(counts).fetch_one(pool).await.unwrap(), (20, 4, 4));
 
     let is_reported =
         async || fixture.cli.run(["doctor"]).await.stdout.contains("SELECT handstamp.repair_sequences()");

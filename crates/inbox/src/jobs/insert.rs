@@ -66,7 +66,7 @@ pub(crate) async fn insert_jobs(
                         :keys::text::int4[], :order_keys::text::int4[], :key_hashes::text::int4[], :attempts::text::int4[])
                      WITH ORDINALITY AS j (start, event_key, payload, headers, key, order_key, turn, attempts, place)
             WHERE c.name = :consumer ORDER BY j.place
-            ON CONFLICT DO NOTHING RETURNING id
+            ON CONFLICT {target} DO NOTHING RETURNING id
         )
         SELECT CASE WHEN count(*) = :distinct_jobs THEN '' ELSE coalesce(array_agg(id), '{}')::text END FROM inserted";
 
@@ -93,16 +93,22 @@ pub(crate) async fn insert_jobs(
         parts.into_iter().flatten().for_each(|part| bytes.extend_from_slice(part));
     }
     let columns = columns.map(|column| array(&column));
-    let digests: BTreeSet<_> = jobs.iter().map(|job| job.digest).collect();
+    let digests = || jobs.iter().map(|job| job.digest).collect::<BTreeSet<_>>();
+    let (insert, distinct_jobs) = if jobs.iter().all(|job| job.has_fresh_id) {
+        // Saves a lookup of each digest. A row's id can still conflict, if the sequence lags.
+        (expand!(INSERT, &[("target", "(id)")]), jobs.len())
+    } else {
+        (expand!(INSERT, &[("target", "")]), digests().len())
+    };
     let mut values =
         vec![consumer.into(), DIRECT_SOURCE.into(), Value::Integer(NO_UNIT.into()), bytes[..].into()];
     values.extend(columns.iter().map(|column| Value::from(column.as_str())));
-    values.push(Value::Integer(i64::try_from(digests.len()).unwrap_or(i64::MAX)));
-    let ids = session.fetch(INSERT, &values).await?.concat();
+    values.push(Value::Integer(i64::try_from(distinct_jobs).unwrap_or(i64::MAX)));
+    let ids = session.fetch(insert, &values).await?.concat();
     if ids.is_empty() {
         return Ok(Some(Vec::new()));
     }
-    if let in_doubt @ Some(_) = resubmit(session, consumer, &Vec::from_iter(digests).concat()).await? {
+    if let in_doubt @ Some(_) = resubmit(session, consumer, &Vec::from_iter(digests()).concat()).await? {
         return Ok(in_doubt);
     }
     // Ids give the order, so a job that replaces a closed row must be inserted before its successors.

@@ -28,6 +28,8 @@ pub(crate) struct NewJob {
     pub(super) order_key: Option<[u8; 16]>,
     /// -1 without a key.
     pub(super) key_hash: i32,
+    /// Whether its id was generated for this submission, so that it cannot have a row yet.
+    pub(crate) has_fresh_id: bool,
 }
 
 impl NewJob {
@@ -44,6 +46,7 @@ impl NewJob {
             event_key,
             payload,
             attempts,
+            has_fresh_id: false,
         })
     }
 

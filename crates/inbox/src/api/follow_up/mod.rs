@@ -100,10 +100,13 @@ pub async fn submit_all(
     // No other transaction has a generated id.
     let chosen = jobs.iter().filter(|(job, _)| job.record.as_ref().is_ok_and(Record::has_event_id)).count();
     for (Job { consumer, record }, derived_id) in jobs {
+        let has_fresh_id = derived_id.is_none() && !record.as_ref().is_ok_and(Record::has_event_id);
         let event = Recipient::Consumer(consumer.clone())
             .event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
         ids.push(event.event_id.clone());
-        rows.push(consumer, NewJob::new(event, 0)?);
+        let mut row = NewJob::new(event, 0)?;
+        row.has_fresh_id = has_fresh_id;
+        rows.push(consumer, row);
     }
     if chosen > 1 {
         rows.reserve(session).await?;
