@@ -97,7 +97,7 @@ pub async fn fulfil(
         OrderEvent::Placed { sku, quantity, .. } => repository::reserve_stock(conn, &sku, quantity).await?,
         OrderEvent::Paid { order_id } => repository::insert_shipment(conn, &order_id, &warehouse).await?,
         OrderEvent::Cancelled { sku, quantity, .. } => {
-            repository::reserve_stock(conn, &sku, -quantity).await?
+            repository::reserve_stock(conn, &sku, -quantity).await?;
         }
         OrderEvent::Unknown => {}
     }
