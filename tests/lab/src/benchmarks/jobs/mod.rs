@@ -7,7 +7,7 @@ mod trial;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::{Args, value_parser};
+use clap::{Args, ValueEnum, value_parser};
 use serde::Serialize;
 
 use self::program::Kind;
@@ -19,9 +19,12 @@ use crate::services;
 #[derive(Debug, Args)]
 #[command(mut_arg("charts", |argument| argument.hide(true)))]
 pub struct Arguments {
-    /// A program on River, with the commands that the lab's README describes.
+    /// A program on River for Go, with the commands that the lab's README describes.
     #[arg(long, value_name = "EXECUTABLE")]
     river: Option<PathBuf>,
+    /// The same on River for Rust, built from `tests/lab/peers/river`.
+    #[arg(long, value_name = "EXECUTABLE")]
+    river_rust: Option<PathBuf>,
     /// The same on graphile-worker, which Node.js runs.
     #[arg(long, value_name = "SCRIPT")]
     graphile: Option<String>,
@@ -31,19 +34,34 @@ pub struct Arguments {
     /// The number of interleaved rounds.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..))]
     rounds: u64,
+    /// Run only these measurements.
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<Measurement>,
     #[command(flatten)]
     output: Output,
 }
 
-/// One queue's results.
-#[derive(Clone, Copy, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Measurement {
+    /// Submitting jobs of two statements, and then running them.
+    Backlog,
+    /// Running jobs that make an external call.
+    Calls,
+    /// The time until an idle worker runs a job.
+    Delay,
+    /// The cost of waking workers.
+    Notifying,
+}
+
+/// One queue's results, where they were measured.
+#[derive(Clone, Copy, Default, Serialize)]
 struct Results {
     queue: &'static str,
-    backlog_per_second: f64,
-    calls_per_second: f64,
-    calls_peak_mb: f64,
-    submitted_per_second: f64,
-    delay_ms: f64,
+    backlog_per_second: Option<f64>,
+    calls_per_second: Option<f64>,
+    calls_peak_mb: Option<f64>,
+    submitted_per_second: Option<f64>,
+    delay_ms: Option<f64>,
     /// The rate of concurrent submitters, against the same without notifications.
     #[serde(skip_serializing_if = "Option::is_none")]
     notifying_ratio: Option<f64>,
@@ -58,7 +76,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     let mut rounds = Vec::new();
     for round in 1..=arguments.rounds {
         for (index, queue) in queues.iter().enumerate() {
-            let results = measure(queue, arguments.jobs, index == 0).await?;
+            let results = measure(queue, arguments, index == 0).await?;
             eprintln!("round {round}: {}", serde_json::to_string(&results)?);
             rounds.push(results);
         }
@@ -74,16 +92,18 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         "notifying ÷ not",
         "with slow commits",
     ]);
+    let cell =
+        |value: Option<f64>, digits| value.map_or_else(String::new, |value| format!("{value:.digits$}"));
     for results in &medians {
         table.add([
             results.queue.to_owned(),
-            format!("{:.0}", results.backlog_per_second),
-            format!("{:.0}", results.calls_per_second),
-            format!("{:.0}", results.calls_peak_mb),
-            format!("{:.0}", results.submitted_per_second),
-            format!("{:.1}", results.delay_ms),
-            results.notifying_ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}")),
-            results.slow_notifying_ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}")),
+            cell(results.backlog_per_second, 0),
+            cell(results.calls_per_second, 0),
+            cell(results.calls_peak_mb, 0),
+            cell(results.submitted_per_second, 0),
+            cell(results.delay_ms, 1),
+            cell(results.notifying_ratio, 2),
+            cell(results.slow_notifying_ratio, 2),
         ]);
     }
     arguments.output.print(&medians, &table).map(|()| Vec::new())
@@ -91,8 +111,12 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
 
 fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
     let mut queues = vec![JobQueue::handstamp(["credit", "call"])?];
-    if let Some(program) = &arguments.river {
-        for (name, work) in [("River", "2000 20 tx"), ("River, not atomic", "2000 20 after")] {
+    for (program, names) in [
+        (&arguments.river, ["River", "River, not atomic"]),
+        (&arguments.river_rust, ["River for Rust", "River for Rust, not atomic"]),
+    ] {
+        let Some(program) = program else { continue };
+        for (name, work) in names.into_iter().zip(["2000 20 tx", "2000 20 after"]) {
             queues.push(JobQueue { name, program: program.clone(), prefix: Vec::new(), work: [work; 2] });
         }
     }
@@ -103,27 +127,27 @@ fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
     Ok(queues)
 }
 
-async fn measure(queue: &JobQueue, jobs: u32, is_ours: bool) -> Result<Results> {
-    let credits = Trial::new(queue, Kind::Credit).await?.backlog(jobs).await?;
-    let calls = Trial::new(queue, Kind::Call).await?.backlog(jobs / 4).await?;
-    Ok(Results {
-        queue: queue.name,
-        backlog_per_second: credits.applied_per_second,
-        calls_per_second: calls.applied_per_second,
-        calls_peak_mb: calls.peak_mb,
-        submitted_per_second: credits.submitted_per_second,
-        delay_ms: Trial::new(queue, Kind::Credit).await?.delay(jobs.min(20_000) / 400).await?,
-        notifying_ratio: if is_ours {
-            Some(Trial::notifying_ratio(queue, jobs / 10, false).await?)
-        } else {
-            None
-        },
-        slow_notifying_ratio: if is_ours {
-            Some(Trial::notifying_ratio(queue, jobs / 40, true).await?)
-        } else {
-            None
-        },
-    })
+async fn measure(queue: &JobQueue, arguments: &Arguments, is_ours: bool) -> Result<Results> {
+    let selects = |measurement| arguments.only.is_empty() || arguments.only.contains(&measurement);
+    let (jobs, mut results) = (arguments.jobs, Results { queue: queue.name, ..Results::default() });
+    if selects(Measurement::Backlog) {
+        let credits = Trial::new(queue, Kind::Credit).await?.backlog(jobs).await?;
+        results.backlog_per_second = Some(credits.applied_per_second);
+        results.submitted_per_second = Some(credits.submitted_per_second);
+    }
+    if selects(Measurement::Calls) {
+        let calls = Trial::new(queue, Kind::Call).await?.backlog(jobs / 4).await?;
+        results.calls_per_second = Some(calls.applied_per_second);
+        results.calls_peak_mb = Some(calls.peak_mb);
+    }
+    if selects(Measurement::Delay) {
+        results.delay_ms = Some(Trial::new(queue, Kind::Credit).await?.delay(jobs.min(20_000) / 400).await?);
+    }
+    if is_ours && selects(Measurement::Notifying) {
+        results.notifying_ratio = Some(Trial::notifying_ratio(queue, jobs / 10, false).await?);
+        results.slow_notifying_ratio = Some(Trial::notifying_ratio(queue, jobs / 40, true).await?);
+    }
+    Ok(results)
 }
 
 fn medians(queue: &'static str, rounds: &[Results]) -> Results {
