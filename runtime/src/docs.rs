@@ -29,6 +29,7 @@
 //! [nats]: crate::docs::nats
 //! [operations]: crate::docs::operations
 //! [operations#database-restore-and-failover]: crate::docs::operations#database-restore-and-failover
+//! [plain-sql]: crate::docs::plain_sql
 //! [pooler]: crate::docs::pooler
 //! [pubsub]: crate::docs::pubsub
 //! [rabbitmq]: crate::docs::rabbitmq
@@ -136,6 +137,7 @@ macro_rules! page {
         #[doc = "[operations#database-restore-and-failover]: crate::docs::operations#database-restore-and-failover"]
         #[doc = "[operations#health-from-outcomes]: crate::docs::operations#health-from-outcomes"]
         #[doc = "[operations#pause-a-consumer]: crate::docs::operations#pause-a-consumer"]
+        #[doc = "[plain-sql]: crate::docs::plain_sql"]
         #[doc = "[pooler]: crate::docs::pooler"]
         #[doc = "[pubsub]: crate::docs::pubsub"]
         #[doc = "[rabbitmq]: crate::docs::rabbitmq"]
@@ -205,6 +207,7 @@ page!(limitations, "reference/limitations.md");
 page!(mechanisms, "internals/mechanisms.md");
 page!(metrics, "operations/metrics.md");
 page!(operations, "operations/operations.md");
+page!(plain_sql, "guide/plain-sql.md");
 page!(pooler, "operations/pooler.md");
 #[cfg(any(not(doctest), feature = "http"))]
 page!(requests, "reference/requests.md");

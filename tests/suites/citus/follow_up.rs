@@ -53,6 +53,29 @@ async fn committed_jobs_and_timers_run_once() {
     }
 }
 
+#[tokio::test]
+async fn sql_functions_commit_and_roll_back_with_a_distributed_write() {
+    const CALLS: &str = "SELECT citus_suite.submit('credits', '{}', id => 'job of ' || $1),
+                                citus_suite.publish('orders', '{}', key => $1)";
+    for layout in LAYOUTS {
+        let fixture = CitusFixture::new(layout).await;
+        register::<credit>(&fixture.pool).await.unwrap();
+        for (event, commits) in events().zip([true, false].into_iter().cycle()) {
+            let mut transaction = fixture.pool.begin().await.unwrap();
+            for statement in [INSERT, CALLS] {
+                sqlx::query(statement).bind(&event).execute(&mut *transaction).await.unwrap();
+            }
+            if commits { transaction.commit().await } else { transaction.rollback().await }.unwrap();
+        }
+        assert_eq!(fixture.number("SELECT count(*) FROM citus_suite.outbox").await, 10, "{layout}");
+        let worker = Running::start(Worker::builder(fixture.pool.clone()).consume_enqueued::<credit>());
+        fixture.until(WAITING, 0).await;
+        worker.stop().await.expect("a graceful shutdown");
+        assert_eq!((fixture.effects().await, fixture.keys().await), (20, 10), "{layout}");
+        fixture.finish().await;
+    }
+}
+
 /// The first call has an unknown outcome.
 #[idempotent(consumer = "charges", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 4)]
 async fn charge(

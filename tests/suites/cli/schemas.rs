@@ -53,6 +53,12 @@ async fn c23_two_installations_share_a_database_and_nothing_else() {
         let findings = cli.json(["doctor", "--json"]).await;
         assert!(findings.to_string().contains("up to date"), "{findings:#}");
     }
+    execute(database.pool(), "SELECT shop.submit('credits', '{}'), shop.publish('orders', '{}')").await;
+    for one in
+        ["SELECT count(*) FROM shop.dead_letters WHERE source = 'apply'", "SELECT count(*) FROM shop.outbox"]
+    {
+        assert_eq!(count(&database, one).await, 1);
+    }
     assert_eq!(count(&database, "SELECT count(*) FROM effects WHERE event = 'evt-1'").await, 2);
     for one in ["SELECT count(*) FROM billing.inbox", "SELECT count(*) FROM shop.inbox"] {
         assert_eq!(count(&database, one).await, 1);

@@ -65,6 +65,7 @@ macro_rules! include_migrations {
             "0045_resubmissions"
             "0046_outbox_keys"
             "0047_cheaper_jobs"
+            "0048_plain_sql"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

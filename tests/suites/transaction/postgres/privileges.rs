@@ -147,3 +147,35 @@ async fn an_existing_role_can_use_the_heartbeat_tables_without_a_new_grant() {
     heartbeats::write(&service.pool, id, Uuid::nil(), totals, &WorkerStatus::default()).await.unwrap();
     heartbeats::prune(&service.pool, id).await.unwrap();
 }
+
+#[tokio::test]
+async fn the_documented_grants_suffice_for_the_sql_functions() {
+    const PAGE: &str = include_str!("../../../../docs/guide/plain-sql.md");
+    const CALLS: [&str; 4] = [
+        "SELECT handstamp.submit('Credits', '5', id => 'a', headers => '{}')",
+        "SELECT handstamp.submit('Credits', '5'::jsonb, run_at => now())",
+        "SELECT handstamp.publish('orders', '5')",
+        "SELECT handstamp.publish('orders', '5'::jsonb, via => 'sink')",
+    ];
+    let service = Service::new().await;
+    let database = service.database();
+    execute(database, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
+    migrate(&database.pool).await.unwrap();
+    consumers::register(&database.pool, &Consumer::of::<Credits>(&()).registration(None, &[])).await.unwrap();
+
+    execute(database, &format!("GRANT USAGE ON SCHEMA handstamp TO {}", service.role)).await;
+    for call in CALLS {
+        let error = sqlx::raw_sql(call).execute(&service.pool).await.unwrap_err();
+        assert!(error.to_string().contains("permission denied for table"), "{error}");
+    }
+    for grant in PAGE.lines().filter(|line| line.starts_with("GRANT ")) {
+        execute(database, &grant.replace("TO shop", &format!("TO {}", service.role))).await;
+    }
+    // The job is new, then has failed, then is closed.
+    for change in ["attempts = 0", "reason = 'failed', replay_at = NULL", "closed_at = now()"] {
+        execute(database, &format!("UPDATE {{dead_letters}} SET {change}")).await;
+        for call in CALLS {
+            sqlx::raw_sql(call).execute(&service.pool).await.unwrap();
+        }
+    }
+}

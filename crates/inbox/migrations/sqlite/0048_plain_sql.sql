@@ -1,0 +1,3 @@
+-- Only PostgreSQL has functions that submit and publish.
+
+INSERT INTO handstamp_migrations (version, name) VALUES (48, 'plain_sql');
