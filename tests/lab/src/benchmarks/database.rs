@@ -57,7 +57,8 @@ impl BenchDatabase {
 
     /// Removes what earlier consumers have written, including their old row versions.
     pub async fn reset(&mut self) -> Result<()> {
-        let truncate = "TRUNCATE accounts, effects, processed_messages, handstamp.inbox, handstamp.progress";
+        let truncate = "TRUNCATE accounts, effects, processed_messages, handstamp.inbox, handstamp.progress,
+                                 handstamp.dead_letters, handstamp.outbox";
         sqlx::raw_sql(truncate).execute(&mut self.auditor).await?;
         let [.., insert] = SCHEMA;
         Ok(sqlx::query(insert).bind(ACCOUNTS).execute(&mut self.auditor).await.map(drop)?)

@@ -25,8 +25,8 @@ use super::output::{Output, Table};
 const WARM_UP: u32 = 120;
 const COUNTED: u32 = 200;
 
-/// Each client, and the messages in its transactions. A row's ratios are to the last hand-written one.
-const VARIANTS: [(Client, u32); 9] = [
+/// Each client, and the messages in its transactions. A row's ratios are to the last baseline.
+const VARIANTS: [(Client, u32); 15] = [
     (Client::Handwritten, 1),
     (Client::Default, 1),
     (Client::Guide, 1),
@@ -36,6 +36,12 @@ const VARIANTS: [(Client, u32); 9] = [
     (Client::Guide, 3),
     (Client::HandwrittenApply, 1),
     (Client::Apply, 1),
+    (Client::Submit, 1),
+    (Client::SqlSubmit, 1),
+    (Client::Publish, 1),
+    (Client::SqlPublish, 1),
+    (Client::PublishHeader, 1),
+    (Client::SqlPublishHeader, 1),
 ];
 
 #[derive(Debug, Args)]
@@ -87,7 +93,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         let [server, own, round_trips] = [0, 1, 2].map(|index| {
             (counts[1][index].saturating_sub(counts[0][index]) + u64::from(COUNTED / 2)) / u64::from(COUNTED)
         });
-        if client.is_handwritten() {
+        if client.is_baseline() {
             baseline = [server, own];
         }
         let ratio = |count: u64, base: u64| format!("{}.{:02}", count / base, count * 100 / base % 100);

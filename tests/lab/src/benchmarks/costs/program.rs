@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
-use handstamp::{Disposition, Message, Position};
+use handstamp::{Disposition, Job, Message, Outbox, Position, Record};
 use handstamp_flow::{Offset, OutOfOrderOffsets};
 use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::consumers;
@@ -36,11 +36,23 @@ pub enum Client {
     /// An inbox, on a connection from the pool.
     HandwrittenApply,
     Apply,
+    /// A job with a key, through `Outbox`.
+    Submit,
+    SqlSubmit,
+    /// An event with a key, through `Outbox`.
+    Publish,
+    SqlPublish,
+    /// The same with one header.
+    PublishHeader,
+    SqlPublishHeader,
 }
 
 impl Client {
-    pub fn is_handwritten(self) -> bool {
-        matches!(self, Self::Handwritten | Self::HandwrittenApply)
+    pub fn is_baseline(self) -> bool {
+        matches!(
+            self,
+            Self::Handwritten | Self::HandwrittenApply | Self::Submit | Self::Publish | Self::PublishHeader
+        )
     }
 }
 
@@ -77,6 +89,21 @@ pub async fn run(&Arguments { client, messages, transactions }: &Arguments) -> R
                 shipped::apply(&pool, &work, &message(number)?.build()).await?;
             }
         }
+        Client::Submit
+        | Client::SqlSubmit
+        | Client::Publish
+        | Client::SqlPublish
+        | Client::PublishHeader
+        | Client::SqlPublishHeader => {
+            let consumer = Consumer::of::<shipped::credit>(&work);
+            consumers::register(&pool, &consumer.registration(Some(consumer.name()), &[TOPIC])).await?;
+            let mut connection = pool.acquire().await?;
+            for number in batches.flatten() {
+                let mut transaction = connection.begin().await?;
+                follow_up(&mut transaction, client, consumer.name(), number).await?;
+                transaction.commit().await?;
+            }
+        }
         Client::Default => consume(&pool, &Consumer::of::<shipped::credit>(&work), batches, true).await?,
         Client::Guide | Client::OutOfOrder => {
             consume(&pool, &Consumer::of::<shipped::credit_by_key>(&work), batches, client == Client::Guide)
@@ -107,6 +134,28 @@ async fn handwritten(connection: &mut PgConnection, work: &Work, batch: Range<i6
         work.credit(&mut transaction, &credit.event, &credit.deposit).await?;
     }
     Ok(transaction.commit().await?)
+}
+
+/// Writes a job or an event for the consumer or topic `to`, and returns its id.
+async fn follow_up(connection: &mut PgConnection, client: Client, to: &str, number: i64) -> Result<String> {
+    let deposit = deposit(number.unsigned_abs(), ACCOUNTS)?;
+    let (outbox, key) = (Outbox::without_relay(), deposit.account.to_string());
+    let record = || Record::to(to).key(&*key).json(&deposit);
+    let call = match client {
+        Client::Submit => return Ok(outbox.submit(connection, Job::untyped(to, &deposit).key(key)).await?),
+        Client::Publish => return Ok(outbox.publish(connection, record()?).await?),
+        Client::PublishHeader => {
+            return Ok(outbox.publish(connection, record()?.header("type", "paid")).await?);
+        }
+        Client::SqlSubmit => "SELECT handstamp.submit($1, $2, key => $3)",
+        Client::SqlPublish => "SELECT handstamp.publish($1, $2, key => $3)",
+        Client::SqlPublishHeader => {
+            r#"SELECT handstamp.publish($1, $2, key => $3, headers => '{"type": "paid"}')"#
+        }
+        _ => bail!("{client:?} writes no job or event"),
+    };
+    let call = sqlx::query_scalar(call).bind(to).bind(serde_json::to_string(&deposit)?).bind(key);
+    Ok(call.fetch_one(connection).await?)
 }
 
 /// Runs each batch as a worker's job for one partition.
