@@ -32,6 +32,8 @@ CREATE FUNCTION handstamp.submit(consumer text, payload bytea, id text DEFAULT N
 RETURNS text LANGUAGE plpgsql AS $$
 #variable_conflict use_variable
 DECLARE
+    -- One argument's collation applies to all. The lookups need the default one to match exactly and to use indexes.
+    consumer_name text COLLATE "default" := consumer;
     key_bytes bytea := convert_to(key, 'UTF8');
     id_bytes bytea := convert_to(id, 'UTF8');
     encoded bytea := coalesce(handstamp.encode_headers(headers), '');
@@ -50,7 +52,7 @@ BEGIN
     ELSIF id = '' OR length(id_bytes) > 4096 THEN
         RAISE invalid_parameter_value USING MESSAGE = 'a job''s id must have 1 to 4096 bytes; omit it to generate one';
     END IF;
-    SELECT c.id, c.orders_jobs INTO target, is_ordered FROM handstamp.consumers c WHERE c.name = consumer;
+    SELECT c.id, c.orders_jobs INTO target, is_ordered FROM handstamp.consumers c WHERE c.name = consumer_name;
     IF NOT FOUND THEN
         RAISE undefined_object USING MESSAGE = format(
             'there is no consumer %L; to register it, start a worker that adds its handler with `consume_enqueued`', consumer);
@@ -99,13 +101,13 @@ BEGIN
                 key_bytes, order_key, key_hash)
         ON CONFLICT DO NOTHING;
         IF FOUND THEN RETURN id; END IF;
-        SELECT * INTO in_doubt FROM handstamp.resubmit_jobs(consumer, digest);
+        SELECT * INTO in_doubt FROM handstamp.resubmit_jobs(consumer_name, digest);
         IF FOUND THEN
             RAISE object_not_in_prerequisite_state USING MESSAGE = format(
                 'a job was not submitted again, because its earlier run may have taken effect or an operator stopped it; '
                 'replay or drop dead letter %s', in_doubt);
         END IF;
-        IF EXISTS (SELECT FROM handstamp.find_open(consumer, 'apply', digest)) THEN RETURN id; END IF;
+        IF EXISTS (SELECT FROM handstamp.find_open(consumer_name, 'apply', digest)) THEN RETURN id; END IF;
         -- A cached plan may date from an empty table, and EXECUTE keeps none.
         EXECUTE 'DELETE FROM handstamp.dead_letters WHERE consumer = $1 AND source = ''apply'' AND payload_digest = $2
                    AND "offset" IS NULL AND closed_at IS NOT NULL' USING target, digest;

@@ -155,6 +155,26 @@ async fn jobs_of_one_key_from_both_writers_apply_once_and_in_order() {
 }
 
 #[tokio::test]
+async fn an_id_with_another_collation_finds_its_duplicate_in_as_few_pages() {
+    const PAGES: &str = "SELECT pg_stat_get_xact_blocks_fetched('handstamp.dead_letters_source'::regclass)";
+    let database = prepared().await;
+    execute(&database, "SELECT {submit}('notes', '1', n::text) FROM generate_series(1, 1000) n").await;
+    let mut transaction = database.pool.begin().await.unwrap();
+    let mut pages = Vec::new();
+    for duplicates in [
+        "SELECT handstamp.submit('notes', '1', n::text) FROM generate_series(1, 20) n",
+        r#"SELECT handstamp.submit('notes', '1', n::text COLLATE "C") FROM generate_series(1, 20) n"#,
+    ] {
+        let before: i64 = sqlx::query_scalar(PAGES).fetch_one(&mut *transaction).await.unwrap();
+        sqlx::query(duplicates).execute(&mut *transaction).await.unwrap();
+        let after: i64 = sqlx::query_scalar(PAGES).fetch_one(&mut *transaction).await.unwrap();
+        pages.push(after - before);
+    }
+    // The planner may read a few.
+    assert!(pages[1] < pages[0] + 20, "{pages:?}");
+}
+
+#[tokio::test]
 async fn a_job_in_doubt_is_refused_until_its_row_is_closed() {
     const SUBMIT: &str = r#"submit('notes', '"a"', id => 'a')"#;
     let database = prepared().await;
