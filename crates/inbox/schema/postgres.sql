@@ -1674,6 +1674,21 @@ END $function$;
 -- Public: writes an event as `Outbox` does, and returns its id. Each payload type has an overload.
 CREATE OR REPLACE FUNCTION handstamp.publish(
     topic text,
+    payload json,
+    id text DEFAULT NULL::text,
+    key text DEFAULT NULL::text,
+    headers jsonb DEFAULT NULL::jsonb,
+    via text DEFAULT NULL::text
+)
+ RETURNS text
+ LANGUAGE sql
+AS $function$
+    SELECT handstamp.publish(topic, convert_to(payload::text, 'UTF8'), id, key, headers, via)
+$function$;
+
+-- Public: writes an event as `Outbox` does, and returns its id. Each payload type has an overload.
+CREATE OR REPLACE FUNCTION handstamp.publish(
+    topic text,
     payload jsonb,
     id text DEFAULT NULL::text,
     key text DEFAULT NULL::text,
@@ -1899,6 +1914,21 @@ BEGIN
     END LOOP;
     RAISE 'an insert into dead_letters wrote no row; remove any trigger, rule or unique index that was added to it';
 END $function$;
+
+-- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
+CREATE OR REPLACE FUNCTION handstamp.submit(
+    consumer text,
+    payload json,
+    id text DEFAULT NULL::text,
+    key text DEFAULT NULL::text,
+    headers jsonb DEFAULT NULL::jsonb,
+    run_at timestamp with time zone DEFAULT NULL::timestamp with time zone
+)
+ RETURNS text
+ LANGUAGE sql
+AS $function$
+    SELECT handstamp.submit(consumer, convert_to(payload::text, 'UTF8'), id, key, headers, run_at)
+$function$;
 
 -- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
 CREATE OR REPLACE FUNCTION handstamp.submit(

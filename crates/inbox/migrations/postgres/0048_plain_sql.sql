@@ -160,6 +160,12 @@ RETURNS text LANGUAGE sql AS $$
     SELECT handstamp.submit(consumer, convert_to(payload, 'UTF8'), id, key, headers, run_at)
 $$;
 
+CREATE FUNCTION handstamp.submit(consumer text, payload json, id text DEFAULT NULL, key text DEFAULT NULL,
+                                 headers jsonb DEFAULT NULL, run_at timestamptz DEFAULT NULL)
+RETURNS text LANGUAGE sql AS $$
+    SELECT handstamp.submit(consumer, convert_to(payload::text, 'UTF8'), id, key, headers, run_at)
+$$;
+
 CREATE FUNCTION handstamp.submit(consumer text, payload jsonb, id text DEFAULT NULL, key text DEFAULT NULL,
                                  headers jsonb DEFAULT NULL, run_at timestamptz DEFAULT NULL)
 RETURNS text LANGUAGE sql AS $$
@@ -172,6 +178,12 @@ RETURNS text LANGUAGE sql AS $$
     SELECT handstamp.publish(topic, convert_to(payload, 'UTF8'), id, key, headers, via)
 $$;
 
+CREATE FUNCTION handstamp.publish(topic text, payload json, id text DEFAULT NULL, key text DEFAULT NULL,
+                                  headers jsonb DEFAULT NULL, via text DEFAULT NULL)
+RETURNS text LANGUAGE sql AS $$
+    SELECT handstamp.publish(topic, convert_to(payload::text, 'UTF8'), id, key, headers, via)
+$$;
+
 CREATE FUNCTION handstamp.publish(topic text, payload jsonb, id text DEFAULT NULL, key text DEFAULT NULL,
                                   headers jsonb DEFAULT NULL, via text DEFAULT NULL)
 RETURNS text LANGUAGE sql AS $$
@@ -181,6 +193,7 @@ $$;
 GRANT EXECUTE ON FUNCTION handstamp.uuid_at, handstamp.encode_headers,
     handstamp.submit(text, bytea, text, text, jsonb, timestamptz), handstamp.publish(text, bytea, text, text, jsonb, text),
     handstamp.submit(text, text, text, text, jsonb, timestamptz), handstamp.publish(text, text, text, text, jsonb, text),
+    handstamp.submit(text, json, text, text, jsonb, timestamptz), handstamp.publish(text, json, text, text, jsonb, text),
     handstamp.submit(text, jsonb, text, text, jsonb, timestamptz), handstamp.publish(text, jsonb, text, text, jsonb, text)
     TO PUBLIC;
 

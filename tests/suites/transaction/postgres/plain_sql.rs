@@ -231,6 +231,16 @@ async fn an_untyped_payload_keeps_its_bytes() {
 }
 
 #[tokio::test]
+async fn a_json_payload_keeps_its_bytes() {
+    let database = prepared().await;
+    call(&database, "submit('notes', to_json('a'::text))").await.unwrap();
+    call(&database, "publish('orders', array_to_json(ARRAY[1, 2]))").await.unwrap();
+    let events = published(&database.pool).await.unwrap();
+    assert_eq!(events[0].message.payload(), Some("[1,2]".as_bytes()));
+    assert_eq!(notes(&database).await, ["a"]);
+}
+
+#[tokio::test]
 async fn a_lagging_sequence_loses_nothing() {
     let database = prepared().await;
     for (table, function) in [
