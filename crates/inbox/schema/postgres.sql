@@ -911,23 +911,21 @@ END $function$;
 CREATE OR REPLACE FUNCTION handstamp.encode_headers(headers jsonb)
  RETURNS bytea
  LANGUAGE plpgsql
- STABLE STRICT
+ IMMUTABLE STRICT
 AS $function$
 DECLARE
-    pair jsonb;
     name text;
     encoded bytea := '';
 BEGIN
     -- For a few headers, this loop costs less than a query.
     WHILE headers <> '{}' LOOP
-        pair := jsonb_path_query_first(
-            headers, 'strict $.keyvalue() ? (@.value.type() == "string" && @.key != "event_id")', silent => true);
-        name := pair ->> 'key';
+        name := jsonb_path_query_first(
+            headers, 'strict $.keyvalue() ? (@.value.type() == "string" && @.key != "event_id").key', silent => true) ->> 0;
         IF name IS NULL THEN
             RAISE invalid_parameter_value USING MESSAGE = 'headers must be a JSON object of strings, without `event_id`';
         END IF;
         -- After 20 bytes, an array's binary form has each element's length and bytes.
-        encoded := encoded || substr(array_send(ARRAY[convert_to(name, 'UTF8'), convert_to(pair ->> 'value', 'UTF8')]), 21);
+        encoded := encoded || substr(array_send(ARRAY[convert_to(name, 'UTF8'), convert_to(headers ->> name, 'UTF8')]), 21);
         headers := headers - name;
     END LOOP;
     RETURN encoded;
@@ -1299,6 +1297,52 @@ BEGIN
     END IF;
 END $function$;
 
+-- Writes an event whose headers are already encoded. Called by `handstamp.publish`.
+CREATE OR REPLACE FUNCTION handstamp.insert_event(
+    topic text,
+    payload bytea,
+    id text,
+    key text,
+    headers bytea,
+    via text
+)
+ RETURNS text
+ LANGUAGE plpgsql
+AS $function$
+DECLARE
+    is_repaired boolean;
+BEGIN
+    -- Kafka's default limit is just above this, and an event that it refuses blocks its key.
+    IF topic IS NULL OR length(payload) > 1000000 THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'an event needs a topic, and a payload of at most 1000000 bytes';
+    ELSIF id IS NULL THEN
+        id := handstamp.uuid_at((date_part('epoch', clock_timestamp()) * 1000)::int8);
+    ELSIF id = '' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'an event''s id is empty; omit it to generate one';
+    END IF;
+    LOOP
+        IF via IS NULL OR via = 'kafka' THEN
+            -- As `NewEvent::shard`.
+            INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
+            VALUES (get_byte(sha256(convert_to(topic, 'UTF8') || E'\\000'::bytea || convert_to(coalesce(key, id), 'UTF8')), 0) % 64,
+                    0, id, topic, convert_to(key, 'UTF8'), payload, headers)
+            ON CONFLICT DO NOTHING;
+        ELSIF via COLLATE "C" ~ '^[A-Za-z0-9_.-]{1,64}$' THEN
+            INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload, headers)
+            VALUES (via, 0, id, topic, convert_to(key, 'UTF8'), payload, headers)
+            ON CONFLICT DO NOTHING;
+        ELSE
+            RAISE invalid_parameter_value USING MESSAGE = format(
+                'invalid destination %L: use 1 to 64 ASCII letters, digits, `-`, `_` or `.`', via);
+        END IF;
+        IF FOUND THEN RETURN id; END IF;
+        EXIT WHEN is_repaired;
+        PERFORM handstamp.repair_sequences();
+        is_repaired := true;
+    END LOOP;
+    RAISE 'an insert into the outbox wrote no row; remove any trigger, rule or unique index that was added to it';
+END $function$;
+
 -- Returns a row if none of a consumer's workers has reported in the last `seconds`. It runs in the application's
 -- transaction, so it avoids any read that could fail it. Called by `unattended::check`.
 CREATE OR REPLACE FUNCTION handstamp.lacks_worker(of_consumer text, seconds bigint)
@@ -1635,41 +1679,10 @@ CREATE OR REPLACE FUNCTION handstamp.publish(
     via text DEFAULT NULL::text
 )
  RETURNS text
- LANGUAGE plpgsql
+ LANGUAGE sql
 AS $function$
-DECLARE
-    is_repaired boolean;
-BEGIN
-    -- Kafka's default limit is just above this, and an event that it refuses blocks its key.
-    IF topic IS NULL OR length(payload) > 1000000 THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'an event needs a topic, and a payload of at most 1000000 bytes';
-    ELSIF id IS NULL THEN
-        id := handstamp.uuid_at((date_part('epoch', clock_timestamp()) * 1000)::int8);
-    ELSIF id = '' THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'an event''s id is empty; omit it to generate one';
-    END IF;
-    LOOP
-        IF via IS NULL OR via = 'kafka' THEN
-            -- As `NewEvent::shard`.
-            INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
-            VALUES (get_byte(sha256(convert_to(topic, 'UTF8') || E'\\000'::bytea || convert_to(coalesce(key, id), 'UTF8')), 0) % 64,
-                    0, id, topic, convert_to(key, 'UTF8'), payload, coalesce(handstamp.encode_headers(headers), ''))
-            ON CONFLICT DO NOTHING;
-        ELSIF via COLLATE "C" ~ '^[A-Za-z0-9_.-]{1,64}$' THEN
-            INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload, headers)
-            VALUES (via, 0, id, topic, convert_to(key, 'UTF8'), payload, coalesce(handstamp.encode_headers(headers), ''))
-            ON CONFLICT DO NOTHING;
-        ELSE
-            RAISE invalid_parameter_value USING MESSAGE = format(
-                'invalid destination %L: use 1 to 64 ASCII letters, digits, `-`, `_` or `.`', via);
-        END IF;
-        IF FOUND THEN RETURN id; END IF;
-        EXIT WHEN is_repaired;
-        PERFORM handstamp.repair_sequences();
-        is_repaired := true;
-    END LOOP;
-    RAISE 'an insert into the outbox wrote no row; remove any trigger, rule or unique index that was added to it';
-END $function$;
+    SELECT handstamp.insert_event(topic, payload, id, key, coalesce(handstamp.encode_headers(headers), ''), via)
+$function$;
 
 -- Public: writes an event as `Outbox` does, and returns its id. Each payload type has an overload.
 CREATE OR REPLACE FUNCTION handstamp.publish(
@@ -1960,7 +1973,7 @@ AS $function$
     SELECT handstamp.submit(consumer, convert_to(payload, 'UTF8'), id, key, headers, run_at)
 $function$;
 
--- Returns a version 7 UUID. Called by `handstamp.submit` and `handstamp.publish`.
+-- Returns a version 7 UUID. Called by `handstamp.submit` and `handstamp.insert_event`.
 CREATE OR REPLACE FUNCTION handstamp.uuid_at(unix_ms bigint)
  RETURNS text
  LANGUAGE sql

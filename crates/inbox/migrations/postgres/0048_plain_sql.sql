@@ -6,22 +6,21 @@ CREATE FUNCTION handstamp.uuid_at(unix_ms int8) RETURNS text LANGUAGE sql AS $$
     SELECT overlay(lpad(to_hex(unix_ms), 12, '0') PLACING '-' FROM 9 FOR 0) || '-7' || substr(gen_random_uuid()::text, 16)
 $$;
 
-CREATE FUNCTION handstamp.encode_headers(headers jsonb) RETURNS bytea LANGUAGE plpgsql STABLE STRICT AS $$
+-- It is immutable because a database's encoding cannot change.
+CREATE FUNCTION handstamp.encode_headers(headers jsonb) RETURNS bytea LANGUAGE plpgsql IMMUTABLE STRICT AS $$
 DECLARE
-    pair jsonb;
     name text;
     encoded bytea := '';
 BEGIN
     -- For a few headers, this loop costs less than a query.
     WHILE headers <> '{}' LOOP
-        pair := jsonb_path_query_first(
-            headers, 'strict $.keyvalue() ? (@.value.type() == "string" && @.key != "event_id")', silent => true);
-        name := pair ->> 'key';
+        name := jsonb_path_query_first(
+            headers, 'strict $.keyvalue() ? (@.value.type() == "string" && @.key != "event_id").key', silent => true) ->> 0;
         IF name IS NULL THEN
             RAISE invalid_parameter_value USING MESSAGE = 'headers must be a JSON object of strings, without `event_id`';
         END IF;
         -- After 20 bytes, an array's binary form has each element's length and bytes.
-        encoded := encoded || substr(array_send(ARRAY[convert_to(name, 'UTF8'), convert_to(pair ->> 'value', 'UTF8')]), 21);
+        encoded := encoded || substr(array_send(ARRAY[convert_to(name, 'UTF8'), convert_to(headers ->> name, 'UTF8')]), 21);
         headers := headers - name;
     END LOOP;
     RETURN encoded;
@@ -116,8 +115,7 @@ BEGIN
     RAISE 'an insert into dead_letters wrote no row; remove any trigger, rule or unique index that was added to it';
 END $$;
 
-CREATE FUNCTION handstamp.publish(topic text, payload bytea, id text DEFAULT NULL, key text DEFAULT NULL,
-                                  headers jsonb DEFAULT NULL, via text DEFAULT NULL)
+CREATE FUNCTION handstamp.insert_event(topic text, payload bytea, id text, key text, headers bytea, via text)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
     is_repaired boolean;
@@ -135,11 +133,11 @@ BEGIN
             -- As `NewEvent::shard`.
             INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
             VALUES (get_byte(sha256(convert_to(topic, 'UTF8') || E'\\000'::bytea || convert_to(coalesce(key, id), 'UTF8')), 0) % 64,
-                    0, id, topic, convert_to(key, 'UTF8'), payload, coalesce(handstamp.encode_headers(headers), ''))
+                    0, id, topic, convert_to(key, 'UTF8'), payload, headers)
             ON CONFLICT DO NOTHING;
         ELSIF via COLLATE "C" ~ '^[A-Za-z0-9_.-]{1,64}$' THEN
             INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload, headers)
-            VALUES (via, 0, id, topic, convert_to(key, 'UTF8'), payload, coalesce(handstamp.encode_headers(headers), ''))
+            VALUES (via, 0, id, topic, convert_to(key, 'UTF8'), payload, headers)
             ON CONFLICT DO NOTHING;
         ELSE
             RAISE invalid_parameter_value USING MESSAGE = format(
@@ -153,7 +151,14 @@ BEGIN
     RAISE 'an insert into the outbox wrote no row; remove any trigger, rule or unique index that was added to it';
 END $$;
 
--- The planner inlines these. A literal or parameter without a type selects `text`, so its bytes are kept.
+-- The planner inlines this, so it encodes constant headers once per plan.
+CREATE FUNCTION handstamp.publish(topic text, payload bytea, id text DEFAULT NULL, key text DEFAULT NULL,
+                                  headers jsonb DEFAULT NULL, via text DEFAULT NULL)
+RETURNS text LANGUAGE sql AS $$
+    SELECT handstamp.insert_event(topic, payload, id, key, coalesce(handstamp.encode_headers(headers), ''), via)
+$$;
+
+-- It inlines these too. A literal or parameter without a type selects `text`, so its bytes are kept.
 CREATE FUNCTION handstamp.submit(consumer text, payload text, id text DEFAULT NULL, key text DEFAULT NULL,
                                  headers jsonb DEFAULT NULL, run_at timestamptz DEFAULT NULL)
 RETURNS text LANGUAGE sql AS $$
@@ -190,7 +195,7 @@ RETURNS text LANGUAGE sql AS $$
     SELECT handstamp.publish(topic, convert_to(payload::text, 'UTF8'), id, key, headers, via)
 $$;
 
-GRANT EXECUTE ON FUNCTION handstamp.uuid_at, handstamp.encode_headers,
+GRANT EXECUTE ON FUNCTION handstamp.uuid_at, handstamp.encode_headers, handstamp.insert_event,
     handstamp.submit(text, bytea, text, text, jsonb, timestamptz), handstamp.publish(text, bytea, text, text, jsonb, text),
     handstamp.submit(text, text, text, text, jsonb, timestamptz), handstamp.publish(text, text, text, text, jsonb, text),
     handstamp.submit(text, json, text, text, jsonb, timestamptz), handstamp.publish(text, json, text, text, jsonb, text),
