@@ -26,7 +26,8 @@ const GRAPH: &[(&str, &str)] = &[
     ("sqs", "core"),
     ("ops", "core flow inbox sqlx"),
     ("http", "core inbox ops sqlx"),
-    ("cli", "core flow inbox kafka ops sqlx"),
+    ("admin", "core flow inbox kafka ops sqlx"),
+    ("cli", "admin"),
     ("testing", "core inbox sqlx"),
     (
         "handstamp",

@@ -11,7 +11,9 @@ mod format;
 mod grouping;
 mod jobs;
 mod keys;
+#[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only `lag_age` uses the waiting partitions"))]
 mod lag;
+#[cfg(feature = "kafka")]
 mod lag_age;
 mod lag_sampler;
 mod layout;
@@ -32,7 +34,6 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use axum::{Router, serve};
 use clap::Args;
-use futures_util::future::join;
 use sqlx::Pool;
 use tokio::net::TcpListener;
 
@@ -69,10 +70,10 @@ impl database::Command for Console {
         let mode = if token.is_some() { "changes require the token" } else { "read-only" };
         let (pool, kafka) = (pool.clone(), brokers.kafka()?);
         let context = Arc::new(ConsoleContext::new(pool, kafka, token));
-        let sampler = tokio::spawn(join(
-            lag_sampler::sample(Arc::clone(&context)),
-            lag_age::sample(Arc::clone(&context)),
-        ));
+        let sampler = lag_sampler::sample(Arc::clone(&context));
+        #[cfg(feature = "kafka")]
+        let sampler = futures_util::future::join(sampler, lag_age::sample(Arc::clone(&context)));
+        let sampler = tokio::spawn(sampler);
         output::text(format_args!("http://{address} ({mode}); press Ctrl-C to stop"))?;
         let stopped = async {
             // Without a handler, the signal terminates the process.

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use sqlx::Pool;
 
-use super::brokers::Brokers;
+use super::brokers::{Brokers, Kafka};
 use super::error::CliError;
 use super::utc::utc;
 use super::{database, output};
@@ -20,7 +20,6 @@ use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::keys::layout::{self, InboxLayout};
 use handstamp_inbox::retention;
 use handstamp_inbox::retention::{Horizon, Pass, SweepLease, Window, expiry};
-use handstamp_kafka::{self as kafka, Kafka};
 
 /// Delete expired event keys and erase expired dead letters now, without throttling
 ///
@@ -256,13 +255,15 @@ fn lease_busy(consumer: &str) -> CliError {
 }
 
 /// Fetches end offsets from Kafka and records how far each partition has caught up.
+#[cfg(feature = "kafka")]
 async fn mark<DB: Store>(
     lease: &mut SweepLease<DB>,
     kafka: &Kafka,
     topics: Vec<String>,
 ) -> Result<(), CliError> {
     let (kafka, partitions) = (kafka.clone(), lease.partitions().await?);
-    let found = tokio::task::spawn_blocking(move || kafka::ends(&kafka, &partitions, &topics)).await;
+    let found =
+        tokio::task::spawn_blocking(move || handstamp_kafka::ends(&kafka, &partitions, &topics)).await;
     let found = found.map_err(|panic| CliError::failed(panic.to_string()))?;
     lease.mark(&found.tracked).await?;
     lease.add_unread(found.untracked);
@@ -270,6 +271,15 @@ async fn mark<DB: Store>(
         Some(error) => Err(CliError::failed(format!("cannot fetch end offsets from Kafka: {error}"))),
         None => Ok(()),
     }
+}
+
+#[cfg(not(feature = "kafka"))]
+fn mark<DB: Store>(
+    _: &mut SweepLease<DB>,
+    kafka: &Kafka,
+    _: Vec<String>,
+) -> std::future::Ready<Result<(), CliError>> {
+    match *kafka {}
 }
 
 fn is_by_day(consumer: &Consumer) -> bool {

@@ -4,7 +4,8 @@ use std::{env, fmt};
 use clap::Args;
 
 use super::error::CliError;
-use handstamp_kafka::{Kafka, KafkaConfigError, split_property};
+pub(crate) use handstamp_kafka::Kafka;
+use handstamp_kafka::{KafkaConfigError, split_property};
 
 /// The Kafka connection options.
 #[derive(Args)]

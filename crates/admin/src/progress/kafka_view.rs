@@ -1,24 +1,34 @@
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+#[cfg(feature = "kafka")]
+use std::collections::{BTreeMap, btree_map::Entry};
 
+use crate::brokers::Kafka;
 use handstamp_inbox::consumers::progress::Listed;
 use handstamp_inbox::db::Consumer;
-use handstamp_kafka::{Admin, Kafka, PartitionLog, TopicLog};
+#[cfg(feature = "kafka")]
+use handstamp_kafka::{Admin, TopicLog};
 
 /// The placeholder group for consumers that have none. The client never joins it.
+#[cfg(feature = "kafka")]
 const NO_GROUP: &str = "handstamp";
 
 /// Kafka's view of a progress row's partition.
 #[derive(Debug)]
 pub(crate) struct KafkaView {
     /// `None` if the partition no longer exists.
-    pub(crate) log: Option<PartitionLog>,
+    pub(crate) log: Option<LogRange>,
     /// How many offsets follow the readable log: those from the first open transaction on.
     pub(crate) behind_transaction: i64,
     /// Whether the row's topic id and cluster id match this log.
     pub(crate) is_same_log: bool,
     /// The offset that the group has committed.
     pub(crate) committed: Option<i64>,
+}
+
+/// The offsets `low..high` that a partition has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogRange {
+    pub(crate) low: i64,
+    pub(crate) high: i64,
 }
 
 impl KafkaView {
@@ -29,7 +39,13 @@ impl KafkaView {
     }
 }
 
+#[cfg(not(feature = "kafka"))]
+pub(crate) fn fetch_views(kafka: &Kafka, _: &[Consumer], _: &[Listed]) -> Result<Vec<KafkaView>, String> {
+    match *kafka {}
+}
+
 /// Fetches Kafka's view of every row, caching the lookups per topic and group.
+#[cfg(feature = "kafka")]
 pub(crate) fn fetch_views(
     kafka: &Kafka,
     consumers: &[Consumer],
@@ -56,7 +72,7 @@ pub(crate) fn fetch_views(
         let ends = whole.as_ref().and_then(|whole| whole.partition(partition)).zip(log.partition(partition));
         views.push(KafkaView {
             behind_transaction: ends.map_or(0, |(whole, readable)| (whole.high - readable.high).max(0)),
-            log: log.partition(partition).copied(),
+            log: log.partition(partition).map(|log| LogRange { low: log.low, high: log.high }),
             is_same_log: log.has_identity_of(&row.progress.partition),
             committed: committed.get(&partition).copied(),
         });
@@ -64,6 +80,7 @@ pub(crate) fn fetch_views(
     Ok(views)
 }
 
+#[cfg(feature = "kafka")]
 fn cached<K: Ord, V>(
     cache: &mut BTreeMap<K, V>,
     key: K,

@@ -9,8 +9,8 @@ use sqlx::{PgPool, Pool, SqlitePool};
 
 use super::access::{Permission, Token};
 use super::lag::LagHistory;
+use crate::brokers::Kafka;
 use handstamp_inbox::api::Store;
-use handstamp_kafka::Kafka;
 
 pub(super) type SharedContext<DB> = State<Arc<ConsoleContext<DB>>>;
 

@@ -6,7 +6,7 @@ use sqlx::Pool;
 use tokio::task::spawn_blocking;
 
 use super::amounts;
-use super::brokers::Brokers;
+use super::brokers::{Brokers, Kafka};
 use super::error::CliError;
 use super::progress::{KafkaView, fetch_views};
 use super::utc::utc;
@@ -28,7 +28,6 @@ use handstamp_inbox::retention::{self, Window};
 use handstamp_inbox::status::heartbeats;
 use handstamp_inbox::status::inbox_stats::{ConsumerStats, inbox_stats};
 use handstamp_inbox::waiting::backlog::{self, WaitingMessages};
-use handstamp_kafka::Kafka;
 
 /// The number of pages to sample from a large inbox: 16 MB, which takes less than a second to read from disk.
 const SAMPLE_PAGES: u32 = 2_000;

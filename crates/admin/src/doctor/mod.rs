@@ -1,3 +1,4 @@
+#[cfg(feature = "kafka")]
 mod kafka;
 
 use std::time::UNIX_EPOCH;
@@ -64,8 +65,10 @@ impl database::Command for Doctor {
         }
         let only_queues = topics.is_empty() && !self.topic.is_empty();
         if let Some(kafka) = self.brokers.kafka()?.filter(|_| !only_queues) {
-            let facts = kafka::collect_facts(pool, &kafka, &topics, has_tables).await;
-            findings.extend(match facts {
+            #[cfg(not(feature = "kafka"))]
+            match kafka {}
+            #[cfg(feature = "kafka")]
+            findings.extend(match kafka::collect_facts(pool, &kafka, &topics, has_tables).await {
                 Ok(facts) => checks::kafka::evaluate(&facts),
                 Err(error) => vec![checks::kafka::lookup_failed("Kafka", &error)],
             });

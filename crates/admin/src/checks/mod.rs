@@ -3,6 +3,7 @@
 mod consumers;
 mod finding;
 mod halted;
+#[cfg(feature = "kafka")]
 pub(crate) mod kafka;
 mod outbox;
 pub(crate) mod outcomes;

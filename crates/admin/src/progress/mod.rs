@@ -1,8 +1,11 @@
+#[cfg(feature = "kafka")]
 mod adopt;
+#[cfg(feature = "kafka")]
 mod change;
 mod drop;
 mod kafka_view;
 mod list;
+#[cfg(feature = "kafka")]
 mod reset;
 
 pub(super) use self::kafka_view::{KafkaView, fetch_views};
@@ -15,7 +18,9 @@ use super::error::CliError;
 #[derive(Debug, Subcommand)]
 pub(super) enum Progress {
     List(list::List),
+    #[cfg(feature = "kafka")]
     Adopt(adopt::Adopt),
+    #[cfg(feature = "kafka")]
     Reset(reset::Reset),
     Drop(drop::Drop),
 }
@@ -24,7 +29,9 @@ impl Progress {
     pub(super) async fn run(self, database: Database) -> Result<(), CliError> {
         match self {
             Self::List(list) => database.run(list).await,
+            #[cfg(feature = "kafka")]
             Self::Adopt(adopt) => database.run(adopt).await,
+            #[cfg(feature = "kafka")]
             Self::Reset(reset) => database.run(reset).await,
             Self::Drop(drop) => database.run(drop).await,
         }

@@ -1,0 +1,7 @@
+//! The `handstamp-admin` binary.
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    handstamp_admin::main()
+}
