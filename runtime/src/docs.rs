@@ -17,6 +17,7 @@
 //! [failures]: crate::docs::failures
 //! [faq]: crate::docs::faq
 //! [features]: crate::docs::features
+//! [first-job]: crate::docs::first_job
 //! [formats]: crate::docs::formats
 //! [getting-started]: crate::docs::getting_started
 //! [glossary]: crate::docs::glossary
@@ -100,6 +101,7 @@ macro_rules! page {
         #[doc = "[faq#how-do-i-handle-an-expected-sql-error]: crate::docs::faq#how-do-i-handle-an-expected-sql-error"]
         #[doc = "[faq]: crate::docs::faq"]
         #[doc = "[features]: crate::docs::features"]
+        #[doc = "[first-job]: crate::docs::first_job"]
         #[doc = "[formats]: crate::docs::formats"]
         #[doc = "[formats#avro]: crate::docs::formats#avro"]
         #[doc = "[getting-started#handle-several-event-types]: crate::docs::getting_started#handle-several-event-types"]
@@ -198,6 +200,7 @@ page!(external_calls, "reference/external-calls.md");
 page!(failures, "reference/failures.md");
 page!(faq, "guide/faq.md");
 page!(features, "reference/features.md");
+page!(first_job, "guide/first-job.md");
 page!(formats, "reference/formats.md");
 page!(getting_started, "guide/getting-started.md");
 page!(glossary, "reference/glossary.md");

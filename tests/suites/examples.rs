@@ -12,10 +12,11 @@ use tokio::process::Command;
 const SOON: Duration = Duration::from_mins(1);
 
 /// What each says at the end, and whether it is a service, which continues until it is told to stop.
-const ENDINGS: [(&str, &str, bool); 11] = [
+const ENDINGS: [(&str, &str, bool); 12] = [
     ("any_source", "paid: 1250 cents", false),
     ("charge", "already charged", false),
     ("email", "e-mails sent: 1", false),
+    ("jobs", "total credit: 500 cents", true),
     ("keys", "3 messages by uuid: 2 applied", false),
     ("own_key", "Applied: the price is None", false),
     ("pipeline", "invoice 3: 300 cents", true),
@@ -74,6 +75,13 @@ async fn the_quickstart_credits_each_deposit_once() {
     .await;
     service.signal(Signal::Terminate);
     assert!(service.wait(SOON).await.success(), "{}", service.output());
+}
+
+#[test]
+fn the_page_for_a_first_job_shows_the_jobs_example() {
+    let (_, program) = include_str!("../../examples/examples/jobs.rs").split_once("\n\n").unwrap();
+    let page = include_str!("../../docs/guide/first-job.md");
+    assert_eq!(page.split("```").find_map(|block| block.strip_prefix("rust,no_run\n")), Some(program));
 }
 
 #[test]
