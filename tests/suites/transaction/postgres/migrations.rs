@@ -96,14 +96,12 @@ async fn a_migration_passes_slow_handlers_that_overlap_without_a_gap() {
 }
 
 #[tokio::test]
-async fn dropping_the_jobs_foreign_key_does_not_deadlock_with_a_submission() {
+async fn dropping_the_jobs_foreign_key_waits_for_no_handler() {
     let database = database_at(46).await;
-    // A job's insert takes these two locks, in this order.
-    let mut submitter = session(&database, "BEGIN; LOCK handstamp.dead_letters IN ROW EXCLUSIVE MODE").await;
-    let migration = start_migrate(&database.pool);
-    until_waiting(&mut session(&database, "").await, "relation").await;
-    submitter.execute("LOCK handstamp.consumers IN ACCESS SHARE MODE NOWAIT; COMMIT").await.unwrap();
-    migration.await.unwrap();
+    // This handler would deadlock with a waiting migration as soon as it submitted a job.
+    let _handler = session(&database, "BEGIN; LOCK handstamp.consumers IN ACCESS SHARE MODE").await;
+    start_migrate(&database.pool).await.unwrap();
+    assert!(super::versions(&database).await.contains(&47));
 }
 
 #[tokio::test]
