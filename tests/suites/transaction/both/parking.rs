@@ -1,7 +1,6 @@
 use handstamp::{Disposition, FailureKind, Message, MessageBuilder, Position, apply};
 use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::dead_letters::copies::Uncopied;
-use handstamp_inbox::dead_letters::replays;
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::transaction::Connections;
 use handstamp_inbox::waiting::{self, WaitingRow};

@@ -83,7 +83,7 @@ impl Scene {
     }
 
     async fn submit(&self, jobs: impl Iterator<Item = i64>) {
-        let jobs = jobs.map(|job| Job::new::<call>(&job).event_id(job.to_string()));
+        let jobs = jobs.map(|job| Job::new::<call>(&job).id(job.to_string()));
         let mut transaction = self.database.pool.begin().await.unwrap();
         OUTBOX.submit_all(&mut transaction, jobs).await.unwrap();
         transaction.commit().await.unwrap();

@@ -101,7 +101,7 @@ async fn dropping_the_jobs_foreign_key_waits_for_no_handler() {
     // This handler would deadlock with a waiting migration as soon as it submitted a job.
     let _handler = session(&database, "BEGIN; LOCK handstamp.consumers IN ACCESS SHARE MODE").await;
     start_migrate(&database.pool).await.unwrap();
-    assert!(super::versions(&database).await.contains(&47));
+    assert!(versions(&database).await.contains(&47));
 }
 
 #[tokio::test]
