@@ -1,3 +1,7 @@
+-- Both locks come first. Otherwise a writer of both tables waits during the first build, and makes the second lock time out.
+LOCK TABLE handstamp.outbox IN SHARE MODE;
+LOCK TABLE handstamp.sink_outbox IN SHARE MODE;
+
 -- Lets a relay step from one topic or key to the next without reading its backlog. An event without a key gets its own.
 -- The condition is always true. It keeps other statements from using these indexes, and ordering by `id + 0` selects them.
 -- Topics and long keys are hashed, because the size of an index row is limited.
