@@ -158,7 +158,8 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
         let round = self.scheduler.start(now);
         let mut locked =
             match LockedEvents::next_above(&self.pool, &self.destination, &round, &mut self.position, now)
-                .await?
+                .await
+                .inspect_err(|_| self.scheduler.read_failed(&round))?
             {
                 Ok(locked) => locked,
                 Err(NotLocked::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),

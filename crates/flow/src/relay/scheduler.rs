@@ -137,6 +137,15 @@ impl RelayScheduler {
         Millis(0)
     }
 
+    /// Records that a round's events could not be read. Passing very many refused keys can time out, so the other topics
+    /// go next, and this topic's next round includes its refused events.
+    pub fn read_failed(&mut self, round: &Round) {
+        self.shared_is_next = round.is_isolated;
+        if let Some(topic) = round.own_topic().and_then(|name| self.isolated.get_mut(name)) {
+            topic.retries = true;
+        }
+    }
+
     /// Returns whether the last shared round had nothing to send, and no isolated topic is due.
     #[must_use]
     pub fn is_idle(&self, now: Millis) -> bool {

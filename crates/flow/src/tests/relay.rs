@@ -204,3 +204,19 @@ fn a_topic_stays_isolated_while_another_relay_holds_its_events() {
         assert!(relay.scheduler.finish(&round, &RoundResult::Busy, Millis(relay.now)) > Millis(0));
     }
 }
+
+#[test]
+fn a_round_that_cannot_be_read_is_not_repeated() {
+    let (mut scheduler, now) = (RelayScheduler::default(), Millis(0));
+    let (round, outcomes) = (scheduler.start(now), vec![("refusing", RecordRefused)]);
+    scheduler.finish(
+        &round,
+        &RoundResult::Sent { outcomes, shape: RoundShape::default(), send_time: now },
+        now,
+    );
+    for expected in [(true, false), (false, true), (true, true)] {
+        let round = scheduler.start(now);
+        assert_eq!((round.is_isolated, round.retries), expected);
+        scheduler.read_failed(&round);
+    }
+}
