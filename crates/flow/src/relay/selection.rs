@@ -26,6 +26,8 @@ pub struct Selection<'a> {
     usable: Vec<bool>,
     /// The shards that have a backlog, and for how many events their oldest leave room.
     backlogs: BTreeMap<i16, usize>,
+    /// The walk's lowest limit for a key. A key that reaches it may have more events.
+    key_limit: usize,
 }
 
 impl<'a> Selection<'a> {
@@ -48,6 +50,7 @@ impl<'a> Selection<'a> {
             oldest: Vec::new(),
             usable: Vec::new(),
             backlogs: BTreeMap::new(),
+            key_limit: 0,
         };
         (selection, Read::oldest(shards.iter().copied(), max_events))
     }
@@ -79,21 +82,25 @@ impl<'a> Selection<'a> {
 
     /// Asks for the first events of these keys.
     #[must_use]
-    pub fn events(&self, keys: &[OutboxKey]) -> Read {
+    pub fn events(&mut self, keys: &[OutboxKey]) -> Read {
         let oldest = self.oldest_keys();
         let parts = self.divide(keys, |key| oldest.contains(key), self.round.key_share.into());
+        self.key_limit = parts.iter().map(|part| part.limit).min().unwrap_or(0);
         Read { kind: ReadKind::Events, parts, suspects: Vec::new() }
     }
 
     /// Returns the round's events, in the order of sending.
     #[must_use]
     pub fn finish(mut self, walked: Vec<EventRow>) -> (Vec<EventRow>, RoundShape) {
+        let has_more =
+            walked.chunk_by(|one, next| one.key == next.key).any(|rows| rows.len() >= self.key_limit);
         // The walk comes first, because a full round or a sink that runs out of time leaves out the last events.
         let mut rows = interleave(interleave(walked, OutboxKey::clone), |key| (key.shard, key.topic.clone()));
         self.round_robin.walked = rows.iter().map(|row| row.id).collect();
         self.oldest.sort_by_key(|row| row.id);
         rows.append(&mut self.oldest);
-        let (taken, shape) = self.take(&rows);
+        let (taken, mut shape) = self.take(&rows);
+        shape.has_more |= has_more;
         (rows.into_iter().zip(taken).filter_map(|(row, is_taken)| is_taken.then_some(row)).collect(), shape)
     }
 

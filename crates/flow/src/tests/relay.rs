@@ -2,7 +2,10 @@
 
 use crate::Millis;
 use crate::relay::SendOutcome::{Acknowledged, Pending, RecordRefused, TopicRefused, Unknown};
-use crate::relay::{RelayScheduler, RoundResult, RoundShape, SendOutcome};
+use crate::relay::{
+    EventRow, OutboxKey, Readiness, RelayRoundRobin, RelayScheduler, Round, RoundResult, RoundShape,
+    Selection, SendOutcome,
+};
 
 const TIMEOUT: u64 = 5_000;
 
@@ -218,5 +221,20 @@ fn a_round_that_cannot_be_read_is_not_repeated() {
         let round = scheduler.start(now);
         assert_eq!((round.is_isolated, round.retries), expected);
         scheduler.read_failed(&round);
+    }
+}
+
+#[test]
+fn a_round_with_room_reports_a_key_that_the_walk_cut_short() {
+    let key = |topic: &str, value: u8| OutboxKey { shard: 0, topic: topic.to_owned(), value: vec![value] };
+    let row = |key, id| EventRow { key, id, bytes: 0, readiness: Readiness::Ready };
+    let round = Round { topics: vec!["slow".to_owned()], is_isolated: true, size: 10, ..Round::default() };
+    for (events, has_more) in [(4, false), (5, true)] {
+        let mut round_robin = RelayRoundRobin::default();
+        let (mut selection, _) = Selection::new(&mut round_robin, &round, &[0], 10);
+        selection.topics((0..10).map(|id| row(key("other", 0), id)).collect());
+        assert_eq!(selection.events(&[key("slow", 0), key("slow", 1)]).parts[0].limit, 5);
+        let walked = (10..10 + events).map(|id| row(key("slow", 0), id)).chain([row(key("slow", 1), 20)]);
+        assert_eq!(selection.finish(walked.collect()).1.has_more, has_more);
     }
 }
