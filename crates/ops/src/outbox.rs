@@ -164,6 +164,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 Ok(locked) => locked,
                 Err(NotLocked::Empty) => return Ok(self.finish_round(&round, &RoundResult::Empty)),
                 Err(NotLocked::Busy) => return Ok(self.finish_round(&round, &RoundResult::Busy)),
+                Err(NotLocked::Unfinished) => return Ok(self.finish_round(&round, &RoundResult::Unfinished)),
             };
         let resolved = self.route.resolve(&mut self.sender).await;
         if let Some(own) = self.route.own() {

@@ -16,7 +16,8 @@
 //! 3. **A backlog delays only its own topic or key.** In plain id order, one bulk import would delay every other event.
 //!    Checked by `an_event_waits_for_no_other_keys_backlog` and `a_topic_waits_for_no_other_topics_many_keys`.
 //! 4. **No round scans a key's backlog.** That would take quadratic time, so the walk passes it with one index lookup.
-//!    Checked by `a_round_reads_no_more_of_a_larger_backlog`.
+//!    Checked by `a_round_reads_no_more_of_a_larger_backlog`. It passes many blocked keys over several rounds.
+//!    Checked by `a_walk_passes_many_blocked_keys_over_several_rounds`.
 //! 5. **A failure blocks only its own topic or key.** A broker can fail a whole request for one event, so a failing topic is
 //!    *isolated* in rounds of its own, and an event without an answer is *probed*: sent alone. Checked by
 //!    `a_failing_topic_at_the_head_costs_the_others_one_round` and `an_unanswered_event_is_blocked_and_blocks_only_its_key`.

@@ -10,6 +10,8 @@ pub struct Read {
 }
 
 /// What each part of a [`Read`] returns. Topics and keys come in the index's order, and wrap around at its end.
+///
+/// A read visits only a few more keys of a topic than it needs. The key where it gives up counts as ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadKind {
     /// An [`EventRow`] for each of the shard's oldest events, whatever its topic.

@@ -55,6 +55,8 @@ pub enum RoundResult<'a> {
     Empty,
     /// Another relay holds the events.
     Busy,
+    /// The round found only blocked keys, and has not visited all keys.
+    Unfinished,
     Sent {
         /// The topic and the outcome of each event.
         outcomes: Vec<(&'a str, SendOutcome)>,

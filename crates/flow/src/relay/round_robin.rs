@@ -14,11 +14,11 @@ const MAX_TOPICS: usize = 100_000;
 #[derive(Debug, Default)]
 pub struct RelayRoundRobin {
     /// By the topic of an isolated round.
-    last_shards: HashMap<Option<String>, i16>,
+    pub(super) last_shards: HashMap<Option<String>, i16>,
     /// By shard.
-    last_topics: HashMap<i16, String>,
+    pub(super) last_topics: HashMap<i16, String>,
     /// By shard and topic.
-    last_keys: HashMap<(i16, String), Vec<u8>>,
+    pub(super) last_keys: HashMap<(i16, String), Vec<u8>>,
     /// The current round's last shard, and the ids that its walk found.
     pub(super) last_shard: Option<i16>,
     pub(super) walked: HashSet<i64>,

@@ -107,7 +107,7 @@ impl RelayScheduler {
         let took = Millis(now.0.saturating_sub(self.started.0));
         self.shared_is_next = round.is_isolated;
         if !round.is_isolated {
-            self.shared_is_empty = !matches!(result, RoundResult::Sent { .. });
+            self.shared_is_empty = matches!(result, RoundResult::Empty | RoundResult::Busy);
         }
         let own_topic = round.own_topic();
         let is_unconfirmed =
@@ -130,6 +130,15 @@ impl RelayScheduler {
             (RoundResult::Empty, Some(name)) if round.retries => drop(self.isolated.remove(name)),
             (RoundResult::Empty, Some(name)) => {
                 self.isolated.entry(name.clone()).and_modify(|topic| topic.retries = true);
+            }
+            (RoundResult::Unfinished, _) => {
+                if let Some(topic) = own_topic.and_then(|name| self.isolated.get_mut(name)) {
+                    (topic.due, topic.retries, topic.probes) = (now, true, true);
+                }
+                // All keys may be blocked, so the relay pauses for as long as it has searched.
+                if !round.is_isolated || self.shared_is_empty {
+                    return took.clamp(Millis(1), Self::POLL_INTERVAL);
+                }
             }
             (RoundResult::Empty, None) if !self.is_idle(now) => {}
             (RoundResult::Empty, None) | (RoundResult::Busy, _) => return Self::POLL_INTERVAL,

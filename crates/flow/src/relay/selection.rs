@@ -28,6 +28,8 @@ pub struct Selection<'a> {
     backlogs: BTreeMap<i16, usize>,
     /// The walk's lowest limit for a key. A key that reaches it may have more events.
     key_limit: usize,
+    /// The topics that the walk visits.
+    topics: Vec<OutboxKey>,
 }
 
 impl<'a> Selection<'a> {
@@ -51,6 +53,7 @@ impl<'a> Selection<'a> {
             usable: Vec::new(),
             backlogs: BTreeMap::new(),
             key_limit: 0,
+            topics: Vec::new(),
         };
         (selection, Read::oldest(shards.iter().copied(), max_events))
     }
@@ -71,7 +74,8 @@ impl<'a> Selection<'a> {
 
     /// Asks for the next keys of these topics.
     #[must_use]
-    pub fn keys(&self, topics: &[OutboxKey]) -> Read {
+    pub fn keys(&mut self, topics: &[OutboxKey]) -> Read {
+        self.topics = topics.to_vec();
         let mut counts = BTreeMap::<_, usize>::new();
         for key in self.oldest_keys() {
             *counts.entry((key.shard, &key.topic)).or_default() += 1;
@@ -92,8 +96,8 @@ impl<'a> Selection<'a> {
     /// Returns the round's events, in the order of sending.
     #[must_use]
     pub fn finish(mut self, walked: Vec<EventRow>) -> (Vec<EventRow>, RoundShape) {
-        let has_more =
-            walked.chunk_by(|one, next| one.key == next.key).any(|rows| rows.len() >= self.key_limit);
+        let has_more = self.pass_blocked(&walked)
+            || walked.chunk_by(|one, next| one.key == next.key).any(|rows| rows.len() >= self.key_limit);
         // The walk comes first, because a full round or a sink that runs out of time leaves out the last events.
         let mut rows = interleave(interleave(walked, OutboxKey::clone), |key| (key.shard, key.topic.clone()));
         self.round_robin.walked = rows.iter().map(|row| row.id).collect();
@@ -101,7 +105,39 @@ impl<'a> Selection<'a> {
         rows.append(&mut self.oldest);
         let (taken, mut shape) = self.take(&rows);
         shape.has_more |= has_more;
+        if shape.depth == 0
+            && let Some(shard) = self.round_robin.last_shard
+        {
+            self.round_robin.last_shards.insert(self.round.own_topic().cloned(), shard);
+        }
         (rows.into_iter().zip(taken).filter_map(|(row, is_taken)| is_taken.then_some(row)).collect(), shape)
+    }
+
+    /// Lets the next walk start behind the topics and keys where this one found nothing to send. Returns whether it
+    /// gave up among them.
+    fn pass_blocked(&mut self, walked: &[EventRow]) -> bool {
+        let (mut ready_shards, mut has_more) = (HashSet::new(), false);
+        for rows in
+            walked.chunk_by(|one, next| (one.key.shard, &one.key.topic) == (next.key.shard, &next.key.topic))
+        {
+            let key = &rows[0].key;
+            if self.round_robin.may_send(self.round, &rows[0]) {
+                ready_shards.insert(key.shard);
+            } else {
+                self.round_robin.last_keys.insert((key.shard, key.topic.clone()), key.value.clone());
+                has_more = true;
+            }
+        }
+        for topics in self.topics.chunk_by(|one, next| one.shard == next.shard) {
+            if let [.., last] = topics
+                && !self.round.is_isolated
+                && !ready_shards.contains(&last.shard)
+            {
+                self.round_robin.last_topics.insert(last.shard, last.topic.clone());
+                has_more |= topics.len() == self.backlogs[&last.shard];
+            }
+        }
+        has_more
     }
 
     fn min_steps(&self) -> usize {

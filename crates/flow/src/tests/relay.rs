@@ -238,3 +238,19 @@ fn a_round_with_room_reports_a_key_that_the_walk_cut_short() {
         assert_eq!(selection.finish(walked.collect()).1.has_more, has_more);
     }
 }
+
+#[test]
+fn an_unfinished_walk_pauses_and_lets_retries_run() {
+    let (mut scheduler, now) = (RelayScheduler::default(), Millis(0));
+    let (round, outcomes) = (scheduler.start(now), vec![("refusing", RecordRefused)]);
+    scheduler.finish(
+        &round,
+        &RoundResult::Sent { outcomes, shape: RoundShape::default(), send_time: now },
+        now,
+    );
+    for (start, expected) in [(0, (true, false, 0)), (50, (false, true, 50)), (150, (true, true, 0))] {
+        let round = scheduler.start(Millis(start));
+        let delay = scheduler.finish(&round, &RoundResult::Unfinished, Millis(start + 50));
+        assert_eq!((round.is_isolated, round.retries, delay.0), expected);
+    }
+}

@@ -190,16 +190,14 @@ impl Outbox {
         let (mut scheduler, mut round_robin) = std::mem::take(&mut self.relays[relay]);
         let round = scheduler.start(Millis(self.now));
         let selected = self.select(&round, &mut round_robin);
-        let is_empty = selected.is_none();
+        let cause = selected.as_ref().err().cloned();
         let (events, shape) = selected.unwrap_or_default();
         let sent: Vec<_> = events.iter().map(|row| self.shard(row.key.shard)[&row.id]).collect();
         assert!(sent.len() <= round.size.into());
         self.check_order(&sent);
         self.now += OVERHEAD;
-        let result = if is_empty {
-            RoundResult::Empty
-        } else if sent.is_empty() {
-            RoundResult::Busy
+        let result = if let Some(cause) = cause {
+            cause
         } else {
             let (took, outcomes) = broker(&sent);
             (self.now, self.rounds) = (self.now + took, self.rounds + 1);
@@ -219,12 +217,12 @@ impl Outbox {
         self.relays[relay] = (scheduler, round_robin);
     }
 
-    /// Reads a round's events. Returns `None` if it finds no shard to lock.
+    /// Reads a round's events, or returns why it has none.
     fn select(
         &mut self,
         round: &Round,
         round_robin: &mut RelayRoundRobin,
-    ) -> Option<(Vec<EventRow>, RoundShape)> {
+    ) -> Result<(Vec<EventRow>, RoundShape), RoundResult<'static>> {
         let firsts = self.events(round, &Read::oldest((0..).take(self.shards.len()), 1));
         let (mut shards, read) = round_robin.ready_shards(round, &firsts);
         shards.extend(self.walk(round, &read).iter().map(|key| key.shard));
@@ -237,11 +235,12 @@ impl Outbox {
         }
         match probe {
             Some(row) if self.busy_shard != Some(row.key.shard) => {
-                return Some((vec![row], RoundShape { depth: 1, has_more: true, is_probe: true }));
+                return Ok((vec![row], RoundShape { depth: 1, has_more: true, is_probe: true }));
             }
-            None if shards.is_empty() => return None,
+            None if shards.is_empty() => return Err(RoundResult::Empty),
             _ => {}
         }
+        let ready_count = shards.len();
         shards.retain(|shard| self.busy_shard != Some(*shard));
         shards.truncate(round.size.min(16).into());
         let (mut selection, read) = Selection::new(round_robin, round, &shards, 2_000);
@@ -249,7 +248,12 @@ impl Outbox {
         let topics = self.walk(round, &selection.topics(oldest));
         let keys = self.walk(round, &selection.keys(&topics));
         let events = self.events(round, &selection.events(&keys));
-        Some(selection.finish(events))
+        match selection.finish(events) {
+            _ if shards.is_empty() => Err(RoundResult::Busy),
+            (rows, shape) if !rows.is_empty() => Ok((rows, shape)),
+            (_, shape) if shape.has_more || shards.len() < ready_count => Err(RoundResult::Unfinished),
+            _ => Err(RoundResult::Empty),
+        }
     }
 
     fn shard(&mut self, shard: i16) -> &mut BTreeMap<i64, Event> {
@@ -287,13 +291,19 @@ impl Outbox {
             let mut ready_keys = |topic: usize, limit: usize| -> Vec<_> {
                 let Some(keys) = self.index.get(&(start.shard, topic)) else { return Vec::new() };
                 let after = [&start.value[..], &[0]].concat();
+                let steps = 32 + if read.kind == ReadKind::Keys { limit } else { 0 };
                 keys.range(after.clone()..)
                     .chain(keys.range(..after))
                     .inspect(|_| self.rows_read += 1)
+                    .filter(|(_, ids)| ids.iter().any(|id| is_due(&shard[id], round, self.now)))
                     .map(|(_, ids)| &shard[ids.first().unwrap()])
-                    .filter(|first| is_due(first, round, self.now) && !read.suspects.contains(&first.id))
+                    .zip(1..=steps)
+                    .filter(|&(first, step)| {
+                        step == steps
+                            || (is_due(first, round, self.now) && !read.suspects.contains(&first.id))
+                    })
                     .take(limit)
-                    .map(key_of)
+                    .map(|(first, _)| key_of(first))
                     .collect()
             };
             if read.kind == ReadKind::Keys {

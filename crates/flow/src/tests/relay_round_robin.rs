@@ -155,6 +155,21 @@ fn a_new_event_passes_any_number_of_refused_ones() {
 }
 
 #[test]
+fn a_walk_passes_many_blocked_keys_over_several_rounds() {
+    for mut outbox in Outbox::both() {
+        let broker = pipelined(20);
+        outbox.write(0, 0..30_000);
+        outbox.refuse_all(2_000, false);
+        outbox.write(0, 0..30_000);
+        outbox.round(0, &broker);
+        assert!(outbox.rows_read < 15_000, "{}", outbox.rows_read);
+        let id = outbox.write(0, [30_000]);
+        outbox.until(1_000, &broker, |outbox| !outbox.has(id));
+        outbox.until(10_000, &broker, |outbox| outbox.left() == 0);
+    }
+}
+
+#[test]
 fn a_round_does_not_scan_blocked_events_for_each_of_its_keys() {
     let mut outbox = Outbox::with_shards(1);
     outbox.write(0, 1_000..1_150);

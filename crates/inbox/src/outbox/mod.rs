@@ -160,8 +160,10 @@ pub struct LockedEvents<DB: TransactionStore> {
 pub enum NotLocked {
     /// None can be sent now.
     Empty,
-    /// Other relays hold them, or have just sent them.
+    /// Other relays hold them.
     Busy,
+    /// It found only blocked keys, and the next round continues the search.
+    Unfinished,
 }
 
 enum BatchLock<DB: TransactionStore> {
@@ -207,6 +209,7 @@ impl<DB: OutboxStore> LockedEvents<DB> {
             None => position.locate::<DB>(connection, destination, round, now).timed::<DB>(READING).await?,
         };
         let cause = if ready.is_empty() && probe.is_none() { NotLocked::Empty } else { NotLocked::Busy };
+        let ready_count = ready.len();
         let of_probe = Vec::from_iter(probe.as_ref().map(|row| row.key.shard));
         let mut shards = lock::<DB>(connection, destination, round, holder, of_probe).await?;
         if shards.is_empty() {
@@ -238,7 +241,9 @@ impl<DB: OutboxStore> LockedEvents<DB> {
         let lock = open.map_or_else(|| BatchLock::Lease { pool: pool.clone(), holder }, BatchLock::Shards);
         let locked = Self { lock, destination: destination.to_owned(), events, rows, shape };
         if locked.events.is_empty() {
-            return locked.done(&[], &[]).await.map(|()| Err(NotLocked::Busy));
+            let has_more = shape.has_more || shards.len() < ready_count;
+            let cause = if has_more { NotLocked::Unfinished } else { NotLocked::Empty };
+            return locked.done(&[], &[]).await.map(|()| Err(cause));
         }
         Ok(Ok(locked))
     }

@@ -18,14 +18,14 @@ pub(super) const READS: Fragments = &[
     ("oldest", "SELECT {summary} FROM {table} e WHERE {from_floor_by_id} LIMIT {part limit}"),
     (
         "topics",
-        "WITH RECURSIVE {ring topic} SELECT {part shard}, place, {no_key} FROM topic_ring
+        "WITH RECURSIVE {ring topic, true} SELECT {part shard}, place, {no_key} FROM topic_ring
          WHERE CASE WHEN place IS NULL OR place {in :topics} THEN false ELSE EXISTS (
-             WITH RECURSIVE walk (topic) AS (SELECT topic_ring.place), {ring key} SELECT 1 {from_ready_keys}) END
+             WITH RECURSIVE walk (topic, steps) AS (SELECT topic_ring.place, {spare_steps}), {key_ring} SELECT 1 {from_ready_keys}) END
          LIMIT {part limit}",
     ),
     (
         "keys",
-        "WITH RECURSIVE walk (topic) AS (SELECT {part topic}), {ring key}
+        "WITH RECURSIVE walk (topic, steps) AS (SELECT {part topic}, {part limit} + {spare_steps}), {key_ring}
          SELECT {part shard}, {part topic}, place {from_ready_keys} LIMIT {part limit}",
     ),
     (
@@ -43,11 +43,11 @@ pub(super) const READS: Fragments = &[
     ("from_index", "FROM {table} e {index} WHERE length(e.topic) >= 0 AND {is_in_shard} AND e.id + 0 >= {part floor}"),
     // Visits each topic or key once, with one index lookup each, and ends with a null. It runs only as far as it is read.
     (
-        "ring of",
-        "{of}_ring (place, origin) AS (
-             SELECT place, place FROM (SELECT {next_{of} start.place} AS place FROM (SELECT {part {of}} AS place) AS start LIMIT 1) AS first
+        "ring of, continues",
+        "{of}_ring (place, origin, step) AS (
+             SELECT place, place, 1 FROM (SELECT {next_{of} start.place} AS place FROM (SELECT {part {of}} AS place) AS start LIMIT 1) AS first
              UNION ALL
-             SELECT nullif({next_{of} {of}_ring.place}, origin), origin FROM {of}_ring WHERE place IS NOT NULL)",
+             SELECT nullif({next_{of} {of}_ring.place}, origin), origin, step + 1 FROM {of}_ring WHERE place IS NOT NULL AND {continues})",
     ),
     (
         "next_topic last",
@@ -62,10 +62,13 @@ pub(super) const READS: Fragments = &[
              (SELECT {key} {from_topic} AND NOT {is_deferred} AND {key} > {last} ORDER BY 1 LIMIT 1),
              (SELECT {key} {from_topic} AND NOT {is_deferred} ORDER BY 1 LIMIT 1))",
     ),
+    ("key_ring", "{ring key, step < (SELECT steps FROM walk)}"),
+    // Few, because a round may spend them on every topic of every shard.
+    ("spare_steps", "32"),
     ("from_topic", "{from_index} AND {topic_order e.topic} = (SELECT {topic_order walk.topic} FROM walk)"),
     (
         "from_ready_keys",
-        "FROM key_ring WHERE (
+        "FROM key_ring WHERE (place IS NOT NULL AND step = (SELECT steps FROM walk)) OR (
              SELECT NOT ({is_deferred} OR e.id {in :suspects}) {from_topic} AND {key} = key_ring.place ORDER BY e.id + 0 LIMIT 1)",
     ),
 ];
