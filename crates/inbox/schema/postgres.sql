@@ -405,8 +405,9 @@ CREATE INDEX outbox_keys ON handstamp.outbox
     WHERE length(topic) >= 0;
 
 -- A relay of 0.1.4 checks whether a refused event blocks a later one. `depth` counts refused events.
+-- It leaves out the key, which can exceed an index row.
 CREATE INDEX outbox_refused ON handstamp.outbox
-    (shard, topic, message_key)
+    (shard, topic, id)
     WHERE retry_at IS NOT NULL;
 
 -- The shards 0 to 63. A relay locks a shard's row while it sends that shard's events. See `outbox::lock`.

@@ -1,5 +1,6 @@
 -- Both locks come first. Otherwise a writer of both tables waits during the first build, and makes the second lock time out.
-LOCK TABLE handstamp.outbox IN SHARE MODE;
+-- Dropping an index needs the exclusive lock. Taking it later would deadlock with a relay that has read its events.
+LOCK TABLE handstamp.outbox IN ACCESS EXCLUSIVE MODE;
 LOCK TABLE handstamp.sink_outbox IN SHARE MODE;
 
 -- Lets a relay step from one topic or key to the next without reading its backlog. An event without a key gets its own.
@@ -18,5 +19,9 @@ CREATE INDEX sink_outbox_keys ON handstamp.sink_outbox (
           WHEN length(message_key) > 64 THEN sha256(message_key) ELSE message_key END),
     (id + 0)
 ) WHERE length(topic) >= 0;
+
+-- A long key exceeded this index's rows. A relay of 0.1.4 compares keys with `BETWEEN`, so it could not use a hash index.
+DROP INDEX handstamp.outbox_refused;
+CREATE INDEX outbox_refused ON handstamp.outbox (shard, topic, id) WHERE retry_at IS NOT NULL;
 
 INSERT INTO handstamp.migrations (version, name) VALUES (46, 'outbox_keys');

@@ -109,3 +109,19 @@ async fn long_empty_and_missing_keys_pass_a_busy_key() {
     ids.drain(1..10);
     assert_eq!(locked.events.iter().map(|event| event.event.event_id.clone()).collect::<Vec<_>>(), ids);
 }
+
+#[tokio::test]
+async fn an_event_with_a_long_key_can_be_refused() {
+    let database = new_database().await;
+    // These bytes do not compress, and exceed an index row.
+    let key: Vec<u8> = (0..6_400_u64).map(|n| (n.pow(5) % 65_521).to_le_bytes()[0]).collect();
+    let mut transaction = database.pool.begin().await.unwrap();
+    handstamp::Outbox::without_relay()
+        .publish(&mut *transaction, Record::to("invoices").key(key))
+        .await
+        .unwrap();
+    transaction.commit().await.unwrap();
+    refuse_first(&database.pool).await;
+    let entries = outbox::admin::list(&database.pool, &OutboxFilter::default(), 10).await.unwrap();
+    assert_eq!(entries[0].state(), "refused");
+}
