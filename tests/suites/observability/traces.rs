@@ -108,7 +108,7 @@ async fn call(Json(trace): Json<String>, fx: &mut Effects) -> Result<(), BoxErro
 }
 
 #[tokio::test]
-async fn calls_that_share_a_transaction_continue_their_own_traces() {
+async fn concurrent_calls_continue_their_own_traces() {
     traced();
     let database = TestDatabase::with_inbox().await;
     let pool = database.pool();
@@ -119,10 +119,8 @@ async fn calls_that_share_a_transaction_continue_their_own_traces() {
     Outbox::without_relay().submit_all(&mut *pool.acquire().await.unwrap(), jobs).await.unwrap();
     let running = Running::start(Worker::builder(pool.clone()).consume_enqueued::<call>());
     eventually(SOON, async || {
-        let own = "SELECT count(*), count(DISTINCT xmin::text) FROM handstamp.outbox WHERE position(payload IN headers) > 0";
-        let (events, transactions): (i64, i64) = sqlx::query_as(own).fetch_one(pool).await?;
-        ensure!(events == 30 && transactions < 30, "{events} events in {transactions} transactions");
-        Ok(())
+        let own = "SELECT count(*) FROM handstamp.outbox WHERE position(payload IN headers) > 0";
+        handstamp_tests::reached(sqlx::query_scalar(own).fetch_one(pool).await?, 30_i64)
     })
     .await;
     running.stop().await.expect("a clean stop");

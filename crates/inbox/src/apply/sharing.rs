@@ -38,7 +38,7 @@ pub(super) struct BatchMonitor<'a> {
     /// Counts the handler's checked calls. `None` if it may leave state, as one that takes a whole batch may.
     checked_calls: Option<&'a AtomicU32>,
     /// When to stop calling handlers and commit.
-    deadline: Option<Instant>,
+    pub(super) deadline: Option<Instant>,
 }
 
 impl<'a> BatchMonitor<'a> {

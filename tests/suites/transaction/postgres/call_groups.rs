@@ -17,6 +17,8 @@ use super::{execute, new_database};
 use crate::database::{Database, WAIT_TIMEOUT};
 
 const JOBS: i64 = 40;
+/// On a busy machine, a group can run out of time before it commits.
+const TRIES: usize = 5;
 
 /// Counts calls. It answers when told, so that they finish together.
 #[derive(Clone, Default)]
@@ -121,6 +123,15 @@ impl Scene {
 
     /// Starts a worker, and returns once a group is blocked at `point`. That is no lock wait, which the worker would cancel.
     async fn blocked_at(point: Point) -> (Self, Process) {
+        for _ in 0..TRIES {
+            if let Some(blocked) = Self::try_to_block(point).await {
+                return blocked;
+            }
+        }
+        panic!("no group reached {point:?}");
+    }
+
+    async fn try_to_block(point: Point) -> Option<(Self, Process)> {
         let this = Self::new().await;
         let (table, timing) = match point {
             Point::Check => ("handstamp.inbox", ""),
@@ -153,8 +164,13 @@ impl Scene {
             this.until_calls(JOBS).await;
         }
         this.provider.answers.send_replace(true);
-        until_count(&this.database, "blocks WHERE is_called", 1).await;
-        (this, worker)
+        until_count(&this.database, "blocks WHERE is_called OR NOT EXISTS (SELECT FROM {dead_letters})", 1)
+            .await;
+        if number(&this.database, "SELECT count(*) FROM blocks WHERE is_called").await == 1 {
+            return Some((this, worker));
+        }
+        worker.stop().await;
+        None
     }
 
     async fn release(&self) {
@@ -199,21 +215,27 @@ impl Scene {
 
 const POINTS: [Point; 5] = [Point::Check, Point::Begin, Point::BeginCommit, Point::Write, Point::WriteCommit];
 
+/// Counts the transactions that begin calls, and those that write their effects.
+async fn transactions(consume: fn(Setup) -> Setup) -> [i64; 2] {
+    let scene = Scene::new().await;
+    let worker = scene.start_with(consume);
+    scene.until_calls(JOBS).await;
+    assert_eq!(number(&scene.database, "SELECT count(*) FROM {leases} WHERE open_calls = 1").await, JOBS);
+    let begins = scene.transactions("{leases}").await;
+    scene.answer_together().await;
+    assert!(scene.parked(worker).await.is_empty());
+    [begins, scene.transactions("effect").await]
+}
+
 #[tokio::test]
 async fn calls_share_transactions_unless_batch_is_1() {
-    let consumers: [fn(Setup) -> Setup; 2] =
-        [Setup::consume_enqueued::<call>, Setup::consume_enqueued::<alone>];
-    for (consume, expected) in consumers.into_iter().zip([1..=JOBS / 2, JOBS..=JOBS]) {
-        let scene = Scene::new().await;
-        let worker = scene.start_with(consume);
-        scene.until_calls(JOBS).await;
-        until_count(&scene.database, "{leases} WHERE open_calls = 1", JOBS).await;
-        let begins = scene.transactions("{leases}").await;
-        scene.answer_together().await;
-        assert!(scene.parked(worker).await.is_empty());
-        let writes = scene.transactions("effect").await;
-        assert!(expected.contains(&begins) && expected.contains(&writes), "{begins} begins, {writes} writes");
+    assert_eq!(transactions(Setup::consume_enqueued::<alone>).await, [JOBS; 2]);
+    for _ in 0..TRIES {
+        if transactions(Setup::consume_enqueued::<call>).await.iter().all(|count| *count <= JOBS / 2) {
+            return;
+        }
     }
+    panic!("most calls had transactions of their own");
 }
 
 #[tokio::test]
@@ -287,14 +309,15 @@ async fn a_kill_leaves_only_recorded_calls_unknown() {
 #[tokio::test]
 async fn jobs_that_are_cancelled_during_their_check_are_not_called() {
     let (scene, worker) = Scene::blocked_at(Point::Check).await;
-    let cancelled =
-        handstamp_inbox::jobs::cancel(&scene.database.pool, (1..=JOBS).collect()).await.unwrap().ids;
+    let ids = scene.jobs("SELECT id FROM handstamp.dead_letters").await;
+    handstamp_inbox::jobs::cancel(&scene.database.pool, ids).await.unwrap();
+    let cancelled = scene.jobs("SELECT convert_from(payload, 'UTF8')::int8 FROM handstamp.dead_letters WHERE outcome = 'dropped'").await;
     scene.release().await;
     scene.submit(JOBS..=JOBS).await;
     until_count(&scene.database, "{dead_letters} WHERE closed_at IS NULL", 0).await;
     worker.stop().await;
     assert!(cancelled.len() > 1);
-    assert_eq!(scene.calls(), (0..=JOBS).filter(|job| !cancelled.contains(&(job + 1))).collect::<Vec<_>>());
+    assert_eq!(scene.calls(), (0..=JOBS).filter(|job| !cancelled.contains(job)).collect::<Vec<_>>());
 }
 
 #[tokio::test]

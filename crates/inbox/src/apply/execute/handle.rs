@@ -1,6 +1,10 @@
 //! The executor's steps that call the handler.
 
-use tokio::time::Instant;
+use std::pin::pin;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{pending, select};
+use tokio::time::{Instant, sleep_until};
 use tracing::Instrument as _;
 
 use super::savepoint::Savepoints;
@@ -35,7 +39,16 @@ impl<DB: Store> Executor<'_, DB> {
                 let before: Vec<_> = handled_calls(self.phase, machine).map(|call| &call.effects).collect();
                 let work =
                     Work { handler: self.handler, step: HandlerStep::Write(&before), has_savepoint: false };
-                let written = work.run(None, inbox, self.cancel.as_mut()).await;
+                // A group of calls yields its locks before PostgreSQL would abort an application that deadlocks with it.
+                let deadline = self.monitor.deadline.filter(|_| before.len() > 1);
+                let overdue = pin!(async {
+                    match deadline {
+                        Some(deadline) => sleep_until(deadline).await,
+                        None => pending().await,
+                    }
+                });
+                let written =
+                    work.run(None, inbox, pin!(select(self.cancel.as_mut(), overdue).map(drop))).await;
                 self.answer(written)
             }
         };

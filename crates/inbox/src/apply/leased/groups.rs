@@ -9,9 +9,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// How long a group's statements may run, and so how long the next group waits. It is well below `deadlock_timeout`, so a deadlock
-/// with the application ends before PostgreSQL aborts the application's transaction.
-pub(super) const GROUP_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a group waits for the previous one, which may be stuck behind a lock or on a silent connection.
+const PATIENCE: Duration = Duration::from_millis(400);
 
 /// The groups of one step, whose members are `M` and whose results are `R`.
 pub(super) struct Groups<M, R>(Mutex<Option<NewestGroup<M, R>>>);
@@ -71,7 +70,7 @@ impl<M: Clone, R> Groups<M, R> {
         if let Some(previous) = previous {
             drop(previous.start);
             tokio::select! {
-                _ = timeout(GROUP_TIMEOUT, previous.ended) => {}
+                _ = timeout(PATIENCE, previous.ended) => {}
                 _ = full => {}
             }
         }

@@ -1,14 +1,12 @@
 //! The three transactions around a call: check its message, begin the call, and write its effects. Each runs for a
 //! [group](super::groups), which may be a single call.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use futures_util::future::maybe_done;
 use tokio::time::sleep;
 
-use super::groups::{GROUP_TIMEOUT, Groups, Joined};
+use super::groups::{Groups, Joined};
 use super::{CallBatch, CallResult};
 use crate::api::Store;
 use crate::api::handler::BULK;
@@ -104,12 +102,7 @@ impl<DB: Store> CallBatch<'_, DB> {
         if let Origin::Waiting(waiting) = &mut batch.origin {
             waiting.rows = members.iter().filter_map(|member| member.row.clone()).collect();
         }
-        let cancel = pin!(maybe_done(async {
-            tokio::select! {
-                () = cancel => {}
-                () = sleep(GROUP_TIMEOUT), if members.len() > 1 => {}
-            }
-        }));
+
         let messages: Vec<_> = members.iter().map(|member| &member.message).collect();
         let made: Option<_> = members.iter().map(|member| member.made.clone()).collect();
         let mut phase = made.map_or(CallPhase::Before { due: Vec::new() }, CallPhase::Made);
