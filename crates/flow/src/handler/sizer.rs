@@ -102,6 +102,9 @@ impl BatchSizer {
             let step = if self.is_cautious { STEP } else { self.limit.max(STEP) };
             self.limit = self.limit.saturating_add(step).min(fitting);
             self.is_cautious &= self.limit < fitting;
+        } else if !self.is_cautious {
+            // A slow handler's keys run apart, so they might never fill the batch that shows it to be fast again.
+            self.limit = self.limit.max(fitting.min(STEP));
         }
     }
 

@@ -103,3 +103,46 @@ fn a_new_epoch_waits_for_every_key_of_an_old_batch() {
     driver.finish(batch.id, Outcome::Cancelled);
     assert_eq!(started(&mut driver), [[4], [5], [6]]);
 }
+
+/// Runs 60 records with different keys on six partitions, and returns how many transactions they took.
+fn burst(driver: &mut TestDriver, number: i64, call_micros: u64) -> usize {
+    let events = (0..60).map(|index| {
+        let offset = number * 10 + i64::from(index / 6);
+        let key = Some(OrderKey(offset.unsigned_abs()));
+        Event::Record {
+            tp: tp(index % 6),
+            epoch: EPOCH,
+            offset: Offset(offset),
+            key,
+            bytes: 10,
+            handle: offset,
+        }
+    });
+    driver.scheduler.step_all(driver.now, events, &mut driver.actions);
+    let (mut running, mut transactions) = (driver.started(), 0);
+    while let Some(batch) = running.pop() {
+        driver.handlers = Millis(batch.records().count() as u64 * call_micros / 1_000);
+        driver.finish(batch.id, Outcome::Done);
+        running.extend(driver.started());
+        transactions += 1;
+    }
+    transactions
+}
+
+#[test]
+fn keys_share_transactions_again_within_ten_bursts_of_a_slow_spell() {
+    for slow in [5_000, 20_000] {
+        let mut driver = TestDriver {
+            batch_size: 500,
+            shares: true,
+            order: Order::Key,
+            ..TestDriver::new(Config::default())
+        };
+        (0..6).for_each(|partition| driver.assign(tp(partition), EPOCH, Some(0), 0));
+        let call_micros = |number| if number < 10 { slow } else { 50 };
+        let transactions: Vec<_> =
+            (0..30).map(|number| burst(&mut driver, number, call_micros(number))).collect();
+        assert!(transactions[9] >= 8, "slow calls use every connection: {transactions:?}");
+        assert!(transactions[19..].iter().all(|count| *count <= 6), "{transactions:?}");
+    }
+}
