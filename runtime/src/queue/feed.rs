@@ -55,7 +55,7 @@ impl<DB: Store> Binding<DB> {
             park_limit: options.park_limit,
             pauses_at_limit: options.pauses_at_park_limit(),
             circuit_breaker: options.has_circuit_breaker(),
-            defer_after: None,
+            is_leased: false,
             drain: context.intervals.drain.into(),
             seed: seed(),
             unix_time: unix_time(),
@@ -173,10 +173,10 @@ pub(crate) trait Feed: Send + Sync + 'static {
         cancel: &watch::Receiver<bool>,
     ) -> BatchEnd;
 
-    /// Schedules a retry. Called only if the configuration has `defer_after`.
+    /// Schedules a retry. Called only if the configuration has `is_leased`.
     async fn defer(&self, _item: &Item<Self::Receipt>, _failures: u32, _error: &str, _delay: Duration) {}
 
-    /// Reports the circuit breaker's state. Called only if the configuration has `defer_after`.
+    /// Reports the circuit breaker's state. Called only if the configuration has `is_leased`.
     fn set_circuit(&self, _is_open: bool) {}
 
     /// Names a message for the operator.

@@ -135,15 +135,16 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             let report = BatchReport { in_handler: report.in_handler && batch.messages == 1, ..report };
             retry.failed(options.retry, outcome, report, self.seed, batch.id)
         };
-        match (decision, options.defer_after.filter(|_| is_failure && !retry.park)) {
-            (RetryDecision::Stop, _) => Verdict::Stop,
-            (RetryDecision::Park, _) => Verdict::Park,
-            (RetryDecision::After(delay), Some(shortest)) if delay >= shortest => self.defer(now, delay),
-            (RetryDecision::After(delay), _) => Verdict::RetryAt(now + delay),
-            (RetryDecision::Probe, Some(_)) => {
+        let defers = options.is_leased && is_failure && !retry.park;
+        match decision {
+            RetryDecision::Stop => Verdict::Stop,
+            RetryDecision::Park => Verdict::Park,
+            RetryDecision::After(delay) if defers => self.defer(now, delay),
+            RetryDecision::After(delay) => Verdict::RetryAt(now + delay),
+            RetryDecision::Probe if defers => {
                 self.defer(now, delay(RetryCause::OpenCircuit, retry.failures, self.seed, batch.id))
             }
-            (RetryDecision::Probe, None) => {
+            RetryDecision::Probe => {
                 self.on_hold.push_back(batch.first);
                 Verdict::Hold
             }

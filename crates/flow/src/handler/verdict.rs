@@ -10,8 +10,8 @@ pub(crate) struct FailureOptions {
     pub(crate) park_limit: Option<u32>,
     pub(crate) pauses_at_limit: bool,
     pub(crate) circuit_breaker: bool,
-    /// See [`QueueConfig::defer_after`](crate::queue::QueueConfig::defer_after).
-    pub(crate) defer_after: Option<Millis>,
+    /// See [`QueueConfig::is_leased`](crate::queue::QueueConfig::is_leased).
+    pub(crate) is_leased: bool,
 }
 
 /// A batch and its result.

@@ -59,7 +59,7 @@ impl Lane {
                 park_limit: lane.park_limit,
                 pauses_at_limit: lane.pauses_at_limit,
                 circuit_breaker: lane.circuit_breaker,
-                defer_after: None,
+                is_leased: false,
             },
             is_detached: false,
             confirmed: true,

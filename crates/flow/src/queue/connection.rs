@@ -124,7 +124,7 @@ impl QueueScheduler {
         self.policy.set_paused(is_paused);
         // The database has no connection to reopen, so a resume need not wait for the running batches.
         let is_draining = matches!(self.source, SourceState::Draining(_));
-        if is_draining && !is_paused && !self.is_stopping && self.config.defer_after.is_some() {
+        if is_draining && !is_paused && !self.is_stopping && self.config.is_leased {
             (self.source, self.busy_until) = (SourceState::Open, Millis(0));
         }
     }

@@ -22,7 +22,7 @@ impl QueueScheduler {
     }
 
     pub(super) fn make_room(&mut self) {
-        if !self.may_rescue() || self.config.defer_after.is_some() || self.probe.is_some() {
+        if !self.may_rescue() || self.config.is_leased || self.probe.is_some() {
             return;
         }
         let is_full = self.is_half_blocked();

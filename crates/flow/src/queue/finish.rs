@@ -33,7 +33,7 @@ impl QueueScheduler {
             Outcome::TransactionEnded => return self.stop(first, QueueStop::TransactionEnded),
             Outcome::Misconfigured => return self.stop(first, QueueStop::Misconfigured),
             // Such a source skips the messages that may not run yet, which says nothing about the handler.
-            Outcome::Skipped if self.config.defer_after.is_some() => {
+            Outcome::Skipped if self.config.is_leased => {
                 self.batcher.remove(&batch.tickets);
                 return self.acknowledge(&batch, report);
             }
@@ -45,7 +45,7 @@ impl QueueScheduler {
             FinishedBatch { id, first, messages, attempt: batch.attempt, outcome, report: counted, key };
         let was_open = self.policy.is_circuit_open();
         let verdict = self.policy.finished(self.now, self.config.failure_options(), finished, &mut retry);
-        if self.config.defer_after.is_some() && was_open != self.policy.is_circuit_open() {
+        if self.config.is_leased && was_open != self.policy.is_circuit_open() {
             self.window = self.config.max_running;
             self.actions.push(QueueAction::Circuit { is_open: !was_open });
         }

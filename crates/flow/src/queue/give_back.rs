@@ -13,7 +13,7 @@ impl QueueScheduler {
     /// Returns each waiting message that is first of its unit, and when it must go back.
     fn unstarted(&self) -> impl Iterator<Item = (Millis, Ticket)> {
         let is_connected = matches!(self.source, SourceState::Open | SourceState::Draining(_));
-        let can_return = self.config.defer_after.is_some() && is_connected && self.probe.is_none();
+        let can_return = self.config.is_leased && is_connected && self.probe.is_none();
         let heads = self.backlog.ready.iter().chain(&self.backlog.retries).take_while(move |_| can_return);
         heads.filter_map(|ticket| Some((self.backlog.entries[ticket].unstarted_since? + MAX_WAIT, *ticket)))
     }

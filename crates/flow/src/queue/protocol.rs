@@ -34,9 +34,8 @@ pub struct QueueConfig {
     /// Whether reaching the park limit only pauses the handler, instead of stopping the worker.
     pub pauses_at_limit: bool,
     pub circuit_breaker: bool,
-    /// A retry delay of at least this is left to the source, as is the wait for an open circuit breaker.
-    /// `None` unless the source stores attempts and keeps order itself.
-    pub defer_after: Option<Millis>,
+    /// Whether the messages are leased from the database, which keeps their attempts and order. Failed ones wait there.
+    pub is_leased: bool,
     /// How long running batches may take to finish before the source is closed.
     pub drain: Millis,
     /// The seed for retry jitter.
@@ -47,8 +46,8 @@ pub struct QueueConfig {
 
 impl QueueConfig {
     pub(super) fn failure_options(&self) -> FailureOptions {
-        let Self { retry, park_limit, pauses_at_limit, circuit_breaker, defer_after, .. } = *self;
-        FailureOptions { retry, park_limit, pauses_at_limit, circuit_breaker, defer_after }
+        let Self { retry, park_limit, pauses_at_limit, circuit_breaker, is_leased, .. } = *self;
+        FailureOptions { retry, park_limit, pauses_at_limit, circuit_breaker, is_leased }
     }
 }
 

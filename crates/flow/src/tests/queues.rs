@@ -24,7 +24,7 @@ pub(super) fn config(order: Order) -> QueueConfig {
         park_limit: None,
         pauses_at_limit: false,
         circuit_breaker: true,
-        defer_after: None,
+        is_leased: false,
         drain: Millis(1_000),
         seed: 0,
         unix_time: Millis(0),
@@ -252,10 +252,7 @@ fn parking_keeps_the_crash_count_for_later_deliveries() {
 }
 
 fn deferring() -> QueueScheduler {
-    QueueScheduler::new(
-        QueueConfig { defer_after: Some(Millis(0)), ..config(Order::Key) },
-        HoldLimits::default(),
-    )
+    QueueScheduler::new(QueueConfig { is_leased: true, ..config(Order::Key) }, HoldLimits::default())
 }
 
 #[test]
@@ -371,7 +368,7 @@ fn one_key_neither_opens_the_breaker_nor_reaches_the_park_limit() {
     ] {
         for keys in [1, 4, 5, 300] {
             let config = QueueConfig {
-                defer_after: Some(Millis(0)),
+                is_leased: true,
                 park_limit: Some(100),
                 pauses_at_limit: true,
                 ..config(Order::None)
@@ -400,7 +397,7 @@ fn an_open_breaker_is_reported_only_while_no_call_succeeds() {
 
 #[test]
 fn a_busy_worker_gives_back_what_it_has_not_started() {
-    let config = QueueConfig { defer_after: Some(Millis(0)), max_running: 1, ..config(Order::None) };
+    let config = QueueConfig { is_leased: true, max_running: 1, ..config(Order::None) };
     let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
     for message in 100..110 {
         let batch =
@@ -424,7 +421,7 @@ fn a_busy_worker_gives_back_what_it_has_not_started() {
 
 #[test]
 fn a_long_grace_period_keeps_no_unstarted_message() {
-    let config = QueueConfig { defer_after: Some(Millis(0)), max_running: 1, ..config(Order::None) };
+    let config = QueueConfig { is_leased: true, max_running: 1, ..config(Order::None) };
     let mut scheduler =
         QueueScheduler::new(QueueConfig { drain: Millis(600_000), ..config }, HoldLimits::default());
     for ticket in [0, 1] {

@@ -78,7 +78,7 @@ impl<DB: Store> WaitingFeed<DB> {
             config.max_running = workers;
         }
         config.batch_size = binding.consumer.waiting_batch_size();
-        config.defer_after = Some(Millis(0));
+        config.is_leased = true;
         config.refill_at = (READY_PER_WORKER * config.max_running).max(config.batch_size);
         config.retry.on_failure = OnFailure::Park;
         config.order = Order::None;

@@ -115,8 +115,7 @@ impl Transaction<'_> {
                 || limits.deliveries.is_some()
                 || limits.max_hold.is_some()
                 || config.order == Order::Key;
-            let is_justified =
-                has_reason && config.defer_after.is_none() && config.retry.on_failure == OnFailure::Park;
+            let is_justified = has_reason && !config.is_leased && config.retry.on_failure == OnFailure::Park;
             return ensure(is_justified, Invariant::OnlyBadParked, || {
                 format!("{batch:?} stored {message:?}")
             });

@@ -109,7 +109,7 @@ impl Scenario {
             pauses_at_limit: false,
             circuit_breaker: !blocks && random.chance(700),
             refill_at: if is_broker { usize::MAX } else { 2 },
-            defer_after: (!is_broker).then_some(Millis(0)),
+            is_leased: !is_broker,
             drain: Millis(random.pick(&[1_000, 20_000])),
             seed: random.next(),
             unix_time: Millis(random.below(1 << 40)),

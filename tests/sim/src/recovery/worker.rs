@@ -58,7 +58,7 @@ impl Worker {
             park_limit: None,
             pauses_at_limit: false,
             circuit_breaker,
-            defer_after: Some(Millis(0)),
+            is_leased: true,
             drain: Millis(0),
             seed,
             unix_time: Millis(0),
