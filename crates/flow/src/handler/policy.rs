@@ -129,7 +129,10 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         let decision = if may_be_outage
             && self.breaker.failed(now, batch.first, batch.key, batch.attempt, options.retry.attempts)
         {
-            self.throttle(*retry).charge(now, 1);
+            // Leases are spaced out instead, so that no message waits in a worker.
+            if !options.is_leased {
+                self.throttle(*retry).charge(now, 1);
+            }
             retry.hold(report)
         } else {
             let report = BatchReport { in_handler: report.in_handler && batch.messages == 1, ..report };
