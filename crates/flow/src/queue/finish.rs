@@ -26,8 +26,8 @@ impl QueueScheduler {
         }
         let first = batch.tickets[0];
         let messages = batch.tickets.len().saturating_sub(report.postponed);
-        let mut retry = self.backlog.entries.get(&first).map(|entry| entry.retry).unwrap_or_default();
-        let key = self.backlog.entries.get(&first).and_then(|entry| entry.arrival.key);
+        let (mut retry, Arrival { key, group, is_replay, is_failing, .. }) =
+            self.backlog.entries.get(&first).map(|entry| (entry.retry, entry.arrival)).unwrap_or_default();
         let counted = BatchReport { parked: self.counted_dead_letters(&batch, report), ..report };
         match outcome {
             Outcome::TransactionEnded => return self.stop(first, QueueStop::TransactionEnded),
@@ -44,7 +44,8 @@ impl QueueScheduler {
         let finished =
             FinishedBatch { id, first, messages, attempt: batch.attempt, outcome, report: counted, key };
         let was_open = self.policy.is_circuit_open();
-        let verdict = self.policy.finished(self.now, self.config.failure_options(), finished, &mut retry);
+        let verdict =
+            self.policy.finished(self.now, self.config.failure_options(is_replay), finished, &mut retry);
         if self.config.is_leased && was_open != self.policy.is_circuit_open() {
             self.window = self.config.max_running;
             self.actions.push(QueueAction::Circuit { is_open: !was_open });
@@ -62,9 +63,7 @@ impl QueueScheduler {
             // After a database failure, the probe delays the batch.
             _ if messages > 1 => self.several_failed(&batch, outcome, report),
             verdict => {
-                if let Some(Arrival { group: Some(group), is_failing: true, .. }) =
-                    self.backlog.entries.get(&first).map(|entry| entry.arrival)
-                {
+                if let Some(group) = group.filter(|_| is_failing) {
                     self.backoffs.insert(group, self.now + local_backoff(took.all));
                 }
                 self.message_failed(&batch, retry, outcome, report);

@@ -45,8 +45,11 @@ pub struct QueueConfig {
 }
 
 impl QueueConfig {
-    pub(super) fn failure_options(&self) -> FailureOptions {
-        let Self { retry, park_limit, pauses_at_limit, circuit_breaker, is_leased, .. } = *self;
+    pub(super) fn failure_options(&self, is_replay: bool) -> FailureOptions {
+        let Self { mut retry, park_limit, pauses_at_limit, mut circuit_breaker, is_leased, .. } = *self;
+        if is_replay {
+            (retry.attempts, circuit_breaker) = (1, false);
+        }
         FailureOptions { retry, park_limit, pauses_at_limit, circuit_breaker, is_leased }
     }
 }
@@ -77,6 +80,7 @@ pub(super) fn convicting_crashes(count: u32) -> Option<u32> {
 
 /// A received message.
 #[derive(Clone, Copy, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Arrival {
     /// Messages of one unit are processed in the order received.
     pub unit: Option<OrderKey>,
@@ -84,6 +88,8 @@ pub struct Arrival {
     pub group: Option<OrderKey>,
     /// The messages with one key count as one towards the circuit breaker and a park limit that pauses.
     pub key: Option<OrderKey>,
+    /// Whether it was parked before. It then gets one attempt, which the circuit breaker ignores.
+    pub is_replay: bool,
     /// Whether it counts as a retry even without `failures`, because it is a dead letter that will probably fail again.
     pub is_failing: bool,
     pub bytes: usize,

@@ -328,6 +328,17 @@ fn a_message_whose_call_was_cancelled_in_a_batch_reruns_alone() {
     }
 }
 
+#[test]
+fn a_failed_replay_is_parked_at_once_even_in_an_outage() {
+    let (mut scheduler, outcome, report) = (deferring(), Outcome::Failed, BatchReport::default());
+    for number in 0..10 {
+        run_one(&mut scheduler, number, number, (outcome, report));
+    }
+    let mut start = |event| started(scheduler.step(Millis(1_000), event)).remove(0);
+    let batch = start(received(10..11, Arrival { is_replay: true, ..Arrival::default() })).id;
+    assert!(start(QueueEvent::Finished { batch, outcome, report }).park.is_some());
+}
+
 fn group_of_three(is_failing: bool) -> QueueEvent {
     let arrival = Arrival { group: Some(OrderKey(1)), is_failing, ..Arrival::default() };
     QueueEvent::Received((0..3).map(|n| (Ticket(n), arrival)).collect())

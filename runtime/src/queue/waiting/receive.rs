@@ -144,6 +144,7 @@ impl<DB: Store> WaitingFeed<DB> {
                     .key()
                     .filter(|_| !self.shares_slots || letter.is_job())
                     .map(|key| OrderKey(self.hasher.hash_one(key))),
+                is_replay: letter.has_failed(),
                 is_failing: is_failing && letter.has_failed(),
                 bytes: message.expanded_size(),
                 redelivered: letter.crashes > 0,

@@ -165,10 +165,6 @@ impl<DB: Store> WaitingFeed<DB> {
         {
             self.record([WaitingEvent::Failed { key: letter.key_hash, was_retry: letter.was_tried() }]);
         }
-        // A replay gets one attempt.
-        if letter.has_failed() {
-            end.outcome = Outcome::Rejected;
-        }
     }
 
     pub(super) async fn park(

@@ -67,15 +67,13 @@ impl Broker {
                 (slot.holder, slot.deadline) = (Some(process), end(limits.max_hold));
                 slot.hidden_until = slot.deadline.min(end(limits.hold));
                 let arrival = Arrival {
-                    group: None,
-                    key: None,
-                    is_failing: false,
                     unit: message.unit,
                     bytes: message.bytes,
                     redelivered: slot.deliveries > 1,
                     deliveries: scenario.counts_deliveries.then_some(slot.deliveries),
                     malformed: message.behaviour == Behaviour::Malformed,
                     failures: slot.failures,
+                    ..Arrival::default()
                 };
                 received.push((Receipt { message: index, delivery: slot.deliveries }, arrival));
             }

@@ -233,10 +233,11 @@ impl Run {
             }
             Ending::Failed(index) => {
                 self.back_off_unit(env, self.request.messages[0]);
-                // A dead letter gets one attempt.
-                let outcome = if self.request.is_waiting { Outcome::Rejected } else { Outcome::Failed };
                 let retry_after = env.scenario.retry_after;
-                (outcome, BatchReport { in_handler: true, culprit: Some(index), retry_after, ..report })
+                (
+                    Outcome::Failed,
+                    BatchReport { in_handler: true, culprit: Some(index), retry_after, ..report },
+                )
             }
             Ending::Behind(index, ..) => waiting(index),
             Ending::Busy | Ending::Rehearsed => waiting(0),

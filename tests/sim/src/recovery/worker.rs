@@ -151,7 +151,7 @@ impl Worker {
             self.leased.values().filter(|(id, is_retry)| *is_retry && request.messages.contains(id)).count();
         if report.applied > 0 {
             self.limits.succeeded(report.applied, retries, report.handlers);
-        } else if outcome == Outcome::Rejected && retries > 0 {
+        } else if outcome == Outcome::Failed && retries > 0 {
             self.limits.retries.failed();
         }
         self.step_waiting(env, QueueEvent::Finished { batch, outcome, report });
@@ -179,6 +179,7 @@ impl Worker {
             let arrival = Arrival {
                 group: Some(OrderKey(scenario.unit(first).into())),
                 unit: Some(OrderKey(first.try_into().unwrap_or_default())),
+                is_replay: true,
                 is_failing: self.limits.retries.is_failing(),
                 ..Arrival::default()
             };
