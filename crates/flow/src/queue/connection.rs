@@ -235,9 +235,9 @@ impl QueueScheduler {
         let is_starved = self.backlog.ready.is_empty() && self.batches.len() < self.config.max_running;
         // Failing retries take no room from untried messages, or a single slot would never be offered one.
         let taken = if self.retry_slots.is_limited() {
-            self.running_messages().saturating_sub(self.retry_slots.running())
+            self.running_messages.saturating_sub(self.retry_slots.running())
         } else {
-            self.running_messages() + self.backlog.retries.len()
+            self.running_messages + self.backlog.retries.len()
         };
         let wanted = self.window.saturating_sub(taken + self.backlog.ready.len());
         // The hold and the delivery count of a prefetched message run whether or not it is received.

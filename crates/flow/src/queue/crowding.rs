@@ -61,6 +61,6 @@ impl QueueScheduler {
         self.config.order == Order::Key
             && self.backlog.ready.is_empty()
             && !self.policy.is_circuit_open()
-            && self.backlog.entries.len().saturating_sub(self.running_messages()) >= CROWDED
+            && self.backlog.entries.len().saturating_sub(self.running_messages) >= CROWDED
     }
 }

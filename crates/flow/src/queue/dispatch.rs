@@ -29,8 +29,8 @@ impl QueueScheduler {
     fn next_ready(&mut self, slots: usize) -> Option<Ticket> {
         let Backlog { entries, ready, retries, rescued, .. } = &self.backlog;
         let group = |ticket: &Ticket| entries.get(ticket)?.arrival.group;
-        let busy: Vec<_> = self.batches.values().filter_map(|batch| group(&batch.tickets[0])).collect();
-        let is_free = |ticket: &&Ticket| group(ticket).is_none_or(|group| !busy.contains(&group));
+        let is_busy = |group| self.running_groups.values().any(|running| *running == group);
+        let is_free = |ticket: &&Ticket| !group(ticket).is_some_and(is_busy);
         let untried =
             ready.iter().find(is_free).filter(|_| self.policy.admit(self.now, RetryState::default()));
         // A group is a single slot.
@@ -65,7 +65,7 @@ impl QueueScheduler {
     /// Returns until when the messages wait for more, if they are too few for another batch.
     pub(super) fn lingers_until(&self) -> Option<Millis> {
         let until = self.policy.lingers_until(self.now).filter(|_| !self.backlog.ready.is_empty())?;
-        let waiting = self.backlog.entries.len().saturating_sub(self.running_messages());
+        let waiting = self.backlog.entries.len().saturating_sub(self.running_messages);
         (waiting < self.policy.small_batch().min(self.batch_limit())).then_some(until)
     }
 
@@ -106,15 +106,16 @@ impl QueueScheduler {
             self.retry_slots.started(batch.id);
         }
         self.next_batch += 1;
+        self.running_messages += batch.tickets.len();
+        let group = self.backlog.entries[&batch.tickets[0]].arrival.group;
+        self.running_groups.extend(group.map(|group| (batch.id, group)));
         self.batches.insert(batch.id, batch.clone());
         self.policy.started(self.now, batch.id);
         self.actions.push(QueueAction::Start(batch));
     }
 
     pub(super) fn suspected(&mut self, id: BatchId, crashes: &[u32]) {
-        let Some(batch) = self.batches.remove(&id) else { return };
-        let took = self.policy.stopped(self.now, id, BatchReport::default());
-        self.retry_slots.finished(self.now, id, took.all, Outcome::Cancelled, BatchReport::default());
+        let Some((batch, _)) = self.stopped(id, Outcome::Cancelled, BatchReport::default()) else { return };
         for (&ticket, &crashes) in batch.tickets.iter().zip(crashes) {
             let Some(entry) = self.backlog.entries.get_mut(&ticket) else { continue };
             (entry.is_running, entry.crashes, entry.unstarted_since) = (false, Some(crashes), None);

@@ -4,16 +4,30 @@ use super::scheduler::SourceState;
 use super::{Arrival, QueueAction, QueueBatch, QueueScheduler, QueueStop, Ticket};
 use crate::handler::circuit::OPEN_AT;
 use crate::handler::retry::RetryState;
+use crate::handler::sizer::BatchTimes;
 use crate::handler::throttle::Throttle;
 use crate::handler::verdict::{AtParkLimit, CommittedBatch, FinishedBatch, Verdict};
 use crate::waiting::local_backoff;
 use crate::{BatchId, BatchReport, Millis, Outcome};
 
 impl QueueScheduler {
-    pub(super) fn finished(&mut self, id: BatchId, outcome: Outcome, report: BatchReport) {
-        let Some(batch) = self.batches.remove(&id) else { return };
+    /// Frees a batch's slot.
+    pub(super) fn stopped(
+        &mut self,
+        id: BatchId,
+        outcome: Outcome,
+        report: BatchReport,
+    ) -> Option<(QueueBatch, BatchTimes)> {
+        let batch = self.batches.remove(&id)?;
+        self.running_messages -= batch.tickets.len();
+        self.running_groups.remove(&id);
         let took = self.policy.stopped(self.now, id, report);
         self.retry_slots.finished(self.now, id, took.all, outcome, report);
+        Some((batch, took))
+    }
+
+    pub(super) fn finished(&mut self, id: BatchId, outcome: Outcome, report: BatchReport) {
+        let Some((batch, took)) = self.stopped(id, outcome, report) else { return };
         self.busy_until = Millis(0);
         for ticket in &batch.tickets {
             self.backlog.entries.entry(*ticket).and_modify(|entry| entry.is_running = false);

@@ -1,5 +1,6 @@
 //! Returns the messages that a busy worker has leased and not started, so that another worker can run them.
 
+use super::backlog::{Backlog, Entry};
 use super::scheduler::SourceState;
 use super::{QueueAction, QueueScheduler, Ticket};
 use crate::Millis;
@@ -10,12 +11,19 @@ const MAX_WAIT: Millis = Millis(1_000);
 const BUSY_FOR: Millis = Millis(3_000);
 
 impl QueueScheduler {
-    /// Returns each waiting message that is first of its unit, and when it must go back.
+    /// Returns when the first messages of units must go back: all that are due, and at least the next.
     fn unstarted(&self) -> impl Iterator<Item = (Millis, Ticket)> {
         let is_connected = matches!(self.source, SourceState::Open | SourceState::Draining(_));
         let can_return = self.config.is_leased && is_connected && self.probe.is_none();
-        let heads = self.backlog.ready.iter().chain(&self.backlog.retries).take_while(move |_| can_return);
-        heads.filter_map(|ticket| Some((self.backlog.entries[ticket].unstarted_since? + MAX_WAIT, *ticket)))
+        let Backlog { entries, ready, retries, .. } = &self.backlog;
+        // Tickets are in the order received, so none after the first recent one is due sooner.
+        let ready = ready.iter().scan(false, |is_recent, ticket| {
+            let Entry { received, unstarted_since, .. } = entries[ticket];
+            let next = unstarted_since == Some(received) && self.now < received + MAX_WAIT;
+            (!std::mem::replace(is_recent, next)).then_some(ticket)
+        });
+        let heads = ready.chain(retries).take_while(move |_| can_return);
+        heads.filter_map(|ticket| Some((entries[ticket].unstarted_since? + MAX_WAIT, *ticket)))
     }
 
     pub(super) fn next_give_back(&self) -> Option<Millis> {

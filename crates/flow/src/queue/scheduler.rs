@@ -79,6 +79,9 @@ pub struct QueueScheduler {
     pub(super) committed: BTreeMap<Ticket, usize>,
     /// The running batches.
     pub(super) batches: BTreeMap<BatchId, QueueBatch>,
+    pub(super) running_messages: usize,
+    /// The group of each running batch that has one.
+    pub(super) running_groups: BTreeMap<BatchId, OrderKey>,
     pub(super) next_batch: u64,
     /// How many running or ready messages keep the handler busy for `prefetch`.
     pub(super) window: usize,
@@ -137,6 +140,8 @@ impl QueueScheduler {
             backlog: Backlog::default(),
             committed: BTreeMap::new(),
             batches: BTreeMap::new(),
+            running_messages: 0,
+            running_groups: BTreeMap::new(),
             next_batch: 0,
             window: config.max_running,
             batcher: Batcher::new(config.batch_size),
@@ -243,10 +248,6 @@ impl QueueScheduler {
 
     pub(super) fn in_flight_messages(&self) -> usize {
         self.backlog.entries.len() + self.committed.len()
-    }
-
-    pub(super) fn running_messages(&self) -> usize {
-        self.batches.values().map(|batch| batch.tickets.len()).sum()
     }
 
     pub(super) fn in_flight_bytes(&self) -> usize {
