@@ -10,6 +10,7 @@ mod contention;
 mod crashes;
 mod drains;
 mod handovers;
+mod jobs;
 mod joining;
 mod offsets;
 mod outages;

@@ -251,8 +251,12 @@ fn parking_keeps_the_crash_count_for_later_deliveries() {
     assert_eq!(park.crashes_after(Outcome::Done, BatchReport::default()), 3);
 }
 
+pub(super) fn leasing() -> QueueConfig {
+    QueueConfig { is_leased: true, ..config(Order::None) }
+}
+
 fn deferring() -> QueueScheduler {
-    QueueScheduler::new(QueueConfig { is_leased: true, ..config(Order::Key) }, HoldLimits::default())
+    QueueScheduler::new(leasing(), HoldLimits::default())
 }
 
 #[test]
@@ -408,7 +412,7 @@ fn an_open_breaker_is_reported_only_while_no_call_succeeds() {
 
 #[test]
 fn a_busy_worker_gives_back_what_it_has_not_started() {
-    let config = QueueConfig { is_leased: true, max_running: 1, ..config(Order::None) };
+    let config = QueueConfig { max_running: 1, ..leasing() };
     let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
     for message in 100..110 {
         let batch =
@@ -432,7 +436,7 @@ fn a_busy_worker_gives_back_what_it_has_not_started() {
 
 #[test]
 fn a_long_grace_period_keeps_no_unstarted_message() {
-    let config = QueueConfig { is_leased: true, max_running: 1, ..config(Order::None) };
+    let config = QueueConfig { max_running: 1, ..leasing() };
     let mut scheduler =
         QueueScheduler::new(QueueConfig { drain: Millis(600_000), ..config }, HoldLimits::default());
     for ticket in [0, 1] {
