@@ -8,6 +8,7 @@ use crate::{BatchId, BatchReport, Millis, Outcome};
 /// or two failing ones could take them all.
 ///
 /// A queue's due retries run before its untried messages. A log's first pass through the ready queue.
+/// `slow_retries_leave_slots_to_untried_messages` shows the wait that it prevents.
 #[derive(Debug)]
 pub(crate) struct RetrySlots {
     slots: usize,

@@ -13,6 +13,7 @@ const DOUBLING: u64 = 1_024;
 const MAX_DOUBLINGS: u64 = 6;
 
 /// Turns messages into waiting time. Replace it with the default after a success.
+/// `a_total_outage_is_neither_hammered_nor_poured_into_the_database` shows the calls and rescues that it saves.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Throttle {
     messages: u64,

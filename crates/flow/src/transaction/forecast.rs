@@ -9,6 +9,7 @@ const MIN_BATCH: usize = 200;
 const MIN_STREAK: usize = 2_000;
 
 /// A handler's recent history of duplicates.
+/// `lab throughput --only bulk` measures the database CPU time that it saves.
 #[derive(Debug, Default)]
 pub struct DuplicateForecast {
     streak: usize,

@@ -14,6 +14,7 @@ pub fn unit_backoff(took: Millis) -> Option<Millis> {
 }
 
 /// Returns the backoff after any such failure, which one process keeps without a write.
+/// `failing_retries_leave_their_unit_free_most_of_the_time` checks it.
 pub(crate) fn local_backoff(took: Millis) -> Millis {
     Millis(took.min(SLOW_FAILURE).0 * BACKOFF)
 }

@@ -19,6 +19,7 @@ struct FailingKey {
     retries: Probes,
 }
 
+/// `a_failing_key_gets_few_calls` shows the calls that it saves.
 #[derive(Debug, Default)]
 pub(super) struct FailingKeys(HashMap<i32, FailingKey>);
 

@@ -48,6 +48,7 @@ pub struct RetryCost {
 }
 
 /// One handler's budget in one process. A recall that succeeds restores it.
+/// The simulation's `RecallLimit` checks its backoff, and `a_bad_message_costs_a_minute_and_then_one_percent` its share.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecallBudget {
     /// When the time spent so far has been earned.

@@ -4,6 +4,7 @@ use crate::Millis;
 use crate::handler::circuit::Probes;
 
 /// One consumer's limit on leased retries. A retry is any waiting message that has been tried before.
+/// `healthy_jobs_pass_retries_that_time_out` needs its window, and `a_failing_service_gets_few_calls` its probes.
 #[derive(Debug)]
 pub struct RetryLimit {
     slots: usize,

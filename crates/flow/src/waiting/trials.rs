@@ -10,6 +10,7 @@ const DOUBLING: u64 = 8_000;
 const MAX_GAP: u64 = 1_000;
 
 /// Drop it after a success. `an_outage_gets_one_untried_message_a_second_within_a_minute` checks its rate.
+/// `a_failing_service_gets_few_calls` shows the calls that it saves.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trials {
     since: Millis,
