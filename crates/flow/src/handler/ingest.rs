@@ -12,7 +12,7 @@ const MAX_DELAY: Millis = Millis(2_000);
 /// How long the handlers count as saturated after they last were.
 const SATURATION_TIMEOUT: Millis = Millis(500);
 
-/// Decides when one handler's next batch is stored.
+/// Decides when one handler's next batch is stored. Its benchmark is `lab stored`.
 #[derive(Debug, Default)]
 pub struct IngestThrottle {
     saturated_until: Millis,

@@ -15,6 +15,7 @@ const SMALL_BATCH: u64 = 4_000;
 const MAX_BATCH: u64 = 20_000;
 
 /// Estimates how long a handler's round trips queue, from the duration of BEGIN.
+/// Its benchmark is `lab throughput --only steady_2000,steady_5000`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Linger {
     /// The shortest recent round trip, in microseconds. It rises slowly, in case the database has moved.

@@ -8,6 +8,7 @@ const BACKOFF: u64 = 3;
 const SLOW_FAILURE: Millis = Millis(250);
 
 /// Returns how long a unit's retries wait after one has kept its live messages out for `took`, and failed.
+/// `a_unit_backs_off_without_a_write_to_each_of_its_retries` checks that the store keeps the wait.
 #[must_use]
 pub fn unit_backoff(took: Millis) -> Option<Millis> {
     (took >= SLOW_FAILURE).then_some(Millis(took.0.saturating_mul(BACKOFF)))
