@@ -33,6 +33,7 @@ mod report;
 pub mod seeds;
 mod state;
 mod topics;
+mod waits;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

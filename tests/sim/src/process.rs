@@ -10,12 +10,14 @@ use super::database::TransactionId;
 use super::kafka::{Commit, Kind, Record};
 use super::knobs::{Handlers, Knobs};
 use super::state::{ProcessId, Tracked};
+use super::waits::LogWaits;
 
 /// A worker process: a scheduler, and a driver that executes its actions with arbitrary delays.
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) id: ProcessId,
     pub(super) scheduler: LogScheduler<Record>,
+    pub(super) waits: LogWaits,
     pub(super) alive: bool,
     pub(super) frozen_until: Millis,
     /// Whether the coordinator considers it a group member.
@@ -141,6 +143,7 @@ impl Process {
         Self {
             id,
             scheduler: LogScheduler::new(knobs.config.clone()),
+            waits: LogWaits::new(),
             alive: true,
             frozen_until: Millis(0),
             member: true,

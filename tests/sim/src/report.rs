@@ -158,6 +158,8 @@ pub enum Invariant {
     Order,
     #[serde(rename = "one_job_per_track")]
     OneBatchPerSubLane,
+    /// Newer messages do not keep passing a ready one, lanes alternate, and a worker with a ready message does not stay idle.
+    BoundedWait,
     /// Everything drains once the faults are over.
     Liveness,
     /// A queue message is acknowledged only after it is applied or parked.

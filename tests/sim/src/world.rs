@@ -108,6 +108,7 @@ impl World {
         let mut actions = Vec::new();
         self.trace(|_| format!("p{index} <- {event:?}"));
         let process = &mut self.processes[index];
+        process.waits.event(&event, self.knobs.order, || process.scheduler.snapshot().stopping);
         process.scheduler.step(self.now, event, &mut actions);
         for action in &actions {
             self.trace(|_| format!("p{index} -> {action:?}"));
@@ -121,6 +122,7 @@ impl World {
             }
             self.report.reassignments += u64::from(matches!(action, Action::Reassign { .. }));
         }
+        self.processes[index].waits.actions(self.now.0, &actions)?;
         for tp in self.processes[index].perform(actions, &self.knobs, self.now) {
             if let Some(owner) = self.kafka.owners.get_mut(&tp) {
                 owner.take_if(|owner| *owner == index);

@@ -14,6 +14,7 @@ use super::timeline::{Input, Occurrence, Timeline};
 use crate::check::{Checked, ensure};
 use crate::random::Random;
 use crate::report::Invariant;
+use crate::waits::QueueWaits;
 
 const LONG_POLL: u64 = 10_000;
 /// The longest that a request takes to fail.
@@ -58,6 +59,7 @@ enum Connection {
 pub(super) struct Driver {
     pub(super) id: u64,
     scheduler: QueueScheduler,
+    waits: QueueWaits,
     started: u64,
     pub(super) wakeup: Option<u64>,
     connection: Connection,
@@ -87,6 +89,7 @@ impl Driver {
         Self {
             id,
             scheduler: QueueScheduler::new(env.scenario.config, env.scenario.limits),
+            waits: QueueWaits::new(),
             started: env.time.now,
             wakeup: Some(env.time.now),
             connection: Connection::Open,
@@ -150,7 +153,10 @@ impl Driver {
         if env.trace {
             println!("{now} worker {}: {event:?}", self.id);
         }
-        for action in self.scheduler.step(Millis(now - self.started), event) {
+        self.waits.event(&event);
+        let actions = self.scheduler.step(Millis(now - self.started), event);
+        self.waits.actions(now, &actions, self.knows_outage)?;
+        for action in actions {
             if env.trace {
                 println!("    {action:?}");
             }
