@@ -363,7 +363,7 @@ pub fn recorder() -> &'static PrometheusHandle {
 static LINES: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
 /// Logs go to lines, spans also to OpenTelemetry, as in a program that traces.
-fn listen() {
+pub fn listen() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         global::set_text_map_propagator(TraceContextPropagator::new());

@@ -6,7 +6,7 @@ use opentelemetry::trace::TraceId;
 use opentelemetry_sdk::trace::SpanData;
 use tracing::{Instrument as _, info_span};
 
-use crate::fixture::{MetricsFixture, SOON, traced};
+use crate::fixture::{MetricsFixture, SOON, listen, traced};
 
 /// Publishes `events` one after the other, each in a span and so a trace of its own.
 async fn publish(fixture: &MetricsFixture, events: usize) {
@@ -109,7 +109,7 @@ async fn call(Json(trace): Json<String>, fx: &mut Effects) -> Result<(), BoxErro
 
 #[tokio::test]
 async fn concurrent_calls_continue_their_own_traces() {
-    traced();
+    listen();
     let database = TestDatabase::with_inbox().await;
     let pool = database.pool();
     handstamp::testing::register::<call>(pool).await.unwrap();
