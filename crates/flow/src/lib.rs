@@ -58,9 +58,7 @@ pub use self::offsets::{Offsets, OutOfOrderOffsets};
 pub use self::order::Order;
 pub use self::time::Millis;
 pub use self::transaction::abort_reason::AbortReason;
-pub use self::transaction::calls::{
-    CallDecision, CallHistory, FIRST_WRITE_GROUP, OnUnknown, write_group_limit,
-};
+pub use self::transaction::calls::{CallDecision, CallHistory, OnUnknown};
 pub use self::transaction::decision::{Cause, ClaimStatus, ClaimedRow, Disposition, Place};
 use self::transaction::decision::{Claim, ClaimDecision};
 pub use self::transaction::entry::{BatchEntry, Intent};

@@ -63,17 +63,6 @@ impl CallHistory {
     }
 }
 
-/// How many calls may write their effects together before any such write has been timed.
-pub const FIRST_WRITE_GROUP: usize = 16;
-
-/// Returns how many calls' statements fit into 100 ms, given how long those of the last `calls` took.
-///
-/// A group runs its statements one after another. Without this limit, slow statements would hold their locks for long and leave
-/// the other connections idle, as `slow_statements_of_calls_run_concurrently` shows.
-#[must_use]
-pub fn write_group_limit(calls: usize, took: Duration) -> usize {
-    calls.saturating_mul(100_000) / usize::try_from(took.as_micros()).unwrap_or(usize::MAX).max(1)
-}
 #[cfg(test)]
 mod tests {
     use super::*;

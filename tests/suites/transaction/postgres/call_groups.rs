@@ -240,19 +240,17 @@ async fn calls_share_transactions_unless_batch_is_1() {
 
 #[tokio::test]
 async fn a_failed_write_or_a_lost_lease_repeats_no_other_call() {
-    let scene = Scene::new().await;
-    execute(&scene.database, "ALTER TABLE effect ADD CHECK (event <> '5')").await;
-    let worker = scene.start();
-    scene.until_calls(JOBS).await;
-    execute(
-        &scene.database,
-        "UPDATE {leases} SET token = 1, locked_until = NULL WHERE idempotency_key = 'calls:30'",
-    )
-    .await;
-    scene.answer_together().await;
-    let mut parked = scene.parked(worker).await;
-    parked.sort_unstable();
-    assert_eq!(parked, [5, 30]);
+    for fault in [
+        "ALTER TABLE effect ADD CHECK (event <> '5')",
+        "UPDATE {leases} SET token = 1, locked_until = NULL WHERE idempotency_key = 'calls:5'",
+    ] {
+        let scene = Scene::new().await;
+        let worker = scene.start();
+        scene.until_calls(JOBS).await;
+        execute(&scene.database, fault).await;
+        scene.answer_together().await;
+        assert_eq!(scene.parked(worker).await, [5], "{fault}");
+    }
 }
 
 #[tokio::test]
@@ -321,24 +319,15 @@ async fn jobs_that_are_cancelled_during_their_check_are_not_called() {
 }
 
 #[tokio::test]
-async fn slow_statements_of_calls_run_concurrently() {
+async fn a_group_with_slow_statements_yields_its_locks() {
     let scene = Scene::new().await;
-    execute(
-        &scene.database,
-        "ALTER TABLE effect ADD number bigserial, ADD slow text DEFAULT pg_sleep(0.06)::text",
-    )
-    .await;
+    execute(&scene.database, "ALTER TABLE effect ADD slow text DEFAULT pg_sleep(0.06)::text").await;
     let worker = scene.start();
     scene.answer_together().await;
     until_count(&scene.database, "effect", JOBS).await;
     let largest = "SELECT count(*) FROM effect GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1";
     assert!(number(&scene.database, largest).await < 16, "a group kept its locks for a second");
-    scene.submit(JOBS..2 * JOBS).await;
-    until_count(&scene.database, "effect", 2 * JOBS).await;
-    worker.stop().await;
-    assert_eq!(scene.transactions(&format!("effect WHERE event::int8 >= {JOBS}")).await, JOBS);
-    let numbers = format!("SELECT max(number) - min(number) + 1 FROM effect WHERE event::int8 >= {JOBS}");
-    assert_eq!(number(&scene.database, &numbers).await, JOBS, "a later group was rolled back");
+    assert!(scene.parked(worker).await.is_empty());
 }
 
 #[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100)]

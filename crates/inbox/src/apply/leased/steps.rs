@@ -1,8 +1,8 @@
 //! The three transactions around a call: check its message, begin the call, and write its effects. Each runs for a
 //! [group](super::groups), which may be a single call.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Once};
 
 use tokio::time::sleep;
 
@@ -16,16 +16,15 @@ use crate::apply::{BatchFailure, BatchRow, Origin, Task, Tenure, slot};
 use crate::calls::{self, CallLeaseRequest, CallLeaseResult, CallTerms};
 use crate::failure::{CancelCause, Failure};
 use handstamp_core::message::Message;
+use handstamp_flow::outage_delay;
 use handstamp_flow::waiting::Route;
-use handstamp_flow::{FIRST_WRITE_GROUP, outage_delay, write_group_limit};
 
 /// The groups of one handler's calls.
 pub(in crate::apply) struct CallGroups<DB: Store> {
     checks: Groups<Arc<Member<DB>>, TransactionResult>,
     begins: Groups<Arc<CallLeaseRequest>, Option<CallLeaseResult>>,
     writes: Groups<Arc<Member<DB>>, TransactionResult>,
-    /// See [`write_group_limit`].
-    write_limit: AtomicUsize,
+    slow_warning: Once,
 }
 
 impl<DB: Store> Default for CallGroups<DB> {
@@ -34,7 +33,7 @@ impl<DB: Store> Default for CallGroups<DB> {
             checks: Groups::default(),
             begins: Groups::default(),
             writes: Groups::default(),
-            write_limit: FIRST_WRITE_GROUP.into(),
+            slow_warning: Once::new(),
         }
     }
 }
@@ -72,16 +71,16 @@ impl<DB: Store> CallBatch<'_, DB> {
         made: Option<Arc<MadeCall<DB>>>,
         mut cancel: Cancel<'_>,
     ) -> TransactionResult {
-        let CallGroups { checks, writes, write_limit, .. } = &self.handler.call_groups;
+        let CallGroups { checks, writes, .. } = &self.handler.call_groups;
         let (groups, limit) = match &made {
-            None => (checks, usize::MAX),
-            Some(made) if DB::only_write_rows(&made.effects) => (writes, write_limit.load(Ordering::Relaxed)),
+            None => (checks, self.group_limit()),
+            Some(made) if DB::only_write_rows(&made.effects) => (writes, self.group_limit()),
             // A setting, such as its tenant, would reach the other calls' statements and deferred triggers.
             Some(_) => (writes, 1),
         };
         let row = self.batch.waiting().and_then(|waiting| waiting.rows.first().cloned());
         let member = Arc::new(Member { message: self.message.clone(), row, made });
-        let mut group = match groups.join(member, limit.min(self.group_limit())).await {
+        let mut group = match groups.join(member, limit).await {
             Joined::Done(executed) => return executed,
             Joined::Leads(group) => group,
         };
@@ -108,10 +107,7 @@ impl<DB: Store> CallBatch<'_, DB> {
         let mut phase = made.map_or(CallPhase::Before { due: Vec::new() }, CallPhase::Made);
         let ended =
             slot::execute(self.handler, self.connections, &messages, &batch, cancel, &mut phase).await;
-        if let (CallPhase::Made(calls), Ok(Some(done))) = (&phase, &ended) {
-            let limit = write_group_limit(calls.len(), done.times.handlers);
-            self.handler.call_groups.write_limit.store(limit, Ordering::Relaxed);
-        }
+
         let is_due = |index| matches!(&phase, CallPhase::Before { due } if due.get(index) == Some(&true));
         let executed = |index, ended| TransactionResult { ended, is_due: is_due(index) };
         match ended {
@@ -121,12 +117,28 @@ impl<DB: Store> CallBatch<'_, DB> {
             }
             Ok(None) => Vec::new(),
             Err(BatchFailure { failure, .. }) => {
-                if failure.cancel_cause() != Some(CancelCause::CallDue) {
-                    tracing::debug!(%failure, calls = members.len(), "a group of calls failed; each continues alone");
-                }
+                self.log_failed_group(&failure, members.len());
                 let failed = |index| executed(index, Err(BatchFailure::elsewhere(failure.clone())));
                 (0..members.len()).map(|index| is_due(index).then(|| failed(index))).collect()
             }
+        }
+    }
+
+    fn log_failed_group(&self, failure: &Failure, calls: usize) {
+        let consumer = self.handler.spec.consumer;
+        match failure.cancel_cause() {
+            Some(CancelCause::CallDue) => {}
+            Some(CancelCause::Interrupted) if !self.is_cancelled.load(Ordering::Relaxed) => {
+                self.handler.call_groups.slow_warning.call_once(|| {
+                    tracing::warn!(
+                        consumer,
+                        calls,
+                        "the statements of these calls were too slow to share a transaction, and run again separately; \
+                         if they are usually slow, set a lower `batch`"
+                    );
+                });
+            }
+            _ => tracing::debug!(consumer, calls, %failure, "a group of calls failed; each continues alone"),
         }
     }
 
