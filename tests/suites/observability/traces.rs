@@ -103,6 +103,7 @@ async fn spans_carry_messaging_attributes() {
 
 #[idempotent(consumer = "traced-calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 50)]
 async fn call(Json(trace): Json<String>, fx: &mut Effects) -> Result<(), BoxError> {
+    tokio::task::yield_now().await;
     fx.publish(handstamp::Record::to("called").payload(trace));
     Ok(())
 }
