@@ -13,8 +13,9 @@ use super::utc::utc;
 use super::{database, output};
 use handstamp_core::duration;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::consumers;
+use handstamp_inbox::consumers::pruning::CatchUpStatus;
 use handstamp_inbox::consumers::queues::NO_PARTITION;
+use handstamp_inbox::consumers::{self, progress};
 use handstamp_inbox::db::Consumer;
 use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::keys::layout::{self, InboxLayout};
@@ -23,8 +24,8 @@ use handstamp_inbox::retention::{Horizon, Pass, SweepLease, Window, expiry};
 
 /// Delete expired event keys and erase expired dead letters now, without throttling
 ///
-/// Workers prune automatically. With --brokers, end offsets are fetched from Kafka; otherwise the last ones
-/// that a worker recorded are used. A consumer without `retention` keeps its keys unless it is named.
+/// Workers prune automatically. A consumer that reads Kafka keeps its keys unless you pass --brokers. A consumer
+/// without `retention` keeps its keys unless it is named.
 #[derive(Debug, Args)]
 pub(super) struct Prune {
     /// Only this consumer
@@ -190,7 +191,13 @@ async fn count<DB: Store>(
         marked?;
         horizon?
     } else {
-        retention::horizon(pool, consumer.id, window, Vec::new()).await?
+        let rows = progress::list(pool).await?.into_iter().filter(|row| row.consumer == consumer.name);
+        let unknown = rows.map(|row| CatchUpStatus {
+            partition: row.progress.partition,
+            caught_up_at: None,
+            behind_since: None,
+        });
+        retention::horizon(pool, consumer.id, window, unknown.collect()).await?
     };
     let keys = if is_by_day(&consumer) {
         retention::count_days(pool, consumer.id, horizon.processed_at()).await?
@@ -213,6 +220,9 @@ async fn prune<DB: Store>(
     let done = async {
         if let Some(kafka) = kafka {
             mark(&mut lease, kafka, topics).await?;
+        } else {
+            // Only Kafka knows whether the topics have other partitions, which no worker has read.
+            lease.add_unread(lease.partitions().await?);
         }
         let finished = if by_day {
             let pass =

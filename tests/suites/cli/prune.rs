@@ -1,12 +1,18 @@
 //! Manual pruning, and the conditions that retain keys.
 
+use handstamp_core::partition::EndOffsets;
+use handstamp_inbox::api::handler::Options;
 use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::{self, TrackedPartition};
 use handstamp_inbox::consumers::pruning::LogEnd;
 use handstamp_inbox::retention::{SweepLease, Window, declare};
+use handstamp_ops::tasks::sweeper::{Sweeper, SweeperConfig};
+use handstamp_ops::tasks::{ConsumerScope, MaintenanceTask};
 use handstamp_tests::TestDatabase;
 use sqlx::AssertSqlSafe;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use uuid::Uuid;
 
 use crate::runner::{CONSUMER, CliRunner, migrated, register};
@@ -110,6 +116,64 @@ async fn the_cause_of_a_delayed_cutoff_is_named() {
     let run = cli.run(["prune", CONSUMER]).await;
     assert!(run.done().contains("deposits[0], not known to have caught up"), "{run:?}");
     assert_eq!(keys(&database).await, 20);
+}
+
+/// Runs one sweep of a worker, to which Kafka answers with `ends`.
+async fn sweep(database: &TestDatabase, ends: fn(&TrackedPartition) -> EndOffsets) {
+    execute(database, "UPDATE handstamp.sweeps SET due = 0").await;
+    let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
+    let mut options = Options::new();
+    options.retention = Some(WEEK);
+    let scope = ConsumerScope {
+        id,
+        name: CONSUMER,
+        options,
+        group: Some("group".into()),
+        topics: vec![TOPIC.into()],
+    };
+    let config = SweeperConfig {
+        ends: Some(Arc::new(move |rows, _| tokio::spawn(async move { ends(&rows[0]) }))),
+        interval: None,
+        archive: None,
+        observer: Box::new(|_, _| {}),
+        health: handstamp::Health::default(),
+    };
+    Sweeper::new(database.pool(), watch::channel(vec![scope]).1, config).pass().await.expect("sweep");
+}
+
+fn caught_up(row: &TrackedPartition) -> EndOffsets {
+    EndOffsets { tracked: vec![LogEnd { partition: row.clone(), end: 5 }], ..EndOffsets::default() }
+}
+
+/// A worker has recorded that partition 0 caught up, and kept the keys for partition 1, which has no progress row.
+async fn with_unread_partition() -> (TestDatabase, CliRunner) {
+    let (database, cli) = with_window().await;
+    with_progress(&database).await;
+    sweep(&database, |row| EndOffsets {
+        untracked: vec![TrackedPartition { partition: 1, ..row.clone() }],
+        ..caught_up(row)
+    })
+    .await;
+    assert_eq!(keys(&database).await, 20);
+    (database, cli)
+}
+
+#[tokio::test]
+async fn an_unread_partition_keeps_its_keys_without_brokers() {
+    let (database, cli) = with_unread_partition().await;
+    assert_eq!(cli.json(["prune", "--dry-run", "--json"]).await[0]["keys"], 0);
+    let run = cli.run(["prune"]).await;
+    assert!(run.done().contains("pass --brokers"), "{run:?}");
+    assert_eq!(keys(&database).await, 20);
+}
+
+#[tokio::test]
+async fn an_unread_partition_keeps_its_keys_when_a_workers_lookup_fails() {
+    let (database, _) = with_unread_partition().await;
+    sweep(&database, |_| EndOffsets { error: Some("timed out".into()), ..EndOffsets::default() }).await;
+    assert_eq!(keys(&database).await, 20);
+    sweep(&database, caught_up).await;
+    assert_eq!(keys(&database).await, 10);
 }
 
 #[tokio::test]

@@ -206,6 +206,14 @@ impl<DB: Store> Sweeper<DB> {
             self.warn(consumer, &text, &text);
         }
         if let Some(error) = found.error {
+            // Any topic may have a partition that no worker has read. Its first partition stands for it.
+            lease.add_unread(scope.topics.iter().map(|topic| TrackedPartition {
+                topic: Arc::clone(topic),
+                partition: 0,
+                cluster: "".into(),
+                topic_id: Uuid::nil(),
+                incarnation: 1,
+            }));
             let text = format!("failed to fetch end offsets; the retention cutoff will not advance: {error}");
             self.warn(consumer, "ends", &text);
         }
