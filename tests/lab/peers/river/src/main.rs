@@ -34,8 +34,8 @@ async fn main() -> Result<(), BoxError> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["submit", kind @ ("credit" | "call")] => submit(pool, kind == "call").await,
         ["work", workers, poll_ms, completion @ ("tx" | "after")] => {
-            let poll = Duration::from_millis(poll_ms.parse()?);
-            let queue = QueueConfig::new(workers.parse()?).with_fetch_poll_interval(poll);
+            let interval = Duration::from_millis(poll_ms.parse()?);
+            let queue = QueueConfig::new(workers.parse()?).with_fetch_poll_interval(interval);
             work(pool, queue, completion == "tx").await
         }
         _ => Err("expected `submit credit|call` or `work WORKERS POLL_MS tx|after`".into()),
