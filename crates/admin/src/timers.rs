@@ -55,6 +55,9 @@ struct TimerSelection {
     /// Only jobs for this consumer
     #[arg(long, value_name = "NAME", conflicts_with = "topic")]
     consumer: Option<String>,
+    /// Only its jobs with this job key
+    #[arg(long, requires = "consumer", conflicts_with = "topic")]
+    key: Option<String>,
     /// Only events for this topic
     #[arg(long)]
     topic: Option<String>,
@@ -65,7 +68,7 @@ struct TimerSelection {
 
 impl TimerSelection {
     async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<TimerFilter, CliError> {
-        let Self { ids, name, consumer, topic, overdue } = self;
+        let Self { ids, name, consumer, key, topic, overdue } = self;
         if let Some(consumer) = &consumer {
             consumers::get(pool, consumer).await?;
         }
@@ -76,7 +79,7 @@ impl TimerSelection {
                 return Err(gone(id, ". You can also select by --name or --consumer"));
             }
         }
-        Ok(TimerFilter { ids, name, consumer, topic, overdue_only: overdue })
+        Ok(TimerFilter { ids, name, consumer, key, topic, overdue_only: overdue })
     }
 }
 

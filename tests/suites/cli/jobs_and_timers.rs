@@ -194,6 +194,20 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn timers_are_cancelled_by_job_key() {
+        let fixture = populated().await.unwrap();
+        for key in ["a", "b", "a"] {
+            let timer = Timer::after(Duration::from_hours(3), Job::untyped("charges", &1).key(key));
+            Outbox::without_relay().schedule(&mut *fixture.pool.acquire().await.unwrap(), timer).await.unwrap();
+        }
+        let cli = &fixture.cli;
+        assert_eq!(cli.json(["timers", "cancel", "--consumer=charges", "--key=a", "--yes", "--json"]).await["count"], 2);
+        let left = cli.json(["timers", "list", "--json"]).await;
+        assert_eq!([&left[0]["name"], &left[1]["name"]], ["expire", "remind"]);
+        assert_eq!(cli.json(["timers", "list", "--consumer=charges", "--key=b", "--json"]).await, json!([left[2]]));
+    }
+
+    #[tokio::test]
     async fn an_operator_reads_a_timer_and_runs_it_now() {
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);

@@ -38,6 +38,7 @@ impl TimerQuery {
             ids: Vec::new(),
             name: given(&self.name),
             consumer: given(&self.consumer),
+            key: None,
             topic: given(&self.topic),
             overdue_only: !self.overdue.is_empty(),
         }

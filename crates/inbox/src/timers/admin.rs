@@ -25,6 +25,8 @@ pub struct TimerFilter {
     pub name: Option<String>,
     /// The consumer of a job.
     pub consumer: Option<String>,
+    /// The job key or message key.
+    pub key: Option<String>,
     /// The topic of an event.
     pub topic: Option<String>,
     pub overdue_only: bool,
@@ -138,7 +140,7 @@ pub async fn cancel<DB: TransactionStore>(
 
 /// Selects a page of the timers that fire once, and of those that repeat.
 const PAGE: &str = "
-    -- :ids, :name, :consumer, :topic, :within_ms, :after_ms, :after_id, :limit
+    -- :ids, :name, :consumer, :key, :topic, :within_ms, :after_ms, :after_id, :limit
     SELECT * FROM ({select due_ms, <, NULL::text AS schedule, 0::int8 AS missed}) AS page
     UNION ALL SELECT * FROM ({select next_ms, =, schedule, missed}) AS page
     ORDER BY fires_ms, id LIMIT :limit";
@@ -150,6 +152,7 @@ const SELECT: Fragments = &[(
             (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
      FROM handstamp.timers t WHERE {is_named} AND due_ms {compared} {repeats}
        AND (:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
+       AND (:key::bytea IS NULL OR message_key = :key)
        AND (:topic::text IS NULL OR (topic = :topic AND consumer = 0))
        AND {fires} <= {unix_ms} + :within_ms AND ({fires}, id) > (:after_ms, :after_id)
      ORDER BY {fires}, id LIMIT :limit",
@@ -179,6 +182,7 @@ async fn page<DB: TransactionStore>(
             .bind_list(&filter.ids)
             .bind(&filter.name)
             .bind(&filter.consumer)
+            .bind(filter.key.as_deref().map(str::as_bytes))
             .bind(&filter.topic)
             .bind(if filter.overdue_only { -OVERDUE_MS } else { i64::MAX / 2 })
             .bind(due_ms)
