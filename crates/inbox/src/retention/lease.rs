@@ -75,6 +75,8 @@ impl SweepRecord {
     /// Returns the time of the previous sweep's oldest key if it disappeared before expiring. `horizon` is this sweep's
     /// cutoff, and `oldest` is the time of its oldest remaining key.
     pub(super) fn vanished(&self, horizon: ProcessedAt, oldest: Option<ProcessedAt>) -> Option<ProcessedAt> {
+        // An interrupted sweep may have pruned it under a later cutoff than this one.
+        let horizon = self.forgotten_before.map_or(horizon, |pruned| pruned.max(horizon));
         self.oldest.filter(|before| *before >= horizon && oldest.is_none_or(|oldest| oldest > *before))
     }
 }
@@ -149,5 +151,7 @@ mod tests {
         assert_eq!(before.vanished(ProcessedAt(51), Some(ProcessedAt(60))), None, "it had expired");
         assert_eq!(before.vanished(ProcessedAt(40), Some(ProcessedAt(50))), None, "it is there");
         assert_eq!(record().vanished(ProcessedAt(40), Some(ProcessedAt(50))), None, "none was known");
+        let interrupted = SweepRecord { forgotten_before: Some(ProcessedAt(51)), ..before };
+        assert_eq!(interrupted.vanished(ProcessedAt(40), Some(ProcessedAt(60))), None, "a sweep pruned it");
     }
 }
