@@ -97,11 +97,18 @@ impl database::Command for Prune {
         }
         let mut pruned = Vec::new();
         for (consumer, window) in windows {
-            pruned.push(if dry_run {
-                count(pool, consumer, window, kafka.as_ref()).await?
-            } else {
-                prune(pool, consumer, window, kafka.as_ref(), archive_in.as_deref()).await?
-            });
+            pruned.push(
+                if kafka.is_none()
+                    && let Some(horizon) = horizon_without_brokers(pool, &consumer, window).await?
+                {
+                    // An empty sweep would postpone the workers' next one.
+                    Pruned { consumer: consumer.name, window, horizon, keys: 0 }
+                } else if dry_run {
+                    count(pool, consumer, window, kafka.as_ref()).await?
+                } else {
+                    prune(pool, consumer, window, kafka.as_ref(), archive_in.as_deref()).await?
+                },
+            );
         }
         if json {
             output::json(&documents(&pruned, erased, dry_run))
@@ -177,6 +184,20 @@ fn no_retention(consumer: &str) -> CliError {
     ))
 }
 
+/// Returns a cutoff that keeps every key, if the consumer has Kafka progress. Only the brokers know whether its topics
+/// have partitions that no worker has read.
+async fn horizon_without_brokers<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    window: Window,
+) -> Result<Option<Horizon>, CliError> {
+    let Some(row) = progress::list(pool).await?.into_iter().find(|row| row.consumer == consumer.name) else {
+        return Ok(None);
+    };
+    let unknown = CatchUpStatus { partition: row.progress.partition, caught_up_at: None, behind_since: None };
+    Ok(Some(retention::horizon(pool, consumer.id, window, vec![unknown]).await?))
+}
+
 async fn count<DB: Store>(
     pool: &Pool<DB>,
     consumer: Consumer,
@@ -191,13 +212,7 @@ async fn count<DB: Store>(
         marked?;
         horizon?
     } else {
-        let rows = progress::list(pool).await?.into_iter().filter(|row| row.consumer == consumer.name);
-        let unknown = rows.map(|row| CatchUpStatus {
-            partition: row.progress.partition,
-            caught_up_at: None,
-            behind_since: None,
-        });
-        retention::horizon(pool, consumer.id, window, unknown.collect()).await?
+        retention::horizon(pool, consumer.id, window, Vec::new()).await?
     };
     let keys = if is_by_day(&consumer) {
         retention::count_days(pool, consumer.id, horizon.processed_at()).await?
@@ -220,9 +235,6 @@ async fn prune<DB: Store>(
     let done = async {
         if let Some(kafka) = kafka {
             mark(&mut lease, kafka, topics).await?;
-        } else {
-            // Only Kafka knows whether the topics have other partitions, which no worker has read.
-            lease.add_unread(lease.partitions().await?);
         }
         let finished = if by_day {
             let pass =

@@ -118,9 +118,8 @@ async fn the_cause_of_a_delayed_cutoff_is_named() {
     assert_eq!(keys(&database).await, 20);
 }
 
-/// Runs one sweep of a worker, to which Kafka answers with `ends`.
+/// Runs one sweep of a worker, to which Kafka answers with `ends`. The next one is due at once.
 async fn sweep(database: &TestDatabase, ends: fn(&TrackedPartition) -> EndOffsets) {
-    execute(database, "UPDATE handstamp.sweeps SET due = 0").await;
     let id = consumers::get(database.pool(), CONSUMER).await.expect("it is registered").id;
     let mut options = Options::new();
     options.retention = Some(WEEK);
@@ -133,7 +132,7 @@ async fn sweep(database: &TestDatabase, ends: fn(&TrackedPartition) -> EndOffset
     };
     let config = SweeperConfig {
         ends: Some(Arc::new(move |rows, _| tokio::spawn(async move { ends(&rows[0]) }))),
-        interval: None,
+        interval: Some(Duration::ZERO),
         archive: None,
         observer: Box::new(|_, _| {}),
         health: handstamp::Health::default(),
@@ -165,6 +164,8 @@ async fn an_unread_partition_keeps_its_keys_without_brokers() {
     let run = cli.run(["prune"]).await;
     assert!(run.done().contains("pass --brokers"), "{run:?}");
     assert_eq!(keys(&database).await, 20);
+    sweep(&database, caught_up).await;
+    assert_eq!(keys(&database).await, 10, "the command must not postpone the worker's sweep");
 }
 
 #[tokio::test]

@@ -206,7 +206,8 @@ impl<DB: Store> Sweeper<DB> {
             self.warn(consumer, &text, &text);
         }
         if let Some(error) = found.error {
-            // Any topic may have a partition that no worker has read. Its first partition stands for it.
+            // Any topic may have a partition that no worker has read. Partition 0 stands for a topic without progress.
+            lease.add_unread(lease.partitions().await?);
             lease.add_unread(scope.topics.iter().map(|topic| TrackedPartition {
                 topic: Arc::clone(topic),
                 partition: 0,
