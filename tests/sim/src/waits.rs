@@ -92,7 +92,12 @@ impl<L: Copy + Ord + Debug, M: Copy + Ord + Debug> Waits<L, M> {
     }
 
     /// Checks whom a batch passes with its first message.
-    fn check_passing(&mut self, (own, first): (L, M), sub_lane: Option<u16>) -> Checked {
+    fn check_passing<H: Ord>(
+        &mut self,
+        (own, first): (L, M),
+        sub_lane: Option<u16>,
+        handler: impl Fn(&L) -> H,
+    ) -> Checked {
         let Some(lane) = self.lanes.get_mut(&own).filter(|lane| !lane.tried.contains(&first)) else {
             return Ok(());
         };
@@ -108,7 +113,11 @@ impl<L: Copy + Ord + Debug, M: Copy + Ord + Debug> Waits<L, M> {
             format!("{first:?} of {own:?} passes {passed:?}")
         })?;
         let lanes = self.lanes.len();
-        for (id, lane) in &mut self.lanes {
+        // In serial mode, a lane waits for its handler's running batch, while other handlers use the free slots.
+        let mut occupied: BTreeSet<_> =
+            self.running.values().flatten().map(|(lane, _)| handler(lane)).collect();
+        occupied.remove(&handler(&own));
+        for (id, lane) in self.lanes.iter_mut().filter(|(id, _)| !occupied.contains(&handler(id))) {
             lane.passed += usize::from(lane.tried.is_empty() && !lane.ready.is_empty());
             ensure(lane.passed <= lanes * lane.turns, Invariant::BoundedWait, || {
                 format!("other lanes keep passing {id:?}")
@@ -194,7 +203,9 @@ impl LogWaits {
                         batch.records().map(|(part, record)| (lane(part), record.offset)).collect();
                     // A sub-lane also waits for its batch of a closed epoch.
                     if self.running.values().flatten().all(|(lane, _)| self.lanes.contains_key(lane)) {
-                        self.check_passing(records[0], Some(batch.parts[0].sub_lane))?;
+                        self.check_passing(records[0], Some(batch.parts[0].sub_lane), |(lane, _)| {
+                            (lane.tp.topic, lane.handler)
+                        })?;
                     }
                     for part in batch.parts.iter().filter(|part| !part.joined.is_empty()) {
                         if let Some(lane) = self.lanes.get_mut(&(part.lane, part.epoch)) {
@@ -244,7 +255,7 @@ impl QueueWaits {
                 QueueAction::Start(batch) => {
                     // A rescue goes first.
                     if batch.store.is_none() {
-                        self.check_passing(((), batch.tickets[0]), None)?;
+                        self.check_passing(((), batch.tickets[0]), None, |()| ())?;
                     }
                     self.started(batch.id, batch.tickets.iter().map(|ticket| ((), *ticket)).collect());
                 }
