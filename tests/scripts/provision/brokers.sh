@@ -78,6 +78,13 @@ redis_install() {
     micromamba create --quiet --yes --prefix "$1" --channel conda-forge "$(redis_program)=${version#valkey-}"
 }
 
+# Redis listens while it loads its data, but refuses commands.
+redis_loading() (
+    exec 3<>"/dev/tcp/127.0.0.1/$(port redis)"
+    printf 'DBSIZE\r\n' >&3
+    read -r -t 10 reply <&3 && [[ $reply == -LOADING* ]]
+)
+
 redis_serve() {
     "$1/bin/$(redis_program)" --bind 127.0.0.1 --port "$2" --appendonly yes --save '' --tls-port "$(($2 + 1))" \
         --tls-cert-file "$TLS_DIR/admin.pem" --tls-key-file "$TLS_DIR/admin.key" --tls-ca-cert-file "$TLS_DIR/ca.pem"
@@ -149,7 +156,11 @@ broker_alive() { runs "$(broker_pid "$1")" "serve $STATE/$1"; }
 
 broker_dead() { ! broker_alive "$1"; }
 
-broker_starting() { broker_alive "$1" && ! listening "$(port "$1")"; }
+broker_starting() {
+    broker_alive "$1" || return 1
+    listening "$(port "$1")" || return 0
+    [[ $1 == redis ]] && redis_loading
+}
 
 broker_ready() {
     wait_until_not 180 broker_starting "$1" || die_with "$STATE/$1/log" "$1 is not up after 180 s"
