@@ -18,7 +18,6 @@ const WORKER_DATABASE: &str = "CAMPAIGN_WORKER_DATABASE";
 const TEST: &str = "campaign::every_job_is_accounted_for_after_faults_and_a_cancellation";
 /// Later numbers are password resets.
 const MAILS: i32 = 5_000;
-const BAD_ADDRESS: i32 = 150;
 const STALLS: i64 = 5;
 /// Outlasts a killed worker's leases and the crash isolation that follows.
 const TIMEOUT: Duration = Duration::from_mins(2);
@@ -26,16 +25,20 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 const TABLES: &str = "
     CREATE TABLE provider AS SELECT false AS is_down, 0::int8 AS stalled_process, 0::int8 AS stalls, false AS of_resets;
     CREATE TABLE calls (mail int4, is_repeat bool, is_accepted bool, is_stalled bool, at timestamptz DEFAULT now());
+    CREATE TABLE rejection AS SELECT 150 AS from_mail;
     CREATE TABLE campaign (id int8, mail int4);
     CREATE TABLE reported (list text, id int8);
     CREATE TABLE sent (mail int4);
     CREATE TABLE invoices (number int4)";
+/// The rejected mail is not fixed, because one that misses its permit goes behind the backlog.
 const CALL: &str = "
     WITH stall AS (UPDATE provider SET stalls = stalls - 1
                    WHERE stalls > 0 AND stalled_process = $3 AND $1 NOT IN (SELECT mail FROM calls)
-                     AND of_resets <> ($1 IN (SELECT mail FROM campaign)) RETURNING 1)
+                     AND of_resets <> ($1 IN (SELECT mail FROM campaign)) RETURNING 1),
+         rejected AS (DELETE FROM rejection WHERE from_mail <= $1 RETURNING 1)
     INSERT INTO calls (mail, is_repeat, is_accepted, is_stalled)
-    SELECT $1, $2, NOT is_down, EXISTS (SELECT FROM stall) FROM provider RETURNING is_accepted, is_stalled";
+    SELECT $1, $2, NOT is_down, EXISTS (SELECT FROM stall) FROM provider
+    RETURNING is_accepted, is_stalled, EXISTS (SELECT FROM rejected)";
 
 #[idempotent(
     consumer = "mails", key = header("event_id"), effect = lease("20 seconds"), on_unknown = retry,
@@ -47,7 +50,7 @@ async fn send_mail(
     fx: &mut Effects,
 ) -> Result<(), BoxError> {
     let (is_repeat, process) = (fx.call().may_have_acted, i64::from(std::process::id()));
-    let (is_accepted, mut is_stalled): (bool, bool) =
+    let (is_accepted, mut is_stalled, is_rejected): (bool, bool, bool) =
         sqlx::query_as(CALL).bind(mail).bind(is_repeat).bind(process).fetch_one(&provider).await?;
     while is_stalled {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -57,7 +60,7 @@ async fn send_mail(
     if !is_accepted {
         return Err("the provider is down".into());
     }
-    if mail == BAD_ADDRESS {
+    if is_rejected {
         return Err(reject("no such address").into());
     }
     fx.execute("INSERT INTO sent VALUES ($1)", (mail,));
