@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generate src/api/COMMIT.rs: one item for each line of a release's public-api.txt.
+"""Generate src/api/: one item for each line of a release's public-api.txt.
 
 An item that a newer release also has, under the same features, is written only there.
 A line that the generator does not understand is an error.
@@ -49,7 +49,7 @@ EXEMPT = {
 # The features that an item needed in each release, by the names that it mentions.
 # The oldest release comes first.
 FEATURES = {
-    "ac3c584": {
+    "0.1.0": {
         "kafka": r"handstamp::(consumers|Health|Partition|Problem|Warning|Kafka|Publish"
         r"|Record|ConsumerList|Listed|Notice|Worker|testing::MockBroker)|::enqueue",
         "postgres": r"handstamp::Effect|sqlx::(Postgres|PgConnection)",
@@ -59,7 +59,7 @@ FEATURES = {
         "testing": r"handstamp::testing",
         "cli": r"handstamp::cli",
     },
-    "e0707f4": {
+    "0.1.1": {
         "kafka": r"handstamp::(consumers|Kafka|OAuthToken|Partitioner|Publisher"
         r"|ConsumerList|Listed|testing::MockBroker)"
         r"|>::(consume|copy_dead_letters|group)\b",
@@ -76,7 +76,7 @@ FEATURES = {
         "pubsub": r"handstamp::PubSub",
     },
 }
-FEATURES["66e19139"] = FEATURES["e0707f4"] | {
+FEATURES["0.1.2"] = FEATURES["0.1.1"] | {
     "sqs": r"handstamp::(Sqs|aws_)",
     "pubsub": r"handstamp::(PubSub|google_cloud_auth)",
     "nats": r"handstamp::Nats",
@@ -85,15 +85,15 @@ FEATURES["66e19139"] = FEATURES["e0707f4"] | {
     "sea-orm": r"handstamp::SeaOrmConnection",
 }
 
-FEATURES["2620d379"] = FEATURES["66e19139"] | {
-    "http": FEATURES["66e19139"]["http"] + r"|handstamp::[Ee]ndpoint|::sign_webhook",
+FEATURES["0.1.3"] = FEATURES["0.1.2"] | {
+    "http": FEATURES["0.1.2"]["http"] + r"|handstamp::[Ee]ndpoint|::sign_webhook",
     "redis": r"handstamp::Redis",
     "sns": r"handstamp::(Sns|aws_sdk_sns)",
     "sea-orm": r"handstamp::SeaOrmConnection|sea_orm::",
 }
 
-FEATURES["67942deb"] = FEATURES["2620d379"] | {
-    "http": FEATURES["2620d379"]["http"] + r"|handstamp::ScopeFromExtractor",
+FEATURES["0.1.4"] = FEATURES["0.1.3"] | {
+    "http": FEATURES["0.1.3"]["http"] + r"|handstamp::ScopeFromExtractor",
     "cron": r"handstamp::Schedule>::cron",
     "sqlx-macros": r"sqlx::Executor",
 }
@@ -412,9 +412,8 @@ def generate(release: str, listing: str, checked: set[str]) -> str:
 
 if __name__ == "__main__":
     written: set[str] = set()
-    for commit in reversed(FEATURES):
-        recorded = PACKAGE / "released" / commit / "public-api.txt"
-        source = generate(commit, recorded.read_text(encoding="utf-8"), written)
-        # A module's name cannot start with a digit.
-        module = re.sub(r"^(?=\d)", "r", commit)
+    for version in reversed(FEATURES):
+        recorded = PACKAGE / "released" / version / "public-api.txt"
+        source = generate(version, recorded.read_text(encoding="utf-8"), written)
+        module = "v" + version.replace(".", "_")
         (PACKAGE / f"src/api/{module}.rs").write_text(source, encoding="utf-8")

@@ -20,27 +20,27 @@ use harness::wait_until_consumed;
 
 #[tokio::test]
 async fn record_release() {
-    let commit = std::env::var("COMPAT_RELEASE").expect("COMPAT_RELEASE is not set: use record-release");
-    let release = Release::ALL.into_iter().find(|release| release.commit() == commit);
+    let version = std::env::var("COMPAT_RELEASE").expect("COMPAT_RELEASE is not set: use record-release");
+    let release = Release::ALL.into_iter().find(|release| release.version() == version);
     let release = release.expect("the release is missing from harness/release.rs");
     for dialect in [Dialect::Postgres, Dialect::Sqlite] {
         let database = Database::new(dialect).await;
         consume_events(release, &database).await;
-        if release >= Release::E0707f4 {
+        if release >= Release::V0_1_1 {
             consume_queues(release, &database).await;
         }
-        if release >= Release::R66e19139 {
+        if release >= Release::V0_1_2 {
             hold_messages(release, &database).await;
         }
-        if release >= Release::R2620d379 {
+        if release >= Release::V0_1_3 {
             read_in_groups(release, &database).await;
             answer_requests(release, &database).await;
             postpone_job(release, &database).await;
         }
-        if release >= Release::R67942deb {
+        if release >= Release::V0_1_4 {
             schedule_jobs(release, &database).await;
         }
-        if release >= Release::R66e19139 {
+        if release >= Release::V0_1_2 {
             run(Released(release).cli_on(&database, "consumers pause audits")).await;
             run(Released(release).service(&database, &["announce"])).await;
         }
@@ -49,7 +49,7 @@ async fn record_release() {
         apply_events(release, &database, dialect).await;
         if dialect == Dialect::Postgres {
             interrupt_calls(release, &database).await;
-            if release >= Release::R67942deb {
+            if release >= Release::V0_1_4 {
                 take_permit(release, &database).await;
             }
         }
@@ -239,7 +239,7 @@ async fn operate_on_dead_letters(release: Release, database: &Database) {
         run(Released(release).cli_on(database, &format!("{command} {}", database.dead_letter(event).await)))
             .await;
     }
-    if release >= Release::R2620d379 {
+    if release >= Release::V0_1_3 {
         let erase = format!("dlq erase {} --yes", database.dead_letter("dropped").await);
         for command in [&erase, "dlq expire orders --after 30d --yes"] {
             run(Released(release).cli_on(database, command)).await;
@@ -260,10 +260,10 @@ async fn apply_events(release: Release, database: &Database, dialect: Dialect) {
         );
     }
     assert_eq!(Released(release).apply(database, "orders", &undecodable()).await, "parked");
-    if release >= Release::E0707f4 {
+    if release >= Release::V0_1_1 {
         assert_eq!(Released(release).apply(database, "orders", &keyless()).await, "parked");
     }
-    if release >= Release::R2620d379 {
+    if release >= Release::V0_1_3 {
         assert_eq!(Released(release).apply(database, "plans", &plan("first")).await, "applied");
         run(Released(release).service(database, &["remind", "later"])).await;
     }
@@ -277,7 +277,7 @@ async fn interrupt_calls(release: Release, database: &Database) {
             "interrupted"
         );
     }
-    if release >= Release::E0707f4 {
+    if release >= Release::V0_1_1 {
         // Only a second unanswered call records the time of the first. End the lease instead of waiting for it.
         let lease = "idempotency_key = 'charges:unanswered'";
         database.execute(&format!("UPDATE handstamp.leases SET locked_until = now() WHERE {lease}")).await;

@@ -50,20 +50,16 @@ struct Deployment {
 }
 
 mod every_event_is_applied_exactly_once {
-    release_tests!(since Ac3c584: super::every_event_is_applied_exactly_once);
+    release_tests!(since V0_1_0: super::every_event_is_applied_exactly_once);
 }
 
 async fn every_event_is_applied_exactly_once(release: Release) {
     let deployment = Deployment {
         database: Database::new(Dialect::Postgres).await,
         topic: TestTopic::create(PARTITIONS).await,
-        broker: (release >= Release::E0707f4).then(Broker::new),
-        held_topic: if release >= Release::R66e19139 {
-            Some(TestTopic::create(PARTITIONS).await)
-        } else {
-            None
-        },
-        has_job_worker: release >= Release::R2620d379,
+        broker: (release >= Release::V0_1_1).then(Broker::new),
+        held_topic: if release >= Release::V0_1_2 { Some(TestTopic::create(PARTITIONS).await) } else { None },
+        has_job_worker: release >= Release::V0_1_3,
         requests: Cell::new(0),
     };
     let Deployment { database, topic, broker, held_topic, has_job_worker, requests } = &deployment;
@@ -106,7 +102,7 @@ async fn every_event_is_applied_exactly_once(release: Release) {
     let applied: BTreeSet<_> = old.iter().chain(&new).cloned().collect();
     let (old, new) = (old.len(), new.len());
     let (lost, twice) = (expected.difference(&applied).count(), old + new - applied.len());
-    let (commit, total) = (release.commit(), events.len());
+    let (commit, total) = (release.version(), events.len());
     println!(
         "{total} events: {old} applied by {commit}, {new} by this version, {lost} lost, {twice} applied twice"
     );

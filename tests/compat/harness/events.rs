@@ -169,7 +169,7 @@ pub fn key_samples(release: Release, dialect: Dialect) -> Vec<(&'static str, Val
     if dialect == Dialect::Postgres {
         samples.push(("key-daily", header("event_id", UUID)));
     }
-    if release >= Release::E0707f4 {
+    if release >= Release::V0_1_1 {
         let http_cloud_event = json!({
             "headers": { "ce-specversion": "1.0", "ce-type": "paid", "ce-source": "/sh%C3%B6p", "ce-id": "3" },
             "payload": DOCUMENT,
@@ -184,7 +184,7 @@ pub fn key_samples(release: Release, dialect: Dialect) -> Vec<(&'static str, Val
             encoding_samples(release, dialect).into_iter().map(|sample| (sample.consumer, sample.original)),
         );
     }
-    if release >= Release::R66e19139 {
+    if release >= Release::V0_1_2 {
         let amqp_cloud_event = json!({
             "headers": { "cloudEvents_specversion": "1.0", "cloudEvents_source": "/shop", "cloudEvents_id": "5" },
             "payload": DOCUMENT,
@@ -256,7 +256,7 @@ pub fn encoding_samples(release: Release, dialect: Dialect) -> Vec<EncodingSampl
     if dialect == Dialect::Postgres {
         samples.push(sample("key-daily", "0194bbbb-0000-7000-8000-000000000001", SPELLINGS));
     }
-    if release >= Release::R66e19139 {
+    if release >= Release::V0_1_2 {
         let mut compressed = sample("key-header", "compressed", ["", r#"{"a":1}"#, r#"{"a":2}"#]);
         compressed.original["headers"]["content-encoding"] = "gzip".into();
         compressed.original["payload"] = json!(b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xab\x56\x4a\x54\xb2\x32\xac\x05\x00\xaf\xac\x1b\x56\x07\x00\x00\x00");

@@ -2,42 +2,42 @@
 
 use std::path::{Path, PathBuf};
 
-/// A release, named after its commit, with an `R` before a leading digit. Later releases compare greater.
+/// A release, whose commit is in `commits.txt`. Later releases compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Release {
     /// Schema 14.
-    Ac3c584,
+    V0_1_0,
     /// Schema 22. Adds queues, sinks, formats and canonical fingerprints.
-    E0707f4,
+    V0_1_1,
     /// Schema 28. Adds scheduled retries, rescued messages, pauses, readers and the application's outbox.
-    R66e19139,
+    V0_1_2,
     /// Schema 34. Adds timers, typed jobs, requests, a bookmark per group, erasure and the outbox's route.
-    R2620d379,
+    V0_1_3,
     /// Schema 44. Adds job keys, schedules, rate limits and the callers of replies.
-    R67942deb,
+    V0_1_4,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
 #[allow(unused_macros, reason = "the recorder takes its release from the environment")]
 macro_rules! release_tests {
-    (since Ac3c584: $($call:tt)*) => {
-        release_tests!(ac3c584 = Ac3c584: $($call)*);
-        release_tests!(since E0707f4: $($call)*);
+    (since V0_1_0: $($call:tt)*) => {
+        release_tests!(v0_1_0 = V0_1_0: $($call)*);
+        release_tests!(since V0_1_1: $($call)*);
     };
-    (since E0707f4: $($call:tt)*) => {
-        release_tests!(e0707f4 = E0707f4: $($call)*);
-        release_tests!(since R66e19139: $($call)*);
+    (since V0_1_1: $($call:tt)*) => {
+        release_tests!(v0_1_1 = V0_1_1: $($call)*);
+        release_tests!(since V0_1_2: $($call)*);
     };
-    (since R66e19139: $($call:tt)*) => {
-        release_tests!(r66e19139 = R66e19139: $($call)*);
-        release_tests!(since R2620d379: $($call)*);
+    (since V0_1_2: $($call:tt)*) => {
+        release_tests!(v0_1_2 = V0_1_2: $($call)*);
+        release_tests!(since V0_1_3: $($call)*);
     };
-    (since R2620d379: $($call:tt)*) => {
-        release_tests!(r2620d379 = R2620d379: $($call)*);
-        release_tests!(since R67942deb: $($call)*);
+    (since V0_1_3: $($call:tt)*) => {
+        release_tests!(v0_1_3 = V0_1_3: $($call)*);
+        release_tests!(since V0_1_4: $($call)*);
     };
-    (since R67942deb: $($call:tt)*) => {
-        release_tests!(r67942deb = R67942deb: $($call)*);
+    (since V0_1_4: $($call:tt)*) => {
+        release_tests!(v0_1_4 = V0_1_4: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -48,11 +48,10 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 5] =
-        [Self::Ac3c584, Self::E0707f4, Self::R66e19139, Self::R2620d379, Self::R67942deb];
+    pub const ALL: [Self; 5] = [Self::V0_1_0, Self::V0_1_1, Self::V0_1_2, Self::V0_1_3, Self::V0_1_4];
 
-    pub fn commit(self) -> String {
-        self.module().trim_start_matches('r').to_owned()
+    pub fn version(self) -> String {
+        self.module().trim_start_matches('v').replace('_', ".")
     }
 
     /// Returns the name of its module in `src/api`.
@@ -62,11 +61,11 @@ impl Release {
 
     /// Returns the path of a file recorded from this release.
     pub fn file(self, name: &str) -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(self.commit()).join(name)
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(self.version()).join(name)
     }
 
     /// Returns the source tree that `build-release` extracts and builds.
     pub fn tree(self) -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/compat").join(self.commit())
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/compat").join(self.version())
     }
 }

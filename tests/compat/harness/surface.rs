@@ -92,7 +92,7 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
     invoke("dlq replay", &format!("{blocked} --dry-run")).await;
     invoke("dlq drop", &format!("{binary} --yes")).await;
     invoke("prune", "orders --older-than 40d --no-archive").await;
-    if release >= Release::E0707f4 {
+    if release >= Release::V0_1_1 {
         let declined = database.dead_letter("declined").await;
         let event = &database.column("min(id)", "handstamp.sink_outbox").await[0];
         invoke("dlq show", &declined).await;
@@ -107,7 +107,7 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
         invoke("progress drop", "payments --topic folder:payments --yes").await;
         invoke("set-version", "ledger 9 --as text --to 41 --reason test --yes").await;
     }
-    if release >= Release::R66e19139 {
+    if release >= Release::V0_1_2 {
         invoke("dlq show", &database.dead_letter("balances-1").await).await;
         invoke("dlq replay", "shipments --no-wait").await;
         invoke("dlq cancel", "shipments").await;
@@ -115,7 +115,7 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
         invoke("consumers pause", "balances").await;
         invoke("consumers resume", "balances").await;
     }
-    if release >= Release::R2620d379 {
+    if release >= Release::V0_1_3 {
         let job = &database.column("max(d.id)", JOBS).await[0];
         invoke("jobs list", "reminders --limit 10").await;
         invoke("jobs show", job).await;
@@ -127,7 +127,7 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
         invoke("erase-results", "bookings --older-than 1s --yes").await;
         invoke("outbox reroute", &database.column("route", ROUTES).await[0]).await;
     }
-    if release >= Release::R67942deb {
+    if release >= Release::V0_1_4 {
         let timer = &database.column("min(id)", "handstamp.timers WHERE destination = 'alerts'").await[0];
         let repeating = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
         invoke("jobs show", &database.column("min(d.id)", KEYED_JOBS).await[0]).await;
@@ -188,7 +188,7 @@ pub async fn routes(release: Release, build: Build) -> Surface {
             Ok(())
         })
         .await;
-        let serving = (release >= Release::R66e19139).then_some("/servingz");
+        let serving = (release >= Release::V0_1_2).then_some("/servingz");
         for path in ["/livez", "/readyz"].into_iter().chain(serving) {
             let response = worker.get(path).await;
             surface.insert(format!("{name} GET {path} {}", response.status));
@@ -238,10 +238,10 @@ async fn console_routes(release: Release, build: Build) -> Surface {
     let cookie = login.head.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
     let cookie = format!("Cookie: {}", cookie.expect("POST /token sets a cookie"));
     let mut routes = vec!["GET /", "GET /letters", "GET /letters/ID"];
-    if release >= Release::E0707f4 {
+    if release >= Release::V0_1_1 {
         routes.extend(["GET /outbox", "GET /keys?key=done&consumer=orders&as=text", "POST /letters/replay"]);
     }
-    if release >= Release::R66e19139 {
+    if release >= Release::V0_1_2 {
         routes.extend(["POST /consumers/pause", "POST /consumers/resume"]);
     }
     let mut surface = Surface::from([format!("console POST /token {}", login.status)]);
@@ -254,7 +254,7 @@ async fn console_routes(release: Release, build: Build) -> Surface {
         let response = console.request(&route.replace("ID", &id), &[FORM, &cookie], &form).await;
         surface.insert(format!("console {route} {}", response.status));
     }
-    if release >= Release::R2620d379 {
+    if release >= Release::V0_1_3 {
         let job = &database.column("max(d.id)", JOBS).await[0];
         let timer = format!("id={}", database.column("min(id)", "handstamp.timers").await[0]);
         for (route, id, form) in [
@@ -269,7 +269,7 @@ async fn console_routes(release: Release, build: Build) -> Surface {
             surface.insert(format!("console {route} {}", response.status));
         }
     }
-    if release >= Release::R67942deb {
+    if release >= Release::V0_1_4 {
         let id = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
         let form = format!("id={id}&run=0194aaaa-0000-7000-8000-000000000001");
         for (route, form) in [("GET /timers/ID", ""), ("POST /timers/run", &*form)] {
@@ -293,19 +293,19 @@ async fn busy_workers(release: Release, build: Build) -> Workers {
     let broker = Broker::new();
     topic.produce(Event::new("orders", "new").record()).await;
     let mut servers = vec![("worker", build.worker(&database, &topic).await)];
-    if release >= Release::E0707f4 {
+    if release >= Release::V0_1_1 {
         broker.publish("payments", &Event::new("payments", "new").queued("a"));
         servers.push(("queue-worker", build.queue_worker(&database, &broker).await));
     }
     let mut topics = vec![topic];
-    if release >= Release::R66e19139 {
+    if release >= Release::V0_1_2 {
         let topic = TestTopic::create(1).await;
         topic.produce(Event::new("balances", "new").record()).await;
         servers.push(("held-worker", build.held_worker(&database, &topic, &broker).await));
         topics.push(topic);
     }
     let mut responses = Surface::new();
-    if release >= Release::R2620d379 {
+    if release >= Release::V0_1_3 {
         broker.publish("readings", &Event::new("readings", "new").queued("a"));
         let worker = build.job_worker(&database, &broker, "east").await;
         database.wait_for_count("applied WHERE idempotency_key = 'reminders:new'", 1).await;

@@ -19,25 +19,25 @@
 //! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
 //! `COMPAT_OUTAGE` set, events marked `fragile` fail.
 
-#[cfg(feature = "since-e0707f4")]
+#[cfg(feature = "since-0-1-1")]
 mod broker;
-#[cfg(feature = "since-2620d379")]
+#[cfg(feature = "since-0-1-3")]
 mod durable;
 mod event;
 mod handlers;
-#[cfg(feature = "since-66e19139")]
+#[cfg(feature = "since-0-1-2")]
 mod held;
-#[cfg(feature = "since-2620d379")]
+#[cfg(feature = "since-0-1-3")]
 mod jobs;
 mod postgres;
-#[cfg(feature = "since-e0707f4")]
+#[cfg(feature = "since-0-1-1")]
 mod queues;
-#[cfg(feature = "since-2620d379")]
+#[cfg(feature = "since-0-1-3")]
 mod requests;
-#[cfg(feature = "since-67942deb")]
+#[cfg(feature = "since-0-1-4")]
 mod schedules;
 mod sqlite;
-#[cfg(feature = "since-66e19139")]
+#[cfg(feature = "since-0-1-2")]
 mod stream;
 
 use std::env;

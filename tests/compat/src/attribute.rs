@@ -100,7 +100,7 @@ handlers! { (_: &mut Inbox<Db>):
     [key = message_key, crate = reexport::renamed]
 }
 
-// Since e0707f4.
+// Since 0.1.1.
 handlers! { (_: Json<u8>, _: &mut Inbox<Db>):
     [key = message_id]
     [key = uuid(message_id)]
@@ -115,7 +115,7 @@ handlers! { (_: Json<u8>, _: &mut Inbox<Db>):
     [key = message_key, isolation = serializable]
 }
 
-// Since 66e19139.
+// Since 0.1.2.
 handlers! { (_: MessageKey<u8>, _: Json<u8>, _: &mut sqlx::Transaction<'_, Db>):
     [key = debezium]
     [key = debezium, format = connect, retention = "14d"]
@@ -130,7 +130,7 @@ handlers! { (_: MessageKey<u8>, _: Json<u8>, _: &mut sqlx::Transaction<'_, Db>):
     [key = message_key, around = hook]
 }
 
-// Since 2620d379.
+// Since 0.1.3.
 handlers! { (_: &mut Inbox<Db>):
     [key = message_key, around = hook_with_state(State<String>)]
     [key = message_key, forward = ["tenant", "region"]]
@@ -179,7 +179,7 @@ fn typed_jobs() -> [Job; 3] {
     [Job::new::<single>(&1_u8), Job::new::<bulk>(&1_u8), Job::new::<without_payload>(&())]
 }
 
-// Since 67942deb.
+// Since 0.1.4.
 handlers! { (_: &mut Inbox<Db>): [key = header("event_id"), schedule = every("1 second")] }
 handlers! { (_: Period, _: &mut Inbox<Db>): [key = header("event_id"), schedule = every("5 minutes")] }
 
@@ -189,7 +189,7 @@ handlers! { (_: Period, _: &mut Inbox<Db>):
     [key = header("event_id"), schedule = cron("*/15 0,12 1-7 * *", "UTC")]
 }
 
-/// Since 67942deb, a request's handler can return axum's responses, with each kind of error.
+/// Since 0.1.4, a request's handler can return axum's responses, with each kind of error.
 #[cfg(feature = "http")]
 mod responses {
     use std::fmt;
@@ -333,7 +333,7 @@ mod postgres {
         [key = message_key, effect = lease("60 seconds"), check = has_acted]
     }
 
-    // Since 67942deb.
+    // Since 0.1.4.
     handlers! { (_: &mut Effects):
         [key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, rate_limit = "5 per second", workers = 20]
         [key = message_key, effect = lease("60 seconds"), on_unknown = park, rate_limit = "100 per 15 minutes", mode = stored]

@@ -75,7 +75,7 @@ fn sent(sent: Sent) -> Option<String> {
     }
 }
 
-// Since 66e19139.
+// Since 0.1.2.
 fn resumed_demand(demand: Demand) -> (usize, [Option<String>; 2]) {
     (demand.prefetch, [demand.group, demand.bookmark])
 }
@@ -93,7 +93,7 @@ fn backlog() -> (Option<u64>, bool, Option<String>) {
     (messages, is_approximate, bookmark)
 }
 
-// Since 2620d379.
+// Since 0.1.3.
 fn group_terms(terms: Terms) -> ([bool; 2], Vec<String>) {
     ([terms.closes_for_free, terms.bookmark_per_group], terms.replaced_groups)
 }
@@ -102,7 +102,7 @@ fn is_reread(delivery: &Delivery<u8>) -> bool {
     delivery.reread
 }
 
-// Since 67942deb.
+// Since 0.1.4.
 fn pruned_before(demand: &Demand) -> Option<SystemTime> {
     demand.pruned_before
 }
@@ -138,7 +138,7 @@ mod conformance {
         }
     }
 
-    // Since 2620d379.
+    // Since 0.1.3.
     #[async_trait]
     impl CanPurge for Custom {
         async fn purge(&self) {}

@@ -12,7 +12,7 @@ use crate::harness::events::{
 use crate::harness::release::Release;
 use crate::harness::wait_until_consumed;
 
-on_both_databases! { since Ac3c584:
+on_both_databases! { since V0_1_0:
     old_events_are_duplicates,
     added_whitespace_collides_only_with_raw_fingerprints,
     idempotency_keys_are_unchanged,
@@ -24,16 +24,16 @@ on_both_databases! { since Ac3c584:
     pending_work_completes,
 }
 
-on_both_databases! { since E0707f4:
+on_both_databases! { since V0_1_1:
     canonical_fingerprints_tell_resends_from_collisions,
     keyless_messages_are_not_parked_again,
 }
 
-on_both_databases! { since R66e19139:
+on_both_databases! { since V0_1_2:
     entities_keep_the_form_of_their_version,
 }
 
-per_release! { since Ac3c584:
+per_release! { since V0_1_0:
     unanswered_call_is_repeated_with_on_unknown_retry,
     unanswered_call_is_parked_with_on_unknown_park,
     confirmed_call_is_not_repeated,
@@ -72,7 +72,7 @@ async fn added_whitespace_collides_only_with_raw_fingerprints(release: Release, 
     {
         // Trailing whitespace changes the raw fingerprint, but neither the canonical one nor the key.
         message["payload"] = format!("{} ", message["payload"].as_str().expect("a text payload")).into();
-        let collides = release < Release::E0707f4 && !WITHOUT_FINGERPRINT.contains(&consumer);
+        let collides = release < Release::V0_1_1 && !WITHOUT_FINGERPRINT.contains(&consumer);
         let expected = if collides { "parked" } else { "duplicate" };
         assert_eq!(Current.apply(&database, consumer, &message).await, expected, "{consumer}: {message}");
         collisions += usize::from(collides);

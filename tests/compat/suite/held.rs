@@ -12,7 +12,7 @@ use crate::harness::database::{Database, Dialect};
 use crate::harness::events::Event;
 use crate::harness::release::Release;
 
-on_both_databases! { since R66e19139:
+on_both_databases! { since V0_1_2:
     only_ended_retries_need_an_operator,
     scheduled_retries_run_without_an_operator,
     new_messages_wait_for_blocked_and_rescued_ones,

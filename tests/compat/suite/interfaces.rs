@@ -8,7 +8,7 @@ use crate::harness::build::Build::Current;
 use crate::harness::release::Release;
 use crate::harness::surface::{self, Surface};
 
-per_release! { since Ac3c584:
+per_release! { since V0_1_0:
     released_commands_and_flags_exist,
     released_json_keys_exist,
     released_routes_exist,
@@ -26,7 +26,7 @@ fn assert_contains(current: &Surface, release: Release, name: &str) {
     assert!(
         missing.is_empty(),
         "entries of released/{}/{name} no longer exist: {missing:#?}",
-        release.commit()
+        release.version()
     );
 }
 

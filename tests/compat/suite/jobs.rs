@@ -13,7 +13,7 @@ use crate::harness::events::{Event, plan};
 use crate::harness::release::Release;
 use crate::harness::requests::{Request, request_samples};
 
-on_both_databases! { since R2620d379:
+on_both_databases! { since V0_1_3:
     jobs_run_once_and_timers_wait,
     timers_fire_once,
     named_timers_can_be_cancelled,
@@ -27,7 +27,7 @@ on_both_databases! { since R2620d379:
     outbox_keeps_its_route,
 }
 
-on_both_databases! { since R67942deb:
+on_both_databases! { since V0_1_4:
     replies_can_be_erased_by_caller,
 }
 

@@ -8,7 +8,7 @@ use crate::harness::database::{Database, Dialect};
 use crate::harness::events::{Event, garbled};
 use crate::harness::release::Release;
 
-on_both_databases! { since E0707f4:
+on_both_databases! { since V0_1_1:
     dead_letters_keep_their_origin,
     refused_event_still_blocks_its_key,
     queue_still_limits_pruning,

@@ -6,12 +6,12 @@ use crate::harness::database::{Database, Dialect};
 use crate::harness::events::Event;
 use crate::harness::release::Release;
 
-on_both_databases! { since R67942deb:
+on_both_databases! { since V0_1_4:
     keyed_jobs_run_in_order_before_new_ones,
     schedules_fire_once_and_keep_their_phase,
 }
 
-per_release! { since R67942deb:
+per_release! { since V0_1_4:
     taken_permit_delays_the_next_call,
 }
 

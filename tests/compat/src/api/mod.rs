@@ -1,7 +1,7 @@
 //! One generated module per release.
 
-mod ac3c584;
-mod e0707f4;
-mod r2620d379;
-mod r66e19139;
-mod r67942deb;
+mod v0_1_0;
+mod v0_1_1;
+mod v0_1_2;
+mod v0_1_3;
+mod v0_1_4;
