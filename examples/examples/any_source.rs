@@ -1,6 +1,6 @@
 //! The same guarantee without Kafka: a webhook is called twice and applied once.
 //!
-//! Needs nothing installed: `cargo run --example any_source`
+//! Needs nothing installed: `cargo run -p examples --example any_source`
 
 use handstamp::{Json, Message, idempotent};
 use serde::Deserialize;

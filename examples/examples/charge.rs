@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! eval "$(tests/services env)"      # after `tests/services up`: leases need PostgreSQL
-//! cargo run --example charge
+//! cargo run -p examples --example charge
 //! ```
 
 use std::collections::BTreeSet;

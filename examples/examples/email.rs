@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! eval "$(tests/services env)"      # after `tests/services up`: leases need PostgreSQL
-//! cargo run --example email
+//! cargo run -p examples --example email
 //! ```
 
 use std::io;

@@ -1,6 +1,6 @@
 //! A job and a schedule on PostgreSQL alone, as in `docs/guide/first-job.md`.
 //!
-//! Set `DATABASE_URL`, then: `cargo run --example jobs`
+//! Set `DATABASE_URL`, then: `cargo run -p examples --example jobs`
 
 use handstamp::{BoxError, Job, Json, Outbox, Worker, idempotent};
 use sqlx::{PgConnection, PgPool};

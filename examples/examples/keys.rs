@@ -1,4 +1,4 @@
-//! Each handler's key defines which messages are duplicates: `cargo run --example keys`
+//! Each handler's key defines which messages are duplicates: `cargo run -p examples --example keys`
 
 use handstamp::{Message, idempotent};
 use sqlx::SqliteConnection;

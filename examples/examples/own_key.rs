@@ -1,6 +1,6 @@
 //! A custom key function, tombstones and rejected messages.
 //!
-//! Needs nothing installed: `cargo run --example own_key`
+//! Needs nothing installed: `cargo run -p examples --example own_key`
 
 use handstamp::{BoxError, Json, Key, KeyError, Message, idempotent, reject};
 use serde::Deserialize;

@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! eval "$(tests/services env)"      # after `tests/services up`
-//! cargo run --example pipeline
+//! cargo run -p examples --example pipeline
 //! ```
 
 use anyhow::Context;

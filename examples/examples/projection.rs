@@ -1,6 +1,6 @@
 //! Events that carry a whole state arrive in any order, and an older one does not overwrite a newer.
 //!
-//! Needs nothing installed: `cargo run --example projection`
+//! Needs nothing installed: `cargo run -p examples --example projection`
 
 use handstamp::{Json, Message, idempotent};
 use serde::Deserialize;

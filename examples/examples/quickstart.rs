@@ -2,7 +2,7 @@
 //! `CREATE TABLE accounts (id bigint PRIMARY KEY, balance bigint NOT NULL)`.
 //!
 //! ```sh
-//! KAFKA_BROKERS=localhost:9092 DATABASE_URL=postgres://… cargo run --example quickstart
+//! KAFKA_BROKERS=localhost:9092 DATABASE_URL=postgres://… cargo run -p examples --example quickstart
 //! ```
 
 use anyhow::Context;

@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! eval "$(tests/services env)"      # after `tests/services up`
-//! cargo run --example report
+//! cargo run -p examples --example report
 //! ```
 
 use std::time::Duration;

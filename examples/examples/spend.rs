@@ -1,6 +1,6 @@
 //! Records the cost of each language model call once, although both the caller and the gateway report it.
 //!
-//! Needs nothing installed: `cargo run --example spend`
+//! Needs nothing installed: `cargo run -p examples --example spend`
 
 use handstamp::{Json, Message, idempotent};
 use serde::Deserialize;

@@ -1,6 +1,6 @@
 //! Three handlers that pass every ordinary test and lose or double money in production, and the test kit that finds out.
 //!
-//! Needs nothing installed: `cargo run --example torture`
+//! Needs nothing installed: `cargo run -p examples --example torture`
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};

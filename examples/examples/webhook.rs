@@ -1,6 +1,6 @@
 //! Stripe retries an event until it gets a 200, and can send duplicates. The invoice is paid once.
 //!
-//! Needs nothing installed: `cargo run --example webhook`
+//! Needs nothing installed: `cargo run -p examples --example webhook`
 
 use axum::body::Body;
 use axum::http::Request;

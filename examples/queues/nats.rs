@@ -1,7 +1,7 @@
 //! Applies each deposit from a NATS JetStream stream once. A message has an `event_id` and an amount as its payload.
 //!
 //! ```sh
-//! DATABASE_URL=postgres://… NATS_URL=nats://… QUEUE=deposits cargo run --example nats --features nats
+//! DATABASE_URL=postgres://… NATS_URL=nats://… QUEUE=deposits cargo run -p examples --example nats --features nats
 //! ```
 
 use anyhow::Context;

@@ -1,7 +1,7 @@
 //! Applies each deposit from a Pub/Sub subscription once. A message has an `event_id` and an amount as its payload.
 //!
 //! ```sh
-//! DATABASE_URL=postgres://… QUEUE=projects/…/subscriptions/… cargo run --example pubsub --features pubsub
+//! DATABASE_URL=postgres://… QUEUE=projects/…/subscriptions/… cargo run -p examples --example pubsub --features pubsub
 //! ```
 
 use anyhow::Context;

@@ -1,7 +1,7 @@
 //! Applies each deposit from a RabbitMQ queue once. A message has an `event_id` and an amount as its payload.
 //!
 //! ```sh
-//! DATABASE_URL=postgres://… RABBITMQ_URL=amqp://… QUEUE=deposits cargo run --example rabbitmq --features rabbitmq
+//! DATABASE_URL=postgres://… RABBITMQ_URL=amqp://… QUEUE=deposits cargo run -p examples --example rabbitmq --features rabbitmq
 //! ```
 
 use anyhow::Context;

@@ -1,7 +1,7 @@
 //! Applies each deposit from a Redis stream once. A message has an `event_id` and an amount as its payload.
 //!
 //! ```sh
-//! DATABASE_URL=postgres://… REDIS_URL=redis://… QUEUE=deposits cargo run --example redis --features redis
+//! DATABASE_URL=postgres://… REDIS_URL=redis://… QUEUE=deposits cargo run -p examples --example redis --features redis
 //! ```
 
 use anyhow::Context;

@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! DATABASE_URL=postgres://… SERVICE_BUS_CONNECTION_STRING='Endpoint=sb://…' QUEUE=deposits \
-//!     cargo run --example service-bus --features service-bus
+//!     cargo run -p examples --example service-bus --features service-bus
 //! ```
 
 use anyhow::Context;

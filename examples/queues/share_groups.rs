@@ -1,7 +1,7 @@
 //! Applies each deposit from a Kafka share group once. A record has an `event_id` header and an amount as its value.
 //!
 //! ```sh
-//! DATABASE_URL=postgres://… KAFKA_BROKERS=… QUEUE=deposits cargo run --example share-groups --features share-groups
+//! DATABASE_URL=postgres://… KAFKA_BROKERS=… QUEUE=deposits cargo run -p examples --example share-groups --features share-groups
 //! ```
 
 use anyhow::Context;

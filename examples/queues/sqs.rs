@@ -1,7 +1,7 @@
 //! Applies each deposit from an SQS queue once. A message has an `event_id` and an amount as its payload.
 //!
 //! ```sh
-//! DATABASE_URL=postgres://… QUEUE=https://sqs.…/deposits.fifo cargo run --example sqs --features sqs
+//! DATABASE_URL=postgres://… QUEUE=https://sqs.…/deposits.fifo cargo run -p examples --example sqs --features sqs
 //! ```
 
 use anyhow::Context;

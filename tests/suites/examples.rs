@@ -34,7 +34,7 @@ fn start(example: &str, kafka: &PrivateKafka, database: &TestDatabase) -> ChildP
     let mut head = text.lines().take_while(|line| line.starts_with("//!"));
     let reported = head.find_map(|line| line.split_once("cargo "));
     let (_, arguments) = reported.unwrap_or_else(|| panic!("{example} does not say how it is run"));
-    assert_eq!(arguments.trim_end_matches('`'), format!("run --example {example}"));
+    assert_eq!(arguments.trim_end_matches('`'), format!("run -p examples --example {example}"));
     let mut command = Command::new(binary(&format!("examples/{example}")));
     command.env("DATABASE_URL", database.url()).env("KAFKA_BROKERS", kafka.brokers());
     ChildProcess::spawn(command)

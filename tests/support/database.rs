@@ -129,6 +129,7 @@ async fn execute(server: &PgConnectOptions, statement: String) -> sqlx::Result<(
 }
 
 #[cfg(test)]
+#[cfg(feature = "full")]
 mod tests {
     use super::*;
 

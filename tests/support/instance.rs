@@ -241,6 +241,7 @@ fn root() -> PathBuf {
 }
 
 #[cfg(test)]
+#[cfg(feature = "full")]
 mod tests {
     use std::time::Duration;
 

@@ -230,6 +230,7 @@ pub fn binary(name: &str) -> PathBuf {
 }
 
 #[cfg(test)]
+#[cfg(feature = "full")]
 mod tests {
     use super::*;
 

@@ -29,6 +29,7 @@ fn given(value: Option<String>) -> String {
 }
 
 #[cfg(test)]
+#[cfg(feature = "full")]
 mod tests {
     use super::*;
 

@@ -372,11 +372,13 @@ fn read(consumer: &BaseConsumer, list: &TopicPartitionList, end: i64) -> Vec<Rec
 /// Returns an empty configuration for a process's first client. If librdkafka initialises OpenSSL, an exit handler
 /// frees it while client threads still run.
 pub(crate) fn client_config() -> ClientConfig {
+    #[cfg(feature = "full")]
     openssl_sys::init();
     ClientConfig::new()
 }
 
 #[cfg(test)]
+#[cfg(feature = "full")]
 mod tests {
     use super::*;
 

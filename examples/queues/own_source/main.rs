@@ -1,8 +1,8 @@
 //! Implements `Source` for a queue in a SQLite table, and applies a message that was sent twice once.
 //!
 //! ```sh
-//! cargo run --example own_source
-//! cargo test --example own_source    # the conformance suite
+//! cargo run -p examples --example own_source
+//! cargo test -p examples --example own_source    # the conformance suite
 //! ```
 
 #[cfg(test)]

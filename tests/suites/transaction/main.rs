@@ -2,8 +2,10 @@
 
 #![allow(clippy::duplicate_mod, reason = "`both` is compiled once for each database")]
 #![allow(clippy::unwrap_used, reason = "a test that panics has failed")]
+#![cfg_attr(not(feature = "full"), expect(dead_code, reason = "only the PostgreSQL tests use some fixtures"))]
 
 mod database;
 mod messages;
+#[cfg(feature = "full")]
 mod postgres;
 mod sqlite;
