@@ -96,6 +96,7 @@ macro_rules! page {
         #[doc = "[external-calls#publish-to-another-broker]: crate::docs::external_calls#publish-to-another-broker"]
         #[doc = "[failures#circuit-breaker]: crate::docs::failures#circuit-breaker"]
         #[doc = "[failures#overtaking]: crate::docs::failures#overtaking"]
+        #[doc = "[failures#postpone-a-message]: crate::docs::failures#postpone-a-message"]
         #[doc = "[failures]: crate::docs::failures"]
         #[doc = "[failures#dead-letters]: crate::docs::failures#dead-letters"]
         #[doc = "[failures#park-limit]: crate::docs::failures#park-limit"]
