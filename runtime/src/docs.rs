@@ -173,6 +173,7 @@ macro_rules! page {
         #[doc = "[table_source]: crate::docs::table_source"]
         #[doc = "[tenants]: crate::docs::tenants"]
         #[doc = "[testing]: crate::docs::testing"]
+        #[doc = "[schedules#change-or-remove-a-schedule]: crate::docs::schedules#change-or-remove-a-schedule"]
         #[doc = "[schedules]: crate::docs::schedules"]
         #[doc = "[timers]: crate::docs::timers"]
         #[doc = "[upgrading]: crate::docs::upgrading"]
