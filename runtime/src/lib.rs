@@ -177,6 +177,8 @@ pub use handstamp_inbox::failure::{
     reject, retry_after,
 };
 #[doc(inline)]
+pub use handstamp_inbox::jobs::ResubmissionRefused;
+#[doc(inline)]
 pub use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
 #[doc(inline)]
 pub use handstamp_inbox::timers::TimerName;

@@ -8,6 +8,7 @@ use serde::Serialize;
 use handstamp_core::record::Record;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::follow_up::{self, AsTransaction, FollowUp, Job, Timer};
+use handstamp_inbox::jobs::Submitter;
 use handstamp_inbox::outbox::EventWriter;
 use handstamp_inbox::outbox::publish::{APPLICATION, EventOrigin};
 use handstamp_inbox::timers::TimerName;
@@ -78,7 +79,8 @@ impl Outbox {
     /// Enqueues a job if and only if `transaction` commits. Returns its id, by default a version 7 UUID. Only [`Job::key`] orders jobs.
     ///
     /// # Errors
-    /// Fails if no worker has registered the consumer, the job is invalid, or the database fails.
+    /// Fails if no worker has registered the consumer, the job is invalid, or the database fails. Fails with
+    /// [`ResubmissionRefused`](crate::ResubmissionRefused) if only an operator may run this id again.
     pub async fn submit<C: AsTransaction>(&self, transaction: &mut C, job: Job) -> sqlx::Result<String> {
         self.add(transaction, job.into()).await
     }
@@ -93,7 +95,8 @@ impl Outbox {
         jobs: impl IntoIterator<Item = Job>,
     ) -> sqlx::Result<Vec<String>> {
         let jobs = jobs.into_iter().map(|job| (job, None)).collect();
-        self.on_pool(pin!(follow_up::submit_all(&mut *transaction.session(), jobs))).await
+        self.on_pool(pin!(follow_up::submit_all(&mut *transaction.session(), jobs, Submitter::Application)))
+            .await
     }
 
     /// Submits a [`Job::untyped`]. Prefer [`submit`](Self::submit), where the compiler checks the handler and the payload.

@@ -5,6 +5,7 @@ mod cancellation;
 mod insert;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
+mod refusal;
 mod row;
 pub(crate) mod submit;
 pub mod unattended;
@@ -12,5 +13,6 @@ mod wakeups;
 
 pub use self::admin::{JobFilter, list, show};
 pub use self::cancellation::{CancelledJobs, cancel, cancel_observed};
+pub use self::refusal::{ResubmissionRefused, Submitter};
 pub use self::row::JobRow;
 pub use self::wakeups::listen;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{insert, unattended, wakeups};
+use super::{Submitter, insert, unattended, wakeups};
 use crate::db::{self, Dialect, Session, SqlxSession, Syntax, id_sequences};
 use crate::failure::{Condition, Failure, FailureKind};
 use crate::waiting::{DIRECT_SOURCE, digest, key_hash, order_keys};
@@ -115,14 +115,9 @@ impl NewJobs {
         }
     }
 
-    /// Like [`Self::insert`], but tells the application of a job that cannot run again.
-    pub(crate) async fn submit(&self, session: &mut dyn Session) -> sqlx::Result<()> {
-        let Some(id) = self.insert(session).await?.pop() else { return Ok(()) };
-        let text = format!(
-            "a job was not submitted again, because its earlier run may have taken effect or an operator stopped it; see \
-             `handstamp dlq show {id}`, then replay or drop it"
-        );
-        Err(sqlx::Error::Encode(text.into()))
+    /// Like [`Self::insert`], but reports the jobs that cannot run again.
+    pub(crate) async fn submit(&self, session: &mut dyn Session, submitter: Submitter) -> sqlx::Result<()> {
+        submitter.report_refusals(self.insert(session).await?)
     }
 
     /// Stores the jobs. One that has a row already keeps it, and runs again if it has failed or was postponed. Returns the ids

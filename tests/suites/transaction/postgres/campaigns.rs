@@ -203,7 +203,9 @@ async fn resubmitting_a_call_that_may_have_acted_is_an_error() {
     let worker = campaign.start();
     until_count(&campaign.database, "{dead_letters} WHERE reason = 'unknown'", 1).await;
     for jobs in [vec![unanswered()], vec![job("quick").id("b"), unanswered()]] {
-        let error = campaign.submit(jobs).await.unwrap_err().to_string();
+        let error = campaign.submit(jobs).await.unwrap_err();
+        assert!(handstamp::ResubmissionRefused::of(&error).is_some(), "{error}");
+        let error = error.to_string();
         assert!(error.contains("may have taken effect") && error.contains("dlq show 1`"), "{error}");
     }
     worker.stop().await.unwrap();

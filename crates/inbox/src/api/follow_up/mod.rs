@@ -10,6 +10,7 @@ pub use self::job::{Job, JobArgument, JobHandler};
 pub use self::timer::{Timer, TimerAction};
 pub use self::transaction::{AsConnection, AsTransaction};
 use crate::db::Session;
+use crate::jobs::Submitter;
 use crate::jobs::submit::{NewJob, NewJobs};
 use crate::outbox::publish::{self, EventOrigin};
 use crate::timers::timing::{self, Recipient, Timing, invalid};
@@ -69,7 +70,12 @@ impl FollowUp {
             Recipient::Consumer(consumer) => {
                 let mut jobs = NewJobs::default();
                 jobs.push(consumer, NewJob::new(event, 0)?);
-                jobs.submit(session).await
+                let submitter = if origin.consumer == publish::APPLICATION {
+                    Submitter::Application
+                } else {
+                    Submitter::Handler
+                };
+                jobs.submit(session, submitter).await
             }
             Recipient::Topic { destination, .. } => {
                 publish::publish(session, origin, &destination, &event).await
@@ -95,6 +101,7 @@ impl Recipient {
 pub async fn submit_all(
     session: &mut dyn Session,
     jobs: Vec<(Job, Option<Uuid>)>,
+    submitter: Submitter,
 ) -> sqlx::Result<Vec<String>> {
     let (mut rows, mut ids) = (NewJobs::default(), Vec::with_capacity(jobs.len()));
     // No other transaction has a generated id.
@@ -111,7 +118,7 @@ pub async fn submit_all(
     if chosen > 1 {
         rows.reserve(session).await?;
     }
-    rows.submit(session).await.map(|()| ids)
+    rows.submit(session, submitter).await.map(|()| ids)
 }
 
 /// Cancels a timer, and returns whether it was still waiting.

@@ -9,6 +9,7 @@ use crate::api::request::{Identity, Reply};
 use crate::api::{HandlerSpec, Inbox, Store};
 use crate::db::{SqlxSession, within};
 use crate::failure::{Condition, Failure};
+use crate::jobs::Submitter;
 use crate::jobs::submit::MAX_JOBS;
 use crate::outbox::publish::EventOrigin;
 use crate::outbox::{self, EventWriter};
@@ -63,7 +64,8 @@ impl<DB: Store> Inbox<DB> {
     /// [`publish`](Self::publish).
     ///
     /// A worker that has the job's handler (`WorkerBuilder::consume_enqueued`) runs it through that consumer's inbox, with its
-    /// own retries and dead letters.
+    /// own retries and dead letters. If an earlier job with this id may have taken effect, or an operator stopped it, this
+    /// leaves that job alone, logs a warning and succeeds.
     ///
     /// # Errors
     /// Fails if no worker has registered the consumer, the job is invalid, or the database fails.
@@ -87,8 +89,12 @@ impl<DB: Store> Inbox<DB> {
 
     async fn write_jobs(&mut self, jobs: Vec<(Job, Option<Uuid>)>) -> sqlx::Result<Vec<String>> {
         self.switch_role(Role::Worker).await?;
-        let written =
-            follow_up::submit_all(&mut SqlxSession::<DB>(self.transaction.connection()), jobs).await;
+        let written = follow_up::submit_all(
+            &mut SqlxSession::<DB>(self.transaction.connection()),
+            jobs,
+            Submitter::Handler,
+        )
+        .await;
         self.return_to_handler(written).await
     }
 
