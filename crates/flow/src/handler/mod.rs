@@ -1,6 +1,7 @@
 //! The rules for retries, batches and failing handlers, which apply to every source.
 
 pub(crate) mod batcher;
+pub(crate) mod call_groups;
 pub(crate) mod circuit;
 pub(crate) mod contention;
 pub(crate) mod crash;

@@ -10,7 +10,7 @@ const SHARE: u64 = 29;
 /// The limit of that allowance. It is well below PostgreSQL's default `deadlock_timeout`.
 const MAX_DURATION: Millis = Millis(250);
 /// How many records a full batch adds to the limit while the sub-lane is cautious. Otherwise the limit doubles.
-const STEP: usize = 16;
+pub(super) const STEP: usize = 16;
 /// The minimum estimate of the records between failures, after the first failure.
 const FIRST_GAP: usize = 64;
 
@@ -20,6 +20,16 @@ const BRIEF: Millis = Millis(4);
 
 /// How many subtransactions a batch aims for. Beyond 64, PostgreSQL's snapshots slow down for every connection.
 const SUBTRANSACTIONS: usize = 48;
+
+/// Returns how many records stay within [`SUBTRANSACTIONS`], after a transaction of `records` has `used` this many.
+pub(super) fn subtransaction_limit(previous: usize, records: usize, used: u32) -> usize {
+    let fitting = records.saturating_mul(SUBTRANSACTIONS);
+    match used {
+        0 => previous.max(fitting),
+        // Only batches of several records are measured, so a limit of 1 would never rise again.
+        used => (fitting / used as usize).max(2),
+    }
+}
 
 /// How long a transaction took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,13 +120,9 @@ impl BatchSizer {
 
     /// Records how many subtransactions a batch of this many records used.
     pub(crate) fn used_subtransactions(&mut self, records: usize, subtransactions: Option<u32>) {
-        let fitting = records.saturating_mul(SUBTRANSACTIONS);
-        self.subtransaction_limit = match subtransactions {
-            None => return,
-            Some(0) => self.subtransaction_limit.max(fitting),
-            // Only batches of several records are measured, so a limit of 1 would never rise again.
-            Some(used) => (fitting / used as usize).max(2),
-        };
+        if let Some(used) = subtransactions {
+            self.subtransaction_limit = subtransaction_limit(self.subtransaction_limit, records, used);
+        }
     }
 
     /// Lets the limit double again, because batches in serial mode do not abort each other.

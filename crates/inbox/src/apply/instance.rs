@@ -60,7 +60,7 @@ impl<DB: Store> HandlerInstance<DB> {
             clock_origin: Instant::now(),
             ingest: Arc::new(IngestGate::new()),
             renewals: Arc::default(),
-            call_groups: CallGroups::default(),
+            call_groups: CallGroups::new(&spec.options),
             rate_gate: spec.options.rate_limit.map(RateGate::new),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),

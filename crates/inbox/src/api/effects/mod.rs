@@ -26,6 +26,9 @@ pub trait EffectsStore: Dialect {
     /// Takes the result and events of the last handler call.
     fn take_output(effects: &mut Self::Effects) -> PendingOutput;
 
+    /// Returns whether any statement is recorded.
+    fn has_statements(effects: &Self::Effects) -> bool;
+
     /// Returns whether the recorded statements only write rows, and so leave no setting or role to those that follow.
     fn only_write_rows(effects: &Self::Effects) -> bool;
 

@@ -15,6 +15,10 @@ impl EffectsStore for Sqlite {
         PendingOutput::default()
     }
 
+    fn has_statements((): &()) -> bool {
+        false
+    }
+
     fn only_write_rows((): &()) -> bool {
         true
     }

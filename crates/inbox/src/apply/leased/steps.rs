@@ -2,39 +2,45 @@
 //! [group](super::groups), which may be a single call.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
 use tokio::time::sleep;
 
 use super::groups::{Groups, Joined};
 use super::{CallBatch, CallResult};
 use crate::api::Store;
-use crate::api::handler::BULK;
+use crate::api::handler::Options;
 use crate::apply::call::Cancel;
 use crate::apply::context::{CallPhase, MadeCall};
 use crate::apply::{BatchFailure, BatchRow, Origin, Task, Tenure, slot};
 use crate::calls::{self, CallLeaseRequest, CallLeaseResult, CallTerms};
 use crate::failure::{CancelCause, Failure};
 use handstamp_core::message::Message;
-use handstamp_flow::outage_delay;
 use handstamp_flow::waiting::Route;
+use handstamp_flow::{CallGroupSizer, CallStep, Disposition, RecordedStatements, outage_delay};
 
 /// The groups of one handler's calls.
 pub(in crate::apply) struct CallGroups<DB: Store> {
     checks: Groups<Arc<Member<DB>>, TransactionResult>,
     begins: Groups<Arc<CallLeaseRequest>, Option<CallLeaseResult>>,
     writes: Groups<Arc<Member<DB>>, TransactionResult>,
+    sizer: Mutex<CallGroupSizer>,
     slow_warning: Once,
 }
 
-impl<DB: Store> Default for CallGroups<DB> {
-    fn default() -> Self {
+impl<DB: Store> CallGroups<DB> {
+    pub(in crate::apply) fn new(options: &Options) -> Self {
         Self {
             checks: Groups::default(),
             begins: Groups::default(),
             writes: Groups::default(),
+            sizer: CallGroupSizer::new(options.batch, options.on_unknown).into(),
             slow_warning: Once::new(),
         }
+    }
+
+    fn sizer(&self) -> MutexGuard<'_, CallGroupSizer> {
+        self.sizer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -55,14 +61,14 @@ pub(super) struct TransactionResult {
 impl<DB: Store> CallBatch<'_, DB> {
     /// Returns the largest group that this call may lead. It stays alone if it has failed before, or if its outcome
     /// depends on another message's.
-    fn group_limit(&self) -> usize {
+    fn group_limit(&self, step: CallStep) -> usize {
         let (spec, batch) = (&self.handler.spec, self.batch);
         let is_independent = spec.versions.is_none()
             && batch.waiting().is_some_and(|waiting| {
                 matches!(waiting.tenure, Tenure::Leased(_)) && waiting.rows[0].route != Some(Route::Waiting)
             });
         let is_first_attempt = batch.attempt == 1 && matches!(batch.task, Task::Apply);
-        if is_independent && is_first_attempt { spec.options.batch.unwrap_or(BULK) } else { 1 }
+        if is_independent && is_first_attempt { self.handler.call_groups.sizer().limit(step) } else { 1 }
     }
 
     /// Runs the inbox transaction. It writes the effects of a call that was `made`, and otherwise checks whether one is due.
@@ -72,15 +78,13 @@ impl<DB: Store> CallBatch<'_, DB> {
         mut cancel: Cancel<'_>,
     ) -> TransactionResult {
         let CallGroups { checks, writes, .. } = &self.handler.call_groups;
-        let (groups, limit) = match &made {
-            None => (checks, self.group_limit()),
-            Some(made) if DB::only_write_rows(&made.effects) => (writes, self.group_limit()),
-            // A setting, such as its tenant, would reach the other calls' statements and deferred triggers.
-            Some(_) => (writes, 1),
+        let (groups, step) = match &made {
+            None => (checks, CallStep::Check),
+            Some(made) => (writes, CallStep::Write(statements::<DB>(&made.effects))),
         };
         let row = self.batch.waiting().and_then(|waiting| waiting.rows.first().cloned());
         let member = Arc::new(Member { message: self.message.clone(), row, made });
-        let mut group = match groups.join(member, limit).await {
+        let mut group = match groups.join(member, self.group_limit(step)).await {
             Joined::Done(executed) => return executed,
             Joined::Leads(group) => group,
         };
@@ -113,6 +117,8 @@ impl<DB: Store> CallBatch<'_, DB> {
         match ended {
             ended if members.len() == 1 => vec![Some(executed(0, ended))],
             Ok(Some(done)) => {
+                let applied = done.dispositions.iter().filter(|it| **it == Disposition::Applied).count();
+                self.handler.call_groups.sizer().wrote(applied, done.sharing.subtransactions);
                 (0..).zip(done.split()).map(|(at, done)| Some(executed(at, Ok(Some(done))))).collect()
             }
             Ok(None) => Vec::new(),
@@ -150,7 +156,7 @@ impl<DB: Store> CallBatch<'_, DB> {
     ) -> Result<Option<CallLeaseResult>, Failure> {
         // A call may have to wait for its units or its permit, which must delay no other.
         let may_wait = request.units.slots != 0 || terms.rate_limit.is_some();
-        let limit = if may_wait { 1 } else { self.group_limit() };
+        let limit = if may_wait { 1 } else { self.group_limit(CallStep::Begin) };
         let mut group = match self.handler.call_groups.begins.join(Arc::clone(request), limit).await {
             Joined::Done(result) => return Ok(result),
             Joined::Leads(group) => group,
@@ -180,5 +186,15 @@ impl<DB: Store> CallBatch<'_, DB> {
             failures += 1;
             sleep(outage_delay(failures, uuid::Uuid::now_v7().as_u64_pair().1).into()).await;
         }
+    }
+}
+
+fn statements<DB: Store>(effects: &DB::Effects) -> RecordedStatements {
+    if !DB::has_statements(effects) {
+        RecordedStatements::None
+    } else if DB::only_write_rows(effects) {
+        RecordedStatements::Plain
+    } else {
+        RecordedStatements::Other
     }
 }

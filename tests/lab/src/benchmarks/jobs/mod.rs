@@ -41,6 +41,12 @@ pub struct Arguments {
     output: Output,
 }
 
+impl Arguments {
+    fn selects(&self, measurement: Measurement) -> bool {
+        self.only.is_empty() || self.only.contains(&measurement)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Measurement {
     /// Submitting jobs of two statements, and then running them.
@@ -111,6 +117,12 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
 
 fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
     let mut queues = vec![JobQueue::handstamp(["credit", "call"])?];
+    if arguments.selects(Measurement::Calls) {
+        queues.push(JobQueue {
+            name: "handstamp, calls with batch",
+            ..JobQueue::handstamp(["credit", "batched-call"])?
+        });
+    }
     for (program, names) in [
         (&arguments.river, ["River", "River, not atomic"]),
         (&arguments.river_rust, ["River for Rust", "River for Rust, not atomic"]),
@@ -128,22 +140,21 @@ fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
 }
 
 async fn measure(queue: &JobQueue, arguments: &Arguments, is_ours: bool) -> Result<Results> {
-    let selects = |measurement| arguments.only.is_empty() || arguments.only.contains(&measurement);
     let (jobs, mut results) = (arguments.jobs, Results { queue: queue.name, ..Results::default() });
-    if selects(Measurement::Backlog) {
+    if arguments.selects(Measurement::Backlog) {
         let credits = Trial::new(queue, Kind::Credit).await?.backlog(jobs).await?;
         results.backlog_per_second = Some(credits.applied_per_second);
         results.submitted_per_second = Some(credits.submitted_per_second);
     }
-    if selects(Measurement::Calls) {
+    if arguments.selects(Measurement::Calls) {
         let calls = Trial::new(queue, Kind::Call).await?.backlog(jobs / 4).await?;
         results.calls_per_second = Some(calls.applied_per_second);
         results.calls_peak_mb = Some(calls.peak_mb);
     }
-    if selects(Measurement::Delay) {
+    if arguments.selects(Measurement::Delay) {
         results.delay_ms = Some(Trial::new(queue, Kind::Credit).await?.delay(jobs.min(20_000) / 400).await?);
     }
-    if is_ours && selects(Measurement::Notifying) {
+    if is_ours && arguments.selects(Measurement::Notifying) {
         results.notifying_ratio = Some(Trial::notifying_ratio(queue, jobs / 10, false).await?);
         results.slow_notifying_ratio = Some(Trial::notifying_ratio(queue, jobs / 40, true).await?);
     }

@@ -36,7 +36,9 @@ pub enum Kind {
     Credit,
     /// The same, after an external call of 100 ms.
     Call,
-    /// Such calls with one job key and `order = none`.
+    /// Such calls with `batch`.
+    BatchedCall,
+    /// Such calls with `batch`, one job key and `order = none`.
     Campaign,
     /// `Credit` and `Call` in turn.
     Both,
@@ -61,8 +63,16 @@ async fn call(Json(job): Json<Credit>, fx: &mut Effects) -> Result<(), BoxError>
 }
 
 #[idempotent(
+    consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 500,
+    batch = 500
+)]
+async fn batched_call(job: Json<Credit>, fx: &mut Effects) -> Result<(), BoxError> {
+    call(job, fx).await
+}
+
+#[idempotent(
     consumer = "campaign", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 500,
-    order = none
+    batch = 500, order = none
 )]
 async fn campaign(Json(job): Json<Credit>, fx: &mut Effects) -> Result<(), BoxError> {
     call_and_credit(job, fx).await;
@@ -81,6 +91,9 @@ pub async fn run(&Arguments { action, kind, silent }: &Arguments) -> Result<()> 
         (Action::Submit, _) => submit(&pool, kind, silent).await,
         (Action::Work, Kind::Credit) => Ok(Worker::builder(pool).consume_enqueued::<credit>().run().await?),
         (Action::Work, Kind::Call) => Ok(Worker::builder(pool).consume_enqueued::<call>().run().await?),
+        (Action::Work, Kind::BatchedCall) => {
+            Ok(Worker::builder(pool).consume_enqueued::<batched_call>().run().await?)
+        }
         (Action::Work, Kind::Campaign) => {
             Ok(Worker::builder(pool).consume_enqueued::<campaign>().run().await?)
         }

@@ -247,6 +247,10 @@ impl EffectsStore for Postgres {
         std::mem::take(&mut effects.output)
     }
 
+    fn has_statements(effects: &Effects) -> bool {
+        !effects.recorded.is_empty()
+    }
+
     fn only_write_rows(effects: &Effects) -> bool {
         effects.recorded.iter().all(|effect| {
             statement::Statement::parse(effect.sql(), effect.arguments.count())

@@ -1,0 +1,93 @@
+//! Decides how many external calls may share the transaction of a step.
+
+use super::sizer::{STEP, subtransaction_limit};
+use crate::OnUnknown;
+
+/// The size of a group that touches only handstamp's tables: the highest `workers`.
+const MAX_GROUP: usize = 1_000;
+
+/// One of the three transactions around an external call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallStep {
+    /// Finds out whether the message is new.
+    Check,
+    /// Records that the call starts.
+    Begin,
+    /// Applies the message with the statements that its handler recorded.
+    Write(RecordedStatements),
+}
+
+/// What the text of a call's statements shows. It shows no triggers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecordedStatements {
+    None,
+    /// They only write rows.
+    Plain,
+    /// They may leave a setting or a role to the statements that follow.
+    Other,
+}
+
+/// Limits the groups of one handler's calls. Sharing that a user could notice needs the option `batch`.
+#[derive(Clone, Copy, Debug)]
+pub struct CallGroupSizer {
+    batch: Option<usize>,
+    on_unknown: OnUnknown,
+    /// How many calls' statements stay within the limit on subtransactions.
+    fitting: usize,
+}
+
+impl CallGroupSizer {
+    #[must_use]
+    pub fn new(batch: Option<usize>, on_unknown: OnUnknown) -> Self {
+        Self { batch, on_unknown, fitting: STEP }
+    }
+
+    /// Returns the largest group that a call may lead. With 1, it joins none either.
+    #[must_use]
+    pub fn limit(&self, step: CallStep) -> usize {
+        match (step, self.batch) {
+            (CallStep::Write(RecordedStatements::Other), _)
+            | (CallStep::Write(RecordedStatements::Plain), None) => 1,
+            (CallStep::Write(_), Some(batch)) => batch.min(self.fitting),
+            // After a kill, each member would need an operator, although its call never started.
+            (CallStep::Begin, None) if self.on_unknown == OnUnknown::Park => 1,
+            (_, batch) => batch.unwrap_or(MAX_GROUP),
+        }
+    }
+
+    /// Records how many subtransactions the statements of a group's calls used, or `None` if the server does not tell.
+    pub fn wrote(&mut self, calls: usize, subtransactions: Option<u32>) {
+        self.fitting = subtransaction_limit(self.fitting, calls, subtransactions.unwrap_or(0));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PLAIN: CallStep = CallStep::Write(RecordedStatements::Plain);
+
+    fn limits(batch: Option<usize>, on_unknown: OnUnknown) -> [usize; 5] {
+        let [none, other] = [RecordedStatements::None, RecordedStatements::Other].map(CallStep::Write);
+        let sizer = CallGroupSizer::new(batch, on_unknown);
+        [CallStep::Check, CallStep::Begin, none, PLAIN, other].map(|step| sizer.limit(step))
+    }
+
+    #[test]
+    fn sharing_that_a_user_could_notice_needs_batch() {
+        assert_eq!(limits(None, OnUnknown::Retry), [1_000, 1_000, 1_000, 1, 1]);
+        assert_eq!(limits(None, OnUnknown::Park), [1_000, 1, 1_000, 1, 1]);
+        assert_eq!(limits(Some(9), OnUnknown::Park), [9, 9, 9, 9, 1]);
+        assert_eq!(limits(Some(1), OnUnknown::Retry), [1; 5]);
+    }
+
+    #[test]
+    fn a_group_grows_only_as_far_as_its_subtransactions_allow() {
+        for (subtransactions, limit) in [(Some(32), 24), (Some(0), 500), (None, 500)] {
+            let mut sizer = CallGroupSizer::new(Some(500), OnUnknown::Retry);
+            assert_eq!(sizer.limit(PLAIN), 16);
+            sizer.wrote(16, subtransactions);
+            assert_eq!(sizer.limit(PLAIN), limit);
+        }
+    }
+}
