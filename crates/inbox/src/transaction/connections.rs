@@ -1,9 +1,10 @@
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::checkout::CheckedOutConnection;
@@ -31,6 +32,8 @@ pub struct Connections<DB: TransactionStore> {
     idle: Option<IdleConnections<DB>>,
     /// A user takes a permit from either, preferably the first.
     slots: Option<[Arc<Semaphore>; 2]>,
+    /// Lets only one of its users wait for a slot at a time.
+    turnstile: Option<Arc<Semaphore>>,
     /// The application's transaction, if inbox transactions run inside it. Empty while one does, or once it is lost.
     joined: Option<Arc<Mutex<Option<JoinedTransaction<DB>>>>>,
 }
@@ -51,8 +54,14 @@ impl<DB: TransactionStore> ConnectionCache for Mutex<Vec<(CheckedOutConnection<D
 
 impl<DB: TransactionStore> Clone for Connections<DB> {
     fn clone(&self) -> Self {
-        let Self { pool, idle, slots, joined } = self;
-        Self { pool: pool.clone(), idle: idle.clone(), slots: slots.clone(), joined: joined.clone() }
+        let Self { pool, idle, slots, turnstile, joined } = self;
+        Self {
+            pool: pool.clone(),
+            idle: idle.clone(),
+            slots: slots.clone(),
+            turnstile: turnstile.clone(),
+            joined: joined.clone(),
+        }
     }
 }
 
@@ -60,7 +69,7 @@ impl<DB: TransactionStore> Connections<DB> {
     /// Wraps a pool without caching connections.
     #[must_use]
     pub fn of(pool: &Pool<DB>) -> Self {
-        Self { pool: pool.clone(), idle: None, slots: None, joined: None }
+        Self { pool: pool.clone(), idle: None, slots: None, turnstile: None, joined: None }
     }
 
     /// Wraps a pool and caches as many connections as were in use at once. Each stays until [`Self::release_idle`]
@@ -75,6 +84,11 @@ impl<DB: TransactionStore> Connections<DB> {
     #[must_use]
     pub fn limited(&self, shared: &Arc<Semaphore>) -> Self {
         Self { slots: Some([Arc::new(Semaphore::new(1)), Arc::clone(shared)]), ..self.clone() }
+    }
+
+    /// Returns the same slots for less urgent work. However many wait at `turnstile`, at most one precedes any other user.
+    pub(crate) fn behind(&self, turnstile: &Arc<Semaphore>) -> Self {
+        Self { turnstile: Some(Arc::clone(turnstile)), ..self.clone() }
     }
 
     /// Returns the same slots without the cache, whose connections may have died.
@@ -138,17 +152,20 @@ impl<DB: TransactionStore> Connections<DB> {
     }
 
     pub async fn acquire(&self) -> Result<CheckedOutConnection<DB>, Failure> {
-        let slot = match self.slots.clone() {
-            Some([own, shared]) => tokio::select! {
-                biased;
-                slot = own.acquire_owned() => slot.ok(),
-                slot = shared.acquire_owned() => slot.ok(),
-            },
-            None => None,
-        };
+        let slot = self.slot().await;
         let mut checkout = self.take().await?;
         checkout.slot = slot;
         Ok(checkout)
+    }
+
+    async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+        let [own, shared] = self.slots.clone()?;
+        let _first = OptionFuture::from(self.turnstile.as_deref().map(Semaphore::acquire)).await;
+        tokio::select! {
+            biased;
+            slot = own.acquire_owned() => slot.ok(),
+            slot = shared.acquire_owned() => slot.ok(),
+        }
     }
 
     async fn take(&self) -> Result<CheckedOutConnection<DB>, Failure> {

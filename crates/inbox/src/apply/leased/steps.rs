@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
+use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::groups::{Groups, Joined};
@@ -15,6 +16,7 @@ use crate::apply::context::{CallPhase, MadeCall};
 use crate::apply::{BatchFailure, BatchRow, Origin, Task, Tenure, slot};
 use crate::calls::{self, CallLeaseRequest, CallLeaseResult, CallTerms};
 use crate::failure::{CancelCause, Failure};
+use crate::transaction::Connections;
 use handstamp_core::message::Message;
 use handstamp_flow::waiting::Route;
 use handstamp_flow::{CallGroupSizer, CallStep, Disposition, RecordedStatements, outage_delay};
@@ -25,6 +27,8 @@ pub(in crate::apply) struct CallGroups<DB: Store> {
     begins: Groups<Arc<CallLeaseRequest>, Option<CallLeaseResult>>,
     writes: Groups<Arc<Member<DB>>, TransactionResult>,
     sizer: Mutex<CallGroupSizer>,
+    /// The steps before a call wait here, so that the writes of finished calls get connections first.
+    turnstile: Arc<Semaphore>,
     slow_warning: Once,
 }
 
@@ -35,6 +39,7 @@ impl<DB: Store> CallGroups<DB> {
             begins: Groups::default(),
             writes: Groups::default(),
             sizer: CallGroupSizer::new(options.batch, options.on_unknown).into(),
+            turnstile: Arc::new(Semaphore::new(1)),
             slow_warning: Once::new(),
         }
     }
@@ -69,6 +74,11 @@ impl<DB: Store> CallBatch<'_, DB> {
             });
         let is_first_attempt = batch.attempt == 1 && matches!(batch.task, Task::Apply);
         if is_independent && is_first_attempt { self.handler.call_groups.sizer().limit(step) } else { 1 }
+    }
+
+    /// Returns the connections for the steps before the call.
+    fn starting(&self) -> Connections<DB> {
+        self.connections.behind(&self.handler.call_groups.turnstile)
     }
 
     /// Runs the inbox transaction. It writes the effects of a call that was `made`, and otherwise checks whether one is due.
@@ -108,9 +118,9 @@ impl<DB: Store> CallBatch<'_, DB> {
 
         let messages: Vec<_> = members.iter().map(|member| &member.message).collect();
         let made: Option<_> = members.iter().map(|member| member.made.clone()).collect();
+        let connections = if made.is_some() { self.connections } else { &self.starting() };
         let mut phase = made.map_or(CallPhase::Before { due: Vec::new() }, CallPhase::Made);
-        let ended =
-            slot::execute(self.handler, self.connections, &messages, &batch, cancel, &mut phase).await;
+        let ended = slot::execute(self.handler, connections, &messages, &batch, cancel, &mut phase).await;
 
         let is_due = |index| matches!(&phase, CallPhase::Before { due } if due.get(index) == Some(&true));
         let executed = |index, ended| TransactionResult { ended, is_due: is_due(index) };
@@ -163,7 +173,7 @@ impl<DB: Store> CallBatch<'_, DB> {
         };
         loop {
             self.retract(terms, request).await;
-            let results = match Box::pin(calls::take(self.connections, terms, &group.members)).await {
+            let results = match Box::pin(calls::take(&self.starting(), terms, &group.members)).await {
                 Err(failure) if group.is_single() => {
                     drop(group);
                     self.retract(terms, request).await;
