@@ -1,5 +1,6 @@
 //! Runs batches for every source. A source decides which messages may run and how to acknowledge them.
 
+mod calls;
 mod catch_up;
 mod isolation;
 pub(crate) mod report;

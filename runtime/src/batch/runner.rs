@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tracing::{Instrument as _, Span, debug};
 
+use super::calls::WorkerCalls;
 use super::isolation::{Permit, Suspect};
 use super::resources::{Slot, WaitingWork};
 use crate::context::{WorkerContext, stopped, until_abandoned};
@@ -77,6 +78,7 @@ impl<DB: Store> BatchRunner<DB> {
         id: ConsumerId,
     ) -> Self {
         let waiting = context.resources.waiting(consumer.name(), &context.reporters);
+        consumer.supervise_calls(|| Arc::new(WorkerCalls { stopping: context.stopping.clone() }));
         let connections = context.resources.connections.clone();
         Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, waiting, connections }
     }

@@ -1,4 +1,5 @@
 use std::pin::pin;
+use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, maybe_done};
 use sqlx::{Pool, Transaction};
@@ -8,7 +9,9 @@ use super::context::CallPhase;
 use super::instance::HandlerInstance;
 use super::learned::HAD_RETENTION;
 use super::read::DecodedMessage;
-use super::{Batch, BatchDone, BatchFailure, Origin, RateGate, Task, format, leased, slot, startup};
+use super::{
+    Batch, BatchDone, BatchFailure, CallSupervisor, Origin, RateGate, Task, format, leased, slot, startup,
+};
 use crate::api::handler::{BULK, Handler, Options};
 use crate::api::spec::Bound;
 use crate::api::{Access, HandlerSpec, NeedsOf, Store};
@@ -158,6 +161,11 @@ impl<DB: Store> Consumer<DB> {
     /// Records that stored messages were leased for this many workers, which may slow the storing of more.
     pub fn record_lease(&self, messages: usize, workers: usize) {
         self.0.ingest.leased(messages, workers);
+    }
+
+    /// Gives its external calls a supervisor, unless they have one.
+    pub fn supervise_calls(&self, supervisor: impl FnOnce() -> Arc<dyn CallSupervisor>) {
+        self.0.supervisor.get_or_init(supervisor);
     }
 
     pub fn rate_gate(&self) -> Option<&RateGate> {

@@ -1,12 +1,12 @@
 //! A handler's state in one process.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use super::RateGate;
 use super::ingest::IngestGate;
-use super::leased::{CallGroups, Renewals};
+use super::leased::{CallGroups, CallSupervisor, Renewals};
 use super::sharing::COUNT_INTERVAL;
 use crate::api::handler::Options;
 use crate::api::spec::Invoke;
@@ -34,6 +34,7 @@ pub(super) struct HandlerInstance<DB: Store> {
     pub(super) ingest: Arc<IngestGate>,
     pub(super) renewals: Arc<Renewals>,
     pub(super) call_groups: CallGroups<DB>,
+    pub(super) supervisor: OnceLock<Arc<dyn CallSupervisor>>,
     pub(super) rate_gate: Option<RateGate>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
@@ -61,6 +62,7 @@ impl<DB: Store> HandlerInstance<DB> {
             ingest: Arc::new(IngestGate::new()),
             renewals: Arc::default(),
             call_groups: CallGroups::new(&spec.options),
+            supervisor: OnceLock::new(),
             rate_gate: spec.options.rate_limit.map(RateGate::new),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),

@@ -43,7 +43,7 @@ pub struct CallLeaseRequest {
     pub row: Option<i64>,
     /// The units that the call must have to itself, or must not share with a retry.
     pub units: UnitLocks,
-    /// Set once its batch has been cancelled.
+    /// Set once the call may not start, because its worker is stopping or its batch has been cancelled.
     pub is_cancelled: Arc<AtomicBool>,
     /// The token that [`take`] wrote for it, whether or not that committed. 0 until then.
     pub token: AtomicI64,
@@ -114,6 +114,11 @@ pub async fn take<DB: TransactionStore>(
     requests: &[Arc<CallLeaseRequest>],
 ) -> Result<Vec<Option<CallLeaseResult>>, Failure> {
     let connection = connections.acquire().await?;
+    // Hundreds may be waiting when a worker stops.
+    if requests.iter().all(|request| request.is_cancelled.load(Ordering::Relaxed)) {
+        connections.give_back(connection);
+        return Ok(vec![None; requests.len()]);
+    }
     let since = Instant::now();
     let mut transaction = Transaction::begin_on(connection, connections, HOUSEKEEPING).await?;
     let connection = transaction.connection();

@@ -7,6 +7,7 @@ mod call;
 mod groups;
 mod renewals;
 mod steps;
+mod supervisor;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,12 +15,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::maybe_done;
+use futures_util::future::{maybe_done, select};
 use tokio::time::{Instant, sleep};
 
 use self::call::Leased;
 pub(super) use self::renewals::Renewals;
 pub(super) use self::steps::CallGroups;
+pub use self::supervisor::CallSupervisor;
 use super::call::{Cancel, cancelled, caught};
 use super::context::{CallPhase, MadeCall};
 use super::instance::HandlerInstance;
@@ -56,8 +58,12 @@ pub(super) async fn run<DB: Store>(
     let (cancel, is_cancelled) = (cancel.shared(), &Arc::new(AtomicBool::new(false)));
     let own_cancel = pin!(maybe_done(cancel.clone()));
     let abandoned = async {
-        cancel.await;
+        match handler.supervisor.get() {
+            Some(supervisor) => drop(select(supervisor.stopping(), cancel.clone()).await),
+            None => cancel.clone().await,
+        }
         is_cancelled.store(true, Ordering::Relaxed);
+        cancel.await;
         sleep(CANCEL_TIMEOUT).await;
     };
     let call_batch = CallBatch { handler, connections, message, batch, duration, is_cancelled };
@@ -106,6 +112,7 @@ struct CallBatch<'a, DB: Store> {
     message: &'a Message,
     batch: &'a Batch,
     duration: Duration,
+    /// See [`CallLeaseRequest::is_cancelled`].
     is_cancelled: &'a Arc<AtomicBool>,
 }
 
