@@ -1,17 +1,73 @@
-//! Stops a consumer's external calls when its worker stops.
+//! Stops a consumer's external calls when its worker stops, or when their results cannot be recorded.
+
+use std::sync::Mutex;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use crate::context::stopped;
-use handstamp_inbox::apply::CallSupervisor;
+use crate::context::{FatalErrors, WorkerContext, lock, stopped};
+use crate::error::WorkerError;
+use handstamp_core::escape::Escaped;
+use handstamp_flow::{CallEnd, UnrecordedCalls};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::api::handler::Options;
+use handstamp_inbox::apply::{CallSupervisor, Consumer};
+use handstamp_inbox::failure::Failure;
+use handstamp_ops::tasks::pauses::Pauses;
 
+/// Supervises one consumer's calls, from all its sources.
 pub(super) struct WorkerCalls {
-    pub(super) stopping: watch::Receiver<bool>,
+    consumer: &'static str,
+    options: Options,
+    /// `None` with `park_limit = off`.
+    unrecorded: Option<Mutex<UnrecordedCalls>>,
+    stopping: watch::Receiver<bool>,
+    pauses: Pauses,
+    fatal: FatalErrors,
+}
+
+impl WorkerCalls {
+    pub(super) fn new<DB: Store>(context: &WorkerContext<DB>, consumer: &Consumer<DB>) -> Self {
+        let options = consumer.options();
+        let count = |limit| UnrecordedCalls::new(limit, options.on_unknown, options.has_circuit_breaker());
+        Self {
+            consumer: consumer.name(),
+            options,
+            unrecorded: options.park_limit.map(count).map(Mutex::new),
+            stopping: context.stopping.clone(),
+            pauses: context.pauses.clone(),
+            fatal: context.fatal.clone(),
+        }
+    }
+
+    fn limit_exceeded(&self, failure: Option<&Failure>) {
+        let (consumer, limit) = (self.consumer, self.options.park_limit.unwrap_or_default());
+        let cause = failure.map_or_else(|| "its message was parked".to_owned(), ToString::to_string);
+        let reason = format!(
+            "over {limit} of its external calls may have taken effect, and their results were not recorded; the last \
+             because: {cause}"
+        );
+        if self.options.pauses_at_park_limit() {
+            self.pauses.pause(consumer, reason);
+        } else {
+            tracing::error!(consumer, "{}", Escaped(reason));
+            self.fatal.send(WorkerError::TooManyParked { consumer: consumer.to_owned(), limit });
+        }
+    }
 }
 
 impl CallSupervisor for WorkerCalls {
     fn stopping(&self) -> BoxFuture<'static, ()> {
         Box::pin(stopped(self.stopping.clone()))
+    }
+
+    fn ended(&self, end: CallEnd, is_repeat: bool, failure: Option<&Failure>) {
+        let Some(mut unrecorded) = self.unrecorded.as_ref().map(lock) else { return };
+        // The calls that were still running must not pause it again after its resume.
+        if self.pauses.contains(self.consumer) {
+            unrecorded.reset();
+        } else if unrecorded.trips(end, is_repeat) {
+            self.limit_exceeded(failure);
+        }
     }
 }

@@ -8,6 +8,7 @@ use sqlx::Pool;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use super::calls::WorkerCalls;
 use super::writer::SingleWriter;
 use crate::context::lock;
 use handstamp_inbox::api::Store;
@@ -36,6 +37,7 @@ pub(crate) struct BatchResources<DB: Store> {
     failing_slots: Semaphore,
     pub(super) writer: SingleWriter,
     waiting: Mutex<BTreeMap<&'static str, Arc<WaitingWork>>>,
+    calls: Mutex<BTreeMap<&'static str, Arc<WorkerCalls>>>,
 }
 
 /// What a consumer's sources share about its waiting messages.
@@ -62,6 +64,7 @@ impl<DB: Store> BatchResources<DB> {
             writer: SingleWriter::new(),
             failing_slots: Semaphore::new((slots / 2).max(1)),
             waiting: Mutex::default(),
+            calls: Mutex::default(),
         }
     }
 
@@ -76,6 +79,11 @@ impl<DB: Store> BatchResources<DB> {
             Slot::Failing => [self.failing_slots.acquire().await.ok(), self.slots.acquire().await.ok()],
             Slot::Reserved => [None, None],
         }
+    }
+
+    /// Returns the supervisor that a consumer's sources share, which is `new` for the first.
+    pub(super) fn calls(&self, consumer: &'static str, new: WorkerCalls) -> Arc<WorkerCalls> {
+        Arc::clone(lock(&self.calls).entry(consumer).or_insert_with(|| Arc::new(new)))
     }
 
     pub(super) fn waiting(&self, consumer: &'static str, reporters: &Reporters) -> Arc<WaitingWork> {

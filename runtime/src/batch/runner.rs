@@ -78,7 +78,9 @@ impl<DB: Store> BatchRunner<DB> {
         id: ConsumerId,
     ) -> Self {
         let waiting = context.resources.waiting(consumer.name(), &context.reporters);
-        consumer.supervise_calls(|| Arc::new(WorkerCalls { stopping: context.stopping.clone() }));
+        consumer.supervise_calls(|| {
+            context.resources.calls(consumer.name(), WorkerCalls::new(context, consumer))
+        });
         let connections = context.resources.connections.clone();
         Self { context: Arc::clone(context), consumer: Arc::clone(consumer), id, waiting, connections }
     }

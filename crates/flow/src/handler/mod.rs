@@ -16,5 +16,6 @@ pub(crate) mod retry_schedule;
 pub(crate) mod retry_slots;
 pub(crate) mod sizer;
 pub(crate) mod throttle;
+pub(crate) mod unrecorded;
 pub(crate) mod verdict;
 pub(crate) mod writer_gap;

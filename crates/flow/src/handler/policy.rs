@@ -222,6 +222,10 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
     }
 
     pub(crate) fn set_paused(&mut self, is_paused: bool) {
+        // The operator who resumes it has seen the dead letters so far.
+        if self.is_paused && !is_paused {
+            self.park_limiter = ParkLimiter::default();
+        }
         self.is_paused = is_paused;
     }
 

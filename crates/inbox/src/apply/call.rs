@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::instance::HandlerInstance;
 use crate::api::spec::{Input, Target};
 use crate::api::{HandlerSpec, Inbox, Store, hook};
-use crate::failure::{CancelCause, Failure, FailureKind, report};
+use crate::failure::{CancelCause, Failure, FailureKind, Panicked, report};
 use crate::transaction::SharedPool;
 use handstamp_core::error::BoxError;
 use handstamp_core::message::Message;
@@ -143,7 +143,7 @@ pub(super) fn cancelled() -> Failure {
 
 fn panicked(spec: &HandlerSpec, panic: &(dyn Any + Send)) -> Failure {
     let text = format!("the handler {} panicked: {}", spec.path, panic_text(panic));
-    Failure::new(FailureKind::Handler, text)
+    Failure::new(FailureKind::Handler, Panicked(text))
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {

@@ -295,3 +295,8 @@ pub(crate) struct LockConflict(pub(crate) Interruption);
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct UnexpectedRows(pub(crate) String);
+
+/// The handler panicked.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Panicked(pub(crate) String);

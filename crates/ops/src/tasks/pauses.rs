@@ -46,12 +46,21 @@ impl Pauses {
         receiver
     }
 
-    /// Pauses a consumer that has reached its park limit, here at once and then on every worker.
+    pub fn contains(&self, consumer: &str) -> bool {
+        self.0.borrow().contains_key(consumer)
+    }
+
+    /// Pauses a consumer that has reached its park limit.
     pub fn park_limit_reached(&self, consumer: &'static str, limit: u32) {
         let reason = format!(
             "it parked {limit} of at most {} messages; `handstamp dlq list {consumer}` shows why",
             limit.saturating_mul(2)
         );
+        self.pause(consumer, reason);
+    }
+
+    /// Pauses a consumer, here at once and then on every worker.
+    pub fn pause(&self, consumer: &'static str, reason: String) {
         self.0.send_modify(|paused| {
             paused.entry(consumer).or_insert(Pause { reason, is_stored: false });
         });

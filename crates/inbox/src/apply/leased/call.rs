@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::log_failure;
+use super::supervisor::end_of_handler;
 use crate::api::Store;
 use crate::api::effects::Call;
 use crate::api::spec::{Input, Target};
@@ -36,8 +37,8 @@ impl<DB: Store> Leased<'_, DB> {
         arguments: impl Fn() -> Result<Input, Failure>,
         mut cancel: Cancel<'_>,
     ) -> Result<DB::Effects, Failure> {
-        let code = &self.handler.code;
-        if self.call.may_have_acted {
+        let (code, is_repeat) = (&self.handler.code, self.call.may_have_acted);
+        if is_repeat {
             let mut effects = DB::Effects::default();
             DB::set_call(&mut effects, self.call.clone());
             let check = async { code.check(arguments()?, &mut effects).await };
@@ -78,6 +79,9 @@ impl<DB: Store> Leased<'_, DB> {
         // A returned error means no effect unless it is marked `may_have_acted`. An interrupted call's
         // outcome is unknown.
         let may_have_acted = is_running || failure.may_have_acted();
+        if let Some(supervisor) = self.handler.supervisor.get().filter(|_| may_have_acted) {
+            supervisor.ended(end_of_handler(&failure), is_repeat, Some(&failure));
+        }
         if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
             // Let the lease expire first: an immediate check could miss a request that the provider is
             // still processing.

@@ -87,7 +87,14 @@ async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: C
         return checked.ended;
     };
     match call_batch.call(&key, stored, cancel.as_mut()).await.map_err(BatchFailure::elsewhere)? {
-        CallOutcome::Made(lease, effects) => call_batch.write_effects(lease, effects, cancel).await,
+        CallOutcome::Made { lease, effects, is_repeat } => {
+            let result = call_batch.write_effects(lease, effects, cancel).await;
+            if let Some(supervisor) = handler.supervisor.get() {
+                let failure = result.as_ref().err().map(|failed| &failed.failure);
+                supervisor.ended(supervisor::end_of_write(&result), is_repeat, failure);
+            }
+            result
+        }
         CallOutcome::Obsolete => call_batch.execute(None, cancel).await.ended,
         CallOutcome::UnitBusy => Err(BatchFailure::waiting()),
         CallOutcome::Park(failure) => park(handler, connections, message, batch, &failure).await,
@@ -97,7 +104,11 @@ async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: C
 /// What follows from the attempt to make a message's external call.
 enum CallOutcome<E> {
     /// The call took effect, now or earlier, and these effects remain to be written.
-    Made(Lease, E),
+    Made {
+        lease: Lease,
+        effects: E,
+        is_repeat: bool,
+    },
     /// Another process applied the message, or an operator dropped it, in the meantime.
     Obsolete,
     Park(Failure),
@@ -160,12 +171,14 @@ impl<DB: Store> CallBatch<'_, DB> {
         };
         match (decision, lease) {
             _ if is_unit_busy => Ok(CallOutcome::UnitBusy),
-            (CallDecision::Skip, Some(lease)) => Ok(CallOutcome::Made(lease, DB::Effects::default())),
+            (CallDecision::Skip, Some(lease)) => {
+                Ok(CallOutcome::Made { lease, effects: DB::Effects::default(), is_repeat: true })
+            }
             (CallDecision::Make, Some(lease)) => {
                 let call = Call { idempotency_key, attempt: batch.attempt, may_have_acted: open > 0 };
                 let leased = Leased { handler, connections, lease, duration, since, call, is_cancelled };
                 match leased.make(arguments, cancel).await {
-                    Ok(effects) => Ok(CallOutcome::Made(lease, effects)),
+                    Ok(effects) => Ok(CallOutcome::Made { lease, effects, is_repeat: open > 0 }),
                     Err(failure) if failure.kind() == FailureKind::Rejected && !batch.origin.is_broker() => {
                         Ok(CallOutcome::Park(failure))
                     }

@@ -2,8 +2,36 @@
 
 use futures_util::future::BoxFuture;
 
+use super::CallResult;
+use crate::failure::{Failure, FailureKind, Panicked};
+use handstamp_flow::{CallEnd, Disposition};
+
 /// The worker that runs a handler's calls. `apply` and webhooks have none, because their callers decide when to call.
 pub trait CallSupervisor: Send + Sync {
     /// Completes once no further call may start. Running calls continue.
     fn stopping(&self) -> BoxFuture<'static, ()>;
+
+    /// Learns how a call ended. See [`handstamp_flow::UnrecordedCalls::trips`].
+    fn ended(&self, end: CallEnd, is_repeat: bool, failure: Option<&Failure>);
+}
+
+/// Classifies the failure of a handler whose call may have acted.
+pub(super) fn end_of_handler(failure: &Failure) -> CallEnd {
+    match failure.kind() {
+        FailureKind::Cancelled => CallEnd::Other,
+        FailureKind::Handler if !failure.describes_data() && failure.find::<Panicked>().is_none() => {
+            CallEnd::Unanswered
+        }
+        _ => CallEnd::Unrecorded,
+    }
+}
+
+/// Classifies the result of the transaction after a successful call. Only a cancellation ends its retries in an outage.
+pub(super) fn end_of_write(result: &CallResult) -> CallEnd {
+    match result {
+        Ok(Some(done)) if done.dispositions == [Disposition::Applied] => CallEnd::Recorded,
+        Ok(Some(done)) if done.dispositions == [Disposition::Parked] => CallEnd::Unrecorded,
+        Err(failed) if failed.failure.reason().is_some() => CallEnd::Unrecorded,
+        _ => CallEnd::Other,
+    }
 }

@@ -1,0 +1,116 @@
+//! Stops a handler's external calls when their results cannot be recorded.
+//!
+//! The count depends on no key, retry schedule or dead letter, because the provider has acted whatever the worker does
+//! with the message next.
+
+use std::collections::VecDeque;
+
+use crate::OnUnknown;
+
+/// An unrecorded call counts until this many times the limit have been recorded, so rare ones never add up.
+const WINDOW: u64 = 10;
+
+/// How an attempt at an external call ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallEnd {
+    /// Its message was applied.
+    Recorded,
+    /// It may have acted, and then its write failed or its handler panicked.
+    Unrecorded,
+    /// It may have acted, but the provider did not answer.
+    Unanswered,
+    /// It had no effect, or a shutdown, a rebalance or a lost lease interrupted it.
+    Other,
+}
+
+/// Counts the calls of one consumer in one process that may have acted, and whose messages were not applied.
+#[derive(Debug)]
+pub struct UnrecordedCalls {
+    limit: u32,
+    on_unknown: OnUnknown,
+    has_circuit_breaker: bool,
+    recorded: u64,
+    /// For each counted call, the value of `recorded` at which it stops counting.
+    expiries: VecDeque<u64>,
+}
+
+impl UnrecordedCalls {
+    #[must_use]
+    pub fn new(park_limit: u32, on_unknown: OnUnknown, has_circuit_breaker: bool) -> Self {
+        Self { limit: park_limit, on_unknown, has_circuit_breaker, recorded: 0, expiries: VecDeque::new() }
+    }
+
+    /// Records a call's end, and returns whether the count exceeds the limit. It then starts again from zero.
+    /// `is_repeat` says that an earlier call for the same message may have acted.
+    pub fn trips(&mut self, end: CallEnd, is_repeat: bool) -> bool {
+        let parks = self.on_unknown == OnUnknown::Park;
+        let counts = match end {
+            CallEnd::Recorded => {
+                self.recorded += 1;
+                // Any process may have made the earlier call, so the entries name no message.
+                if is_repeat {
+                    self.expiries.pop_front();
+                }
+                while self.expiries.pop_front_if(|expiry| *expiry <= self.recorded).is_some() {}
+                false
+            }
+            // An idempotency key or a check keeps a repeat from acting again.
+            CallEnd::Unrecorded => parks || !is_repeat,
+            // A pause would outlast the provider's outage.
+            CallEnd::Unanswered => parks && !self.has_circuit_breaker,
+            CallEnd::Other => false,
+        };
+        self.expiries.extend(counts.then_some(self.recorded + WINDOW * u64::from(self.limit)));
+        let trips = self.expiries.len() > self.limit as usize;
+        if trips {
+            self.reset();
+        }
+        trips
+    }
+
+    /// Starts the count again from zero.
+    pub fn reset(&mut self) {
+        self.expiries.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CallEnd::{Other, Recorded, Unanswered, Unrecorded};
+    use super::*;
+
+    /// Returns in which round of `calls` the default limit trips.
+    fn tripping_round(on_unknown: OnUnknown, has_breaker: bool, calls: &[(CallEnd, bool)]) -> Option<usize> {
+        let mut count = UnrecordedCalls::new(100, on_unknown, has_breaker);
+        (1..2_000).find(|_| calls.iter().any(|&(end, is_repeat)| count.trips(end, is_repeat)))
+    }
+
+    #[test]
+    fn failing_writes_trip_it_under_every_policy_unless_they_are_rare() {
+        for on_unknown in [OnUnknown::Retry, OnUnknown::Park, OnUnknown::Check] {
+            for (good, expected) in [(0, Some(101)), (9, Some(101)), (10, None)] {
+                let calls = [vec![(Unrecorded, false)], vec![(Recorded, false); good]].concat();
+                assert_eq!(tripping_round(on_unknown, true, &calls), expected, "{on_unknown:?}, {good}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_repeat_counts_only_if_it_can_act_again() {
+        assert_eq!(tripping_round(OnUnknown::Retry, true, &[(Unrecorded, true)]), None);
+        assert_eq!(tripping_round(OnUnknown::Park, true, &[(Unrecorded, true)]), Some(101));
+    }
+
+    #[test]
+    fn a_call_that_its_retry_records_no_longer_counts() {
+        assert_eq!(tripping_round(OnUnknown::Retry, true, &[(Unrecorded, false), (Recorded, true)]), None);
+    }
+
+    #[test]
+    fn an_outage_trips_it_only_if_nothing_else_limits_the_work_for_operators() {
+        let outage = [(Unanswered, false), (Other, false)];
+        assert_eq!(tripping_round(OnUnknown::Park, true, &outage), None);
+        assert_eq!(tripping_round(OnUnknown::Retry, false, &outage), None);
+        assert_eq!(tripping_round(OnUnknown::Park, false, &outage), Some(101));
+    }
+}
