@@ -27,7 +27,9 @@ struct Provider {
     answers: watch::Sender<bool>,
 }
 
-#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100)]
+#[idempotent(
+    consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100, batch = 100
+)]
 async fn call(
     Json(job): Json<i64>,
     State(provider): State<Provider>,
@@ -43,6 +45,16 @@ async fn call(
     consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100, batch = 1
 )]
 async fn alone(job: Json<i64>, provider: State<Provider>, fx: &mut Effects) -> Result<(), BoxError> {
+    call(job, provider, fx).await
+}
+
+#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100)]
+async fn parks(job: Json<i64>, provider: State<Provider>, fx: &mut Effects) -> Result<(), BoxError> {
+    call(job, provider, fx).await
+}
+
+#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 100)]
+async fn retries(job: Json<i64>, provider: State<Provider>, fx: &mut Effects) -> Result<(), BoxError> {
     call(job, provider, fx).await
 }
 
@@ -228,7 +240,40 @@ async fn transactions(consume: fn(Setup) -> Setup) -> [i64; 2] {
 }
 
 #[tokio::test]
-async fn calls_share_transactions_unless_batch_is_1() {
+async fn without_batch_each_call_writes_in_its_own_transaction() {
+    assert_eq!(transactions(Setup::consume_enqueued::<retries>).await[1], JOBS);
+}
+
+/// A kill between that commit and the calls would leave all of them to an operator.
+#[tokio::test]
+async fn without_batch_calls_that_park_do_not_begin_together() {
+    assert_eq!(transactions(Setup::consume_enqueued::<parks>).await, [JOBS; 2]);
+}
+
+#[tokio::test]
+async fn a_group_stays_within_the_cache_of_subtransactions() {
+    let scene = Scene::new().await;
+    let three_each = "
+        CREATE TABLE audit (transaction xid8 DEFAULT pg_current_xact_id());
+        CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            FOR step IN 1..3 LOOP
+                BEGIN INSERT INTO audit DEFAULT VALUES; EXCEPTION WHEN unique_violation THEN END;
+            END LOOP;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER audit AFTER INSERT ON effect FOR EACH ROW EXECUTE FUNCTION audit()";
+    execute(&scene.database, three_each).await;
+    let worker = scene.start();
+    scene.answer_together().await;
+    assert!(scene.parked(worker).await.is_empty());
+    let most =
+        number(&scene.database, "SELECT count(*) FROM audit GROUP BY transaction ORDER BY 1 DESC LIMIT 1")
+            .await;
+    assert!(most <= 64, "{most}");
+}
+
+#[tokio::test]
+async fn calls_share_transactions_if_batch_is_above_1() {
     assert_eq!(transactions(Setup::consume_enqueued::<alone>).await, [JOBS; 2]);
     for _ in 0..TRIES {
         if transactions(Setup::consume_enqueued::<call>).await.iter().all(|count| *count <= JOBS / 2) {
@@ -330,7 +375,9 @@ async fn a_group_with_slow_statements_yields_its_locks() {
     assert!(scene.parked(worker).await.is_empty());
 }
 
-#[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100)]
+#[idempotent(
+    consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 100, batch = 100
+)]
 async fn for_tenants(job: Json<i64>, provider: State<Provider>, fx: &mut Effects) -> Result<(), BoxError> {
     if job.0 % 2 == 0 {
         fx.execute("SELECT set_config('app.tenant', $1, true)", (job.0.to_string(),));

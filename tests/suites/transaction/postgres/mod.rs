@@ -30,6 +30,7 @@ mod many_calls;
 mod migrations;
 mod notifications;
 mod out_of_order;
+mod payments;
 mod plain_sql;
 mod polling;
 mod pool_limits;

@@ -1,0 +1,302 @@
+//! A bad deploy, another job's state and a shutdown each do bounded harm to external calls.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+use anyhow::ensure;
+use handstamp::testing::register;
+use handstamp::{
+    BoxError, Effects, Health, Inbox, Job, Json, Kafka, State, Worker, WorkerError, idempotent,
+    may_have_acted,
+};
+use handstamp_inbox::consumers::pauses;
+use handstamp_tests::{Record, Running, TestTopic, eventually, reached};
+use sqlx::Postgres;
+use sqlx::postgres::PgPoolOptions;
+
+use super::both::timers::OUTBOX;
+use super::both::{number, until_count};
+use super::{execute, new_database};
+use crate::database::{Database, WAIT_TIMEOUT};
+
+const BACKLOG: Range<i64> = 0..600;
+/// The park limit, and the calls that are running when one more exceeds it.
+const BOUND: usize = 100 + 1 + 16;
+const BAD_CHECK: &str = "ALTER TABLE effect ADD CONSTRAINT bad_deploy CHECK (false)";
+
+/// The payments that the provider has charged.
+type Charged = Arc<Mutex<BTreeSet<i64>>>;
+
+fn record(payment: i64, fx: &mut Effects) {
+    fx.execute("INSERT INTO effect (event) VALUES ($1)", (payment.to_string(),));
+}
+
+/// Defines a handler that charges, records the payment, and then runs `$then`.
+macro_rules! payment {
+    ($name:ident, [$($option:tt)*]) => { payment!($name, [$($option)*], |_| Ok(())); };
+    ($name:ident, [$($option:tt)*], $then:expr) => {
+        #[idempotent(consumer = "payments", key = header("event_id"), effect = lease("60 seconds"), $($option)*)]
+        async fn $name(Json(payment): Json<i64>, State(charged): State<Charged>, fx: &mut Effects) -> Result<(), BoxError> {
+            charged.lock().unwrap().insert(payment);
+            record(payment, fx);
+            let then: fn(&mut Effects) -> Result<(), BoxError> = $then;
+            then(fx)
+        }
+    };
+}
+
+#[expect(clippy::unused_async, reason = "a check must be async")]
+async fn was_charged(
+    Json(payment): Json<i64>,
+    State(charged): State<Charged>,
+    fx: &mut Effects,
+) -> Result<bool, BoxError> {
+    record(payment, fx);
+    Ok(charged.lock().unwrap().contains(&payment))
+}
+
+payment!(parks, [on_unknown = park, workers = 16, order = none]);
+payment!(retries, [on_unknown = retry, workers = 16]);
+payment!(checks, [check = was_charged, workers = 16, batch = 16]);
+payment!(panics, [on_unknown = park, workers = 16], |_| panic!("bad_deploy"));
+payment!(writes_itself, [on_unknown = park, workers = 16], |_| Err(
+    may_have_acted(sqlx::Error::RowNotFound).into()
+));
+payment!(times_out, [on_unknown = retry, workers = 16], |_| Err(may_have_acted("no answer").into()));
+payment!(stops, [on_unknown = retry, workers = 16, park_limit = 10, attempts = 50]);
+payment!(crowded, [on_unknown = park, workers = 500]);
+payment!(live_parks, [on_unknown = park]);
+payment!(live_retries, [on_unknown = retry, order = key]);
+payment!(welcomes, [on_unknown = park], |fx| {
+    fx.submit(welcome_job());
+    Ok(())
+});
+
+#[idempotent(consumer = "payments", key = header("event_id"))]
+async fn welcomes_directly(Json(payment): Json<i64>, inbox: &mut Inbox<Postgres>) -> sqlx::Result<()> {
+    inbox.submit(welcome_job()).await?;
+    inbox.submit_all([welcome_job(), welcome_job()]).await?;
+    let insert = sqlx::query("INSERT INTO effect (event) VALUES ($1)").bind(payment.to_string());
+    insert.execute(&mut **inbox).await.map(drop)
+}
+
+#[idempotent(consumer = "welcome", key = header("event_id"))]
+fn welcome(_: &mut Effects) -> Result<(), BoxError> {
+    Err("no test runs it".into())
+}
+
+fn welcome_job() -> Job {
+    Job::untyped("welcome", &7).id("welcome-7")
+}
+
+type Builder = handstamp::WorkerBuilder<Postgres, Charged>;
+
+/// Where payments come from, with the registration of their handler.
+#[derive(Clone, Copy)]
+enum Path {
+    Jobs(fn(Builder) -> Builder),
+    JobsOfOneKey(fn(Builder) -> Builder),
+    Kafka(fn(Builder, &str) -> Builder),
+}
+
+struct Shop {
+    database: Database<Postgres>,
+    topic: Option<TestTopic>,
+    path: Path,
+    charged: Charged,
+}
+
+impl Shop {
+    async fn new(path: Path) -> Self {
+        let database = new_database().await;
+        let topic = if let Path::Kafka(_) = path { Some(TestTopic::create(4).await) } else { None };
+        register::<parks>(&database.pool).await.unwrap();
+        Self { database, topic, path, charged: Charged::default() }
+    }
+
+    async fn send(&self, payments: Range<i64>) {
+        if let Some(topic) = &self.topic {
+            let ids = payments.map(|payment| payment.to_string());
+            topic.produce_all(ids.map(|id| Record::new(&*id).key(&*id).header("event_id", id))).await;
+            return;
+        }
+        let jobs = payments.map(|payment| Job::untyped("payments", &payment));
+        let jobs = jobs.map(|job| if let Path::JobsOfOneKey(_) = self.path { job.key("all") } else { job });
+        OUTBOX.submit_all(&mut *self.database.pool.acquire().await.unwrap(), jobs).await.unwrap();
+    }
+
+    fn start(&self) -> (Running, Health) {
+        let options = (*self.database.pool.connect_options()).clone();
+        let pool = PgPoolOptions::new().max_connections(10).connect_lazy_with(options);
+        let worker = Worker::builder(pool).state(Arc::clone(&self.charged));
+        let worker = match self.path {
+            Path::Jobs(consume) | Path::JobsOfOneKey(consume) => consume(worker),
+            Path::Kafka(consume) => {
+                let topic = self.topic.as_ref().unwrap().name();
+                consume(worker.kafka(Kafka::from_env().unwrap()).group(topic), topic)
+            }
+        };
+        let health = worker.health();
+        (Running::start(worker), health)
+    }
+
+    fn charges(&self) -> usize {
+        self.charged.lock().unwrap().len()
+    }
+
+    /// Runs the backlog after a `deploy`, and checks that the worker pauses in time and names the `cause`.
+    async fn until_paused(&self, deploy: &str, cause: &str) -> Running {
+        execute(&self.database, deploy).await;
+        self.send(BACKLOG).await;
+        let (worker, health) = self.start();
+        eventually(WAIT_TIMEOUT, async || reached(self.charges().min(100), 100)).await;
+        eventually(WAIT_TIMEOUT, async || {
+            assert!(self.charges() <= BOUND, "{} payments were charged", self.charges());
+            let problems = format!("{:?}", health.report().problems);
+            ensure!(problems.contains("Paused") && problems.contains(cause), "{problems}");
+            Ok(())
+        })
+        .await;
+        until_count(&self.database, "{consumers} WHERE paused IS NOT NULL", 1).await;
+        worker
+    }
+}
+
+async fn assert_pauses(path: Path, deploy: &str, cause: &str) {
+    let shop = Shop::new(path).await;
+    shop.until_paused(deploy, cause).await.stop().await.unwrap();
+    assert!(shop.charges() <= BOUND, "{} payments were charged", shop.charges());
+}
+
+#[tokio::test]
+async fn failing_writes_pause_jobs_until_an_operator_resumes_them() {
+    let shop = Shop::new(Path::Jobs(Builder::consume_enqueued::<parks>)).await;
+    let worker = shop.until_paused(BAD_CHECK, "bad_deploy").await;
+    execute(&shop.database, "ALTER TABLE effect DROP CONSTRAINT bad_deploy").await;
+    pauses::set(&shop.database.pool, "payments", None).await.unwrap();
+    until_count(&shop.database, "{dead_letters} WHERE reason <> 'unknown'", 0).await;
+    worker.stop().await.unwrap();
+    let unknown = number(&shop.database, "SELECT count(*) FROM {dead_letters}").await;
+    assert!(unknown <= BOUND.try_into().unwrap(), "{unknown}");
+    assert_eq!(number(&shop.database, "SELECT count(*) FROM effect").await, BACKLOG.end - unknown);
+}
+
+#[tokio::test]
+async fn failing_writes_pause_jobs_that_retry_or_check() {
+    let rename = "ALTER TABLE effect RENAME event TO renamed";
+    assert_pauses(Path::Jobs(Builder::consume_enqueued::<retries>), BAD_CHECK, "bad_deploy").await;
+    assert_pauses(Path::Jobs(Builder::consume_enqueued::<checks>), rename, "does not exist").await;
+}
+
+#[tokio::test]
+async fn failing_writes_pause_the_jobs_of_one_key() {
+    assert_pauses(Path::JobsOfOneKey(Builder::consume_enqueued::<parks>), BAD_CHECK, "bad_deploy").await;
+}
+
+#[tokio::test]
+async fn failing_writes_pause_kafka_records() {
+    let retrying = Path::Kafka(|worker, topic| worker.consume::<live_retries>(topic));
+    assert_pauses(retrying, BAD_CHECK, "bad_deploy").await;
+    // These are parked at once, so the park limit may come first.
+    assert_pauses(Path::Kafka(|worker, topic| worker.consume::<live_parks>(topic)), BAD_CHECK, "100").await;
+}
+
+#[tokio::test]
+async fn a_panic_or_a_data_error_after_the_call_pauses_jobs() {
+    assert_pauses(Path::Jobs(Builder::consume_enqueued::<writes_itself>), "", "no rows").await;
+    assert_pauses(Path::Jobs(Builder::consume_enqueued::<panics>), "", "bad_deploy").await;
+}
+
+#[tokio::test]
+async fn failing_writes_stop_a_worker_with_an_explicit_park_limit() {
+    let shop = Shop::new(Path::Jobs(Builder::consume_enqueued::<stops>)).await;
+    execute(&shop.database, BAD_CHECK).await;
+    shop.send(BACKLOG).await;
+    let ended = shop.start().0.ended().await;
+    assert!(matches!(ended, Err(WorkerError::TooManyParked { limit: 10, .. })), "{ended:?}");
+    assert!(shop.charges() <= 10 + 1 + 16, "{}", shop.charges());
+}
+
+#[tokio::test]
+async fn a_provider_that_does_not_answer_pauses_nothing() {
+    let shop = Shop::new(Path::Jobs(Builder::consume_enqueued::<times_out>)).await;
+    shop.send(0..125).await;
+    let (worker, _) = shop.start();
+    eventually(WAIT_TIMEOUT, async || reached(shop.charges(), 125)).await;
+    worker.stop().await.unwrap();
+    assert!(pauses::list(&shop.database.pool).await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_handler_that_submits_an_unknown_or_stopped_job_succeeds() {
+    let stopped = "reason = 'failed', replay_error = 'stopped by an operator'";
+    for (path, state) in [
+        (Path::Jobs(Builder::consume_enqueued::<welcomes>), "reason = 'unknown'"),
+        (Path::Kafka(|worker, topic| worker.consume::<welcomes>(topic)), "reason = 'unknown'"),
+        (Path::Jobs(Builder::consume_enqueued::<welcomes_directly>), stopped),
+    ] {
+        let shop = Shop::new(path).await;
+        register::<welcome>(&shop.database.pool).await.unwrap();
+        OUTBOX.submit(&mut *shop.database.pool.acquire().await.unwrap(), welcome_job()).await.unwrap();
+        execute(&shop.database, &format!("UPDATE {{dead_letters}} SET replay_at = NULL, {state}")).await;
+        shop.send(0..3).await;
+        let (worker, _) = shop.start();
+        until_count(&shop.database, "effect", 3).await;
+        worker.stop().await.unwrap();
+        assert_eq!(number(&shop.database, "SELECT count(*) FROM {dead_letters}").await, 1);
+        assert_eq!(number(&shop.database, "SELECT count(replay_at) FROM {dead_letters}").await, 0);
+    }
+}
+
+async fn assert_no_call_after_the_signal(path: Path) {
+    let shop = Shop::new(path).await;
+    let mut lock = shop.database.pool.begin().await.unwrap();
+    sqlx::raw_sql("LOCK handstamp.leases IN SHARE MODE").execute(&mut *lock).await.unwrap();
+    shop.send(0..16).await;
+    let (mut worker, health) = shop.start();
+    let waiter =
+        "(SELECT FROM pg_locks JOIN pg_database d ON d.oid = database WHERE datname = current_database()
+                   AND relation = 'handstamp.leases'::regclass AND NOT granted LIMIT 1) AS waiter";
+    until_count(&shop.database, waiter, 1).await;
+    worker.ask_to_stop();
+    eventually(WAIT_TIMEOUT, async || {
+        let report = format!("{:?}", health.report());
+        ensure!(report.contains("Stop"), "{report}");
+        Ok(())
+    })
+    .await;
+    lock.rollback().await.unwrap();
+    worker.stop().await.unwrap();
+    assert_eq!(shop.charges(), 0);
+    let (next, _) = shop.start();
+    until_count(&shop.database, "effect", 16).await;
+    next.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stopping_worker_leaves_waiting_jobs_to_the_next() {
+    assert_no_call_after_the_signal(Path::Jobs(Builder::consume_enqueued::<parks>)).await;
+}
+
+#[tokio::test]
+async fn a_stopping_worker_leaves_waiting_records_to_the_next() {
+    assert_no_call_after_the_signal(Path::Kafka(|worker, topic| worker.consume::<live_parks>(topic))).await;
+}
+
+#[tokio::test]
+async fn finished_calls_are_written_before_new_ones_start() {
+    let shop = Shop::new(Path::Jobs(Builder::consume_enqueued::<crowded>)).await;
+    let observe = "CREATE FUNCTION open_calls() RETURNS int8 RETURN (SELECT count(*) FROM {leases});
+                   ALTER TABLE effect ADD open int8 DEFAULT open_calls()";
+    execute(&shop.database, observe).await;
+    shop.send(BACKLOG).await;
+    let (worker, _) = shop.start();
+    eventually(WAIT_TIMEOUT, async || reached(shop.charges().min(200), 200)).await;
+    worker.stop().await.unwrap();
+    let most = number(&shop.database, "SELECT max(open) FROM effect").await;
+    assert!(most <= 30, "{most} calls were unrecorded at once, on a pool of 10");
+    let recorded = number(&shop.database, "SELECT count(*) FROM effect").await;
+    assert_eq!(usize::try_from(recorded), Ok(shop.charges()));
+    assert_eq!(number(&shop.database, "SELECT count(*) FROM {leases}").await, 0);
+}
