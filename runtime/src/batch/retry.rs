@@ -21,12 +21,11 @@ impl<DB: Store> BatchRunner<DB> {
         ids: &[i64],
         task: Task,
     ) -> Result<RetryResult, BatchFailure> {
-        let letters = statement(request, retries::load(self.connections(), ids)).await?;
-        let loaded: Vec<_> =
-            letters.into_iter().map(|letter| WaitingMessage::new(&self.consumer, letter)).collect();
+        let rows = statement(request, retries::load(self.connections(), ids)).await?;
+        let loaded: Vec<_> = rows.into_iter().map(|row| WaitingMessage::new(&self.consumer, row)).collect();
         let messages: Vec<_> = loaded.iter().collect();
         let Some(&first) = messages.first() else { return Ok(RetryResult::Finished(ids.len())) };
-        let rank = first.letter.rank;
+        let rank = first.row.rank;
         // If the batch is suspected of crashing the process, the retry may be the real cause.
         let mut suspect = None;
         if request.crashes.is_some() {
@@ -72,12 +71,12 @@ impl<DB: Store> BatchRunner<DB> {
     ) -> Result<RetryResult, BatchFailure> {
         let failed = match result {
             Ok(done) => {
-                let left = messages.get(done.dispositions.len()).map_or(i64::MAX, |next| next.letter.id);
+                let left = messages.get(done.dispositions.len()).map_or(i64::MAX, |next| next.row.id);
                 return Ok(RetryResult::Finished(ids.partition_point(|id| *id < left)));
             }
             Err(failed) => failed,
         };
-        let failure = RetryResult::Failed(messages[0].letter.rank);
+        let failure = RetryResult::Failed(messages[0].row.rank);
         self.back_off_unit(retry, &failed, request.cancel).await;
         let retry_after = failed.failure.retry_after();
         match (failed.failure.kind(), failed.failure.reason()) {

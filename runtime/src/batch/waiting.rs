@@ -28,22 +28,23 @@ const RETRY_ALL_INTERVAL: Duration = Duration::from_mins(1);
 /// A message that was read from the database.
 pub(crate) struct WaitingMessage {
     /// Its row, without the payload.
-    pub(crate) letter: WaitingRow,
+    pub(crate) row: WaitingRow,
     pub(crate) message: Message,
-    pub(crate) row: BatchRow,
+    /// What its batch needs to check and close that row.
+    pub(crate) batch_row: BatchRow,
 }
 
 impl WaitingMessage {
-    pub(crate) fn new<DB: Store>(consumer: &Consumer<DB>, mut letter: WaitingRow) -> Self {
-        let message = letter.message();
-        letter.payload = None;
-        Self { row: BatchRow::of(consumer.spec(), &letter), letter, message }
+    pub(crate) fn new<DB: Store>(consumer: &Consumer<DB>, mut row: WaitingRow) -> Self {
+        let message = row.message();
+        row.payload = None;
+        Self { batch_row: BatchRow::of(consumer.spec(), &row), row, message }
     }
 }
 
 /// One attempt at waiting messages.
 pub(crate) struct WaitingBatch<'a> {
-    letters: Vec<&'a WaitingRow>,
+    rows: Vec<&'a WaitingRow>,
     messages: Vec<&'a Message>,
     pub(super) batch: Batch,
     span: Span,
@@ -57,20 +58,20 @@ impl<'a> WaitingBatch<'a> {
         tenure: Tenure,
         coordination: Coordination,
     ) -> Self {
-        let (letters, messages): (Vec<_>, Vec<_>) =
-            waiting.iter().map(|waiting| (&waiting.letter, &waiting.message)).unzip();
-        let tried = letters.iter().map(|letter| letter.attempts.saturating_add(letter.replays)).max();
+        let (rows, messages): (Vec<_>, Vec<_>) =
+            waiting.iter().map(|waiting| (&waiting.row, &waiting.message)).unzip();
+        let tried = rows.iter().map(|row| row.attempts.saturating_add(row.replays)).max();
         let batch = Batch {
             attempt: tried.unwrap_or(0).unsigned_abs() + 1,
             origin: Origin::Waiting(WaitingOrigin {
-                rows: waiting.iter().map(|waiting| waiting.row.clone()).collect(),
+                rows: waiting.iter().map(|waiting| waiting.batch_row.clone()).collect(),
                 tenure,
             }),
             task: Task::Apply,
             coordination: Some(coordination),
         };
         let span = spans::apply(consumer.name(), &consumer.name().into(), &messages, batch.attempt);
-        Self { letters, messages, batch, span, started: Instant::now() }
+        Self { rows, messages, batch, span, started: Instant::now() }
     }
 
     pub(crate) fn request(
@@ -99,32 +100,32 @@ pub(crate) struct ParkRequest<'a> {
 
 impl<DB: Store> BatchRunner<DB> {
     pub(crate) fn waiting_batch_ended(&self, waiting: &WaitingBatch<'_>, result: &BatchResult) {
-        let WaitingBatch { letters, messages, batch, .. } = waiting;
+        let WaitingBatch { rows, messages, batch, .. } = waiting;
         let reporter = &self.waiting.reporter;
-        let position = &|index: usize| letters[index].id.to_string();
+        let position = &|index: usize| rows[index].id.to_string();
         let info = BatchInfo {
             messages: messages.len(),
             attempt: batch.attempt,
             took: waiting.elapsed(),
             position,
-            letters,
+            letters: rows,
         };
         reporter.batch_ended(info, result);
-        let dispositions = match (result, &letters[..]) {
+        let dispositions = match (result, &rows[..]) {
             (Ok(done), _) => &done.dispositions,
-            (Err(failed), [letter]) if failed.failure.reason() == Some(Reason::Early) => {
-                return self.notify(letter, Some(failed.failure.to_string()));
+            (Err(failed), [row]) if failed.failure.reason() == Some(Reason::Early) => {
+                return self.notify(row, Some(failed.failure.to_string()));
             }
             (Err(_), _) => return,
         };
-        for ((letter, message), &disposition) in letters.iter().zip(messages).zip(dispositions) {
+        for ((row, message), &disposition) in rows.iter().zip(messages).zip(dispositions) {
             reporter.waiting_closed(disposition);
-            self.notify(letter, None);
+            self.notify(row, None);
             if disposition == Disposition::Applied {
-                if letter.rank.level > 0 {
-                    reporter.overtaken_applied(letter.id, self.consumer.logged_key(message).as_deref());
+                if row.rank.level > 0 {
+                    reporter.overtaken_applied(row.id, self.consumer.logged_key(message).as_deref());
                 }
-                self.retry_others(letter);
+                self.retry_others(row);
             }
         }
     }
@@ -165,7 +166,7 @@ impl<DB: Store> BatchRunner<DB> {
         if let Some(backoff) = backoff
             && let Err(error) = until_abandoned(
                 cancel,
-                transitions::back_off_unit(&self.context.pool, waiting.letters[0].id, backoff),
+                transitions::back_off_unit(&self.context.pool, waiting.rows[0].id, backoff),
             )
             .await
         {
@@ -180,37 +181,37 @@ impl<DB: Store> BatchRunner<DB> {
         request: ParkRequest<'_>,
     ) -> Result<bool, Failure> {
         let ParkRequest { reason, error, attempts, retry_after } = request;
-        let WaitingMessage { letter, message, .. } = waiting;
+        let WaitingMessage { row, message, .. } = waiting;
         let options = &self.consumer.spec().options;
         let pool = &self.context.pool;
         // An operator's replay starts no schedule.
-        let age = letter.retried_for.or((!letter.has_failed()).then_some(Duration::ZERO));
+        let age = row.retried_for.or((!row.has_failed()).then_some(Duration::ZERO));
         let delay = age
             .filter(|_| reason == Reason::Failed)
             .and_then(|age| options.retry_schedule()?.delay(age.into()));
         let retry_in = delay.map(|delay| Duration::from(delay).max(retry_after.unwrap_or_default()));
-        if letter.has_reason(Reason::Stored) {
-            let is_by_key = letter.is_job()
-                || (letter.message_key.is_some() && options.order.is_by_key(options.workers.is_some()));
+        if row.has_reason(Reason::Stored) {
+            let is_by_key = row.is_job()
+                || (row.message_key.is_some() && options.order.is_by_key(options.workers.is_some()));
             let blocks = is_by_key && reason != Reason::Filter;
-            transitions::mark_dead(pool, letter.id, reason, error, attempts, retry_in, blocks).await?;
+            transitions::mark_dead(pool, row.id, reason, error, attempts, retry_in, blocks).await?;
         } else {
-            transitions::replay_failed(pool, letter.id, reason, error, retry_in).await?;
+            transitions::replay_failed(pool, row.id, reason, error, retry_in).await?;
         }
         let key = self.consumer.logged_key(message);
         let failure = WaitingFailure {
-            letter: letter.id,
+            letter: row.id,
             key: key.as_deref(),
             reason,
             error,
             will_retry: retry_in.is_some(),
         };
-        if letter.has_failed() {
+        if row.has_failed() {
             self.waiting.reporter.waiting_failed_again(failure);
         } else {
             self.waiting.reporter.waiting_parked(failure);
         }
-        self.notify(letter, Some(error.to_owned()));
+        self.notify(row, Some(error.to_owned()));
         Ok(retry_in.is_some())
     }
 
@@ -222,7 +223,7 @@ impl<DB: Store> BatchRunner<DB> {
     ) -> Result<(), Failure> {
         let error = &report(failure);
         for waiting in messages {
-            let attempts = waiting.letter.attempts.unsigned_abs() + 1;
+            let attempts = waiting.row.attempts.unsigned_abs() + 1;
             let request =
                 ParkRequest { reason: Reason::TransactionEnded, error, attempts, retry_after: None };
             let mut failures = 0;
@@ -235,10 +236,10 @@ impl<DB: Store> BatchRunner<DB> {
         Ok(())
     }
 
-    fn notify(&self, letter: &WaitingRow, error: Option<String>) {
+    fn notify(&self, row: &WaitingRow, error: Option<String>) {
         self.context.observers.notify(&Notice::Replayed {
             consumer: self.consumer.name(),
-            letter: letter.id,
+            letter: row.id,
             error,
         });
     }

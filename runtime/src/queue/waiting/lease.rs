@@ -47,8 +47,8 @@ impl Lease {
         let runnable = Arc::new(AtomicUsize::new(messages.len()));
         let mut successor = None;
         for waiting in messages.iter_mut().rev() {
-            waiting.row.successor = successor.replace(waiting.letter.id);
-            lock(&shared.limits).leased(waiting.letter.was_tried());
+            waiting.batch_row.successor = successor.replace(waiting.row.id);
+            lock(&shared.limits).leased(waiting.row.was_tried());
         }
         let lease = |(position, waiting)| Self {
             stalled: OnceLock::new(),
@@ -87,7 +87,7 @@ impl Lease {
             && self.stalled.set(permit).is_ok()
         {
             let mut limits = lock(&self.shared.limits);
-            limits.released(self.waiting.letter.was_tried());
+            limits.released(self.waiting.row.was_tried());
             limits.leased(false);
             self.shared.changed.notify_one();
         }
@@ -106,7 +106,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared.limits).released(self.waiting.letter.was_tried() && self.stalled.get().is_none());
+        lock(&self.shared.limits).released(self.waiting.row.was_tried() && self.stalled.get().is_none());
         self.shared.changed.notify_one();
     }
 }

@@ -130,25 +130,21 @@ impl<DB: Store> WaitingFeed<DB> {
     async fn give_back(&self, leases: &[&Lease]) -> Result<(), Failure> {
         self.release(leases, Duration::ZERO).await?;
         self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {
-            let letter = &lease.waiting.letter;
-            let key = letter
-                .order_key
-                .clone()
-                .map(ShareKey::Ordered)
-                .or(letter.key_hash.map(ShareKey::Unordered))?;
-            Some(WaitingEvent::Returned { key, was_retry: letter.was_tried() })
+            let row = &lease.waiting.row;
+            let key =
+                row.order_key.clone().map(ShareKey::Ordered).or(row.key_hash.map(ShareKey::Unordered))?;
+            Some(WaitingEvent::Returned { key, was_retry: row.was_tried() })
         }));
         Ok(())
     }
 
     /// Makes messages due after `delay`, with the crash counts that they were leased with.
     async fn release(&self, leases: &[&Lease], delay: Duration) -> Result<(), Failure> {
-        for alike in leases.chunk_by(|one, other| one.waiting.letter.crashes == other.waiting.letter.crashes)
-        {
+        for alike in leases.chunk_by(|one, other| one.waiting.row.crashes == other.waiting.row.crashes) {
             transitions::reschedule(
                 &self.binding.context.pool,
                 &ids(alike),
-                alike[0].waiting.letter.crashes,
+                alike[0].waiting.row.crashes,
                 delay,
             )
             .await?;
@@ -162,7 +158,7 @@ fn valid(items: &[Arc<Item<Lease>>]) -> Vec<&Lease> {
 }
 
 fn ids(leases: &[&Lease]) -> Vec<i64> {
-    leases.iter().map(|lease| lease.waiting.letter.id).collect()
+    leases.iter().map(|lease| lease.waiting.row.id).collect()
 }
 
 #[async_trait]
@@ -188,15 +184,13 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
     async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement> {
         match how {
             Settle::Ack => {
-                let untried = valid(items)
-                    .into_iter()
-                    .map(|lease| &lease.waiting.letter)
-                    .filter(|row| !row.was_tried());
+                let untried =
+                    valid(items).into_iter().map(|lease| &lease.waiting.row).filter(|row| !row.was_tried());
                 self.record(untried.map(|row| WaitingEvent::Settled(row.key_hash)));
                 let last = items.iter().map(|item| &item.receipt).filter(|lease| lease.is_last());
-                self.record(last.map(|lease| &lease.waiting.letter).map(|letter| WaitingEvent::Finished {
-                    order_key: letter.order_key.clone(),
-                    was_retry: letter.was_tried(),
+                self.record(last.map(|lease| &lease.waiting.row).map(|row| WaitingEvent::Finished {
+                    order_key: row.order_key.clone(),
+                    was_retry: row.was_tried(),
                 }));
             }
             Settle::Extend(_) => {
@@ -252,14 +246,14 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
     }
 
     async fn defer(&self, item: &Item<Lease>, failures: u32, error: &str, delay: Duration) {
-        let letter = item.receipt.waiting.letter.id;
+        let id = item.receipt.waiting.row.id;
         match self
-            .write(transitions::retry_later(&self.binding.context.pool, letter, failures, error, delay))
+            .write(transitions::retry_later(&self.binding.context.pool, id, failures, error, delay))
             .await
         {
-            Ok(()) => lock(&self.deferred).insert(self.now(), letter, delay.into()),
+            Ok(()) => lock(&self.deferred).insert(self.now(), id, delay.into()),
             Err(error) => {
-                debug!(%error, letter, "failed to schedule a retry; it runs when the lease expires");
+                debug!(%error, letter = id, "failed to schedule a retry; it runs when the lease expires");
             }
         }
     }
@@ -270,6 +264,6 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
     }
 
     fn describe(&self, item: &Item<Lease>) -> String {
-        format!("dead letter {}", item.receipt.waiting.letter.id)
+        format!("dead letter {}", item.receipt.waiting.row.id)
     }
 }

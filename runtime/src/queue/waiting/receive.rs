@@ -129,26 +129,25 @@ impl<DB: Store> WaitingFeed<DB> {
 
     fn items(&self, chain: Vec<WaitingRow>, until: Instant) -> impl Iterator<Item = Item<Lease>> {
         let consumer = &self.binding.consumer;
-        let mut chain: Vec<_> =
-            chain.into_iter().map(|letter| WaitingMessage::new(consumer, letter)).collect();
-        chain[0].row.place = consumer.rate_gate().map(RateGate::place);
-        let unit = (chain.len() > 1).then(|| OrderKey(chain[0].letter.id.cast_unsigned()));
+        let mut chain: Vec<_> = chain.into_iter().map(|row| WaitingMessage::new(consumer, row)).collect();
+        chain[0].batch_row.place = consumer.rate_gate().map(RateGate::place);
+        let unit = (chain.len() > 1).then(|| OrderKey(chain[0].row.id.cast_unsigned()));
         let group = self.group(&chain[0]);
         let is_failing = self.lease_limits().retries.is_failing();
         Lease::chain(chain, until, &self.shared).into_iter().map(move |lease| {
-            let WaitingMessage { letter, message, .. } = &lease.waiting;
+            let WaitingMessage { row, message, .. } = &lease.waiting;
             let arrival = Arrival {
                 unit,
                 group,
                 key: message
                     .key()
-                    .filter(|_| !self.shares_slots || letter.is_job())
+                    .filter(|_| !self.shares_slots || row.is_job())
                     .map(|key| OrderKey(self.hasher.hash_one(key))),
-                is_replay: letter.has_failed(),
-                is_failing: is_failing && letter.has_failed(),
+                is_replay: row.has_failed(),
+                is_failing: is_failing && row.has_failed(),
                 bytes: message.expanded_size(),
-                redelivered: letter.crashes > 0,
-                failures: if letter.has_failed() { 0 } else { letter.attempts.unsigned_abs() },
+                redelivered: row.crashes > 0,
+                failures: if row.has_failed() { 0 } else { row.attempts.unsigned_abs() },
                 ..Arrival::default()
             };
             Item {
@@ -157,18 +156,19 @@ impl<DB: Store> WaitingFeed<DB> {
                 order: None,
                 identity: None,
                 malformed: None,
-                crashes: letter.crashes.into(),
+                crashes: row.crashes.into(),
                 receipt: lease,
             }
         })
     }
 
     /// Returns the group of a message that must not run beside others. In it, a batch does not wait for a lock.
-    fn group(&self, WaitingMessage { row, .. }: &WaitingMessage) -> Option<OrderKey> {
+    fn group(&self, WaitingMessage { batch_row, .. }: &WaitingMessage) -> Option<OrderKey> {
         let order = self.binding.consumer.spec().options.order;
         // Only `workers` or `order = none` says that a handler's jobs may overlap.
-        let is_serial = self.shares_slots && order != Order::None && &*row.source == DIRECT_SOURCE;
-        (is_serial || row.route == Some(Route::Waiting))
-            .then(|| OrderKey(self.hasher.hash_one((&row.source, row.unit.filter(|_| !is_serial)))))
+        let is_serial = self.shares_slots && order != Order::None && &*batch_row.source == DIRECT_SOURCE;
+        (is_serial || batch_row.route == Some(Route::Waiting)).then(|| {
+            OrderKey(self.hasher.hash_one((&batch_row.source, batch_row.unit.filter(|_| !is_serial))))
+        })
     }
 }

@@ -44,7 +44,7 @@ impl<DB: Store> WaitingFeed<DB> {
             }
         }
         let messages: Vec<_> = leases.iter().map(|lease| &lease.waiting).collect();
-        let retries = messages.iter().filter(|waiting| waiting.letter.was_tried()).count();
+        let retries = messages.iter().filter(|waiting| waiting.row.was_tried()).count();
         let slot = match messages.len() {
             0 => return BatchEnd::skipped(),
             _ if !self.shares_slots => Slot::Reserved,
@@ -69,7 +69,7 @@ impl<DB: Store> WaitingFeed<DB> {
             };
         runner.waiting_batch_ended(&batch, &result);
         for waiting in &messages {
-            waiting.row.leave_place();
+            waiting.batch_row.leave_place();
         }
 
         let mut end = BatchEnd::of(&result, messages.len());
@@ -79,7 +79,7 @@ impl<DB: Store> WaitingFeed<DB> {
                 self.lease_limits().succeeded(done.dispositions.len(), retries, batch.elapsed().into());
                 let applied =
                     messages.iter().zip(&done.dispositions).filter(|(_, it)| **it == Disposition::Applied);
-                self.record(applied.map(|(waiting, _)| WaitingEvent::Applied(waiting.letter.key_hash)));
+                self.record(applied.map(|(waiting, _)| WaitingEvent::Applied(waiting.row.key_hash)));
                 if end.report.applied > 0 {
                     self.lease_limits().retries.applied(self.now());
                 }
@@ -111,23 +111,23 @@ impl<DB: Store> WaitingFeed<DB> {
         cancel: &watch::Receiver<bool>,
     ) -> Option<Outcome> {
         let Binding { context, runner, .. } = &self.binding;
-        let (failure, letter, is_alone) = (&failed.failure, &leases[0].waiting.letter, leases.len() == 1);
+        let (failure, row, is_alone) = (&failed.failure, &leases[0].waiting.row, leases.len() == 1);
         let messages: Vec<_> = leases.iter().map(|lease| &lease.waiting).collect();
         let mut outcome = Outcome::Skipped;
         let write = match (failure.kind(), failure.postponed_for()) {
             // Another worker or an operator changed a row. The next lease finds those that can still run.
             (FailureKind::Superseded, _) => self.release(leases, Duration::ZERO).boxed(),
             (FailureKind::TransactionEnded, _) => {
-                if messages.iter().any(|waiting| waiting.letter.has_reason(Reason::Stored)) {
+                if messages.iter().any(|waiting| waiting.row.has_reason(Reason::Stored)) {
                     outcome = Outcome::TransactionEnded;
                 }
                 runner.park_in_doubt(&messages, failure).boxed()
             }
             _ if !is_alone => return None,
             _ if failure.cancel_cause() == Some(CancelCause::RateLimited) => self.give_back(leases).boxed(),
-            (_, Some(delay)) if letter.is_job() => timers::postpone(&context.pool, letter, delay).boxed(),
+            (_, Some(delay)) if row.is_job() => timers::postpone(&context.pool, row, delay).boxed(),
             (_, Some(_)) => {
-                transitions::postpone(&context.pool, letter.id, failure.retry_after().unwrap_or_default())
+                transitions::postpone(&context.pool, row.id, failure.retry_after().unwrap_or_default())
                     .boxed()
             }
             // The handler of a duplicate may run for hours. Waiting for it would occupy a worker, and look like an outage.
@@ -153,17 +153,17 @@ impl<DB: Store> WaitingFeed<DB> {
 
     /// Handles a message's failed attempt, after which the scheduler defers or parks it.
     fn failed(&self, lease: &Lease, end: &mut BatchEnd) {
-        let letter = &lease.waiting.letter;
+        let row = &lease.waiting.row;
         lease.end_chain();
 
-        if letter.was_tried() {
+        if row.was_tried() {
             self.lease_limits().retries.failed();
         }
         // A message that was parked before says nothing about an outage.
-        end.report.is_data_error |= self.shares_slots && !letter.has_reason(Reason::Stored);
+        end.report.is_data_error |= self.shares_slots && !row.has_reason(Reason::Stored);
         if self.binding.config.circuit_breaker && end.outcome == Outcome::Failed && !end.report.is_data_error
         {
-            self.record([WaitingEvent::Failed { key: letter.key_hash, was_retry: letter.was_tried() }]);
+            self.record([WaitingEvent::Failed { key: row.key_hash, was_retry: row.was_tried() }]);
         }
     }
 
@@ -178,7 +178,7 @@ impl<DB: Store> WaitingFeed<DB> {
         let retry_after = *lock(&lease.retry_after);
         let request = ParkRequest { reason, error: &error, attempts, retry_after };
         let will_retry = self.binding.runner.park(&lease.waiting, request).await?;
-        let (row, config) = (&lease.waiting.letter, &self.binding.config);
+        let (row, config) = (&lease.waiting.row, &self.binding.config);
         let counts = match reason {
             // It only means that `when` has changed.
             Reason::Filter => false,
