@@ -6,7 +6,9 @@ use sqlx::Pool;
 
 use crate::amounts::count;
 use crate::database::{self, Database};
-use crate::dlq::{LetterStates, attempts, event_key, job_page, job_state, last_error};
+use crate::dlq::{
+    LetterStates, attempts, doubt_warning, event_key, ids_in_doubt, job_page, job_state, last_error,
+};
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, one_line, short_error};
@@ -165,15 +167,14 @@ impl database::Command for CancelJobs {
         } else {
             CancelledJobs { ids, ..CancelledJobs::default() }
         };
+        let in_doubt = if self.yes { Some(may_have_acted) } else { ids_in_doubt(pool, &ids).await? };
+        let warning = doubt_warning("jobs", in_doubt.as_deref());
         let selected = format!("{}: {}", count(ids.len(), "job"), output::ids(&ids));
         let text = match ids.len() {
             0 if running.is_empty() => "no jobs to cancel".to_owned(),
             0 => "cancelled no jobs".to_owned(),
-            _ if !may_have_acted.is_empty() => format!(
-                "cancelled {selected}\nthe external calls of these jobs may have taken effect; check with the provider: {may_have_acted:?}"
-            ),
-            _ if self.yes => format!("cancelled {selected}"),
-            _ => format!("would cancel {selected}. This cannot be undone; add --yes to confirm"),
+            _ if self.yes => format!("cancelled {selected}{warning}"),
+            _ => format!("would cancel {selected}. This cannot be undone; add --yes to confirm{warning}"),
         };
         let skipped = format!(
             "skipped {}: {}; repeat the command when they have ended, or those that fail are retried",
@@ -183,7 +184,7 @@ impl database::Command for CancelJobs {
         let document = json!({
             "cancelled": self.yes,
             "jobs": ids,
-            "may_have_acted": self.yes.then_some(may_have_acted),
+            "may_have_acted": in_doubt,
             "running": self.yes.then_some(&running),
         });
         match (running.is_empty(), self.ids.is_empty()) {
@@ -222,6 +223,7 @@ fn document(job: &JobRow, states: &LetterStates) -> Value {
         "key": job.message_key.as_deref().map(lossless),
         "event_id": job.event_key.as_deref().map(event_key),
         "state": job_state(job),
+        "may_have_acted": states.may_have_acted(job),
         "blocks": states.blocking(job).blocks,
         "blocked_by": states.blocking(job).blocked_by,
         "attempts": attempts(job),

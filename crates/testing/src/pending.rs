@@ -13,6 +13,7 @@ use handstamp_core::record::KAFKA;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::OnFailure;
 use handstamp_inbox::apply::{Batch, BatchFailure, Consumer, Origin};
+use handstamp_inbox::calls;
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::outbox::admin::OutboxChange;
@@ -141,10 +142,10 @@ async fn run_job<DB: Store>(
     if let Some(delay) = failure.postponed_for() {
         timers::postpone(pool, letter, delay).await.map(|()| false)
     } else if failure.kind() == FailureKind::Rejected && consumer.options().on_failure == OnFailure::Park {
-        let reason = failure.reason().unwrap_or(Reason::Rejected);
-        transitions::mark_dead(pool, letter.id, reason, &report(&failure), attempt, None, true)
-            .await
-            .map(|()| false)
+        let (reason, error) = (failure.reason().unwrap_or(Reason::Rejected), report(&failure));
+        let doubt = calls::doubt_of_row(pool, letter.id, reason, &error).await?;
+        let (reason, error) = doubt.map_or((reason, error), |error| (Reason::Unknown, error));
+        transitions::mark_dead(pool, letter.id, reason, &error, attempt, None, true).await.map(|()| false)
     } else {
         Err(failure)
     }

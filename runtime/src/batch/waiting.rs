@@ -17,6 +17,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{
     Batch, BatchFailure, BatchRow, Consumer, Disposition, Origin, Task, Tenure, WaitingOrigin,
 };
+use handstamp_inbox::calls;
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::waiting::{WaitingRow, transitions};
 use handstamp_ops::report::{BatchInfo, WaitingFailure};
@@ -190,11 +191,19 @@ impl<DB: Store> BatchRunner<DB> {
             .filter(|_| reason == Reason::Failed)
             .and_then(|age| options.retry_schedule()?.delay(age.into()));
         let retry_in = delay.map(|delay| Duration::from(delay).max(retry_after.unwrap_or_default()));
+        let doubt = if options.lease.is_some() && retry_in.is_none() {
+            calls::doubt_of_row(pool, row.id, reason, error).await?
+        } else {
+            None
+        };
+        let (reason, error) = doubt.as_deref().map_or((reason, error), |error| (Reason::Unknown, error));
         if row.has_reason(Reason::Stored) {
             let is_by_key = row.is_job()
                 || (row.message_key.is_some() && options.order.is_by_key(options.workers.is_some()));
-            let blocks = is_by_key && reason != Reason::Filter;
+            let blocks = is_by_key && request.reason != Reason::Filter;
             transitions::mark_dead(pool, row.id, reason, error, attempts, retry_in, blocks).await?;
+        } else if doubt.is_some() {
+            transitions::replay_failed_in_doubt(pool, row.id, request.reason, error).await?;
         } else {
             transitions::replay_failed(pool, row.id, reason, error, retry_in).await?;
         }

@@ -12,6 +12,7 @@ use super::context::SharedContext;
 use super::format::url;
 use super::layout::Page;
 use crate::dlq::{LetterStates, attempts, event_key, origin};
+use crate::printable::printable;
 use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::{Failure, FailureKind};
@@ -56,6 +57,9 @@ fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> P
                     form method="post" action={ "/letters/" (id) "/drop" } { button.error { "Drop permanently" } }
                 }
             }
+        }
+        @if let Some(call) = states.open_call(letter) {
+            p.card.error { "Its external call " (printable(call.as_bytes())) "." }
         }
         dl.card {
             dt { "State" } dd { @if letter.began_as_job() && letter.closed_at.is_none() { (states.describe_job(letter)) } @else { (states.describe(letter)) } }

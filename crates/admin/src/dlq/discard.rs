@@ -3,6 +3,7 @@ use serde_json::json;
 use sqlx::Pool;
 
 use super::selection::SelectionArgs;
+use super::{doubt_warning, ids_in_doubt};
 use crate::error::CliError;
 use crate::{database, output};
 use handstamp_inbox::api::Store;
@@ -29,21 +30,25 @@ impl database::Command for Discard {
         } else {
             replays::selected(pool, &selection).await?
         };
+        let in_doubt = ids_in_doubt(pool, &letters).await?;
         if self.json {
-            return output::json(&json!({ "dropped": self.yes, "letters": letters }));
+            return output::json(
+                &json!({ "dropped": self.yes, "letters": letters, "may_have_acted": in_doubt }),
+            );
         }
+        let warning = doubt_warning("dead letters", in_doubt.as_deref());
         let count = letters.len();
         if letters.is_empty() {
             output::text("no open dead letters match")
         } else if self.yes {
             output::text(format_args!(
-                "dropped {count} dead letter(s): {}. Any that were blocked behind them run next",
+                "dropped {count} dead letter(s): {}. Any that were blocked behind them run next{warning}",
                 output::ids(&letters)
             ))
         } else {
             output::text(format_args!(
                 "would drop {count} dead letter(s): {}. Their messages would never be applied, and any \
-                 blocked behind them would run; add --yes to confirm",
+                 blocked behind them would run; add --yes to confirm{warning}",
                 output::ids(&letters)
             ))
         }

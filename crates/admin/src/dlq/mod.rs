@@ -1,5 +1,6 @@
 mod cancel;
 mod discard;
+mod doubt;
 mod erase;
 mod expire;
 mod format;
@@ -11,6 +12,7 @@ mod state;
 
 use clap::Subcommand;
 
+pub(super) use self::doubt::{doubt_warning, ids_in_doubt};
 pub(super) use self::format::{attempts, document, event_key, last_error, origin};
 pub(super) use self::show::job_page;
 pub(super) use self::state::{LetterStates, job_state};

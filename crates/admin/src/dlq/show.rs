@@ -44,6 +44,9 @@ pub(crate) fn job_page(job: &WaitingRow, states: &LetterStates, full: bool) -> S
     let title = format!("job {} of `{}`, {}", job.id, job.consumer, states.describe_job(job));
     let mut details = Details::new(title, full);
     details.field(if job.is_job() { "submitted" } else { "parked" }, utc(job.parked_at));
+    if let Some(call) = states.open_call(job) {
+        details.field("call", call);
+    }
     details.field("attempts", attempts(job).to_string());
     if !last_error(job).is_empty() {
         details.field("last error", last_error(job));
@@ -62,6 +65,9 @@ fn page(letter: &WaitingRow, states: &LetterStates, full: bool) -> String {
         details.field("message id", id);
     }
     details.field("reason", &letter.reason);
+    if let Some(call) = states.open_call(letter) {
+        details.field("call", call);
+    }
     details.field("attempts", attempts(letter).to_string());
     details.field("parked", utc(letter.parked_at));
     if let Some(closed_at) = letter.closed_at {

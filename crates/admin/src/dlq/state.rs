@@ -10,6 +10,7 @@ use crate::amounts::count;
 use crate::utc::{RelativeTime, now, utc};
 use handstamp_flow::health::{is_long_gap, is_overdue};
 use handstamp_inbox::api::Store;
+use handstamp_inbox::calls;
 use handstamp_inbox::consumers;
 use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::status::heartbeats;
@@ -41,12 +42,16 @@ pub(crate) struct StateText {
     /// The rows that wait for it, such as "2 jobs".
     blocks: Option<String>,
     blocked_by: Option<i64>,
+    may_have_acted: bool,
 }
 
 impl Display for StateText {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)?;
         self.at.map_or(Ok(()), |at| write!(f, " at {}", utc(at)))?;
+        if self.may_have_acted {
+            f.write_str(", may have acted")?;
+        }
         self.blocks.as_ref().map_or(Ok(()), |rows| write!(f, ", blocks {rows}"))?;
         self.blocked_by.map_or(Ok(()), |id| write!(f, ", blocked by dead letter {id}"))
     }
@@ -57,6 +62,7 @@ impl Render for StateText {
         html! {
             (self.text)
             @if let Some(at) = self.at { " " (RelativeTime(at)) }
+            @if self.may_have_acted { ", " span.error { "may have acted" } }
             @if let Some(rows) = &self.blocks { ", blocks " (rows) }
             @if let Some(id) = self.blocked_by { ", blocked by " a href={ "/letters/" (id) } { "dead letter " (id) } }
         }
@@ -68,12 +74,15 @@ pub(crate) struct LetterStates {
     /// The consumers without a running worker.
     unattended: BTreeSet<String>,
     blocking: BTreeMap<i64, Blocking>,
+    /// The idempotency key of each row whose call may have taken effect, if the role can read them.
+    in_doubt: Option<BTreeMap<i64, String>>,
 }
 
 impl LetterStates {
     /// Loads the facts that describe the rows `ids`.
     pub(crate) async fn load<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<Self, Failure> {
         let blocking = blockers::look_up(pool, &ids).await?;
+        let in_doubt = calls::rows_in_doubt(pool, &ids).await?;
         let mut consumers = consumers::list(pool).await?;
         // A role that may read dead letters need not be allowed to read heartbeats.
         let heartbeats = heartbeats::latest(pool).await;
@@ -86,11 +95,22 @@ impl LetterStates {
             now: now(),
             unattended: consumers.into_iter().map(|consumer| consumer.name).collect(),
             blocking,
+            in_doubt,
         })
     }
 
     pub(crate) fn blocking(&self, row: &WaitingRow) -> Blocking {
         self.blocking.get(&row.id).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn may_have_acted(&self, row: &WaitingRow) -> Option<bool> {
+        self.in_doubt.as_ref().map(|rows| rows.contains_key(&row.id))
+    }
+
+    /// Describes the row's external call, if that may have taken effect.
+    pub(crate) fn open_call(&self, row: &WaitingRow) -> Option<String> {
+        let key = self.in_doubt.as_ref()?.get(&row.id)?;
+        Some(format!("may have taken effect; look up idempotency key `{key}` at the provider"))
     }
 
     pub(crate) fn needs_operator(&self, letter: &WaitingRow) -> bool {
@@ -130,7 +150,8 @@ impl LetterStates {
     fn state_text(&self, row: &WaitingRow, text: String, at: Option<i64>) -> StateText {
         let Blocking { blocks, blocked_by } = self.blocking(row);
         let noun = if row.began_as_job() { "job" } else { "message" };
-        StateText { text, at, blocks: (blocks > 0).then(|| count(blocks, noun)), blocked_by }
+        let may_have_acted = self.may_have_acted(row) == Some(true);
+        StateText { text, at, blocks: (blocks > 0).then(|| count(blocks, noun)), blocked_by, may_have_acted }
     }
 
     fn endless_wait(&self, letter: &WaitingRow) -> Option<&'static str> {

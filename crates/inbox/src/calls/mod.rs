@@ -18,6 +18,7 @@
 //! The tests are in `leases.rs` and `call_groups.rs` of `tests/suites/transaction/postgres`.
 
 mod begin;
+mod doubt;
 mod open;
 mod rate_limits;
 
@@ -28,6 +29,8 @@ use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
 pub use self::begin::{CallLeaseRequest, CallLeaseResult, CallTerms, retract, take};
+pub(crate) use self::doubt::doubt_of_new_row;
+pub use self::doubt::{doubt_of_row, rows_in_doubt};
 pub use self::open::{AbandonedCall, abandoned, confirm_call};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
 use crate::db::{Timed as _, sql};

@@ -23,7 +23,7 @@ use crate::waiting::{APPLIED_ELSEWHERE, REPLAYED, STALE, STOPPED, transitions};
 
 /// The reasons whose dead letters are closed once their key is applied. Excludes `collision`, whose key is applied from
 /// the start, and handlers that ended their transaction, whose key may be.
-const CLOSED_BY_RESENDING: [Reason; 9] = [
+const CLOSED_BY_RESENDING: [Reason; 10] = [
     Reason::Early,
     Reason::Failed,
     Reason::Rejected,
@@ -33,6 +33,7 @@ const CLOSED_BY_RESENDING: [Reason; 9] = [
     Reason::Blocked,
     Reason::Crashed,
     Reason::Stuck,
+    Reason::Unknown,
 ];
 
 /// The progress of a replay request.

@@ -24,7 +24,7 @@ pub enum Reason {
     Version,
     /// Earlier versions in its sequence have not been applied yet.
     Early,
-    /// Its external call may have taken effect, and `on_unknown = park`.
+    /// Its external call may have taken effect, and is not retried automatically.
     Unknown,
     /// The handler ended its transaction while running it.
     TransactionEnded,

@@ -25,7 +25,7 @@ const STEP: &str = "cancelling jobs";
 #[derive(Debug, Default)]
 pub struct CancelledJobs {
     pub ids: Vec<i64>,
-    /// Those with an external call whose outcome is unknown. No other report lists such a call afterwards.
+    /// Those with an external call whose outcome is unknown. `stats` and `doctor` no longer report such a call.
     pub may_have_acted: Vec<i64>,
     /// The jobs that were skipped, because they are making an external call or another transaction has locked them.
     pub running: Vec<i64>,

@@ -4,6 +4,7 @@ use super::{Executor, out_of_order};
 use crate::api::{Inbox, Store};
 use crate::apply::cause::{Gap, ParkCause, blocked, collision, form_conflict, late, version_conflict};
 use crate::apply::{ParkedMessage, park};
+use crate::calls;
 use crate::db::ConsumerId;
 use crate::failure::{Failure, FailureKind, Reason, report};
 use crate::waiting::versions;
@@ -24,14 +25,23 @@ impl<DB: Store> Executor<'_, DB> {
                 park::store(inbox.transaction(), self.context, consumer, &mut self.members[run]).await;
             return self.answer(stored);
         }
-        let park_cause = self.park_cause(machine, index);
+        let mut park_cause = self.park_cause(machine, index);
         let Some(decoded) = self.members.get(index) else { return self.failed(out_of_order()) };
         let order_key = decoded.order_key.as_ref().map(<[u8; 16]>::as_slice);
         // An early message must not block later ones, which may include the versions that it is waiting for.
         let order_key = order_key.filter(|_| !machine.is_early(index));
         let sequence = decoded.version.as_ref().filter(|_| machine.is_in_sequence(index));
         let sequence = sequence.map(|version| (&*version.entity, version.number));
-        let letter = park_cause.letter(self.context, decoded, consumer, order_key, sequence);
+        if self.handler.spec.options.lease.is_some() {
+            let row = park_cause.letter(self.context, decoded, consumer, order_key, sequence);
+            let doubt = calls::doubt_of_new_row::<DB>(inbox.transaction().connection(), &row).await;
+            match doubt {
+                Ok(Some(error)) => (park_cause.reason, park_cause.error) = (Reason::Unknown, error),
+                Ok(None) => {}
+                Err(failure) => return self.failed(failure),
+            }
+        }
+        let letter = park_cause.letter(self.context, &self.members[index], consumer, order_key, sequence);
         let written = park::write_blocking(inbox.transaction(), &letter).await;
         let ParkCause { reason, error, .. } = park_cause;
         let written = written.map(|letter| self.parked.push(ParkedMessage { reason, error, letter }));

@@ -87,12 +87,34 @@ pub async fn replay_failed<DB: TransactionStore>(
     error: &str,
     retry_in: Option<Duration>,
 ) -> Result<(), Failure> {
+    record_replay(pool, id, reason, error, retry_in, reason == Reason::Failed).await
+}
+
+/// Like [`replay_failed`], for a last failure while a call is open. The reason becomes `unknown` instead of `cause`.
+pub async fn replay_failed_in_doubt<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: i64,
+    cause: Reason,
+    error: &str,
+) -> Result<(), Failure> {
+    record_replay(pool, id, Reason::Unknown, error, None, cause == Reason::Failed).await
+}
+
+/// If the failure `is_retryable`, the row keeps the start of its retries, so that a longer `retry_for` resumes them.
+async fn record_replay<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: i64,
+    reason: Reason,
+    error: &str,
+    retry_in: Option<Duration>,
+    is_retryable: bool,
+) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let failed: Option<(i16, Option<Vec<u8>>)> = sql("
         UPDATE handstamp.dead_letters SET taken = 0, replays = replays + 1, replay_error = $2,
             replay_at = CASE WHEN replay_at IS NOT NULL THEN {now + $4::int4} END,
-            retrying_since = CASE WHEN $3 = 'failed' AND replay_at IS NOT NULL
+            retrying_since = CASE WHEN $5 AND replay_at IS NOT NULL
                                   THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN {now} END) END,
             error = CASE WHEN reason IN ('early', 'blocked') THEN $2 ELSE error END,
             reason = CASE WHEN reason IN ('early', 'blocked')
@@ -104,6 +126,7 @@ pub async fn replay_failed<DB: TransactionStore>(
     .bind(storable(error))
     .bind(reason.as_str())
     .bind(retry_in.map(seconds))
+    .bind(is_retryable)
     .fetch_optional(connection)
     .timed::<DB>("recording a failed replay")
     .await?;

@@ -127,7 +127,8 @@ pub async fn retry_now<DB: TransactionStore>(pool: &Pool<DB>, consumer: Consumer
     .await
     .map(drop)
 }
-/// Schedules the retries that ended before `window` had passed, because a deploy had a shorter one.
+/// Schedules the retries that ended before `window` had passed, because a deploy had a shorter one. Those that ended as
+/// `unknown` become `failed` again, and `on_unknown` still decides whether their call is repeated.
 pub async fn resume_retries<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -137,7 +138,13 @@ pub async fn resume_retries<DB: TransactionStore>(
     let ended: Vec<i64> = sql("
         SELECT id FROM handstamp.dead_letters
         WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'failed'
-          AND retrying_since > {now + $2::int4} AND replay_error IS DISTINCT FROM $3")
+          AND retrying_since > {now + $2::int4} AND replay_error IS DISTINCT FROM $3
+        UNION ALL
+        SELECT id FROM handstamp.dead_letters
+        WHERE consumer = $1 AND closed_at IS NULL AND replay_at IS NULL AND reason = 'unknown'
+          AND retrying_since > {now + $2::int4} AND replay_error IS DISTINCT FROM $3
+          AND reason <> 'stored' AND event_key IS NOT NULL
+          AND EXISTS (SELECT 1 FROM handstamp.leases WHERE consumer = $1)")
     .bind(consumer.0)
     .bind(-seconds(window))
     .bind(STOPPED)
@@ -149,7 +156,7 @@ pub async fn resume_retries<DB: TransactionStore>(
         return Ok(());
     }
     sql("
-        UPDATE handstamp.dead_letters SET replay_at = {now}
+        UPDATE handstamp.dead_letters SET replay_at = {now}, reason = 'failed'
         WHERE id IN (SELECT id FROM handstamp.dead_letters
                      WHERE id {in $1} AND closed_at IS NULL AND replay_at IS NULL AND retrying_since IS NOT NULL
                      {FOR UPDATE SKIP LOCKED})")

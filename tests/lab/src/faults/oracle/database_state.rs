@@ -61,7 +61,9 @@ impl DatabaseState {
         };
         let effects = effects.into_iter().map(effect).collect();
         let letters: Vec<(i32, i64, bool, bool)> = sqlx::query_as(
-            r#"SELECT partition, "offset", closed_at IS NULL, reason = 'crashed' FROM handstamp.dead_letters
+            r#"SELECT partition, "offset", closed_at IS NULL,
+                      coalesce(substring(error FROM '`([a-z]+)` after a call'), reason) = 'crashed'
+               FROM handstamp.dead_letters
                WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1)"#,
         )
         .bind(consumer)

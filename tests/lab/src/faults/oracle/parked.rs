@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A scheduled retry does not excuse a dead letter. Stored messages are waiting, not parked.
 const OPEN: &str = r#"
-SELECT c.name, l.partition, l."offset", l.reason
+SELECT c.name, l.partition, l."offset", coalesce(substring(l.error FROM '`([a-z]+)` after a call'), l.reason)
 FROM handstamp.dead_letters l JOIN handstamp.consumers c ON c.id = l.consumer
 WHERE l.closed_at IS NULL AND l.reason <> 'stored' AND c.name IN ('laboratory', 'receipts')"#;
 

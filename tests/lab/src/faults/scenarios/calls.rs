@@ -78,7 +78,8 @@ pub async fn audit(connection: &mut PgConnection) -> Result<Vec<String>> {
             "events were charged and have no effect",
             "SELECT count(DISTINCT event) FROM charges c WHERE NOT EXISTS (SELECT FROM effects e WHERE e.event = c.event)
              AND NOT EXISTS (SELECT FROM handstamp.dead_letters d
-                             WHERE d.reason = 'crashed' AND (convert_from(d.payload, 'UTF8')::jsonb ->> 'event')::int8 = c.event)",
+                             WHERE coalesce(substring(d.error FROM '`([a-z]+)` after a call'), d.reason) = 'crashed'
+                               AND (convert_from(d.payload, 'UTF8')::jsonb ->> 'event')::int8 = c.event)",
         ),
         (
             "events have an effect and were not charged",

@@ -1,0 +1,81 @@
+//! Keeps a later failure from hiding a call that may have taken effect.
+//!
+//! These lookups scan `leases`, so a worker makes them only when a handler with a lease gives a message up.
+
+use std::collections::BTreeMap;
+
+use sqlx::Pool;
+
+use crate::db::{Timed as _, acquire, sql};
+use crate::failure::{Condition, Failure, Reason};
+use crate::transaction::TransactionStore;
+use crate::waiting::NewRow;
+
+const STEP: &str = "reading leases";
+
+/// Returns whether a reason tells an operator that the message has failed without effect.
+fn implies_no_effect(reason: Reason) -> bool {
+    let waits = matches!(reason, Reason::Stored | Reason::Blocked | Reason::Early);
+    !waits && !matches!(reason, Reason::Unknown | Reason::TransactionEnded | Reason::Late | Reason::Collision)
+}
+
+fn with_doubt(reason: Reason, error: &str) -> String {
+    format!("{error} (`{}` after a call that may have taken effect)", reason.as_str())
+}
+
+/// Returns a new row's error text if it must be parked as [`Reason::Unknown`] instead.
+pub(crate) async fn doubt_of_new_row<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    row: &NewRow<'_>,
+) -> Result<Option<String>, Failure> {
+    if row.retry_in.is_some() || !implies_no_effect(row.reason) {
+        return Ok(None);
+    }
+    let is_open: bool = sql("
+        SELECT EXISTS (SELECT 1 FROM handstamp.leases WHERE consumer = $1 AND event_key = $2 AND open_calls > 0)")
+    .bind(row.consumer.0)
+    .bind(row.key)
+    .fetch_one(connection)
+    .timed::<DB>(STEP)
+    .await?;
+    Ok(is_open.then(|| with_doubt(row.reason, row.error)))
+}
+
+/// Returns the error text of a waiting row's last failure if it must be parked as [`Reason::Unknown`] instead.
+pub async fn doubt_of_row<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: i64,
+    reason: Reason,
+    error: &str,
+) -> Result<Option<String>, Failure> {
+    let is_open = implies_no_effect(reason) && !idempotency_keys(pool, &[id]).await?.is_empty();
+    Ok(is_open.then(|| with_doubt(reason, error)))
+}
+
+/// Returns those of these rows whose call may have taken effect, each with its idempotency key. Returns `None` to a role
+/// that may not read `leases`.
+pub async fn rows_in_doubt<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    ids: &[i64],
+) -> Result<Option<BTreeMap<i64, String>>, Failure> {
+    match idempotency_keys(pool, ids).await {
+        Ok(keys) => Ok(Some(keys.into_iter().collect())),
+        Err(failure) if failure.condition() == Some(Condition::InsufficientPrivilege) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+async fn idempotency_keys<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    ids: &[i64],
+) -> Result<Vec<(i64, String)>, Failure> {
+    sql("
+        SELECT d.id, l.idempotency_key FROM handstamp.dead_letters d
+        JOIN handstamp.leases l ON l.consumer = d.consumer AND l.event_key = d.event_key
+        WHERE d.id {in $1} AND l.open_calls > 0")
+    .persistent(false)
+    .bind_list(ids)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>(STEP)
+    .await
+}
