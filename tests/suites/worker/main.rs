@@ -45,5 +45,6 @@ mod shutdown;
 mod stored;
 mod stored_duplicates;
 mod transaction_state;
+mod unanswered_calls;
 mod unattended;
 mod zombies;
