@@ -181,6 +181,33 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn an_open_call_is_shown_wherever_an_operator_decides() {
+        const WARNING: &str = "may have taken effect";
+        let fixture = populated().await.unwrap();
+        let (cli, pool) = (&fixture.cli, &fixture.pool);
+        mark_dead(pool, 3, Reason::Failed, "503", 5, Some(Duration::from_hours(1)), false).await.unwrap();
+        fixture.execute("
+            INSERT INTO handstamp.leases (effect, consumer, open_calls, event_key, idempotency_key)
+            SELECT event_key, consumer, 1, event_key, 'charges:lost' FROM handstamp.dead_letters WHERE id = 3").await;
+        for (noun, close) in [("jobs", "cancel"), ("dlq", "drop")] {
+            assert!(cli.run([noun, "show", "3"]).await.done().contains("`charges:lost`"));
+            assert_eq!(cli.json([noun, "show", "3", "--json"]).await["may_have_acted"], true);
+            assert_eq!(cli.run([noun, "list"]).await.done().matches("may have acted").count(), 1);
+            let rows = cli.json([noun, "list", "--json"]).await;
+            assert!(rows.as_array().unwrap().iter().all(|row| row["may_have_acted"] == (row["id"] == 3)), "{rows}");
+            assert!(cli.run([noun, close, "3"]).await.done().contains(WARNING));
+            assert_eq!(cli.json([noun, close, "3", "4", "--json"]).await["may_have_acted"], json!([3]));
+        }
+        let console = ConsoleServer::start(&fixture.url, &[]).await;
+        for path in ["/jobs", "/letters", "/jobs/3"] {
+            console.wait_for(path, &["may have acted"]).await;
+        }
+        assert!(cli.run(["dlq", "drop", "3", "--yes"]).await.done().contains(WARNING));
+        console.wait_for("/letters/3", &["dropped", WARNING]).await;
+        console.stop().await;
+    }
+
+    #[tokio::test]
     async fn jobs_are_listed_and_cancelled_by_key() {
         let fixture = populated().await.unwrap();
         let jobs = ["spring", "spring\x1b[2J", "spring"].map(|key| Job::untyped("charges", &1).key(key));
