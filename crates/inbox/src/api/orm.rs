@@ -19,13 +19,13 @@ use sea_orm::{
 use sea_query_sqlx::SqlxValues;
 use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Database, Executor, IntoArguments};
-use sqlx_core::transaction::TransactionManager;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::follow_up::{Job, Timer};
 use super::handler::adapter::Adapter;
 use super::{Inbox, Store};
 use crate::timers::TimerName;
+use crate::transaction::nesting;
 use handstamp_core::record::Record;
 
 /// The inbox transaction as a SeaORM connection.
@@ -137,7 +137,7 @@ impl<DB: Store> Drop for SeaOrmConnection<'_, DB> {
         if self.is_open
             && let Ok(mut inbox) = self.inbox.try_lock()
         {
-            DB::TransactionManager::start_rollback(&mut inbox);
+            nesting::start_rollback::<DB>(&mut inbox);
             self.open.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -200,13 +200,13 @@ connection_trait!(sqlx::Sqlite, DbBackend::Sqlite);
 #[async_trait]
 impl<DB: Store> TransactionSession for SeaOrmConnection<'_, DB> {
     async fn commit(mut self) -> Result<(), DbErr> {
-        DB::TransactionManager::commit(*self.lock().await?).await.map_err(query_error)?;
+        nesting::commit::<DB>(*self.lock().await?).await.map_err(query_error)?;
         self.ended();
         Ok(())
     }
 
     async fn rollback(mut self) -> Result<(), DbErr> {
-        DB::TransactionManager::rollback(*self.lock().await?).await.map_err(query_error)?;
+        nesting::rollback::<DB>(*self.lock().await?).await.map_err(query_error)?;
         self.ended();
         Ok(())
     }
@@ -223,7 +223,7 @@ where
 
     async fn begin(&self) -> Result<Self, DbErr> {
         let mut inbox = self.lock().await?;
-        DB::TransactionManager::begin(&mut inbox, None).await.map_err(query_error)?;
+        nesting::begin::<DB>(&mut inbox, None).await.map_err(query_error)?;
         let depth = self.open.fetch_add(1, Ordering::Relaxed) + 1;
         Ok(Self { inbox: Arc::clone(&self.inbox), open: Arc::clone(&self.open), depth, is_open: true })
     }

@@ -2,10 +2,9 @@
 
 use std::ops::{Deref, DerefMut};
 
-use sqlx_core::transaction::TransactionManager as _;
-
 use super::TransactionStore;
 use super::checkout::CheckedOutConnection;
+use super::nesting;
 
 #[derive(Debug)]
 pub enum InboxConnection<DB: TransactionStore> {
@@ -33,8 +32,8 @@ impl<DB: TransactionStore> Drop for JoinedTransaction<DB> {
     /// sqlx rolls back only one level, and would pool an open transaction if a handler has leaked a nested one.
     fn drop(&mut self) {
         let Some(transaction) = &mut self.0 else { return };
-        for _ in 1..DB::TransactionManager::get_transaction_depth(transaction) {
-            DB::TransactionManager::start_rollback(transaction);
+        for _ in 1..nesting::depth::<DB>(transaction) {
+            nesting::start_rollback::<DB>(transaction);
         }
     }
 }

@@ -7,6 +7,7 @@ pub mod footprint;
 pub(crate) mod guard;
 pub(crate) mod link;
 pub(crate) mod locks;
+pub(crate) mod nesting;
 pub(crate) mod pools;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
@@ -20,7 +21,6 @@ pub(crate) mod tracking;
 use std::time::Duration;
 
 use sqlx::{Connection, Pool};
-use sqlx_core::transaction::TransactionManager;
 
 #[cfg(feature = "postgres")]
 pub(crate) use self::checkout::CheckedOutConnection;
@@ -122,6 +122,10 @@ impl<DB: TransactionStore> Transaction<DB> {
             }
         };
         begun.map_err(|error| setup_failed("opening a transaction", error))?;
+        let is_joined = matches!(this.connection, InboxConnection::Joined(_));
+        nesting::check_once::<DB>(&mut this.connection, is_joined)
+            .await
+            .map_err(|error| setup_failed("opening a transaction", error))?;
         failpoint::reached(Point::AfterBegin);
         Ok(this)
     }
@@ -153,18 +157,17 @@ impl<DB: TransactionStore> Transaction<DB> {
 
     /// Returns the nesting depth, which is 1 unless a handler left a nested transaction open.
     pub async fn depth(&mut self) -> usize {
-        let depth = |connection: &_| DB::TransactionManager::get_transaction_depth(connection);
-        if depth(&self.connection) > 1 {
+        if nesting::depth::<DB>(&self.connection) > 1 {
             // The rollback of a dropped nested transaction may still be pending.
             let _ = within(ROLLBACK_TIMEOUT, self.connection.ping()).await;
         }
-        depth(&self.connection)
+        nesting::depth::<DB>(&self.connection)
     }
 
     /// Returns whether the handler may just have dropped a pending `begin()`. sqlx then queues a ROLLBACK of the whole
     /// transaction, and sends it before the next statement.
     pub(crate) fn has_dropped_begin(&self) -> bool {
-        DB::TransactionManager::get_transaction_depth(&self.connection) == 0 && self.connection.should_flush()
+        nesting::depth::<DB>(&self.connection) == 0 && self.connection.should_flush()
     }
 
     /// Runs the guard, and returns whether [`Self::commit`] is next. Nothing may be written after a guard with
@@ -204,8 +207,7 @@ impl<DB: TransactionStore> Transaction<DB> {
         } else {
             failpoint::reached(Point::BeforeCommit);
             let watcher = self.watch_locks();
-            let commit =
-                failpoint::sent(Point::CommitSent, DB::TransactionManager::commit(&mut self.connection));
+            let commit = failpoint::sent(Point::CommitSent, nesting::commit::<DB>(&mut self.connection));
             watcher.commit(within(COMMIT_TIMEOUT, commit)).await
         };
         if was_cancelled {
@@ -239,11 +241,11 @@ impl<DB: TransactionStore> Transaction<DB> {
         if let InboxConnection::Joined(_) = self.connection {
             return self.leave(ROLL_BACK).await;
         }
-        if DB::TransactionManager::get_transaction_depth(&self.connection) == 0 {
+        if nesting::depth::<DB>(&self.connection) == 0 {
             // sqlx has rolled back already.
             within(ROLLBACK_TIMEOUT, self.connection.ping()).await?;
         } else {
-            within(ROLLBACK_TIMEOUT, DB::TransactionManager::rollback(&mut self.connection)).await?;
+            within(ROLLBACK_TIMEOUT, nesting::rollback::<DB>(&mut self.connection)).await?;
         }
         self.home.unlink(self.connection);
         Ok(())

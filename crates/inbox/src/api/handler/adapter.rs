@@ -2,9 +2,9 @@
 
 use futures_util::future::BoxFuture;
 use sqlx::{Connection as _, Database, Transaction};
-use sqlx_core::transaction::TransactionManager as _;
 
 use crate::api::Access;
+use crate::transaction::nesting;
 use handstamp_core::error::BoxError;
 
 /// The attribute recognises these types by name, and wraps the handler call in `open` and `close`.
@@ -41,7 +41,7 @@ impl<'c, DB: Database<Connection: Access>> Adapter<'c> for Transaction<'c, DB> {
 /// Releases a savepoint whose calls have succeeded.
 pub(crate) async fn release<DB: Database>(savepoint: Transaction<'_, DB>) -> sqlx::Result<()> {
     // Dropping a pending `begin()` rolls back this savepoint too, and `commit` would end the inbox transaction.
-    if DB::TransactionManager::get_transaction_depth(&savepoint) < 2 {
+    if nesting::depth::<DB>(&savepoint) < 2 {
         let text = "the handler cancelled a pending `begin()`, which rolled back its earlier writes";
         return Err(sqlx::Error::InvalidArgument(text.to_owned()));
     }

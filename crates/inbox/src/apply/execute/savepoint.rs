@@ -7,7 +7,6 @@
 use std::sync::atomic::Ordering;
 
 use sqlx::Connection as _;
-use sqlx_core::transaction::TransactionManager as _;
 
 use super::{Executor, out_of_order};
 use crate::api::handler::adapter;
@@ -16,6 +15,7 @@ use crate::api::{Inbox, Store};
 use crate::apply::call::limited;
 use crate::apply::instance::HandlerInstance;
 use crate::failure::Failure;
+use crate::transaction::nesting;
 use handstamp_core::message::Span;
 use handstamp_flow::{StepResult, TransactionMachine};
 
@@ -92,12 +92,12 @@ impl<DB: Store> Executor<'_, DB> {
             DB::run_script(&mut savepoint, ENTER).await.map(|()| savepoint).map_err(Failure::from_handler)
         };
         let mut savepoint = limited(spec, begin, self.cancel.as_mut()).await?;
-        let depth = DB::TransactionManager::get_transaction_depth(&savepoint);
+        let depth = nesting::depth::<DB>(&savepoint);
         loop {
             let arguments = Input::One(self.members[self.at].each.take().ok_or_else(out_of_order)?);
             let call = code.call_in_savepoint(arguments, &mut savepoint);
             watcher.restarted().run(limited(spec, call, self.cancel.as_mut())).await?;
-            let is_intact = DB::TransactionManager::get_transaction_depth(&savepoint) == depth;
+            let is_intact = nesting::depth::<DB>(&savepoint) == depth;
             let Some(next) =
                 machine.call_after(self.at).filter(|_| is_intact && !self.monitor.is_check_due())
             else {
@@ -107,7 +107,7 @@ impl<DB: Store> Executor<'_, DB> {
             self.at = next;
         }
         let release = async {
-            if DB::TransactionManager::get_transaction_depth(&savepoint) == depth {
+            if nesting::depth::<DB>(&savepoint) == depth {
                 DB::run_script(&mut savepoint, LEAVE).await.map_err(Failure::from_handler)?;
             }
             adapter::release(savepoint).await.map_err(Failure::from_handler)

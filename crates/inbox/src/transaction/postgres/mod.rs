@@ -14,7 +14,6 @@ use std::time::Duration;
 use sqlx::{
     AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, Postgres, Row as _, SqlSafeStr,
 };
-use sqlx_core::transaction::TransactionManager;
 
 use self::claim::{Claimed, Scans};
 use self::settings::SessionCache;
@@ -22,6 +21,7 @@ use self::sharing::BatchBaseline;
 use super::Isolation;
 use super::claim::{Activity, Begin, Claim, ClaimRequest, ClaimStore};
 use super::guard::{Guard, GuardFailure, Guarded};
+use super::nesting;
 use crate::db::ConsumerId;
 use crate::db::schema::{here, query, query_scalar, raw_sql};
 use handstamp_flow::{ClaimStatus, LockLimits, Millis};
@@ -55,8 +55,6 @@ pub struct TransactionState {
     /// Whether it is a savepoint in the application's transaction, which handles its own lock waits.
     is_joined: bool,
 }
-
-type Manager = <Postgres as sqlx::Database>::TransactionManager;
 
 impl ClaimStore for Postgres {
     type Mark = TransactionState;
@@ -96,10 +94,10 @@ impl ClaimStore for Postgres {
         script.extend(options.signals_fallback.map(sharing::signal_fallback));
         let begin = AssertSqlSafe(script.join("; ")).into_sql_str();
         // sqlx did not see the COMMIT that followed the last guard, so it already counts one open transaction.
-        if is_reused && Manager::get_transaction_depth(connection) == 1 {
+        if is_reused && nesting::depth::<Self>(connection) == 1 {
             return connection.execute(begin).await.map(drop);
         }
-        Manager::begin(connection, Some(begin)).await
+        nesting::begin::<Self>(connection, Some(begin)).await
     }
 
     async fn join(
@@ -118,11 +116,11 @@ impl ClaimStore for Postgres {
     }
 
     async fn release(connection: &mut PgConnection) -> sqlx::Result<()> {
-        if Manager::get_transaction_depth(connection) > 0 {
+        if nesting::depth::<Self>(connection) > 0 {
             // Only COMMIT and ROLLBACK lower sqlx's count, and the server logs a warning for either outside a
             // transaction.
             raw_sql("BEGIN").execute(&mut *connection).await?;
-            Manager::rollback(connection).await?;
+            nesting::rollback::<Self>(connection).await?;
         }
         Ok(())
     }

@@ -11,12 +11,11 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Executor as _, Pool, SqlSafeStr, Sqlite, SqliteConnection};
-use sqlx_core::transaction::TransactionManager;
 use uuid::Uuid;
 
 use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore};
 use super::guard::{Guard, GuardFailure, Guarded, GuardedPartition};
-use super::{Tracking, tracking};
+use super::{Tracking, nesting, tracking};
 use crate::db::{ConsumerId, Dialect as _};
 use crate::keys;
 use handstamp_core::partition::TrackedPartition;
@@ -53,7 +52,7 @@ impl ClaimStore for Sqlite {
         _: Begin,
     ) -> sqlx::Result<()> {
         let begin = AssertSqlSafe(format!("BEGIN IMMEDIATE; SAVEPOINT {}", mark.0)).into_sql_str();
-        <Sqlite as sqlx::Database>::TransactionManager::begin(connection, Some(begin)).await
+        nesting::begin::<Self>(connection, Some(begin)).await
     }
 
     async fn join(connection: &mut SqliteConnection, mark: &mut Savepoint, _: Begin) -> sqlx::Result<()> {
