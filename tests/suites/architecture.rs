@@ -121,6 +121,18 @@ fn c23_no_statement_hard_codes_the_schema() {
     assert_eq!(offending(&files, |line| around.iter().any(|call| line.contains(call))), [] as [String; 0]);
 }
 
+/// `sqlx-core` is exempt from semver.
+#[test]
+fn one_file_uses_the_transaction_manager_of_sqlx() {
+    for folder in ["crates", "runtime/src", "macros/src"] {
+        assert_confined(
+            &["TransactionManager", "sqlx_core::transaction"],
+            folder,
+            &["crates/inbox/src/transaction/nesting.rs"],
+        );
+    }
+}
+
 #[test]
 fn flow_does_no_io_and_reads_no_clock() {
     assert_confined(
