@@ -124,22 +124,33 @@ pub struct Migration {
     pub version: i32,
     /// A short descriptive name.
     pub name: &'static str,
-    /// The SQL. Its final statements record the version in the migrations table.
-    pub sql: &'static str,
+    /// The file's text, with the line ends of the checkout.
+    file: &'static str,
 }
 
 impl Migration {
     /// Describes a migration from its file's stem, such as `0001_inbox`.
-    pub(super) const fn new(stem: &'static str, sql: &'static str) -> Self {
+    pub(super) const fn new(stem: &'static str, file: &'static str) -> Self {
         let (number, rest) = stem.split_at(4);
         let Ok(version) = i32::from_str_radix(number, 10) else {
             panic!("a file name starts with its version")
         };
-        Self { version, name: rest.split_at(1).1, sql }
+        Self { version, name: rest.split_at(1).1, file }
     }
 
-    pub(crate) fn checksum(&self) -> [u8; 32] {
-        Sha256::digest(self.sql).into()
+    /// Returns the SQL, with LF line ends. Its final statements record the version in the migrations table.
+    pub(super) fn sql(&self) -> String {
+        self.file.replace("\r\n", "\n")
+    }
+
+    fn checksum(&self) -> [u8; 32] {
+        Sha256::digest(self.sql()).into()
+    }
+
+    /// Returns whether a recorded checksum is this migration's. Releases up to 0.1.5 hashed a checkout's CRLF line ends.
+    pub(super) fn has_checksum(&self, recorded: &[u8]) -> bool {
+        recorded == self.checksum()
+            || recorded == <[u8; 32]>::from(Sha256::digest(self.sql().replace('\n', "\r\n")))
     }
 }
 
@@ -188,4 +199,19 @@ pub(crate) async fn record_checksum<DB: MigrationStore>(
         .timed::<DB>("migrating")
         .await
         .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Migration;
+
+    const LF: Migration = Migration::new("0001_inbox", "SELECT 1;\nSELECT 2;\n");
+
+    #[test]
+    fn line_ends_change_neither_the_sql_nor_the_checksum() {
+        for file in ["SELECT 1;\r\nSELECT 2;\r\n", "SELECT 1;\r\nSELECT 2;\n"] {
+            let converted = Migration { file, ..LF };
+            assert_eq!((converted.sql(), converted.checksum()), (LF.file.to_owned(), LF.checksum()));
+        }
+    }
 }

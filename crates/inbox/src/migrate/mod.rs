@@ -164,7 +164,7 @@ fn pending<DB: MigrationStore>(migrated: &[Migrated]) -> Result<Vec<&'static Mig
             pending.push(migration);
             continue;
         };
-        if done.checksum.as_deref().is_some_and(|checksum| checksum != migration.checksum()) {
+        if done.checksum.as_deref().is_some_and(|checksum| !migration.has_checksum(checksum)) {
             let Migration { version, name, .. } = migration;
             let text = format!(
                 "migration {version} ({name}) differs from the one applied to this database; use a released \

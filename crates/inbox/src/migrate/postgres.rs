@@ -20,12 +20,13 @@ impl MigrationStore for Postgres {
     }
 
     fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
+        let sql = migration.sql();
         let text = TRANSACTION
             .replace("{version}", &migration.version.to_string())
             .replace("{lock}", &schema::number(LOCK).to_string())
             .replace("{seconds}", &LOCK_DEADLINE.as_secs().to_string())
-            .replace("{tables}", &changed_tables(migration.sql).join(","))
-            .replace("{sql}", migration.sql);
+            .replace("{tables}", &changed_tables(&sql).join(","))
+            .replace("{sql}", &sql);
         Cow::Owned(here(&text).into_owned())
     }
 

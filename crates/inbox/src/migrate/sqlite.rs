@@ -18,7 +18,7 @@ impl MigrationStore for Sqlite {
     }
 
     fn migration_text(migration: &'static Migration) -> Cow<'static, str> {
-        Cow::Borrowed(migration.sql)
+        Cow::Owned(migration.sql())
     }
 
     /// Enables WAL mode, in which readers and the writer do not block each other. The mode persists in the file.
@@ -48,7 +48,7 @@ impl MigrationStore for Sqlite {
         connection: &mut SqliteConnection,
         migration: &'static Migration,
     ) -> sqlx::Result<()> {
-        sqlx::raw_sql(migration.sql).execute(connection).await?;
+        sqlx::raw_sql(sqlx::AssertSqlSafe(migration.sql())).execute(connection).await?;
         Ok(())
     }
 
