@@ -1,7 +1,8 @@
 use handstamp::{FailureKind, migrate, migration_sql, require_migrated};
+use sha2::{Digest as _, Sha256};
 use sqlx::migrate::Migrator;
 
-use super::{Store, empty_database, execute, new_database, versions};
+use super::{MIGRATIONS, Store, empty_database, execute, in_dialect, new_database, versions};
 use crate::messages::kind;
 
 #[tokio::test]
@@ -41,6 +42,19 @@ async fn a_modified_migration_is_refused() {
     let database = new_database().await;
     execute(&database, "UPDATE {migrations} SET checksum = substr(checksum, 2)").await;
     assert_eq!(kind(migrate(&database.pool).await), FailureKind::Configuration);
+}
+
+#[tokio::test]
+async fn the_checksum_of_a_crlf_checkout_is_accepted_unless_the_file_was_edited() {
+    let database = new_database().await;
+    let file = std::fs::read_to_string(format!("{MIGRATIONS}/0001_inbox.sql")).unwrap();
+    let crlf: String = file.lines().flat_map(|line| [line, "\r\n"]).collect();
+    for (edit, expected) in [("", Ok(())), ("-- edited\r\n", Err(FailureKind::Configuration))] {
+        let checksum = Sha256::digest(format!("{crlf}{edit}")).to_vec();
+        let record = in_dialect("UPDATE {migrations} SET checksum = $1 WHERE version = 1", "");
+        sqlx::query(sqlx::AssertSqlSafe(record)).bind(checksum).execute(&database.pool).await.unwrap();
+        assert_eq!(migrate(&database.pool).await.map_err(|failure| failure.kind()), expected);
+    }
 }
 
 #[tokio::test]
