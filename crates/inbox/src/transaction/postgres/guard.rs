@@ -11,8 +11,9 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 
 use super::TransactionState;
 use super::role::USE_HANDLER_ROLE;
+use super::settings::begin_for_rollback;
 use super::sharing::{REFUSE_SAVEPOINTS, TEMPORARY_TABLE};
-use crate::db::schema::{here, query_as, raw_sql};
+use crate::db::schema::{here, query_as};
 use crate::failure::sqlstate;
 use crate::transaction::Tracking;
 use crate::transaction::guard::{Guard, GuardFailure, Guarded, GuardedPartition};
@@ -75,7 +76,7 @@ pub(super) async fn commit(
         _ => return Err(error),
     }
     // The error aborted the transaction. The caller needs one to diagnose in and to roll back.
-    raw_sql("ROLLBACK; BEGIN").execute(connection).await?;
+    begin_for_rollback(connection, "ROLLBACK; BEGIN").await?;
     Ok(Guarded::Broken)
 }
 

@@ -119,7 +119,7 @@ impl ClaimStore for Postgres {
         if nesting::depth::<Self>(connection) > 0 {
             // Only COMMIT and ROLLBACK lower sqlx's count, and the server logs a warning for either outside a
             // transaction.
-            raw_sql("BEGIN").execute(&mut *connection).await?;
+            settings::begin_for_rollback(connection, "BEGIN").await?;
             nesting::rollback::<Self>(connection).await?;
         }
         Ok(())
@@ -186,7 +186,7 @@ impl ClaimStore for Postgres {
                     return Ok(false);
                 }
                 // Begin again because the caller also rolls back, and the server warns if no transaction is open.
-                raw_sql("ROLLBACK; BEGIN").execute(&mut *connection).await?;
+                settings::begin_for_rollback(connection, "ROLLBACK; BEGIN").await?;
                 Ok(was_committed(connection, mark).await? == Some(true))
             }
             Err(error) => Err(error),

@@ -1,11 +1,14 @@
 use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, PgConnection, query_as};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, query_as};
 
 use crate::db::citus::IS_CITUS;
 use crate::db::schema::here;
 use crate::transaction::claim::Begin;
 use handstamp_flow::Millis;
+
+/// How long the server waits for a ROLLBACK. The worker's own timeouts are shorter, so it has given up by then.
+const ROLLBACK_IDLE: Limit = 30_000;
 
 /// A cache of a connection's settings outside any transaction.
 #[derive(Debug, Default)]
@@ -179,6 +182,13 @@ impl Limits {
              CASE WHEN {CAN_CHECK_CLIENT} THEN {client_check} END"
         )
     }
+}
+
+/// Runs a script that ends with BEGIN, for a transaction that only waits to be rolled back. The server ends it if the
+/// ROLLBACK never arrives.
+pub(super) async fn begin_for_rollback(connection: &mut PgConnection, script: &str) -> sqlx::Result<()> {
+    let idle = at_most("idle_in_transaction_session_timeout", ROLLBACK_IDLE);
+    connection.execute(AssertSqlSafe(format!("{script}; SELECT {idle}"))).await.map(drop)
 }
 
 fn shorter(ours: Limit, theirs: Limit) -> Limit {
