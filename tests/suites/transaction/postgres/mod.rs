@@ -22,6 +22,7 @@ mod faults;
 mod follow_up;
 mod grace;
 mod hidden_errors;
+mod idle_transactions;
 mod key_order;
 mod leases;
 mod limited_calls;
