@@ -67,8 +67,8 @@ impl Schedule {
         schedule.calendar().map(|_| schedule)
     }
 
-    /// Skips a period while an earlier run is waiting, running or postponed, but not once it is parked. A skipped period
-    /// counts as missed.
+    /// Skips a period while an earlier run is waiting, running, retrying or postponed, but not once it has failed
+    /// permanently. A skipped period counts as missed.
     #[must_use]
     pub fn without_overlap(self) -> Self {
         Self(Definition { overlap: Overlap::Skip, ..self.0 })

@@ -12,17 +12,18 @@ use crate::transaction::TransactionStore;
 const TIME_LENGTH: usize = 14;
 
 /// One snapshot covers both tables, because a postponed job moves between them. A job's first header is its id, which
-/// follows 16 bytes of name and lengths.
+/// follows 16 bytes of name and lengths. A job that has failed permanently has no `replay_at`.
 const UNFINISHED: &str = "
     SELECT series FROM (
         SELECT {series_of_job} AS series FROM handstamp.dead_letters {indexed dead_letters_replay}
-        WHERE consumer = $1 AND replay_at IS NOT NULL AND closed_at IS NULL AND reason IN ('stored', 'blocked')
+        WHERE consumer = $1 AND replay_at IS NOT NULL AND closed_at IS NULL
         UNION ALL
         SELECT substr(event_id, 15) FROM handstamp.timers {indexed timers_turn} WHERE consumer = $1 AND turn >= 0
     ) AS runs
     INTERSECT SELECT {wanted}";
 
-/// Returns those of a consumer's timer names that have a waiting, running or postponed job. It reads the consumer's backlog once.
+/// Returns those of a consumer's timer names that have a waiting, running, retrying or postponed job.
+/// It reads the consumer's backlog once.
 pub(super) async fn unfinished<'a, DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
