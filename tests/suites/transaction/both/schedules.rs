@@ -7,9 +7,11 @@ use handstamp::testing::{advance, advance_timers, enqueued, register, run_pendin
 use handstamp::{
     BoxError, Job, Json, Period, Schedule, Timer, TimerName, Worker, WorkerBuilder, idempotent, reject,
 };
+use handstamp_inbox::failure::Reason;
 use handstamp_inbox::timers;
 use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
 use handstamp_inbox::timers::declarations::{Declaration, declare};
+use handstamp_inbox::waiting::transitions::{mark_dead, replay_failed};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use sqlx::pool::PoolOptions;
@@ -392,6 +394,22 @@ async fn a_postponed_run_skips_periods_and_a_dead_letter_does_not() {
         run_pending(&worker).await.unwrap();
     }
     assert_eq!(number(&database, "SELECT missed FROM {timers} WHERE name = 'true'").await, 2);
+}
+
+#[tokio::test]
+async fn a_retrying_run_skips_periods_until_it_fails_permanently() {
+    let database = new_database().await;
+    let pool = &database.pool;
+    run_pending(&builder(&database).consume_enqueued::<skipping>()).await.unwrap();
+    assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 1);
+    let id = number(&database, "SELECT id FROM {dead_letters}").await;
+    mark_dead(pool, id, Reason::Failed, "outage", 5, Some(DAY), false).await.unwrap();
+    assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 0);
+    for (retry_in, jobs) in [(Some(DAY), 0), (None, 1)] {
+        replay_failed(pool, id, Reason::Failed, "outage", retry_in).await.unwrap();
+        assert_eq!(advance_timers(pool, HOUR).await.unwrap(), jobs);
+    }
+    assert_eq!(timers(&database).await[0].missed, 2);
 }
 
 #[tokio::test]
