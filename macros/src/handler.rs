@@ -13,6 +13,9 @@ use crate::types::{
 };
 
 const CONNECTION: &str = "`conn: &mut PgConnection` (or `&mut SqliteConnection`, `&mut Inbox<…>`)";
+/// Follows each advice to take a connection. Such a handler runs again when another message of its batch fails.
+const LEASE: &str = "; to send mail or make an HTTP call, use `effect = lease(…)` and an async handler with `fx: &mut Effects` \
+                     instead, because a rollback would repeat the call";
 
 /// The parts of a validated signature that code generation needs.
 pub struct Handler {
@@ -55,8 +58,10 @@ impl Handler {
             );
         }
         check_qualifiers(function, errors);
-        let (arguments, access) = check_arguments(function, errors);
-        let call_kind = check_async(function, leased, errors);
+        // A request handler cannot have a lease.
+        let alternative = if is_request { "" } else { LEASE };
+        let (arguments, access) = check_arguments(function, alternative, errors);
+        let call_kind = check_async(function, leased, alternative, errors);
         let output = check_output(function, is_request, errors);
         Some(Self {
             name: function.name().clone(),
@@ -102,7 +107,12 @@ fn check_qualifiers(function: &Function, errors: &mut Errors) {
 }
 
 /// Checks the use of `async`: a handler with a connection needs it, and one with `Effects` has it only if leased.
-fn check_async(function: &Function, leased: bool, errors: &mut Errors) -> Option<CallKind> {
+fn check_async(
+    function: &Function,
+    leased: bool,
+    alternative: &str,
+    errors: &mut Errors,
+) -> Option<CallKind> {
     let sig = &function.sig;
     let takes_effects = sig.inputs.iter().any(|input| match input {
         FnArg::Typed(argument) => type_role(&argument.ty) == Some(TypeRole::Effects),
@@ -126,7 +136,7 @@ fn check_async(function: &Function, leased: bool, errors: &mut Errors) -> Option
         (Some(asyncness), true) => {
             let message = format!(
                 "a handler that records `Effects` cannot be `async` without `effect`; write `fn {}`, or to query the \
-                 database, take {CONNECTION}",
+                 database, take {CONNECTION}{alternative}",
                 sig.ident
             );
             errors.report(asyncness, message);
@@ -143,7 +153,11 @@ fn check_async(function: &Function, leased: bool, errors: &mut Errors) -> Option
     }
 }
 
-fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, Option<Type>) {
+fn check_arguments(
+    function: &Function,
+    alternative: &str,
+    errors: &mut Errors,
+) -> (Vec<Argument>, Option<Type>) {
     let (mut arguments, mut access, mut extractors) = (Vec::new(), None, Vec::new());
     for input in &function.sig.inputs {
         let argument = match input {
@@ -177,10 +191,10 @@ fn check_arguments(function: &Function, errors: &mut Errors) -> (Vec<Argument>, 
         check_extractor(ty, errors);
     }
     for ty in &misused {
-        check_misused_connection(ty, errors);
+        check_misused_connection(ty, alternative, errors);
     }
     if access.is_none() && misused.is_empty() && !function.is_method() {
-        let message = format!("missing connection argument; add {CONNECTION}");
+        let message = format!("missing connection argument; add {CONNECTION}{alternative}");
         errors.report_missing(function.sig.paren_token.span.join(), message);
     }
     (arguments, access)
@@ -226,18 +240,21 @@ fn check_extractor(ty: &Type, errors: &mut Errors) {
 }
 
 /// Reports a type that the user wrote in place of a connection.
-fn check_misused_connection(ty: &Type, errors: &mut Errors) {
+fn check_misused_connection(ty: &Type, alternative: &str, errors: &mut Errors) {
     let message = match type_role(ty) {
         Some(TypeRole::Connection | TypeRole::Adapter) => {
             "the connection must be a mutable reference; write `&mut` before the type".into()
         }
         Some(TypeRole::Pool) => {
-            format!("queries on a pool would run outside the inbox transaction; take {CONNECTION}")
+            format!(
+                "queries on a pool would run outside the inbox transaction; take {CONNECTION}{alternative}"
+            )
         }
         Some(TypeRole::SeaOrm) => {
-            "a SeaORM handler takes `db: &SeaOrmConnection<'_, Postgres>` (or `Sqlite`), which implements \
-             `ConnectionTrait` on the inbox transaction"
-                .into()
+            format!(
+                "a SeaORM handler takes `db: &SeaOrmConnection<'_, Postgres>` (or `Sqlite`), which implements \
+                 `ConnectionTrait` on the inbox transaction{alternative}"
+            )
         }
         Some(TypeRole::Effects) => "`Effects` must be a mutable reference; write `&mut Effects`".into(),
         None => return,

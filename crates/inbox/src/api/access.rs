@@ -7,7 +7,9 @@ use super::{Inbox, Store};
     label = "expected `PgConnection`, `SqliteConnection`, `Inbox<…>` or, in a plain `fn`, `Effects`",
     note = "writes must commit with the message's key, so a handler takes the connection that holds \
             its inbox transaction; a pool would use another connection",
-    note = "with SeaORM, take `&SeaOrmConnection<'_, DB>`"
+    note = "with SeaORM, take `&SeaOrmConnection<'_, DB>`",
+    note = "to send mail or make an HTTP call, use `effect = lease(…)` and an async handler with `fx: &mut Effects` \
+            instead, because a rollback would repeat the call"
 )]
 pub trait Access: Send {
     /// The database it writes to.
