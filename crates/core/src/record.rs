@@ -121,6 +121,8 @@ impl Record {
     }
 
     /// Sets the message key, typically an entity's id. Records with the same key stay in order.
+    ///
+    /// A `Uuid` becomes its 16 bytes, not its text. In SQL, pass `uuid_send(id)` to `handstamp.publish_bytes` for the same key.
     #[must_use]
     pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.key = Some(key.into());

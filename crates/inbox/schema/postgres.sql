@@ -915,21 +915,28 @@ CREATE OR REPLACE FUNCTION handstamp.encode_headers(headers jsonb)
  IMMUTABLE STRICT
 AS $function$
 DECLARE
-    name text;
-    encoded bytea := '';
+    entries jsonb;
+    entry jsonb;
+    parts bytea[] := '{}';
 BEGIN
+    IF jsonb_typeof(headers) <> 'object' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'headers must be a JSON object of strings, without `event_id`';
+    END IF;
     -- For a few headers, this loop costs less than a query.
-    WHILE headers <> '{}' LOOP
-        name := jsonb_path_query_first(
-            headers, 'strict $.keyvalue() ? (@.value.type() == "string" && @.key != "event_id").key', silent => true) ->> 0;
-        IF name IS NULL THEN
-            RAISE invalid_parameter_value USING MESSAGE = 'headers must be a JSON object of strings, without `event_id`';
+    entries := jsonb_path_query_array(headers, 'strict $.keyvalue()');
+    FOR place IN 0 .. jsonb_array_length(entries) - 1 LOOP
+        entry := entries -> place;
+        IF jsonb_typeof(entry -> 'value') <> 'string' OR entry -> 'key' = '"event_id"' THEN
+            RAISE invalid_parameter_value USING MESSAGE = format(
+                'headers must be a JSON object of strings, without `event_id`: header %s is %s', entry -> 'key',
+                CASE WHEN entry -> 'key' = '"event_id"' THEN 'reserved; pass `id` instead'
+                     ELSE 'a JSON ' || jsonb_typeof(entry -> 'value') END);
         END IF;
-        -- After 20 bytes, an array's binary form has each element's length and bytes.
-        encoded := encoded || substr(array_send(ARRAY[convert_to(name, 'UTF8'), convert_to(headers ->> name, 'UTF8')]), 21);
-        headers := headers - name;
+        parts := array_append(parts, convert_to(entry ->> 'key', 'UTF8'));
+        parts := array_append(parts, convert_to(entry ->> 'value', 'UTF8'));
     END LOOP;
-    RETURN encoded;
+    -- After 20 bytes, an array's binary form has each element's length and bytes.
+    RETURN substr(array_send(parts), 21);
 END $function$;
 
 -- Takes shared locks on ordering units without waiting. Returns whether it got them and no failed message precedes
@@ -1310,38 +1317,8 @@ CREATE OR REPLACE FUNCTION handstamp.insert_event(
  RETURNS text
  LANGUAGE plpgsql
 AS $function$
-DECLARE
-    is_repaired boolean;
 BEGIN
-    -- Kafka's default limit is just above this, and an event that it refuses blocks its key.
-    IF topic IS NULL OR length(payload) > 1000000 THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'an event needs a topic, and a payload of at most 1000000 bytes';
-    ELSIF id IS NULL THEN
-        id := handstamp.uuid_at((date_part('epoch', clock_timestamp()) * 1000)::int8);
-    ELSIF id = '' THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'an event''s id is empty; omit it to generate one';
-    END IF;
-    LOOP
-        IF via IS NULL OR via = 'kafka' THEN
-            -- As `NewEvent::shard`.
-            INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
-            VALUES (get_byte(sha256(convert_to(topic, 'UTF8') || E'\\000'::bytea || convert_to(coalesce(key, id), 'UTF8')), 0) % 64,
-                    0, id, topic, convert_to(key, 'UTF8'), payload, headers)
-            ON CONFLICT DO NOTHING;
-        ELSIF via COLLATE "C" ~ '^[A-Za-z0-9_.-]{1,64}$' THEN
-            INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload, headers)
-            VALUES (via, 0, id, topic, convert_to(key, 'UTF8'), payload, headers)
-            ON CONFLICT DO NOTHING;
-        ELSE
-            RAISE invalid_parameter_value USING MESSAGE = format(
-                'invalid destination %L: use 1 to 64 ASCII letters, digits, `-`, `_` or `.`', via);
-        END IF;
-        IF FOUND THEN RETURN id; END IF;
-        EXIT WHEN is_repaired;
-        PERFORM handstamp.repair_sequences();
-        is_repaired := true;
-    END LOOP;
-    RAISE 'an insert into the outbox wrote no row; remove any trigger, rule or unique index that was added to it';
+    RETURN handstamp.publish_encoded(topic, payload, id, convert_to(key, 'UTF8'), headers, via);
 END $function$;
 
 -- Returns a row if none of a consumer's workers has reported in the last `seconds`. It runs in the application's
@@ -1730,6 +1707,65 @@ AS $function$
     SELECT handstamp.publish(topic, convert_to(payload, 'UTF8'), id, key, headers, via)
 $function$;
 
+-- Its name is public: a role that may execute it can publish without privileges on the tables.
+CREATE OR REPLACE FUNCTION handstamp.publish_as_owner(
+    topic text,
+    payload bytea,
+    id text,
+    key bytea,
+    headers bytea,
+    via text
+)
+ RETURNS text
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+BEGIN
+    IF has_function_privilege('public', 'handstamp.publish_as_owner'::regproc, 'EXECUTE') THEN
+        RAISE insufficient_privilege USING MESSAGE = 'revoke handstamp.publish_as_owner from PUBLIC, and grant it to a role';
+    END IF;
+    RETURN handstamp.write_event(topic, payload, id, key, headers, via);
+END $function$;
+
+-- Public: `handstamp.publish` with a binary key.
+CREATE OR REPLACE FUNCTION handstamp.publish_bytes(
+    topic text,
+    payload bytea,
+    id text DEFAULT NULL::text,
+    key bytea DEFAULT NULL::bytea,
+    headers jsonb DEFAULT NULL::jsonb,
+    via text DEFAULT NULL::text
+)
+ RETURNS text
+ LANGUAGE sql
+AS $function$
+    SELECT handstamp.publish_encoded(topic, payload, id, key, coalesce(handstamp.encode_headers(headers), ''), via)
+$function$;
+
+-- Chooses between the caller's privileges and the owner's. Called by `handstamp.insert_event` and `handstamp.publish_bytes`.
+CREATE OR REPLACE FUNCTION handstamp.publish_encoded(
+    topic text,
+    payload bytea,
+    id text,
+    key bytea,
+    headers bytea,
+    via text
+)
+ RETURNS text
+ LANGUAGE plpgsql
+AS $function$
+BEGIN
+    IF has_function_privilege('handstamp.publish_as_owner'::regproc, 'EXECUTE') AND NOT (
+        has_table_privilege('handstamp.outbox'::regclass, 'INSERT')
+        AND has_table_privilege('handstamp.sink_outbox'::regclass, 'INSERT'))
+        AND NOT has_function_privilege('public', 'handstamp.publish_as_owner'::regproc, 'EXECUTE')
+    THEN
+        RETURN handstamp.publish_as_owner(topic, payload, id, key, headers, via);
+    END IF;
+    RETURN handstamp.write_event(topic, payload, id, key, headers, via);
+END $function$;
+
 -- Advances the sequences that `handstamp.lagging_sequences` finds, and returns their tables. Called by
 -- `id_sequences::repair`.
 CREATE OR REPLACE FUNCTION handstamp.repair_sequences()
@@ -1843,11 +1879,176 @@ CREATE OR REPLACE FUNCTION handstamp.submit(
  RETURNS text
  LANGUAGE plpgsql
 AS $function$
+BEGIN
+    RETURN handstamp.submit_bytes(consumer, payload, id, convert_to(key, 'UTF8'), headers, run_at);
+END $function$;
+
+-- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
+CREATE OR REPLACE FUNCTION handstamp.submit(
+    consumer text,
+    payload json,
+    id text DEFAULT NULL::text,
+    key text DEFAULT NULL::text,
+    headers jsonb DEFAULT NULL::jsonb,
+    run_at timestamp with time zone DEFAULT NULL::timestamp with time zone
+)
+ RETURNS text
+ LANGUAGE sql
+AS $function$
+    SELECT handstamp.submit(consumer, convert_to(payload::text, 'UTF8'), id, key, headers, run_at)
+$function$;
+
+-- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
+CREATE OR REPLACE FUNCTION handstamp.submit(
+    consumer text,
+    payload jsonb,
+    id text DEFAULT NULL::text,
+    key text DEFAULT NULL::text,
+    headers jsonb DEFAULT NULL::jsonb,
+    run_at timestamp with time zone DEFAULT NULL::timestamp with time zone
+)
+ RETURNS text
+ LANGUAGE sql
+AS $function$
+    SELECT handstamp.submit(consumer, convert_to(payload::text, 'UTF8'), id, key, headers, run_at)
+$function$;
+
+-- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
+CREATE OR REPLACE FUNCTION handstamp.submit(
+    consumer text,
+    payload text,
+    id text DEFAULT NULL::text,
+    key text DEFAULT NULL::text,
+    headers jsonb DEFAULT NULL::jsonb,
+    run_at timestamp with time zone DEFAULT NULL::timestamp with time zone
+)
+ RETURNS text
+ LANGUAGE sql
+AS $function$
+    SELECT handstamp.submit(consumer, convert_to(payload, 'UTF8'), id, key, headers, run_at)
+$function$;
+
+-- Its name is public: a role that may execute it can submit without privileges on the tables.
+CREATE OR REPLACE FUNCTION handstamp.submit_as_owner(
+    consumer text,
+    payload bytea,
+    id text,
+    key bytea,
+    headers jsonb,
+    run_at timestamp with time zone
+)
+ RETURNS text
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+BEGIN
+    IF has_function_privilege('public', 'handstamp.submit_as_owner'::regproc, 'EXECUTE') THEN
+        RAISE insufficient_privilege USING MESSAGE = 'revoke handstamp.submit_as_owner from PUBLIC, and grant it to a role';
+    END IF;
+    RETURN handstamp.write_job(consumer, payload, id, key, headers, run_at);
+END $function$;
+
+-- Public: `handstamp.submit` with a binary key. Chooses between the caller's privileges and the owner's.
+CREATE OR REPLACE FUNCTION handstamp.submit_bytes(
+    consumer text,
+    payload bytea,
+    id text DEFAULT NULL::text,
+    key bytea DEFAULT NULL::bytea,
+    headers jsonb DEFAULT NULL::jsonb,
+    run_at timestamp with time zone DEFAULT NULL::timestamp with time zone
+)
+ RETURNS text
+ LANGUAGE plpgsql
+AS $function$
+BEGIN
+    IF has_function_privilege('handstamp.submit_as_owner'::regproc, 'EXECUTE') AND NOT (
+        has_table_privilege('handstamp.consumers'::regclass, 'SELECT')
+        AND has_table_privilege('handstamp.leases'::regclass, 'SELECT')
+        AND has_table_privilege('handstamp.timers'::regclass, 'INSERT')
+        AND has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT')
+        AND has_table_privilege('handstamp.dead_letters'::regclass, 'INSERT')
+        AND has_table_privilege('handstamp.dead_letters'::regclass, 'UPDATE')
+        AND has_table_privilege('handstamp.dead_letters'::regclass, 'DELETE'))
+        AND NOT has_function_privilege('public', 'handstamp.submit_as_owner'::regproc, 'EXECUTE')
+    THEN
+        RETURN handstamp.submit_as_owner(consumer, payload, id, key, headers, run_at);
+    END IF;
+    RETURN handstamp.write_job(consumer, payload, id, key, headers, run_at);
+END $function$;
+
+-- Returns a version 7 UUID. Called by `handstamp.submit` and `handstamp.insert_event`.
+CREATE OR REPLACE FUNCTION handstamp.uuid_at(unix_ms bigint)
+ RETURNS text
+ LANGUAGE sql
+AS $function$
+    SELECT overlay(lpad(to_hex(unix_ms), 12, '0') PLACING '-' FROM 9 FOR 0) || '-7' || substr(gen_random_uuid()::text, 16)
+$function$;
+
+-- Validates and writes an event. Called by `handstamp.publish_encoded` and `handstamp.publish_as_owner`.
+CREATE OR REPLACE FUNCTION handstamp.write_event(
+    topic text,
+    payload bytea,
+    id text,
+    key bytea,
+    headers bytea,
+    via text
+)
+ RETURNS text
+ LANGUAGE plpgsql
+AS $function$
+DECLARE
+    is_repaired boolean;
+BEGIN
+    -- Kafka's default limit is just above these, and an event that it refuses blocks its key.
+    IF topic IS NULL OR length(payload) > 1000000 THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'an event needs a topic, and a payload of at most 1000000 bytes';
+    ELSIF coalesce(length(payload), 0) + coalesce(octet_length(id), 36) + coalesce(length(key), 0) + length(headers) > 1048000 THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'an event''s payload, id, key and headers must total at most 1048000 bytes';
+    ELSIF id IS NULL THEN
+        id := handstamp.uuid_at((date_part('epoch', clock_timestamp()) * 1000)::int8);
+    ELSIF id = '' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'an event''s id is empty; omit it to generate one';
+    END IF;
+    LOOP
+        IF via IS NULL OR via = 'kafka' THEN
+            -- As `NewEvent::shard`.
+            INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
+            VALUES (get_byte(sha256(convert_to(topic, 'UTF8') || E'\\000'::bytea || coalesce(key, convert_to(id, 'UTF8'))), 0) % 64,
+                    0, id, topic, key, payload, headers)
+            ON CONFLICT DO NOTHING;
+        ELSIF via COLLATE "C" ~ '^[A-Za-z0-9_.-]{1,64}$' THEN
+            INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload, headers)
+            VALUES (via, 0, id, topic, key, payload, headers)
+            ON CONFLICT DO NOTHING;
+        ELSE
+            RAISE invalid_parameter_value USING MESSAGE = format(
+                'invalid destination %L: use 1 to 64 ASCII letters, digits, `-`, `_` or `.`', via);
+        END IF;
+        IF FOUND THEN RETURN id; END IF;
+        EXIT WHEN is_repaired;
+        PERFORM handstamp.repair_sequences();
+        is_repaired := true;
+    END LOOP;
+    RAISE 'an insert into the outbox wrote no row; remove any trigger, rule or unique index that was added to it';
+END $function$;
+
+-- Validates and writes a job or its timer. Called by `handstamp.submit_bytes` and `handstamp.submit_as_owner`.
+CREATE OR REPLACE FUNCTION handstamp.write_job(
+    consumer text,
+    payload bytea,
+    id text,
+    key_bytes bytea,
+    headers jsonb,
+    run_at timestamp with time zone
+)
+ RETURNS text
+ LANGUAGE plpgsql
+AS $function$
 #variable_conflict use_variable
 DECLARE
     -- One argument's collation applies to all. The lookups need the default one to match exactly and to use indexes.
     consumer_name text COLLATE "default" := consumer;
-    key_bytes bytea := convert_to(key, 'UTF8');
     id_bytes bytea := convert_to(id, 'UTF8');
     encoded bytea := coalesce(handstamp.encode_headers(headers), '');
     target int2;
@@ -1864,6 +2065,8 @@ BEGIN
         RAISE invalid_parameter_value USING MESSAGE = 'a job needs a payload of at most 1000000 bytes';
     ELSIF id = '' OR length(id_bytes) > 4096 THEN
         RAISE invalid_parameter_value USING MESSAGE = 'a job''s id must have 1 to 4096 bytes; omit it to generate one';
+    ELSIF length(payload) + coalesce(length(id_bytes), 36) + coalesce(length(key_bytes), 0) + length(encoded) > 1048000 THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'a job''s payload, id, key and headers must total at most 1048000 bytes';
     END IF;
     SELECT c.id, c.orders_jobs INTO target, is_ordered FROM handstamp.consumers c WHERE c.name = consumer_name;
     IF NOT FOUND THEN
@@ -1916,7 +2119,7 @@ BEGIN
         IF FOUND THEN RETURN id; END IF;
         SELECT * INTO in_doubt FROM handstamp.resubmit_jobs(consumer_name, digest);
         IF FOUND THEN
-            RAISE object_not_in_prerequisite_state USING MESSAGE = format(
+            RAISE object_not_in_prerequisite_state USING CONSTRAINT = 'job_needs_operator', MESSAGE = format(
                 'a job was not submitted again, because its earlier run may have taken effect or an operator stopped it; '
                 'replay or drop dead letter %s', in_doubt);
         END IF;
@@ -1928,56 +2131,3 @@ BEGIN
     END LOOP;
     RAISE 'an insert into dead_letters wrote no row; remove any trigger, rule or unique index that was added to it';
 END $function$;
-
--- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
-CREATE OR REPLACE FUNCTION handstamp.submit(
-    consumer text,
-    payload json,
-    id text DEFAULT NULL::text,
-    key text DEFAULT NULL::text,
-    headers jsonb DEFAULT NULL::jsonb,
-    run_at timestamp with time zone DEFAULT NULL::timestamp with time zone
-)
- RETURNS text
- LANGUAGE sql
-AS $function$
-    SELECT handstamp.submit(consumer, convert_to(payload::text, 'UTF8'), id, key, headers, run_at)
-$function$;
-
--- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
-CREATE OR REPLACE FUNCTION handstamp.submit(
-    consumer text,
-    payload jsonb,
-    id text DEFAULT NULL::text,
-    key text DEFAULT NULL::text,
-    headers jsonb DEFAULT NULL::jsonb,
-    run_at timestamp with time zone DEFAULT NULL::timestamp with time zone
-)
- RETURNS text
- LANGUAGE sql
-AS $function$
-    SELECT handstamp.submit(consumer, convert_to(payload::text, 'UTF8'), id, key, headers, run_at)
-$function$;
-
--- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
-CREATE OR REPLACE FUNCTION handstamp.submit(
-    consumer text,
-    payload text,
-    id text DEFAULT NULL::text,
-    key text DEFAULT NULL::text,
-    headers jsonb DEFAULT NULL::jsonb,
-    run_at timestamp with time zone DEFAULT NULL::timestamp with time zone
-)
- RETURNS text
- LANGUAGE sql
-AS $function$
-    SELECT handstamp.submit(consumer, convert_to(payload, 'UTF8'), id, key, headers, run_at)
-$function$;
-
--- Returns a version 7 UUID. Called by `handstamp.submit` and `handstamp.insert_event`.
-CREATE OR REPLACE FUNCTION handstamp.uuid_at(unix_ms bigint)
- RETURNS text
- LANGUAGE sql
-AS $function$
-    SELECT overlay(lpad(to_hex(unix_ms), 12, '0') PLACING '-' FROM 9 FOR 0) || '-7' || substr(gen_random_uuid()::text, 16)
-$function$;

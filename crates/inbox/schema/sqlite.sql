@@ -490,6 +490,12 @@ CREATE INDEX handstamp_sink_outbox_next ON handstamp_sink_outbox (destination, i
 CREATE INDEX handstamp_sink_outbox_refused ON handstamp_sink_outbox (destination, topic, message_key)
     WHERE retry_at IS NOT NULL;
 
+-- Keeps these ids above those of the outbox table after a schema-only dump or a cleaner has emptied `sqlite_sequence`.
+CREATE TRIGGER handstamp_sink_outbox_ids AFTER INSERT ON handstamp_sink_outbox WHEN NEW.id <= 1000000000000000
+BEGIN
+    UPDATE handstamp_sink_outbox SET id = id + 1000000000000000 WHERE id = NEW.id;
+END;
+
 -- Each consumer's retention state, and the lease for pruning its keys. All times are inbox times.
 CREATE TABLE handstamp_sweeps (
     consumer INTEGER PRIMARY KEY REFERENCES handstamp_consumers (id),

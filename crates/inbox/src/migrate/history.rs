@@ -66,6 +66,7 @@ macro_rules! include_migrations {
             "0046_outbox_keys"
             "0047_cheaper_jobs"
             "0048_plain_sql"
+            "0049_producers"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

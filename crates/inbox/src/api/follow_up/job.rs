@@ -74,6 +74,8 @@ impl Job {
     ///
     /// A key's jobs run one at a time, in the order of their submission, and wait behind one that is failing, postponed or
     /// parked. If the handler has `order = none`, the key only selects a round-robin share.
+    ///
+    /// A `Uuid` becomes its 16 bytes, not its text. In SQL, pass `uuid_send(id)` to `handstamp.submit_bytes` for the same key.
     pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.record = self.record.map(|record| record.key(key));
         self
