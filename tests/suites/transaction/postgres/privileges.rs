@@ -148,34 +148,85 @@ async fn an_existing_role_can_use_the_heartbeat_tables_without_a_new_grant() {
     heartbeats::prune(&service.pool, id).await.unwrap();
 }
 
-#[tokio::test]
-async fn the_documented_grants_suffice_for_the_sql_functions() {
-    const PAGE: &str = include_str!("../../../../docs/guide/plain-sql.md");
-    const CALLS: [&str; 4] = [
-        "SELECT handstamp.submit('Credits', '5', id => 'a', headers => '{}')",
-        "SELECT handstamp.submit('Credits', '5'::jsonb, run_at => now())",
-        "SELECT handstamp.publish('orders', '5')",
-        "SELECT handstamp.publish('orders', '5'::jsonb, via => 'sink')",
-    ];
-    let service = Service::new().await;
-    let database = service.database();
-    execute(database, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
-    migrate(&database.pool).await.unwrap();
-    consumers::register(&database.pool, &Consumer::of::<Credits>(&()).registration(None, &[])).await.unwrap();
+const CALLS: [&str; 4] = [
+    "SELECT handstamp.submit('Credits', '5', id => 'a', headers => '{}')",
+    "SELECT handstamp.submit('Credits', '5'::jsonb, run_at => now())",
+    "SELECT handstamp.publish('orders', '5')",
+    "SELECT handstamp.publish('orders', '5'::jsonb, via => 'sink')",
+];
 
-    execute(database, &format!("GRANT USAGE ON SCHEMA handstamp TO {}", service.role)).await;
-    for call in CALLS {
-        let error = sqlx::raw_sql(call).execute(&service.pool).await.unwrap_err();
-        assert!(error.to_string().contains("permission denied for table"), "{error}");
-    }
-    for grant in PAGE.lines().filter(|line| line.starts_with("GRANT ")) {
-        execute(database, &grant.replace("TO shop", &format!("TO {}", service.role))).await;
-    }
+/// Returns a role that may use the schema, which was migrated under these default privileges.
+async fn producer(defaults: &str) -> Service {
+    let service = Service::new().await;
+    let pool = &service.database().pool;
+    grant(&service, &format!("ALTER DEFAULT PRIVILEGES {defaults}")).await;
+    migrate(pool).await.unwrap();
+    consumers::register(pool, &Consumer::of::<Credits>(&()).registration(None, &[])).await.unwrap();
+    grant(&service, "GRANT USAGE ON SCHEMA handstamp TO shop").await;
+    service
+}
+
+/// Runs statements that call the role `shop`.
+async fn grant(service: &Service, sql: &str) {
+    execute(service.database(), &sql.replace("shop", &service.role)).await;
+}
+
+async fn assert_produces(service: &Service) {
     // The job is new, then has failed, then is closed.
     for change in ["attempts = 0", "reason = 'failed', replay_at = NULL", "closed_at = now()"] {
-        execute(database, &format!("UPDATE {{dead_letters}} SET {change}")).await;
+        execute(service.database(), &format!("UPDATE {{dead_letters}} SET {change}")).await;
         for call in CALLS {
             sqlx::raw_sql(call).execute(&service.pool).await.unwrap();
         }
     }
+}
+
+async fn assert_denied(service: &Service, statements: &[&'static str]) {
+    for &statement in statements {
+        let error = sqlx::raw_sql(statement).execute(&service.pool).await.expect_err(statement);
+        assert_eq!(error.as_database_error().unwrap().code().unwrap(), "42501", "{statement}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn the_documented_grants_suffice_for_the_sql_functions_and_expose_no_job() {
+    const PAGE: &str = include_str!("../../../../docs/guide/plain-sql.md");
+    let service = producer("REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
+    assert_denied(&service, &CALLS).await;
+    for line in PAGE.lines().filter(|line| line.starts_with("GRANT ")) {
+        grant(&service, line).await;
+    }
+    assert_produces(&service).await;
+    let others = [
+        "SELECT FROM handstamp.dead_letters",
+        "UPDATE handstamp.dead_letters SET payload = ''",
+        "DELETE FROM handstamp.dead_letters",
+        "SELECT FROM handstamp.timers",
+        "SELECT FROM handstamp.outbox",
+    ];
+    assert_denied(&service, &others).await;
+}
+
+#[tokio::test]
+async fn privileges_on_the_tables_suffice_for_the_sql_functions() {
+    let service = producer("REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
+    let script = "GRANT INSERT ON {outbox}, {sink_outbox}, {timers} TO shop;
+                  GRANT SELECT ON {consumers}, {leases} TO shop;
+                  GRANT SELECT, INSERT, UPDATE, DELETE ON {dead_letters} TO shop";
+    grant(&service, script).await;
+    assert_produces(&service).await;
+}
+
+#[tokio::test]
+async fn default_privileges_let_no_role_submit_or_publish() {
+    let service = producer("GRANT EXECUTE ON FUNCTIONS TO shop").await;
+    assert_denied(&service, &CALLS).await;
+    // As after a restore without privileges.
+    grant(&service, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA handstamp TO PUBLIC").await;
+    assert_denied(&service, &CALLS).await;
+    let direct = [
+        "SELECT handstamp.submit_as_owner('Credits', '5', NULL, NULL, NULL, NULL)",
+        "SELECT handstamp.publish_as_owner('orders', '5', NULL, NULL, '', NULL)",
+    ];
+    assert_denied(&service, &direct).await;
 }
