@@ -182,6 +182,8 @@ async fn a_job_in_doubt_is_refused_until_its_row_is_closed() {
     execute(&database, "UPDATE {dead_letters} SET reason = 'unknown', replay_at = NULL").await;
     let error = call(&database, SUBMIT).await.unwrap_err();
     assert!(error.to_string().contains("replay or drop dead letter 1"), "{error}");
+    let error = error.as_database_error().unwrap();
+    assert_eq!((error.code().as_deref(), error.constraint()), (Some("55000"), Some("job_needs_operator")));
     execute(&database, "UPDATE {dead_letters} SET closed_at = now()").await;
     call(&database, SUBMIT).await.unwrap();
     assert_eq!(notes(&database).await, ["a"]);
@@ -285,4 +287,45 @@ async fn invalid_arguments_are_named_and_write_nothing() {
         }
     }
     assert_eq!(rows(database.pool.begin().await.unwrap()).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn an_invalid_header_is_named() {
+    let database = prepared().await;
+    for value in ["1", "null"] {
+        let publish = format!(r#"publish('orders', '1', headers => '{{"a":"","retries":{value}}}')"#);
+        let error = call(&database, &publish).await.unwrap_err();
+        assert!(error.to_string().contains(r#"header "retries""#), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn the_size_limit_covers_ids_keys_and_headers() {
+    let database = prepared().await;
+    for function in ["submit", "publish"] {
+        let with = |rest: &str| format!("{function}('notes', repeat('1', 1000000), {rest})");
+        call(&database, &with("key => repeat('k', 47000)")).await.unwrap();
+        for rest in [
+            "key => repeat('k', 48000)",
+            "key => repeat('k', 47000), id => repeat('i', 1001)",
+            "headers => jsonb_build_object('a', repeat('h', 48000))",
+        ] {
+            let error = call(&database, &with(rest)).await.expect_err(rest);
+            assert!(error.to_string().contains("1048000 bytes"), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn sql_writes_the_same_uuid_key_as_rust() {
+    let (database, key) = (prepared().await, Uuid::now_v7());
+    let mut transaction = database.pool.begin().await.unwrap();
+    OUTBOX.submit(&mut *transaction, job("a").id("a").key(key)).await.unwrap();
+    OUTBOX.publish(&mut *transaction, Record::to("orders").event_id("a").key(key)).await.unwrap();
+    let expected = rows(transaction).await;
+
+    let rest = format!("id => 'a', key => uuid_send('{key}')");
+    call(&database, &format!(r#"submit_bytes('notes', '"a"', {rest})"#)).await.unwrap();
+    call(&database, &format!("publish_bytes('orders', NULL, {rest})")).await.unwrap();
+    assert_eq!(rows(database.pool.begin().await.unwrap()).await, expected);
 }
