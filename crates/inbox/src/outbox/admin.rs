@@ -205,7 +205,7 @@ pub async fn content<DB: TransactionStore>(
     // PostgreSQL's primary key starts with the shard.
     let row: Option<(Vec<u8>, Option<Vec<u8>>)> = sql("
         SELECT headers, payload FROM handstamp.outbox
-        WHERE shard IN (SELECT shard FROM handstamp.outbox_shards) AND id = $1
+        WHERE shard = ANY (ARRAY(SELECT generate_series(0, 63)::int2)) AND id = $1
         UNION ALL SELECT headers, payload FROM handstamp.sink_outbox WHERE id = $1")
     .sqlite(
         "SELECT headers, payload FROM handstamp.outbox WHERE id = $1

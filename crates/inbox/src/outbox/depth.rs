@@ -32,7 +32,7 @@ async fn of_kafka<DB: TransactionStore>(connection: &mut DB::Connection) -> Resu
                (SELECT count(*) FROM (SELECT FROM handstamp.outbox WHERE retry_at IS NOT NULL LIMIT 100000)
                 AS refused),
                (SELECT extract(epoch FROM min(first.written_at))::int8
-                FROM handstamp.outbox_shards s,
+                FROM generate_series(0, 63) AS s (shard),
                      LATERAL (SELECT written_at FROM handstamp.outbox o WHERE o.shard = s.shard
                               ORDER BY o.id LIMIT 1) AS first)")
     .sqlite(

@@ -18,6 +18,7 @@ pub mod publish;
 mod reads;
 mod relay_leases;
 pub mod route;
+mod shards;
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite;
 mod writer;
@@ -162,7 +163,7 @@ pub enum NotLocked {
     Empty,
     /// Other relays hold them.
     Busy,
-    /// It found only blocked keys, and the next round continues the search.
+    /// It found only blocked keys or missing shards, and the next round continues the search.
     Unfinished,
 }
 
@@ -214,6 +215,13 @@ impl<DB: OutboxStore> LockedEvents<DB> {
         let mut shards = lock::<DB>(connection, destination, round, holder, of_probe).await?;
         if shards.is_empty() {
             (probe, shards) = (None, lock::<DB>(connection, destination, round, holder, ready).await?);
+        }
+        // A missing shard looks like one that another relay holds.
+        if has_shards::<DB>(destination)
+            && shards.len() < ready_count.min(shards::PER_ROUND.into())
+            && shards::restore::<DB>(connection).timed::<DB>("restoring the rows of outbox_shards").await?
+        {
+            return transaction.commit().await.map(|()| Err(NotLocked::Unfinished));
         }
         if shards.is_empty() {
             // Dropping the transaction would close its connection.
@@ -292,13 +300,13 @@ async fn lock<DB: OutboxStore>(
 ) -> Result<Vec<i16>, Failure> {
     const LOCK: &str = "
         SELECT shard FROM handstamp.outbox_shards WHERE shard = ANY ($1)
-        ORDER BY array_position($1, shard) LIMIT least($2, 16) FOR UPDATE SKIP LOCKED";
+        ORDER BY array_position($1, shard) LIMIT $2 FOR UPDATE SKIP LOCKED";
     if shards.is_empty() {
         Ok(shards)
     } else if has_shards::<DB>(destination) {
         sql(LOCK)
             .bind_list(shards)
-            .bind(i64::from(round.size))
+            .bind(i64::from(round.size).min(shards::PER_ROUND.into()))
             .fetch_all(connection)
             .timed::<DB>(READING)
             .await

@@ -120,6 +120,7 @@ impl OutboxStore for Postgres {
     async fn lock_shards(connection: &mut PgConnection, ids: &[i64]) -> sqlx::Result<()> {
         // A relay that waits for a broker holds its shards for longer than the usual lock timeout.
         query("SET LOCAL lock_timeout = '20s'").execute(&mut *connection).await?;
+        super::shards::restore::<Self>(connection).await?;
         query(
             "SELECT shard FROM handstamp.outbox_shards
              WHERE shard IN (SELECT shard FROM handstamp.outbox WHERE id = ANY ($1)) ORDER BY shard FOR UPDATE",
