@@ -4,6 +4,7 @@ use handstamp::{Disposition, FailureKind, Message, Position, migrate, migration_
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::consumers::pruning::LogEnd;
 use handstamp_inbox::dead_letters::copies::Uncopied;
+use handstamp_inbox::outbox::{self, LockedEvents, Round};
 use handstamp_inbox::retention::{SweepLease, SweepThrottle, Window, days, declare};
 use handstamp_inbox::status::heartbeats::{self, MessageCounts, WorkerStatus};
 use handstamp_inbox::{consumers, db, dead_letters};
@@ -229,4 +230,26 @@ async fn default_privileges_let_no_role_submit_or_publish() {
         "SELECT handstamp.publish_as_owner('orders', '5', NULL, NULL, '', NULL)",
     ];
     assert_denied(&service, &direct).await;
+}
+
+#[tokio::test]
+async fn a_service_relays_events_after_a_cleaner_removed_shards() {
+    let service = Service::new().await;
+    let (database, pool) = (service.database(), &service.pool);
+    sqlx::raw_sql(AssertSqlSafe(migration_sql::<Postgres>(&service.role, 0)))
+        .execute(&database.pool)
+        .await
+        .unwrap();
+    for cleaner in ["TRUNCATE {outbox_shards}", "DELETE FROM {outbox_shards} WHERE shard % 2 = 0"] {
+        execute(database, cleaner).await;
+        execute(database, "SELECT {publish}('orders', '1', n::text) FROM generate_series(1, 20) n").await;
+        assert!(outbox::depth(pool).await.unwrap().oldest.is_some());
+        for _ in 0..5 {
+            if let Ok(locked) = LockedEvents::next(pool, "kafka", &Round::default()).await.unwrap() {
+                let sent: Vec<_> = locked.events.iter().map(|event| (event.shard, event.id)).collect();
+                locked.done(&sent, &[]).await.unwrap();
+            }
+        }
+        assert_eq!(outbox::depth(pool).await.unwrap().events, 0, "{cleaner}");
+    }
 }

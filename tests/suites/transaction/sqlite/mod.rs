@@ -101,3 +101,17 @@ async fn versions(database: &Database<Store>) -> Vec<i32> {
     let versions = sqlx::query_scalar("SELECT version FROM handstamp_migrations ORDER BY version");
     versions.fetch_all(&database.pool).await.unwrap()
 }
+
+#[tokio::test]
+async fn an_id_names_one_event_after_a_cleaner_reset_the_sequences() {
+    let database = new_database().await;
+    execute(&database, "DELETE FROM sqlite_sequence").await;
+    let mut transaction = database.pool.begin().await.unwrap();
+    let record = handstamp::Record::to("orders");
+    for record in [record.clone(), record.via("sink")] {
+        handstamp::Outbox::without_relay().publish(&mut *transaction, record).await.unwrap();
+    }
+    transaction.commit().await.unwrap();
+    let change = handstamp_inbox::outbox::admin::OutboxChange::Drop;
+    assert_eq!(handstamp_inbox::outbox::admin::change(&database.pool, change, &[1]).await.unwrap(), [1]);
+}
