@@ -14,9 +14,9 @@ pub(super) fn evaluate(schema: SchemaVersion) -> Finding {
         ),
         Some(0) => Finding::danger(
             CHECK,
-            "no inbox tables",
+            "no inbox tables, or an empty migrations table",
             "workers will not start",
-            "Run `handstamp migrate` with a role that may create tables",
+            "Run `handstamp migrate` with a role that may create tables. If they exist, it prints how to restore their version",
         ),
         Some(have) if have < need => Finding::danger(
             CHECK,

@@ -169,11 +169,9 @@ impl FromRow for Migrated {
     }
 }
 
-/// Returns the applied migrations. Empty if the database has never been migrated.
-pub(crate) async fn migrated<DB: MigrationStore>(
-    connection: &mut DB::Connection,
-) -> sqlx::Result<Vec<Migrated>> {
-    let exists: bool = sql("
+/// Returns whether the migrations table exists.
+pub(super) async fn exists<DB: MigrationStore>(connection: &mut DB::Connection) -> sqlx::Result<bool> {
+    sql("
         SELECT EXISTS (SELECT FROM pg_catalog.pg_class c
         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = 'handstamp' AND c.relname = 'migrations')")
@@ -181,8 +179,14 @@ pub(crate) async fn migrated<DB: MigrationStore>(
         "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'handstamp_migrations')",
     )
     .fetch_one(connection)
-    .await?;
-    if !exists {
+    .await
+}
+
+/// Returns the applied migrations. Empty if the database has never been migrated.
+pub(crate) async fn migrated<DB: MigrationStore>(
+    connection: &mut DB::Connection,
+) -> sqlx::Result<Vec<Migrated>> {
+    if !exists::<DB>(connection).await? {
         return Ok(Vec::new());
     }
     sql("SELECT version, checksum FROM handstamp.migrations ORDER BY version").fetch_all(connection).await

@@ -134,7 +134,26 @@ async fn migrated<DB: MigrationStore>(pool: &Pool<DB>) -> Result<Vec<Migrated>, 
         return Err(Failure::new(FailureKind::Configuration, text));
     }
     let mut connection = acquire(pool).await?;
-    within(DB::STATEMENT_TIMEOUT, history::migrated::<DB>(&mut connection)).await.map_err(unread)
+    let limit = DB::STATEMENT_TIMEOUT;
+    let migrated = within(limit, history::migrated::<DB>(&mut connection)).await.map_err(unread)?;
+    if !migrated.is_empty() || !within(limit, history::exists::<DB>(&mut connection)).await.map_err(unread)? {
+        return Ok(migrated);
+    }
+    // Another process may have just committed the first migration.
+    let migrated = within(limit, history::migrated::<DB>(&mut connection)).await.map_err(unread)?;
+    if migrated.is_empty() { Err(unrecorded::<DB>()) } else { Ok(migrated) }
+}
+
+/// Returns the error for an empty migrations table. Only an operator knows which release created the other tables.
+fn unrecorded<DB: MigrationStore>() -> Failure {
+    let (table, version) = (DB::qualify("handstamp.migrations"), DB::MIGRATIONS.len());
+    let text = format!(
+        "{table} is empty, as after a schema-only dump or a database cleaner, so the version of the inbox tables is \
+         unknown. If this release last migrated them, have their owner run `WITH RECURSIVE v (n) AS (SELECT 1 UNION ALL \
+         SELECT n + 1 FROM v WHERE n < {version}) INSERT INTO {table} (version, name) SELECT n, 'restored' FROM v`. \
+         If another did, replace {version} with that release's schema version from the changelog, then migrate again"
+    );
+    Failure::new(FailureKind::Configuration, text)
 }
 
 fn unread(error: sqlx::Error) -> Failure {

@@ -100,6 +100,10 @@ BEGIN
             RETURN;
         END IF;
         SELECT coalesce(max(version), 0) INTO latest FROM handstamp.migrations;
+        IF latest = 0 THEN
+            RAISE 'handstamp.migrations is empty, as after a schema-only dump: copy its rows from the original database, '
+                  'or run the migrate command without --print for a statement that restores them';
+        END IF;
     END IF;
     IF latest < {version} - 1 THEN
         RAISE 'migration {version} cannot follow version %: apply the migrations in between first', latest;
