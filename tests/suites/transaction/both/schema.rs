@@ -76,6 +76,18 @@ async fn sqlx_runs_the_printed_script_as_one_of_its_migrations() {
     assert_eq!(versions(&database).await, all());
 }
 
+#[tokio::test]
+async fn an_emptied_migrations_table_is_restored_by_the_printed_statement() {
+    let database = new_database().await;
+    execute(&database, "DELETE FROM {migrations}").await;
+    let text = migrate(&database.pool).await.unwrap_err().to_string();
+    assert_eq!(require_migrated(&database.pool).await.unwrap_err().to_string(), text);
+    execute(&database, text.split('`').nth(1).expect("a statement")).await;
+    migrate(&database.pool).await.unwrap();
+    require_migrated(&database.pool).await.unwrap();
+    assert_eq!(versions(&database).await, all());
+}
+
 /// The numbers of the migrations that the project has.
 fn all() -> Vec<i32> {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../migrations/postgres");
