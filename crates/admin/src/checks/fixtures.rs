@@ -32,6 +32,7 @@ pub(super) fn facts() -> PostgresInfo {
         settings: settings.into_iter().map(setting).collect(),
         connection_limits: vec![ConnectionLimit { whose: "the server".to_owned(), limit: 97, used: 20 }],
         schema: SchemaVersion { have: Some(3), need: 3 },
+        has_pending_step: false,
         tables: ["handstamp.inbox", "handstamp.progress"].map(table).into(),
         missing_privileges: Vec::new(),
         asynchronous_standbys: Vec::new(),

@@ -12,6 +12,7 @@ const MIN_CONNECTIONS: i64 = 3;
 pub(super) fn evaluate(facts: &PostgresInfo) -> Vec<Finding> {
     let mut findings =
         vec![version(facts), encoding(facts), standby(facts), role(facts), schema::evaluate(facts.schema)];
+    findings.extend(schema::pending_step(facts));
     findings.extend(privileges(facts));
     findings.push(pooling(&facts.pooling));
     findings.extend(facts.citus.as_deref().map(citus).unwrap_or_default());

@@ -1,5 +1,6 @@
 use super::Finding;
-use handstamp_inbox::server::server_info::SchemaVersion;
+use handstamp_inbox::migrate::optional_step;
+use handstamp_inbox::server::server_info::{PostgresInfo, SchemaVersion};
 
 /// Checks that the schema version is compatible with this release.
 pub(super) fn evaluate(schema: SchemaVersion) -> Finding {
@@ -31,4 +32,12 @@ pub(super) fn evaluate(schema: SchemaVersion) -> Finding {
         ),
         Some(have) => Finding::ok(CHECK, format!("inbox tables of version {have}"), "up to date"),
     }
+}
+
+/// Reports a step that a migration skipped, once no migration is pending.
+pub(super) fn pending_step(facts: &PostgresInfo) -> Option<Finding> {
+    (facts.has_pending_step && facts.schema.have >= Some(facts.schema.need)).then(|| {
+        let meaning = "submitting a job is slower, and renaming a consumer waits for open submissions";
+        Finding::warning("optional_step", optional_step::SUBJECT, meaning, optional_step::REMEDY)
+    })
 }

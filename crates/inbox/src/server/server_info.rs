@@ -41,6 +41,8 @@ pub struct PostgresInfo {
     pub connection_limits: Vec<ConnectionLimit>,
     /// The schema version.
     pub schema: SchemaVersion,
+    /// Whether migration 47's optional step is still to run.
+    pub has_pending_step: bool,
     /// The existing inbox tables.
     pub tables: Vec<TableInfo>,
     /// Privileges that workers need and the role lacks.

@@ -8,6 +8,7 @@ use crate::failure::Failure;
 use crate::keys::layout::BY_DAY;
 use crate::migrate::MigrationStore as _;
 use crate::migrate::history::migrated;
+use crate::migrate::optional_step;
 use crate::server::server_info::{
     ConnectionLimit, InfoStore, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, Setting,
     TableInfo,
@@ -117,6 +118,7 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
         settings: settings.collect(),
         connection_limits: connection_limits.collect(),
         schema,
+        has_pending_step: optional_step::is_pending_on::<Postgres>(connection).await?,
         tables,
         missing_privileges,
         asynchronous_standbys: query_scalar(ASYNCHRONOUS_STANDBYS).fetch_all(&mut *connection).await?,
