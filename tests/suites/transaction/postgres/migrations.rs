@@ -99,9 +99,14 @@ async fn a_migration_passes_slow_handlers_that_overlap_without_a_gap() {
 async fn dropping_the_jobs_foreign_key_waits_for_no_handler() {
     let database = database_at(46).await;
     // This handler would deadlock with a waiting migration as soon as it submitted a job.
-    let _handler = session(&database, "BEGIN; LOCK handstamp.consumers IN ACCESS SHARE MODE").await;
+    let mut handler = session(&database, "BEGIN; LOCK handstamp.consumers IN ACCESS SHARE MODE").await;
     start_migrate(&database.pool).await.unwrap();
     assert!(versions(&database).await.contains(&47));
+
+    handler.execute("COMMIT").await.unwrap();
+    start_script(&database.pool, 47).await.unwrap();
+    let kept = "SELECT FROM pg_constraint WHERE conname = 'dead_letters_consumer_fkey'";
+    assert!(handler.fetch_optional(kept).await.unwrap().is_none(), "a later script drops it");
 }
 
 #[tokio::test]
