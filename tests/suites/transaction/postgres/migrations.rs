@@ -152,3 +152,29 @@ async fn the_printed_script_never_skips_a_migration() {
     assert!(error.to_string().contains("migration 20 cannot follow version 18"), "{error}");
     assert_eq!(versions(&database).await.last(), Some(&18));
 }
+
+/// Applications lock tables in any order, so a migration that holds one and waits for another can deadlock with them.
+#[tokio::test]
+async fn no_new_migration_locks_two_tables() {
+    // Another session does not see the tables that the migration creates.
+    const LOCKED: &str = "
+        SELECT count(DISTINCT relation) FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+        WHERE pid = $1 AND relnamespace = 'handstamp'::regnamespace AND relkind IN ('r', 'p', 'v')
+          AND relname <> 'migrations' AND mode NOT IN ('AccessShareLock', 'ShareUpdateExclusiveLock')";
+    let database = database_at(45).await;
+    let mut migrator = session(&database, "").await;
+    let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut migrator).await.unwrap();
+    let (sql, mut offenders) = (script(45), Vec::new());
+    let migrations: Vec<_> = sql.split("\nCOMMIT;\n").filter(|part| part.contains("$migration$")).collect();
+    for (version, migration) in (46..).zip(migrations) {
+        migrator.execute(AssertSqlSafe(migration)).await.unwrap();
+        let tables: i64 = sqlx::query_scalar(LOCKED).bind(pid).fetch_one(&database.pool).await.unwrap();
+        migrator.execute("COMMIT").await.unwrap();
+        // Migration 47 does not wait for its second table.
+        if tables > 1 && version != 47 {
+            offenders.push(version);
+        }
+    }
+    require_migrated(&database.pool).await.unwrap();
+    assert_eq!(offenders, [46], "give each table its own migration");
+}
