@@ -15,7 +15,7 @@ pub struct Intervals {
     pub stored_poll: Duration,
     /// Between probes of a queue's backlog. Messages that wait for `retrying` while no worker is active are a stall.
     pub backlog: Duration,
-    /// Between checks of a queue's catch-up time, and for jobs without a worker.
+    /// Between checks of a queue's catch-up time, for jobs without a worker, and for events without a relay.
     pub catch_up: Duration,
     /// Between searches for dead letters whose events were published again.
     pub resent_poll: Duration,

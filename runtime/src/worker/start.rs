@@ -138,6 +138,11 @@ pub(super) async fn start<DB: Store>(
 /// Returns whether the worker has an outbox.
 fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks: &mut Tasks) -> bool {
     if !config.publishes() && config.sinks.is_empty() {
+        tasks.maintain(OutboxMonitor::without_outbox(
+            &config.pool,
+            &config.health,
+            config.intervals.catch_up,
+        ));
         return false;
     }
     tasks.maintain(OutboxMonitor::new(&config.pool, known, &config.health, config.intervals.inspect));

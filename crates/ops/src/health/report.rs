@@ -551,8 +551,8 @@ fn text<S: Serializer>(text: &Arc<str>, serializer: S) -> Result<S::Ok, S::Error
 /// Says what to check when events for `destination` are not being sent.
 pub fn relay_advice(destination: &str) -> String {
     match destination {
-        KAFKA => "Check that a publishing worker with `.kafka(…)` or `handstamp relay` is running and can reach Kafka, or select \
-                  another broker with `Record::via`".to_owned(),
+        KAFKA => "Check that `handstamp relay`, or a worker with `.kafka(…)` and `.outbox()`, is running and can reach \
+                  Kafka, or select another broker with `Record::via`".to_owned(),
         sink => format!("Check that a worker with `.publish_to({sink:?}, …)` is running and can reach its broker"),
     }
 }

@@ -33,7 +33,7 @@ pub struct State {
     /// The consecutive failure count and latest error of each consumer whose last sweep failed.
     sweeps: BTreeMap<&'static str, (u32, String)>,
     outbox: Option<OutboxHealth>,
-    outbox_delays: Vec<Warning>,
+    outbox_warnings: Vec<Warning>,
     /// What the outcomes of calls, acknowledgements and waiting messages show.
     outcome_problems: Vec<Problem>,
     outcome_warnings: Vec<Warning>,
@@ -232,9 +232,9 @@ impl State {
         )
     }
 
-    pub(crate) fn outbox_counted(&mut self, pending: u64, refused: u64, delays: Vec<Warning>) {
-        self.outbox_delays = delays;
-        self.outbox = Some(OutboxHealth { pending, refused });
+    pub(crate) fn outbox_counted(&mut self, counts: Option<OutboxHealth>, warnings: Vec<Warning>) {
+        self.outbox_warnings = warnings;
+        self.outbox = counts;
     }
 
     #[doc(hidden)]
@@ -349,13 +349,11 @@ impl State {
             failures: *failures,
             error: error.clone(),
         });
-        let refused = self.outbox.map(|outbox| outbox.refused).filter(|events| *events > 0);
-        let warnings = warnings.chain(refused.map(|events| Warning::OutboxRefused { events }));
         let failing =
             self.handler_errors.iter().filter(|(consumer, _)| self.open_circuits.contains_key(*consumer));
         let warnings = warnings
             .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
-        let warnings = warnings.chain(self.outbox_delays.iter().chain(&self.outcome_warnings).cloned());
+        let warnings = warnings.chain(self.outbox_warnings.iter().chain(&self.outcome_warnings).cloned());
         let warnings = warnings.chain(self.overdue_timers.clone()).chain(self.unattended.clone());
         let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING_PERIOD);
         let warnings =
