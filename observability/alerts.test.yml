@@ -800,6 +800,31 @@ tests:
         alertname: HandstampPartitionsUnreachable
         exp_alerts: []
 
+  - name: another environment takes partitions
+    interval: 1m
+    input_series:
+      - series: 'handstamp_unread_partitions{group="x"}'
+        values: '0x10 3x20 0x10'
+      - series: 'handstamp_unread_partitions{group="brief"}'
+        values: '0x13 1 1 0x25'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: HandstampPartitionsUnread
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: HandstampPartitionsUnread
+        exp_alerts:
+          - exp_labels: { severity: critical, group: x }
+            exp_annotations:
+              summary: "No worker of this database reads 3 partitions of x"
+              description: >-
+                Their records wait, and their lag is unknown. A service with another database has probably joined the
+                group. Run `handstamp doctor`, and do not skip the records.
+              runbook: docs/operations/runbook.md#handstamppartitionsunread
+      - eval_time: 35m
+        alertname: HandstampPartitionsUnread
+        exp_alerts: []
+
   - name: a message is retried without progress
     interval: 1m
     input_series:

@@ -418,6 +418,18 @@ groups:
             and that the worker can connect to every broker.
           runbook: docs/operations/runbook.md#handstamppartitionsunreachable
 
+      - alert: HandstampPartitionsUnread
+        expr: max by (group) (handstamp_unread_partitions) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No worker of this database reads {{ $value }} partitions of {{ $labels.group }}"
+          description: >-
+            Their records wait, and their lag is unknown. A service with another database has probably joined the
+            group. Run `handstamp doctor`, and do not skip the records.
+          runbook: docs/operations/runbook.md#handstamppartitionsunread
+
       - alert: HandstampNoProgress
         expr: max by (consumer, topic) (handstamp_no_progress) > 0
         for: 2m

@@ -23,7 +23,7 @@ impl Topics {
         self.0.iter().map(AsRef::as_ref)
     }
 
-    pub(super) fn find(&self, topic: &str, partition: i32) -> Option<TopicPartition> {
+    pub fn find(&self, topic: &str, partition: i32) -> Option<TopicPartition> {
         let index = self.0.iter().position(|name| **name == *topic)?;
         Some(TopicPartition { topic: u16::try_from(index).ok()?, partition })
     }

@@ -114,6 +114,11 @@ impl StoredMetrics {
     }
 }
 
+/// Records how many of a group's partitions no worker of this database reads.
+pub fn set_unread_partitions(group: &str, partitions: usize) {
+    names::UNREAD.gauge(&[Label::new("group", group.to_owned())]).set(crate::metrics::float(partitions));
+}
+
 pub(crate) fn heartbeat_written(consumer: &'static str) {
     names::HEARTBEAT
         .gauge(&consumer_labels(consumer))

@@ -350,6 +350,7 @@ pub const ALL: &[Metric] = &[
     UNUSABLE_VALUES,
     CIRCUIT_OPEN,
     UNREACHABLE,
+    UNREAD,
     NO_PROGRESS,
     CONSUMER_PAUSED,
     BATCH_MODE,
@@ -439,6 +440,13 @@ pub(super) const CIRCUIT_OPEN: Metric = define_gauge(
     &["consumer"],
     Unit::Count,
     "1 while the handler's circuit breaker is open because most of its messages fail, otherwise 0.",
+);
+
+pub(super) const UNREAD: Metric = define_gauge(
+    "handstamp_unread_partitions",
+    BY_GROUP,
+    Unit::Count,
+    "Partitions that no worker of this database reads. Their lag is unknown. Take the maximum across processes.",
 );
 
 pub(super) const UNREACHABLE: Metric = define_gauge(

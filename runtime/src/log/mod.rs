@@ -4,6 +4,7 @@
 mod batches;
 mod completion;
 mod config;
+mod coverage;
 mod driver;
 mod forwarding;
 mod handlers;

@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::config::{LogConfig, Subscription, groups};
+use super::coverage::CoverageMonitor;
 use super::driver::{Driver, Parts};
 use super::forwarding::{self, Forwarding};
 use super::handlers::Handlers;
@@ -217,7 +218,7 @@ impl<DB: Store> LogSupervisor<DB> {
         });
         let (stop, parked, mut drivers) = (StopSignal::default(), Arc::new(Notify::new()), JoinSet::new());
         for group in groups(&self.reading) {
-            drivers.spawn(self.driver(group, &parked)?.run(stop.subscribe()));
+            drivers.spawn(self.driver(group, &parked, &stop)?.run(stop.subscribe()));
         }
         let mut forwarding = JoinSet::new();
         if self.copies {
@@ -248,8 +249,13 @@ impl<DB: Store> LogSupervisor<DB> {
         result
     }
 
-    /// Starts a group's poll thread, and returns its driver.
-    fn driver(&self, group: Arc<str>, parked: &Arc<Notify>) -> Result<Driver<DB>, WorkerError> {
+    /// Starts a group's poll thread and its monitor, and returns its driver.
+    fn driver(
+        &self,
+        group: Arc<str>,
+        parked: &Arc<Notify>,
+        stop: &StopSignal,
+    ) -> Result<Driver<DB>, WorkerError> {
         let Self { context, kafka, .. } = self;
         let own = || self.reading.iter().filter(|subscription| subscription.group == group);
         let handler = |subscription: &Subscription<DB>| {
@@ -263,6 +269,7 @@ impl<DB: Store> LogSupervisor<DB> {
                 own().filter(|subscription| subscription.topic == *topic).filter_map(handler).collect()
             })
             .collect();
+        let consumers = own().filter_map(handler).map(|(_, id)| id).collect();
         let topics = Topics::new(topics);
         let drain_limit = context.intervals.drain.min(kafka.max_poll_interval() / 4);
         let (sender, inputs) = mpsc::channel(CHANNEL_CAPACITY);
@@ -289,6 +296,7 @@ impl<DB: Store> LogSupervisor<DB> {
             drain_limit,
             parked: Arc::clone(parked),
         };
+        tokio::spawn(tasks::run(CoverageMonitor::new(context, &parts, consumers), stop.subscribe()));
         Ok(Driver::new(context, parts))
     }
 }

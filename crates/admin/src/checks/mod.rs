@@ -15,6 +15,7 @@ pub(crate) mod sequences;
 mod settings;
 mod sqlite;
 mod timers;
+mod unread;
 
 pub(crate) use finding::{Evidence, Finding, Severity};
 
@@ -41,6 +42,7 @@ pub(crate) fn incidents(status: &SystemStatus, only: &[String], now: i64) -> Vec
     findings.push(timers::evaluate(status.timers.as_ref()));
     findings.extend(timers::schedules(status.schedules.as_deref()));
     findings.extend(halted::evaluate(status.halted.as_deref(), only));
+    findings.extend(unread::evaluate(status.consumers.as_deref().unwrap_or_default(), only));
     findings.extend(consumers::evaluate(status.consumers.as_deref(), only, now));
     findings
 }

@@ -5,6 +5,7 @@
 mod acks;
 mod backlog;
 mod calls;
+mod coverage;
 
 pub use acks::AckHealth;
 pub use backlog::{
@@ -12,6 +13,7 @@ pub use backlog::{
     is_long_gap, is_overdue,
 };
 pub use calls::CallHealth;
+pub use coverage::Coverage;
 
 use crate::Millis;
 

@@ -33,6 +33,9 @@ pub struct WorkerStatus {
     pub error: Option<String>,
     /// The partitions assigned to it.
     pub partitions: Vec<AssignedPartition>,
+    /// The partitions that no worker of this database reads, by topic.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unread: BTreeMap<String, Vec<i32>>,
     /// Conditions that block processing, other than halted partitions.
     pub problems: Vec<String>,
     /// Conditions that need attention if they last.
@@ -247,6 +250,22 @@ async fn read<DB: TransactionStore>(pool: &Pool<DB>, direct: bool) -> Result<Vec
     .fetch_all(&mut *acquire(pool).await?)
     .timed::<DB>("reading heartbeats")
     .await
+}
+
+/// Returns the partitions that running workers have for the consumers in `own`, or for any other in `group`. During a
+/// deploy, a group's members may run different consumers.
+pub async fn assigned<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    group: &str,
+    own: &[ConsumerId],
+) -> Result<Vec<AssignedPartition>, Failure> {
+    let mut members = consumers::list(pool).await?;
+    members.retain(|consumer| own.contains(&consumer.id) || consumer.group.as_deref() == Some(group));
+    let mut heartbeats = latest(pool).await?;
+    heartbeats.retain(|heartbeat| {
+        heartbeat.is_live() && members.iter().any(|member| member.id == heartbeat.consumer)
+    });
+    Ok(heartbeats.into_iter().flat_map(|heartbeat| heartbeat.status.partitions).collect())
 }
 
 /// Returns the halted partitions, ordered by consumer, topic and partition.

@@ -12,6 +12,7 @@ use std::time::Instant;
 
 pub use report::{
     HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning, relay_advice,
+    unread_advice,
 };
 use state::State;
 

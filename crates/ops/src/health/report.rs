@@ -367,6 +367,18 @@ pub enum Warning {
         /// The id of the oldest such dead letter.
         letter: i64,
     },
+    /// No worker of this database has read these partitions for longer than a session timeout. Usually a service with
+    /// another database has joined the group.
+    UnreadPartitions {
+        /// The group.
+        #[serde(serialize_with = "text")]
+        group: Arc<str>,
+        /// The topic.
+        #[serde(serialize_with = "text")]
+        topic: Arc<str>,
+        /// The partitions, in ascending order.
+        partitions: Vec<i32>,
+    },
 }
 
 /// The health of one assigned partition.
@@ -511,6 +523,10 @@ impl fmt::Display for Warning {
                 "jobs wait that no running worker handles; {}, or run `handstamp jobs cancel --consumer {consumer}`",
                 handstamp_inbox::jobs::unattended::remedy(consumer)
             ),
+            Self::UnreadPartitions { group, topic, partitions } => {
+                let advice = unread_advice(group);
+                write!(f, "no worker of this database reads {topic}{partitions:?}. {advice}")
+            }
             Self::SchemaRegistry { error } => write!(f, "{}", Escaped(error)),
             Self::OpenTransaction { topic, partition, offset } => {
                 write!(f, "{topic}[{partition}] waits for the open Kafka transaction at offset {offset}")
@@ -546,6 +562,16 @@ impl fmt::Display for Warning {
 /// Serializes an `Arc<str>` without requiring serde's `rc` feature.
 fn text<S: Serializer>(text: &Arc<str>, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(text)
+}
+
+/// Says how to get a group's partitions back to the workers of this database.
+pub fn unread_advice(group: &str) -> String {
+    format!(
+        "Find the member that has them with `kafka-consumer-groups.sh --describe --group {}`. If it uses another \
+         database, stop it or give it its own `.group(…)`; the workers then catch up. Otherwise restore its \
+         connection to this database, or restart it",
+        handstamp_inbox::consumers::in_shell(group)
+    )
 }
 
 /// Says what to check when events for `destination` are not being sent.

@@ -39,6 +39,8 @@ pub struct State {
     outcome_warnings: Vec<Warning>,
     pub(crate) overdue_timers: Option<Warning>,
     pub(crate) unattended: Vec<Warning>,
+    /// Each group's [`Warning::UnreadPartitions`].
+    unread: BTreeMap<Arc<str>, Vec<Warning>>,
     pub(crate) route_conflict: Option<Problem>,
     /// When a message last waited for a schema registry, and why.
     pub(crate) registry_failure: Option<(Instant, String)>,
@@ -218,6 +220,12 @@ impl State {
         self.update_group(group, |group| (group.problems, group.warnings) = (problems, warnings));
     }
 
+    /// Replaces the warnings about a group's unread partitions.
+    #[doc(hidden)]
+    pub fn set_unread(&mut self, group: &Arc<str>, warnings: Vec<Warning>) {
+        self.unread.insert(Arc::clone(group), warnings);
+    }
+
     pub(crate) fn outcomes_evaluated(&mut self, problems: Vec<Problem>, warnings: Vec<Warning>) {
         self.outcome_problems = problems;
         self.outcome_warnings = warnings;
@@ -355,6 +363,7 @@ impl State {
             .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
         let warnings = warnings.chain(self.outbox_warnings.iter().chain(&self.outcome_warnings).cloned());
         let warnings = warnings.chain(self.overdue_timers.clone()).chain(self.unattended.clone());
+        let warnings = warnings.chain(self.unread.values().flatten().cloned());
         let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING_PERIOD);
         let warnings =
             warnings.chain(registry.map(|(_, error)| Warning::SchemaRegistry { error: error.clone() }));

@@ -166,7 +166,13 @@ impl ConsumerScope {
                     | Warning::NoWorker { .. }
             )
         });
-        status.warnings.extend(warnings.filter(|warning| self.includes(warning)).map(truncate));
+        for warning in warnings.filter(|warning| self.includes(warning)) {
+            if let Warning::UnreadPartitions { topic, partitions, .. } = warning {
+                status.unread.insert(topic.to_string(), partitions.clone());
+            } else {
+                status.warnings.push(truncate(warning));
+            }
+        }
         for PartitionHealth { group, topic, partition, .. } in &report.partitions {
             if self.group.as_ref() == Some(group) && self.topics.contains(topic) {
                 let halted = halted.remove(&(group, topic, partition));
