@@ -162,6 +162,7 @@ pub enum Refusal {
     #[error(
         "the group has committed offset {committed}, but the database has no progress for `{consumer}` on \
          this topic: this is the wrong database, it was restored, or the consumer ran without handstamp; \
+         if a service with another database uses the group, give this one its own `.group(…)`; otherwise \
          run `handstamp progress adopt {consumer} --topic {topic}` to resume at {committed}, or \
          `handstamp progress reset {consumer} --topic {topic} --to-start` to read everything again"
     )]

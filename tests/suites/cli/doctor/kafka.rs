@@ -119,7 +119,7 @@ async fn offsets_without_progress_are_a_danger_until_adopted() {
     fixture.findings().await.assert(
         "offset_ahead",
         "warning",
-        &["is 2, ahead of the database's 1", "--to 2"],
+        &["is 2, ahead of the database's 1", "apply the records in between"],
     );
     fixture.topic.commit_offset(&fixture.group, 0, 1).await;
 

@@ -72,7 +72,8 @@ fn refused(refusal: &Refusal, place: &Place) -> Finding {
             "earlier records may not have been applied, so the partition is halted. The database may be the \
              wrong one or restored, or the group ran without handstamp",
             format!(
-                "Run `handstamp progress adopt {consumer} --topic {topic}` if Kafka is right, else `handstamp progress \
+                "If a service with another database uses the group, give this one its own `.group(…)`. Otherwise run \
+                 `handstamp progress adopt {consumer} --topic {topic}` if Kafka is right, else `handstamp progress \
                  reset {consumer} --topic {topic} --to-start`"
             ),
         ),
@@ -90,13 +91,11 @@ fn note_finding(note: &Note) -> Option<Finding> {
                      {stored}"
                 ),
                 format!(
-                    "the offset was changed manually, or the database was restored. Workers resume at \
-                     {stored}, so Kafka's tools underreport the lag"
+                    "a service with another database uses the group, the offset was changed manually, or the \
+                     database was restored. Workers resume at {stored}, so Kafka's tools underreport the lag"
                 ),
-                format!(
-                    "Restart the workers to apply the records in between, or skip them with `handstamp \
-                     progress reset {consumer} --topic {topic} --partition {partition} --to {committed}`"
-                ),
+                "Stop any member of the group that uses another database. If there is none, restart the workers. \
+                 They then apply the records in between",
             ))
         }
         // The worker eventually commits past the floor, and reads a new partition from its start.
