@@ -28,6 +28,7 @@ struct JournalState {
     recoveries: Vec<Duration>,
     partition_starts: PartitionStarts,
     health: HealthReports,
+    unread_warning: Option<String>,
     /// Partition and offset of each start.
     starts: Vec<(i32, i64)>,
     processes: BTreeMap<ProcessNumber, u32>,
@@ -161,6 +162,7 @@ impl Journal {
             WorkerEvent::Health { ready, partitions } => {
                 state.health.record(Instant::now(), process, *ready, partitions.clone());
             }
+            WorkerEvent::Unread { warning } => state.unread_warning = Some(warning.clone()),
             WorkerEvent::Reached { .. } => {}
         }
     }
@@ -168,6 +170,11 @@ impl Journal {
     /// Returns since when the workers that answer for this partition have reported that they are ready.
     pub fn ready_since(&self, partition: i32) -> Option<Instant> {
         self.state().health.ready_since(Instant::now(), partition)
+    }
+
+    /// Returns the last warning about unread partitions, if a worker has raised any.
+    pub fn unread_warning(&self) -> Option<String> {
+        self.state().unread_warning.clone()
     }
 
     pub fn counts(&self) -> Counts {

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
-use handstamp::{Disposition, Health, Kafka, Notice, Worker};
+use handstamp::{Disposition, Health, Kafka, Notice, Warning, Worker};
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -196,12 +196,17 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
     Ok(())
 }
 
-/// Prints the part of the health report that decides the status of `/readyz`.
+/// Prints the part of the health report that decides the status of `/readyz`, and any unread partitions.
 async fn report_health(health: Health) {
     loop {
         let report = health.report();
         let partitions = report.partitions.iter().map(|health| health.partition).collect();
         WorkerEvent::Health { ready: report.ready, partitions }.print();
+        for warning in &report.warnings {
+            if matches!(warning, Warning::UnreadPartitions { .. }) {
+                WorkerEvent::Unread { warning: warning.to_string() }.print();
+            }
+        }
         tokio::time::sleep(HEALTH_INTERVAL).await;
     }
 }
