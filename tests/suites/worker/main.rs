@@ -5,6 +5,7 @@
 mod backlog;
 mod batch_savepoint;
 mod bulk;
+mod command;
 mod contention;
 mod crash_isolation;
 mod crashes;
@@ -47,4 +48,5 @@ mod stored_duplicates;
 mod transaction_state;
 mod unanswered_calls;
 mod unattended;
+mod unread;
 mod zombies;
