@@ -49,4 +49,5 @@ mod transaction_state;
 mod unanswered_calls;
 mod unattended;
 mod unread;
+mod unsent;
 mod zombies;
