@@ -17,6 +17,7 @@ mod doctor;
 mod error;
 mod jobs;
 mod keys;
+mod logs;
 mod migrate;
 mod outbox;
 mod output;

@@ -59,6 +59,7 @@ struct Pruned {
 
 impl database::Command for Prune {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        crate::logs::install();
         let Self { consumer, older_than, brokers, archive_in, no_archive, dry_run, json } = self;
         let older_than = older_than.map(Window::new).transpose()?;
         let kafka = brokers.kafka()?;

@@ -44,6 +44,7 @@ impl database::Command for Relay {
             relay.drain().await.map_err(CliError::failed)?;
             outbox::depths(pool).await?
         } else {
+            crate::logs::install();
             check_login(&kafka).map_err(CliError::failed)?;
             eprintln!("relaying to {}", kafka.summary());
             let (stop, stopping) = watch::channel(false);
@@ -80,7 +81,7 @@ impl database::Command for Relay {
         }
         Err(CliError::failed(format!(
             "{left} event(s) are left in the outbox: they are new, Kafka refused them, or Kafka is \
-             unreachable"
+             unreachable; `handstamp outbox list --refused` shows each refusal"
         )))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
@@ -10,15 +10,23 @@ use super::context::ConsoleContext;
 use super::format::now;
 use super::lag::{PartitionLags, WaitingPartition};
 use crate::stats;
+use handstamp_core::escape::Escaped;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
+use handstamp_ops::limiter::Limiter;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Samples until the task is aborted. Returns at once if no brokers are configured.
 pub(super) async fn sample<DB: Store>(context: Arc<ConsoleContext<DB>>) {
+    let mut log = Limiter::default();
     while context.kafka.is_some() {
         let sample = measure(&context).await;
+        if let Err(error) = &sample
+            && let Some(repeats) = log.should_log("lag", Instant::now())
+        {
+            tracing::warn!(repeats, "measuring lag failed; retrying: {}", Escaped(error));
+        }
         context.lag().record(now(), sample);
         sleep(SAMPLE_INTERVAL).await;
     }

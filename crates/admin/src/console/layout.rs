@@ -6,6 +6,7 @@ use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::format::prose;
+use handstamp_core::escape::Escaped;
 use handstamp_inbox::failure::{Failure, FailureKind};
 
 const NAVIGATION: [(&str, &str); 6] = [
@@ -35,6 +36,9 @@ impl Page {
     }
 
     pub(super) fn error(status: StatusCode, message: &str) -> Self {
+        if status.is_server_error() {
+            tracing::warn!("serving a page failed: {}", Escaped(message));
+        }
         let title = status.canonical_reason().unwrap_or("Error");
         let content = html! { h1 { (title) } p.card role="alert" { (prose(message)) } };
         Self { status, ..Self::new("", title, content) }

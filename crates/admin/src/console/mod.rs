@@ -60,6 +60,7 @@ pub(super) struct Console {
 
 impl database::Command for Console {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        crate::logs::install();
         let Self { listen, token, brokers } = self;
         let listener = TcpListener::bind(listen).await;
         let listener = listener.map_err(|error| {
