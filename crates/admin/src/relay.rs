@@ -2,6 +2,7 @@ use clap::Args;
 use serde_json::json;
 use sqlx::Pool;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::brokers::Brokers;
@@ -51,14 +52,16 @@ impl database::Command for Relay {
             let known = KnownWork::default();
             let poller =
                 Poller::new(&SharedConnection::new(pool), &known, Vec::new(), true, std::time::Duration::MAX);
-            tokio::spawn(handstamp_ops::tasks::run(poller, stopping.clone()));
-            tokio::spawn(handstamp_ops::tasks::run(
+            let mut others = JoinSet::new();
+            others.spawn(handstamp_ops::tasks::run(poller, stopping.clone()));
+            others.spawn(handstamp_ops::tasks::run(
                 TimerTask::new(pool, &known, &Health::default()),
                 stopping.clone(),
             ));
             let mut relay = tokio::spawn(handstamp_ops::tasks::run(relay.woken_by(&known), stopping));
             tokio::select! {
                 signal = termination_signal() => signal.map_err(|error| CliError::failed(error.to_string()))?,
+                Some(Err(panic)) = others.join_next() => return Err(CliError::failed(panic.to_string())),
                 ended = &mut relay => return ended.map_err(|panic| CliError::failed(panic.to_string())),
             }
             stop.send_replace(true);
