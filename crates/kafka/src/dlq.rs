@@ -9,7 +9,7 @@ use handstamp_core::message::Headers;
 pub use handstamp_core::sink::RefusalScope;
 
 /// Kafka's maximum length for a topic name.
-const MAX_TOPIC_LENGTH: usize = 249;
+pub(super) const MAX_TOPIC_LENGTH: usize = 249;
 
 /// Forwards dead letters to `<topic>.dlq` for operators and external tools. The database keeps the original, and a copy
 /// may be sent more than once.

@@ -10,6 +10,7 @@ use rdkafka::{ClientConfig, Offset};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::diagnostics::Diagnostics;
+use super::dlq::MAX_TOPIC_LENGTH;
 use super::{Kafka, KafkaConfigError, client, ffi};
 use handstamp_core::sync::lock;
 
@@ -104,6 +105,10 @@ impl Producer {
         K: ToBytes + ?Sized,
         P: ToBytes + ?Sized,
     {
+        // The client's own errors for such names would pass for an outage.
+        if !(1..=MAX_TOPIC_LENGTH).contains(&record.topic.len()) || record.topic.contains('\0') {
+            return Err(KafkaError::MessageProduction(RDKafkaErrorCode::InvalidTopic));
+        }
         lock(&self.client).send_result(record).map_err(|(error, _)| error)
     }
 

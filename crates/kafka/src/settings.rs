@@ -9,6 +9,10 @@ pub(super) async fn settings<C: ClientContext>(
     admin: &AdminClient<C>,
     resource: ResourceSpecifier<'_>,
 ) -> Result<BTreeMap<String, String>, String> {
+    // rdkafka panics on an empty name.
+    if matches!(resource, ResourceSpecifier::Topic("")) {
+        return Err("the topic's name is empty".to_owned());
+    }
     let options =
         AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT));
     let described = admin.describe_configs([&resource], &options).await;
