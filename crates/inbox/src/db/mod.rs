@@ -42,6 +42,7 @@ pub use self::statement::{Rendered, Statement, sql};
 #[cfg(all(test, any(feature = "postgres", feature = "sqlite")))]
 pub(crate) use self::template::assert_snapshot;
 pub(crate) use self::template::{Fragments, Template, expand};
+pub(crate) use self::timeout::timeout_cause;
 pub use self::timeout::{Timed, acquire, within};
 pub(crate) use self::types::seconds;
 pub use self::types::{Column, List, Parameter};

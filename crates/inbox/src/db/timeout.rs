@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use sqlx::pool::PoolConnection;
-use sqlx::{Database, Pool};
+use sqlx::{Connection as _, Database, Pool};
 use tokio::time::timeout;
 
 use super::Dialect;
 use crate::failure::Failure;
+
+/// How long to look for the cause of a pool's timeout. A server that refuses a connection does so at once.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a statement with a timeout. The caller must close the connection on an error of kind `TimedOut`.
 pub async fn within<T>(limit: Duration, statement: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
@@ -35,5 +38,26 @@ pub trait Timed<T>: Future<Output = sqlx::Result<T>> + Sized {
 impl<T, F: Future<Output = sqlx::Result<T>>> Timed<T> for F {}
 
 pub async fn acquire<DB: Database>(pool: &Pool<DB>) -> Result<PoolConnection<DB>, Failure> {
-    pool.acquire().await.map_err(|error| Failure::environment("acquiring a connection from the pool", error))
+    let error = match pool.acquire().await {
+        Ok(connection) => return Ok(connection),
+        Err(error) => error,
+    };
+    let step = "acquiring a connection from the pool";
+    let cause = timeout_cause(pool, &error).await;
+    Err(cause
+        .map_or_else(|| Failure::environment(step, error), |cause| Failure::cannot_connect(step, &cause)))
+}
+
+/// Returns why a pool with room timed out. It retries a refused connection, and discards the errors.
+pub(crate) async fn timeout_cause<DB: Database>(pool: &Pool<DB>, error: &sqlx::Error) -> Option<sqlx::Error> {
+    if !matches!(error, sqlx::Error::PoolTimedOut) || pool.size() >= pool.options().get_max_connections() {
+        return None;
+    }
+    within(DIAGNOSIS_TIMEOUT, try_connect(pool)).boxed().await.err()
+}
+
+async fn try_connect<DB: Database>(pool: &Pool<DB>) -> sqlx::Result<()> {
+    let options = pool.connect_options();
+    let connection = DB::Connection::connect_with(&options).await?;
+    connection.close().await
 }

@@ -144,6 +144,12 @@ impl Failure {
         Self::at(FailureKind::Environment, step, error)
     }
 
+    /// Reports a pool's timeout by its cause. The timeout remains the source, for callers that look for it.
+    pub(crate) fn cannot_connect(step: &'static str, cause: &sqlx::Error) -> Self {
+        let error = CannotConnect { step, cause: describe(cause), source: sqlx::Error::PoolTimedOut };
+        Self { error: Arc::new(error), ..Self::environment(step, sqlx::Error::PoolTimedOut) }
+    }
+
     pub(crate) fn at(kind: FailureKind, step: &'static str, source: sqlx::Error) -> Self {
         // An unrecognised error may mean a lost response, which would leave the connection out of sync.
         let breaks_connection = Class::of_sqlx(&source).is_none_or(|class| class.breaks_connection);
@@ -280,6 +286,14 @@ impl Error for Failure {
 #[error("{step}: {source}")]
 struct AtStep {
     step: &'static str,
+    source: sqlx::Error,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{step}: cannot connect: {cause}")]
+struct CannotConnect {
+    step: &'static str,
+    cause: String,
     source: sqlx::Error,
 }
 

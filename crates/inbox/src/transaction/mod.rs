@@ -65,12 +65,16 @@ pub const HOUSEKEEPING: Duration = Duration::from_secs(30);
 pub async fn begin_reading<DB: TransactionStore>(
     pool: &Pool<DB>,
 ) -> sqlx::Result<sqlx::Transaction<'static, DB>> {
-    match DB::SYNTAX {
+    let begun = match DB::SYNTAX {
         // The locks of a worker that froze or lost its network would otherwise block every migration.
         db::Syntax::Postgres => {
             pool.begin_with("BEGIN; SET LOCAL idle_in_transaction_session_timeout = '30s'").await
         }
         db::Syntax::Sqlite => pool.begin().await,
+    };
+    match begun {
+        Ok(transaction) => Ok(transaction),
+        Err(error) => Err(db::timeout_cause(pool, &error).await.unwrap_or(error)),
     }
 }
 
