@@ -140,8 +140,8 @@ groups:
         annotations:
           summary: "The database of {{ $labels.group }} lost acknowledged commits"
           description: >-
-            It was restored, or failed over to a lagging replica. The worker rewinds and reapplies its messages. Other
-            writes from that period are lost.
+            It was restored, or failed over to a lagging replica. The worker reapplies Kafka's records, but you must
+            rewind each queue or resend its messages. Other writes from that period are lost.
           runbook: docs/operations/runbook.md#handstampdatabasewentback
 
       # Either condition alone is normal: a backlog, or a deploy.

@@ -84,6 +84,12 @@ impl QueueMetrics {
     }
 }
 
+/// Registers the counter of lost commits for a consumer that reads a queue. Its name stands for the group.
+pub(crate) fn went_back(consumer: &'static str) -> Counter {
+    let reason = reopened(ReopenReason::Scheduler(ReassignReason::WentBack));
+    names::REASSIGNMENTS.counter(&[Label::new("group", consumer), Label::new("reason", reason)])
+}
+
 /// Why a partition is opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReopenReason {

@@ -191,7 +191,8 @@ pub(super) const REASSIGNMENTS: Metric = define_counter(
     &["group", "reason"],
     "Times a partition's start offset was resolved again, by reason: the database lost commits \
      (`went_back`), a paused consumer resumed (`resumed`), an operator changed the progress (`superseded`), \
-     the client stopped fetching (`stalled`), the offset is out of range (`off_log`), or the log was `truncated`.",
+     the client stopped fetching (`stalled`), the offset is out of range (`off_log`), or the log was `truncated`. \
+     A queue's consumer counts `went_back` too, with its name as the group.",
 );
 pub(super) const LOOKUP_FAILURES: Metric = define_counter(
     "handstamp_start_lookup_failures_total",

@@ -258,6 +258,14 @@ impl<DB: Store> Startup<'_, DB> {
         heartbeat.probes_database = !consumers.iter().any(WorkerConsumer::reads_broker);
         heartbeat.caveats =
             consumers.iter().map(|consumer| (consumer.handler.name(), consumer.caveats())).collect();
+        for scope in &registered {
+            if consumers
+                .iter()
+                .any(|consumer| consumer.handler.name() == scope.name && !consumer.queues.is_empty())
+            {
+                heartbeat.lost_commits.watch(scope);
+            }
+        }
         tasks.maintain(heartbeat);
         let stores = |name: &str| {
             consumers.iter().any(|consumer| {

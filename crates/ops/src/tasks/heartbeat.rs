@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use tracing::debug;
 use uuid::Uuid;
 
+use super::lost_commits::LostCommitCheck;
 use super::{ConsumerScope, MaintenanceTask, Scopes};
 use crate::health::{Health, HealthReport, PartitionHealth, Problem, Warning};
 use crate::maintenance::heartbeat_written;
@@ -40,6 +41,7 @@ pub struct Heartbeat<DB: Store> {
     pub probes_database: bool,
     /// The caveats of each consumer's options, by its name.
     pub caveats: BTreeMap<&'static str, Vec<Caveat>>,
+    pub lost_commits: LostCommitCheck,
 }
 
 impl<DB: Store> Heartbeat<DB> {
@@ -61,11 +63,14 @@ impl<DB: Store> Heartbeat<DB> {
             prune_at: Instant::now(),
             probes_database: false,
             caveats: BTreeMap::new(),
+            lost_commits: LostCommitCheck::default(),
         }
     }
 
     async fn write(&mut self, status: impl Fn(&ConsumerScope) -> WorkerStatus) -> Result<(), Failure> {
         let (scopes, prunes) = (self.scopes.borrow().clone(), Instant::now() >= self.prune_at);
+        self.lost_commits.run(&self.connection, self.worker).await?;
+        let sequence = self.lost_commits.next_sequence();
         let rows: Vec<_> = scopes
             .iter()
             .map(|scope| {
@@ -75,12 +80,14 @@ impl<DB: Store> Heartbeat<DB> {
                     WorkerStatus {
                         host: self.host.clone(),
                         caveats: self.caveats.get(scope.name).cloned().unwrap_or_default(),
+                        sequence,
                         ..status(scope)
                     },
                 )
             })
             .collect();
         heartbeats::write_all(&self.connection, self.worker, &rows).await?;
+        self.lost_commits.run(&self.connection, self.worker).await?;
         for scope in &scopes {
             heartbeat_written(scope.name);
             if prunes {

@@ -3,6 +3,7 @@
 pub mod backlog;
 pub mod heartbeat;
 pub mod listener;
+pub mod lost_commits;
 pub mod outbox_monitor;
 pub mod outcomes;
 pub mod pauses;
