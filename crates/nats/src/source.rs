@@ -129,7 +129,7 @@ impl Source for NatsStream {
         }
         if consumer.is_rewound {
             let text = "the durable consumer was reset or restored to before its bookmark, and messages whose keys the inbox \
-                        lacks apply again; to resume at the bookmark, delete it before they do";
+                        lacks apply again; after a database restore or failover, that recovers the lost messages";
             terms.warnings.push(text.into());
         }
         let lost = lock(&self.returned).as_ref().map_or(0, |returned| returned.lost(&consumer));
