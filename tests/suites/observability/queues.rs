@@ -4,13 +4,14 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use handstamp::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
+use handstamp::testing::MemoryQueue;
 use handstamp::{BoxError, Message, Source, State, Worker, idempotent};
 use handstamp_inbox::consumers::pauses;
 use handstamp_ops::Intervals;
-use handstamp_tests::Running;
+use handstamp_tests::{Running, eventually, reached};
 use sqlx::PgConnection;
 
-use crate::fixture::{Gate, MetricsFixture};
+use crate::fixture::{Gate, MetricsFixture, SOON, Scrape, logged};
 use crate::once::run_once;
 
 /// Fails once, reports three lost messages, delivers one, and then none of its backlog.
@@ -104,4 +105,62 @@ pub async fn sources() {
     pauses::set(&fixture.pool, "queued", Some("a test")).await.expect("a pause");
     fixture.until_some("handstamp_consumer_paused", &labels[..1]).await;
     running.stop().await.expect("a clean stop");
+}
+
+#[idempotent(consumer = "failed-over", key = header("event_id"))]
+async fn failed_over(conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO effects VALUES ('applied')").execute(conn).await.map(drop)
+}
+
+#[tokio::test]
+async fn only_lost_commits_tell_a_queues_workers_to_recover() {
+    let (fixture, queue) = (MetricsFixture::new().await, MemoryQueue::new("failed-over"));
+    let workers = [(); 2].map(|()| {
+        let worker = Worker::builder(fixture.pool.clone()).consume_from::<failed_over>(queue.source());
+        Running::with_intervals(
+            worker,
+            Intervals { inspect: Duration::from_millis(250), ..Intervals::default() },
+        )
+    });
+    let until = async |query: &'static str, wanted: i64| {
+        eventually(SOON, async || {
+            reached(sqlx::query_scalar::<_, i64>(query).fetch_one(&fixture.pool).await?, wanted)
+        })
+        .await;
+    };
+    let send = || queue.publish(&Message::builder().header("event_id", "a").payload("{}").build());
+    let has_warned = || logged("rewind the queue or resend").iter().any(|line| line.contains("failed-over"));
+    until("SELECT count(*) FROM handstamp.heartbeats", 2).await;
+    fixture.execute("CREATE TABLE backup AS TABLE handstamp.heartbeats").await;
+    send();
+    until("SELECT count(*) FROM effects", 1).await;
+
+    // These are the rows after a step of the clock.
+    fixture.execute("UPDATE handstamp.queues SET seen_at = seen_at - 3600").await;
+    fixture.execute("UPDATE handstamp.heartbeats SET seen_at = seen_at - 3600").await;
+    until("SELECT count(*) FROM handstamp.heartbeats WHERE seen_at > extract(epoch FROM now()) - 1800", 2)
+        .await;
+    assert!(!has_warned());
+
+    fixture.execute("WITH keys AS (DELETE FROM handstamp.inbox) DELETE FROM effects").await;
+    let restore =
+        "UPDATE handstamp.heartbeats h SET status = b.status FROM backup b WHERE b.worker = h.worker";
+    eventually(SOON, async || {
+        // Unlike a failover, this does not fail a heartbeat that is about to overwrite it.
+        fixture.execute(restore).await;
+        anyhow::ensure!(has_warned(), "no warning");
+        Ok(())
+    })
+    .await;
+    assert!(Scrape::now().0.iter().any(|series| {
+        series.name == "handstamp_partition_reassignments_total"
+            && series.labels["group"] == "failed-over"
+            && series.labels["reason"] == "went_back"
+            && series.value > 0.0
+    }));
+    send();
+    until("SELECT count(*) FROM effects", 1).await;
+    for worker in workers {
+        worker.stop().await.expect("a clean stop");
+    }
 }
