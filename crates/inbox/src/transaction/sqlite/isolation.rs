@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use sqlx::{Sqlite, SqliteConnection};
 
+use super::is_open;
 use crate::transaction::claim::{UnitStore, UnitWait};
 use crate::transaction::locks::{LockStore, Watched};
 use crate::transaction::role::{Role, RoleStore};
 use crate::transaction::sharing::{BatchStart, Inspection, SharingStore};
 use handstamp_flow::LockProbe;
 use handstamp_flow::waiting::UnitLocks;
+
+/// How long a batch may keep calling handlers, as on PostgreSQL. Every other writer waits meanwhile.
+const BATCH_BUDGET: Duration = Duration::from_millis(400);
 
 impl LockStore for Sqlite {
     fn watched(_: &Self::Mark) -> Option<Watched> {
@@ -57,17 +61,19 @@ impl SharingStore for Sqlite {
     }
 
     async fn enter_batch(_: &mut SqliteConnection, _: &mut Self::Mark, _: &str) -> sqlx::Result<BatchStart> {
-        Ok(BatchStart { budget: Duration::MAX, saw_fallback: false, guard_inspects: true })
+        Ok(BatchStart { budget: BATCH_BUDGET, saw_fallback: false, guard_inspects: true })
     }
 
     fn refuse_savepoints(_: &mut Self::Mark) {}
 
     async fn inspect_batch(
-        _: &mut SqliteConnection,
-        _: &mut Self::Mark,
-        _: bool,
+        connection: &mut SqliteConnection,
+        mark: &mut Self::Mark,
+        is_last: bool,
     ) -> sqlx::Result<Inspection> {
-        Ok(Inspection::default())
+        // The guard follows the last inspection, and makes the same check.
+        let ended = !is_last && !is_open(connection, mark).await?;
+        Ok(Inspection { ended, ..Inspection::default() })
     }
 }
 
