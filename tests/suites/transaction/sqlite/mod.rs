@@ -10,6 +10,7 @@ mod both;
 mod days;
 mod journal;
 mod own_rollbacks;
+mod write_lock;
 
 /// SQLite has no external calls, so the dispatch model makes none.
 mod limited_calls {
