@@ -60,7 +60,7 @@ async fn another_spelling_or_route_gets_the_stored_reply() {
             to("/7").param("id", "7").body(r#"{"sent_at":1}"#),
             to("/7").param("plan", "7").body(r#"{"sent_at":2}"#),
         ),
-        (scoped("tenant", "a"), scoped("tenant-id", "a")),
+        (scoped("tenant", "a").body("1250"), scoped("tenant", "a").body("1250\n")),
         (to("/").body("1250"), to("/").body("1250\n")),
         (body(FORM, "1250"), body(FORM, "1250\n")),
         (body(JSON, r#""é""#), body("Application/JSON; charset=utf-8", r#" "\u00e9""#)),

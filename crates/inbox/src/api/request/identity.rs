@@ -3,8 +3,6 @@
 //! The inbox's fingerprint covers a request as it was spelled and routed, and every release compares it. The reply adds
 //! an [`Identity`], which survives another spelling and a deploy.
 
-use serde::{Deserialize, Serialize};
-
 use handstamp_core::key::request::body_hashes;
 use handstamp_core::message::Message;
 use handstamp_flow::Fingerprint;
@@ -13,23 +11,32 @@ use handstamp_flow::Fingerprint;
 pub(super) const HEAD_AS_ROUTED: &str = ":identity";
 /// A hash of the same without what the server chose.
 pub(super) const HEAD: &str = ":head";
+/// The name of one of the scope's headers.
+pub(super) const SCOPE_NAME: &str = ":scope";
 
-/// Hashes of what the client chose. Two requests are the same if they share one.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(crate) struct Identity(Vec<i64>);
+/// What a retry must have in common with its first request.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Identity {
+    /// Hashes of what the client chose, of which a retry shares at least one.
+    pub(super) hashes: Vec<i64>,
+    /// The sorted names of the scope's headers. The hashes, which older releases compare too, cover only their values.
+    pub(super) scope: Vec<String>,
+}
 
 impl Identity {
     pub(crate) fn of(message: &Message, volatile: &[&str]) -> Self {
         let head = head(message, HEAD);
-        Self(body_hashes(message, volatile).into_iter().map(|body| body ^ head).collect())
+        let hashes = body_hashes(message, volatile).into_iter().map(|body| body ^ head).collect();
+        let headers = message.headers();
+        let names = headers.get_all(SCOPE_NAME).flatten();
+        let scope = names.map(|name| String::from_utf8_lossy(name).into_owned()).collect();
+        Self { hashes, scope }
     }
 
-    pub(crate) fn matches(&self, other: &Self) -> bool {
-        self.0.iter().any(|hash| other.0.contains(hash))
-    }
-
-    pub(super) fn is_unknown(&self) -> bool {
-        self.0.is_empty()
+    /// Returns whether `retry` repeats this stored request. Versions up to 0.1.5 store no names.
+    pub(crate) fn matches(&self, retry: &Self) -> bool {
+        self.hashes.iter().any(|hash| retry.hashes.contains(hash))
+            && (self.scope.is_empty() || self.scope == retry.scope)
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-use super::identity::{HEAD, HEAD_AS_ROUTED};
+use super::identity::{HEAD, HEAD_AS_ROUTED, SCOPE_NAME};
 use crate::failure::{Failure, FailureKind};
 use handstamp_core::key::request::{head_hash, is_in_path};
 use handstamp_core::message::Message;
@@ -32,7 +32,7 @@ impl Scope {
         Self { caller: caller.into(), headers: Vec::new() }
     }
 
-    /// Adds a header, such as the tenant, for the handler, its hook and `forward`. A retry must have the same value.
+    /// Adds a header, such as the tenant, for the handler, its hook and `forward`. A retry must have the same name and value.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
         self.headers.push((name.into(), value.into()));
         self
@@ -124,6 +124,8 @@ impl Request {
         let message = own.iter().fold(message, |message, (name, value)| message.header(name, value));
         let as_routed = Sha256::digest(message.clone().build().headers().as_encoded());
         let message = self.headers.iter().fold(message, |message, (name, value)| message.header(name, value));
+        let scope = own.iter().filter(|(name, _)| !name.starts_with(PARAM_PREFIX));
+        let message = scope.fold(message, |message, (name, _)| message.header(SCOPE_NAME, name));
         Ok(message
             .header(HEAD_AS_ROUTED, as_routed)
             .header(HEAD, head.to_be_bytes())

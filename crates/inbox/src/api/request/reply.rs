@@ -85,25 +85,32 @@ impl Reply {
         Err(Failure::new(FailureKind::Handler, format!("the handler's reply has {problem}")))
     }
 
-    pub(crate) fn encode(self, request: Identity) -> Result<String, Failure> {
+    pub(crate) fn encode(self, identity: Identity) -> Result<String, Failure> {
         self.check()?;
         let body = String::from_utf8(self.body)
             .map_or_else(|binary| StoredBody::Hex(hex::encode(binary.as_bytes())), StoredBody::Text);
-        serde_json::to_string(&StoredReply { status: self.status, headers: self.headers, body, request })
-            .map_err(Failure::from_handler)
+        let Identity { hashes: request, scope } = identity;
+        serde_json::to_string(&StoredReply {
+            status: self.status,
+            headers: self.headers,
+            body,
+            request,
+            scope,
+        })
+        .map_err(Failure::from_handler)
     }
 
     pub(crate) fn decode(encoded: &str) -> Result<(Self, Identity), Failure> {
         let damaged = || {
             Failure::new(FailureKind::Configuration, "the result that is stored for this key is not a reply")
         };
-        let StoredReply { status, headers, body, request } =
+        let StoredReply { status, headers, body, request, scope } =
             serde_json::from_str(encoded).map_err(|_| damaged())?;
         let body = match body {
             StoredBody::Text(text) => text.into_bytes(),
             StoredBody::Hex(digits) => hex::decode(digits).map_err(|_| damaged())?,
         };
-        Ok((Self { status, headers, body }, request))
+        Ok((Self { status, headers, body }, Identity { hashes: request, scope }))
     }
 }
 
@@ -136,8 +143,11 @@ struct StoredReply {
     headers: Vec<(String, String)>,
     body: StoredBody,
     /// Version 0.1.3 neither writes nor reads it.
-    #[serde(default, skip_serializing_if = "Identity::is_unknown")]
-    request: Identity,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    request: Vec<i64>,
+    /// Versions up to 0.1.5 neither write nor read it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    scope: Vec<String>,
 }
 
 #[derive(Deserialize, Serialize)]
