@@ -80,6 +80,7 @@ async fn other_content_is_told_that_the_key_was_applied() {
         (to("/?a=1&a=2"), to("/?a=2&a=1")),
         (to("/?a=1%26b%3D2"), to("/?a=1&b=2")),
         (scoped("tenant", "a"), scoped("tenant", "b")),
+        (scoped("x-dry-run", "true"), scoped("x-force", "true")),
         (body("text/plain", "1.1"), body("text/plain", "1.10")),
         (body(JSON, "1250"), body(JSON, r#""1250""#)),
         (body(FORM, "a=%FE"), body(FORM, "a=%FF")),
@@ -112,4 +113,14 @@ async fn a_stored_identity_still_matches() {
     let update = in_dialect("UPDATE {results} SET result = ", "") + stored;
     sqlx::query(AssertSqlSafe(update)).execute(&database.pool).await.unwrap();
     assert_eq!(respond::<upload>(&database.pool, request("plan")).await, repeated(Reply::new(202)));
+}
+
+#[tokio::test]
+async fn a_reply_without_the_scopes_names_still_matches() {
+    let database = new_database().await;
+    let request = |name| scoped(name, "a").header("Idempotency-Key", "a");
+    assert_eq!(respond::<upload>(&database.pool, request("tenant")).await.status, 201);
+    let update = in_dialect("UPDATE {results} SET result = replace(result, 'scope', 'unknown')", "");
+    sqlx::query(AssertSqlSafe(update)).execute(&database.pool).await.unwrap();
+    assert_eq!(respond::<upload>(&database.pool, request("tenant-id")).await, repeated(Reply::new(201)));
 }
