@@ -11,6 +11,12 @@ pub fn cluster_of(route: &str) -> &str {
     route.split_once('@').map_or("", |(_, cluster)| cluster)
 }
 
+/// Removes the line breaks from bootstrap servers, which Kafka's client accepts, as at the end of a file.
+#[must_use]
+pub fn on_one_line(address: &str) -> String {
+    address.replace(['\n', '\r'], "")
+}
+
 /// A cluster's id, and the addresses that lead to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterNames(Vec<String>);
@@ -29,7 +35,7 @@ impl ClusterNames {
     /// Returns the line that records where an address leads.
     #[must_use]
     pub fn line(route: &str, address: &str) -> String {
-        format!("{} {address}\n", cluster_of(route))
+        format!("{} {}\n", cluster_of(route), on_one_line(address))
     }
 
     /// Collects the names of a route's cluster from the recorded lines.
@@ -42,7 +48,7 @@ impl ClusterNames {
 
     #[must_use]
     pub fn contains(&self, name: &str) -> bool {
-        self.0.iter().any(|known| known == name)
+        self.0.contains(&on_one_line(name))
     }
 
     /// Decides about a round's events, each given as its cluster and its ordering key.
@@ -69,6 +75,14 @@ impl ClusterNames {
 mod tests {
     use super::Admission::{Blocked, Foreign, Send};
     use super::*;
+
+    #[test]
+    fn an_address_with_line_breaks_is_recognised() {
+        for address in ["a:9092\n", "a:9092\r\n", "a:9092,\nb:9092"] {
+            let line = ClusterNames::line("murmur2@one", address);
+            assert!(ClusterNames::new("murmur2@one", &line).contains(address), "{address:?}");
+        }
+    }
 
     #[test]
     fn a_foreign_event_is_refused_and_blocks_only_its_key() {

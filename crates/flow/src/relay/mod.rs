@@ -47,7 +47,7 @@ mod selection;
 mod size;
 mod suspects;
 
-pub use self::cluster::{Admission, ClusterNames, cluster_of};
+pub use self::cluster::{Admission, ClusterNames, cluster_of, on_one_line};
 pub use self::read::{EventRow, OutboxKey, Read, ReadKind, ReadPart, Readiness};
 pub use self::round::{Round, RoundResult, RoundShape, SendOutcome};
 pub use self::round_robin::RelayRoundRobin;

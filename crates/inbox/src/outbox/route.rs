@@ -149,10 +149,12 @@ pub async fn change<DB: TransactionStore>(
 pub async fn adopt<DB: OutboxStore>(pool: &Pool<DB>, route: &str, from: Option<&str>) -> Result<(), Failure> {
     const TIMERS: &str = "
         UPDATE handstamp.timers SET cluster = $1 WHERE id IN (
-            SELECT id FROM handstamp.timers WHERE cluster <> $1 AND cluster = coalesce($2, cluster) LIMIT $3)";
+            SELECT id FROM handstamp.timers
+            WHERE cluster <> $1 AND coalesce($2, cluster) IN (cluster, replace(replace(cluster, $4, ''), $5, '')) LIMIT $3)";
     const EVENTS: &str = "
         UPDATE handstamp.outbox SET cluster = $1, retry_at = CASE WHEN retry_at IS NOT NULL THEN {now} END WHERE id IN (
-            SELECT id FROM handstamp.outbox WHERE cluster <> $1 AND cluster = coalesce($2, cluster) LIMIT $3)";
+            SELECT id FROM handstamp.outbox
+            WHERE cluster <> $1 AND coalesce($2, cluster) IN (cluster, replace(replace(cluster, $4, ''), $5, '')) LIMIT $3)";
     const ONE_PER_SHARD: &str = "SELECT min(id) FROM handstamp.outbox GROUP BY shard";
     for update in [TIMERS, EVENTS] {
         loop {
@@ -168,6 +170,9 @@ pub async fn adopt<DB: OutboxStore>(pool: &Pool<DB>, route: &str, from: Option<&
                     .bind(cluster_of(route))
                     .bind(from)
                     .bind(ADOPT_BATCH.cast_signed())
+                    // A relay prints an address without its line breaks.
+                    .bind("\n")
+                    .bind("\r")
                     .execute(connection)
                     .await
             };

@@ -8,7 +8,7 @@ use crate::health::{Health, Problem};
 use handstamp_core::error::report;
 use handstamp_core::escape::Escaped;
 use handstamp_core::sink::{RefusalScope, Sent, Sink};
-use handstamp_flow::relay::{Admission, ClusterNames, cluster_of};
+use handstamp_flow::relay::{Admission, ClusterNames, cluster_of, on_one_line};
 use handstamp_inbox::consumers::in_shell;
 use handstamp_inbox::outbox::route::{Agreement, OwnRoute};
 use handstamp_inbox::outbox::{EventWriter, WaitingEvent};
@@ -86,7 +86,8 @@ impl RouteCheck {
             Admission::Send => None,
             Admission::Blocked => Some(Sent::Pending),
             Admission::Foreign => {
-                let (theirs, ours) = (in_shell(waiting.cluster.as_deref().unwrap_or_default()), in_shell(route));
+                let theirs = in_shell(&on_one_line(waiting.cluster.as_deref().unwrap_or_default()));
+                let ours = in_shell(route);
                 let error = format!(
                     "it was written for the Kafka cluster {theirs}, and relays use {ours}; if it belongs there, run \
                      `handstamp outbox reroute {ours} --from {theirs}`, or else give its service its own HANDSTAMP_SCHEMA"
