@@ -69,6 +69,24 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn a_line_break_in_an_address_strands_no_event() {
+        let (fixture, topic) = (Fixture::<Db>::new().await, TestTopic::create(1).await);
+        // Neither worker runs, so each event names an address.
+        for (key, address) in [("own", kafka_brokers()), ("other", "other.invalid:9092".to_owned())] {
+            let mut worker = Worker::builder(fixture.pool.clone()).kafka(Kafka::new(format!("{address}\n")));
+            let connection = &mut *fixture.pool.acquire().await.unwrap();
+            worker.outbox().publish(connection, Record::to(topic.name()).key(key)).await.unwrap();
+        }
+        let (_, shop) = shop(&fixture);
+        until("its own event is sent", async || !topic.read_all().await.is_empty()).await;
+        let refused = async || fixture.cli.run(["outbox", "list", "--refused", "--json"]).await.stdout;
+        until("the other is refused", async || refused().await.contains("was written for")).await;
+        fixture.cli.paste(&refused().await, "handstamp outbox reroute", "").await.done();
+        until("both are sent", async || topic.read_all().await.len() >= 2).await;
+        shop.stop().await.unwrap();
+    }
+
+    #[tokio::test]
     async fn a_service_whose_broker_is_silent_keeps_its_events_until_that_answers() {
         let (fixture, topic, broker) = (Fixture::<Db>::new().await, TestTopic::create(1).await, Proxy::listen().await);
         let (_, shop) = shop(&fixture);
