@@ -1,17 +1,18 @@
 //! Stops a consumer's external calls when its worker stops, or when their results cannot be recorded.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::resources::WaitingWork;
 use crate::context::{FatalErrors, WorkerContext, lock, stopped};
 use crate::error::WorkerError;
 use handstamp_core::escape::Escaped;
 use handstamp_flow::{CallEnd, UnrecordedCalls};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::Options;
-use handstamp_inbox::apply::{CallSupervisor, Consumer};
+use handstamp_inbox::apply::{CallSupervisor, Consumer, DelayedWrite};
 use handstamp_inbox::failure::Failure;
 use handstamp_ops::tasks::pauses::Pauses;
 
@@ -24,6 +25,7 @@ pub(super) struct WorkerCalls {
     stopping: watch::Receiver<bool>,
     pauses: Pauses,
     fatal: FatalErrors,
+    waiting: Arc<WaitingWork>,
 }
 
 impl WorkerCalls {
@@ -37,6 +39,7 @@ impl WorkerCalls {
             stopping: context.stopping.clone(),
             pauses: context.pauses.clone(),
             fatal: context.fatal.clone(),
+            waiting: context.resources.waiting(consumer.name(), &context.reporters),
         }
     }
 
@@ -69,5 +72,10 @@ impl CallSupervisor for WorkerCalls {
         } else if unrecorded.trips(end, is_repeat) {
             self.limit_exceeded(failure);
         }
+    }
+
+    fn write_delayed(&self, write: &Arc<DelayedWrite>) {
+        self.waiting.reporter.statement_failed(&write.failure);
+        self.waiting.delayed_writes.add(write);
     }
 }

@@ -2,6 +2,7 @@
 
 mod calls;
 mod catch_up;
+mod delayed_writes;
 mod isolation;
 pub(crate) mod report;
 mod resources;

@@ -9,6 +9,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use super::calls::WorkerCalls;
+use super::delayed_writes::DelayedWrites;
 use super::writer::SingleWriter;
 use crate::context::lock;
 use handstamp_inbox::api::Store;
@@ -51,6 +52,8 @@ pub(crate) struct WaitingWork {
     pub(crate) suspects: AtomicUsize,
     /// When a successful retry may next bring the others forward.
     pub(super) retry_all_at: Mutex<Instant>,
+    /// From all the consumer's sources.
+    pub(crate) delayed_writes: DelayedWrites,
 }
 
 impl<DB: Store> BatchResources<DB> {
@@ -94,6 +97,7 @@ impl<DB: Store> BatchResources<DB> {
                 has_backlog: AtomicBool::default(),
                 suspects: AtomicUsize::default(),
                 retry_all_at: Mutex::new(Instant::now()),
+                delayed_writes: DelayedWrites::default(),
             })
         }))
     }

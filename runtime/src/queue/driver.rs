@@ -335,7 +335,7 @@ impl<F: Feed> QueueDriver<F> {
     }
 
     fn inspect(&mut self) {
-        let Binding { context, consumer, name, reporter, .. } = self.feed.binding();
+        let Binding { context, consumer, name, reporter, runner, .. } = self.feed.binding();
         let snapshot = self.scheduler.snapshot();
         let stuck = snapshot.stuck.map(|ticket| self.cause(ticket).1);
         if let Some((ticket, error)) = snapshot.stuck.zip(stuck.as_ref()) {
@@ -349,9 +349,13 @@ impl<F: Feed> QueueDriver<F> {
         let overdue = snapshot.retrying.filter(|(since, _)| {
             Duration::from(*since) + context.intervals.retrying <= self.clock_origin.elapsed()
         });
-        reporter.set_retrying(
-            overdue.map(|(_, ticket)| (self.feed.describe(&self.items[&ticket]), self.cause(ticket).1)),
-        );
+        let mut overdue =
+            overdue.map(|(_, ticket)| (self.feed.describe(&self.items[&ticket]), self.cause(ticket).1));
+        // Every consumer has one driver for its waiting messages, whatever its sources.
+        if Arc::ptr_eq(reporter, &runner.waiting.reporter) {
+            overdue = runner.waiting.delayed_writes.overdue(context.intervals.retrying).or(overdue);
+        }
+        reporter.set_retrying(overdue);
         reporter.set_circuit(snapshot.is_circuit_open);
         self.feed.report_state(snapshot, stuck);
         context.resources.connections.release_idle();

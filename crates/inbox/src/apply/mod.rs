@@ -36,7 +36,7 @@ pub use self::batch::{
 pub use self::caveats::{CallPath, caveats};
 pub use self::consumer::Consumer;
 pub use self::instance::key_definition;
-pub use self::leased::CallSupervisor;
+pub use self::leased::{CallSupervisor, DelayedWrite};
 pub use self::rate_gate::{RateGate, without_rate_limits};
 pub use self::waiting::{BatchRow, Tenure, WaitingOrigin};
 use crate::api::DatabaseOf;

@@ -215,7 +215,7 @@ pub enum Problem {
     NoProgress {
         /// The consumer.
         consumer: &'static str,
-        /// The topic or queue, or `database` for stored messages and replays.
+        /// The topic or queue, or `database` for stored messages, replays and the writes after external calls.
         #[serde(serialize_with = "text")]
         source: Arc<str>,
         /// Which message it is.

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use self::call::Leased;
 pub(super) use self::renewals::Renewals;
 pub(super) use self::steps::CallGroups;
-pub use self::supervisor::CallSupervisor;
+pub use self::supervisor::{CallSupervisor, DelayedWrite};
 use super::call::{Cancel, cancelled, caught};
 use super::context::{CallPhase, MadeCall};
 use super::instance::HandlerInstance;
@@ -88,7 +88,7 @@ async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: C
     };
     match call_batch.call(&key, stored, cancel.as_mut()).await.map_err(BatchFailure::elsewhere)? {
         CallOutcome::Made { lease, effects, is_repeat } => {
-            let result = call_batch.write_effects(lease, effects, cancel).await;
+            let result = call_batch.write_effects(&key, lease, effects, cancel).await;
             if let Some(supervisor) = handler.supervisor.get() {
                 let failure = result.as_ref().err().map(|failed| &failed.failure);
                 supervisor.ended(supervisor::end_of_write(&result), is_repeat, failure);
@@ -191,7 +191,13 @@ impl<DB: Store> CallBatch<'_, DB> {
     }
 
     /// Commits a call's effects and releases its lease. The call cannot be undone, so only the transaction is retried.
-    async fn write_effects(&self, lease: Lease, mut effects: DB::Effects, cancel: Cancel<'_>) -> CallResult {
+    async fn write_effects(
+        &self,
+        key: &Key,
+        lease: Lease,
+        mut effects: DB::Effects,
+        cancel: Cancel<'_>,
+    ) -> CallResult {
         let mut cancel = pin!(maybe_done(async {
             cancel.await;
             sleep(WRITE_GRACE).await;
@@ -200,17 +206,22 @@ impl<DB: Store> CallBatch<'_, DB> {
         let output = DB::take_output(&mut effects);
         let made = Arc::new(MadeCall { lease, effects, output, span: tracing::Span::current() });
         let (mut failures, seed) = (1_u32, uuid::Uuid::now_v7().as_u64_pair().1);
+        let (since, mut delayed) = (Instant::now(), None);
         loop {
             let result = self.execute_renewing(Arc::clone(&made), cancel.as_mut()).await;
-            let is_transient = match &result {
+            let failure = match &result {
                 Ok(done) => {
                     leave(connections, lease, done.as_ref()).await;
                     return result;
                 }
-                Err(failed) => {
-                    matches!(failed.failure.kind(), FailureKind::Environment | FailureKind::CommitUnknown)
-                }
+                Err(failed) => &failed.failure,
             };
+            let is_transient =
+                matches!(failure.kind(), FailureKind::Environment | FailureKind::CommitUnknown);
+            if is_transient && let Some(supervisor) = self.handler.supervisor.get() {
+                let write = DelayedWrite { since, failure: failure.clone().with_key(Some(key)) };
+                supervisor.write_delayed(delayed.insert(Arc::new(write)));
+            }
             let retries = is_transient
                 && tokio::select! {
                     biased;

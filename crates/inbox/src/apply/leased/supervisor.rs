@@ -1,6 +1,9 @@
 //! What a worker decides about the external calls that it runs.
 
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 use super::CallResult;
 use crate::failure::{Failure, FailureKind, Panicked};
@@ -13,6 +16,18 @@ pub trait CallSupervisor: Send + Sync {
 
     /// Learns how a call ended. See [`handstamp_flow::UnrecordedCalls::trips`].
     fn ended(&self, end: CallEnd, is_repeat: bool, failure: Option<&Failure>);
+
+    /// Learns that a call's write will be retried. The caller keeps `write` alive until the next attempt ends.
+    fn write_delayed(&self, write: &Arc<DelayedWrite>);
+}
+
+/// The write after a successful call, which has met a lock or a database outage.
+#[derive(Debug)]
+pub struct DelayedWrite {
+    /// When the call ended.
+    pub since: Instant,
+    /// The latest failure, with the message's key.
+    pub failure: Failure,
 }
 
 /// Classifies the failure of a handler whose call may have acted.
