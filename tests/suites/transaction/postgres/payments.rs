@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::testing::register;
@@ -11,6 +12,7 @@ use handstamp::{
     may_have_acted,
 };
 use handstamp_inbox::consumers::pauses;
+use handstamp_ops::Intervals;
 use handstamp_tests::{Record, Running, TestTopic, eventually, reached};
 use sqlx::Postgres;
 use sqlx::postgres::PgPoolOptions;
@@ -126,17 +128,21 @@ impl Shop {
         OUTBOX.submit_all(&mut *self.database.pool.acquire().await.unwrap(), jobs).await.unwrap();
     }
 
-    fn start(&self) -> (Running, Health) {
+    fn worker(&self) -> Builder {
         let options = (*self.database.pool.connect_options()).clone();
         let pool = PgPoolOptions::new().max_connections(10).connect_lazy_with(options);
         let worker = Worker::builder(pool).state(Arc::clone(&self.charged));
-        let worker = match self.path {
+        match self.path {
             Path::Jobs(consume) | Path::JobsOfOneKey(consume) => consume(worker),
             Path::Kafka(consume) => {
                 let topic = self.topic.as_ref().unwrap().name();
                 consume(worker.kafka(Kafka::from_env().unwrap()).group(topic), topic)
             }
-        };
+        }
+    }
+
+    fn start(&self) -> (Running, Health) {
+        let worker = self.worker();
         let health = worker.health();
         (Running::start(worker), health)
     }
@@ -216,6 +222,41 @@ async fn failing_writes_stop_a_worker_with_an_explicit_park_limit() {
     let ended = shop.start().0.ended().await;
     assert!(matches!(ended, Err(WorkerError::TooManyParked { limit: 10, .. })), "{ended:?}");
     assert!(shop.charges() <= 10 + 1 + 16, "{}", shop.charges());
+}
+
+#[tokio::test]
+async fn health_names_the_error_of_a_write_that_keeps_being_retried() {
+    let conflict = "
+        CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            RAISE lock_not_available USING MESSAGE = 'the ledger is locked';
+        END $$;
+        CREATE TRIGGER conflict BEFORE INSERT ON effect FOR EACH ROW EXECUTE FUNCTION conflict()";
+    let intervals = Intervals {
+        inspect: Duration::from_millis(250),
+        retrying: Duration::from_secs(1),
+        ..Intervals::default()
+    };
+    for path in [
+        Path::Jobs(Builder::consume_enqueued::<parks>),
+        Path::Kafka(|worker, topic| worker.consume::<live_parks>(topic)),
+    ] {
+        let shop = Shop::new(path).await;
+        execute(&shop.database, conflict).await;
+        shop.send(0..1).await;
+        let worker = shop.worker();
+        let health = worker.health();
+        let worker = Running::with_intervals(worker, intervals);
+        let reports = |expected: bool| {
+            let problems = format!("{:?}", health.report().problems);
+            ensure!(problems.contains("the ledger is locked") == expected, "{problems}");
+            Ok(())
+        };
+        eventually(WAIT_TIMEOUT, async || reports(true)).await;
+        execute(&shop.database, "DROP TRIGGER conflict ON effect").await;
+        until_count(&shop.database, "effect", 1).await;
+        eventually(WAIT_TIMEOUT, async || reports(false)).await;
+        worker.stop().await.unwrap();
+    }
 }
 
 #[tokio::test]
