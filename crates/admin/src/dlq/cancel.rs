@@ -3,6 +3,7 @@ use serde_json::json;
 use sqlx::Pool;
 
 use super::selection::SelectionArgs;
+use super::{doubt_warning, ids_in_doubt};
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use crate::{database, output};
@@ -24,10 +25,12 @@ pub(crate) struct Cancel {
 impl database::Command for Cancel {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let letters = replays::cancel(pool, &self.args.resolve(pool).await?).await?;
+        let in_doubt = ids_in_doubt(pool, &letters).await?;
+        let warning = doubt_warning("dead letters", in_doubt.as_deref());
         let text = match letters.len() {
             0 => "no scheduled replays match".to_owned(),
-            count => format!("cancelled {count} replay(s): {}", output::ids(&letters)),
+            count => format!("cancelled {count} replay(s): {}{warning}", output::ids(&letters)),
         };
-        self.format.print(text, &json!({ "letters": letters }))
+        self.format.print(text, &json!({ "letters": letters, "may_have_acted": in_doubt }))
     }
 }
