@@ -202,6 +202,8 @@ on_both! {
         for path in ["/jobs", "/letters", "/jobs/3"] {
             console.wait_for(path, &["may have acted"]).await;
         }
+        assert!(cli.run(["dlq", "cancel", "3"]).await.done().contains(WARNING));
+        assert_eq!(cli.json(["dlq", "show", "3", "--json"]).await["may_have_acted"], true);
         assert!(cli.run(["dlq", "drop", "3", "--yes"]).await.done().contains(WARNING));
         console.wait_for("/letters/3", &["dropped", WARNING]).await;
         console.stop().await;
