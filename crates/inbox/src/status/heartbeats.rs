@@ -46,7 +46,8 @@ pub struct WorkerStatus {
     /// Whether the report is about webhooks or `apply`, and not from a worker. It exists only while they fail.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub direct: bool,
-    /// The number of this heartbeat among the worker's, if it reads a queue. See [`confirm`].
+    /// The number of this heartbeat among the worker's, if it reads a queue. Such a heartbeat survives a crash of
+    /// the database, and one with a lower number never replaces it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
 }
@@ -157,24 +158,20 @@ pub async fn write_all<DB: StatusStore>(
     guard.finish(written)
 }
 
-/// Returns the `sequence` of a worker's stored heartbeat, and makes that heartbeat as durable as a handler's commit.
-///
-/// Heartbeats commit asynchronously, so an ordinary crash can lose one that was only read.
-pub async fn confirm<DB: TransactionStore>(
+/// Returns the `sequence` of a worker's stored heartbeat.
+pub async fn sequence<DB: TransactionStore>(
     shared: &SharedConnection<DB>,
     consumer: ConsumerId,
     worker: Uuid,
 ) -> Result<Option<u64>, Failure> {
     let mut guard = shared.borrow().await?;
-    let stored: Result<Vec<String>, Failure> = sql("
-        UPDATE handstamp.heartbeats SET seen_at = seen_at WHERE consumer = $1 AND worker = $2
-        RETURNING status, set_config('synchronous_commit', 'on', true)")
-    .sqlite("SELECT status FROM handstamp.heartbeats WHERE consumer = $1 AND worker = $2")
-    .bind(consumer.0)
-    .bind(worker)
-    .fetch_all(guard.connection())
-    .timed::<DB>("confirming a heartbeat")
-    .await;
+    let stored: Result<Vec<String>, Failure> =
+        sql("SELECT status FROM handstamp.heartbeats WHERE consumer = $1 AND worker = $2")
+            .bind(consumer.0)
+            .bind(worker)
+            .fetch_all(guard.connection())
+            .timed::<DB>("reading a heartbeat")
+            .await;
     let stored = guard.finish(stored)?;
     Ok(stored.first().and_then(|status| serde_json::from_str::<WorkerStatus>(status).ok()?.sequence))
 }

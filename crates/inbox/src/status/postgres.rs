@@ -1,5 +1,4 @@
-//! The writes commit asynchronously. Otherwise each would leave a backend waiting while a synchronous standby is
-//! down.
+//! The writes never wait for a synchronous standby. Otherwise each would leave a backend waiting while that is down.
 
 use sqlx::{PgConnection, Postgres};
 use uuid::Uuid;
@@ -10,6 +9,9 @@ use super::inbox_stats::KeyCount;
 use crate::db::schema::{query, query_as, query_scalar};
 use crate::db::{ConsumerId, Fragments, citus, expand};
 use crate::keys::ProcessedAt;
+
+/// Finds the `sequence` of a status. PostgreSQL's JSON operators would fail on an error text with a null character.
+const SEQUENCE_PATTERN: &str = r#""sequence":([0-9]+)"#;
 
 const ACTIVITY: Fragments = &[(
     "on_conflict_add",
@@ -27,13 +29,14 @@ impl StatusStore for Postgres {
         let counts =
             |of: fn(&MessageCounts) -> i64| rows.iter().map(|(_, totals, _)| of(totals)).collect::<Vec<_>>();
         // All parts of a statement share one snapshot, so `previous` is the row before the upsert. Workers lock the buckets in
-        // one order.
+        // one order. A write that timed out can arrive after a later one, so the sequence must not fall.
         let write = expand!("WITH written AS (
-                 INSERT INTO handstamp.heartbeats (worker, seen_at, consumer, applied, duplicates, failed, parked, status)
+                 INSERT INTO handstamp.heartbeats AS h (worker, seen_at, consumer, applied, duplicates, failed, parked, status)
                  SELECT $1, floor(extract(epoch FROM now())), * FROM unnest($2, $3, $4, $5, $6, $7)
                  ON CONFLICT (consumer, worker) DO UPDATE
                  SET seen_at = excluded.seen_at, applied = excluded.applied, duplicates = excluded.duplicates,
                      failed = excluded.failed, parked = excluded.parked, status = excluded.status
+                 WHERE (substring(excluded.status, $8)::int8 < substring(h.status, $8)::int8) IS NOT TRUE
                  RETURNING *
              ), bucket AS (
                  INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked)
@@ -44,7 +47,7 @@ impl StatusStore for Postgres {
                  WHERE w.applied + w.duplicates + w.failed + w.parked
                        > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)
                  ORDER BY consumer {on_conflict_add}
-             ) SELECT set_config('synchronous_commit', 'off', true)", ACTIVITY);
+             ) SELECT set_config('synchronous_commit', CASE WHEN $7[1] ~ $8 THEN 'local' ELSE 'off' END, true)", ACTIVITY);
         query(write)
             .bind(worker)
             .bind(rows.iter().map(|(consumer, ..)| consumer.0).collect::<Vec<_>>())
@@ -53,6 +56,7 @@ impl StatusStore for Postgres {
             .bind(counts(|totals| totals.failed))
             .bind(counts(|totals| totals.parked))
             .bind(rows.iter().map(|(.., status)| status.as_str()).collect::<Vec<_>>())
+            .bind(SEQUENCE_PATTERN)
             .execute(connection)
             .await
             .map(drop)

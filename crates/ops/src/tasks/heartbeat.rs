@@ -87,7 +87,7 @@ impl<DB: Store> Heartbeat<DB> {
             })
             .collect();
         heartbeats::write_all(&self.connection, self.worker, &rows).await?;
-        self.lost_commits.run(&self.connection, self.worker).await?;
+        self.lost_commits.confirm();
         for scope in &scopes {
             heartbeat_written(scope.name);
             if prunes {

@@ -41,7 +41,12 @@ impl LostCommitCheck {
         (!self.readers.is_empty()).then_some(self.sequence)
     }
 
-    /// Reports each loss once. Run it before a heartbeat, which would hide a loss, and afterwards to confirm that heartbeat.
+    /// Records that the latest heartbeat has committed.
+    pub(super) fn confirm(&mut self) {
+        self.confirmed = Some(self.sequence);
+    }
+
+    /// Reports each loss once. Run it before a heartbeat, which would hide a loss.
     pub(super) async fn run<DB: Store>(
         &mut self,
         connection: &SharedConnection<DB>,
@@ -49,7 +54,7 @@ impl LostCommitCheck {
     ) -> Result<(), Failure> {
         // All consumers share the database, so one row tells.
         let Some(consumer) = self.readers.first().map(|reader| reader.id) else { return Ok(()) };
-        let stored = heartbeats::confirm(connection, consumer, worker).await?;
+        let stored = heartbeats::sequence(connection, consumer, worker).await?;
         if stored < self.confirmed {
             for reader in &self.readers {
                 reader.went_back.increment(1);
