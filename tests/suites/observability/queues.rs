@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handstamp::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
 use handstamp::testing::MemoryQueue;
-use handstamp::{BoxError, Message, Source, State, Worker, idempotent};
+use handstamp::{BoxError, EventId, Message, Source, State, Worker, idempotent};
 use handstamp_inbox::consumers::pauses;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually, reached};
@@ -108,8 +108,8 @@ pub async fn sources() {
 }
 
 #[idempotent(consumer = "failed-over", key = header("event_id"))]
-async fn failed_over(conn: &mut PgConnection) -> sqlx::Result<()> {
-    sqlx::query("INSERT INTO effects VALUES ('applied')").execute(conn).await.map(drop)
+async fn failed_over(EventId(id): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("INSERT INTO effects VALUES ($1)").bind(&id).execute(conn).await.map(drop)
 }
 
 #[tokio::test]
@@ -128,27 +128,38 @@ async fn only_lost_commits_tell_a_queues_workers_to_recover() {
         })
         .await;
     };
-    let send = || queue.publish(&Message::builder().header("event_id", "a").payload("{}").build());
-    let has_warned = || logged("rewind the queue or resend").iter().any(|line| line.contains("failed-over"));
+    let send = |id: &str| queue.publish(&Message::builder().header("event_id", id).payload("{}").build());
+    let warnings =
+        || logged("rewind the queue or resend").iter().filter(|line| line.contains("failed-over")).count();
     until("SELECT count(*) FROM handstamp.heartbeats", 2).await;
-    fixture.execute("CREATE TABLE backup AS TABLE handstamp.heartbeats").await;
-    send();
+    send("kept");
     until("SELECT count(*) FROM effects", 1).await;
+    fixture.execute("CREATE TABLE backup AS TABLE handstamp.heartbeats").await;
+    fixture.execute("CREATE TABLE backup_keys AS TABLE handstamp.inbox").await;
+    send("lost");
+    until("SELECT count(*) FROM effects", 2).await;
 
     // These are the rows after a step of the clock.
     fixture.execute("UPDATE handstamp.queues SET seen_at = seen_at - 3600").await;
-    fixture.execute("UPDATE handstamp.heartbeats SET seen_at = seen_at - 3600").await;
-    until("SELECT count(*) FROM handstamp.heartbeats WHERE seen_at > extract(epoch FROM now()) - 1800", 2)
+    let next_heartbeats = async || {
+        fixture.execute("UPDATE handstamp.heartbeats SET seen_at = seen_at - 3600").await;
+        until(
+            "SELECT count(*) FROM handstamp.heartbeats WHERE seen_at > extract(epoch FROM now()) - 1800",
+            2,
+        )
         .await;
-    assert!(!has_warned());
+    };
+    next_heartbeats().await;
+    assert_eq!(warnings(), 0);
 
-    fixture.execute("WITH keys AS (DELETE FROM handstamp.inbox) DELETE FROM effects").await;
+    fixture.execute("DELETE FROM effects WHERE event = 'lost'").await;
+    fixture.execute("DELETE FROM handstamp.inbox WHERE key NOT IN (SELECT key FROM backup_keys)").await;
     let restore =
         "UPDATE handstamp.heartbeats h SET status = b.status FROM backup b WHERE b.worker = h.worker";
     eventually(SOON, async || {
         // Unlike a failover, this does not fail a heartbeat that is about to overwrite it.
         fixture.execute(restore).await;
-        anyhow::ensure!(has_warned(), "no warning");
+        anyhow::ensure!(warnings() > 0, "no warning");
         Ok(())
     })
     .await;
@@ -158,8 +169,17 @@ async fn only_lost_commits_tell_a_queues_workers_to_recover() {
             && series.labels["reason"] == "went_back"
             && series.value > 0.0
     }));
-    send();
-    until("SELECT count(*) FROM effects", 1).await;
+    next_heartbeats().await;
+    let reported = warnings();
+
+    // The operator cannot tell which messages were lost, and resends all of them.
+    send("kept");
+    send("lost");
+    until("SELECT count(*) FROM effects WHERE event = 'lost'", 1).await;
+    until("SELECT least(sum(duplicates), 1)::int8 FROM handstamp.heartbeats", 1).await;
+    next_heartbeats().await;
+    until("SELECT count(*) FROM effects", 2).await;
+    assert_eq!(warnings(), reported, "the alert must end");
     for worker in workers {
         worker.stop().await.expect("a clean stop");
     }
