@@ -7,6 +7,8 @@ use handstamp::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError,
 use handstamp::testing::MemoryQueue;
 use handstamp::{BoxError, EventId, Message, Source, State, Worker, idempotent};
 use handstamp_inbox::consumers::pauses;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::status::heartbeats::{self, MessageCounts, WorkerStatus};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually, reached};
 use sqlx::PgConnection;
@@ -183,4 +185,19 @@ async fn only_lost_commits_tell_a_queues_workers_to_recover() {
     for worker in workers {
         worker.stop().await.expect("a clean stop");
     }
+}
+
+#[tokio::test]
+async fn a_late_heartbeat_does_not_pass_for_lost_commits() {
+    let (fixture, worker) = (MetricsFixture::new().await, uuid::Uuid::now_v7());
+    let status = |sequence: u64| -> WorkerStatus {
+        serde_json::from_value(serde_json::json!({ "sequence": sequence, "host": sequence.to_string() }))
+            .unwrap()
+    };
+    for sequence in [10, 9] {
+        heartbeats::write(&fixture.pool, ConsumerId(1), worker, MessageCounts::default(), &status(sequence))
+            .await
+            .unwrap();
+    }
+    assert_eq!(heartbeats::latest(&fixture.pool).await.unwrap()[0].status, status(10));
 }
