@@ -30,6 +30,8 @@ pub struct OutboxMonitor<DB: Store> {
     period: Duration,
     /// Whether the worker is known to write or relay events.
     has_outbox: bool,
+    /// The backlog that the last pass found.
+    pending: i64,
     metrics: OutboxMetrics,
     log: Limiter,
 }
@@ -43,6 +45,7 @@ impl<DB: Store> OutboxMonitor<DB> {
             health,
             period,
             has_outbox: true,
+            pending: 0,
             metrics: OutboxMetrics::new(),
             log: Limiter::default(),
         }
@@ -54,6 +57,14 @@ impl<DB: Store> OutboxMonitor<DB> {
         Self { has_outbox: false, ..Self::new(pool, &KnownWork::default(), health, period) }
     }
 
+    /// A process has one set of gauges, so a worker without an outbox clears only a backlog that it has reported.
+    fn set_backlog(&mut self, pending: i64, oldest: Option<i64>) {
+        if self.has_outbox || pending > 0 || self.pending > 0 {
+            self.metrics.set_backlog(pending, oldest);
+        }
+        self.pending = pending;
+    }
+
     async fn report(&mut self) -> Result<(), Failure> {
         let (now, depths) = if self.known.has(WorkKind::Events, None) {
             (retention::now(&self.pool).await?.unix(), outbox::depths(&self.pool).await?)
@@ -62,7 +73,7 @@ impl<DB: Store> OutboxMonitor<DB> {
         };
         let total = |count: fn(&Depth) -> i64| depths.values().map(count).sum::<i64>().min(MAX_COUNT);
         let (pending, refused) = (total(|depth| depth.events), total(|depth| depth.refused));
-        self.metrics.set_backlog(pending, depths.values().filter_map(|depth| depth.oldest).min());
+        self.set_backlog(pending, depths.values().filter_map(|depth| depth.oldest).min());
 
         let (pending, refused) = (pending.unsigned_abs(), refused.unsigned_abs());
         let mut warnings =
@@ -97,7 +108,7 @@ impl<DB: Store> MaintenanceTask for OutboxMonitor<DB> {
         match self.report().await {
             Err(failure) if is_denied(&failure) => {
                 info!("this worker does not report unsent events, because its role cannot read the outbox");
-                self.metrics.set_backlog(0, None);
+                self.set_backlog(0, None);
                 self.health.update(|health| health.outbox_counted(None, Vec::new()));
                 Ok(DENIED_DELAY)
             }
