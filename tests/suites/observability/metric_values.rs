@@ -92,6 +92,11 @@ async fn unusable_values_and_an_open_circuit_breaker_are_reported() {
 }
 
 #[tokio::test]
+async fn partitions_of_another_environment_are_counted_until_it_stops() {
+    run_once(unread).await;
+}
+
+#[tokio::test]
 async fn exactly_the_listed_metrics_are_emitted() {
     run_once(dispositions).await;
     run_once(lag).await;
@@ -109,6 +114,7 @@ async fn exactly_the_listed_metrics_are_emitted() {
     run_once(gap).await;
     run_once(guards).await;
     unreachable().await;
+    run_once(unread).await;
     run_once(crate::health::refusal).await;
     run_once(crate::queues::sources).await;
     run_once(crate::outcomes::unfinished).await;
@@ -232,6 +238,24 @@ async fn unreachable() {
     fixture.until_some("handstamp_unreachable_partitions", &[]).await;
     kafka.resume().await;
     running.stop().await.expect("a clean stop");
+}
+
+async fn unread() {
+    let (production, staging) = (MetricsFixture::new().await, MetricsFixture::new().await);
+    production.topic.create_partitions(2).await;
+    let [own, other] = [&production, &staging].map(|fixture| {
+        let kafka = Kafka::new(kafka_brokers())
+            .property("session.timeout.ms", "6000")
+            .property("heartbeat.interval.ms", "200")
+            .property("topic.metadata.refresh.interval.ms", "1000");
+        let worker = Worker::builder(fixture.pool.clone()).kafka(kafka).group(&*production.group);
+        let intervals = Intervals { inspect: Duration::from_millis(500), ..Intervals::default() };
+        Running::with_intervals(worker.consume::<forgiving>(production.topic.name()), intervals)
+    });
+    production.until(&[("handstamp_unread_partitions", &[], 1.0)]).await;
+    other.stop().await.expect("a clean stop");
+    production.until(&[("handstamp_unread_partitions", &[], 0.0)]).await;
+    own.stop().await.expect("a clean stop");
 }
 
 async fn guards() {
