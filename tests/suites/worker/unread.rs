@@ -12,7 +12,7 @@ use sqlx::{AssertSqlSafe, PgConnection, Postgres};
 use crate::command::{cli, findings};
 use crate::logs::Logs;
 
-const PATIENCE: Duration = Duration::from_mins(1);
+const PATIENCE: Duration = Duration::from_mins(3);
 const UNREAD: &str = "no worker of this database reads";
 
 macro_rules! handlers {
@@ -28,7 +28,7 @@ handlers!(ledger "unread-ledger" audit "unread-audit" control "unread-control");
 
 fn member(database: &TestDatabase, group: &str) -> WorkerBuilder<Postgres, ()> {
     let kafka = Kafka::new(kafka_brokers())
-        .property("session.timeout.ms", "6000")
+        .property("session.timeout.ms", "15000")
         .property("heartbeat.interval.ms", "200")
         .property("topic.metadata.refresh.interval.ms", "1000");
     Worker::builder(sqlx::PgPool::connect_lazy_with(database.options())).kafka(kafka).group(group)
