@@ -28,7 +28,7 @@ struct JournalState {
     recoveries: Vec<Duration>,
     partition_starts: PartitionStarts,
     health: HealthReports,
-    unread_warning: Option<String>,
+    false_alarm: Option<String>,
     /// Partition and offset of each start.
     starts: Vec<(i32, i64)>,
     processes: BTreeMap<ProcessNumber, u32>,
@@ -162,7 +162,7 @@ impl Journal {
             WorkerEvent::Health { ready, partitions } => {
                 state.health.record(Instant::now(), process, *ready, partitions.clone());
             }
-            WorkerEvent::Unread { warning } => state.unread_warning = Some(warning.clone()),
+            WorkerEvent::FalseAlarm { warning } => state.false_alarm = Some(warning.clone()),
             WorkerEvent::Reached { .. } => {}
         }
     }
@@ -172,9 +172,9 @@ impl Journal {
         self.state().health.ready_since(Instant::now(), partition)
     }
 
-    /// Returns the last warning about unread partitions, if a worker has raised any.
-    pub fn unread_warning(&self) -> Option<String> {
-        self.state().unread_warning.clone()
+    /// Returns the last [`WorkerEvent::FalseAlarm`], if a worker has raised any.
+    pub fn false_alarm(&self) -> Option<String> {
+        self.state().false_alarm.clone()
     }
 
     pub fn counts(&self) -> Counts {

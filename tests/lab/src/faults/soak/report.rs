@@ -182,8 +182,7 @@ impl<P> SeedReport<P> {
         self.failures.extend(verdict.examples.into_iter().rev());
         self.failures.extend([unclean, idle_transactions, mischarged].into_iter().flatten().chain(uncopied));
         self.failures.extend(journal.refusals().into_iter().take(EXAMPLES));
-        // Every member of a seed's groups uses the same database.
-        self.failures.extend(journal.unread_warning().map(|warning| format!("false alarm: {warning}")));
+        self.failures.extend(journal.false_alarm().map(|warning| format!("false alarm: {warning}")));
         if watched.samples == 0 {
             self.failures.push("committed offsets were never compared with the database".to_owned());
         }

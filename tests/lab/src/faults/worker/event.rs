@@ -22,8 +22,8 @@ pub enum WorkerEvent {
     Reached { point: String },
     /// The current answer of `/readyz`, with the partitions that it lists.
     Health { ready: bool, partitions: Vec<i32> },
-    /// The worker warns that no worker of its database reads some partitions.
-    Unread { warning: String },
+    /// The worker has a warning for which the soak test gives no cause.
+    FalseAlarm { warning: String },
 }
 
 /// A record's outcome.

@@ -191,20 +191,27 @@ async fn run(arguments: &WorkerArguments) -> Result<()> {
     if arguments.copies {
         worker = worker.copy_dead_letters();
     }
-    tokio::spawn(report_health(worker.health()));
+    tokio::spawn(report_health(worker.health(), arguments.next.is_some()));
     worker.run().await?;
     Ok(())
 }
 
-/// Prints the part of the health report that decides the status of `/readyz`, and any unread partitions.
-async fn report_health(health: Health) {
+/// Prints the part of the health report that decides the status of `/readyz`, and any false alarms.
+async fn report_health(health: Health, publishes: bool) {
     loop {
         let report = health.report();
         let partitions = report.partitions.iter().map(|health| health.partition).collect();
         WorkerEvent::Health { ready: report.ready, partitions }.print();
         for warning in &report.warnings {
-            if matches!(warning, Warning::UnreadPartitions { .. }) {
-                WorkerEvent::Unread { warning: warning.to_string() }.print();
+            let is_false = match warning {
+                // Every member of a seed's groups uses the same database.
+                Warning::UnreadPartitions { .. } => true,
+                // Faults can really delay the events of a seed that publishes.
+                Warning::OutboxDelayed { .. } | Warning::OutboxRefused { .. } => !publishes,
+                _ => false,
+            };
+            if is_false {
+                WorkerEvent::FalseAlarm { warning: warning.to_string() }.print();
             }
         }
         tokio::time::sleep(HEALTH_INTERVAL).await;

@@ -1,7 +1,7 @@
 //! Restarts one worker whenever it exits.
 
 use std::convert::Infallible;
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,6 +15,8 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 const RESTART_DELAY: Duration = Duration::from_millis(200);
+/// Parts of the warnings that no seed may cause: its database keeps every commit, and its handler publishes nothing.
+const FALSE_ALARMS: [&str; 2] = ["the database lost commits", "` are delayed"];
 
 pub struct Supervisor {
     pub broker_link: Option<Proxy>,
@@ -33,6 +35,14 @@ impl Supervisor {
 
     pub fn kill(&self) {
         self.kill.notify_waiters();
+    }
+
+    /// Returns the first false alarm in the worker's log.
+    pub fn false_alarm(&self) -> Result<Option<String>> {
+        let bytes = fs::read(&self.log)?;
+        let log = String::from_utf8_lossy(&bytes);
+        let found = log.lines().find(|line| FALSE_ALARMS.iter().any(|alarm| line.contains(alarm)));
+        Ok(found.map(|line| format!("false alarm: {line}")))
     }
 
     pub async fn run(&self, command: impl Fn() -> Command) -> Result<Infallible> {

@@ -191,6 +191,9 @@ impl<'a> QueueTestbed<'a> {
         report
             .failures
             .extend(self.ledger.audit(report.events, self.is_keyed, &mut report.violations).await?);
+        for supervisor in self.supervisors() {
+            report.failures.extend(supervisor.false_alarm()?);
+        }
         if !self.broker.keeps_order() {
             report.violations.out_of_order = 0;
         }
