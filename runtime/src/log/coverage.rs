@@ -79,7 +79,7 @@ impl<DB: Store> CoverageMonitor<DB> {
             }
         }
         if !missing.is_empty() {
-            for listed in heartbeats::assigned(&self.context.pool, &self.group, &self.consumers).await? {
+            for listed in heartbeats::assigned(&self.context.shared, &self.group, &self.consumers).await? {
                 if let Some(tp) = self.topics.find(&listed.topic, listed.partition) {
                     missing.remove(&tp);
                 }

@@ -277,17 +277,27 @@ async fn read<DB: TransactionStore>(pool: &Pool<DB>, direct: bool) -> Result<Vec
 /// Returns the partitions that running workers have for the consumers in `own`, or for any other in `group`. During a
 /// deploy, a group's members may run different consumers.
 pub async fn assigned<DB: TransactionStore>(
-    pool: &Pool<DB>,
+    shared: &SharedConnection<DB>,
     group: &str,
     own: &[ConsumerId],
 ) -> Result<Vec<AssignedPartition>, Failure> {
-    let mut members = consumers::list(pool).await?;
-    members.retain(|consumer| own.contains(&consumer.id) || consumer.group.as_deref() == Some(group));
-    let mut heartbeats = latest(pool).await?;
-    heartbeats.retain(|heartbeat| {
-        heartbeat.is_live() && members.iter().any(|member| member.id == heartbeat.consumer)
-    });
-    Ok(heartbeats.into_iter().flat_map(|heartbeat| heartbeat.status.partitions).collect())
+    let mut guard = shared.borrow().await?;
+    let recent = sql(r#"
+        SELECT h.consumer, c."group", h.status
+        FROM handstamp.heartbeats h JOIN handstamp.consumers c ON c.id = h.consumer
+        WHERE h.seen_at > {unix_now} - $1"#)
+    .bind(HEARTBEAT_TIMEOUT)
+    .fetch_all(guard.connection())
+    .timed::<DB>("reading heartbeats")
+    .await;
+    let recent: Vec<(i16, Option<String>, String)> = guard.finish(recent)?;
+    // The last heartbeat of a worker that has exited lists no partitions.
+    Ok(recent
+        .into_iter()
+        .filter(|(id, its_group, _)| own.contains(&ConsumerId(*id)) || its_group.as_deref() == Some(group))
+        .filter_map(|(.., status)| serde_json::from_str::<WorkerStatus>(&status).ok())
+        .flat_map(|status| status.partitions)
+        .collect())
 }
 
 /// Returns the halted partitions, ordered by consumer, topic and partition.
