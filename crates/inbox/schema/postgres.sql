@@ -1708,25 +1708,24 @@ AS $function$
 $function$;
 
 -- Its name is public: a role that may execute it can publish without privileges on the tables.
-CREATE OR REPLACE FUNCTION handstamp.publish_as_owner(
-    topic text,
-    payload bytea,
-    id text,
-    key bytea,
-    headers bytea,
-    via text
+CREATE OR REPLACE PROCEDURE handstamp.publish_as_owner(
+    IN topic text,
+    IN payload bytea,
+    INOUT id text,
+    IN key bytea,
+    IN headers bytea,
+    IN via text
 )
- RETURNS text
  LANGUAGE plpgsql
  SECURITY DEFINER
  SET search_path TO 'pg_catalog', 'pg_temp'
-AS $function$
+AS $procedure$
 BEGIN
     IF has_function_privilege('public', 'handstamp.publish_as_owner'::regproc, 'EXECUTE') THEN
         RAISE insufficient_privilege USING MESSAGE = 'revoke handstamp.publish_as_owner from PUBLIC, and grant it to a role';
     END IF;
-    RETURN handstamp.write_event(topic, payload, id, key, headers, via);
-END $function$;
+    id := handstamp.write_event(topic, payload, id, key, headers, via);
+END $procedure$;
 
 -- Public: `handstamp.publish` with a binary key.
 CREATE OR REPLACE FUNCTION handstamp.publish_bytes(
@@ -1761,7 +1760,8 @@ BEGIN
         AND has_table_privilege('handstamp.sink_outbox'::regclass, 'INSERT'))
         AND NOT has_function_privilege('public', 'handstamp.publish_as_owner'::regproc, 'EXECUTE')
     THEN
-        RETURN handstamp.publish_as_owner(topic, payload, id, key, headers, via);
+        CALL handstamp.publish_as_owner(topic, payload, id, key, headers, via);
+        RETURN id;
     END IF;
     RETURN handstamp.write_event(topic, payload, id, key, headers, via);
 END $function$;
@@ -1929,25 +1929,24 @@ AS $function$
 $function$;
 
 -- Its name is public: a role that may execute it can submit without privileges on the tables.
-CREATE OR REPLACE FUNCTION handstamp.submit_as_owner(
-    consumer text,
-    payload bytea,
-    id text,
-    key bytea,
-    headers jsonb,
-    run_at timestamp with time zone
+CREATE OR REPLACE PROCEDURE handstamp.submit_as_owner(
+    IN consumer text,
+    IN payload bytea,
+    INOUT id text,
+    IN key bytea,
+    IN headers jsonb,
+    IN run_at timestamp with time zone
 )
- RETURNS text
  LANGUAGE plpgsql
  SECURITY DEFINER
  SET search_path TO 'pg_catalog', 'pg_temp'
-AS $function$
+AS $procedure$
 BEGIN
     IF has_function_privilege('public', 'handstamp.submit_as_owner'::regproc, 'EXECUTE') THEN
         RAISE insufficient_privilege USING MESSAGE = 'revoke handstamp.submit_as_owner from PUBLIC, and grant it to a role';
     END IF;
-    RETURN handstamp.write_job(consumer, payload, id, key, headers, run_at);
-END $function$;
+    id := handstamp.write_job(consumer, payload, id, key, headers, run_at);
+END $procedure$;
 
 -- Public: `handstamp.submit` with a binary key. Chooses between the caller's privileges and the owner's.
 CREATE OR REPLACE FUNCTION handstamp.submit_bytes(
@@ -1972,7 +1971,8 @@ BEGIN
         AND has_table_privilege('handstamp.dead_letters'::regclass, 'DELETE'))
         AND NOT has_function_privilege('public', 'handstamp.submit_as_owner'::regproc, 'EXECUTE')
     THEN
-        RETURN handstamp.submit_as_owner(consumer, payload, id, key, headers, run_at);
+        CALL handstamp.submit_as_owner(consumer, payload, id, key, headers, run_at);
+        RETURN id;
     END IF;
     RETURN handstamp.write_job(consumer, payload, id, key, headers, run_at);
 END $function$;

@@ -155,23 +155,25 @@ BEGIN
     RAISE 'an insert into the outbox wrote no row; remove any trigger, rule or unique index that was added to it';
 END $$;
 
--- A restore without privileges grants every function to PUBLIC, so these two refuse to run with that grant.
-CREATE FUNCTION handstamp.submit_as_owner(consumer text, payload bytea, id text, key bytea, headers jsonb, run_at timestamptz)
-RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+-- These two are procedures, so that a deploy script's GRANT EXECUTE ON ALL FUNCTIONS leaves them out. A restore without
+-- privileges grants them to PUBLIC, so they refuse to run with that grant.
+CREATE PROCEDURE handstamp.submit_as_owner(consumer text, payload bytea, INOUT id text, key bytea, headers jsonb,
+                                           run_at timestamptz)
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF has_function_privilege('public', 'handstamp.submit_as_owner'::regproc, 'EXECUTE') THEN
         RAISE insufficient_privilege USING MESSAGE = 'revoke handstamp.submit_as_owner from PUBLIC, and grant it to a role';
     END IF;
-    RETURN handstamp.write_job(consumer, payload, id, key, headers, run_at);
+    id := handstamp.write_job(consumer, payload, id, key, headers, run_at);
 END $$;
 
-CREATE FUNCTION handstamp.publish_as_owner(topic text, payload bytea, id text, key bytea, headers bytea, via text)
-RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+CREATE PROCEDURE handstamp.publish_as_owner(topic text, payload bytea, INOUT id text, key bytea, headers bytea, via text)
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF has_function_privilege('public', 'handstamp.publish_as_owner'::regproc, 'EXECUTE') THEN
         RAISE insufficient_privilege USING MESSAGE = 'revoke handstamp.publish_as_owner from PUBLIC, and grant it to a role';
     END IF;
-    RETURN handstamp.write_event(topic, payload, id, key, headers, via);
+    id := handstamp.write_event(topic, payload, id, key, headers, via);
 END $$;
 
 -- A role with privileges on the tables writes as itself, so triggers see its name and its search path.
@@ -189,7 +191,8 @@ BEGIN
         AND has_table_privilege('handstamp.dead_letters'::regclass, 'DELETE'))
         AND NOT has_function_privilege('public', 'handstamp.submit_as_owner'::regproc, 'EXECUTE')
     THEN
-        RETURN handstamp.submit_as_owner(consumer, payload, id, key, headers, run_at);
+        CALL handstamp.submit_as_owner(consumer, payload, id, key, headers, run_at);
+        RETURN id;
     END IF;
     RETURN handstamp.write_job(consumer, payload, id, key, headers, run_at);
 END $$;
@@ -202,7 +205,8 @@ BEGIN
         AND has_table_privilege('handstamp.sink_outbox'::regclass, 'INSERT'))
         AND NOT has_function_privilege('public', 'handstamp.publish_as_owner'::regproc, 'EXECUTE')
     THEN
-        RETURN handstamp.publish_as_owner(topic, payload, id, key, headers, via);
+        CALL handstamp.publish_as_owner(topic, payload, id, key, headers, via);
+        RETURN id;
     END IF;
     RETURN handstamp.write_event(topic, payload, id, key, headers, via);
 END $$;
@@ -231,7 +235,7 @@ GRANT EXECUTE ON FUNCTION handstamp.write_job, handstamp.write_event, handstamp.
     handstamp.publish_encoded TO PUBLIC;
 
 -- Default privileges may have granted these to other roles too.
-REVOKE ALL ON FUNCTION handstamp.submit_as_owner, handstamp.publish_as_owner FROM PUBLIC;
+REVOKE ALL ON PROCEDURE handstamp.submit_as_owner, handstamp.publish_as_owner FROM PUBLIC;
 DO $$
 DECLARE
     granted record;
@@ -240,7 +244,7 @@ BEGIN
         SELECT oid::regproc AS routine, grantee::regrole FROM pg_catalog.pg_proc, aclexplode(proacl)
         WHERE oid IN ('handstamp.submit_as_owner'::regproc, 'handstamp.publish_as_owner'::regproc) AND grantee <> proowner
     LOOP
-        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s', granted.routine, granted.grantee);
+        EXECUTE format('REVOKE ALL ON PROCEDURE %s FROM %s', granted.routine, granted.grantee);
     END LOOP;
 END $$;
 

@@ -223,11 +223,11 @@ async fn default_privileges_let_no_role_submit_or_publish() {
     let service = producer("GRANT EXECUTE ON FUNCTIONS TO shop").await;
     assert_denied(&service, &CALLS).await;
     // As after a restore without privileges.
-    grant(&service, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA handstamp TO PUBLIC").await;
+    grant(&service, "GRANT EXECUTE ON ALL ROUTINES IN SCHEMA handstamp TO PUBLIC").await;
     assert_denied(&service, &CALLS).await;
     let direct = [
-        "SELECT handstamp.submit_as_owner('Credits', '5', NULL, NULL, NULL, NULL)",
-        "SELECT handstamp.publish_as_owner('orders', '5', NULL, NULL, '', NULL)",
+        "CALL handstamp.submit_as_owner('Credits', '5', NULL, NULL, NULL, NULL)",
+        "CALL handstamp.publish_as_owner('orders', '5', NULL, NULL, '', NULL)",
     ];
     assert_denied(&service, &direct).await;
 }
