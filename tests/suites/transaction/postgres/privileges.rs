@@ -233,6 +233,13 @@ async fn default_privileges_let_no_role_submit_or_publish() {
 }
 
 #[tokio::test]
+async fn a_grant_of_all_functions_lets_no_role_submit_or_publish() {
+    let service = producer("REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
+    grant(&service, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA handstamp TO shop").await;
+    assert_denied(&service, &CALLS).await;
+}
+
+#[tokio::test]
 async fn a_service_relays_events_after_a_cleaner_removed_shards() {
     let service = Service::new().await;
     let (database, pool) = (service.database(), &service.pool);
