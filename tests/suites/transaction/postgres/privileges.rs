@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use handstamp::testing::{register, run_pending};
 use handstamp::{Disposition, FailureKind, Message, Position, migrate, migration_sql, require_migrated};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::consumers::pruning::LogEnd;
@@ -12,7 +13,8 @@ use sqlx::{AssertSqlSafe, PgPool, Postgres};
 use uuid::Uuid;
 
 use super::both::handlers::Credits;
-use super::{empty_database, execute};
+use super::both::timers::note;
+use super::{effects, empty_database, execute};
 use crate::database::{Database, administer};
 use crate::messages::{Assigned, TOPIC, message_at};
 
@@ -237,6 +239,25 @@ async fn a_grant_of_all_functions_lets_no_role_submit_or_publish() {
     let service = producer("REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
     grant(&service, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA handstamp TO shop").await;
     assert_denied(&service, &CALLS).await;
+}
+
+#[tokio::test]
+async fn a_job_from_a_producer_with_one_grant_runs_once() {
+    let service = producer("REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
+    let database = service.database();
+    execute(database, "CREATE TABLE effect (event text)").await;
+    register::<note>(&database.pool).await.unwrap();
+    grant(&service, "GRANT EXECUTE ON ROUTINE {submit_as_owner} TO shop").await;
+    let worker = handstamp::Worker::builder(database.pool.clone()).consume_enqueued::<note>();
+    // The second call repeats the id that the first one generated.
+    let mut id: Option<String> = None;
+    for _ in 0..2 {
+        let submit = sqlx::query_scalar(r#"SELECT handstamp.submit('notes', '"a"', $1)"#).bind(id);
+        id = submit.fetch_one(&service.pool).await.unwrap();
+        run_pending(&worker).await.unwrap();
+        assert_eq!(effects(database).await, ["a"]);
+    }
+    assert_denied(&service, &["SELECT handstamp.publish('orders', '5')"]).await;
 }
 
 #[tokio::test]
