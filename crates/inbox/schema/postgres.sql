@@ -908,7 +908,8 @@ BEGIN
     EXECUTE format('TRUNCATE handstamp.%I', handstamp.day_table(consumer, day));
 END $function$;
 
--- Validates headers, and encodes them as `dead_letters.headers`. Called by `handstamp.submit` and `handstamp.publish`.
+-- Validates headers, and encodes them as `dead_letters.headers`. Called by `handstamp.write_job`, `handstamp.publish`
+-- and `handstamp.publish_bytes`.
 CREATE OR REPLACE FUNCTION handstamp.encode_headers(headers jsonb)
  RETURNS bytea
  LANGUAGE plpgsql
@@ -1977,7 +1978,7 @@ BEGIN
     RETURN handstamp.write_job(consumer, payload, id, key, headers, run_at);
 END $function$;
 
--- Returns a version 7 UUID. Called by `handstamp.submit` and `handstamp.insert_event`.
+-- Returns a version 7 UUID. Called by `handstamp.write_job` and `handstamp.write_event`.
 CREATE OR REPLACE FUNCTION handstamp.uuid_at(unix_ms bigint)
  RETURNS text
  LANGUAGE sql
