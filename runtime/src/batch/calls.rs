@@ -30,12 +30,10 @@ pub(super) struct WorkerCalls {
 
 impl WorkerCalls {
     pub(super) fn new<DB: Store>(context: &WorkerContext<DB>, consumer: &Consumer<DB>) -> Self {
-        let options = consumer.options();
-        let count = |limit| UnrecordedCalls::new(limit, options.on_unknown, options.has_circuit_breaker());
         Self {
             consumer: consumer.name(),
-            options,
-            unrecorded: options.park_limit.map(count).map(Mutex::new),
+            options: consumer.options(),
+            unrecorded: consumer.unrecorded_calls().map(Mutex::new),
             stopping: context.stopping.clone(),
             pauses: context.pauses.clone(),
             fatal: context.fatal.clone(),

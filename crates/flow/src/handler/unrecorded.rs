@@ -28,7 +28,6 @@ pub enum CallEnd {
 pub struct UnrecordedCalls {
     limit: u32,
     on_unknown: OnUnknown,
-    has_circuit_breaker: bool,
     recorded: u64,
     /// For each counted call, the value of `recorded` at which it stops counting.
     expiries: VecDeque<u64>,
@@ -36,8 +35,8 @@ pub struct UnrecordedCalls {
 
 impl UnrecordedCalls {
     #[must_use]
-    pub fn new(park_limit: u32, on_unknown: OnUnknown, has_circuit_breaker: bool) -> Self {
-        Self { limit: park_limit, on_unknown, has_circuit_breaker, recorded: 0, expiries: VecDeque::new() }
+    pub fn new(park_limit: u32, on_unknown: OnUnknown) -> Self {
+        Self { limit: park_limit, on_unknown, recorded: 0, expiries: VecDeque::new() }
     }
 
     /// Records a call's end, and returns whether the count exceeds the limit. It then starts again from zero.
@@ -56,8 +55,8 @@ impl UnrecordedCalls {
             }
             // An idempotency key or a check keeps a repeat from acting again.
             CallEnd::Unrecorded => parks || !is_repeat,
-            // A pause would outlast the provider's outage.
-            CallEnd::Unanswered => parks && !self.has_circuit_breaker,
+            // The other policies recover from the provider's outage without an operator.
+            CallEnd::Unanswered => parks,
             CallEnd::Other => false,
         };
         self.expiries.extend(counts.then_some(self.recorded + WINDOW * u64::from(self.limit)));
@@ -80,8 +79,8 @@ mod tests {
     use super::*;
 
     /// Returns in which round of `calls` the default limit trips.
-    fn tripping_round(on_unknown: OnUnknown, has_breaker: bool, calls: &[(CallEnd, bool)]) -> Option<usize> {
-        let mut count = UnrecordedCalls::new(100, on_unknown, has_breaker);
+    fn tripping_round(on_unknown: OnUnknown, calls: &[(CallEnd, bool)]) -> Option<usize> {
+        let mut count = UnrecordedCalls::new(100, on_unknown);
         (1..2_000).find(|_| calls.iter().any(|&(end, is_repeat)| count.trips(end, is_repeat)))
     }
 
@@ -90,27 +89,26 @@ mod tests {
         for on_unknown in [OnUnknown::Retry, OnUnknown::Park, OnUnknown::Check] {
             for (good, expected) in [(0, Some(101)), (9, Some(101)), (10, None)] {
                 let calls = [vec![(Unrecorded, false)], vec![(Recorded, false); good]].concat();
-                assert_eq!(tripping_round(on_unknown, true, &calls), expected, "{on_unknown:?}, {good}");
+                assert_eq!(tripping_round(on_unknown, &calls), expected, "{on_unknown:?}, {good}");
             }
         }
     }
 
     #[test]
     fn a_repeat_counts_only_if_it_can_act_again() {
-        assert_eq!(tripping_round(OnUnknown::Retry, true, &[(Unrecorded, true)]), None);
-        assert_eq!(tripping_round(OnUnknown::Park, true, &[(Unrecorded, true)]), Some(101));
+        assert_eq!(tripping_round(OnUnknown::Retry, &[(Unrecorded, true)]), None);
+        assert_eq!(tripping_round(OnUnknown::Park, &[(Unrecorded, true)]), Some(101));
     }
 
     #[test]
     fn a_call_that_its_retry_records_no_longer_counts() {
-        assert_eq!(tripping_round(OnUnknown::Retry, true, &[(Unrecorded, false), (Recorded, true)]), None);
+        assert_eq!(tripping_round(OnUnknown::Retry, &[(Unrecorded, false), (Recorded, true)]), None);
     }
 
     #[test]
-    fn an_outage_trips_it_only_if_nothing_else_limits_the_work_for_operators() {
+    fn an_outage_trips_it_only_if_each_unanswered_call_needs_an_operator() {
         let outage = [(Unanswered, false), (Other, false)];
-        assert_eq!(tripping_round(OnUnknown::Park, true, &outage), None);
-        assert_eq!(tripping_round(OnUnknown::Retry, false, &outage), None);
-        assert_eq!(tripping_round(OnUnknown::Park, false, &outage), Some(101));
+        assert_eq!(tripping_round(OnUnknown::Retry, &outage), None);
+        assert_eq!(tripping_round(OnUnknown::Park, &outage), Some(101));
     }
 }

@@ -27,7 +27,7 @@ use handstamp_core::escape::Escaped;
 use handstamp_core::message::{Arguments, Message, Provides, Span};
 use handstamp_flow::truncation::Hazard;
 use handstamp_flow::waiting::RecallBudget;
-use handstamp_flow::{Millis, Versions};
+use handstamp_flow::{Millis, UnrecordedCalls, Versions};
 
 /// A handler that is ready to run, with its types erased.
 pub struct Consumer<DB: Store>(HandlerInstance<DB>);
@@ -161,6 +161,12 @@ impl<DB: Store> Consumer<DB> {
     /// Records that stored messages were leased for this many workers, which may slow the storing of more.
     pub fn record_lease(&self, messages: usize, workers: usize) {
         self.0.ingest.leased(messages, workers);
+    }
+
+    /// Starts a count of its unrecorded calls, unless it has `park_limit = off`.
+    pub fn unrecorded_calls(&self) -> Option<UnrecordedCalls> {
+        let options = &self.spec().options;
+        options.park_limit.map(|limit| UnrecordedCalls::new(limit, options.on_unknown))
     }
 
     /// Gives its external calls a supervisor, unless they have one.

@@ -182,10 +182,10 @@ impl<DB: Store> WaitingFeed<DB> {
         let counts = match reason {
             // It only means that `when` has changed.
             Reason::Filter => false,
-            // A kill or a deploy interrupts every running call. So this counts only after a failure that the handler reported, if no
-            // circuit breaker slows those.
+            // `UnrecordedCalls` has counted the call, so a pause would come twice. An explicit limit still stops the worker at
+            // that many dead letters, unless a kill or a deploy interrupted their calls.
             Reason::Unknown => {
-                !config.circuit_breaker && row.crashes == 0 && (row.was_tried() || config.retry.attempts == 1)
+                !config.pauses_at_limit && row.crashes == 0 && (row.was_tried() || config.retry.attempts == 1)
             }
             _ => true,
         };

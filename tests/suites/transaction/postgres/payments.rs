@@ -66,6 +66,7 @@ payment!(writes_itself, [on_unknown = park, workers = 16], |_| Err(
     may_have_acted(sqlx::Error::RowNotFound).into()
 ));
 payment!(times_out, [on_unknown = retry, workers = 16], |_| Err(may_have_acted("no answer").into()));
+payment!(loses_answers, [on_unknown = park, workers = 16], |_| Err(may_have_acted("no answer").into()));
 payment!(stops, [on_unknown = retry, workers = 16, park_limit = 10, attempts = 50]);
 payment!(crowded, [on_unknown = park, workers = 500]);
 payment!(live_parks, [on_unknown = park]);
@@ -260,7 +261,12 @@ async fn health_names_the_error_of_a_write_that_keeps_being_retried() {
 }
 
 #[tokio::test]
-async fn a_provider_that_does_not_answer_pauses_nothing() {
+async fn unanswered_calls_that_need_an_operator_pause_jobs() {
+    assert_pauses(Path::Jobs(Builder::consume_enqueued::<loses_answers>), "", "no answer").await;
+}
+
+#[tokio::test]
+async fn unanswered_calls_that_are_retried_pause_nothing() {
     let shop = Shop::new(Path::Jobs(Builder::consume_enqueued::<times_out>)).await;
     shop.send(0..125).await;
     let (worker, _) = shop.start();
