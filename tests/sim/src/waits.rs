@@ -9,10 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use handstamp_flow::queue::{QueueAction, QueueEvent, Ticket};
-use handstamp_flow::{Action, BatchId, BatchReport, Epoch, Event, LaneId, Offset, Order, OrderKey, Outcome};
+use handstamp_flow::{
+    Action, BatchId, BatchMode, BatchReport, Epoch, Event, LaneId, Offset, Order, OrderKey, Outcome,
+};
 
 use crate::check::{Checked, ensure};
 use crate::report::Invariant;
+use crate::state::{Consumer, consumer};
 
 /// How many sub-lanes the keys of a lane share.
 const SUB_LANES: usize = 16;
@@ -26,6 +29,8 @@ const QUEUE_IDLE: u64 = 20_000;
 pub(crate) struct Waits<L, M> {
     lanes: BTreeMap<L, Lane<M>>,
     running: BTreeMap<BatchId, Vec<(L, M)>>,
+    /// The last mode that a log scheduler reported for each handler.
+    modes: BTreeMap<Consumer, BatchMode>,
     idle_since: Option<u64>,
 }
 
@@ -42,7 +47,7 @@ struct Lane<M> {
     /// How many batches of other lanes have started while it could have.
     passed: usize,
     /// How many turns it may need for a batch. A sub-lane wastes one if others have taken the unordered records that it
-    /// was queued for.
+    /// was queued for. Once the lane has no such record, each batch leaves one fewer of those sub-lanes queued.
     turns: usize,
 }
 
@@ -88,15 +93,15 @@ impl<M: Copy + Ord> Lane<M> {
 
 impl<L: Copy + Ord + Debug, M: Copy + Ord + Debug> Waits<L, M> {
     pub(crate) fn new() -> Self {
-        Self { lanes: BTreeMap::new(), running: BTreeMap::new(), idle_since: None }
+        Self { lanes: BTreeMap::new(), running: BTreeMap::new(), modes: BTreeMap::new(), idle_since: None }
     }
 
     /// Checks whom a batch passes with its first message.
-    fn check_passing<H: Ord>(
+    fn check_passing(
         &mut self,
         (own, first): (L, M),
         sub_lane: Option<u16>,
-        handler: impl Fn(&L) -> H,
+        is_blocked: impl Fn(&L) -> bool,
     ) -> Checked {
         let Some(lane) = self.lanes.get_mut(&own).filter(|lane| !lane.tried.contains(&first)) else {
             return Ok(());
@@ -113,15 +118,17 @@ impl<L: Copy + Ord + Debug, M: Copy + Ord + Debug> Waits<L, M> {
             format!("{first:?} of {own:?} passes {passed:?}")
         })?;
         let lanes = self.lanes.len();
-        // In serial mode, a lane waits for its handler's running batch, while other handlers use the free slots.
-        let mut occupied: BTreeSet<_> =
-            self.running.values().flatten().map(|(lane, _)| handler(lane)).collect();
-        occupied.remove(&handler(&own));
-        for (id, lane) in self.lanes.iter_mut().filter(|(id, _)| !occupied.contains(&handler(id))) {
+        for (id, lane) in self.lanes.iter_mut().filter(|(id, _)| !is_blocked(id)) {
             lane.passed += usize::from(lane.tried.is_empty() && !lane.ready.is_empty());
             ensure(lane.passed <= lanes * lane.turns, Invariant::BoundedWait, || {
                 format!("other lanes keep passing {id:?}")
             })?;
+        }
+        if let Some(lane) = self.lanes.get_mut(&own)
+            && lane.turns > 1
+            && lane.units.values().all(Option::is_some)
+        {
+            lane.turns -= 1;
         }
         Ok(())
     }
@@ -194,6 +201,12 @@ impl LogWaits {
         }
     }
 
+    /// Returns the handlers in serial mode that run a batch. Their lanes wait, while others use the free slots.
+    fn blocked_handlers(&self) -> BTreeSet<Consumer> {
+        let running = self.running.values().flatten().map(|((lane, _), _)| consumer(*lane));
+        running.filter(|handler| self.modes.get(handler) == Some(&BatchMode::Turns)).collect()
+    }
+
     pub(crate) fn actions<R>(&mut self, now: u64, actions: &[Action<R>]) -> Checked {
         for action in actions {
             match action {
@@ -203,8 +216,9 @@ impl LogWaits {
                         batch.records().map(|(part, record)| (lane(part), record.offset)).collect();
                     // A sub-lane also waits for its batch of a closed epoch.
                     if self.running.values().flatten().all(|(lane, _)| self.lanes.contains_key(lane)) {
+                        let blocked = self.blocked_handlers();
                         self.check_passing(records[0], Some(batch.parts[0].sub_lane), |(lane, _)| {
-                            (lane.tp.topic, lane.handler)
+                            blocked.contains(&consumer(*lane))
                         })?;
                     }
                     for part in batch.parts.iter().filter(|part| !part.joined.is_empty()) {
@@ -213,6 +227,9 @@ impl LogWaits {
                         }
                     }
                     self.started(batch.id, records);
+                }
+                Action::BatchMode { topic, handler, mode } => {
+                    self.modes.insert((*topic, *handler), *mode);
                 }
                 Action::Reassign { tp, .. } => self.close(|(lane, _)| lane.tp == *tp),
                 Action::Stop { .. } => self.close(|_| true),
@@ -255,7 +272,7 @@ impl QueueWaits {
                 QueueAction::Start(batch) => {
                     // A rescue goes first.
                     if batch.store.is_none() {
-                        self.check_passing(((), batch.tickets[0]), None, |()| ())?;
+                        self.check_passing(((), batch.tickets[0]), None, |()| false)?;
                     }
                     self.started(batch.id, batch.tickets.iter().map(|ticket| ((), *ticket)).collect());
                 }
