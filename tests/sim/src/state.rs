@@ -66,11 +66,15 @@ pub(super) struct Tracked {
     pub(super) incarnation: u32,
 }
 
+/// A lane's progress row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     pub(super) tracked: Tracked,
+    /// The watermark: the offset at which the lane resumes.
     pub(super) next: NextOffset,
+    /// The highest watermark so far. It is above `next` after an operator has rewound the lane.
     pub(super) passed: NextOffset,
+    /// The start offset that an operator set. It overrides a lower offset in Kafka.
     pub(super) floor: NextOffset,
     /// The processed offsets at or above `next`.
     pub(super) ahead: BTreeSet<i64>,
@@ -95,15 +99,21 @@ impl State {
     }
 
     /// Returns the progress row unless it was superseded or has lost commits.
+    ///
+    /// The database has acknowledged a watermark and some offsets above it, so the row must still cover both.
     pub(super) fn checked(
         &self,
         lane: LaneId,
         tracked: Option<Tracked>,
         acknowledged: NextOffset,
-        relied: &Offsets,
+        acknowledged_ahead: &Offsets,
     ) -> Result<Row, RowConflict> {
         let row = self.row(lane, tracked).ok_or(RowConflict::Superseded)?;
-        if row.next < acknowledged || !row.has(relied) { Err(RowConflict::WentBack) } else { Ok(row) }
+        if row.next < acknowledged || !row.has(acknowledged_ahead) {
+            Err(RowConflict::WentBack)
+        } else {
+            Ok(row)
+        }
     }
 
     /// Returns the progress row in the form used to resolve the start offset.
@@ -183,6 +193,7 @@ impl Row {
         (self.next, self.floor, self.restarts, self.handled_by) = (next, next, Restarts::default(), None);
     }
 
+    /// Returns the row after a batch has raised its watermark and processed `added` out of order.
     pub(super) fn raised(mut self, watermark: NextOffset, added: &Offsets) -> Self {
         (self.next, self.passed) = (self.next.max(watermark), self.passed.max(watermark));
         self.ahead.extend(elements(added));
@@ -191,8 +202,8 @@ impl Row {
     }
 
     /// Returns whether all these offsets were processed, in or out of order.
-    pub(super) fn has(&self, relied: &Offsets) -> bool {
-        elements(relied).all(|offset| offset < self.next.0 || self.ahead.contains(&offset))
+    pub(super) fn has(&self, offsets: &Offsets) -> bool {
+        elements(offsets).all(|offset| offset < self.next.0 || self.ahead.contains(&offset))
     }
 
     /// Returns whether a record was processed, in or out of order.

@@ -11,28 +11,35 @@ const MAX_WAIT: Millis = Millis(1_000);
 const BUSY_FOR: Millis = Millis(3_000);
 
 impl QueueScheduler {
-    /// Returns when the first messages of units must go back: all that are due, and at least the next.
-    fn unstarted(&self) -> impl Iterator<Item = (Millis, Ticket)> {
+    /// Returns the unstarted first messages of units, each with the time to give it back. The list has all that are due,
+    /// and the next one.
+    fn unstarted(&self) -> Vec<(Millis, Ticket)> {
         let is_connected = matches!(self.source, SourceState::Open | SourceState::Draining(_));
-        let can_return = self.config.is_leased && is_connected && self.probe.is_none();
+        if !self.config.is_leased || !is_connected || self.probe.is_some() {
+            return Vec::new();
+        }
         let Backlog { entries, ready, retries, .. } = &self.backlog;
-        // Tickets are in the order received, so none after the first recent one is due sooner.
-        let ready = ready.iter().scan(false, |is_recent, ticket| {
+        let with_deadline = |ticket: &Ticket| Some((entries[ticket].unstarted_since? + MAX_WAIT, *ticket));
+        let mut heads = Vec::new();
+        for ticket in ready {
+            heads.extend(with_deadline(ticket));
+            // Tickets are in the order received, so none after the first recent one is due sooner.
             let Entry { received, unstarted_since, .. } = entries[ticket];
-            let next = unstarted_since == Some(received) && self.now < received + MAX_WAIT;
-            (!std::mem::replace(is_recent, next)).then_some(ticket)
-        });
-        let heads = ready.chain(retries).take_while(move |_| can_return);
-        heads.filter_map(|ticket| Some((entries[ticket].unstarted_since? + MAX_WAIT, *ticket)))
+            if unstarted_since == Some(received) && self.now < received + MAX_WAIT {
+                break;
+            }
+        }
+        heads.extend(retries.iter().filter_map(with_deadline));
+        heads
     }
 
     pub(super) fn next_give_back(&self) -> Option<Millis> {
-        self.unstarted().map(|(at, _)| at).min()
+        self.unstarted().into_iter().map(|(at, _)| at).min()
     }
 
     pub(super) fn give_back(&mut self) {
-        let heads: Vec<_> = self.unstarted().filter(|(at, _)| *at <= self.now).collect();
-        let tickets: Vec<_> = heads.into_iter().flat_map(|(_, head)| self.backlog.unit_from(head)).collect();
+        let due = self.unstarted().into_iter().filter(|(at, _)| *at <= self.now);
+        let tickets: Vec<_> = due.flat_map(|(_, head)| self.backlog.unit_from(head)).collect();
         if tickets.is_empty() {
             return;
         }
