@@ -115,7 +115,12 @@ async fn a_restored_log_is_read_again_however_far_it_has_regrown() {
 #[tokio::test]
 async fn a_restored_log_halts_a_consumer_with_pruned_keys() {
     let fixture = TruncationFixture::restored::<keyed>(200..350).await;
-    fixture.execute("DELETE FROM handstamp.inbox; DELETE FROM handstamp.sweeps; INSERT INTO handstamp.sweeps (consumer, forgotten_before) VALUES (1, 1)").await;
+    fixture
+        .execute(
+            "DELETE FROM handstamp.inbox; DELETE FROM handstamp.sweeps; \
+             INSERT INTO handstamp.sweeps (consumer, forgotten_before) VALUES (1, 1)",
+        )
+        .await;
     let mut worker = fixture.start::<keyed>();
     fixture.follow_advice(&mut worker, "pruned").await;
     fixture.until_applied_once(350).await;

@@ -228,7 +228,11 @@ async fn refused_acknowledgements_end_readiness() {
     let (health, running) = start(Worker::builder(fixture.pool.clone()).consume_from::<plain>(source)).await;
     fixture.gate.send_replace(false);
     queue.publish(&event("a"));
-    until_problems(&health, |problems| matches!(problems, [Problem::Unacknowledged { error, .. }] if error.contains("access denied"))).await;
+    until_problems(&health, |problems| match problems {
+        [Problem::Unacknowledged { error, .. }] => error.contains("access denied"),
+        _ => false,
+    })
+    .await;
     fixture.gate.send_replace(true);
     until_problems(&health, <[_]>::is_empty).await;
     running.stop().await.unwrap();
@@ -332,7 +336,12 @@ pub async fn unfinished() {
     until_total("handstamp_waiting_messages", &[CONSUMER], 1.0).await;
     fixture.until_some("handstamp_waiting_age_seconds", &[("consumer", CONSUMER)]).await;
 
-    fixture.execute("UPDATE handstamp.dead_letters SET reason = 'early', parked_at = now() - interval '1 hour' WHERE reason = 'rejected'").await;
+    fixture
+        .execute(
+            "UPDATE handstamp.dead_letters SET reason = 'early', parked_at = now() - interval '1 hour' \
+             WHERE reason = 'rejected'",
+        )
+        .await;
     lock.rollback().await.expect("a rollback");
     until_problems(&health, <[_]>::is_empty).await;
     assert_eq!(health.report().warnings, [Warning::SequenceGap { consumer: CONSUMER }]);

@@ -315,7 +315,13 @@ async fn retention() {
     on_each_path(messages, Some(requests), async |history, [_, longer]| {
         history.accept(longer).await;
         let service = &history.service;
-        service.fixture.execute("UPDATE handstamp.inbox SET at = at - 20 * 86400; UPDATE handstamp.results SET at = at - 20 * 86400").await;
+        service
+            .fixture
+            .execute(
+                "UPDATE handstamp.inbox SET at = at - 20 * 86400; \
+                 UPDATE handstamp.results SET at = at - 20 * 86400",
+            )
+            .await;
         service.run("handstamp prune").await;
         history.assert_applied_once().await;
     })
@@ -331,7 +337,14 @@ async fn remove_retention() {
         service.send(&old).await;
         service.until_applied(&old).await;
         service.stop().await;
-        service.fixture.execute("UPDATE handstamp.sweeps SET forgotten_before = (SELECT min(at) - 86400 FROM handstamp.inbox); TRUNCATE handstamp.inbox").await;
+        service
+            .fixture
+            .execute(
+                "UPDATE handstamp.sweeps \
+                 SET forgotten_before = (SELECT min(at) - 86400 FROM handstamp.inbox); \
+                 TRUNCATE handstamp.inbox",
+            )
+            .await;
         service.deploy(keeping).await.expect("the change is accepted");
         service.send(&old).await;
         service.settle().await;

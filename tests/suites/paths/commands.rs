@@ -201,7 +201,12 @@ async fn rename(service: &mut Service) {
 
 async fn change_stored_rows(service: &mut Service) {
     let fixture = &service.fixture;
-    fixture.execute("UPDATE handstamp.inbox SET at = at - 40 * 86400; UPDATE handstamp.results SET at = at - 40 * 86400").await;
+    fixture
+        .execute(
+            "UPDATE handstamp.inbox SET at = at - 40 * 86400; \
+             UPDATE handstamp.results SET at = at - 40 * 86400",
+        )
+        .await;
     let (topic, end) = match &fixture.broker {
         crate::fixture::Broker::Kafka(topic) => (topic.name(), topic.end_offset(0).await),
         _ => ("memory:events", 0),

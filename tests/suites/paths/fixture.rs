@@ -197,7 +197,11 @@ impl Fixture {
              UPDATE handstamp.dead_letters SET replay_at = now() WHERE replay_at > now() AND taken > 0",
         )
         .await;
-        self.execute("LOCK handstamp.leases; UPDATE handstamp.leases SET locked_until = now() WHERE locked_until > now()").await;
+        self.execute(
+            "LOCK handstamp.leases; \
+             UPDATE handstamp.leases SET locked_until = now() WHERE locked_until > now()",
+        )
+        .await;
     }
 
     /// Counts the open rows of `dead_letters` that meet an SQL condition.

@@ -48,7 +48,11 @@ async fn after_a_bad_migration(has_further_event: bool) {
     let worker = start();
     until_rows(&pool, "SELECT id FROM handstamp_dead_letters WHERE reason = 'failed'", 4).await;
     worker.stop().await.expect("a graceful shutdown");
-    execute("ALTER TABLE states DROP COLUMN region; UPDATE handstamp_dead_letters SET replay_at = unixepoch() + 3600").await;
+    execute(
+        "ALTER TABLE states DROP COLUMN region; \
+         UPDATE handstamp_dead_letters SET replay_at = unixepoch() + 3600",
+    )
+    .await;
 
     let worker = start();
     let mut expected = vec![1, 2, 3, 4];

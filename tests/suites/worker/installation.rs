@@ -19,7 +19,14 @@ async fn c20_the_printed_grants_suffice_to_consume() {
     let fixture = WorkerFixture::new(1).await;
     let (pool, role) = (fixture.database.pool(), unique("app"));
     sqlx::raw_sql("DROP SCHEMA handstamp CASCADE").execute(pool).await.expect("the inbox goes");
-    execute(pool, format!("CREATE ROLE {role} LOGIN; GRANT INSERT, SELECT ON effects TO {role}; GRANT USAGE ON effects_id_seq TO {role}")).await;
+    execute(
+        pool,
+        format!(
+            "CREATE ROLE {role} LOGIN; GRANT INSERT, SELECT ON effects TO {role}; \
+             GRANT USAGE ON effects_id_seq TO {role}"
+        ),
+    )
+    .await;
     execute(pool, handstamp::migration_sql::<Postgres>(&role, 0)).await;
     let app = PgPoolOptions::new().connect_lazy_with(fixture.database.options().username(&role));
     fixture.topic.produce_all([event("evt-1"), Record::new("no key")]).await;

@@ -312,13 +312,22 @@ async fn enter_units<DB: TransactionStore>(
         return Ok(false);
     }
     sql("
-        UPDATE handstamp.leases SET units = $3, is_exclusive = $4, reserved_until = CASE WHEN $4 AND is_busy THEN {clock + $5} END
+        UPDATE handstamp.leases
+        SET units = $3, is_exclusive = $4, reserved_until = CASE WHEN $4 AND is_busy THEN {clock + $5} END
         FROM (SELECT EXISTS (SELECT 1 FROM handstamp.leases
-                             WHERE consumer = $1 AND effect <> $2 AND units & $3 <> 0 AND ($4 OR is_exclusive)
-                               AND (locked_until > {clock} OR NOT $4 AND reserved_until > {clock})) AS is_busy) AS others
+                             WHERE consumer = $1 AND effect <> $2 AND units & $3 <> 0
+                               AND ($4 OR is_exclusive)
+                               AND (locked_until > {clock}
+                                    OR NOT $4 AND reserved_until > {clock})) AS is_busy) AS others
         WHERE effect = $2 RETURNING NOT is_busy")
-    .bind(locked.consumer.0).bind(&*locked.effect).bind(units.slots.cast_signed()).bind(units.is_exclusive).bind(milliseconds(RESERVATION))
-    .fetch_one(connection).timed::<DB>(STEP).await
+    .bind(locked.consumer.0)
+    .bind(&*locked.effect)
+    .bind(units.slots.cast_signed())
+    .bind(units.is_exclusive)
+    .bind(milliseconds(RESERVATION))
+    .fetch_one(connection)
+    .timed::<DB>(STEP)
+    .await
 }
 
 /// Records the start of the `begun` calls, and returns their new tokens. Deletes the `unused` rows that record no call.

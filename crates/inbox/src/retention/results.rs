@@ -54,7 +54,13 @@ pub(crate) async fn try_lock<DB: TransactionStore>(
         }
         Syntax::Postgres => {}
     }
-    sql("SELECT pg_try_advisory_xact_lock(hashtextextended('handstamp.results ' || $1 || sha256($2)::text, 0))").bind(consumer).bind(key).fetch_one(connection).timed::<DB>("locking a request").await
+    sql("SELECT pg_try_advisory_xact_lock(\
+         hashtextextended('handstamp.results ' || $1 || sha256($2)::text, 0))")
+    .bind(consumer)
+    .bind(key)
+    .fetch_one(connection)
+    .timed::<DB>("locking a request")
+    .await
 }
 
 /// What the database has for a consumer's key.

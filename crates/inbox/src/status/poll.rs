@@ -29,12 +29,16 @@ pub async fn run<DB: TransactionStore>(
 ) -> Result<Polled, Failure> {
     let mut guard = shared.keep().await?;
     // SQLite has no round trips to save, so its monitors always run.
-    let facts = sql("SELECT * FROM handstamp.poll($1, $2, $3) UNION ALL SELECT * FROM handstamp.poll_timers($4)
-                     UNION ALL SELECT * FROM handstamp.poll_schedules($1, $4)").sqlite(expand!("-- :consumers, :has_outbox
+    let facts =
+        sql("SELECT * FROM handstamp.poll($1, $2, $3) UNION ALL SELECT * FROM handstamp.poll_timers($4)
+             UNION ALL SELECT * FROM handstamp.poll_schedules($1, $4)")
+        .sqlite(expand!(
+            "-- :consumers, :has_outbox
              WITH c AS (SELECT * FROM handstamp.consumers WHERE name {in :consumers}),
              sinks (name) AS (
                  SELECT min(destination) FROM handstamp.sink_outbox
-                 UNION ALL SELECT (SELECT min(destination) FROM handstamp.sink_outbox WHERE destination > name)
+                 UNION ALL
+                 SELECT (SELECT min(destination) FROM handstamp.sink_outbox WHERE destination > name)
                  FROM sinks WHERE name IS NOT NULL)
              SELECT 'paused', name, 0 FROM c WHERE paused IS NOT NULL
              UNION ALL SELECT 'due', name, 0 FROM c
@@ -43,19 +47,31 @@ pub async fn run<DB: TransactionStore>(
                 OR EXISTS (SELECT 1 FROM handstamp.dead_letters d {indexed dead_letters_keyed}
                            WHERE d.consumer = c.id AND {is_due} AND {is_untried_with_key})
                 OR EXISTS (SELECT 1 FROM handstamp.dead_letters d {indexed dead_letters_turns}
-                           WHERE d.consumer = c.id AND {is_due} AND d.order_key IS NULL AND {is_retry} = false
+                           WHERE d.consumer = c.id AND {is_due} AND d.order_key IS NULL
+                             AND {is_retry} = false
                              AND {share_key} = -1)
-             UNION ALL SELECT value, name, 0 FROM c, json_each(json_array('waiting', 'parked', 'unretried'))
-             UNION ALL SELECT 'timers', '', 0 WHERE EXISTS (SELECT 1 FROM handstamp.timers WHERE due_ms <= {unix_ms})
+             UNION ALL SELECT value, name, 0
+             FROM c, json_each(json_array('waiting', 'parked', 'unretried'))
+             UNION ALL SELECT 'timers', '', 0
+             WHERE EXISTS (SELECT 1 FROM handstamp.timers WHERE due_ms <= {unix_ms})
              UNION ALL SELECT 'schedules', name, 0 FROM c
              WHERE paused IS NULL AND EXISTS (SELECT 1 FROM handstamp.timers t {indexed timers_repeating}
-                                              WHERE t.consumer = c.id AND t.due_ms = {repeats} AND t.next_ms <= {unix_ms})
+                                              WHERE t.consumer = c.id AND t.due_ms = {repeats}
+                                                AND t.next_ms <= {unix_ms})
                 OR EXISTS (SELECT 1 FROM handstamp.timers t
                            WHERE t.name = '' AND t.consumer = c.id AND t.declared_until < {unix_ms})
-             UNION ALL SELECT 'events', 'kafka', 0 WHERE :has_outbox AND EXISTS (SELECT 1 FROM handstamp.outbox)
-             UNION ALL SELECT 'events', name, 0 FROM sinks WHERE :has_outbox AND name IS NOT NULL", MAY_RUN))
-.bind_list(consumers).bind(has_outbox).bind_list(recent.map(Vec::from).unwrap_or_default()).bind(recent.map(|_| DueCursor::RECENT_MS))
-.fetch_all::<(String, String, i64), _>(guard.connection()).timed::<DB>("polling for work").await;
+             UNION ALL SELECT 'events', 'kafka', 0
+             WHERE :has_outbox AND EXISTS (SELECT 1 FROM handstamp.outbox)
+             UNION ALL SELECT 'events', name, 0 FROM sinks WHERE :has_outbox AND name IS NOT NULL",
+            MAY_RUN
+        ))
+        .bind_list(consumers)
+        .bind(has_outbox)
+        .bind_list(recent.map(Vec::from).unwrap_or_default())
+        .bind(recent.map(|_| DueCursor::RECENT_MS))
+        .fetch_all::<(String, String, i64), _>(guard.connection())
+        .timed::<DB>("polling for work")
+        .await;
     let mut polled = Polled::default();
     for (kind, subject, number) in guard.finish(facts)? {
         match (kind.as_str(), subject.as_str()) {

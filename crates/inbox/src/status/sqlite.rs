@@ -27,11 +27,19 @@ async fn write_heartbeat(
         Sqlite::add_activity(&mut transaction, consumer, growth).await?;
     }
     query(
-        "INSERT OR REPLACE INTO handstamp_heartbeats (consumer, worker, seen_at, applied, duplicates, failed, parked, status)
+        "INSERT OR REPLACE INTO handstamp_heartbeats
+             (consumer, worker, seen_at, applied, duplicates, failed, parked, status)
          VALUES (?1, ?2, unixepoch(), ?3, ?4, ?5, ?6, ?7)",
     )
-    .bind(consumer.0).bind(worker).bind(totals.applied).bind(totals.duplicates).bind(totals.failed).bind(totals.parked).bind(status)
-    .execute(&mut *transaction).await?;
+    .bind(consumer.0)
+    .bind(worker)
+    .bind(totals.applied)
+    .bind(totals.duplicates)
+    .bind(totals.failed)
+    .bind(totals.parked)
+    .bind(status)
+    .execute(&mut *transaction)
+    .await?;
     transaction.commit().await
 }
 

@@ -145,22 +145,29 @@ async fn advance<DB: TransactionStore>(
         .collect();
     let contents: Vec<Contents> = sql("
         UPDATE handstamp.timers t
-        SET next_ms = ($2::int8[])[array_position($1, t.id)] - ahead_ms, local_ms = ($5::int8[])[array_position($1, t.id)],
-            missed = missed + ($3::int8[])[array_position($1, t.id)], event_id = ($4::text[])[array_position($1, t.id)],
+        SET next_ms = ($2::int8[])[array_position($1, t.id)] - ahead_ms,
+            local_ms = ($5::int8[])[array_position($1, t.id)],
+            missed = missed + ($3::int8[])[array_position($1, t.id)],
+            event_id = ($4::text[])[array_position($1, t.id)],
             attempts = ($6::int4[])[array_position($1, t.id)]
         WHERE t.id = ANY ($1::text[])
-        RETURNING id, message_key, payload, headers, (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient")
+        RETURNING id, message_key, payload, headers,
+            (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient")
     .sqlite(
         "UPDATE handstamp.timers
-         SET next_ms = ($2 ->> place) - ahead_ms, local_ms = $5 ->> place, missed = missed + ($3 ->> place), event_id = $4 ->> place,
+         SET next_ms = ($2 ->> place) - ahead_ms, local_ms = $5 ->> place,
+             missed = missed + ($3 ->> place), event_id = $4 ->> place,
              attempts = $6 ->> place
          FROM (SELECT key AS place, value AS wanted FROM json_each($1)) WHERE id = wanted
-         RETURNING id, message_key, payload, headers, (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient",
+         RETURNING id, message_key, payload, headers,
+             (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient",
     )
     .bind_list(periods.iter().map(|(timer, _)| timer.id.as_str()).collect::<Vec<_>>())
     .bind_list(periods.iter().map(|(_, firing)| firing.next.at).collect::<Vec<_>>())
     .bind_list(periods.iter().map(|(_, firing)| firing.missed).collect::<Vec<_>>())
-    .bind_list(periods.iter().map(|(timer, firing)| period_id(&timer.name, firing.next.at)).collect::<Vec<_>>())
+    .bind_list(
+        periods.iter().map(|(timer, firing)| period_id(&timer.name, firing.next.at)).collect::<Vec<_>>(),
+    )
     .bind_list(periods.iter().map(|(_, firing)| firing.next.local).collect::<Vec<_>>())
     .bind_list(unreported)
     .fetch_all(connection)

@@ -228,11 +228,22 @@ pub async fn postpone<DB: TransactionStore>(
         let copied = sql("
             -- :job, :timer, :delay_ms, :event_id, :headers, :key_hash
             INSERT INTO handstamp.timers
-                (id, due_ms, event_id, headers, consumer, publisher, attempts, payload, destination, topic, message_key, turn)
-            SELECT :timer, {unix_ms} + :delay_ms, :event_id, :headers, consumer, consumer, attempts, payload, '', '', message_key, :key_hash
+                (id, due_ms, event_id, headers, consumer, publisher, attempts, payload, destination,
+                topic, message_key, turn)
+            SELECT :timer, {unix_ms} + :delay_ms, :event_id, :headers, consumer, consumer, attempts,
+                payload, '', '', message_key, :key_hash
             FROM handstamp.dead_letters
-            WHERE id = :job AND (reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL) IS TRUE {FOR UPDATE}")
-        .persistent(false).bind(job.id).bind(Uuid::now_v7().to_string()).bind(DueTime::after(delay).delay_ms).bind(&*event_id).bind(headers.as_encoded()).bind(key_hash(job.message_key.as_deref())).execute(connection).await?;
+            WHERE id = :job
+              AND (reason = 'stored' AND replay_at IS NOT NULL AND closed_at IS NULL) IS TRUE {FOR UPDATE}")
+        .persistent(false)
+        .bind(job.id)
+        .bind(Uuid::now_v7().to_string())
+        .bind(DueTime::after(delay).delay_ms)
+        .bind(&*event_id)
+        .bind(headers.as_encoded())
+        .bind(key_hash(job.message_key.as_deref()))
+        .execute(connection)
+        .await?;
         if copied == 1 {
             transitions::remove::<DB>(connection, job.id).await?;
         }

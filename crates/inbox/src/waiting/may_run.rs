@@ -117,12 +117,19 @@ pub(crate) async fn are_unchanged<DB: TransactionStore>(
     is_leased: bool,
 ) -> Result<bool, Failure> {
     let count: i64 = sql("SELECT handstamp.count_runnable($1, $2, $3, $4)")
-    .sqlite(
-        "SELECT count(*) FROM json_each($1) AS expected CROSS JOIN handstamp.dead_letters d ON d.id = expected.value
+        .sqlite(
+            "SELECT count(*) FROM json_each($1) AS expected CROSS JOIN handstamp.dead_letters d
+         ON d.id = expected.value
          WHERE closed_at IS NULL AND replays + overtaken = $2 ->> expected.key
            AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS NOT $4
                     ELSE taken > 0 OR replay_at <= {now} OR NOT $3 END",
-    )
-    .bind_list(ids).bind_list(tokens.iter().map(|token| token.0).collect::<Vec<_>>()).bind(is_leased).bind(STOPPED).fetch_one(connection).timed::<DB>("checking held messages").await?;
+        )
+        .bind_list(ids)
+        .bind_list(tokens.iter().map(|token| token.0).collect::<Vec<_>>())
+        .bind(is_leased)
+        .bind(STOPPED)
+        .fetch_one(connection)
+        .timed::<DB>("checking held messages")
+        .await?;
     Ok(usize::try_from(count) == Ok(ids.len()))
 }

@@ -76,10 +76,18 @@ pub(crate) async fn head<DB: TransactionStore>(
     order_key: &[u8],
 ) -> Result<KeyHead, Failure> {
     let head: Option<(bool, bool)> = sql("
-        SELECT reason = 'stored' AND attempts = 0, reason = 'blocked' AND attempts = 0 AND taken > 0 AND parked_at > {now + $3}
+        SELECT reason = 'stored' AND attempts = 0,
+               reason = 'blocked' AND attempts = 0 AND taken > 0 AND parked_at > {now + $3}
         FROM handstamp.dead_letters
-        WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL ORDER BY order_key, id LIMIT 1")
-    .persistent(false).bind(consumer.0).bind(order_key).bind(-NEARLY_CAUGHT_UP).fetch_optional(connection).timed::<DB>("looking for held messages").await?;
+        WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL
+        ORDER BY order_key, id LIMIT 1")
+    .persistent(false)
+    .bind(consumer.0)
+    .bind(order_key)
+    .bind(-NEARLY_CAUGHT_UP)
+    .fetch_optional(connection)
+    .timed::<DB>("looking for held messages")
+    .await?;
     Ok(match head {
         Some((true, _)) => KeyHead::Stored,
         Some((_, true)) => KeyHead::CatchingUp,

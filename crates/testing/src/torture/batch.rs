@@ -58,15 +58,25 @@ pub(super) fn difference([batch, again]: &[Footprint; 2], singles: &Footprint) -
     let found = tables.into_iter().find_map(|table| {
         let [batch, again, singles] = all.map(|run| run.deleted.get(table).copied().unwrap_or(0));
         if batch == again && batch != singles {
-            return Some(format!("{table} loses {batch} rows in a batch, and {singles} in single transactions"));
+            return Some(format!(
+                "{table} loses {batch} rows in a batch, and {singles} in single transactions"
+            ));
         }
         let [batch, again, singles] = all.map(|run| run.rows.get(table).map_or(&[][..], Vec::as_slice));
         let columns = batch.iter().chain(singles).take(1).flat_map(Row::keys);
-        let stable: Vec<_> = columns.filter(|column| count(batch, &[column]) == count(again, &[column])).collect();
+        let stable: Vec<_> =
+            columns.filter(|column| count(batch, &[column]) == count(again, &[column])).collect();
         let [batch, again, singles] = [batch, again, singles].map(|rows| count(rows, &stable));
-        let row = batch.keys().chain(singles.keys()).find(|row| batch.get(*row) != singles.get(*row)).filter(|_| batch == again)?;
+        let row = batch
+            .keys()
+            .chain(singles.keys())
+            .find(|row| batch.get(*row) != singles.get(*row))
+            .filter(|_| batch == again)?;
         let [batch, singles] = [&batch, &singles].map(|counts| counts.get(row).unwrap_or(&0));
-        Some(format!("{table} has the row {row} {batch} times after a batch, and {singles} times after single transactions"))
+        Some(format!(
+            "{table} has the row {row} {batch} times after a batch, \
+             and {singles} times after single transactions"
+        ))
     })?;
     Some(format!(
         "{found}. A message's result depends on others in its transaction, through a temporary table, `SET LOCAL` or a \

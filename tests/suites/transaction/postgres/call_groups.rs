@@ -354,7 +354,12 @@ async fn jobs_that_are_cancelled_during_their_check_are_not_called() {
     let (scene, worker) = Scene::blocked_at(Point::Check).await;
     let ids = scene.jobs("SELECT id FROM handstamp.dead_letters").await;
     handstamp_inbox::jobs::cancel(&scene.database.pool, ids).await.unwrap();
-    let cancelled = scene.jobs("SELECT convert_from(payload, 'UTF8')::int8 FROM handstamp.dead_letters WHERE outcome = 'dropped'").await;
+    let cancelled = scene
+        .jobs(
+            "SELECT convert_from(payload, 'UTF8')::int8 FROM handstamp.dead_letters \
+             WHERE outcome = 'dropped'",
+        )
+        .await;
     scene.release().await;
     scene.submit(JOBS..=JOBS).await;
     until_count(&scene.database, "{dead_letters} WHERE closed_at IS NULL", 0).await;

@@ -85,8 +85,13 @@ pub(crate) async fn drop_rows<DB: TransactionStore>(
     sql("
         UPDATE handstamp.dead_letters SET replay_at = {statement_time}
         WHERE id {in $1} AND id IN (SELECT id FROM handstamp.dead_letters
-                                    WHERE id {in $1} AND (replay_at <= {now} AND taken = 0) IS TRUE {FOR UPDATE SKIP LOCKED})")
-    .persistent(false).bind_list(heads.into_iter().flatten().collect::<Vec<_>>()).execute(connection).timed::<DB>(step).await?;
+                                    WHERE id {in $1} AND (replay_at <= {now} AND taken = 0) IS TRUE
+                                    {FOR UPDATE SKIP LOCKED})")
+    .persistent(false)
+    .bind_list(heads.into_iter().flatten().collect::<Vec<_>>())
+    .execute(connection)
+    .timed::<DB>(step)
+    .await?;
     for key in locked {
         order_keys::release::<DB>(connection, Some(key)).await?;
     }

@@ -73,8 +73,14 @@ pub async fn renew<DB: TransactionStore>(
     sql("
         UPDATE handstamp.dead_letters SET replay_at = {now + $2}
         WHERE id {in $1} AND id IN (SELECT id FROM handstamp.dead_letters
-                                    WHERE id {in $1} AND replay_at IS NOT NULL AND taken > 0 {FOR UPDATE SKIP LOCKED})")
-    .persistent(false).bind_list(ids).bind(f64::from(seconds(duration))).execute(transaction.connection()).timed::<DB>("leasing held messages").await?;
+                                    WHERE id {in $1} AND replay_at IS NOT NULL AND taken > 0
+                                    {FOR UPDATE SKIP LOCKED})")
+    .persistent(false)
+    .bind_list(ids)
+    .bind(f64::from(seconds(duration)))
+    .execute(transaction.connection())
+    .timed::<DB>("leasing held messages")
+    .await?;
     transaction.commit().await
 }
 

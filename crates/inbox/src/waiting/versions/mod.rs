@@ -162,8 +162,13 @@ pub async fn skip_dropped<DB: VersionStore>(
     ids: &[i64],
 ) -> Result<(), Failure> {
     let entities: Vec<(i16, Vec<u8>)> = sql("
-        SELECT consumer, entity FROM handstamp.dead_letters WHERE id {in $1} AND (entity IS NOT NULL) IS TRUE ORDER BY id")
-    .persistent(false).bind_list(ids).fetch_all(connection).timed::<DB>("skipping a dead letter's version").await?;
+        SELECT consumer, entity FROM handstamp.dead_letters
+        WHERE id {in $1} AND (entity IS NOT NULL) IS TRUE ORDER BY id")
+    .persistent(false)
+    .bind_list(ids)
+    .fetch_all(connection)
+    .timed::<DB>("skipping a dead letter's version")
+    .await?;
     for (consumer, entity) in entities {
         let (consumer, versions) =
             (ConsumerId(consumer), Versions::Sequence { first: 0, gaps: OnGap::Buffer });

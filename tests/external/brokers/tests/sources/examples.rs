@@ -65,7 +65,12 @@ async fn applies_each_deposit_once(
     sqlx::raw_sql(AssertSqlSafe(format!(r#"CREATE DATABASE "{name}""#))).execute(&server).await?;
     url.set_path(&name);
     let pool = PgPool::connect(url.as_str()).await?;
-    sqlx::raw_sql("CREATE TABLE deposits (amount bigint NOT NULL); CREATE UNIQUE INDEX ON deposits (amount) WHERE amount = 100").execute(&pool).await?;
+    sqlx::raw_sql(
+        "CREATE TABLE deposits (amount bigint NOT NULL); \
+         CREATE UNIQUE INDEX ON deposits (amount) WHERE amount = 100",
+    )
+    .execute(&pool)
+    .await?;
     // This uncommitted row blocks the handler at the 100th deposit.
     let mut blocker = pool.begin().await?;
     sqlx::query("INSERT INTO deposits VALUES (100)").execute(&mut *blocker).await?;
