@@ -2,7 +2,16 @@
 # shellcheck shell=bash
 
 source tests/scripts/provision/openssl.sh
-require_openssl
+
+# Lints, rustc's error messages and rustdoc's JSON change between releases.
+TOOLCHAIN=1.95.0
+
+select_toolchain() {
+    [[ $(rustc --version) != "rustc $TOOLCHAIN "* ]] || return 0
+    rustup run "$TOOLCHAIN" cargo clippy --version >/dev/null 2>&1 ||
+        rustup toolchain install "$TOOLCHAIN" --no-self-update --profile minimal --component clippy,rustfmt
+    export RUSTUP_TOOLCHAIN=$TOOLCHAIN
+}
 
 # CI builds each target once, and neither debugs nor measures it.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=0 CFLAGS="-O1 -g0"
@@ -12,9 +21,19 @@ export RUST_LIB_BACKTRACE=0
 export NEXTEST_DOUBLE_SPAWN=0
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
 
-# Runs the function step_NAME for each NAME, and exits at the first failure.
+# Runs the function step_NAME for each NAME, or for all of STEPS, and exits at the first failure.
 run_steps() {
     local start
+    if [[ ${1-} == --list ]]; then
+        printf '%s\n' "${STEPS[@]}"
+        return
+    fi
+    (($#)) || set -- "${STEPS[@]}"
+    for step; do
+        [[ " ${STEPS[*]} " == *" $step "* ]] || { echo "no step '$step'; the steps are: ${STEPS[*]}" >&2; exit 2; }
+    done
+    require_openssl
+    select_toolchain
     trap '(($? == 0)) || echo "==> $step: failed" >&2' EXIT
     for step; do
         start=$SECONDS

@@ -4,22 +4,91 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  # Scheduled and manual runs check everything, on the newest dependencies.
+  FULL: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
+
+defaults:
+  run:
+    shell: bash
+
 jobs:
-  check:
-    # The image has rustup, Java, Maven, Python, Node.js and shellcheck.
+  # The scripts list their own steps, so a new step gets a job without a change here.
+  plan:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    outputs:
+      commands: ${{ steps.list.outputs.commands }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: |
+          if [[ $FULL == true ]]; then
+            .ci/full --list | sed 's|^|.ci/full |'
+          else
+            .ci/run --list | sed 's|^|.ci/run |'
+            printf '.ci/full %s\n' docs features service-workspace
+          fi | jq --raw-input --null-input --raw-output '"commands=\([inputs])"' >>"$GITHUB_OUTPUT"
+
+  check:
+    name: ${{ matrix.command }}
+    needs: plan
+    strategy:
+      fail-fast: false
+      matrix:
+        command: ${{ fromJSON(needs.plan.outputs.commands) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      # PgBouncer and PostgreSQL 15 come from Debian's packages. The Rust version is that of .ci/steps.sh.
+      image: rust:1.95.0-bookworm
+      options: --init --tmpfs /dev/shm:exec,size=6g
     env:
-      REDIS_URL: redis://127.0.0.1:6379
-      # Lints and the recorded compiler errors change between releases.
       RUSTUP_TOOLCHAIN: 1.95.0
       SERVICES_SOURCE: local
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update && sudo apt-get install --yes libssl-dev pkg-config python3-venv redis-server
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - run: .ci/run
+        with:
+          # The upgrade tests build earlier releases.
+          fetch-depth: 0
+      - name: Install system packages
+        run: |
+          git config --global --add safe.directory '*'
+          apt-get update
+          apt-get install --yes default-jdk-headless maven postgresql-client python3-pip python3-venv zstd
+          rustup component add clippy rustfmt
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - if: env.FULL == 'true'
+        uses: actions/setup-node@v4
+        with:
+          node-version: lts/*
+      - if: env.FULL == 'true'
+        uses: actions/setup-go@v5
+        with:
+          go-version: stable
+          cache: false
+      - if: env.FULL == 'true'
+        name: Update the dependencies
+        # Some steps build from a clone, which has only what is committed.
+        run: |
+          cargo update
+          git -c user.name=CI -c user.email=ci@localhost commit --all --allow-empty --message 'Update the dependencies'
+      - if: env.FULL != 'true'
+        uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.command }}-${{ hashFiles('tests/scripts/tool', 'tests/scripts/provision/**') }}
+          cache-directories: /var/cache/handstamp
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: ${{ matrix.command }}
