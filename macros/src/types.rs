@@ -75,7 +75,10 @@ pub fn with_static_lifetime(ty: &Type) -> Type {
 /// Reports an adapter that claims to outlive the handler call.
 pub fn check_borrowed(ty: &Type, errors: &mut Errors) {
     if flatten(ty.to_token_stream()).iter().any(|token| is_token(token, "static")) {
-        errors.report(ty, "a handler only borrows its transaction; write `'_` instead of `'static`, here and in your repository");
+        errors.report(
+            ty,
+            "a handler only borrows its transaction; write `'_` instead of `'static`, here and in your repository",
+        );
     }
 }
 

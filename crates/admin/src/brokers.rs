@@ -53,7 +53,9 @@ impl Brokers {
     /// Returns the configuration for a command that needs Kafka.
     pub(super) fn required(self) -> Result<Kafka, CliError> {
         self.kafka()?.ok_or_else(|| {
-            CliError::usage("no Kafka brokers are configured: set KAFKA_BROKERS or pass --brokers (host:port, separated by commas)")
+            CliError::usage(
+                "no Kafka brokers are configured: set KAFKA_BROKERS or pass --brokers (host:port, separated by commas)",
+            )
         })
     }
 }

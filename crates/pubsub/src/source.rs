@@ -126,7 +126,10 @@ impl Source for PubSub {
     async fn open(&self, demand: &Demand) -> Result<Terms, SourceError> {
         let name = &self.subscription;
         if demand.starts_at_latest {
-            return Err(SourceError::Misconfigured("a Pub/Sub source cannot skip its backlog; remove `start_at = latest` and seek the subscription instead".into()));
+            return Err(SourceError::Misconfigured(
+                "a Pub/Sub source cannot skip its backlog; remove `start_at = latest` and seek the subscription instead"
+                    .into(),
+            ));
         }
         if !matches!(name.split('/').collect::<Vec<_>>()[..], ["projects", _, "subscriptions", _]) {
             return Err(SourceError::Misconfigured(format!(

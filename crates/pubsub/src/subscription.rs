@@ -51,7 +51,10 @@ pub(crate) fn window(settings: &Subscription) -> Option<Duration> {
 pub(crate) fn terms(settings: Option<&Subscription>) -> Terms {
     let mut terms = Terms::default();
     let Some(settings) = settings else {
-        terms.warnings.push("cannot check the subscription's ordering, retention or dead-letter policy; grant `pubsub.subscriptions.get`".into());
+        terms.warnings.push(
+            "cannot check the subscription's ordering, retention or dead-letter policy; grant `pubsub.subscriptions.get`"
+                .into(),
+        );
         return terms;
     };
     terms.window = window(settings);

@@ -116,7 +116,10 @@ impl RedisStream {
         let _already_chosen = rustls::crypto::ring::default_provider().install_default();
         // The parser's error may quote part of the password.
         let address = url.into_connection_info().map_err(|_| {
-            SourceError::Misconfigured("invalid Redis URL; write redis[s]://user:password@host:port/database and percent-encode each part".into())
+            SourceError::Misconfigured(
+                "invalid Redis URL; write redis[s]://user:password@host:port/database and percent-encode each part"
+                    .into(),
+            )
         })?;
         if tls.root_cert.is_none() && tls.client_tls.is_none() {
             return Client::open(address).map_err(classify);

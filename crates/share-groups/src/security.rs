@@ -48,7 +48,10 @@ fn sasl(kafka: &Kafka) -> Result<AuthConfig, String> {
             AuthConfig::sasl_oauthbearer_provider(move || token(kafka.clone()))
         }
         _ => {
-            return Err("set sasl.mechanism (KAFKA_SASL_MECHANISM) to PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER".into());
+            return Err(
+                "set sasl.mechanism (KAFKA_SASL_MECHANISM) to PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER"
+                    .into(),
+            );
         }
     })
 }

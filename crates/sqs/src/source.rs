@@ -177,7 +177,10 @@ impl Source for Sqs {
 
     async fn open(&self, demand: &Demand) -> Result<Terms, SourceError> {
         if demand.starts_at_latest {
-            return Err(SourceError::Misconfigured("an SQS queue cannot skip its backlog; remove `start_at = latest` and purge the queue instead".into()));
+            return Err(SourceError::Misconfigured(
+                "an SQS queue cannot skip its backlog; remove `start_at = latest` and purge the queue instead"
+                    .into(),
+            ));
         }
         self.max_bytes.store(demand.max_bytes, Ordering::Relaxed);
         let (client, url) = self.connect().await?;

@@ -185,10 +185,21 @@ fn dead_letters(stats: &StatsReport) -> Option<Finding> {
     (!reasons.is_empty()).then(|| {
         Finding::warning(
             "dead_letters",
-            format!("consumer `{consumer}` has {}", count(counts.letters.values().sum::<u64>(), "dead letter")),
-            format!("these are not applied ({}); {} will be retried automatically{}", reasons.join(", "), counts.retrying, blocked.unwrap_or_default()),
-            format!("Read the errors with `handstamp dlq list {consumer}`, fix the cause, then run `handstamp dlq replay {consumer}`"),
-        ).with_evidence(Evidence::DeadLetters { consumer: consumer.clone() })
+            format!(
+                "consumer `{consumer}` has {}",
+                count(counts.letters.values().sum::<u64>(), "dead letter")
+            ),
+            format!(
+                "these are not applied ({}); {} will be retried automatically{}",
+                reasons.join(", "),
+                counts.retrying,
+                blocked.unwrap_or_default()
+            ),
+            format!(
+                "Read the errors with `handstamp dlq list {consumer}`, fix the cause, then run `handstamp dlq replay {consumer}`"
+            ),
+        )
+        .with_evidence(Evidence::DeadLetters { consumer: consumer.clone() })
     })
 }
 
@@ -198,7 +209,10 @@ fn abandoned_calls(StatsReport { consumer, calls, .. }: &StatsReport) -> Option<
             "abandoned_calls",
             format!("consumer `{consumer}` has {}", count(calls.len(), "unanswered external call")),
             "the outcome is unknown",
-            format!("List the idempotency keys with `handstamp stats {consumer}`, and check with the provider before you replay"),
-        ).with_evidence(Evidence::AbandonedCalls(calls.clone()))
+            format!(
+                "List the idempotency keys with `handstamp stats {consumer}`, and check with the provider before you replay"
+            ),
+        )
+        .with_evidence(Evidence::AbandonedCalls(calls.clone()))
     })
 }

@@ -55,10 +55,12 @@ fn mode(message: &Message) -> Result<ContentMode, KeyError> {
             "content type {} is not supported; structured mode requires application/cloudevents+json",
             Excerpt::text(media_type)
         ))),
-        None => Binding::of(message).map(ContentMode::Binary).ok_or_else(|| KeyError::new(
-            "headers ce_source and ce_id are missing; if the payload is the event, send content-type \
-             application/cloudevents+json, or use key = json(\"/source\", \"/id\"), which gives the same keys",
-        )),
+        None => Binding::of(message).map(ContentMode::Binary).ok_or_else(|| {
+            KeyError::new(
+                "headers ce_source and ce_id are missing; if the payload is the event, send content-type \
+                 application/cloudevents+json, or use key = json(\"/source\", \"/id\"), which gives the same keys",
+            )
+        }),
     }
 }
 

@@ -169,11 +169,11 @@ pub(crate) async fn delete<DB: TransactionStore>(
 ) -> Result<bool, Failure> {
     let deleted = sql("
         DELETE FROM handstamp.leases WHERE effect = ANY ($1) AND (effect, token) IN (SELECT * FROM unnest($1, $2::int8[]))")
-        .bind_list(leases.iter().map(|lease| &lease.effect[..]).collect::<Vec<_>>())
-        .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
-        .execute(connection)
-        .timed::<DB>("releasing a lease")
-        .await?;
+    .bind_list(leases.iter().map(|lease| &lease.effect[..]).collect::<Vec<_>>())
+    .bind_list(leases.iter().map(|lease| lease.token).collect::<Vec<_>>())
+    .execute(connection)
+    .timed::<DB>("releasing a lease")
+    .await?;
     Ok(deleted == leases.len() as u64)
 }
 

@@ -56,8 +56,11 @@ pub async fn select<DB: TransactionStore>(
     selection: &Selection,
     limit: u32,
 ) -> Result<Vec<WaitingRow>, Failure> {
-    sql(expand!("-- :ids, :consumer, :reason, :topic, :closed, :limit
-         {select_rows} WHERE {is_selected} AND (:closed OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT :limit", ROW, SELECTION
+    sql(expand!(
+        "-- :ids, :consumer, :reason, :topic, :closed, :limit
+         {select_rows} WHERE {is_selected} AND (:closed OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT :limit",
+        ROW,
+        SELECTION
     ))
     .bind_list(&selection.letters)
     .bind(&selection.consumer)

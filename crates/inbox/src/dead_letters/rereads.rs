@@ -126,13 +126,19 @@ async fn select<DB: TransactionStore>(
         }
     }
     // `OFFSET 0` and `CROSS JOIN` force one index lookup per prefix.
-    let mut letters: Vec<ParkedIdentity> = sql(expand!("-- :consumer, :source, :prefixes, :padding
+    let mut letters: Vec<ParkedIdentity> = sql(expand!(
+        "-- :consumer, :source, :prefixes, :padding
          SELECT found.* FROM unnest(:prefixes::text[]) AS value, LATERAL (
              SELECT {identity} FROM handstamp.dead_letters
              WHERE {is_parked} AND payload_digest BETWEEN decode(value, 'hex') AND decode(value || :padding, 'hex')
-             OFFSET 0) AS found", PARKED)).sqlite(expand!("-- :consumer, :source, :prefixes, :padding
+             OFFSET 0) AS found",
+        PARKED
+    ))
+    .sqlite(expand!(
+        "-- :consumer, :source, :prefixes, :padding
          SELECT {identity} FROM json_each(:prefixes) CROSS JOIN handstamp.dead_letters
-         WHERE {is_parked} AND payload_digest BETWEEN unhex(value) AND unhex(value || :padding)", PARKED
+         WHERE {is_parked} AND payload_digest BETWEEN unhex(value) AND unhex(value || :padding)",
+        PARKED
     ))
     .persistent(false)
     .bind(consumer.0)
@@ -143,16 +149,18 @@ async fn select<DB: TransactionStore>(
     .timed::<DB>("reading the dead letters")
     .await?;
     if !times.is_empty() {
-        let by_time: Vec<ParkedIdentity> =
-            sql(expand!("-- :consumer, :source, :times
-             SELECT {identity} FROM handstamp.dead_letters WHERE {is_parked} AND coalesce(timestamp_ms, -1) {in :times}", PARKED))
-                .persistent(false)
-                .bind(consumer.0)
-                .bind(source)
-                .bind_list(times)
-                .fetch_all(connection)
-                .timed::<DB>("reading the dead letters")
-                .await?;
+        let by_time: Vec<ParkedIdentity> = sql(expand!(
+            "-- :consumer, :source, :times
+             SELECT {identity} FROM handstamp.dead_letters WHERE {is_parked} AND coalesce(timestamp_ms, -1) {in :times}",
+            PARKED
+        ))
+        .persistent(false)
+        .bind(consumer.0)
+        .bind(source)
+        .bind_list(times)
+        .fetch_all(connection)
+        .timed::<DB>("reading the dead letters")
+        .await?;
         letters.extend(by_time);
     }
     Ok(letters)

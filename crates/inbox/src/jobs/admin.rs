@@ -31,7 +31,9 @@ pub async fn list<DB: TransactionStore>(
              {select_rows} WHERE d.id > :after
                AND ((d.reason = 'stored' OR d.was_stored) AND d.source = :source AND d.closed_at IS NULL
                     AND (:consumer::text IS NULL OR c.name = :consumer) AND (:key::bytea IS NULL OR d.message_key = :key)) IS TRUE
-             ORDER BY d.id LIMIT :limit", ROW));
+             ORDER BY d.id LIMIT :limit",
+            ROW
+        ));
         let statement = statement
             .bind(DIRECT_SOURCE)
             .bind(filter.consumer)

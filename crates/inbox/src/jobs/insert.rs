@@ -137,12 +137,19 @@ pub(super) async fn resubmit(
     consumer: &str,
     digests: &[u8],
 ) -> sqlx::Result<Option<Vec<String>>> {
-    const JOB: Fragments = &[(
-        "is_open_job",
-        r#"consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = 'apply' AND payload_digest = $2
-           AND "offset" IS NULL AND closed_at IS NULL"#), ("needs_operator", "replay_at IS NULL AND (
+    const JOB: Fragments = &[
+        (
+            "is_open_job",
+            r#"consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = 'apply' AND payload_digest = $2
+           AND "offset" IS NULL AND closed_at IS NULL"#,
+        ),
+        (
+            "needs_operator",
+            "replay_at IS NULL AND (
             reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error IS NOT DISTINCT FROM 'stopped by an operator'
-            OR (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0))")];
+            OR (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0))",
+        ),
+    ];
     let values = [consumer.into(), digests.into()];
     // An empty text says that all are open.
     let mut open = match session.syntax() {

@@ -20,21 +20,28 @@ pub const APPLICATION: &str = "(application)";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const EVENTS: Fragments = &[
-// The events of all destinations.
-("all_events", "(SELECT 'kafka'::text AS destination, id, consumer, event_id, topic, message_key, written_at, retry_at, error,
+    // The events of all destinations.
+    (
+        "all_events",
+        "(SELECT 'kafka'::text AS destination, id, consumer, event_id, topic, message_key, written_at, retry_at, error,
                  length(payload)::int8 AS bytes
           FROM handstamp.outbox
           UNION ALL
           SELECT destination, id, consumer, event_id, topic, message_key, written_at, retry_at, error,
                  length(payload)::int8
-          FROM handstamp.sink_outbox)"),
+          FROM handstamp.sink_outbox)",
+    ),
     // Joins each event `o` to its consumer `c` and to the refused event that blocks it, if any.
-    ("events_with_blockers", "{all_events} o
+    (
+        "events_with_blockers",
+        "{all_events} o
          JOIN (SELECT id, name FROM handstamp.consumers UNION ALL SELECT 0, '(application)') c ON c.id = o.consumer
          LEFT JOIN (SELECT destination, topic, message_key, min(id) AS id FROM {all_events} e
                     WHERE retry_at IS NOT NULL GROUP BY destination, topic, message_key) AS blocker
            ON blocker.destination = o.destination AND blocker.topic = o.topic
-          AND blocker.message_key = o.message_key AND blocker.id < o.id")];
+          AND blocker.message_key = o.message_key AND blocker.id < o.id",
+    ),
+];
 
 /// Counts of one consumer's unpublished events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

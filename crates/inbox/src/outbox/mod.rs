@@ -324,8 +324,14 @@ async fn load<DB: OutboxStore>(
     rows: Vec<EventRow>,
 ) -> sqlx::Result<(Vec<WaitingEvent>, Vec<EventRow>)> {
     let statement = match destination {
-        KAFKA => sql(expand!("{select_events}", BY_ID, &[("columns", "shard, cluster, id, event_id, topic, message_key, payload, headers")]))
-        .sqlite("SELECT 0, cluster, id, event_id, topic, message_key, payload, headers FROM handstamp.outbox WHERE id {in $1}"),
+        KAFKA => sql(expand!(
+            "{select_events}",
+            BY_ID,
+            &[("columns", "shard, cluster, id, event_id, topic, message_key, payload, headers")]
+        ))
+        .sqlite(
+            "SELECT 0, cluster, id, event_id, topic, message_key, payload, headers FROM handstamp.outbox WHERE id {in $1}",
+        ),
         _ => sql("
             SELECT 0::int2, NULL::text, id, event_id, topic, message_key, payload, headers FROM handstamp.sink_outbox
             WHERE id {in $1} ORDER BY id"),

@@ -26,15 +26,18 @@ pub(crate) async fn publish(
         (KAFKA, Syntax::Postgres) => (
             "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers, cluster)
              VALUES ($1, $2, $3, $4, $5, $6, $7, $8) ON CONFLICT DO NOTHING RETURNING ''",
-            Value::Integer(event.shard().into())),
+            Value::Integer(event.shard().into()),
+        ),
         (KAFKA, Syntax::Sqlite) => (
             "INSERT INTO handstamp.outbox (consumer, event_id, topic, message_key, payload, headers, cluster)
              VALUES ($2, $3, $4, $5, $6, $7, $8) RETURNING ''",
-            Value::Integer(0)),
+            Value::Integer(0),
+        ),
         (sink, _) => (
             "INSERT INTO handstamp.sink_outbox (destination, consumer, event_id, topic, message_key, payload, headers)
              VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING RETURNING ''",
-            sink.into()),
+            sink.into(),
+        ),
     };
     let values = [
         place,

@@ -40,7 +40,10 @@ pub(super) const READS: Fragments = &[
     ),
     // It was refused, and waits for its retry.
     ("is_deferred", "(e.retry_at IS NOT NULL AND NOT (:retries AND e.retry_at <= {now}))"),
-    ("from_index", "FROM {table} e {index} WHERE length(e.topic) >= 0 AND {is_in_shard} AND e.id + 0 >= {part floor}"),
+    (
+        "from_index",
+        "FROM {table} e {index} WHERE length(e.topic) >= 0 AND {is_in_shard} AND e.id + 0 >= {part floor}",
+    ),
     // Visits each topic or key once, with one index lookup each, and ends with a null. It runs only as far as it is read.
     (
         "ring of, continues",

@@ -60,11 +60,13 @@ pub async fn last_without_caller<DB: TransactionStore>(
     consumer: ConsumerId,
 ) -> Result<Option<ProcessedAt>, Failure> {
     // Ordering by `caller` selects its index.
-    let at = sql("SELECT at FROM handstamp.results WHERE consumer = $1 AND caller IS NULL ORDER BY caller DESC, at DESC LIMIT 1")
-        .bind(consumer.0)
-        .fetch_optional(&mut *acquire(pool).await?)
-        .timed::<DB>("reading stored results")
-        .await?;
+    let at = sql(
+        "SELECT at FROM handstamp.results WHERE consumer = $1 AND caller IS NULL ORDER BY caller DESC, at DESC LIMIT 1",
+    )
+    .bind(consumer.0)
+    .fetch_optional(&mut *acquire(pool).await?)
+    .timed::<DB>("reading stored results")
+    .await?;
     Ok(at.map(ProcessedAt))
 }
 
@@ -94,21 +96,21 @@ pub async fn erase<DB: TransactionStore>(
             ResultSelection::Caller(caller) => {
                 sql("DELETE FROM handstamp.results WHERE consumer = $1 AND event_key IN (
                          SELECT event_key FROM handstamp.results WHERE consumer = $1 AND caller = $2 LIMIT $3)")
-                    .bind(consumer.id.0)
-                    .bind(&caller.0[..])
-                    .bind(i64::from(BATCH))
-                    .execute(connection)
-                    .timed::<DB>("deleting stored results")
-                    .await?
+                .bind(consumer.id.0)
+                .bind(&caller.0[..])
+                .bind(i64::from(BATCH))
+                .execute(connection)
+                .timed::<DB>("deleting stored results")
+                .await?
             }
             ResultSelection::WithoutCaller => {
                 sql("DELETE FROM handstamp.results WHERE consumer = $1 AND event_key IN (
                          SELECT event_key FROM handstamp.results WHERE consumer = $1 AND caller IS NULL LIMIT $2)")
-                    .bind(consumer.id.0)
-                    .bind(i64::from(BATCH))
-                    .execute(connection)
-                    .timed::<DB>("deleting stored results")
-                    .await?
+                .bind(consumer.id.0)
+                .bind(i64::from(BATCH))
+                .execute(connection)
+                .timed::<DB>("deleting stored results")
+                .await?
             }
         };
         if deleted > 0 {

@@ -322,7 +322,8 @@ pub async fn halted_partitions<DB: TransactionStore>(
             .await?;
     for key in truncated {
         reasons.entry(key).or_default().get_or_insert_with(|| {
-            "the log was truncated below the processed offset; choose where to resume with `handstamp progress reset`".to_owned()
+            "the log was truncated below the processed offset; choose where to resume with `handstamp progress reset`"
+                .to_owned()
         });
     }
     let mut halted = Vec::new();

@@ -30,7 +30,8 @@ impl StatusStore for Postgres {
             |of: fn(&MessageCounts) -> i64| rows.iter().map(|(_, totals, _)| of(totals)).collect::<Vec<_>>();
         // All parts of a statement share one snapshot, so `previous` is the row before the upsert. Workers lock the buckets in
         // one order. A write that timed out can arrive after a later one, so the sequence must not fall.
-        let write = expand!("WITH written AS (
+        let write = expand!(
+            "WITH written AS (
                  INSERT INTO handstamp.heartbeats AS h (worker, seen_at, consumer, applied, duplicates, failed, parked, status)
                  SELECT $1, floor(extract(epoch FROM now())), * FROM unnest($2, $3, $4, $5, $6, $7)
                  ON CONFLICT (consumer, worker) DO UPDATE
@@ -47,7 +48,9 @@ impl StatusStore for Postgres {
                  WHERE w.applied + w.duplicates + w.failed + w.parked
                        > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)
                  ORDER BY consumer {on_conflict_add}
-             ) SELECT set_config('synchronous_commit', CASE WHEN $7[1] ~ $8 THEN 'local' ELSE 'off' END, true)", ACTIVITY);
+             ) SELECT set_config('synchronous_commit', CASE WHEN $7[1] ~ $8 THEN 'local' ELSE 'off' END, true)",
+            ACTIVITY
+        );
         query(write)
             .bind(worker)
             .bind(rows.iter().map(|(consumer, ..)| consumer.0).collect::<Vec<_>>())

@@ -79,7 +79,8 @@ async fn read<DB: TransactionStore>(
     let mut transaction = begin_reading(pool).await.map_err(failed)?;
     let connection = &mut *transaction;
     prepare_search::<DB>(connection).timed::<DB>(step).await?;
-    let sample = sql(expand!("-- :consumer, :limit, :tolerated
+    let sample = sql(expand!(
+        "-- :consumer, :limit, :tolerated
          WITH waiting AS (
             SELECT * FROM (SELECT {columns} FROM handstamp.dead_letters
                            WHERE consumer BETWEEN :consumer AND :consumer AND replay_at IS NOT NULL AND closed_at IS NULL
@@ -121,7 +122,11 @@ async fn read<DB: TransactionStore>(
                {unix {now} - min(parked_at)} AS age,
                {unix {now} - min(replay_at) FILTER (WHERE may_run)} AS due_for,
                (SELECT {unix {now} - min(parked_at)} FROM early WHERE replay_at IS NULL) AS gap_age
-        FROM held", MAY_RUN, BLOCKS, SAMPLE))
+        FROM held",
+        MAY_RUN,
+        BLOCKS,
+        SAMPLE
+    ))
     .bind(consumer.0)
     .bind(2 * MAX_COUNTED.cast_signed())
     .bind(MIN_OBSTRUCTED.cast_signed() - 1)

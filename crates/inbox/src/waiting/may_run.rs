@@ -30,7 +30,10 @@ pub(crate) const MAY_RUN: Fragments = &[
     // The indexes `dead_letters_due` and `dead_letters_turns` have this expression.
     ("is_retry", "(d.attempts > 0 OR d.replays > 0)"),
     // The condition of the index `dead_letters_keyed`.
-    ("is_untried_with_key", "d.attempts = 0 AND d.replays = 0 AND (d.order_key IS NOT NULL OR d.turn IS NOT NULL)"),
+    (
+        "is_untried_with_key",
+        "d.attempts = 0 AND d.replays = 0 AND (d.order_key IS NOT NULL OR d.turn IS NOT NULL)",
+    ),
     // The round-robin key of a row without an order key, as `dead_letters_turns` has it. `turn` is a hash of its key.
     (
         "share_key",

@@ -46,8 +46,11 @@ pub(crate) async fn unblock_if_unused<DB: TransactionStore>(
     consumer: ConsumerId,
     order_key: &[u8],
 ) -> Result<(), Failure> {
-    sql(expand!("-- :consumer, :key
-         DELETE FROM handstamp.blocked WHERE consumer = :consumer AND order_key = :key AND {first_open} IS NULL", FIRST_OPEN))
+    sql(expand!(
+        "-- :consumer, :key
+         DELETE FROM handstamp.blocked WHERE consumer = :consumer AND order_key = :key AND {first_open} IS NULL",
+        FIRST_OPEN
+    ))
     .persistent(false)
     .bind(consumer.0)
     .bind(order_key)

@@ -578,8 +578,11 @@ pub fn unread_advice(group: &str) -> String {
 pub fn relay_advice(destination: &str) -> String {
     match destination {
         KAFKA => "Check that `handstamp relay`, or a worker with `.kafka(…)` and `.outbox()`, is running and can reach \
-                  Kafka, or select another broker with `Record::via`".to_owned(),
-        sink => format!("Check that a worker with `.publish_to({sink:?}, …)` is running and can reach its broker"),
+                  Kafka, or select another broker with `Record::via`"
+            .to_owned(),
+        sink => {
+            format!("Check that a worker with `.publish_to({sink:?}, …)` is running and can reach its broker")
+        }
     }
 }
 

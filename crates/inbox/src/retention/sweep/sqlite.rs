@@ -108,13 +108,16 @@ impl SweepStore for Sqlite {
         scope: &Scope,
         &from: &Rowid,
     ) -> sqlx::Result<Swept<Rowid>> {
-        let Counted { walked, end, count, youngest, oldest } = sqlx::query_as(expand!("WITH walked AS MATERIALIZED (
+        let Counted { walked, end, count, youngest, oldest } = sqlx::query_as(expand!(
+            "WITH walked AS MATERIALIZED (
                  SELECT rowid AS place, consumer, at, consumer = ?3 AND at < ?4 AND NOT {is_retained} AS expired
                  FROM handstamp_inbox WHERE rowid > ?1 ORDER BY rowid LIMIT ?2
              )
              SELECT count(*), max(place), count(*) FILTER (WHERE expired),
                     max(at) FILTER (WHERE expired), min(at) FILTER (WHERE consumer = ?3 AND at >= ?4)
-             FROM walked", RETAINED))
+             FROM walked",
+            RETAINED
+        ))
         .bind(from.0)
         .bind(STRETCH)
         .bind(scope.consumer.0)

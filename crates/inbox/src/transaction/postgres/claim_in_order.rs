@@ -121,7 +121,8 @@ fn many(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -
              SELECT {NOW}, id, unnest({keys}), unnest({raw}), unnest({canonical}) FROM handstamp.consumers WHERE {conditions}
              {on_conflict} RETURNING consumer, key
          )
-         SELECT min(consumer) AS consumer, {stamped} AS stamped, {TRANSACTION}{entry}{} FROM stamped HAVING count(*) > 0", scans.restore()
+         SELECT min(consumer) AS consumer, {stamped} AS stamped, {TRANSACTION}{entry}{} FROM stamped HAVING count(*) > 0",
+        scans.restore()
     ))
 }
 
@@ -217,7 +218,7 @@ fn progress(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Re
              SELECT count(*) FROM unnest((SELECT {numbers})) WITH ORDINALITY AS parts (wanted, part)
              WHERE (SELECT {is_ordered} AND incarnation = ({incarnations})[part] AND next >= ({acknowledged})[part]
                            AND passed <= ({lowest})[part] {row}))"
-)))
+    )))
 }
 
 #[derive(Default)]

@@ -140,9 +140,12 @@ pub(crate) async fn queue_blocked<DB: TransactionStore>(
     consumer: ConsumerId,
     order_key: &[u8],
 ) -> Result<(), Failure> {
-    sql(expand!("-- :consumer, :key, :stopped
+    sql(expand!(
+        "-- :consumer, :key, :stopped
          UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
-         WHERE id = {first_open} AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM :stopped", order_keys::FIRST_OPEN))
+         WHERE id = {first_open} AND reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM :stopped",
+        order_keys::FIRST_OPEN
+    ))
     .persistent(false)
     .bind(consumer.0)
     .bind(order_key)

@@ -173,7 +173,8 @@ mod tests {
             PERFORM credit((handstamp_effect.s1_1))
             ;
             END IF; END LOOP; CLOSE handstamp_effects; END $handstamp$
-        "]].assert_eq(&format!("{}\n{}\n", block.cursor(), block.block()));
+        "]]
+        .assert_eq(&format!("{}\n{}\n", block.cursor(), block.block()));
     }
 
     #[test]

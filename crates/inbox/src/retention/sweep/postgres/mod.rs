@@ -119,11 +119,14 @@ impl SweepStore for Postgres {
             return shards.scan(connection, scope, from).await.map(|(swept, _)| swept);
         }
         let end = Tid { block: from.block.saturating_add(STRETCH), offset: 0 };
-        let Counted { count, youngest, oldest, blocks } = query_as(expand!("-- :consumer, :horizon, :from, :until
+        let Counted { count, youngest, oldest, blocks } = query_as(expand!(
+            "-- :consumer, :horizon, :from, :until
              SELECT count(*) FILTER (WHERE goes), max(at) FILTER (WHERE goes), min(at) FILTER (WHERE at >= :horizon),
                     pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8
              FROM (SELECT at, at < :horizon AND NOT {is_retained inbox} AS goes FROM handstamp.inbox
-                   WHERE consumer + 0 = :consumer AND ctid > :from::text::tid AND ctid < :until::text::tid) AS walked", RETAINED))
+                   WHERE consumer + 0 = :consumer AND ctid > :from::text::tid AND ctid < :until::text::tid) AS walked",
+            RETAINED
+        ))
         .bind(scope.consumer.0)
         .bind(scope.horizon.0)
         .bind(from.to_string())
@@ -166,7 +169,8 @@ impl fmt::Display for Tid {
 /// `deleted` finds its rows by address and rechecks them: they may have changed while it waited for their locks, and
 /// older PostgreSQL minor releases would delete them anyway. `consumer + 0` stops the planner from using the primary
 /// key, which would read all of the consumer's keys.
-static SWEEP: Template = Template::new("
+static SWEEP: Template = Template::new(
+    "
     -- :consumer, :horizon, :from, :until, :limit
     WITH walked AS MATERIALIZED (
         SELECT ctid AS tid, consumer, at, key, row_number() OVER () AS n
@@ -184,4 +188,6 @@ static SWEEP: Template = Template::new("
     )
     SELECT (SELECT count(*) FROM deleted), (SELECT max(at) FROM deleted),
            (SELECT min(at) FROM kept WHERE consumer = :consumer AND at >= :horizon), (SELECT tid::text FROM cut),
-           pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8", &[RETAINED]);
+           pg_relation_size('handstamp.inbox') / current_setting('block_size')::int8",
+    &[RETAINED],
+);

@@ -104,7 +104,8 @@ impl FromRow<'_, PgRow> for Scanned {
 }
 
 /// Citus cannot join shards with the coordinator's waiting rows, but it can join a materialized result with them.
-static SCAN: Template = Template::new("
+static SCAN: Template = Template::new(
+    "
     -- :consumer, :horizon, :from, :until
     WITH expired AS MATERIALIZED (
         SELECT at, key FROM handstamp.inbox
@@ -117,4 +118,6 @@ static SCAN: Template = Template::new("
     )
     SELECT count(*) FILTER (WHERE NOT is_retained), max(at) FILTER (WHERE NOT is_retained), (SELECT oldest FROM unexpired),
            coalesce(array_agg(key) FILTER (WHERE is_retained), '{}')
-    FROM checked", &[RETAINED]);
+    FROM checked",
+    &[RETAINED],
+);
