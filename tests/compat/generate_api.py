@@ -23,8 +23,9 @@ use core::marker::PhantomData;
 # Internal items that the list includes because a public item has the same name.
 NAMESAKES = (
     r"handstamp_(flow|inbox::apply)::Job\b"
-    r"|handstamp_inbox::store::[\w:]*(sweep::Scope|timers::postpone)\b"
-    r"|handstamp_inbox::store::[\w:]*(transitions::postpone|unattended::consumers)\b"
+    r"|handstamp_inbox::[\w:]*(sweep::Scope|timers::postpone)\b"
+    r"|handstamp_inbox::[\w:]*(transitions::postpone|unattended::consumers)\b"
+    r"|handstamp_inbox::consumers::(readers::)?register\b"
 )
 
 # Listed items that a user's program cannot name, or that are hidden from the docs.
@@ -36,7 +37,7 @@ EXEMPT = {
     r"^pub (mod|use) handstamp_": "module of an inner crate",
     r"^impl.* handstamp_(inbox|kafka|ops)::[\w:]+(<[\w, ]+>)?$"
     r"|::register<DB.*handstamp_inbox::store::"
-    r"|^pub fn handstamp_ops::spans::": "internal item",
+    r"|^pub fn (handstamp_ops::spans::|F::timed_by)": "internal item",
     r"^pub (type|(async )?fn) sqlx::(Postgres|Sqlite)::": "member of a hidden trait",
     r"::drop\(&mut self\)$": "a destructor cannot be called",
     r"::Receipt = handstamp_": "the type has no public name",
@@ -98,6 +99,8 @@ FEATURES["0.1.4"] = FEATURES["0.1.3"] | {
     "sqlx-macros": r"sqlx::Executor",
 }
 
+FEATURES["0.1.5"] = FEATURES["0.1.4"]
+
 # Public items whose re-export the list omits. src/queues.rs checks their members.
 UNLISTED = {
     "handstamp::sink": ["NewEvent", "Sent"],
@@ -122,7 +125,7 @@ REWRITES = [
         r"H: handstamp::RequestHandler",
         f"H: {HANDLER}<Arguments = (), {REQUEST_OUTPUT}>",
     ),
-    (r"Outputhandstamp_inbox::request::ReplyResult", REQUEST_OUTPUT),
+    (r"Outputhandstamp_inbox::(api::)?request::ReplyResult", REQUEST_OUTPUT),
     (r"Argumentshandstamp\w*::message::argument::Arguments", "Arguments = ()"),
     (r"[\w:]+::DatabaseOf<H>", f"<<H as {HANDLER}>::Access as {ACCESS}>::Database"),
     (r"[\w:]+::NeedsOf<H>", "H::Needs"),
@@ -133,6 +136,8 @@ REWRITES = [
         "DB: handstamp::Store, H::Access: handstamp::Access<Database = DB>",
     ),
     (r"(pub trait handstamp::Store): .*", r"\1: sqlx::Database"),
+    (r"handstamp_inbox::\w+::(Migration|Transaction)Store", "handstamp::Store"),
+    (r"handstamp_inbox::transaction::Isolation", "handstamp::handler::Isolation"),
     (r"\balloc::", "std::"),
     (r"core::future::(into_)?future::", "core::future::"),
     (r"core::iter::traits::\w+::", "core::iter::"),

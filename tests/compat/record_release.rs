@@ -16,7 +16,7 @@ use harness::events::{Event, garbled, key_samples, keyless, plan, undecodable};
 use harness::release::Release;
 use harness::requests::{Request, request_samples};
 use harness::surface::{self, Surface};
-use harness::wait_until_consumed;
+use harness::{plain_sql, wait_until_consumed};
 
 #[tokio::test]
 async fn record_release() {
@@ -39,6 +39,9 @@ async fn record_release() {
         }
         if release >= Release::V0_1_4 {
             schedule_jobs(release, &database).await;
+        }
+        if release >= Release::V0_1_5 && dialect == Dialect::Postgres {
+            write_from_sql(release, &database).await;
         }
         if release >= Release::V0_1_2 {
             run(Released(release).cli_on(&database, "consumers pause audits")).await;
@@ -226,6 +229,16 @@ async fn schedule_jobs(release: Release, database: &Database) {
         database.count(&format!("handstamp.dead_letters WHERE {jobs} AND order_key IS NOT NULL")).await,
         6
     );
+}
+
+async fn write_from_sql(release: Release, database: &Database) {
+    let broker = Broker::new();
+    let worker = Released(release).note_worker(database, &broker).await;
+    database.wait_for_count("handstamp.consumers WHERE name = 'notes'", 1).await;
+    worker.stop().await;
+    for statements in [plain_sql::JOBS, plain_sql::TIMER, plain_sql::EVENTS] {
+        database.execute(statements).await;
+    }
 }
 
 async fn take_permit(release: Release, database: &Database) {

@@ -68,6 +68,11 @@ impl Build {
         run(self.service(database, &["apply", consumer, &message.to_string()])).await
     }
 
+    /// Submits jobs, given a consumer, ids and an optional job key. Returns `accepted` or `refused`.
+    pub async fn submit_to(self, database: &Database, arguments: &[&str]) -> String {
+        run(self.service(database, &[&["submit-to"], arguments].concat())).await
+    }
+
     pub async fn worker(self, database: &Database, topic: &TestTopic) -> Server {
         Server::start(self.service(database, &["worker", topic.name()])).await
     }
@@ -82,6 +87,10 @@ impl Build {
 
     pub async fn job_worker(self, database: &Database, broker: &Broker, group: &str) -> Server {
         Server::start(self.service(database, &["job-worker", broker.path(), group])).await
+    }
+
+    pub async fn note_worker(self, database: &Database, broker: &Broker) -> Server {
+        Server::start(self.service(database, &["note-worker", broker.path()])).await
     }
 
     pub async fn schedule_worker(self, database: &Database) -> Server {

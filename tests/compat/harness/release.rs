@@ -15,6 +15,8 @@ pub enum Release {
     V0_1_3,
     /// Schema 44. Adds job keys, schedules, rate limits and the callers of replies.
     V0_1_4,
+    /// Schema 48. Adds jobs and events from SQL.
+    V0_1_5,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
@@ -38,6 +40,10 @@ macro_rules! release_tests {
     };
     (since V0_1_4: $($call:tt)*) => {
         release_tests!(v0_1_4 = V0_1_4: $($call)*);
+        release_tests!(since V0_1_5: $($call)*);
+    };
+    (since V0_1_5: $($call:tt)*) => {
+        release_tests!(v0_1_5 = V0_1_5: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -48,7 +54,8 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 5] = [Self::V0_1_0, Self::V0_1_1, Self::V0_1_2, Self::V0_1_3, Self::V0_1_4];
+    pub const ALL: [Self; 6] =
+        [Self::V0_1_0, Self::V0_1_1, Self::V0_1_2, Self::V0_1_3, Self::V0_1_4, Self::V0_1_5];
 
     pub fn version(self) -> String {
         self.module().trim_start_matches('v').replace('_', ".")

@@ -136,6 +136,13 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
         invoke("erase-results", "--caller ada --yes").await;
         invoke("outbox reroute", &format!("{} --from old", database.column("route", ROUTES).await[0])).await;
     }
+    if release >= Release::V0_1_5 {
+        invoke("jobs list", "notes --key a").await;
+        invoke("jobs cancel", "--consumer notes --key a --yes").await;
+        invoke("timers list", "--consumer notes --key a").await;
+        invoke("timers cancel", "--consumer notes --key a --yes").await;
+        invoke("erase-results", "bookings --without-caller --yes").await;
+    }
     invoke("relay", &format!("--once {brokers}")).await;
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
 

@@ -29,7 +29,7 @@ macro_rules! shared_handlers {
 
         use crate::event::{Event, custom_key, parse_message};
 
-        const RECORD: &str = "INSERT INTO applied (idempotency_key, build) VALUES ($1, $2)";
+        pub const RECORD: &str = "INSERT INTO applied (idempotency_key, build) VALUES ($1, $2)";
 
         async fn record(inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
             let key = inbox.idempotency_key();

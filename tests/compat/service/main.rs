@@ -16,6 +16,13 @@
 //! compat-service repeat                   sets a repeating timer
 //! ```
 //!
+//! On PostgreSQL only:
+//!
+//! ```text
+//! compat-service submit-to CONSUMER IDS [KEY]  submits a job for each word
+//! compat-service note-worker FOLDER            runs the jobs and sends the events that SQL wrote
+//! ```
+//!
 //! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
 //! `COMPAT_OUTAGE` set, events marked `fragile` fail.
 
@@ -29,6 +36,8 @@ mod handlers;
 mod held;
 #[cfg(feature = "since-0-1-3")]
 mod jobs;
+#[cfg(feature = "since-0-1-5")]
+mod notes;
 mod postgres;
 #[cfg(feature = "since-0-1-1")]
 mod queues;
@@ -39,6 +48,8 @@ mod schedules;
 mod sqlite;
 #[cfg(feature = "since-0-1-2")]
 mod stream;
+#[cfg(feature = "since-0-1-4")]
+mod submit;
 
 use std::env;
 
@@ -60,9 +71,17 @@ async fn main() -> Result<(), BoxError> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let url = env::var("DATABASE_URL")?;
     if url.starts_with("sqlite:") {
-        sqlite::run(&Pool::connect(&url).await?, &arguments).await
-    } else {
-        postgres::run(&Pool::connect(&url).await?, &arguments).await
+        return sqlite::run(&Pool::connect(&url).await?, &arguments).await;
+    }
+    let pool = Pool::connect(&url).await?;
+    match arguments[..] {
+        #[cfg(feature = "since-0-1-4")]
+        ["submit-to", consumer, ids, ref key @ ..] => {
+            submit::submit(&pool, consumer, ids, key.first().copied()).await
+        }
+        #[cfg(feature = "since-0-1-5")]
+        ["note-worker", broker] => notes::run_worker(&pool, broker).await,
+        _ => postgres::run(&pool, &arguments).await,
     }
 }
 

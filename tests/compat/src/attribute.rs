@@ -189,6 +189,12 @@ handlers! { (_: Period, _: &mut Inbox<Db>):
     [key = header("event_id"), schedule = cron("*/15 0,12 1-7 * *", "UTC")]
 }
 
+// Since 0.1.5.
+handlers! { (_: &mut Inbox<Db>): [key = header("event_id"), schedule = every("1 minute").without_overlap()] }
+
+#[cfg(feature = "cron")]
+handlers! { (_: &mut Inbox<Db>): [key = header("event_id"), schedule = cron("0 2 * * *", "UTC").without_overlap()] }
+
 /// Since 0.1.4, a request's handler can return axum's responses, with each kind of error.
 #[cfg(feature = "http")]
 mod responses {

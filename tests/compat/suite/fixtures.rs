@@ -196,8 +196,9 @@ async fn pending_work_completes(release: Release, dialect: Dialect) {
     assert_eq!(database.applied(Current, "reports:stored").await, ["reports:stored-1", "reports:stored-2"]);
     assert_eq!(database.applied(Current, "reports").await.len(), 3, "two stored reports and one enqueued");
 
-    let sent = invoices.read_all().await.pop().expect("the outbox row was published");
-    assert_eq!((sent.key, sent.payload), (Some("customer".into()), Some("invoice 42".into())));
+    let sent = invoices.read_all().await.into_iter().rfind(|record| record.key == Some("customer".into()));
+    let sent = sent.expect("the outbox row was published");
+    assert_eq!(sent.payload, Some("invoice 42".into()));
     for (name, value) in [("event_id", &*outbox_id), ("kind", "invoice")] {
         assert!(sent.headers.contains(&(name.into(), Some(value.into()))), "{name} in {:?}", sent.headers);
     }

@@ -157,8 +157,8 @@ async fn queue_still_belongs_to_its_reader(release: Release, dialect: Dialect) {
 async fn application_events_are_sent(release: Release, dialect: Dialect) {
     let upgraded = Upgraded::new(release, dialect).await;
     let Upgraded { database, output, broker, .. } = &upgraded;
-    let [for_kafka, for_sink] =
-        ["outbox", "sink_outbox"].map(|table| format!("handstamp.{table} WHERE consumer = 0"));
+    let [for_kafka, for_sink] = ["outbox", "sink_outbox"]
+        .map(|table| format!("handstamp.{table} WHERE consumer = 0 AND event_id NOT LIKE 'sql-%'"));
     let kafka_id = database.column("event_id", &for_kafka).await.pop().expect("an event for Kafka");
     let sink_id = database.column("event_id", &for_sink).await.pop().expect("an event for the sink");
     let worker = upgraded.worker().await;

@@ -10,6 +10,7 @@ use crate::harness::build::Build::{Current, Released};
 use crate::harness::build::{Server, run};
 use crate::harness::database::{Database, Dialect};
 use crate::harness::events::{Event, plan};
+use crate::harness::plain_sql::PAYLOADS;
 use crate::harness::release::Release;
 use crate::harness::requests::{Request, request_samples};
 
@@ -33,8 +34,8 @@ on_both_databases! { since V0_1_4:
 
 const SUBMITTED: &str = "reminders:submitted tenant=north priority=high";
 const TIMERS: usize = 8;
-/// The timers that do not repeat.
-const SINGLE_TIMERS: &str = "handstamp.timers WHERE schedule IS NULL";
+/// The timers that do not repeat, and were set from Rust.
+const SINGLE_TIMERS: &str = "handstamp.timers WHERE schedule IS NULL AND event_id NOT LIKE 'sql-%'";
 const OPEN_JOBS: &str = "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
     WHERE closed_at IS NULL AND name = 'reminders'";
 
@@ -248,5 +249,7 @@ async fn outbox_keeps_its_route(release: Release, dialect: Dialect) {
     assert_eq!(output.read_all().await.len(), 0);
 
     run(relay()).await;
-    assert_eq!((waiting, output.read_all().await.len()), (2, 2));
+    let has_sql_events = release >= Release::V0_1_5 && dialect == Dialect::Postgres;
+    assert_eq!(waiting, if has_sql_events { 2 + PAYLOADS.len() } else { 2 });
+    assert_eq!(output.read_all().await.len(), waiting);
 }

@@ -32,5 +32,6 @@ mod fixtures;
 mod held;
 mod interfaces;
 mod jobs;
+mod plain_sql;
 mod queues;
 mod schedules;
