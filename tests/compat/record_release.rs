@@ -7,22 +7,50 @@ use std::time::Duration;
 
 use handstamp_tests::{Record, TestTopic};
 use tokio::process::Command;
+use tokio::sync::Semaphore;
+use tokio::task::LocalSet;
 
 use harness::broker::Broker;
 use harness::build::Build::Released;
 use harness::build::{Server, run};
 use harness::database::{Database, Dialect};
 use harness::events::{Event, garbled, key_samples, keyless, plan, undecodable};
+use harness::outcomes::case::Case;
+use harness::outcomes::observe;
 use harness::release::Release;
 use harness::requests::{Request, request_samples};
 use harness::surface::{self, Surface};
 use harness::{plain_sql, wait_until_consumed};
 
+fn release() -> Release {
+    Release::from_env().expect("COMPAT_RELEASE is not set: use record-release")
+}
+
 #[tokio::test]
-async fn record_release() {
-    let version = std::env::var("COMPAT_RELEASE").expect("COMPAT_RELEASE is not set: use record-release");
-    let release = Release::ALL.into_iter().find(|release| release.version() == version);
-    let release = release.expect("the release is missing from harness/release.rs");
+async fn outcomes() {
+    static RUNNING: Semaphore = Semaphore::const_new(8);
+    let (release, tasks) = (release(), LocalSet::new());
+    let start = |case| {
+        tasks.spawn_local(async move {
+            let _permit = RUNNING.acquire().await;
+            let outcomes = Box::pin(observe(case, Released(release))).await;
+            println!("{outcomes:?}");
+            outcomes
+        })
+    };
+    let cases: Vec<_> = Case::all().into_iter().map(start).collect();
+    tasks.await;
+    let mut lines = Surface::new();
+    for case in cases {
+        let outcomes = case.await.expect("run the case");
+        lines.extend(outcomes.iter().map(|(key, value)| format!("{key}: {value}")));
+    }
+    save(release, "outcomes.txt", lines);
+}
+
+#[tokio::test]
+async fn fixtures_and_interfaces() {
+    let release = release();
     for dialect in [Dialect::Postgres, Dialect::Sqlite] {
         let database = Database::new(dialect).await;
         consume_events(release, &database).await;

@@ -1,6 +1,6 @@
 //! Runs the binaries of a release or of the current version.
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use handstamp_tests::{ChildProcess, Signal, TestTopic, eventually};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -166,9 +166,27 @@ impl Server {
         }
     }
 
+    /// Waits until the health report names this problem.
+    pub async fn wait_for_problem(&self, problem: &str) {
+        eventually(TIMEOUT, async || {
+            let report = self.get("/readyz").await.body;
+            ensure!(report.contains(&format!(r#""problem":"{problem}""#)), "no `{problem}` in {report}");
+            Ok(())
+        })
+        .await;
+    }
+
     /// Shuts down gracefully. Fails if the process exits, or has already exited, with an error.
-    pub async fn stop(mut self) {
+    pub async fn stop(self) {
+        self.terminate();
+        self.wait_for_exit().await;
+    }
+
+    pub fn terminate(&self) {
         self.process.signal(Signal::Terminate);
+    }
+
+    pub async fn wait_for_exit(mut self) {
         let status = self.process.wait(TIMEOUT).await;
         assert!(status.success(), "the server ended with {status}");
     }

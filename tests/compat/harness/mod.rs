@@ -6,6 +6,7 @@ pub mod build;
 mod cluster;
 pub mod database;
 pub mod events;
+pub mod outcomes;
 pub mod plain_sql;
 #[macro_use]
 pub mod release;

@@ -57,6 +57,13 @@ impl Release {
     pub const ALL: [Self; 6] =
         [Self::V0_1_0, Self::V0_1_1, Self::V0_1_2, Self::V0_1_3, Self::V0_1_4, Self::V0_1_5];
 
+    /// Returns the release whose version is in `COMPAT_RELEASE`, if that is set.
+    pub fn from_env() -> Option<Self> {
+        let version = std::env::var("COMPAT_RELEASE").ok()?;
+        let release = Self::ALL.into_iter().find(|release| release.version() == version);
+        Some(release.expect("the release is missing from harness/release.rs"))
+    }
+
     pub fn version(self) -> String {
         self.module().trim_start_matches('v').replace('_', ".")
     }

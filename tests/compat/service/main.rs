@@ -21,6 +21,8 @@
 //! ```text
 //! compat-service submit-to CONSUMER IDS [KEY]  submits a job for each word
 //! compat-service note-worker FOLDER            runs the jobs and sends the events that SQL wrote
+//! compat-service shop-worker KIND ATTEMPTS SOURCE [TOPIC]
+//!                                              runs one purchase handler
 //! ```
 //!
 //! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
@@ -45,6 +47,8 @@ mod queues;
 mod requests;
 #[cfg(feature = "since-0-1-4")]
 mod schedules;
+#[cfg(feature = "since-0-1-4")]
+mod shop;
 mod sqlite;
 #[cfg(feature = "since-0-1-2")]
 mod stream;
@@ -81,14 +85,16 @@ async fn main() -> Result<(), BoxError> {
         }
         #[cfg(feature = "since-0-1-5")]
         ["note-worker", broker] => notes::run_worker(&pool, broker).await,
+        #[cfg(feature = "since-0-1-4")]
+        ["shop-worker", ref handler @ ..] => shop::run_worker(&url, handler).await,
         _ => postgres::run(&pool, &arguments).await,
     }
 }
 
 /// Migrates, then runs a worker until SIGTERM. Serves health, metrics and `more_routes` on a free loopback port.
-async fn serve<DB: Store>(
+async fn serve<DB: Store, S>(
     pool: &Pool<DB>,
-    worker: WorkerBuilder<DB, ()>,
+    worker: WorkerBuilder<DB, S>,
     more_routes: impl FnOnce() -> Router,
 ) -> Result<(), BoxError> {
     let metrics = PrometheusBuilder::new().install_recorder()?;

@@ -32,6 +32,7 @@ mod fixtures;
 mod held;
 mod interfaces;
 mod jobs;
+mod outcomes;
 mod plain_sql;
 mod queues;
 mod schedules;
