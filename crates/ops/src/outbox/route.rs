@@ -86,8 +86,7 @@ impl RouteCheck {
             Admission::Send => None,
             Admission::Blocked => Some(Sent::Pending),
             Admission::Foreign => {
-                let theirs =
-                    in_shell(&on_one_line(waiting.cluster.as_deref().unwrap_or_default()));
+                let theirs = in_shell(&on_one_line(waiting.cluster.as_deref().unwrap_or_default()));
                 let ours = in_shell(route);
                 let error = format!(
                     "it was written for the Kafka cluster {theirs}, and relays use {ours}; \
