@@ -31,8 +31,8 @@ async fn record(mut client: TcpStream, mut server: TcpStream, sent: Arc<Mutex<Ve
     }
 }
 
-/// Runs a message, and checks the last request that begins a transaction.
-async fn assert_last_begin_is_limited(consumer: Consumer<Store>) {
+/// Runs a message, and checks the last request that contains `script`.
+async fn assert_last_begin_is_limited(consumer: Consumer<Store>, script: &str) {
     let database = new_database().await;
     let sent = Arc::<Mutex<Vec<u8>>>::default();
     let recorded = Arc::clone(&sent);
@@ -44,21 +44,22 @@ async fn assert_last_begin_is_limited(consumer: Consumer<Store>) {
     // The only connection returns to the pool in the background.
     let _returned = pool.acquire().await.unwrap();
     let text = String::from_utf8_lossy(&sent.lock().unwrap()).into_owned();
-    let begin = text.rsplit('\0').find(|request| request.contains("BEGIN")).unwrap();
+    let begin = text.rsplit('\0').find(|request| request.contains(script)).unwrap();
     assert!(begin.contains("idle_in_transaction_session_timeout"), "{begin}");
 }
 
 #[tokio::test]
 async fn returning_a_connection_sets_an_idle_timeout() {
-    Box::pin(assert_last_begin_is_limited(Consumer::of::<Credits>(&()))).await;
+    Box::pin(assert_last_begin_is_limited(Consumer::of::<Credits>(&()), "BEGIN")).await;
 }
 
 #[tokio::test]
 async fn diagnosing_a_failed_guard_sets_an_idle_timeout() {
-    Box::pin(assert_last_begin_is_limited(Consumer::of::<CommitsAndBegins>(&()))).await;
+    Box::pin(assert_last_begin_is_limited(Consumer::of::<CommitsAndBegins>(&()), "ROLLBACK; BEGIN")).await;
 }
 
 #[tokio::test]
 async fn diagnosing_a_failed_statement_sets_an_idle_timeout() {
-    Box::pin(assert_last_begin_is_limited(Consumer::of::<CommitsBeginsAndErrs>(&()))).await;
+    Box::pin(assert_last_begin_is_limited(Consumer::of::<CommitsBeginsAndErrs>(&()), "ROLLBACK; BEGIN"))
+        .await;
 }
