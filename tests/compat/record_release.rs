@@ -16,7 +16,7 @@ use harness::build::{Server, run};
 use harness::database::{Database, Dialect};
 use harness::events::{Event, garbled, key_samples, keyless, plan, undecodable};
 use harness::outcomes::case::Case;
-use harness::outcomes::observe;
+use harness::outcomes::troubles::observe;
 use harness::release::Release;
 use harness::requests::{Request, request_samples};
 use harness::surface::{self, Surface};

@@ -5,8 +5,9 @@ use std::fs;
 use std::path::Path;
 
 use crate::harness::build::Build;
+use crate::harness::outcomes::Outcomes;
 use crate::harness::outcomes::case::{Case, Source, Trouble};
-use crate::harness::outcomes::{Outcomes, observe};
+use crate::harness::outcomes::troubles::observe;
 use crate::harness::release::Release;
 
 const LATEST: Release = Release::ALL[Release::ALL.len() - 1];

@@ -2,11 +2,9 @@
 
 pub mod case;
 mod shop;
-mod troubles;
+pub mod troubles;
 
 use std::collections::BTreeMap;
-
-pub use troubles::observe;
 
 /// Values by `TROUBLE SOURCE KIND OBSERVATION`.
 pub type Outcomes = BTreeMap<String, String>;
