@@ -45,7 +45,8 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// The cases are never linked, so they need no C libraries, which take minutes to build. Cargo skips the build script of
-/// a library that its configuration overrides. SQLite's must run, because it also writes the bindings.
+/// a library that its configuration overrides. SQLite's must run, because it also writes the bindings, but need
+/// not optimise.
 fn skip_native_builds() {
     let output = Command::new("rustc").args(["--print", "host-tuple"]).output().expect("rustc runs");
     let host = String::from_utf8(output.stdout).expect("a UTF-8 host tuple");
@@ -54,5 +55,6 @@ fn skip_native_builds() {
     fs::create_dir_all(&folder).expect("a folder in the target directory");
     let overrides = ["rdkafka", "zstd"]
         .map(|library| format!("[target.{}.{library}]\nrustc-link-lib = []\n", host.trim()));
-    fs::write(folder.join("config.toml"), overrides.concat()).expect("a file in the target directory");
+    let config = overrides.concat() + "[env]\nCFLAGS = { value = '-O0 -g0', force = true }\n";
+    fs::write(folder.join("config.toml"), config).expect("a file in the target directory");
 }
