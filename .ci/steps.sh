@@ -2,6 +2,7 @@
 # shellcheck shell=bash
 
 source tests/scripts/provision/openssl.sh
+source tests/scripts/provision/workspace.sh
 
 # Lints, rustc's error messages and rustdoc's JSON change between releases.
 TOOLCHAIN=1.95.0

@@ -4,7 +4,7 @@
 //! - `machine`: stepping through its transaction;
 //! - `read`: reading its key and the handler's arguments with the generated code.
 //!
-//! Run `cargo bench --workspace --bench costs`. With `COST=scheduler:500 MESSAGES=100000`, the program runs one
+//! Run `cargo bench --features benches --bench costs`. With `COST=scheduler:500 MESSAGES=100000`, the program runs one
 //! measurement once, so that valgrind can count its instructions.
 
 use std::hint::black_box;
