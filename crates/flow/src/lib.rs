@@ -32,7 +32,7 @@ pub mod waiting;
 
 pub use self::batch::{BatchReport, Outcome, Task};
 pub use self::declaration::{DeclarationStep, DeclarationWatch, StoredDeclaration};
-pub use self::handler::call_groups::{CallGroupSizer, CallStep, RecordedStatements};
+pub use self::handler::call_groups::{CallGroupSizer, CallStep, GroupCandidate, RecordedStatements};
 pub use self::handler::circuit::CircuitBreaker;
 pub use self::handler::contention::{BatchMode, Coordination};
 pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};

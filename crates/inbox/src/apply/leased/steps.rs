@@ -18,8 +18,9 @@ use crate::calls::{self, CallLeaseRequest, CallLeaseResult, CallTerms};
 use crate::failure::{CancelCause, Failure};
 use crate::transaction::Connections;
 use handstamp_core::message::Message;
-use handstamp_flow::waiting::Route;
-use handstamp_flow::{CallGroupSizer, CallStep, Disposition, RecordedStatements, outage_delay};
+use handstamp_flow::{
+    CallGroupSizer, CallStep, Disposition, GroupCandidate, RecordedStatements, outage_delay,
+};
 
 /// The groups of one handler's calls.
 pub(in crate::apply) struct CallGroups<DB: Store> {
@@ -64,16 +65,17 @@ pub(super) struct TransactionResult {
 }
 
 impl<DB: Store> CallBatch<'_, DB> {
-    /// Returns the largest group that this call may lead. It stays alone if it has failed before, or if its outcome
-    /// depends on another message's.
+    /// Returns the largest group that this call may lead.
     fn group_limit(&self, step: CallStep) -> usize {
-        let (spec, batch) = (&self.handler.spec, self.batch);
-        let is_independent = spec.versions.is_none()
-            && batch.waiting().is_some_and(|waiting| {
-                matches!(waiting.tenure, Tenure::Leased(_)) && waiting.rows[0].route != Some(Route::Waiting)
-            });
-        let is_first_attempt = batch.attempt == 1 && matches!(batch.task, Task::Apply);
-        if is_independent && is_first_attempt { self.handler.call_groups.sizer().limit(step) } else { 1 }
+        let waiting = self.batch.waiting();
+        let call = GroupCandidate {
+            is_leased: waiting.is_some_and(|waiting| matches!(waiting.tenure, Tenure::Leased(_))),
+            route: waiting.and_then(|waiting| waiting.rows.first()?.route),
+            has_versions: self.handler.spec.versions.is_some(),
+            only_applies: matches!(self.batch.task, Task::Apply),
+            attempt: self.batch.attempt,
+        };
+        self.handler.call_groups.sizer().limit(call, step)
     }
 
     /// Returns the connections for the steps before the call.
@@ -164,9 +166,10 @@ impl<DB: Store> CallBatch<'_, DB> {
         terms: &CallTerms<'_>,
         request: &Arc<CallLeaseRequest>,
     ) -> Result<Option<CallLeaseResult>, Failure> {
-        // A call may have to wait for its units or its permit, which must delay no other.
-        let may_wait = request.units.slots != 0 || terms.rate_limit.is_some();
-        let limit = if may_wait { 1 } else { self.group_limit(CallStep::Begin) };
+        let limit = self.group_limit(CallStep::Begin {
+            locks_units: request.units.slots != 0,
+            needs_permit: terms.rate_limit.is_some(),
+        });
         let mut group = match self.handler.call_groups.begins.join(Arc::clone(request), limit).await {
             Joined::Done(result) => return Ok(result),
             Joined::Leads(group) => group,
