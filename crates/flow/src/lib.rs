@@ -37,6 +37,7 @@ pub use self::handler::circuit::CircuitBreaker;
 pub use self::handler::contention::{BatchMode, Coordination};
 pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};
 pub use self::handler::ingest::IngestThrottle;
+pub use self::handler::isolation::IsolationBudget;
 pub use self::handler::park_limit::{OnFailure, ParkLimiter};
 pub use self::handler::rate_limit::{RateDecision, RateLimit};
 pub use self::handler::retry::{RetryPolicy, outage_delay, serialization_delay};

@@ -1,7 +1,6 @@
 //! Lets a message that may crash the process run with no other batch beside it, so that a crash is attributed to it alone.
 //!
-//! A crash makes suspects of all running messages, which may be hundreds. So suspects run alone for a minute in all, and
-//! then beside other batches. One more may run at a time for each that survives, so each further crash involves fewer.
+//! [`IsolationBudget`] limits the delay for other batches.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -13,11 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{BatchResult, CrashStore};
 use handstamp_core::source::async_trait;
-use handstamp_flow::MAX_ISOLATION;
+use handstamp_flow::IsolationBudget;
 use handstamp_inbox::failure::Failure;
-
-/// The most suspects that run at once. Five halvings leave one, and it takes eight crashes beside others to park a message.
-const MAX_SUSPECTS: usize = 32;
 
 /// A crash ends every handler of every worker in the process, so they all share one gate.
 static GATE: RwLock<()> = RwLock::const_new(());
@@ -26,8 +22,7 @@ static GATE: RwLock<()> = RwLock::const_new(());
 struct Isolation {
     ends: Instant,
     places: Semaphore,
-    /// The places that survivors have yet to add.
-    withheld: Semaphore,
+    budget: Mutex<IsolationBudget>,
 }
 
 /// A batch that should run alone. It marks its messages according to whether it does.
@@ -44,12 +39,9 @@ impl<'a> Suspect<'a> {
 
         let mut current = CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
         let isolation = current.upgrade().unwrap_or_else(|| {
-            let ends = Instant::now() + Duration::from(MAX_ISOLATION);
-            Arc::new(Isolation {
-                ends,
-                places: Semaphore::new(1),
-                withheld: Semaphore::new(MAX_SUSPECTS - 1),
-            })
+            let budget = IsolationBudget::default();
+            let ends = Instant::now() + Duration::from(IsolationBudget::TIME_ALONE);
+            Arc::new(Isolation { ends, places: Semaphore::new(budget.places()), budget: Mutex::new(budget) })
         });
         *current = Arc::downgrade(&isolation);
         Self { crashes, isolation, is_alone: false.into() }
@@ -116,7 +108,7 @@ impl<'a> Permit<'a> {
         }
         let (mut batch, (suspect, place)) = (pin!(batch), suspect.unzip());
         let leave = async move {
-            let (overdue, mut gate) = (sleep(MAX_ISOLATION.into()), Some(gate));
+            let (overdue, mut gate) = (sleep(IsolationBudget::MAX_BLOCKING.into()), Some(gate));
             if let Some(suspect) = suspect {
                 sleep_until(suspect.isolation.ends).await;
                 let mut is_alone = suspect.is_alone.lock().await;
@@ -134,7 +126,8 @@ impl<'a> Permit<'a> {
             () = leave => None,
         };
         if let Some(Suspect { isolation, .. }) = suspect {
-            isolation.places.add_permits(isolation.withheld.forget_permits(1));
+            let added = isolation.budget.lock().unwrap_or_else(PoisonError::into_inner).survived();
+            isolation.places.add_permits(added);
         }
         if let Some(ended) = ended { ended } else { batch.await }
     }

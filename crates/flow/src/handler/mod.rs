@@ -6,6 +6,7 @@ pub(crate) mod circuit;
 pub(crate) mod contention;
 pub(crate) mod crash;
 pub(crate) mod ingest;
+pub(crate) mod isolation;
 mod linger;
 pub(crate) mod park_limit;
 pub(crate) mod policy;
