@@ -12,6 +12,7 @@ use super::error::CliError;
 use super::utc::utc;
 use super::{database, output};
 use handstamp_core::duration;
+use handstamp_flow::{KafkaAnswer, PruneDecision};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::pruning::CatchUpStatus;
 use handstamp_inbox::consumers::queues::NO_PARTITION;
@@ -192,11 +193,16 @@ async fn horizon_without_brokers<DB: Store>(
     consumer: &Consumer,
     window: Window,
 ) -> Result<Option<Horizon>, CliError> {
-    let Some(row) = progress::list(pool).await?.into_iter().find(|row| row.consumer == consumer.name) else {
+    let row = progress::list(pool).await?.into_iter().find(|row| row.consumer == consumer.name);
+    if PruneDecision::after(KafkaAnswer::NotAsked { has_progress: row.is_some() }) == PruneDecision::Prune {
         return Ok(None);
-    };
-    let unknown = CatchUpStatus { partition: row.progress.partition, caught_up_at: None, behind_since: None };
-    Ok(Some(retention::horizon(pool, consumer.id, window, vec![unknown]).await?))
+    }
+    let unknown = row.map(|row| CatchUpStatus {
+        partition: row.progress.partition,
+        caught_up_at: None,
+        behind_since: None,
+    });
+    Ok(Some(retention::horizon(pool, consumer.id, window, unknown.into_iter().collect()).await?))
 }
 
 async fn count<DB: Store>(

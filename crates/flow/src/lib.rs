@@ -51,6 +51,7 @@ pub use self::log::assignment::{AssignmentComparison, AssignmentStatus};
 pub use self::log::config::Config;
 pub use self::log::event::{Event, LaneStart, Saved, SavedResult};
 pub use self::log::processed::ProcessedOffsets;
+pub use self::log::pruning::{KafkaAnswer, PruneDecision};
 pub use self::log::range::OutOfRange;
 pub use self::log::scheduler::LogScheduler;
 pub use self::log::snapshot::{LaneSnapshot, PartitionSnapshot, Snapshot, SubLaneSnapshot};

@@ -15,6 +15,7 @@ pub(crate) mod event;
 mod lane;
 mod partition;
 pub(crate) mod processed;
+pub(crate) mod pruning;
 pub(crate) mod range;
 mod routing;
 pub(crate) mod scheduler;

@@ -18,6 +18,7 @@ use crate::maintenance::SweepMetrics;
 use handstamp_core::duration;
 use handstamp_core::error::BoxError;
 use handstamp_core::partition::{EndOffsets, TrackedPartition};
+use handstamp_flow::{KafkaAnswer, PruneDecision};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::in_shell;
 use handstamp_inbox::db::{ConsumerId, audit};
@@ -68,10 +69,9 @@ impl<DB: Store> MaintenanceTask for Sweeper<DB> {
     const ACTIVITY: &'static str = "pruning expired keys";
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        // A pattern that matches nothing may yet match a topic with a backlog.
-        for scope in
-            expiring(&self.scopes).iter().filter(|scope| scope.group.is_none() || !scope.topics.is_empty())
-        {
+        let mut scopes = expiring(&self.scopes);
+        scopes.retain(|scope| PruneDecision::knows_topics(scope.group.is_some(), scope.topics.len()));
+        for scope in &scopes {
             if let Err(failure) = self.sweep(scope).await {
                 self.failed(scope, &failure);
             } else {
@@ -146,14 +146,27 @@ impl<DB: Store> Sweeper<DB> {
         let Ok(mut lease) = SweepLease::take(&self.pool, scope.id, &self.name, false).await? else {
             return Ok(());
         };
-        // Only a worker with Kafka sees the partitions that have no progress row yet.
-        if self.config.ends.is_none() && !lease.partitions().await?.is_empty() {
-            let text = "this worker has no Kafka, so it does not prune a consumer with Kafka progress; if no other worker \
-                        reads those topics, remove them with `handstamp progress drop`";
-            self.warn(scope.name, "has topics", text);
-            return Pass::release_lease(&self.pool, scope.id, &self.name).await;
+        let answer = self.mark_ends(scope, &mut lease).await?;
+        match PruneDecision::after(answer) {
+            PruneDecision::Prune => {}
+            PruneDecision::KeepCutoff => {
+                lease.add_unread(lease.partitions().await?);
+                // Partition 0 stands for a topic without progress.
+                lease.add_unread(scope.topics.iter().map(|topic| TrackedPartition {
+                    topic: Arc::clone(topic),
+                    partition: 0,
+                    cluster: "".into(),
+                    topic_id: Uuid::nil(),
+                    incarnation: 1,
+                }));
+            }
+            PruneDecision::Skip => {
+                let text = "this worker has no Kafka, so it does not prune a consumer with Kafka progress; \
+                            if no other worker reads those topics, remove them with `handstamp progress drop`";
+                self.warn(scope.name, "has topics", text);
+                return Pass::release_lease(&self.pool, scope.id, &self.name).await;
+            }
         }
-        self.mark_ends(scope, &mut lease).await?;
         let started = Instant::now();
         let report = if scope.options.by_day {
             let Some(pass) = lease.begin_days(scope.name, None, self.config.interval).await? else {
@@ -187,11 +200,16 @@ impl<DB: Store> Sweeper<DB> {
         Ok(())
     }
 
-    /// Fetches end offsets and records how far the consumer has caught up. If Kafka does not respond, the retention
-    /// cutoff does not advance.
-    async fn mark_ends(&mut self, scope: &ConsumerScope, lease: &mut SweepLease<DB>) -> Result<(), Failure> {
-        let Some(ends) = self.config.ends.clone() else { return Ok(()) };
+    /// Fetches end offsets and records how far the consumer has caught up.
+    async fn mark_ends(
+        &mut self,
+        scope: &ConsumerScope,
+        lease: &mut SweepLease<DB>,
+    ) -> Result<KafkaAnswer, Failure> {
         let (consumer, partitions) = (scope.name, lease.partitions().await?);
+        let Some(ends) = self.config.ends.clone() else {
+            return Ok(KafkaAnswer::NotAsked { has_progress: !partitions.is_empty() });
+        };
         let topics: Vec<_> = scope.topics.iter().map(ToString::to_string).collect();
         let found = ends(partitions, topics).await;
         let found = found
@@ -205,20 +223,10 @@ impl<DB: Store> Sweeper<DB> {
             );
             self.warn(consumer, &text, &text);
         }
-        if let Some(error) = found.error {
-            // Any topic may have a partition that no worker has read. Partition 0 stands for a topic without progress.
-            lease.add_unread(lease.partitions().await?);
-            lease.add_unread(scope.topics.iter().map(|topic| TrackedPartition {
-                topic: Arc::clone(topic),
-                partition: 0,
-                cluster: "".into(),
-                topic_id: Uuid::nil(),
-                incarnation: 1,
-            }));
-            let text = format!("failed to fetch end offsets; the retention cutoff will not advance: {error}");
-            self.warn(consumer, "ends", &text);
-        }
-        Ok(())
+        let Some(error) = found.error else { return Ok(KafkaAnswer::Complete) };
+        let text = format!("failed to fetch end offsets; the retention cutoff will not advance: {error}");
+        self.warn(consumer, "ends", &text);
+        Ok(KafkaAnswer::Incomplete)
     }
 
     fn finished(&mut self, consumer: &'static str, report: &SweepReport, took: Duration) {
