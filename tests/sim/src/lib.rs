@@ -2,7 +2,7 @@
 //!
 //! It models Kafka (offset gaps, evictions, offsets that move back), the database (locks, crashes, unacknowledged
 //! commits, restores), misbehaving handlers and worker processes. Each seed also runs the queue scheduler against a
-//! model of a broker, and scheduled retries beside live traffic.
+//! model of a broker, scheduled retries beside live traffic, and the relay's selection of outbox events.
 //!
 //! A seed determines every rate. Each run has a fault phase, a quiet phase in which all records must be processed, and
 //! a graceful shutdown.
@@ -29,6 +29,7 @@ mod process;
 mod queue;
 pub mod random;
 mod recovery;
+mod relay;
 mod report;
 pub mod seeds;
 mod state;
@@ -41,6 +42,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use self::check::Checked;
 use self::queue::QueueWorld;
 use self::recovery::RecoveryWorld;
+use self::relay::RelayWorld;
 pub use self::report::{Invariant, Report, Violation};
 use self::world::World;
 
@@ -53,7 +55,8 @@ pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
     let mut recovery = RecoveryWorld::new(seed, trace);
     let result = checked("", || world.run())
         .and_then(|()| checked("queue: ", || queue.run()))
-        .and_then(|()| checked("recovery: ", || recovery.run()));
+        .and_then(|()| checked("recovery: ", || recovery.run()))
+        .and_then(|()| checked("relay: ", || RelayWorld::new(seed, trace).run()));
     let mut report = world.report;
     report += queue.report();
     report += recovery.report();

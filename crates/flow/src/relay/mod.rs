@@ -10,7 +10,7 @@
 //!
 //! 1. **The events of one topic and key are sent in the order of their ids.** Consumers rely on that. A round therefore takes
 //!    a key's events from the oldest on, and none behind a blocked one. Different keys have no order.
-//!    Checked by `every_event_is_sent_in_the_order_of_its_key`.
+//!    Checked by `every_event_is_sent_in_the_order_of_its_key`, and by the simulation.
 //! 2. **No read skips an event that committed late.** Ids are assigned before the commit, so reads start at the
 //!    [`IdFloors`](crate::poll::IdFloors). Checked by `an_event_that_commits_late_is_sent_before_its_successor`.
 //! 3. **A backlog delays only its own topic or key.** In plain id order, one bulk import would delay every other event.
