@@ -12,6 +12,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// The timeout for operations that are quick on an idle machine.
 const SOON: Duration = Duration::from_secs(30);
 
+/// The `session.timeout.ms` of a worker that must stay in its group. It outlasts the stalls of an overloaded machine, and
+/// a member that failed to leave still expires within a test's timeout.
+pub const SESSION_TIMEOUT_MS: &str = "15000";
+
 /// A running worker and its notices.
 #[derive(Debug)]
 pub struct Running {
@@ -85,6 +89,7 @@ impl Running {
     }
 
     /// Waits until `count` more messages are processed, and returns their positions and outcomes.
+    /// A redelivered message counts again.
     pub async fn until_done(&mut self, count: usize) -> Vec<(Position, Disposition)> {
         let mut done = Vec::with_capacity(count);
         while done.len() < count {

@@ -12,7 +12,9 @@ use handstamp::{
 };
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_ops::names::{ALL, Kind};
-use handstamp_tests::{Record, TestDatabase, TestTopic, eventually, kafka_brokers, postgres_url, unique};
+use handstamp_tests::{
+    Record, SESSION_TIMEOUT_MS, TestDatabase, TestTopic, eventually, kafka_brokers, postgres_url, unique,
+};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use opentelemetry::global;
@@ -216,7 +218,7 @@ impl MetricsFixture {
 
     pub fn worker_with(&self, configure: impl FnOnce(Kafka) -> Kafka) -> WorkerBuilder<Postgres, Gate> {
         let kafka = Kafka::new(kafka_brokers())
-            .property("session.timeout.ms", "1500")
+            .property("session.timeout.ms", SESSION_TIMEOUT_MS)
             .property("heartbeat.interval.ms", "200");
         Worker::builder(self.pool.clone())
             .kafka(configure(kafka))

@@ -354,7 +354,10 @@ pub async fn outage() {
 
 async fn rebuilt() {
     let fixture = MetricsFixture::new().await;
-    let worker = || fixture.worker_with(|kafka| kafka.group_instance_id("the same"));
+    let worker = || {
+        fixture
+            .worker_with(|kafka| kafka.group_instance_id("the same").property("session.timeout.ms", "1500"))
+    };
     let mut first = Running::start(worker());
     first.next(SOON, |notice| matches!(notice, Notice::PartitionStarted { .. })).await;
     let second = Running::start(worker());

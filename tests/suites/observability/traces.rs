@@ -73,9 +73,10 @@ async fn spans_carry_messaging_attributes() {
     let fixture = MetricsFixture::new().await;
     publish(&fixture, 10).await;
     let mut running = Running::start(fixture.worker());
-    running.until_done(10).await;
+    // Until then, a redelivery could put these records into the next one's batch.
+    running.until_committed(0, 10).await;
     publish(&fixture, 1).await;
-    running.until_done(1).await;
+    running.until_committed(0, 11).await;
     running.stop().await.expect("a clean stop");
 
     let applied = spans(&fixture, "handstamp.apply");

@@ -7,7 +7,7 @@ use std::ops::RangeBounds;
 use anyhow::ensure;
 use axum::body::to_bytes;
 use axum::http::StatusCode;
-use handstamp_tests::eventually;
+use handstamp_tests::{SESSION_TIMEOUT_MS, eventually};
 use tokio::task::JoinHandle;
 
 use crate::fixture::{Broker, Fixture, SOON, message};
@@ -103,6 +103,10 @@ pub struct Cell {
 impl Cell {
     /// Starts a worker that has nothing to do yet.
     pub async fn new(row: Row) -> Self {
+        Self::with_session(row, SESSION_TIMEOUT_MS).await
+    }
+
+    pub async fn with_session(row: Row, timeout: &'static str) -> Self {
         let mut fixture = match row.path {
             Path::Kafka | Path::Stored | Path::Retried | Path::Replayed | Path::Leased => {
                 Fixture::kafka().await
@@ -113,6 +117,7 @@ impl Cell {
                 Fixture::new(Broker::None).await
             }
         };
+        fixture.session_timeout = timeout;
         let first = row.events(&mut fixture, &KEYS.repeat(2));
         if row.path.starts_parked() {
             row.park(&fixture).await;

@@ -10,7 +10,7 @@ use crate::handlers::ONCE;
 use crate::own_process::{rerun, tests};
 use crate::script::Behaviour::{Exit, Fail, Hang, Succeed};
 use crate::script::{CRASHING, Event, Script};
-use crate::worker::{Input, TestWorker, intervals};
+use crate::worker::{Input, SHORT_SESSION, TestWorker, intervals};
 
 /// Makes the Kafka test act as its own worker. Holds the database's URL, the topic and the fatal event, as JSON.
 const WORKER: &str = "PATHS_CRASHING_WORKER";
@@ -44,8 +44,15 @@ async fn run_worker(settings: &str) {
     let (url, topic, fatal): (String, String, Event) = serde_json::from_str(settings).expect("the settings");
     let script = Script::default();
     script.set(&fatal, Exit);
-    let _worker =
-        TestWorker::start(url.parse().expect("a URL"), &script, ONCE, Input::Topic(topic), intervals()).await;
+    let _worker = TestWorker::start(
+        url.parse().expect("a URL"),
+        &script,
+        ONCE,
+        Input::Topic(topic),
+        intervals(),
+        SHORT_SESSION,
+    )
+    .await;
     tokio::time::sleep(SOON).await;
 }
 

@@ -9,7 +9,7 @@ use handstamp::testing::MemoryQueue;
 use handstamp::{Job, Message, MessageBuilder, Outbox, Timer};
 use handstamp_inbox::dead_letters::{self, Selection, replays};
 use handstamp_ops::Intervals;
-use handstamp_tests::{Record, TestDatabase, TestTopic, eventually, reached};
+use handstamp_tests::{Record, SESSION_TIMEOUT_MS, TestDatabase, TestTopic, eventually, reached};
 use sqlx::{AssertSqlSafe, PgPool};
 
 use crate::handlers::{CONSUMER, Consume, SCHEMA, default_order};
@@ -36,6 +36,7 @@ pub struct Fixture {
     pub script: Script,
     /// The events that must be applied in the end.
     pub events: Vec<Event>,
+    pub session_timeout: &'static str,
 }
 
 impl Fixture {
@@ -55,7 +56,13 @@ impl Fixture {
 
     pub async fn new(broker: Broker) -> Self {
         let database = TestDatabase::with_inbox().await;
-        let this = Self { database, broker, script: Script::default(), events: Vec::new() };
+        let this = Self {
+            database,
+            broker,
+            script: Script::default(),
+            events: Vec::new(),
+            session_timeout: SESSION_TIMEOUT_MS,
+        };
         this.execute(SCHEMA).await;
         this
     }
@@ -86,7 +93,15 @@ impl Fixture {
     }
 
     pub async fn start_with(&self, consume: Consume, input: Input, intervals: Intervals) -> TestWorker {
-        TestWorker::start(self.database.options(), &self.script, consume, input, intervals).await
+        TestWorker::start(
+            self.database.options(),
+            &self.script,
+            consume,
+            input,
+            intervals,
+            self.session_timeout,
+        )
+        .await
     }
 
     /// Creates the next event. Without an account it gets its own, and without a unit that of its account.

@@ -12,7 +12,7 @@ use crate::cell::{Cell, KEYS, Order, Path, Row};
 use crate::fixture::{SOON, WATCH};
 use crate::handlers::CONSUMER;
 use crate::script::Behaviour;
-use crate::worker::intervals;
+use crate::worker::{SHORT_SESSION, intervals};
 
 macro_rules! table {
     ($($name:ident: $path:ident, $order:ident, $handler:ident;)*) => {$(
@@ -166,7 +166,7 @@ async fn assert_contained(cell: &Cell, row: Row) {
 
 /// The worker dies in a call, and another takes over.
 async fn crash(row: Row) {
-    let mut cell = Cell::new(row).await;
+    let mut cell = Cell::with_session(row, SHORT_SESSION).await;
     cell.fixture.script.set(&cell.first[1], Behaviour::Hang);
     cell.send_first().await;
     cell.fixture.until_running(&cell.first[1..2]).await;

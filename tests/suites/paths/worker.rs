@@ -27,6 +27,8 @@ use crate::script::{Event, Script};
 use crate::source::QueueSource;
 
 const SECRET: &str = "secret";
+/// The `session.timeout.ms` of a worker that will crash. Its successor waits that long for the partition.
+pub const SHORT_SESSION: &str = "3000";
 
 pub enum Input {
     Topic(String),
@@ -64,6 +66,7 @@ impl TestWorker {
         consume: Consume,
         input: Input,
         intervals: Intervals,
+        session_timeout: &str,
     ) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
         let context = runtime.enter();
@@ -72,7 +75,7 @@ impl TestWorker {
         let mut builder = Worker::builder(pool.clone()).state(service.clone());
         if let Input::Topic(topic) = &input {
             let kafka = Kafka::new(kafka_brokers())
-                .property("session.timeout.ms", "3000")
+                .property("session.timeout.ms", session_timeout)
                 .property("heartbeat.interval.ms", "200")
                 .property("fetch.wait.max.ms", "100");
             builder = builder.kafka(kafka).group(topic.as_str());

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use handstamp::{BoxError, EventId, Inbox, Kafka, Worker, WorkerBuilder, idempotent};
-use handstamp_tests::{Pooler, Record, TestDatabase, TestTopic, kafka_brokers, unique};
+use handstamp_tests::{Pooler, Record, SESSION_TIMEOUT_MS, TestDatabase, TestTopic, kafka_brokers, unique};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgPool, Postgres};
 
@@ -42,7 +42,7 @@ impl PoolerFixture {
     /// A service with a pool of its own, still without handlers.
     pub fn worker(&self) -> WorkerBuilder<Postgres, ()> {
         let kafka = Kafka::new(kafka_brokers())
-            .property("session.timeout.ms", "6000")
+            .property("session.timeout.ms", SESSION_TIMEOUT_MS)
             .property("heartbeat.interval.ms", "500");
         Worker::builder(self.pool()).kafka(kafka).group(&*self.group)
     }

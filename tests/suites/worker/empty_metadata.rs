@@ -24,7 +24,9 @@ const RECOVERY: Duration = Duration::from_secs(40);
 #[tokio::test]
 async fn a_worker_recovers_from_an_empty_broker_list() {
     let (_kafka, proxy, fixture) = behind_a_proxy().await;
-    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
+    let mut worker = Running::start(
+        fixture.worker().kafka(fixture.short_session()).consume::<credit>(fixture.topic.name()),
+    );
     fixture.topic.produce(event("evt-0")).await;
     worker.until_done(1).await;
     proxy.name_no_brokers().await;
@@ -44,7 +46,11 @@ async fn a_starting_worker_recovers_from_an_empty_broker_list() {
     let (_kafka, proxy, fixture) = behind_a_proxy().await;
     fixture.topic.produce(event("evt-0")).await;
     let (worker, ()) = tokio::join!(
-        async { Running::start(fixture.worker().consume::<credit>(fixture.topic.name())) },
+        async {
+            Running::start(
+                fixture.worker().kafka(fixture.short_session()).consume::<credit>(fixture.topic.name()),
+            )
+        },
         proxy.name_no_brokers()
     );
     eventually(RECOVERY, async || {

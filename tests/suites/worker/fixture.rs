@@ -4,7 +4,9 @@ use std::time::Duration;
 use handstamp::{Disposition, Kafka, Position, Worker, WorkerBuilder};
 use handstamp_inbox::dead_letters;
 use handstamp_inbox::waiting::WaitingRow;
-use handstamp_tests::{ChildProcess, Record, TestDatabase, TestTopic, kafka_brokers, postgres_url, unique};
+use handstamp_tests::{
+    ChildProcess, Record, SESSION_TIMEOUT_MS, TestDatabase, TestTopic, kafka_brokers, postgres_url, unique,
+};
 use sqlx::{PgConnection, Postgres};
 use tokio::process::Command;
 
@@ -36,11 +38,15 @@ impl WorkerFixture {
         Self { database, topic, group: unique("group"), brokers: brokers.to_owned() }
     }
 
-    /// Kafka, with sessions that end soon after a process.
     pub fn kafka(&self) -> Kafka {
         Kafka::new(&*self.brokers)
-            .property("session.timeout.ms", "1500")
+            .property("session.timeout.ms", SESSION_TIMEOUT_MS)
             .property("heartbeat.interval.ms", "200")
+    }
+
+    /// Kafka for a test that needs an eviction or a short `max.poll.interval.ms`. Any stall may evict the worker.
+    pub fn short_session(&self) -> Kafka {
+        self.kafka().property("session.timeout.ms", "1500")
     }
 
     /// A worker of the fixture's group, still without handlers.

@@ -87,7 +87,9 @@ async fn a_broker_restart_under_load_applies_each_message_once() {
     let kafka = PrivateKafka::launch().await;
     let fixture = WorkerFixture::on(&postgres_url(), kafka.brokers(), 3).await;
     fixture.topic.produce_all(events(LOAD / 2)).await;
-    let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
+    let mut worker = Running::start(
+        fixture.worker().kafka(fixture.short_session()).consume::<credit>(fixture.topic.name()),
+    );
     worker.until_done(LOAD / 10).await;
     kafka.kill().await;
     kafka.start().await;

@@ -62,7 +62,7 @@ async fn a_handler_that_outlasts_the_drain_is_rolled_back_and_delivered_again() 
     let mut gate = Gate::close(&fixture).await;
     fixture.topic.produce(gated("evt-1")).await;
     // A quarter of it is what a drain may take.
-    let kafka = fixture.kafka().property("max.poll.interval.ms", "2000");
+    let kafka = fixture.short_session().property("max.poll.interval.ms", "2000");
     let first = Running::start(fixture.worker().kafka(kafka).consume::<credit>(fixture.topic.name()));
     gate.wait_for_handlers(1).await;
     first.stop().await.expect("a clean stop");

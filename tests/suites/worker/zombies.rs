@@ -66,7 +66,7 @@ async fn a_member_evicted_by_max_poll_interval_finishes_late_and_the_new_owner_s
     let mut gate = Gate::close(&fixture).await;
     fixture.topic.produce(gated("late").partition(0)).await;
     let stall = Stall::default();
-    let kafka = fixture.kafka().property("max.poll.interval.ms", "3000");
+    let kafka = fixture.short_session().property("max.poll.interval.ms", "3000");
     let stalled = Arc::clone(&stall.0);
     // On threads and connections of its own: what stalls it must not stall the test.
     let own_threads = own_threads();
