@@ -8,7 +8,8 @@ use axum::body::Body;
 use axum::handler::Handler as _;
 use axum::http::Request;
 use handstamp::{
-    BoxError, EventId, Inbox, Json, Kafka, Signature, State, Worker, WorkerBuilder, idempotent, reject,
+    BoxError, EventId, Health, Inbox, Json, Kafka, Signature, State, Worker, WorkerBuilder, idempotent,
+    reject,
 };
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_ops::names::{ALL, Kind};
@@ -142,16 +143,14 @@ pub struct MetricsFixture {
 
 impl MetricsFixture {
     pub async fn new() -> Self {
-        Self::on(&postgres_url()).await
+        Self::on(&postgres_url(), PgPoolOptions::new()).await
     }
 
-    pub async fn on(postgres: &str) -> Self {
+    pub async fn on(postgres: &str, pool: PgPoolOptions) -> Self {
         recorder();
         listen();
         let database = TestDatabase::with_inbox_on(postgres).await;
-        // An outage is met soon.
-        let pool = PgPoolOptions::new().max_connections(10).acquire_timeout(Duration::from_secs(2));
-        let pool = pool.connect_lazy_with(database.options());
+        let pool = pool.max_connections(10).connect_lazy_with(database.options());
         let effects = sqlx::query("CREATE TABLE effects (event text NOT NULL)");
         effects.execute(database.pool()).await.expect("a table can be made");
         let (gate, _) = watch::channel(true);
@@ -272,6 +271,14 @@ impl MetricsFixture {
     pub async fn execute(&self, statement: &'static str) {
         sqlx::query(statement).execute(self.database.pool()).await.expect("the server answers");
     }
+}
+
+pub async fn until_ready(health: &Health) {
+    eventually(SOON, async || {
+        ensure!(health.is_ready(), "{health:?}");
+        Ok(())
+    })
+    .await;
 }
 
 /// A message that asks for something.

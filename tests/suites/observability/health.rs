@@ -5,7 +5,7 @@ use handstamp::{Health, PartitionState, Problem};
 use handstamp_tests::Running;
 use tower::ServiceExt as _;
 
-use crate::fixture::{MetricsFixture, event};
+use crate::fixture::{MetricsFixture, event, until_ready};
 use crate::once::run_once;
 
 /// What a probe is answered.
@@ -78,12 +78,7 @@ pub async fn refusal() {
         ])
         .await;
     fixture.execute("UPDATE handstamp.progress SET cluster = replace(cluster, 'another ', '')").await;
-    fixture
-        .until_that(|_| {
-            ensure!(health.is_ready(), "{health:?}");
-            Ok(())
-        })
-        .await;
+    until_ready(&health).await;
     assert_eq!(probe(&health, "/readyz").await.0, StatusCode::OK);
     fixture.until(&[("handstamp_partitions", &[("state", "refused")], 0.0)]).await;
     running.stop().await.expect("a clean stop");
@@ -110,12 +105,7 @@ async fn a_worker_whose_future_is_dropped_is_not_live() {
     let worker = fixture.worker();
     let health = worker.health();
     let task = tokio::spawn(worker.run());
-    fixture
-        .until_that(|_| {
-            ensure!(health.is_ready(), "{health:?}");
-            Ok(())
-        })
-        .await;
+    until_ready(&health).await;
     task.abort();
     assert!(task.await.expect_err("it was aborted").is_cancelled());
     assert!(!health.is_live(), "{health:?}");

@@ -9,9 +9,10 @@ use handstamp::{Disposition, Kafka, Notice, Problem, Worker};
 use handstamp_ops::Intervals;
 use handstamp_ops::names::ALL;
 use handstamp_tests::{PrivateKafka, PrivatePostgres, Record, Running, TestTopic, kafka_brokers, unique};
+use sqlx::postgres::PgPoolOptions;
 use uuid::Uuid;
 
-use crate::fixture::{MetricsFixture, SECRET, SOON, Scrape, event, forgiving, recorder, seen};
+use crate::fixture::{MetricsFixture, SECRET, SOON, Scrape, event, forgiving, recorder, seen, until_ready};
 use crate::once::run_once;
 
 const HANDLER: (&str, &str) = ("consumer", "observed");
@@ -317,13 +318,14 @@ async fn lost_commits() {
 
 pub async fn outage() {
     let postgres = PrivatePostgres::launch().await;
-    let fixture = MetricsFixture::on(postgres.url()).await;
+    let impatient = PgPoolOptions::new().acquire_timeout(Duration::from_secs(2));
+    let fixture = MetricsFixture::on(postgres.url(), impatient).await;
     fixture.topic.produce(event("a", "apply")).await;
     let worker = fixture.worker();
     let health = worker.health();
     let mut running = Running::start(worker);
     running.until_done(1).await;
-    assert!(health.is_ready(), "{health:?}");
+    until_ready(&health).await;
     postgres.stop().await;
     // While nothing comes, the worker looks from time to time whether its progress is still there.
     fixture.until_some("handstamp_progress_save_failures_total", &[]).await;
@@ -342,12 +344,7 @@ pub async fn outage() {
     fixture.until_some("handstamp_start_lookup_failures_total", &[]).await;
     postgres.start().await;
     running.until_done(1).await;
-    fixture
-        .until_that(|_| {
-            anyhow::ensure!(health.is_ready(), "{health:?}");
-            Ok(())
-        })
-        .await;
+    until_ready(&health).await;
     running.stop().await.expect("a clean stop");
     assert!(!health.is_live(), "{health:?}");
 }

@@ -54,12 +54,16 @@ fn event(id: &str) -> Message {
     Message::builder().header("event_id", id).key(id).payload("{}").build()
 }
 
-async fn start(worker: WorkerBuilder<Postgres, ()>) -> (Health, Running) {
+/// Starts a worker whose problem already exists. It is ready too briefly for a test to wait for that.
+fn spawn(worker: WorkerBuilder<Postgres, ()>) -> (Health, Running) {
     let poll = Duration::from_millis(200);
     let intervals =
         Intervals { inspect: poll, replay_poll: poll, retrying: PATIENCE, ..Intervals::default() };
-    let health = worker.health();
-    let running = Running::with_intervals(worker, intervals);
+    (worker.health(), Running::with_intervals(worker, intervals))
+}
+
+async fn start(worker: WorkerBuilder<Postgres, ()>) -> (Health, Running) {
+    let (health, running) = spawn(worker);
     until_problems(&health, <[_]>::is_empty).await;
     (health, running)
 }
@@ -264,7 +268,7 @@ async fn a_stored_consumer_whose_only_key_is_blocked_is_not_ready() {
         queue.publish(&Message::builder().header("event_id", id).key("subject").payload("{}").build());
     }
     let worker = Worker::builder(fixture.pool.clone()).consume_from::<one_subject>(queue.source());
-    let (health, running) = start(worker).await;
+    let (health, running) = spawn(worker);
     until_problems(&health, |problems| {
         matches!(problems, [Problem::Backlog { reason, .. }] if reason.contains("behind failed ones"))
     })
@@ -326,7 +330,7 @@ pub async fn unfinished() {
         .await
         .expect("a lock");
 
-    let (health, running) = start(Worker::builder(fixture.pool.clone()).consume_enqueued::<stalled>()).await;
+    let (health, running) = spawn(Worker::builder(fixture.pool.clone()).consume_enqueued::<stalled>());
     until_problems(
         &health,
         |problems| matches!(problems, [Problem::Backlog { reason, .. }] if reason.contains("none finishes")),
@@ -344,8 +348,12 @@ pub async fn unfinished() {
         .await;
     lock.rollback().await.expect("a rollback");
     until_problems(&health, <[_]>::is_empty).await;
-    assert_eq!(health.report().warnings, [Warning::SequenceGap { consumer: CONSUMER }]);
-    assert!(total("handstamp_sequence_gap_age_seconds", &[CONSUMER]) >= 3_600.0);
+    eventually(SOON, async || {
+        ensure!(health.report().warnings == [Warning::SequenceGap { consumer: CONSUMER }], "{health:?}");
+        ensure!(total("handstamp_sequence_gap_age_seconds", &[CONSUMER]) >= 3_600.0);
+        Ok(())
+    })
+    .await;
     running.stop().await.expect("a clean stop");
 }
 

@@ -226,6 +226,10 @@ async fn orders_are_accepted_while_kafka_is_down() {
     // This request never ends, and must not prevent the shutdown.
     let mut slow = TcpStream::connect(("127.0.0.1", service.instances[0].http)).await.expect("a connection");
     slow.write_all(b"POST /orders HTTP/1.1\r\n").await.expect("half a request");
-    assert_eq!(service.status(0, "GET /readyz").await, Some(200));
+    eventually(SOON, async || {
+        ensure!(service.status(0, "GET /readyz").await == Some(200), "{}", process.output());
+        Ok(())
+    })
+    .await;
     terminate(process).await;
 }
