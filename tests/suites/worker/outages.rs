@@ -64,22 +64,34 @@ async fn repeated_backend_terminations_lose_and_park_nothing() {
     let fixture = WorkerFixture::new(3).await;
     fixture.topic.produce_all(events(LOAD)).await;
     let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
-    let mut cut_short = 0;
-    for _lap in 0..40 {
-        worker.until_done(LOAD / 50).await;
-        let hit: i64 = sqlx::query_scalar(
+    let terminate = async || -> i64 {
+        sqlx::query_scalar(
             "SELECT count(*) FILTER (WHERE pg_terminate_backend(pid) AND backend_xid IS NOT NULL)
              FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
         )
         .fetch_one(&mut fixture.connect().await)
         .await
-        .expect("a superuser may");
-        cut_short += hit;
+        .expect("a superuser may")
+    };
+    let (mut cut_short, mut sent) = (0, LOAD);
+    for _lap in 0..40 {
+        worker.until_done(LOAD / 50).await;
+        cut_short += terminate().await;
+    }
+    until_applied(&fixture, sent).await;
+    // How many transactions those laps hit depends on timing. The gate keeps these open until its own backend ends.
+    for _lap in 0..10 {
+        let mut gate = Gate::close(&fixture).await;
+        fixture.topic.produce(gated(&event_id(sent))).await;
+        sent += 1;
+        gate.wait_for_handlers(1).await;
+        cut_short += terminate().await;
+        drop(gate);
+        until_applied(&fixture, sent).await;
     }
     assert!(cut_short >= 10, "only {cut_short} transactions were open when their backend was terminated");
-    until_applied(&fixture, LOAD).await;
     worker.stop().await.expect("a clean stop");
-    assert_applied_once(&fixture, LOAD).await;
+    assert_applied_once(&fixture, sent).await;
 }
 
 #[tokio::test]
