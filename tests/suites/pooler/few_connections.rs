@@ -163,7 +163,8 @@ async fn c19_timeouts_do_not_leak_to_other_clients() {
     worker.stop().await.expect("a clean stop");
     assert!(looks >= 10 && !backends.is_empty(), "{looks} looks at {backends:?}");
     let served: Vec<i32> = sqlx::query_scalar(
-        "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
+        "SELECT pid FROM pg_stat_activity
+         WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'",
     )
     .fetch_all(&mut fixture.database.connect_directly().await)
     .await
