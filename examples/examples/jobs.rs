@@ -15,13 +15,13 @@ async fn sign_up(pool: &PgPool, outbox: &Outbox) -> sqlx::Result<()> {
     tx.commit().await
 }
 
-#[idempotent(consumer = "bonuses", key = header("event_id"), retention = "7 days")]
+#[idempotent(consumer = "bonuses", key = job_id, retention = "7 days")]
 async fn grant_bonus(Json(user): Json<i64>, conn: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query("UPDATE users SET credit = credit + 500 WHERE id = $1").bind(user).execute(conn).await?;
     Ok(())
 }
 
-#[idempotent(consumer = "totals", key = header("event_id"), retention = "7 days", schedule = every("2s"))]
+#[idempotent(consumer = "totals", key = job_id, retention = "7 days", schedule = every("2s"))]
 async fn report(conn: &mut PgConnection) -> sqlx::Result<()> {
     let select = "SELECT coalesce(sum(credit), 0)::bigint FROM users";
     let total: i64 = sqlx::query_scalar(select).fetch_one(conn).await?;

@@ -16,12 +16,13 @@ use crate::pointer;
 use crate::recipe::{RECIPES, REQUEST, Recipe};
 use crate::spelling::suggest;
 
-const FORMS: [&str; 12] = [
+const FORMS: [&str; 13] = [
     "header",
     "http_header",
     "json",
     "message_key",
     "message_id",
+    "job_id",
     "cloudevents",
     "debezium",
     "content_hash",
@@ -77,6 +78,8 @@ impl Parse for Key {
             "message_key" if input.peek(token::Paren) => argument(input, &form, "\"/id\"", message_key),
             "message_key" => without_arguments(input, &form, Self::MessageKey),
             "message_id" => without_arguments(input, &form, Self::MessageId),
+            // Only another spelling, so that switching to it is no key change.
+            "job_id" => without_arguments(input, &form, Self::Header(LitStr::new("event_id", form.span()))),
             "cloudevents" => without_arguments(input, &form, Self::CloudEvents),
             "debezium" => without_arguments(input, &form, Self::Debezium),
             "position" => without_arguments(input, &form, Self::Position),

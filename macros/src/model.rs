@@ -20,7 +20,10 @@ use crate::window::Source;
 
 const REQUIRED: [(&str, &str); 2] = [
     ("consumer", "add the name to store its keys under, such as `consumer = \"wallet-credits\"`"),
-    ("key", "add the value that identifies an event, such as `key = header(\"event_id\")`"),
+    (
+        "key",
+        "add the value that identifies an event, such as `key = header(\"event_id\")`, or `key = job_id` for a job",
+    ),
 ];
 /// The default number of stored messages to process concurrently.
 const DEFAULT_WORKERS: u16 = 4;

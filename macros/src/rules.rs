@@ -286,10 +286,7 @@ fn check_schedule(options: &Options, errors: &mut Errors) {
         return;
     }
     if key.value.as_ref().is_some_and(|key| !key.is_event_id()) {
-        schedule.reject(
-            "`schedule` requires `key = header(\"event_id\")`, which differs for each period",
-            errors,
-        );
+        schedule.reject("`schedule` requires `key = job_id`, which differs for each period", errors);
     }
     for site in [&format.site, &when.site, &event_time.site, &newer.site, &sequence.site] {
         site.reject(

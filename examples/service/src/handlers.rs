@@ -50,7 +50,7 @@ pub async fn place_order(
 
 /// Starts the charge. The provider reports its success to `record_payment`.
 #[idempotent(
-    consumer = "charges", key = header("event_id"), retention = "14d",
+    consumer = "charges", key = job_id, retention = "14d",
     effect = lease("5 seconds"), on_unknown = retry, workers = 2
 )]
 pub async fn charge(
@@ -68,7 +68,7 @@ pub async fn charge(
     Ok(())
 }
 
-#[idempotent(consumer = "expiries", key = header("event_id"), retention = "14d")]
+#[idempotent(consumer = "expiries", key = job_id, retention = "14d")]
 pub async fn expire_order(Json(id): Json<String>, inbox: &mut Inbox<Postgres>) -> Result<(), Error> {
     // A payment can arrive after the timer has fired.
     if let Some(order) = repository::cancel_unpaid(&mut *inbox, &id).await? {
@@ -79,7 +79,7 @@ pub async fn expire_order(Json(id): Json<String>, inbox: &mut Inbox<Postgres>) -
 }
 
 #[idempotent(
-    consumer = "stock-reports", key = header("event_id"), retention = "14d",
+    consumer = "stock-reports", key = job_id, retention = "14d",
     schedule = cron("30 2 * * *", "Europe/Berlin")
 )]
 pub async fn report_stock(period: Period, conn: &mut PgConnection) -> Result<(), Error> {

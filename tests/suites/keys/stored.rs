@@ -29,6 +29,7 @@ macro_rules! pinned {
 
 pinned! {
     header: header("event_id") => r#"header("event_id")"#, b"\x020199aaaa-0000-7000-8000-000000000001";
+    job_id: job_id => r#"header("event_id")"#, b"\x020199aaaa-0000-7000-8000-000000000001";
     http_header: http_header("EVENT_ID") => r#"http_header("EVENT_ID")"#, b"\x020199aaaa-0000-7000-8000-000000000001";
     json: json("/data/object/amount_paid") => r#"json("/data/object/amount_paid")"#, b"\x02500";
     pointers: json("/id", "/type") => r#"(json("/id"), json("/type"))"#, b"\x04\x02\0\0\0\x06evt_1A\x02\0\0\0\x0cinvoice.paid";

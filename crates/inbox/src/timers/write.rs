@@ -57,7 +57,7 @@ async fn check_key(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()
     let Some(key) = key.filter(|key| !may_differ_by_period(key)) else { return Ok(()) };
     Err(invalid(format!(
         "the key of `{consumer}` is {key}, which cannot tell the periods of a repeating timer apart; use a handler \
-         with `key = header(\"event_id\")`"
+         with `key = job_id`"
     )))
 }
 

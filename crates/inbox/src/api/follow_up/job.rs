@@ -18,7 +18,7 @@ use handstamp_core::record::Record;
 ///     inbox.submit(Job::new::<invoice>(&order).header("locale", "de")).await.map(drop)
 /// }
 ///
-/// #[idempotent(consumer = "invoices", key = header("event_id"), workers = 4)]
+/// #[idempotent(consumer = "invoices", key = job_id, workers = 4)]
 /// async fn invoice(Json(order): Json<Order>, conn: &mut PgConnection) -> sqlx::Result<()> {
 ///     sqlx::query("INSERT INTO invoices (id) VALUES ($1)").bind(order.id).execute(conn).await.map(drop)
 /// }
@@ -58,7 +58,7 @@ impl Job {
         Self { consumer: consumer.to_owned(), record }
     }
 
-    /// Sets its id, which becomes its `event_id`. A handler with that key applies it once, however often it is submitted.
+    /// Sets its id, which becomes its `event_id`. A handler with `key = job_id` applies it once, however often it is submitted.
     ///
     /// That holds for as long as the consumer retains keys. A later job with the same id and another payload is a
     /// collision, which is parked unless the handler has `on_collision = skip`.

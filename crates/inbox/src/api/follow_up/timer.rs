@@ -20,7 +20,7 @@ use handstamp_schedule::Schedule;
 ///     inbox.schedule(timer.name(id.to_string())).await.map(drop)
 /// }
 ///
-/// #[idempotent(consumer = "expiries", key = header("event_id"))]
+/// #[idempotent(consumer = "expiries", key = job_id)]
 /// async fn expire(Json(id): Json<i64>, conn: &mut PgConnection) -> sqlx::Result<()> {
 ///     sqlx::query("DELETE FROM orders WHERE id = $1 AND NOT paid").bind(id).execute(conn).await.map(drop)
 /// }
