@@ -136,7 +136,7 @@ pub use handstamp_core::message::{
     MessageKey, Payload, Period, Position, State, Text,
 };
 #[doc(inline)]
-pub use handstamp_core::record::{PublishError, Record};
+pub use handstamp_core::record::{PublishError, Record, RecordBytes};
 #[doc(inline)]
 pub use handstamp_core::sink::{self, Sink};
 #[doc(inline)]

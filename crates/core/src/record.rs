@@ -18,6 +18,31 @@ const SHARDS: u8 = 64;
 #[doc(hidden)]
 pub const KAFKA: &str = "kafka";
 
+/// Text or bytes for a record or a job: any `Into<Vec<u8>>`, or a `&String`.
+///
+/// The compiler infers `M`, which only keeps the two implementations from overlapping.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is neither text nor bytes",
+    label = "expected a string, bytes or a `Uuid`",
+    note = "convert a number with `.to_string()`"
+)]
+pub trait RecordBytes<M> {
+    /// Returns the bytes.
+    fn into_record_bytes(self) -> Vec<u8>;
+}
+
+impl<T: Into<Vec<u8>>> RecordBytes<()> for T {
+    fn into_record_bytes(self) -> Vec<u8> {
+        self.into()
+    }
+}
+
+impl RecordBytes<String> for &String {
+    fn into_record_bytes(self) -> Vec<u8> {
+        self.as_str().into()
+    }
+}
+
 /// Returns the reason if `name` cannot name a destination.
 #[doc(hidden)]
 pub fn check_destination(name: &str) -> Result<(), String> {
@@ -124,15 +149,15 @@ impl Record {
     ///
     /// A `Uuid` becomes its 16 bytes, not its text. In SQL, pass `uuid_send(id)` to `handstamp.publish_bytes` for the same key.
     #[must_use]
-    pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
-        self.key = Some(key.into());
+    pub fn key<M>(mut self, key: impl RecordBytes<M>) -> Self {
+        self.key = Some(key.into_record_bytes());
         self
     }
 
     /// Sets the raw payload.
     #[must_use]
-    pub fn payload(mut self, payload: impl Into<Vec<u8>>) -> Self {
-        self.payload = Some(payload.into());
+    pub fn payload<M>(mut self, payload: impl RecordBytes<M>) -> Self {
+        self.payload = Some(payload.into_record_bytes());
         self
     }
 
@@ -154,8 +179,8 @@ impl Record {
 
     /// Adds a header.
     #[must_use]
-    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
-        self.headers.push((name.into(), value.into()));
+    pub fn header<M>(mut self, name: impl Into<String>, value: impl RecordBytes<M>) -> Self {
+        self.headers.push((name.into(), value.into_record_bytes()));
         self
     }
 
@@ -274,6 +299,15 @@ mod tests {
         assert!(invalid_reason(Record::to("t").header("event_id", "evt-1")).contains("Record::event_id"));
         assert!(invalid_reason(Record::to("t").header("a\0b", "")).contains("NUL"));
         assert_eq!(Record::to("t").event_id("evt-1").header("type", "deposit").invalid_reason(), None);
+    }
+
+    #[test]
+    fn a_borrowed_string_gives_the_bytes_of_its_text() {
+        let text = &String::from("a");
+        assert_eq!(
+            Record::to("t").key(text).header("h", text).payload(text),
+            Record::to("t").key("a").header("h", [97]).payload(vec![97])
+        );
     }
 
     #[test]

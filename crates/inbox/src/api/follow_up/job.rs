@@ -4,7 +4,7 @@ use super::FollowUp;
 use crate::api::handler::Handler;
 use crate::timers::timing::Recipient;
 use handstamp_core::message::{Arguments, Json};
-use handstamp_core::record::Record;
+use handstamp_core::record::{Record, RecordBytes};
 
 /// A message for a handler, which a worker runs after your transaction commits. It needs no broker.
 ///
@@ -76,13 +76,13 @@ impl Job {
     /// parked. If the handler has `order = none`, the key only selects a round-robin share.
     ///
     /// A `Uuid` becomes its 16 bytes, not its text. In SQL, pass `uuid_send(id)` to `handstamp.submit_bytes` for the same key.
-    pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
+    pub fn key<M>(mut self, key: impl RecordBytes<M>) -> Self {
         self.record = self.record.map(|record| record.key(key));
         self
     }
 
     /// Adds a header. The name `event_id` is reserved.
-    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+    pub fn header<M>(mut self, name: impl Into<String>, value: impl RecordBytes<M>) -> Self {
         self.record = self.record.map(|record| record.header(name, value));
         self
     }
