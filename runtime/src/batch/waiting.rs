@@ -17,9 +17,8 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{
     Batch, BatchFailure, BatchRow, Consumer, Disposition, Origin, Task, Tenure, WaitingOrigin,
 };
-use handstamp_inbox::calls;
 use handstamp_inbox::failure::{Failure, Reason, report};
-use handstamp_inbox::waiting::{WaitingRow, transitions};
+use handstamp_inbox::waiting::{ParkRequest, RecordedFailure, WaitingRow, record_failure, transitions};
 use handstamp_ops::report::{BatchInfo, WaitingFailure};
 use handstamp_ops::{circuit, spans};
 
@@ -86,17 +85,6 @@ impl<'a> WaitingBatch<'a> {
     pub(crate) fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
-}
-
-/// The failure that ends a waiting message's attempts.
-#[derive(Clone, Copy)]
-pub(crate) struct ParkRequest<'a> {
-    pub(crate) reason: Reason,
-    pub(crate) error: &'a str,
-    /// The attempts of a stored message.
-    pub(crate) attempts: u32,
-    /// The shortest delay before a scheduled retry.
-    pub(crate) retry_after: Option<Duration>,
 }
 
 impl<DB: Store> BatchRunner<DB> {
@@ -181,47 +169,19 @@ impl<DB: Store> BatchRunner<DB> {
         waiting: &WaitingMessage,
         request: ParkRequest<'_>,
     ) -> Result<bool, Failure> {
-        let ParkRequest { reason, error, attempts, retry_after } = request;
         let WaitingMessage { row, message, .. } = waiting;
-        let options = &self.consumer.spec().options;
-        let pool = &self.context.pool;
-        // An operator's replay starts no schedule.
-        let age = row.retried_for.or((!row.has_failed()).then_some(Duration::ZERO));
-        let delay = age
-            .filter(|_| reason == Reason::Failed)
-            .and_then(|age| options.retry_schedule()?.delay(age.into()));
-        let retry_in = delay.map(|delay| Duration::from(delay).max(retry_after.unwrap_or_default()));
-        let doubt = if options.lease.is_some() && retry_in.is_none() {
-            calls::doubt_of_row(pool, row.id, reason, error).await?
-        } else {
-            None
-        };
-        let (reason, error) = doubt.as_deref().map_or((reason, error), |error| (Reason::Unknown, error));
-        if row.has_reason(Reason::Stored) {
-            let is_by_key = row.is_job()
-                || (row.message_key.is_some() && options.order.is_by_key(options.workers.is_some()));
-            let blocks = is_by_key && request.reason != Reason::Filter;
-            transitions::mark_dead(pool, row.id, reason, error, attempts, retry_in, blocks).await?;
-        } else if doubt.is_some() {
-            transitions::replay_failed_in_doubt(pool, row.id, request.reason, error).await?;
-        } else {
-            transitions::replay_failed(pool, row.id, reason, error, retry_in).await?;
-        }
+        let RecordedFailure { reason, error, will_retry } =
+            record_failure(&self.context.pool, &self.consumer.spec().options, row, request).await?;
         let key = self.consumer.logged_key(message);
-        let failure = WaitingFailure {
-            letter: row.id,
-            key: key.as_deref(),
-            reason,
-            error,
-            will_retry: retry_in.is_some(),
-        };
+        let failure =
+            WaitingFailure { letter: row.id, key: key.as_deref(), reason, error: &error, will_retry };
         if row.has_failed() {
             self.waiting.reporter.waiting_failed_again(failure);
         } else {
             self.waiting.reporter.waiting_parked(failure);
         }
-        self.notify(row, Some(error.to_owned()));
-        Ok(retry_in.is_some())
+        self.notify(row, Some(error));
+        Ok(will_retry)
     }
 
     /// Parks the messages of a transaction that the handler ended. They must not run again, so this outlasts an outage.

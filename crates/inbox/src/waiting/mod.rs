@@ -6,6 +6,7 @@ pub(crate) mod may_run;
 pub mod backlog;
 pub mod blockers;
 pub mod dispatch;
+mod last_attempt;
 pub(crate) mod order_keys;
 pub(crate) mod park;
 pub mod retries;
@@ -13,6 +14,7 @@ mod row;
 pub mod transitions;
 pub mod versions;
 
+pub use self::last_attempt::{ParkRequest, RecordedFailure, record_failure};
 pub(crate) use self::park::key_hash;
 pub use self::park::{NewRow, digest, park};
 pub(crate) use self::row::ROW;

@@ -1,0 +1,61 @@
+//! Parks a waiting message that has no attempts left, for workers and the test kit alike.
+
+use std::time::Duration;
+
+use sqlx::Pool;
+
+use super::{WaitingRow, transitions};
+use crate::api::Store;
+use crate::api::handler::Options;
+use crate::calls;
+use crate::failure::{Failure, Reason};
+
+/// The failure that ends a waiting message's attempts.
+#[derive(Clone, Copy)]
+pub struct ParkRequest<'a> {
+    pub reason: Reason,
+    pub error: &'a str,
+    /// The attempts of a stored message.
+    pub attempts: u32,
+    /// The shortest delay before a scheduled retry.
+    pub retry_after: Option<Duration>,
+}
+
+/// A failure as it was recorded. An open external call changes its reason and its text.
+pub struct RecordedFailure {
+    pub reason: Reason,
+    pub error: String,
+    pub will_retry: bool,
+}
+
+/// Records a failure, and leaves the row open for a scheduled retry or an operator.
+pub async fn record_failure<DB: Store>(
+    pool: &Pool<DB>,
+    options: &Options,
+    row: &WaitingRow,
+    request: ParkRequest<'_>,
+) -> Result<RecordedFailure, Failure> {
+    let ParkRequest { reason, error, attempts, retry_after } = request;
+    // An operator's replay starts no schedule.
+    let age = row.retried_for.or((!row.has_failed()).then_some(Duration::ZERO));
+    let delay =
+        age.filter(|_| reason == Reason::Failed).and_then(|age| options.retry_schedule()?.delay(age.into()));
+    let retry_in = delay.map(|delay| Duration::from(delay).max(retry_after.unwrap_or_default()));
+    let doubt = if options.lease.is_some() && retry_in.is_none() {
+        calls::doubt_of_row(pool, row.id, reason, error).await?
+    } else {
+        None
+    };
+    let (reason, error) = doubt.as_deref().map_or((reason, error), |error| (Reason::Unknown, error));
+    if row.has_reason(Reason::Stored) {
+        let is_by_key =
+            row.is_job() || (row.message_key.is_some() && options.order.is_by_key(options.workers.is_some()));
+        let blocks = is_by_key && request.reason != Reason::Filter;
+        transitions::mark_dead(pool, row.id, reason, error, attempts, retry_in, blocks).await?;
+    } else if doubt.is_some() {
+        transitions::replay_failed_in_doubt(pool, row.id, request.reason, error).await?;
+    } else {
+        transitions::replay_failed(pool, row.id, reason, error, retry_in).await?;
+    }
+    Ok(RecordedFailure { reason, error: error.to_owned(), will_retry: retry_in.is_some() })
+}
