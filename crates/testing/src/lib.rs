@@ -4,12 +4,14 @@
 #![deny(missing_docs)]
 
 mod advance;
+mod attempt;
 mod inspect;
 mod memory;
 mod pending;
 mod torture;
 
 pub use advance::{advance, advance_timers};
+pub use attempt::OnJobFailure;
 pub use inspect::{Parked, Published, enqueued, json_message, parked, published, register};
 pub use memory::{MemoryQueue, MemorySource};
 pub use pending::{Subscriber, run_until_idle};

@@ -1,26 +1,24 @@
 //! Runs follow-up work in the caller's task, one message at a time.
 
 use std::collections::BTreeSet;
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::Pool;
 
 use crate::advance::fire_due;
+use crate::attempt::{AttemptEnd, OnJobFailure, attempt_job};
 use crate::inspect::outbox_rows;
 use handstamp_core::record::KAFKA;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::api::handler::OnFailure;
-use handstamp_inbox::apply::{Batch, BatchFailure, Consumer, Origin};
-use handstamp_inbox::calls;
+use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::dead_letters::{self, Selection};
-use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
+use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::outbox::admin::OutboxChange;
 use handstamp_inbox::timers::declarations::{Declaration, declare};
 use handstamp_inbox::transaction::Connections;
-use handstamp_inbox::waiting::{WaitingRow, transitions};
-use handstamp_inbox::{consumers, migrate, outbox, retention, timers};
+use handstamp_inbox::waiting::WaitingRow;
+use handstamp_inbox::{consumers, migrate, outbox, retention};
 
 /// Ends a chain in which each message causes the next, within seconds.
 const MAX_ROUNDS: usize = 200;
@@ -35,13 +33,14 @@ pub struct Subscriber<DB: Store> {
     pub topics: Vec<Arc<str>>,
 }
 
-/// Implements `handstamp::testing::run_pending`.
+/// Implements `handstamp::testing::run_pending` and `run_with_retries`.
 ///
 /// # Errors
-/// As that function.
+/// As those functions.
 pub async fn run_until_idle<DB: Store>(
     pool: &Pool<DB>,
     subscribers: &[Subscriber<DB>],
+    on_failure: OnJobFailure,
 ) -> Result<usize, Failure> {
     migrate::migrate(pool).await?;
     for Subscriber { consumer, .. } in subscribers {
@@ -51,48 +50,63 @@ pub async fn run_until_idle<DB: Store>(
         let own = Declaration::new(id, consumer.name(), consumer.options().schedule);
         declare(pool, &mut [own], Duration::ZERO).await?;
     }
-    let mut run = PendingRun { pool, subscribers, rounds: 0, messages: 0 };
+    let mut run = PendingRun { pool, subscribers, on_failure, rounds: 0, messages: 0 };
     loop {
         let before = run.messages;
         fire_due(pool).await?;
-        run.run_jobs().await?;
+        let has_retries = run.run_jobs().await?;
         run.deliver_events().await?;
         if run.messages == before {
             return Ok(run.messages);
         }
-        run.rounds += 1;
+        // A long `retry_for` takes many rounds, but is no endless chain.
+        run.rounds += usize::from(!has_retries);
     }
 }
 
 struct PendingRun<'a, DB: Store> {
     pool: &'a Pool<DB>,
     subscribers: &'a [Subscriber<DB>],
+    on_failure: OnJobFailure,
     rounds: usize,
     messages: usize,
 }
 
 impl<DB: Store> PendingRun<'_, DB> {
-    async fn run_jobs(&mut self) -> Result<(), Failure> {
+    /// Makes one attempt at each job that may run. Returns whether any will be retried.
+    async fn run_jobs(&mut self) -> Result<bool, Failure> {
         let stored = Selection { reason: Some(Reason::Stored.as_str().to_owned()), ..Selection::default() };
         let mut letters = dead_letters::select(self.pool, &stored, u32::MAX).await?;
         letters.extend(dead_letters::select(self.pool, &Selection::default(), u32::MAX).await?);
         letters.sort_unstable_by_key(|letter| letter.id);
-        let mut blocked = BTreeSet::new();
+        let (mut blocked, mut has_retries) = (BTreeSet::new(), false);
         for letter in &letters {
             let key = letter.order_key.as_ref().map(|key| (&letter.consumer, key));
-            // A key's job that was postponed stays in its place.
-            let may_run = letter.is_job() && key.is_none_or(|key| letter.is_due && !blocked.contains(&key));
+            let may_run = self.is_ready(letter) && key.is_none_or(|key| !blocked.contains(&key));
             let owner =
                 self.subscribers.iter().find(|subscriber| subscriber.consumer.name() == letter.consumer);
             if let Some(Subscriber { consumer, .. }) = owner.filter(|_| may_run) {
                 self.count(consumer.name())?;
-                if run_job(self.pool, consumer, letter).await? {
-                    continue;
+                match attempt_job(self.pool, consumer, letter, self.on_failure).await? {
+                    AttemptEnd::Closed => continue,
+                    AttemptEnd::Retrying => has_retries = true,
+                    AttemptEnd::Waiting => {}
                 }
             }
             blocked.extend(key);
         }
-        Ok(())
+        Ok(has_retries)
+    }
+
+    fn is_ready(&self, row: &WaitingRow) -> bool {
+        if row.is_job() {
+            // A key's job that was postponed stays in its place.
+            row.is_due || row.order_key.is_none()
+        } else {
+            self.on_failure == OnJobFailure::Retry
+                && row.began_as_job()
+                && (row.is_due || row.retry_at().is_some())
+        }
     }
 
     async fn deliver_events(&mut self) -> Result<(), Failure> {
@@ -117,7 +131,7 @@ impl<DB: Store> PendingRun<'_, DB> {
     fn count(&mut self, consumer: &str) -> Result<(), Failure> {
         if self.rounds == MAX_ROUNDS || self.messages == MAX_MESSAGES {
             let text = format!(
-                "`run_pending` stopped after {} messages in {} rounds, and `{consumer}` still has work; look for \
+                "the test kit stopped after {} messages in {} rounds, and `{consumer}` still has work; look for \
                  handlers that cause each other's jobs or events endlessly, and give a recurring timer a delay",
                 self.messages, self.rounds
             );
@@ -125,28 +139,5 @@ impl<DB: Store> PendingRun<'_, DB> {
         }
         self.messages += 1;
         Ok(())
-    }
-}
-
-/// Returns whether the job has finished.
-async fn run_job<DB: Store>(
-    pool: &Pool<DB>,
-    consumer: &Consumer<DB>,
-    letter: &WaitingRow,
-) -> Result<bool, Failure> {
-    let attempt = letter.attempts.unsigned_abs() + 1;
-    let batch = Batch { attempt, origin: Origin::replay(letter.id), ..Batch::direct() };
-    let result =
-        consumer.run(&Connections::of(pool), &[&letter.message()], &batch, Box::pin(pending())).await;
-    let Err(BatchFailure { failure, .. }) = result else { return Ok(true) };
-    if let Some(delay) = failure.postponed_for() {
-        timers::postpone(pool, letter, delay).await.map(|()| false)
-    } else if failure.kind() == FailureKind::Rejected && consumer.options().on_failure == OnFailure::Park {
-        let (reason, error) = (failure.reason().unwrap_or(Reason::Rejected), report(&failure));
-        let doubt = calls::doubt_of_row(pool, letter.id, reason, &error).await?;
-        let (reason, error) = doubt.map_or((reason, error), |error| (Reason::Unknown, error));
-        transitions::mark_dead(pool, letter.id, reason, &error, attempt, None, true).await.map(|()| false)
-    } else {
-        Err(failure)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Run any handler with [`apply`](crate::apply()) on a [`json_message`], then read what it left with [`published`],
 //! [`enqueued`] and [`parked`]. [`register`] prepares the database. [`run_pending`] runs the jobs and events that follow,
-//! and [`advance_timers`] fires timers.
+//! [`run_with_retries`] also takes failing jobs to their end, and [`advance_timers`] fires timers.
 //!
 //! [`torture`] cancels a handler at its await points and rolls it back after it has returned. It also delivers the
 //! messages twice concurrently, again afterwards, and in reverse order. Your closure reads the state to compare before
@@ -44,7 +44,7 @@
 #[cfg(feature = "sqlite")]
 pub mod conformance;
 
-pub use crate::worker::run_pending;
+pub use crate::worker::{run_pending, run_with_retries};
 #[cfg(feature = "http")]
 #[doc(inline)]
 pub use handstamp_http::sign_webhook;

@@ -92,7 +92,7 @@ impl RetryState {
             Outcome::Failed | Outcome::Rejected if !self.park => {
                 self.failures = self.failures.saturating_add(1);
                 self.interruptions = 0;
-                if outcome == Outcome::Rejected || self.failures >= policy.attempts {
+                if ends_attempts(outcome, self.failures, policy.attempts) {
                     match policy.on_failure {
                         OnFailure::Park => {
                             self.park = true;
@@ -111,6 +111,12 @@ impl RetryState {
         self.interruptions = self.interruptions.saturating_add(1);
         RetryDecision::After(delay(cause, self.interruptions, seed, batch))
     }
+}
+
+/// Returns whether a failed or rejected message has no attempt left. `failures` includes this one.
+#[must_use]
+pub fn ends_attempts(outcome: Outcome, failures: u32, attempts: u32) -> bool {
+    outcome == Outcome::Rejected || failures >= attempts
 }
 
 /// Returns the delay after `failed` consecutive failures of a database or broker, counting from 1.

@@ -33,7 +33,7 @@ pub(crate) use self::doubt::doubt_of_new_row;
 pub use self::doubt::{doubt_of_row, rows_in_doubt};
 pub use self::open::{AbandonedCall, abandoned, confirm_call};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
-use crate::db::{Timed as _, sql};
+use crate::db::{Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::{Connections, TransactionStore};
 
@@ -142,6 +142,18 @@ pub async fn release<DB: TransactionStore>(
     let delete =
         "DELETE FROM handstamp.leases WHERE effect = $1 AND token = $2 AND open_calls = 0 AND NOT confirmed";
     update(connections, lease, &[release, delete]).await
+}
+
+/// Ends the lease of a waiting row's call, and leaves the call open. Only the test kit does this, while no worker runs.
+pub async fn expire_lease_of_row<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.leases SET locked_until = NULL
+        WHERE (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.dead_letters WHERE id = $1)")
+    .bind(id)
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("releasing a lease")
+    .await
+    .map(drop)
 }
 
 /// Records that no earlier call took effect.

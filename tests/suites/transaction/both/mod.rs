@@ -9,6 +9,7 @@ mod delivery;
 mod dispatch;
 mod duplicates;
 pub mod earlier_retries;
+mod failing_jobs;
 pub mod handlers;
 mod heartbeats;
 mod hooks;

@@ -18,6 +18,7 @@ mod effects;
 mod effects_differential;
 mod embedding;
 mod event_order;
+mod failing_calls;
 mod faults;
 mod follow_up;
 mod grace;

@@ -104,6 +104,18 @@ pub(crate) async fn stop<DB: TransactionStore>(
     .await
 }
 
+/// Makes a scheduled retry due, and counts the skipped delay towards `retry_for`. Only the test kit does this.
+pub async fn skip_retry_delay<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET retrying_since = retrying_since - (replay_at - {now}), replay_at = {now}
+        WHERE id = $1 AND replay_at > {now}")
+    .bind(id)
+    .execute(&mut *acquire(pool).await?)
+    .timed::<DB>("rescheduling retries")
+    .await
+    .map(drop)
+}
+
 /// Makes a consumer's automatic retries due now. Leaves those alone that have not failed since they were scheduled, which
 /// are due soon or at the rate that an operator chose.
 pub async fn retry_now<DB: TransactionStore>(pool: &Pool<DB>, consumer: ConsumerId) -> Result<(), Failure> {
