@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use handstamp_core::record::Record;
+use handstamp_core::record::{KAFKA, Record};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::follow_up::{self, AsTransaction, FollowUp, Job, Timer};
 use handstamp_inbox::jobs::Submitter;
@@ -74,6 +74,23 @@ impl Outbox {
         record: Record,
     ) -> sqlx::Result<String> {
         self.add(transaction, record.into()).await
+    }
+
+    /// Publishes events as [`publish`](Self::publish) does, in their order, with one statement for every thousand. Returns
+    /// their ids.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish). It writes none if a record is invalid.
+    pub async fn publish_all<C: AsTransaction>(
+        &self,
+        transaction: &mut C,
+        records: impl IntoIterator<Item = Record>,
+    ) -> sqlx::Result<Vec<String>> {
+        let records: Vec<_> = records.into_iter().map(|record| (record, None)).collect();
+        let is_for_kafka = records.iter().any(|(record, _)| record.destination() == KAFKA);
+        let cluster = self.writer.as_deref().filter(|_| is_for_kafka).and_then(EventWriter::publish);
+        let origin = EventOrigin { consumer: APPLICATION, cluster: cluster.as_deref() };
+        follow_up::publish_all(&mut *transaction.session(), origin, records).await
     }
 
     /// Enqueues a job if and only if `transaction` commits. Returns its id, by default a version 7 UUID. Only [`Job::key`] orders jobs.

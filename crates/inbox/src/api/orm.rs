@@ -64,6 +64,14 @@ impl<'c, DB: Store> SeaOrmConnection<'c, DB> {
         self.lock().await?.publish(record).await.map_err(exec_error)
     }
 
+    /// Publishes events, as [`Inbox::publish_all`] does.
+    ///
+    /// # Errors
+    /// As that method, and while a nested transaction is open.
+    pub async fn publish_all(&self, records: impl IntoIterator<Item = Record>) -> Result<Vec<String>, DbErr> {
+        self.lock().await?.publish_all(records).await.map_err(exec_error)
+    }
+
     /// Enqueues a job, as [`Inbox::submit`] does.
     ///
     /// # Errors

@@ -8,6 +8,7 @@
 //! pooler in transaction mode.
 
 pub mod audit;
+mod chunks;
 #[cfg(feature = "postgres")]
 pub(crate) mod citus;
 mod citus_refusal;
@@ -31,6 +32,7 @@ mod template;
 mod timeout;
 mod types;
 
+pub(crate) use self::chunks::{MAX_ROWS, chunks};
 pub use self::citus_refusal::CitusRefusal;
 pub use self::consumer::{Consumer, ConsumerId};
 pub use self::dialect::Dialect;

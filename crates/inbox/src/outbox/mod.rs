@@ -9,6 +9,7 @@
 //!    Checked by `no_event_passes_one_of_its_key_that_the_topic_has_begun_to_refuse`.
 
 pub mod admin;
+mod bulk;
 mod depth;
 mod position;
 #[cfg(feature = "postgres")]

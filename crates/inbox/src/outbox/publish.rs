@@ -1,7 +1,8 @@
 //! Inserts events. Each function starts with a write, because SQLite may refuse one after a read.
 
+use super::bulk;
 use crate::db::hints::{self, WorkKind};
-use crate::db::{ConsumerId, Session, Syntax, Value, id_sequences};
+use crate::db::{ConsumerId, Session, Syntax, Value, chunks, id_sequences};
 use handstamp_core::record::{KAFKA, NewEvent};
 
 /// The publisher of events that no handler wrote.
@@ -13,6 +14,30 @@ pub struct EventOrigin<'a> {
     pub consumer: ConsumerId,
     /// The Kafka cluster of its worker, if it has one.
     pub cluster: Option<&'a str>,
+}
+
+/// Writes events to the outbox, in their order.
+pub(crate) async fn publish_all(
+    session: &mut dyn Session,
+    origin: EventOrigin<'_>,
+    destination: &str,
+    events: &[NewEvent],
+) -> sqlx::Result<()> {
+    for events in chunks(events, bulk::size) {
+        let is_bulk = match session.syntax() {
+            Syntax::Postgres => events.len() > 1,
+            // It has no round trips to save.
+            Syntax::Sqlite => false,
+        };
+        if is_bulk && bulk::insert(session, origin, destination, events).await? {
+            hints::send(WorkKind::Events, destination);
+        } else {
+            for event in events {
+                publish(session, origin, destination, event).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Writes an event to the outbox.

@@ -20,6 +20,7 @@ mod parking;
 mod partitions;
 mod passes;
 mod progress;
+mod publish_all;
 mod registry;
 mod replays;
 mod repositories;

@@ -7,6 +7,7 @@ use crate::messages::event_header;
 
 #[path = "../both/mod.rs"]
 mod both;
+mod bulk_events;
 mod call_groups;
 mod calls;
 mod campaigns;

@@ -4,6 +4,8 @@ mod job;
 mod timer;
 mod transaction;
 
+use std::collections::BTreeMap;
+
 use uuid::Uuid;
 
 pub use self::job::{Job, JobArgument, JobHandler};
@@ -119,6 +121,28 @@ pub async fn submit_all(
         rows.reserve(session).await?;
     }
     rows.submit(session, submitter).await.map(|()| ids)
+}
+
+/// Publishes events, each with its derived id, and returns their ids. It writes none if one is invalid.
+pub async fn publish_all(
+    session: &mut dyn Session,
+    origin: EventOrigin<'_>,
+    records: Vec<(Record, Option<Uuid>)>,
+) -> sqlx::Result<Vec<String>> {
+    let mut destinations = BTreeMap::<String, Vec<NewEvent>>::new();
+    let mut ids = Vec::with_capacity(records.len());
+    for (record, derived_id) in records {
+        let events = destinations.entry(record.destination().to_owned()).or_default();
+        let event = record
+            .into_event(|| derived_id.unwrap_or_else(Uuid::now_v7).to_string())
+            .map_err(|error| sqlx::Error::Encode(error.into()))?;
+        ids.push(event.event_id.clone());
+        events.push(event);
+    }
+    for (destination, events) in destinations {
+        publish::publish_all(session, origin, &destination, &events).await?;
+    }
+    Ok(ids)
 }
 
 /// Cancels a timer, and returns whether it was still waiting.

@@ -1,5 +1,7 @@
 //! What a handler writes through its inbox: events, jobs, timers and a result.
 
+use std::sync::Arc;
+
 use uuid::Uuid;
 
 use super::id_seed::IdSeed;
@@ -18,7 +20,7 @@ use crate::timers::TimerName;
 use crate::transaction::role::Role;
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
-use handstamp_core::record::Record;
+use handstamp_core::record::{KAFKA, Record};
 
 /// Recorded steps with their derived ids.
 pub(super) type Steps = Vec<(RecordedStep, Option<Uuid>)>;
@@ -58,6 +60,44 @@ impl<DB: Store> Inbox<DB> {
     /// Fails if the record is invalid or the database fails.
     pub async fn publish(&mut self, record: Record) -> sqlx::Result<String> {
         self.add(record.into()).await
+    }
+
+    /// Publishes events as [`publish`](Self::publish) does, in their order, with one statement for every thousand. Returns
+    /// their ids.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish). It writes none if a record is invalid.
+    pub async fn publish_all(
+        &mut self,
+        records: impl IntoIterator<Item = Record>,
+    ) -> sqlx::Result<Vec<String>> {
+        let before = self.published;
+        let records = records.into_iter().map(|mut record| {
+            record.inherit(&self.forwarded);
+            (record, self.take_id())
+        });
+        let records = records.collect();
+        let written = self.write_events(records).await;
+        if written.is_err() {
+            self.published = before;
+        }
+        written
+    }
+
+    async fn write_events(&mut self, records: Vec<(Record, Option<Uuid>)>) -> sqlx::Result<Vec<String>> {
+        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
+        self.switch_role(Role::Worker).await?;
+        let cluster = self.cluster(records.iter().any(|(record, _)| record.destination() == KAFKA));
+        let origin = EventOrigin { consumer, cluster: cluster.as_deref() };
+        let written =
+            follow_up::publish_all(&mut SqlxSession::<DB>(self.transaction.connection()), origin, records)
+                .await;
+        self.return_to_handler(written).await
+    }
+
+    /// Returns the cluster that events for Kafka name, and tells the worker that it has published.
+    fn cluster(&self, is_for_kafka: bool) -> Option<Arc<str>> {
+        is_for_kafka.then(|| EventWriter::of(self.transaction.pool(), self.consumer)?.publish()).flatten()
     }
 
     /// Enqueues a job if and only if the transaction commits. Returns its id, which is derived as in
@@ -135,10 +175,7 @@ impl<DB: Store> Inbox<DB> {
     async fn write_follow_up(&mut self, follow_up: FollowUp, id: Option<Uuid>) -> sqlx::Result<String> {
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
-        let cluster = follow_up
-            .is_for_kafka()
-            .then(|| EventWriter::of(self.transaction.pool(), self.consumer)?.publish())
-            .flatten();
+        let cluster = self.cluster(follow_up.is_for_kafka());
         let origin = EventOrigin { consumer, cluster: cluster.as_deref() };
         let written =
             follow_up.write(&mut SqlxSession::<DB>(self.transaction.connection()), origin, id).await;
@@ -256,6 +293,12 @@ impl<DB: Store> Inbox<DB> {
             IdSeed::None => return None,
         };
         Some(outbox::event_id(self.consumer, &seed, self.published))
+    }
+
+    fn take_id(&mut self) -> Option<Uuid> {
+        let id = self.next_id();
+        self.published = self.published.saturating_add(1);
+        id
     }
 
     fn output_failed(&self, error: sqlx::Error) -> Failure {
