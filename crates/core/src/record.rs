@@ -62,6 +62,8 @@ pub struct Record {
     payload: Option<Vec<u8>>,
     event_id: Option<String>,
     headers: Vec<(String, Vec<u8>)>,
+    /// Whether it has taken its trace context, which may be none.
+    has_trace: bool,
 }
 
 /// Why an event was not published.
@@ -113,6 +115,7 @@ impl Record {
             payload: None,
             event_id: None,
             headers: Vec::new(),
+            has_trace: false,
         }
     }
 
@@ -189,15 +192,12 @@ impl Record {
     /// # Errors
     /// Returns `PublishError::Invalid` if the id is empty, or the destination or a header name is not allowed.
     #[doc(hidden)]
-    pub fn into_event(self, id: impl FnOnce() -> String) -> Result<NewEvent, PublishError> {
+    pub fn into_event(mut self, id: impl FnOnce() -> String) -> Result<NewEvent, PublishError> {
         if let Some(reason) = self.invalid_reason() {
             return Err(PublishError::Invalid { topic: self.topic, reason });
         }
-        #[cfg(feature = "otel")]
-        let this = self.with_trace_headers();
-        #[cfg(not(feature = "otel"))]
-        let this = self;
-        let Self { topic, key, payload, event_id, headers, .. } = this;
+        self.capture_trace();
+        let Self { topic, key, payload, event_id, headers, .. } = self;
         let headers = headers
             .into_iter()
             .fold(Message::builder(), |message, (name, value)| message.header(name, value));
@@ -205,15 +205,19 @@ impl Record {
         Ok(NewEvent { event_id: event_id.unwrap_or_else(id), topic, key, payload, headers })
     }
 
-    /// Adds the current trace context's headers, unless they are already set.
-    #[cfg(feature = "otel")]
-    fn with_trace_headers(mut self) -> Self {
+    /// Adds the current trace context's headers, unless they are already set. Later calls add none.
+    #[doc(hidden)]
+    pub fn capture_trace(&mut self) {
+        if self.has_trace {
+            return;
+        }
+        #[cfg(feature = "otel")]
         for (name, value) in trace::headers() {
             if !self.headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(&name)) {
                 self.headers.push((name, value));
             }
         }
-        self
+        self.has_trace = true;
     }
 
     /// Returns why the record is invalid, if consumers would park it or the client would reject it.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use handstamp::testing::register;
 use handstamp::{
-    BoxError, Effects, EventId, Inbox, Job, Kafka, Outbox, Period, Record, State, Timer, Worker, apply,
-    idempotent, may_have_acted,
+    BoxError, Effects, EventId, Inbox, Job, Kafka, Outbox, Period, Record, State, Timer, TimerName, Worker,
+    apply, idempotent, may_have_acted,
 };
 use handstamp_tests::{Running, TestTopic, kafka_brokers, unique};
 use sqlx::{PgConnection, Postgres};
@@ -159,6 +159,64 @@ async fn committed_events_are_relayed_in_order() {
         let relayed: Vec<_> = invoices.read_all().await.into_iter().filter_map(|sent| sent.payload).collect();
         assert_eq!(relayed, events().map(String::into_bytes).collect::<Vec<_>>(), "{layout}");
         assert_eq!(fixture.effects().await, 20, "{layout}");
+        fixture.finish().await;
+    }
+}
+
+/// Records output of every kind.
+#[idempotent(consumer = "shipments", key = header("event_id"))]
+fn ship(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxError> {
+    let shipped = Record::to("shipped").via("queue");
+    for name in [event.as_str(), "cancelled"] {
+        fx.schedule(Timer::after(Duration::from_hours(1), shipped.clone()).name(name));
+    }
+    fx.cancel_timer(TimerName::event_via("queue", "shipped", "cancelled"));
+    fx.publish(shipped);
+    fx.submit(Job::new::<credit>(&()));
+    fx.store_result(&event)?;
+    fx.execute(INSERT, (event,));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_batchs_output_commits_with_its_distributed_writes() {
+    for layout in LAYOUTS {
+        let (fixture, orders) = (CitusFixture::new(layout).await, TestTopic::create(1).await);
+        register::<credit>(&fixture.pool).await.unwrap();
+        orders.produce_all((0..200).map(|number| record(&format!("e-{number}")))).await;
+        let builder = Worker::builder(fixture.pool.clone()).kafka(Kafka::new(kafka_brokers()));
+        let mut worker = Running::start(builder.group(unique("group")).consume::<ship>(orders.name()));
+        worker.until_done(200).await;
+        worker.stop().await.expect("a graceful shutdown");
+        for count in [
+            EVENTS,
+            WAITING,
+            "SELECT count(*) FROM citus_suite.sink_outbox",
+            "SELECT count(*) FROM citus_suite.timers",
+            "SELECT count(*) FROM citus_suite.results",
+        ] {
+            assert_eq!(fixture.number(count).await, 200, "{layout}: {count}");
+        }
+        // Up to three results are written singly, which would hide a refused statement.
+        let largest =
+            "SELECT count(*) FROM citus_suite.sink_outbox GROUP BY written_at ORDER BY 1 DESC LIMIT 1";
+        assert!(fixture.number(largest).await > 3, "{layout}");
+        fixture.finish().await;
+    }
+}
+
+#[tokio::test]
+async fn publish_all_commits_and_rolls_back_with_a_distributed_write() {
+    for layout in LAYOUTS {
+        let fixture = CitusFixture::new(layout).await;
+        for (event, commits) in events().zip([true, false].into_iter().cycle()) {
+            let mut transaction = fixture.pool.begin().await.unwrap();
+            sqlx::query(INSERT).bind(&event).execute(&mut *transaction).await.unwrap();
+            let records = vec![Record::to("orders").key(event); 3];
+            Outbox::without_relay().publish_all(&mut transaction, records).await.unwrap();
+            if commits { transaction.commit().await } else { transaction.rollback().await }.unwrap();
+        }
+        assert_eq!(fixture.number("SELECT count(*) FROM citus_suite.outbox").await, 30, "{layout}");
         fixture.finish().await;
     }
 }

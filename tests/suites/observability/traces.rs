@@ -105,7 +105,9 @@ async fn spans_carry_messaging_attributes() {
 #[idempotent(consumer = "traced-calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, workers = 50)]
 async fn call(Json(trace): Json<String>, fx: &mut Effects) -> Result<(), BoxError> {
     tokio::task::yield_now().await;
-    fx.publish(handstamp::Record::to("called").payload(trace));
+    let record = handstamp::Record::to("called").payload(trace);
+    fx.schedule(handstamp::Timer::after(std::time::Duration::from_hours(1), record.clone()));
+    fx.publish(record);
     Ok(())
 }
 
@@ -121,8 +123,10 @@ async fn concurrent_calls_continue_their_own_traces() {
     Outbox::without_relay().submit_all(&mut *pool.acquire().await.unwrap(), jobs).await.unwrap();
     let running = Running::start(Worker::builder(pool.clone()).consume_enqueued::<call>());
     eventually(SOON, async || {
-        let own = "SELECT count(*) FROM handstamp.outbox WHERE position(payload IN headers) > 0";
-        handstamp_tests::reached(sqlx::query_scalar(own).fetch_one(pool).await?, 30_i64)
+        let own = "SELECT count(*) FROM (SELECT payload, headers FROM handstamp.outbox
+                                         UNION ALL SELECT payload, headers FROM handstamp.timers) AS written
+                   WHERE position(payload IN headers) > 0";
+        handstamp_tests::reached(sqlx::query_scalar(own).fetch_one(pool).await?, 60_i64)
     })
     .await;
     running.stop().await.expect("a clean stop");

@@ -1,6 +1,8 @@
 //! Handler results, stored for callers that resubmit a message. A result is returned only while the key that was
 //! claimed with it is retained.
 
+use std::collections::HashMap;
+
 use sha2::{Digest as _, Sha256};
 use sqlx::Pool;
 
@@ -12,10 +14,78 @@ use handstamp_flow::Fingerprint;
 
 /// The number of results deleted per statement.
 pub(super) const BATCH: u32 = 10_000;
+/// Up to this many results are written individually, which takes no more round trips.
+const FEW: usize = 3;
+
+/// A result to write.
+#[derive(Debug)]
+pub(crate) struct NewResult {
+    pub(crate) key: Vec<u8>,
+    pub(crate) json: String,
+    pub(crate) caller: Option<CallerHash>,
+}
+
+/// Writes the results of distinct keys. Returns `false` if one of them is not in the inbox.
+pub(crate) async fn write_all<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    results: &[NewResult],
+) -> sqlx::Result<bool> {
+    match DB::SYNTAX {
+        Syntax::Postgres if results.len() > FEW => {
+            return Box::pin(write_together::<DB>(connection, consumer, results)).await;
+        }
+        Syntax::Postgres | Syntax::Sqlite => {}
+    }
+    for NewResult { key, json, caller } in results {
+        if !write::<DB>(connection, consumer, key, json, *caller).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+async fn write_together<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    results: &[NewResult],
+) -> sqlx::Result<bool> {
+    let keys: Vec<Vec<u8>> = results.iter().map(|result| result.key.clone()).collect();
+    // Citus cannot join a distributed inbox with the other tables, so the keys are looked up first.
+    let claimed: Vec<(Vec<u8>, i32)> = sql("
+        WITH claimed AS MATERIALIZED (SELECT key, at FROM handstamp.inbox WHERE consumer = $1 AND key = ANY ($2))
+        SELECT key, at FROM claimed
+        UNION ALL
+        SELECT key, at FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = ANY ($2)")
+    // A plan that was cached while the inbox was small would scan it.
+    .persistent(false)
+    .bind(consumer.0)
+    .bind_list(keys.clone())
+    .fetch_all(connection)
+    .await?;
+    let mut claimed: HashMap<_, _> = claimed.into_iter().collect();
+    let times: Option<Vec<i32>> = keys.iter().map(|key| claimed.remove(key)).collect();
+    let Some(times) = times else { return Ok(false) };
+    let texts: Vec<String> = results.iter().map(|result| result.json.clone()).collect();
+    let callers: Vec<Option<Vec<u8>>> =
+        results.iter().map(|result| result.caller.map(|caller| caller.0.to_vec())).collect();
+    sql("
+        INSERT INTO handstamp.results (consumer, at, event_key, result, caller)
+        SELECT $1, * FROM unnest($2::int4[], $3::bytea[], $4::text[], $5::bytea[])
+        ON CONFLICT (consumer, event_key) DO UPDATE SET at = excluded.at, result = excluded.result, caller = excluded.caller")
+    .bind(consumer.0)
+    .bind_list(times)
+    .bind_list(keys)
+    .bind_list(texts)
+    .bind_list(callers)
+    .execute(connection)
+    .await
+    .map(|_| true)
+}
 
 /// Writes the result for a claimed key, replacing any left from a pruned claim. Returns `false` if the key is not in the
 /// inbox.
-pub(crate) async fn write<DB: TransactionStore>(
+async fn write<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     key: &[u8],

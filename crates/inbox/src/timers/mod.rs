@@ -4,6 +4,7 @@
 
 pub mod admin;
 mod backdate;
+mod bulk;
 pub mod declarations;
 mod fire;
 mod overlap;
@@ -13,6 +14,7 @@ pub(crate) mod timing;
 mod write;
 
 pub use self::backdate::backdate;
+pub(crate) use self::bulk::{TimerChange, change_all};
 pub use self::fire::{DueTimers, fire, oldest_due};
 pub use self::run_now::{contents, run_now};
 pub use self::timing::TimerName;

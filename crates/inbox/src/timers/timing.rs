@@ -65,6 +65,10 @@ impl Timing {
         Err(invalid(problem.to_owned()))
     }
 
+    pub(crate) fn repeats(&self) -> bool {
+        matches!(self.due, Due::Repeats(_))
+    }
+
     /// Returns the default id. A repeating timer replaces it for each period.
     pub(crate) fn event_id(&self) -> Uuid {
         if let Due::Once(due) = self.due { due.event_id() } else { Uuid::nil() }

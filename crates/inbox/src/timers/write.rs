@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::TimerName;
 use super::timing::{Due, DueTime, Recipient, Timing, invalid};
-use crate::db::{REPEATS, Session, Syntax, Template, Timed as _, Value, id_sequences, sql};
+use crate::db::{Fragments, REPEATS, Session, Syntax, Template, Timed as _, Value, id_sequences, sql};
 use crate::failure::Failure;
 use crate::jobs::{submit, unattended};
 use crate::outbox::publish::EventOrigin;
@@ -47,7 +47,7 @@ pub(crate) async fn set(
 }
 
 /// Refuses a consumer whose idempotency key cannot tell one period from the next.
-async fn check_key(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
+pub(super) async fn check_key(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
     if let Syntax::Sqlite = session.syntax() {
         // Takes the write lock, which SQLite may refuse after a read.
         session.fetch("UPDATE handstamp.timers SET missed = 0 WHERE false RETURNING ''", &[]).await?;
@@ -76,16 +76,16 @@ const PERIOD_STAYS: &str = "
     AND (t.schedule = excluded.schedule OR t.next_ms <= {unix_ms}
          OR (excluded.schedule LIKE 'every%' AND t.next_ms <= excluded.next_ms))";
 
-/// Another schedule resets `local_ms`, because it may be on another zone's clock.
-static UPSERT: Template = Template::new(
-    "-- :name, :consumer, :destination, :topic, :id, :delay_ms, :at_ms, :publisher, :event_id, :key, :payload, :headers,
-     -- :cluster, :key_hash, :schedule, :next_ms, :local_ms, :declared_until, :if_absent
+/// Sets the timer whose values are `{new …}`. Another schedule resets `local_ms`, because it may be on another zone's clock.
+const UPSERT: &str = "
      INSERT INTO handstamp.timers AS t
          (name, consumer, destination, topic, id, due_ms, publisher, event_id, message_key, payload, headers, cluster, turn,
           schedule, next_ms, local_ms, declared_until)
-     SELECT :name, id, :destination, :topic, :id, {greatest {unix_ms} + :delay_ms, :at_ms}, :publisher, :event_id, :key,
-            :payload, :headers, :cluster, :key_hash, :schedule, :next_ms, :local_ms, :declared_until
-     FROM (SELECT id FROM handstamp.consumers WHERE name = :consumer UNION ALL SELECT 0 WHERE :consumer IS NULL) AS recipient
+     SELECT {new name}, id, {new destination}, {new topic}, {new id}, {greatest {unix_ms} + {new delay_ms}, {new at_ms}},
+            {new publisher}, {new event_id}, {new key}, {new payload}, {new headers}, {new cluster}, {new key_hash},
+            {new schedule}, {new next_ms}, {new local_ms}, {new declared_until}
+     FROM (SELECT id FROM handstamp.consumers WHERE name = {new consumer}
+           UNION ALL SELECT 0 WHERE {new consumer} IS NULL) AS recipient
      WHERE true
      ON CONFLICT (name, consumer, destination, topic) WHERE name IS NOT NULL DO UPDATE SET
          id = CASE WHEN {period_stays} THEN t.id ELSE excluded.id END,
@@ -99,51 +99,81 @@ static UPSERT: Template = Template::new(
          due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,
          payload = excluded.payload, headers = excluded.headers, cluster = excluded.cluster, turn = excluded.turn,
          schedule = excluded.schedule, declared_until = excluded.declared_until
-     WHERE :if_absent = 0 AND (t.declared_until < {unix_ms} OR t.schedule = excluded.schedule)
-     RETURNING event_id",
-    &[&[("period_stays", PERIOD_STAYS)]],
+     WHERE {new if_absent} = 0 AND (t.declared_until < {unix_ms} OR t.schedule = excluded.schedule)";
+
+pub(super) const SET_TIMER: Fragments = &[("upsert", UPSERT), ("period_stays", PERIOD_STAYS)];
+
+static SET_ONE: Template = Template::new(
+    "-- :name, :consumer, :destination, :topic, :id, :delay_ms, :at_ms, :publisher, :event_id, :key, :payload, :headers,
+     -- :cluster, :key_hash, :schedule, :next_ms, :local_ms, :declared_until, :if_absent
+     {upsert} RETURNING event_id",
+    &[SET_TIMER, &[("new field", ":{field}")]],
 );
 
-impl NewTimer<'_> {
-    pub(super) async fn write(self, session: &mut dyn Session) -> sqlx::Result<String> {
-        let Self { origin, recipient, mut event, timing, declared_for } = self;
-        let name = timing.name.as_deref();
-        let (mut schedule, mut next, mut declared_until) = (None, Occurrence::default(), 0);
-        let (due, key_hash) = match &timing.due {
-            Due::Once(due) => (*due, key_hash(event.key.as_deref())),
-            Due::Repeats(repeats) => {
-                let calendar = repeats.calendar().map_err(|error| sqlx::Error::Encode(error.into()))?;
-                let now = now(session).await?;
-                (schedule, next) = (Some(repeats.encode()), calendar.after(now));
-                declared_until = declared_for.map_or(0, |lease| now + DueTime::after(lease).delay_ms);
-                event.event_id = period_id(name.unwrap_or_default(), next.at);
-                // It has no round-robin share among the other timers.
-                (DueTime { delay_ms: 0, unix_ms: REPEATS }, -1)
-            }
-        };
+/// A timer, with the values that follow from its timing.
+pub(super) struct ResolvedTimer<'a> {
+    timer: NewTimer<'a>,
+    id: String,
+    due: DueTime,
+    key_hash: i32,
+    schedule: Option<String>,
+    next: Occurrence,
+    declared_until: i64,
+}
+
+impl ResolvedTimer<'_> {
+    /// Returns the parameters of [`SET_ONE`].
+    pub(super) fn values(&self) -> [Value<'_>; 19] {
+        let NewTimer { origin, recipient, event, timing, .. } = &self.timer;
         let [consumer, destination, topic] = columns(recipient);
-        let id = Uuid::now_v7().to_string();
-        let values = [
-            Value::Text(name),
+        [
+            Value::Text(timing.name.as_deref()),
             consumer,
             destination,
             topic,
-            id.as_str().into(),
-            Value::Integer(due.delay_ms),
-            Value::Integer(due.unix_ms),
+            self.id.as_str().into(),
+            Value::Integer(self.due.delay_ms),
+            Value::Integer(self.due.unix_ms),
             Value::Integer(origin.consumer.0.into()),
             event.event_id.as_str().into(),
             Value::Bytes(event.key.as_deref()),
             Value::Bytes(event.payload.as_deref()),
             event.headers.as_encoded().into(),
             Value::Text(origin.cluster),
-            Value::Integer(key_hash.into()),
-            Value::Text(schedule.as_deref()),
-            Value::Integer(next.at),
-            Value::Integer(next.local),
-            Value::Integer(declared_until),
+            Value::Integer(self.key_hash.into()),
+            Value::Text(self.schedule.as_deref()),
+            Value::Integer(self.next.at),
+            Value::Integer(self.next.local),
+            Value::Integer(self.declared_until),
             Value::Integer(timing.if_absent.into()),
-        ];
+        ]
+    }
+}
+
+impl<'a> NewTimer<'a> {
+    /// Only a repeating timer uses `now`, the database's time.
+    pub(super) fn resolve(mut self, now: i64) -> sqlx::Result<ResolvedTimer<'a>> {
+        let (mut schedule, mut next, mut declared_until) = (None, Occurrence::default(), 0);
+        let (due, key_hash) = match &self.timing.due {
+            Due::Once(due) => (*due, key_hash(self.event.key.as_deref())),
+            Due::Repeats(repeats) => {
+                let calendar = repeats.calendar().map_err(|error| sqlx::Error::Encode(error.into()))?;
+                (schedule, next) = (Some(repeats.encode()), calendar.after(now));
+                declared_until = self.declared_for.map_or(0, |lease| now + DueTime::after(lease).delay_ms);
+                self.event.event_id = period_id(self.timing.name.as_deref().unwrap_or_default(), next.at);
+                // It has no round-robin share among the other timers.
+                (DueTime { delay_ms: 0, unix_ms: REPEATS }, -1)
+            }
+        };
+        let id = Uuid::now_v7().to_string();
+        Ok(ResolvedTimer { timer: self, id, due, key_hash, schedule, next, declared_until })
+    }
+
+    pub(super) async fn write(self, session: &mut dyn Session) -> sqlx::Result<String> {
+        let recipient = self.recipient;
+        let now = if self.timing.repeats() { now(session).await? } else { 0 };
+        let resolved = self.resolve(now)?;
+        let values = resolved.values();
         let find = match session.syntax() {
             Syntax::Postgres => "SELECT * FROM handstamp.find_timer($1, $2, $3, $4)",
             Syntax::Sqlite => {
@@ -153,7 +183,7 @@ impl NewTimer<'_> {
         };
         // The consumer may be registered between the statements.
         for _ in 0..2 {
-            for (statement, values) in [(UPSERT.text(), &values[..]), (find, &values[..4])] {
+            for (statement, values) in [(SET_ONE.text(), &values[..]), (find, &values[..4])] {
                 if let Some(event_id) = session.fetch(statement, values).await?.pop() {
                     return Ok(event_id);
                 }
@@ -167,7 +197,7 @@ impl NewTimer<'_> {
 }
 
 /// Reads the database's clock. That reads no table, so SQLite allows a write afterwards.
-async fn now(session: &mut dyn Session) -> sqlx::Result<i64> {
+pub(super) async fn now(session: &mut dyn Session) -> sqlx::Result<i64> {
     let now = session.fetch("SELECT CAST({unix_ms} AS TEXT)", &[]).await?.concat();
     now.parse().map_err(|error| sqlx::Error::Decode(Box::new(error)))
 }
@@ -196,7 +226,7 @@ fn key_hash(key: Option<&[u8]>) -> i32 {
     key.map_or(0, |key| 1 + waiting::key_hash(key) % 63)
 }
 
-fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
+pub(super) fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
     match recipient {
         Recipient::Consumer(name) => [name.as_str(), "", ""].map(Value::from),
         Recipient::Topic { destination, topic } => {

@@ -39,6 +39,7 @@ mod polling;
 mod pool_limits;
 mod postponed;
 mod privileges;
+mod recorded_output;
 mod replay_locks;
 mod replication;
 mod round_trips;

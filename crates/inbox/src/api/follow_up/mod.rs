@@ -16,7 +16,7 @@ use crate::jobs::Submitter;
 use crate::jobs::submit::{NewJob, NewJobs};
 use crate::outbox::publish::{self, EventOrigin};
 use crate::timers::timing::{self, Recipient, Timing, invalid};
-use crate::timers::{self, TimerName};
+use crate::timers::{self, TimerChange, TimerName};
 use handstamp_core::record::{KAFKA, NewEvent, PublishError, Record};
 pub use handstamp_schedule::{InvalidSchedule, Schedule};
 
@@ -53,6 +53,14 @@ impl FollowUp {
         self
     }
 
+    /// Fixes its trace context, so that it can be written in another span.
+    pub(crate) fn in_current_trace(mut self) -> Self {
+        if let Ok(record) = &mut self.record {
+            record.capture_trace();
+        }
+        self
+    }
+
     /// Writes it, and returns its event id: the record's own, `derived_id`, or a version 7 UUID.
     pub async fn write(
         self,
@@ -62,8 +70,7 @@ impl FollowUp {
     ) -> sqlx::Result<String> {
         let Self { recipient, record, timing } = self;
         if let Some(timing) = timing {
-            timing.check(record.as_ref().is_ok_and(Record::has_event_id))?;
-            let event = recipient.event(record, || derived_id.unwrap_or_else(|| timing.event_id()))?;
+            let event = recipient.timer_event(record, &timing, derived_id)?;
             return timers::set(session, origin, &recipient, event, &timing).await;
         }
         let event = recipient.event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
@@ -88,6 +95,17 @@ impl FollowUp {
 }
 
 impl Recipient {
+    /// Validates a timer for it.
+    fn timer_event(
+        &self,
+        record: Result<Record, String>,
+        timing: &Timing,
+        derived_id: Option<Uuid>,
+    ) -> sqlx::Result<NewEvent> {
+        timing.check(record.as_ref().is_ok_and(Record::has_event_id))?;
+        self.event(record, || derived_id.unwrap_or_else(|| timing.event_id()))
+    }
+
     /// Validates a record for it. Calls `id` if the record has none.
     fn event(&self, record: Result<Record, String>, id: impl FnOnce() -> Uuid) -> sqlx::Result<NewEvent> {
         record.map_err(invalid)?.into_event(|| id().to_string()).map_err(|error| match (self, error) {
@@ -151,6 +169,19 @@ pub async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx::Resul
     timers::cancel(session, timer).await
 }
 
+/// Sets and cancels timers in their order. Only those for Kafka name the cluster of `origin`.
+pub(crate) async fn change_timers(
+    session: &mut dyn Session,
+    origin: EventOrigin<'_>,
+    steps: Vec<(RecordedStep, Option<Uuid>)>,
+) -> sqlx::Result<()> {
+    let mut changes = Vec::with_capacity(steps.len());
+    for (step, derived_id) in steps {
+        changes.push(step.into_timer_change(origin, derived_id)?);
+    }
+    timers::change_all(session, changes).await
+}
+
 /// A step that a handler recorded through `Effects`.
 #[derive(Clone, Debug)]
 pub enum RecordedStep {
@@ -161,6 +192,27 @@ pub enum RecordedStep {
 impl RecordedStep {
     pub(crate) fn write(follow_up: impl Into<FollowUp>) -> Self {
         Self::Write(Box::new(follow_up.into()))
+    }
+
+    pub(crate) fn is_for_kafka(&self) -> bool {
+        matches!(self, Self::Write(follow_up) if follow_up.is_for_kafka())
+    }
+
+    fn into_timer_change(
+        self,
+        origin: EventOrigin<'_>,
+        derived_id: Option<Uuid>,
+    ) -> sqlx::Result<TimerChange<'_>> {
+        let origin = EventOrigin { cluster: origin.cluster.filter(|_| self.is_for_kafka()), ..origin };
+        match self {
+            Self::Write(follow_up) => {
+                let FollowUp { recipient, record, timing } = *follow_up;
+                let timing = timing.ok_or_else(|| invalid("a timer has no due time".to_owned()))?;
+                let event = Box::new(recipient.timer_event(record, &timing, derived_id)?);
+                Ok(TimerChange::Set { origin, recipient, event, timing })
+            }
+            Self::Cancel(timer) => timing::check_name(&timer.name).map(|()| TimerChange::Cancel(timer)),
+        }
     }
 
     /// Returns its job, if it submits one.

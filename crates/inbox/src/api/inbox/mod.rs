@@ -4,6 +4,7 @@
 mod executor;
 mod id_seed;
 mod output;
+mod recorded;
 mod sharing;
 
 use std::ops::{Deref, DerefMut};
@@ -11,9 +12,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tracing::{Instrument as _, Span};
 
 use self::id_seed::IdSeed;
+use self::recorded::RecordedOutput;
 use super::Store;
 #[cfg(feature = "postgres")]
 use super::effects::Call;
@@ -64,9 +65,9 @@ pub struct Inbox<DB: Store> {
     effects: DB::Effects,
     /// The number of events published or enqueued for the current message.
     published: u32,
-    /// Recorded events, by the span whose trace they continue. They are written after the recorded statements, whose locks
-    /// order them.
-    unwritten: Vec<(Span, output::Steps)>,
+    unwritten: RecordedOutput,
+    /// Whether a result waits for [`Self::write`].
+    defers_results: bool,
     /// The current message's headers that `forward` names.
     forwarded: Vec<(&'static str, Vec<u8>)>,
     id_seed: IdSeed,
@@ -117,7 +118,8 @@ impl<DB: Store> Inbox<DB> {
             claimed: None,
             effects,
             published: 0,
-            unwritten: Vec::new(),
+            unwritten: RecordedOutput::default(),
+            defers_results: false,
             forwarded: Vec::new(),
             id_seed: IdSeed::None,
             request: Identity::default(),
@@ -268,18 +270,6 @@ impl<DB: Store> Inbox<DB> {
         }
         let text = "the lease expired and another process took over the call; this attempt was rolled back";
         Err(Failure::cancelled(CancelCause::CallElsewhere, text))
-    }
-
-    /// Runs the recorded statements, then writes the recorded events. `before` holds the statements if
-    /// the handler ran before this transaction began.
-    pub(crate) async fn write(&mut self, before: &[&DB::Effects]) -> Result<(), Failure> {
-        let effects = std::mem::take(&mut self.effects);
-        let events = std::mem::take(&mut self.unwritten);
-        DB::write_effects(self.transaction.connection(), &[before, &[&effects]].concat()).await?;
-        for (span, steps) in events {
-            Box::pin(self.write_steps(steps)).instrument(span).await?;
-        }
-        Ok(())
     }
 
     /// Classifies the failure of a handler that failed or was cancelled.

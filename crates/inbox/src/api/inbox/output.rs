@@ -5,25 +5,19 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::id_seed::IdSeed;
-use crate::api::effects::PendingOutput;
-use crate::api::follow_up::{self, FollowUp, Job, RecordedStep, Timer};
-use crate::api::request::{Identity, Reply};
+use crate::api::follow_up::{self, FollowUp, Job, Timer};
+use crate::api::request::Identity;
 use crate::api::{HandlerSpec, Inbox, Store};
-use crate::db::{SqlxSession, within};
-use crate::failure::{Condition, Failure};
+use crate::db::SqlxSession;
 use crate::jobs::Submitter;
-use crate::jobs::submit::MAX_JOBS;
 use crate::outbox::publish::EventOrigin;
 use crate::outbox::{self, EventWriter};
-use crate::retention::results::{self, CallerHash};
+use crate::retention::results::{self, CallerHash, NewResult};
 use crate::timers::TimerName;
 use crate::transaction::role::Role;
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{KAFKA, Record};
-
-/// Recorded steps with their derived ids.
-pub(super) type Steps = Vec<(RecordedStep, Option<Uuid>)>;
 
 impl<DB: Store> Inbox<DB> {
     /// Publishes an event if and only if the transaction commits. Returns the event's id.
@@ -84,7 +78,10 @@ impl<DB: Store> Inbox<DB> {
         written
     }
 
-    async fn write_events(&mut self, records: Vec<(Record, Option<Uuid>)>) -> sqlx::Result<Vec<String>> {
+    pub(super) async fn write_events(
+        &mut self,
+        records: Vec<(Record, Option<Uuid>)>,
+    ) -> sqlx::Result<Vec<String>> {
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
         let cluster = self.cluster(records.iter().any(|(record, _)| record.destination() == KAFKA));
@@ -96,7 +93,7 @@ impl<DB: Store> Inbox<DB> {
     }
 
     /// Returns the cluster that events for Kafka name, and tells the worker that it has published.
-    fn cluster(&self, is_for_kafka: bool) -> Option<Arc<str>> {
+    pub(super) fn cluster(&self, is_for_kafka: bool) -> Option<Arc<str>> {
         is_for_kafka.then(|| EventWriter::of(self.transaction.pool(), self.consumer)?.publish()).flatten()
     }
 
@@ -127,7 +124,7 @@ impl<DB: Store> Inbox<DB> {
         self.write_jobs(jobs).await
     }
 
-    async fn write_jobs(&mut self, jobs: Vec<(Job, Option<Uuid>)>) -> sqlx::Result<Vec<String>> {
+    pub(super) async fn write_jobs(&mut self, jobs: Vec<(Job, Option<Uuid>)>) -> sqlx::Result<Vec<String>> {
         self.switch_role(Role::Worker).await?;
         let written = follow_up::submit_all(
             &mut SqlxSession::<DB>(self.transaction.connection()),
@@ -185,6 +182,7 @@ impl<DB: Store> Inbox<DB> {
     /// Takes from a message what the output of its call inherits.
     pub(crate) fn inherit(&mut self, spec: &HandlerSpec, message: &Message) {
         self.id_seed = IdSeed::of(spec, message);
+        self.defers_results = spec.records;
         if spec.options.is_request {
             self.request = Identity::of(message, spec.options.volatile);
             self.caller = CallerHash::of(message);
@@ -205,83 +203,32 @@ impl<DB: Store> Inbox<DB> {
     /// fails.
     pub async fn store_result(&mut self, result: &impl serde::Serialize) -> sqlx::Result<()> {
         let result = serde_json::to_string(result).map_err(|error| sqlx::Error::Encode(error.into()))?;
-        self.write_result(&result).await
+        self.write_result(result).await
     }
 
-    async fn write_result(&mut self, result: &str) -> sqlx::Result<()> {
-        let refused = |text: &str| Err(sqlx::Error::Configuration(text.into()));
+    pub(super) async fn write_result(&mut self, json: String) -> sqlx::Result<()> {
+        let result = self.new_result(json)?;
+        self.write_results(&[result]).await
+    }
+
+    /// Returns the current message's result.
+    pub(super) fn new_result(&self, json: String) -> sqlx::Result<NewResult> {
         let Some(key) = self.key.as_ref().map(Key::stored) else {
-            return refused("cannot store a result from a handler that takes a batch of messages");
+            let text = "cannot store a result from a handler that takes a batch of messages";
+            return Err(sqlx::Error::Configuration(text.into()));
         };
+        Ok(NewResult { key, json, caller: self.caller })
+    }
+
+    pub(super) async fn write_results(&mut self, results: &[NewResult]) -> sqlx::Result<()> {
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
-        let written =
-            results::write::<DB>(self.transaction.connection(), consumer, &key, result, self.caller).await;
+        let written = results::write_all::<DB>(self.transaction.connection(), consumer, results).await;
         if self.return_to_handler(written).await? {
             return Ok(());
         }
-        refused("cannot store a result with `mode = upsert`, which stores no keys")
-    }
-
-    /// Passes on the last call's reply, and what it recorded if the handler takes `Effects`.
-    pub(crate) async fn write_output(&mut self, reply: Option<Reply>) -> Result<(), Failure> {
-        let mut output = DB::take_output(&mut self.effects);
-        output.result =
-            reply.clone().map(|reply| reply.encode(self.request.clone())).transpose()?.or(output.result);
-        self.reply = reply;
-        self.write_pending(&output).await
-    }
-
-    /// Writes a handler's result for the current message, and keeps its events for [`Self::write`].
-    pub(crate) async fn write_pending(&mut self, output: &PendingOutput) -> Result<(), Failure> {
-        if let Some(result) = &output.result {
-            // Box this rare path so that it does not enlarge every message's future.
-            Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_result(result)))
-                .await
-                .map_err(|error| self.output_failed(error))?;
-        }
-        for mut step in
-            output.records.iter().cloned().map(RecordedStep::write).chain(output.steps.iter().cloned())
-        {
-            let id = self.next_id();
-            if let RecordedStep::Write(follow_up) = step {
-                step = RecordedStep::write(follow_up.inherit(&self.forwarded));
-                self.published = self.published.saturating_add(1);
-            }
-            match (self.unwritten.last_mut(), tracing::Span::current()) {
-                (Some((last, steps)), span) if last.id() == span.id() => steps.push((step, id)),
-                (_, span) => self.unwritten.push((span, vec![(step, id)])),
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes what handlers have recorded. Jobs are submitted together, because no other step depends on them.
-    pub(super) async fn write_steps(&mut self, steps: Steps) -> Result<(), Failure> {
-        let mut jobs = Vec::new();
-        for (step, id) in steps {
-            match step.into_job() {
-                Ok(job) => jobs.push((job, id)),
-                Err(step) => self.write_step(step, id).await?,
-            }
-        }
-        while !jobs.is_empty() {
-            let next = jobs.drain(..jobs.len().min(MAX_JOBS)).collect();
-            within(DB::STATEMENT_TIMEOUT, self.write_jobs(next))
-                .await
-                .map_err(|error| self.output_failed(error))?;
-        }
-        Ok(())
-    }
-
-    async fn write_step(&mut self, step: RecordedStep, id: Option<Uuid>) -> Result<(), Failure> {
-        let write = async {
-            match step {
-                RecordedStep::Write(follow_up) => self.write_follow_up(*follow_up, id).await.map(drop),
-                RecordedStep::Cancel(timer) => self.cancel_timer(timer).await.map(drop),
-            }
-        };
-        within(DB::STATEMENT_TIMEOUT, write).await.map_err(|error| self.output_failed(error))
+        let text = "cannot store a result with `mode = upsert`, which stores no keys";
+        Err(sqlx::Error::Configuration(text.into()))
     }
 
     /// Derives the id of the handler's next event or job. A batch handler has no key to derive it from.
@@ -295,20 +242,9 @@ impl<DB: Store> Inbox<DB> {
         Some(outbox::event_id(self.consumer, &seed, self.published))
     }
 
-    fn take_id(&mut self) -> Option<Uuid> {
+    pub(super) fn take_id(&mut self) -> Option<Uuid> {
         let id = self.next_id();
         self.published = self.published.saturating_add(1);
         id
-    }
-
-    fn output_failed(&self, error: sqlx::Error) -> Failure {
-        match (&error, Condition::of(&error)) {
-            // The handler's output cannot be stored, for example text that contains NUL.
-            (sqlx::Error::Configuration(_) | sqlx::Error::Encode(_), _)
-            | (_, Some(Condition::InvalidData)) => Failure::from_handler(error),
-            // These statements run before the guard, and so are the first to notice what the handler did.
-            (_, Some(Condition::TransactionAborted | Condition::IdleTimeout)) => self.guard_failed(error),
-            _ => Failure::environment("writing the handler's output", error),
-        }
     }
 }

@@ -93,7 +93,7 @@ impl Effects {
 
     /// Stores a result for callers that resubmit this message. Read it with `stored_result`.
     ///
-    /// A second result replaces the first. Storing it costs one extra statement per message.
+    /// A second result replaces the first. A batch's results are written together.
     ///
     /// # Errors
     /// Fails if `result` cannot be serialized as JSON.
@@ -102,8 +102,8 @@ impl Effects {
         Ok(())
     }
 
-    /// Publishes an event if and only if this message's transaction commits, like [`Inbox::publish`]. Each event costs
-    /// one extra statement.
+    /// Publishes an event if and only if this message's transaction commits, like [`Inbox::publish`]. A batch's events
+    /// are written together.
     ///
     /// ```
     /// use handstamp::{BoxError, Effects, EventId, Record, idempotent};

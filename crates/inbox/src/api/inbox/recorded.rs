@@ -1,0 +1,124 @@
+//! Collects what a batch's calls record through `Effects`, and writes each kind together.
+
+use uuid::Uuid;
+
+use crate::api::effects::PendingOutput;
+use crate::api::follow_up::{self, Job, RecordedStep};
+use crate::api::request::Reply;
+use crate::api::{Inbox, Store};
+use crate::db::{MAX_ROWS, SqlxSession, chunks, within};
+use crate::failure::{Condition, Failure};
+use crate::outbox::publish::EventOrigin;
+use crate::retention::results::NewResult;
+use crate::transaction::role::Role;
+use handstamp_core::record::Record;
+
+/// The output that is still to be written, with its derived ids. No kind depends on another.
+#[derive(Debug, Default)]
+pub(super) struct RecordedOutput {
+    results: Vec<NewResult>,
+    events: Vec<(Record, Option<Uuid>)>,
+    timers: Vec<(RecordedStep, Option<Uuid>)>,
+    jobs: Vec<(Job, Option<Uuid>)>,
+}
+
+impl<DB: Store> Inbox<DB> {
+    /// Passes on the last call's reply, and what it recorded if the handler takes `Effects`.
+    pub(crate) async fn write_output(&mut self, reply: Option<Reply>) -> Result<(), Failure> {
+        let mut output = DB::take_output(&mut self.effects);
+        output.result =
+            reply.clone().map(|reply| reply.encode(self.request.clone())).transpose()?.or(output.result);
+        self.reply = reply;
+        self.write_pending(&output).await
+    }
+
+    /// Keeps the current message's output for [`Self::write`], with the current trace context. Writes the result of a
+    /// handler that has no such step.
+    pub(crate) async fn write_pending(&mut self, output: &PendingOutput) -> Result<(), Failure> {
+        if let Some(json) = output.result.clone() {
+            let stored = if self.defers_results {
+                self.new_result(json).map(|result| self.unwritten.results.push(result))
+            } else {
+                // Box this rare path so that it does not enlarge every message's future.
+                Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_result(json))).await
+            };
+            stored.map_err(|error| self.output_failed(error))?;
+        }
+        for mut record in output.records.iter().cloned() {
+            record.inherit(&self.forwarded);
+            record.capture_trace();
+            let id = self.take_id();
+            self.unwritten.events.push((record, id));
+        }
+        for step in output.steps.iter().cloned() {
+            let (step, id) = match step {
+                RecordedStep::Write(follow_up) => (
+                    RecordedStep::write(follow_up.inherit(&self.forwarded).in_current_trace()),
+                    self.take_id(),
+                ),
+                cancel @ RecordedStep::Cancel(_) => (cancel, None),
+            };
+            match step.into_job() {
+                Ok(job) => self.unwritten.jobs.push((job, id)),
+                Err(timer) => self.unwritten.timers.push((timer, id)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the recorded statements, then writes the recorded output, which their locks order. `before` holds the statements
+    /// if the handler ran before this transaction began.
+    pub(crate) async fn write(&mut self, before: &[&DB::Effects]) -> Result<(), Failure> {
+        let effects = std::mem::take(&mut self.effects);
+        let output = std::mem::take(&mut self.unwritten);
+        DB::write_effects(self.transaction.connection(), &[before, &[&effects]].concat()).await?;
+        let written = Box::pin(self.write_recorded(output)).await;
+        written.map_err(|error| self.output_failed(error))
+    }
+
+    async fn write_recorded(&mut self, output: RecordedOutput) -> sqlx::Result<()> {
+        let RecordedOutput { results, mut events, mut timers, mut jobs } = output;
+        let results = chunks(&results, |result| result.json.len());
+        for next in results {
+            within(DB::STATEMENT_TIMEOUT, self.write_results(next)).await?;
+        }
+        while let Some(next) = take_next(&mut events) {
+            within(DB::STATEMENT_TIMEOUT, self.write_events(next)).await?;
+        }
+        while let Some(next) = take_next(&mut timers) {
+            within(DB::STATEMENT_TIMEOUT, self.write_timers(next)).await?;
+        }
+        while let Some(next) = take_next(&mut jobs) {
+            within(DB::STATEMENT_TIMEOUT, self.write_jobs(next)).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_timers(&mut self, steps: Vec<(RecordedStep, Option<Uuid>)>) -> sqlx::Result<()> {
+        let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
+        self.switch_role(Role::Worker).await?;
+        let cluster = self.cluster(steps.iter().any(|(step, _)| step.is_for_kafka()));
+        let origin = EventOrigin { consumer, cluster: cluster.as_deref() };
+        let written =
+            follow_up::change_timers(&mut SqlxSession::<DB>(self.transaction.connection()), origin, steps)
+                .await;
+        self.return_to_handler(written).await
+    }
+
+    fn output_failed(&self, error: sqlx::Error) -> Failure {
+        match (&error, Condition::of(&error)) {
+            // The handler's output cannot be stored, for example text that contains NUL.
+            (sqlx::Error::Configuration(_) | sqlx::Error::Encode(_), _)
+            | (_, Some(Condition::InvalidData)) => Failure::from_handler(error),
+            // These statements run before the guard, and so are the first to notice what the handler did.
+            (_, Some(Condition::TransactionAborted | Condition::IdleTimeout)) => self.guard_failed(error),
+            _ => Failure::environment("writing the handler's output", error),
+        }
+    }
+}
+
+/// Removes the first rows, which share one timeout.
+fn take_next<T>(rows: &mut Vec<T>) -> Option<Vec<T>> {
+    let count = rows.len().min(MAX_ROWS);
+    (count > 0).then(|| rows.drain(..count).collect())
+}
