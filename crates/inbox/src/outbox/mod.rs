@@ -10,6 +10,7 @@
 
 pub mod admin;
 mod bulk;
+mod by_id;
 mod depth;
 mod position;
 #[cfg(feature = "postgres")]
@@ -30,11 +31,12 @@ use sha2::{Digest, Sha256};
 use sqlx::Pool;
 use uuid::Uuid;
 
+use self::by_id::{BY_ID, bind_events};
 pub use self::depth::{Depth, depth, depths};
 pub use self::position::RelayPosition;
 use self::position::has_shards;
 pub use self::writer::EventWriter;
-use crate::db::{Dialect, Fragments, FromRow, Row, Timed as _, acquire, expand, prepare_search, sql};
+use crate::db::{Dialect, FromRow, Row, Timed as _, acquire, expand, prepare_search, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::message::Headers;
@@ -74,16 +76,6 @@ pub trait OutboxStore: TransactionStore {
         ids: &[i64],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 }
-
-/// Selects Kafka's events on PostgreSQL by their ids `$1` and shards `$2`. Neighbours share one index scan. Its range is
-/// narrow, because PostgreSQL 15 may apply `ANY` as a filter.
-const BY_ID: Fragments = &[(
-    "select_events",
-    "SELECT e.* FROM (SELECT shard, array_agg(id) AS ids, min(id) AS low, max(id) AS high
-                      FROM unnest($1::int8[], $2::int2[]) AS chosen (id, shard) GROUP BY shard, id / 1024) AS near,
-     LATERAL (SELECT {columns} FROM handstamp.outbox
-              WHERE shard = near.shard AND id BETWEEN low AND high AND id = ANY (ids) OFFSET 0) AS e",
-)];
 
 const READING: &str = "reading the outbox";
 
@@ -337,8 +329,8 @@ async fn load<DB: OutboxStore>(
             SELECT 0::int2, NULL::text, id, event_id, topic, message_key, payload, headers FROM handstamp.sink_outbox
             WHERE id {in $1} ORDER BY id"),
     };
-    let (ids, shards): (Vec<_>, Vec<_>) = rows.iter().map(|row| (row.id, row.key.shard)).unzip();
-    let events: Vec<WaitingEvent> = statement.bind_list(ids).bind_list(shards).fetch_all(connection).await?;
+    let chosen = rows.iter().map(|row| (row.key.shard, row.id)).collect();
+    let events: Vec<WaitingEvent> = bind_events::<DB>(statement, chosen).fetch_all(connection).await?;
     let mut events: HashMap<_, _> =
         events.into_iter().map(|event| ((event.shard, event.id), event)).collect();
     Ok(rows.into_iter().filter_map(|row| Some((events.remove(&(row.key.shard, row.id))?, row))).unzip())

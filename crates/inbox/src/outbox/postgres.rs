@@ -2,8 +2,9 @@
 
 use sqlx::{PgConnection, Postgres};
 
+use super::by_id::{BY_ID, bind_events};
 use super::reads::{READS, statements};
-use super::{BY_ID, OutboxStore, RefusedEvent};
+use super::{OutboxStore, RefusedEvent};
 use crate::db::schema::query;
 use crate::db::{Fragments, FromRow, Template, expand, sql};
 use handstamp_core::sink::KAFKA;
@@ -78,15 +79,15 @@ impl OutboxStore for Postgres {
         destination: &str,
         events: &[(i16, i64)],
     ) -> sqlx::Result<()> {
-        let (shards, ids): (Vec<_>, Vec<_>) = events.iter().copied().unzip();
         if destination == KAFKA {
             let delete = expand!(
                 "DELETE FROM handstamp.outbox WHERE ctid = ANY (ARRAY({select_events}))",
                 BY_ID,
                 &[("columns", "ctid")]
             );
-            return sql(delete).bind_list(ids).bind_list(shards).execute(connection).await.map(drop);
+            return bind_events::<Self>(sql(delete), events.to_vec()).execute(connection).await.map(drop);
         }
+        let ids: Vec<i64> = events.iter().map(|&(_, id)| id).collect();
         let delete = query("DELETE FROM handstamp.sink_outbox WHERE id = ANY ($1)").persistent(false);
         delete.bind(ids).execute(connection).await.map(drop)
     }
