@@ -73,7 +73,7 @@ impl Sender {
         let new: Vec<_> = events
             .iter()
             .map(|event| &event.topic)
-            .filter(|topic| self.described.insert((*topic).clone()))
+            .filter(|topic| !self.described.contains(*topic) && self.described.insert((*topic).clone()))
             .collect();
         if new.is_empty() {
             return;
@@ -92,7 +92,7 @@ impl Sender {
     async fn send_round(
         &mut self,
         events: &[&NewEvent],
-        rounds: &mut Rounds<'_>,
+        rounds: &mut Rounds,
         too_large: &mut Vec<usize>,
         deadline: Instant,
     ) -> Result<bool, KafkaConfigError> {

@@ -128,6 +128,9 @@ impl Suspects {
                 _ => {}
             }
         }
+        if !attempts.iter().any(|attempt| attempt.is_unanswered) {
+            return false;
+        }
         let mut keys = HashSet::new();
         for Attempt { row, is_unanswered, .. } in attempts {
             // An acknowledged predecessor is sent again if its deletion fails, and a probe would overtake it.

@@ -30,8 +30,9 @@ enum Next {
 }
 
 /// The progress of one call of the sink.
-pub(super) struct Rounds<'a> {
-    events: &'a [&'a NewEvent],
+pub(super) struct Rounds {
+    /// For each event, the index of the first with its topic and key. Without a key, its own.
+    first_of_key: Vec<usize>,
     pub results: Vec<Sent>,
     /// The producer of each event's last attempt, or `Isolating` if its next needs that.
     pub producers: Vec<ProducerKind>,
@@ -41,11 +42,17 @@ pub(super) struct Rounds<'a> {
     pub has_gap: bool,
 }
 
-impl<'a> Rounds<'a> {
-    pub fn new(events: &'a [&'a NewEvent]) -> Self {
+impl Rounds {
+    pub fn new(events: &[&NewEvent]) -> Self {
+        let mut firsts = HashMap::new();
+        let first_of_key = events.iter().enumerate().map(|(index, event)| match &event.key {
+            Some(key) => *firsts.entry((&event.topic, key)).or_insert(index),
+            None => index,
+        });
+        let first_of_key = first_of_key.collect();
         let results = events.iter().map(|_| Sent::Pending).collect();
         Self {
-            events,
+            first_of_key,
             results,
             producers: vec![ProducerKind::Ordinary; events.len()],
             is_pipelined: vec![false; events.len()],
@@ -59,13 +66,9 @@ impl<'a> Rounds<'a> {
         mut enqueue: impl FnMut(usize, ProducerKind) -> Result<bool, E>,
     ) -> Result<(), E> {
         use ProducerKind::{Gapless, Isolating, Ordinary};
-        let mut keys = HashMap::new();
-        for (index, event) in self.events.iter().enumerate() {
-            let mut keyless = Next::SendOne(Ordinary);
-            let next = match &event.key {
-                Some(key) => keys.entry((&event.topic, key)).or_insert(keyless),
-                None => &mut keyless,
-            };
+        let mut keys = vec![Next::SendOne(Ordinary); self.first_of_key.len()];
+        for (index, &first) in self.first_of_key.iter().enumerate() {
+            let next = &mut keys[first];
             let producer = &mut self.producers[index];
             self.is_pipelined[index] = matches!(next, Next::SendAll);
             *next = match (*next, &self.results[index]) {
@@ -99,7 +102,7 @@ mod tests {
     }
 
     /// Runs a round in which every event but `full` is acknowledged.
-    fn round(rounds: &mut Rounds<'_>, full: Option<usize>) -> Vec<(usize, ProducerKind)> {
+    fn round(rounds: &mut Rounds, full: Option<usize>) -> Vec<(usize, ProducerKind)> {
         let mut sent = Vec::new();
         let enqueue = |index, kind| {
             sent.push((index, kind));
