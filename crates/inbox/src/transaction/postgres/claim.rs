@@ -208,7 +208,10 @@ WITH consumer AS (
 ), tracked AS (
     SELECT part, partition, cluster, topic_id, next, passed, ahead,
            NOT ahead + int8multirange(int8range(NULL, next)) @> ($8::text[])[part]::int8multirange AS forgot
-    FROM unnest((SELECT $4::int4[])) WITH ORDINALITY AS parts (wanted, part), LATERAL (SELECT * {row}) AS progress
+    FROM unnest((SELECT $4::int4[])) WITH ORDINALITY AS parts (wanted, part), LATERAL (
+        -- The empty union decompresses `ahead` once, instead of twice for each message.
+        SELECT partition, cluster, topic_id, incarnation, next, passed, ahead + int8multirange() AS ahead {row}
+    ) AS progress
     WHERE cluster = ($5::text[])[part] AND topic_id = ($6::uuid[])[part] AND incarnation = ($7::int4[])[part]
 ), asked AS (
     SELECT key, fingerprint, canonical, number, ahead @> asked.offset AS is_ahead,
