@@ -15,6 +15,7 @@ use tracing::instrument::WithSubscriber as _;
 
 use super::both::number;
 use super::both::timers::{HOUR, job, prepared};
+use super::effects;
 use crate::database::{Database, WAIT_TIMEOUT, server};
 use crate::messages::{Assigned, message_at};
 
@@ -48,6 +49,11 @@ fn recording(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxError> 
         "NUL in a timer" => fx.schedule(Timer::after(HOUR, Record::to("\0"))),
         "empty name" => fx.cancel_timer(TimerName::event("orders", "")),
         "unknown consumer" => fx.schedule(Timer::after(HOUR, Job::untyped("absent", &0))),
+        "observer" => {
+            let insert = "INSERT INTO effect (event)
+                          SELECT format($1, count(*), (SELECT count(*) FROM handstamp.outbox)) FROM handstamp.results";
+            fx.execute(insert, ("%s results, %s events".to_owned(),));
+        }
         _ => {}
     }
     Ok(fx.store_result(&event)?)
@@ -161,4 +167,12 @@ async fn invalid_output_fails_the_handler_and_blames_no_other_message() {
         }
     }
     assert!(output(&database).await.is_empty());
+}
+
+#[tokio::test]
+async fn statements_run_after_the_results_and_before_the_events() {
+    let database = prepared().await;
+    Lane::new(&database).await.run(&["a", "observer", "b", "c"]).await.unwrap();
+    assert_eq!(effects(&database).await, ["4 results, 0 events"]);
+    assert_eq!(number(&database, "SELECT count(*) FROM {outbox}").await, 4);
 }

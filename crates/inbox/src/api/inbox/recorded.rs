@@ -66,22 +66,24 @@ impl<DB: Store> Inbox<DB> {
         Ok(())
     }
 
-    /// Runs the recorded statements, then writes the recorded output, which their locks order. `before` holds the statements
-    /// if the handler ran before this transaction began.
+    /// Writes the results, runs the recorded statements, and then writes the other output, which their locks order. `before`
+    /// holds the statements if the handler ran before this transaction began.
     pub(crate) async fn write(&mut self, before: &[&DB::Effects]) -> Result<(), Failure> {
         let effects = std::mem::take(&mut self.effects);
         let output = std::mem::take(&mut self.unwritten);
+        // The statements may change the role or a setting, or read the results.
+        let results = chunks(&output.results, |result| result.json.len());
+        for next in results {
+            let written = Box::pin(within(DB::STATEMENT_TIMEOUT, self.write_results(next))).await;
+            written.map_err(|error| self.output_failed(error))?;
+        }
         DB::write_effects(self.transaction.connection(), &[before, &[&effects]].concat()).await?;
         let written = Box::pin(self.write_recorded(output)).await;
         written.map_err(|error| self.output_failed(error))
     }
 
     async fn write_recorded(&mut self, output: RecordedOutput) -> sqlx::Result<()> {
-        let RecordedOutput { results, mut events, mut timers, mut jobs } = output;
-        let results = chunks(&results, |result| result.json.len());
-        for next in results {
-            within(DB::STATEMENT_TIMEOUT, self.write_results(next)).await?;
-        }
+        let RecordedOutput { mut events, mut timers, mut jobs, .. } = output;
         while let Some(next) = take_next(&mut events) {
             within(DB::STATEMENT_TIMEOUT, self.write_events(next)).await?;
         }
