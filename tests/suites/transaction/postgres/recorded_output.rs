@@ -12,6 +12,7 @@ use handstamp_tests::Proxy;
 use sqlx::Postgres;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber as _;
+use tracing::subscriber::NoSubscriber;
 
 use super::both::number;
 use super::both::timers::{HOUR, job, prepared};
@@ -138,19 +139,22 @@ async fn a_batchs_output_equals_that_of_single_statements() {
 }
 
 #[tokio::test]
-async fn a_batchs_output_takes_fewer_round_trips_than_it_has_messages() {
-    // Even a batch that prepares its statements on a new connection takes fewer.
-    const SIZE: usize = 60;
+async fn a_batchs_output_costs_the_same_round_trips_whatever_its_size() {
     let database = prepared().await;
     let mut lane = Lane::new(&database).await;
-    for name in ["untraced", "traced"] {
-        let subscriber =
-            if name == "traced" { Dispatch::new(tracing_subscriber::registry()) } else { Dispatch::none() };
-        let events: Vec<_> = (0..SIZE).map(|index| format!("{name}-{index}")).collect();
-        let round_trips = lane.run(&events).with_subscriber(subscriber).await.unwrap();
-        assert!(round_trips < SIZE, "{name}: {round_trips}");
+    // Unlike `Dispatch::none`, a registered subscriber cannot disable the callsites of other tests.
+    for subscriber in [Dispatch::new(NoSubscriber::new()), Dispatch::new(tracing_subscriber::registry())] {
+        let mut costs = Vec::<(usize, usize)>::new();
+        // Some batches also prepare statements or make a periodic check.
+        while !costs.iter().any(|&(large, small)| large == small && small > 0) {
+            assert!(costs.len() < 10, "the round trips of 40 and of 4 messages: {costs:?}");
+            let events: Vec<_> = (lane.next..lane.next + 44).map(|offset| format!("e-{offset}")).collect();
+            let large = lane.run(&events[..40]).with_subscriber(subscriber.clone()).await.unwrap();
+            let small = lane.run(&events[40..]).with_subscriber(subscriber.clone()).await.unwrap();
+            costs.push((large, small));
+        }
     }
-    assert_eq!(number(&database, "SELECT count(*) FROM {outbox}").await, 120);
+    assert_eq!(number(&database, "SELECT count(*) FROM {outbox}").await, lane.next);
 }
 
 #[tokio::test]
