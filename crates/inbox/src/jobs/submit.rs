@@ -10,9 +10,6 @@ use handstamp_core::key::Key;
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
 
-/// The limits of one statement.
-pub(crate) const MAX_JOBS: usize = 1_000;
-const MAX_BYTES: usize = 4 << 20;
 /// How often a job's insert is tried. Each can meet another submission of its id, which finishes before the next check.
 const ATTEMPTS: usize = 20;
 
@@ -71,7 +68,7 @@ impl NewJobs {
         for (consumer, jobs) in &self.0 {
             let mut digests: Vec<_> = jobs.iter().map(|job| job.digest).collect();
             digests.sort_unstable();
-            for digests in digests.chunks(MAX_JOBS) {
+            for digests in digests.chunks(db::MAX_ROWS) {
                 let values = [consumer.as_str().into(), digests.as_flattened().into()];
                 session.fetch("SELECT * FROM handstamp.reserve_jobs($1, $2)", &values).await?;
             }
@@ -125,14 +122,7 @@ impl NewJobs {
     pub(crate) async fn insert(&self, session: &mut dyn Session) -> sqlx::Result<Vec<String>> {
         let mut in_doubt = Vec::new();
         for (consumer, jobs) in &self.0 {
-            let mut rest = &jobs[..];
-            while !rest.is_empty() {
-                let mut bytes = 0;
-                let fitting = rest.iter().take(MAX_JOBS).take_while(|job| {
-                    bytes += job.size();
-                    bytes <= MAX_BYTES
-                });
-                let (jobs, later) = rest.split_at(fitting.count().max(1));
+            for jobs in db::chunks(jobs, NewJob::size) {
                 let is_bulk = match session.syntax() {
                     Syntax::Postgres => jobs.len() > 1,
                     // It has no round trips to save.
@@ -145,7 +135,6 @@ impl NewJobs {
                         in_doubt.extend(insert_one(session, consumer, job).await?);
                     }
                 }
-                rest = later;
             }
             if let Some(last) = jobs.last() {
                 wakeups::announce_jobs(session.syntax(), consumer, last.digest);
