@@ -220,6 +220,14 @@ impl Record {
         self.has_trace = true;
     }
 
+    /// Returns the bytes of its key, payload and headers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn content_size(&self) -> usize {
+        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len());
+        self.key.iter().chain(&self.payload).map(Vec::len).chain(headers).sum()
+    }
+
     /// Returns why the record is invalid, if consumers would park it or the client would reject it.
     fn invalid_reason(&self) -> Option<String> {
         if let Err(reason) = check_destination(self.destination()) {

@@ -198,6 +198,13 @@ impl RecordedStep {
         matches!(self, Self::Write(follow_up) if follow_up.is_for_kafka())
     }
 
+    pub(crate) fn content_size(&self) -> usize {
+        match self {
+            Self::Write(follow_up) => follow_up.record.as_ref().map_or(0, Record::content_size),
+            Self::Cancel(_) => 0,
+        }
+    }
+
     fn into_timer_change(
         self,
         origin: EventOrigin<'_>,

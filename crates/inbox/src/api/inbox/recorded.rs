@@ -6,7 +6,7 @@ use crate::api::effects::PendingOutput;
 use crate::api::follow_up::{self, Job, RecordedStep};
 use crate::api::request::Reply;
 use crate::api::{Inbox, Store};
-use crate::db::{MAX_ROWS, SqlxSession, chunks, within};
+use crate::db::{SqlxSession, chunks, within};
 use crate::failure::{Condition, Failure};
 use crate::outbox::publish::EventOrigin;
 use crate::retention::results::NewResult;
@@ -83,14 +83,15 @@ impl<DB: Store> Inbox<DB> {
     }
 
     async fn write_recorded(&mut self, output: RecordedOutput) -> sqlx::Result<()> {
-        let RecordedOutput { mut events, mut timers, mut jobs, .. } = output;
-        while let Some(next) = take_next(&mut events) {
+        let RecordedOutput { events, timers, jobs, .. } = output;
+        for next in divide(events, Record::content_size) {
             within(DB::STATEMENT_TIMEOUT, self.write_events(next)).await?;
         }
-        while let Some(next) = take_next(&mut timers) {
+        for next in divide(timers, RecordedStep::content_size) {
             within(DB::STATEMENT_TIMEOUT, self.write_timers(next)).await?;
         }
-        while let Some(next) = take_next(&mut jobs) {
+        // Jobs are divided only by count, because each call locks its ids in one order.
+        for next in divide(jobs, |_| 0) {
             within(DB::STATEMENT_TIMEOUT, self.write_jobs(next)).await?;
         }
         Ok(())
@@ -119,8 +120,24 @@ impl<DB: Store> Inbox<DB> {
     }
 }
 
-/// Removes the first rows, which share one timeout.
-fn take_next<T>(rows: &mut Vec<T>) -> Option<Vec<T>> {
-    let count = rows.len().min(MAX_ROWS);
-    (count > 0).then(|| rows.drain(..count).collect())
+/// Returns the groups of rows that share one timeout.
+fn divide<T, Id>(rows: Vec<(T, Id)>, size: fn(&T) -> usize) -> Vec<Vec<(T, Id)>> {
+    let counts: Vec<usize> =
+        chunks(rows.as_slice(), |row| size(&row.0)).into_iter().map(<[_]>::len).collect();
+    let mut rows = rows.into_iter();
+    counts.into_iter().map(|count| rows.by_ref().take(count).collect()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_events_do_not_share_a_timeout() {
+        let sizes = [3_usize << 20, 1, 3 << 20, 5 << 20, 1];
+        let events = sizes.map(|size| (Record::to("orders").payload(vec![0_u8; size]), ()));
+        let counts: Vec<usize> =
+            divide(Vec::from(events), Record::content_size).iter().map(Vec::len).collect();
+        assert_eq!(counts, [2, 1, 1, 1]);
+    }
 }
