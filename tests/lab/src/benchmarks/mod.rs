@@ -48,7 +48,7 @@ pub enum Experiment {
     Stored(stored::Arguments),
     /// Measure how fast a blocked message key's backlog drains, against its live rate.
     Drain(drain::Arguments),
-    /// Compare jobs with River and graphile-worker.
+    /// Compare jobs with River, pg-boss and graphile-worker.
     Jobs(jobs::Arguments),
     /// Measure the time and memory to submit, run and cancel a campaign of jobs.
     Campaign(jobs::campaign::Arguments),

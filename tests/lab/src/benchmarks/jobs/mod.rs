@@ -28,6 +28,9 @@ pub struct Arguments {
     /// The same on graphile-worker, which Node.js runs.
     #[arg(long, value_name = "SCRIPT")]
     graphile: Option<String>,
+    /// The same on pg-boss: `tests/lab/peers/pg-boss/main.js`.
+    #[arg(long, value_name = "SCRIPT")]
+    pg_boss: Option<String>,
     /// The size of a backlog. A quarter as many jobs make an external call.
     #[arg(long, default_value_t = 20_000, value_parser = value_parser!(u32).range(400..))]
     jobs: u32,
@@ -64,6 +67,9 @@ enum Measurement {
 struct Results {
     queue: &'static str,
     backlog_per_second: Option<f64>,
+    /// handstamp's backlog rate against this queue's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backlog_ratio: Option<f64>,
     calls_per_second: Option<f64>,
     calls_peak_mb: Option<f64>,
     submitted_per_second: Option<f64>,
@@ -91,6 +97,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     let mut table = Table::with_head([
         "queue",
         "backlog/s",
+        "handstamp ÷ this",
         "calls/s",
         "peak MB",
         "submitted/s",
@@ -104,6 +111,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
         table.add([
             results.queue.to_owned(),
             cell(results.backlog_per_second, 0),
+            cell(results.backlog_ratio, 2),
             cell(results.calls_per_second, 0),
             cell(results.calls_peak_mb, 0),
             cell(results.submitted_per_second, 0),
@@ -132,9 +140,12 @@ fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
             queues.push(JobQueue { name, program: program.clone(), prefix: Vec::new(), work: [work; 2] });
         }
     }
-    if let Some(script) = &arguments.graphile {
-        let (name, prefix) = ("graphile-worker", vec![script.clone()]);
-        queues.push(JobQueue { name, program: "node".into(), prefix, work: ["24 500", "500 500"] });
+    for (script, name, work) in [
+        (&arguments.graphile, "graphile-worker", ["24 500", "500 500"]),
+        (&arguments.pg_boss, "pg-boss", ["1 500"; 2]),
+    ] {
+        let Some(script) = script else { continue };
+        queues.push(JobQueue { name, program: "node".into(), prefix: vec![script.clone()], work });
     }
     Ok(queues)
 }
@@ -163,9 +174,15 @@ async fn measure(queue: &JobQueue, arguments: &Arguments, is_ours: bool) -> Resu
 
 fn medians(queue: &'static str, rounds: &[Results]) -> Results {
     let own = || rounds.iter().filter(|results| results.queue == queue);
+    let backlog = |name: &str| {
+        median(
+            rounds.iter().filter(|results| results.queue == name).map(|results| results.backlog_per_second),
+        )
+    };
     Results {
         queue,
-        backlog_per_second: median(own().map(|results| results.backlog_per_second)),
+        backlog_per_second: backlog(queue),
+        backlog_ratio: backlog("handstamp").zip(backlog(queue)).map(|(ours, theirs)| ours / theirs),
         calls_per_second: median(own().map(|results| results.calls_per_second)),
         calls_peak_mb: median(own().map(|results| results.calls_peak_mb)),
         submitted_per_second: median(own().map(|results| results.submitted_per_second)),
