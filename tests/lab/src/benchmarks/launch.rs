@@ -1,5 +1,6 @@
 //! Starts a consumer process, and reads its reports.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -29,7 +30,7 @@ pub struct Launch {
 
 impl Launch {
     pub fn start(&self) -> Result<ChildProcess> {
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(program()?);
         command
             .args([
                 "consume",
@@ -45,6 +46,11 @@ impl Launch {
             .env("DATABASE_URL", &self.database);
         Ok(ChildProcess::spawn(command))
     }
+}
+
+/// Returns the executable of the measured processes: `LAB_PROGRAM`, or else this one.
+pub fn program() -> std::io::Result<PathBuf> {
+    std::env::var_os("LAB_PROGRAM").map_or_else(std::env::current_exe, |path| Ok(path.into()))
 }
 
 /// Waits until the consumer has been crediting deposits for [`WARM_UP`].

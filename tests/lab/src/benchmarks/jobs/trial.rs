@@ -13,6 +13,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::sleep;
 
 use super::program::Kind;
+use crate::benchmarks::launch;
 
 const TABLES: &str = "
     CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL DEFAULT 0);
@@ -52,7 +53,7 @@ impl JobQueue {
     pub fn handstamp(work: [&'static str; 2]) -> Result<Self> {
         Ok(Self {
             name: "handstamp",
-            program: std::env::current_exe()?,
+            program: launch::program()?,
             prefix: vec!["job-program".to_owned()],
             work,
         })
