@@ -9,7 +9,7 @@ mod worker;
 
 pub use deposit::Deposit;
 pub use handlers::{credit, credit_by_key};
-pub use relay::{relay, relay_application};
+pub use relay::relay_application;
 pub use stall::Stall;
 pub use work::{CREDIT, OnCall, RECORD, Work};
 pub use worker::{Handling, ProcessedRecord, Source, apply, run, run_jobs};

@@ -1,26 +1,5 @@
-use handstamp::{Inbox, Kafka, Worker, WorkerError, idempotent};
-use sqlx::{PgPool, Postgres};
-
-/// Never called. It can publish, which makes its worker run the outbox relay.
-#[idempotent(consumer = "publishing", key = header("event_id"))]
-#[expect(clippy::unused_async, reason = "handlers are async, and this one has nothing to wait for")]
-async fn publishing(_: &mut Inbox<Postgres>) -> sqlx::Result<()> {
-    Ok(())
-}
-
-/// Relays the outbox until `stop` resolves. `topic` must be idle.
-///
-/// # Errors
-/// Those of the worker.
-pub async fn relay(
-    brokers: &str,
-    topic: &str,
-    pool: PgPool,
-    stop: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), WorkerError> {
-    let worker = Worker::builder(pool).kafka(Kafka::new(brokers)).group(topic).with_graceful_shutdown(stop);
-    worker.consume::<publishing>(topic).run().await
-}
+use handstamp::{Kafka, Worker, WorkerError};
+use sqlx::PgPool;
 
 /// Relays the events that application code publishes, until SIGTERM.
 ///

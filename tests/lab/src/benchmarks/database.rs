@@ -104,6 +104,10 @@ impl BenchDatabase {
         self.number("SELECT count(*) FROM handstamp.dead_letters").await
     }
 
+    pub fn connection(&mut self) -> &mut PgConnection {
+        &mut self.auditor
+    }
+
     /// How many effects there are.
     pub async fn effects(&mut self) -> Result<u64> {
         self.number("SELECT count(*) FROM effects").await

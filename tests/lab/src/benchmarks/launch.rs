@@ -13,6 +13,8 @@ use super::database::BenchDatabase;
 
 /// The timeout for a consumer to credit its first deposit.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for a relay to empty its outbox.
+const RELAY_TIMEOUT: Duration = Duration::from_mins(2);
 /// The polling interval for its output.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for a consumer to open its connections and settle on a batch size.
@@ -84,6 +86,22 @@ pub async fn until_working(process: &ChildProcess, within: Duration) -> Result<(
     while !has_worked(process) {
         ensure!(Instant::now() < deadline, "no message within {within:?}; {}", process.describe_output());
         sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Waits until handstamp's outbox and the hand-written one are empty.
+pub async fn until_relayed(process: &ChildProcess, bench_db: &mut BenchDatabase) -> Result<()> {
+    let has_events = "SELECT EXISTS (SELECT FROM handstamp.outbox) OR EXISTS (SELECT FROM pending)";
+    let started = Instant::now();
+    while sqlx::query_scalar(has_events).fetch_one(bench_db.connection()).await? {
+        ensure!(
+            started.elapsed() < RELAY_TIMEOUT,
+            "not relayed within {RELAY_TIMEOUT:?}; {}",
+            process.describe_output()
+        );
+        // The query scans deleted rows, which takes CPU time from the relay.
+        sleep(POLL_INTERVAL * 5).await;
     }
     Ok(())
 }

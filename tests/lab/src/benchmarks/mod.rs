@@ -25,6 +25,7 @@ mod storage;
 mod stored;
 mod throughput;
 mod timers;
+mod timestamps;
 mod windows;
 mod zombie;
 

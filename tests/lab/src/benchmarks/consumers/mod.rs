@@ -69,6 +69,8 @@ pub enum Consumer {
     /// The relay of an application's outbox.
     Relay,
     HandwrittenRelay,
+    /// A faster hand-written relay, for a backlog only.
+    HandwrittenDrain,
 }
 
 /// A consumer process's arguments. The brokers and the database come from the environment.
@@ -186,7 +188,10 @@ pub async fn run(arguments: &Arguments) -> Result<()> {
             loops::callers::run(task, consumer == Consumer::HandwrittenApply).await
         }
         Consumer::Relay => Ok(shipped::relay_application(&task.source.brokers, task.pool).await?),
-        Consumer::HandwrittenRelay => Box::pin(loops::relay::run(&task)).await,
+        Consumer::HandwrittenRelay => {
+            Box::pin(loops::relay::run(&task, &task.source.topic, loops::relay::POLL_INTERVAL)).await
+        }
+        Consumer::HandwrittenDrain => Box::pin(loops::relay::drain(&task)).await,
         _ => frozen::run(task).await,
     }
 }

@@ -13,7 +13,7 @@ WITH taken AS (DELETE FROM pending
 SELECT event, key, payload FROM taken ORDER BY id";
 
 /// Event id, message key and payload.
-type Row = (String, String, String);
+pub type Row = (String, String, String);
 
 pub async fn insert(connection: &mut PgConnection, deposit: &Deposit) -> Result<()> {
     let payload = serde_json::to_string(deposit)?;
