@@ -2,6 +2,7 @@
 
 mod deposit;
 mod handlers;
+mod publishing;
 mod relay;
 mod stall;
 mod work;

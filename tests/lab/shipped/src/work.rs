@@ -20,6 +20,8 @@ pub struct Work {
     pub stall: Option<Stall>,
     /// Invoked on each call of a handstamp handler.
     pub on_call: OnCall,
+    /// The topic that gets an event for each deposit, through an outbox.
+    pub publish_to: Option<Arc<str>>,
 }
 
 /// An optional callback for each handler call.

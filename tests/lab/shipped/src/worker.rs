@@ -3,6 +3,7 @@ use sqlx::PgPool;
 
 use crate::Work;
 use crate::handlers::{credit, credit_all, credit_alone, credit_by_key, credit_stored, record};
+use crate::publishing::{credit_and_publish, credit_and_publish_all, record_and_publish};
 
 /// A worker's Kafka configuration.
 #[derive(Clone, Debug)]
@@ -58,12 +59,16 @@ pub async fn run(
     for (name, value) in source.properties {
         kafka = kafka.property(name, value);
     }
+    let publishes = work.publish_to.is_some();
     let worker = Worker::builder(pool).state(work).kafka(kafka).group(source.group).observe(move |notice| {
         if let Notice::Done { position, .. } = notice {
             on_processed(ProcessedRecord { partition: position.partition, offset: position.offset });
         }
     });
     let worker = match handling {
+        Handling::Adaptive if publishes => worker.consume::<credit_and_publish>(source.topic),
+        Handling::Bulk if publishes => worker.consume::<credit_and_publish_all>(source.topic),
+        Handling::WriteOnly if publishes => worker.consume::<record_and_publish>(source.topic),
         Handling::Adaptive => worker.consume::<credit>(source.topic),
         Handling::Batch1 => worker.consume::<credit_alone>(source.topic),
         Handling::OrderKey => worker.consume::<credit_by_key>(source.topic),

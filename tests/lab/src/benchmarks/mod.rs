@@ -1,6 +1,7 @@
 //! Benchmarks, and comparisons of handstamp with hand-written consumers under the same kills, stalls and load.
 
 mod attribute;
+mod chain;
 mod chart;
 mod comparison;
 mod completion;
@@ -41,6 +42,8 @@ pub enum Experiment {
     Zombie(zombie::Arguments),
     /// Measure throughput and latency on Kafka.
     Throughput(throughput::Arguments),
+    /// Measure the chain from Kafka through a handler and the outbox to Kafka.
+    Chain(chain::Arguments),
     /// Count the instructions and round trips of a small transaction, with Valgrind.
     Costs(costs::Arguments),
     /// Measure throughput and memory on RabbitMQ, Redis, NATS and share groups.
@@ -90,6 +93,7 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Kill(arguments) => kill::run(arguments).await,
             Experiment::Zombie(arguments) => zombie::run(arguments).await,
             Experiment::Throughput(arguments) => throughput::run(arguments).await,
+            Experiment::Chain(arguments) => Box::pin(chain::run(arguments)).await,
             Experiment::Costs(arguments) => Box::pin(costs::run(arguments)).await,
             Experiment::CostProgram(arguments) => {
                 Box::pin(costs::program::run(arguments)).await.map(|()| Vec::new())

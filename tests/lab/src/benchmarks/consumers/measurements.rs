@@ -7,6 +7,9 @@ use super::meter::Used;
 /// A consumer process's resource usage, from receiving its first message to finishing its last.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct Measurements {
+    /// When the first message was received, as the time since 1970.
+    #[serde(default)]
+    pub started_at: Duration,
     pub micros: u64,
     /// CPU time of the process.
     pub consumer_cpu_ms: u64,
@@ -17,8 +20,9 @@ pub struct Measurements {
 }
 
 impl Measurements {
-    pub fn of(took: Duration, used: Used, peak_kb: u64) -> Self {
+    pub fn of(started_at: Duration, took: Duration, used: Used, peak_kb: u64) -> Self {
         Self {
+            started_at,
             micros: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
             consumer_cpu_ms: used.consumer_ms,
             database_cpu_ms: used.database_ms,

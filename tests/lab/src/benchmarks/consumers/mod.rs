@@ -99,6 +99,9 @@ pub struct Arguments {
     /// Write each message's completion time to this file at the end.
     #[arg(long, requires = "until")]
     times: Option<PathBuf>,
+    /// Publish each deposit to this topic through an outbox. Only the consumers of `chain` support it.
+    #[arg(long)]
+    publish_to: Option<String>,
     /// A property of librdkafka, `name=value`.
     #[arg(long = "property", value_parser = property)]
     properties: Vec<(String, String)>,
@@ -231,6 +234,7 @@ impl Task {
                 pause: Duration::from_millis(arguments.pause_ms),
                 stall,
                 on_call: OnCall::default(),
+                publish_to: arguments.publish_to.as_deref().map(Into::into),
             },
             reporter: Reporter::new(meter, arguments.until, arguments.times.clone()),
         })

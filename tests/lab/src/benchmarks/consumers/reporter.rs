@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +69,8 @@ impl Reporter {
     fn notify(&self) {
         let Some((started, before)) = self.begun.get() else { return };
         let took = started.elapsed();
-        let reading = Measurements::of(took, self.meter.used().since(*before), Meter::peak_kb());
+        let started_at = Duration::from_micros(now()).saturating_sub(took);
+        let reading = Measurements::of(started_at, took, self.meter.used().since(*before), Meter::peak_kb());
         if let Err(error) = self.write_times() {
             eprintln!("the times cannot be written: {error}");
         }

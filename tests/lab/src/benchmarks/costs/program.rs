@@ -69,7 +69,7 @@ pub async fn run(&Arguments { client, messages, transactions }: &Arguments) -> R
     let pool = PgPoolOptions::new().max_connections(1).connect(&std::env::var("DATABASE_URL")?).await?;
     let backend = async || sqlx::query_scalar::<_, i32>("SELECT pg_backend_pid()").fetch_one(&pool).await;
     let first_backend = backend().await?;
-    let work = Work { pause: Duration::ZERO, stall: None, on_call: OnCall::default() };
+    let work = Work { pause: Duration::ZERO, stall: None, on_call: OnCall::default(), publish_to: None };
     // Offset 0 stays unfinished if the others run out of order.
     let batches = (0..transactions).map(|number| 1 + number * messages..1 + (number + 1) * messages);
     match client {

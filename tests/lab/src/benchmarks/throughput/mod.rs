@@ -17,9 +17,11 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use self::contents::Contents;
+pub use self::delay::database_url;
 use self::latency::{Comparison, LOADS};
 use self::report::Report;
 use self::summary::Summary;
+pub use self::trial::options;
 use self::variant::{VARIANTS, Variant};
 use self::workloads::{WORKLOADS, Workloads};
 use super::output::{Output, Progress};

@@ -122,6 +122,8 @@ fn rounded(ratio: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::super::super::consumers::Measurements;
     use super::super::trial::Trial;
     use super::super::variant::VARIANTS;
@@ -130,8 +132,13 @@ mod tests {
     /// Returns a variant's summary with these rates, one per round.
     fn summary(name: &str, rounds: &[(u64, u64)]) -> Summary {
         let variant = VARIANTS.iter().find(|variant| variant.name == name).unwrap();
-        let reading =
-            Measurements { micros: 1_000_000, consumer_cpu_ms: 0, database_cpu_ms: None, peak_kb: 0 };
+        let reading = Measurements {
+            started_at: Duration::ZERO,
+            micros: 1_000_000,
+            consumer_cpu_ms: 0,
+            database_cpu_ms: None,
+            peak_kb: 0,
+        };
         let trials = rounds.iter().map(|(round, messages)| Trial {
             round: *round,
             messages: *messages,

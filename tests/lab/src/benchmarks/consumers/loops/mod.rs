@@ -12,6 +12,7 @@ mod session;
 pub mod table;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures_util::future::try_join_all;
@@ -28,6 +29,8 @@ use super::plain::Offsets;
 const BATCH: usize = 500;
 /// The most useful batch size for set-based statements.
 const BULK: usize = 5_000;
+/// Short, because handstamp's handlers wake their relay.
+const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A loop's configuration.
 #[derive(Clone, Copy, Debug)]
@@ -119,9 +122,11 @@ impl Loop {
             lanes.push(lane);
         }
         let lanes = lanes.into_iter().map(|lane| tokio::spawn(lane.run()));
-        for ended in try_join_all(lanes).await? {
-            ended?;
-        }
+        let relaying =
+            task.work.publish_to.clone().map(|topic| {
+                tokio::spawn(async move { relay::run(&task, &topic, RELAY_POLL_INTERVAL).await })
+            });
+        try_join_all(lanes.chain(relaying).map(|running| async move { running.await? })).await?;
         // The parent process terminates this one.
         std::future::pending().await
     }

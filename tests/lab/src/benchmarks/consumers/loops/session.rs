@@ -6,6 +6,7 @@ use super::super::Task;
 use super::claims::Claims;
 use super::message_source::Credit;
 use super::pipeline::Pipeline;
+use super::table;
 
 /// A lane's connection, using whichever client the loop needs.
 pub enum WriteMode {
@@ -45,11 +46,18 @@ impl Session {
         };
         let fresh = self.claims.claim(&mut transaction, credits).await?;
         if self.together {
-            let fresh = fresh.iter().map(|credit| (&*credit.event, &credit.deposit));
-            Work::credit_all(&mut transaction, fresh).await?;
+            let events = fresh.iter().map(|credit| (&*credit.event, &credit.deposit));
+            Work::credit_all(&mut transaction, events).await?;
+            if work.publish_to.is_some() {
+                let deposits: Vec<_> = fresh.iter().map(|credit| credit.deposit).collect();
+                table::insert_all(&mut transaction, &deposits).await?;
+            }
         } else {
             for credit in fresh {
                 work.credit(&mut transaction, &credit.event, &credit.deposit).await?;
+                if work.publish_to.is_some() {
+                    table::insert(&mut transaction, &credit.deposit).await?;
+                }
             }
         }
         Ok(transaction.commit().await?)
