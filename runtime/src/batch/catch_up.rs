@@ -21,7 +21,7 @@ impl<DB: Store> BatchRunner<DB> {
             messages: request.messages.len(),
             attempt: request.batch.attempt,
             max_batch: self.consumer.waiting_batch_size(),
-            is_leased: self.consumer.options().lease.is_some(),
+            is_external: self.consumer.options().lease.is_some(),
             is_suspect: request.crashes.is_some(),
         };
         let mut cursor = None;

@@ -14,10 +14,10 @@ const LIVE: CatchUpBatch = CatchUpBatch {
     messages: 1,
     attempt: 1,
     max_batch: 500,
-    is_leased: false,
+    is_external: false,
     is_suspect: false,
 };
-const LEASED: CatchUpBatch = CatchUpBatch { is_leased: true, max_batch: 1, ..LIVE };
+const EXTERNAL: CatchUpBatch = CatchUpBatch { is_external: true, max_batch: 1, ..LIVE };
 
 fn page(ids: &[i64]) -> RetryPage {
     RetryPage { ids: ids.to_vec(), has_more: false }
@@ -177,7 +177,7 @@ fn a_message_that_has_failed_is_rehearsed_before_it_passes() {
 
 #[test]
 fn an_external_call_lets_the_second_retry_overtake_first() {
-    Script::new(LEASED, &[1, 2, 3])
+    Script::new(EXTERNAL, &[1, 2, 3])
         .retry(&[1], Failed(waiting(1)))
         .retry(&[2], Finished(1))
         .overtake(&[1])
@@ -188,7 +188,7 @@ fn an_external_call_lets_the_second_retry_overtake_first() {
 
 #[test]
 fn an_external_call_that_succeeds_has_overtaken_the_unread_retries_too() {
-    let mut script = Script(CatchUp::new(NOW, LEASED, RetryPage { ids: vec![1], has_more: true }));
+    let mut script = Script(CatchUp::new(NOW, EXTERNAL, RetryPage { ids: vec![1], has_more: true }));
     script.expect(&Read(1)).0.read(RetryPage { ids: vec![2], has_more: true });
     script.retry(&[1], Failed(waiting(1))).retry(&[2], Failed(waiting(2)));
     script.run(RunMode::Rehearse, MessageResult::Applied).expect(&Read(usize::MAX)).0.read(page(&[3]));

@@ -34,7 +34,7 @@ pub struct CatchUpBatch {
     /// How many waiting messages the handler allows in one transaction.
     pub max_batch: usize,
     /// Whether the handler makes an external call, which cannot be rolled back.
-    pub is_leased: bool,
+    pub is_external: bool,
     /// Whether the batch is suspected of crashing the process. A retry may be the real cause, so each runs alone.
     pub is_suspect: bool,
 }
@@ -304,9 +304,9 @@ impl CatchUp {
 
     /// Decides what follows when the first retry has failed alone.
     fn first_failed(&mut self, first: Rank) -> State {
-        let CatchUpBatch { messages, attempt, is_leased, .. } = self.batch;
+        let CatchUpBatch { messages, attempt, is_external, .. } = self.batch;
         // Only a message that has failed is likely to share an overtaken retry's cause, and so needs a rehearsal.
-        let passes_at_once = attempt == 1 || is_leased;
+        let passes_at_once = attempt == 1 || is_external;
         if self.is_recall(first) && (passes_at_once || self.is_rehearsed) {
             self.go_ahead_of_first();
             State::Pass
@@ -315,7 +315,7 @@ impl CatchUp {
         } else if messages > 1 {
             // A rehearsal needs the message alone.
             State::End
-        } else if is_leased && self.retries.ids.len() > 1 {
+        } else if is_external && self.retries.ids.len() > 1 {
             State::RetrySecond
         } else {
             State::Rehearse
@@ -325,7 +325,7 @@ impl CatchUp {
     fn go_ahead_of_first(&mut self) {
         self.mode = RunMode::Pass;
         // A witness needs a rehearsal, which an external call does not allow.
-        if !self.batch.is_leased {
+        if !self.batch.is_external {
             self.witness.get_or_insert(self.retries.ids[0]);
         }
     }

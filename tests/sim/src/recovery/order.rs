@@ -89,7 +89,7 @@ impl BatchHistory {
 
     /// Records that a retry was not called, because another batch had just called it.
     pub(super) fn superseded(&mut self, id: MessageId) {
-        if self.batch.is_leased {
+        if self.batch.is_external {
             self.tried.insert(id);
         }
     }
@@ -112,7 +112,7 @@ impl BatchHistory {
             ensure(holds, Invariant::NoneStale, || format!("message {id} went ahead of {earlier:?}: {rule}"))
         };
         require(earlier.is_empty() || scenario.order == Order::Partition, "its key is blocked")?;
-        if self.batch.is_leased {
+        if self.batch.is_external {
             let waiting = earlier.iter().filter(|rank| rank.level == 0).count();
             let needed = waiting.min(if is_retry { 1 } else { 2 });
             require(self.tried.len() >= needed, "the oldest retries were not tried")?;
@@ -132,7 +132,7 @@ impl BatchHistory {
         let has_failed = is_retry || self.batch.attempt > 1;
         let proof = if is_retry { self.retries } else { self.message };
         require(
-            !has_failed || self.batch.is_leased || proof == Proof::Complete,
+            !has_failed || self.batch.is_external || proof == Proof::Complete,
             "it may have shared their cause",
         )
     }

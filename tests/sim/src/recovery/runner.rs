@@ -66,7 +66,7 @@ impl Run {
             // A dead letter's attempts include those before it was parked.
             attempt: request.attempt + u32::from(request.is_waiting),
             max_batch: env.scenario.batch_size,
-            is_leased: env.scenario.is_leased,
+            is_external: env.scenario.is_external,
             is_suspect: false,
         };
         let transaction = match request.task {

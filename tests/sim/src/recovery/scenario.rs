@@ -31,7 +31,7 @@ pub(super) struct Scenario {
     pub(super) slots: usize,
     pub(super) batch_size: usize,
     /// Whether the handler makes an external call, which cannot be rolled back.
-    pub(super) is_leased: bool,
+    pub(super) is_external: bool,
     /// How many retries one search returns.
     pub(super) page: usize,
     pub(super) attempts: u32,
@@ -71,14 +71,14 @@ impl Scenario {
             let repaired = if random.chance(bad_rate) { next.unwrap_or(repaired) } else { 0 };
             messages.push(Message { sent, key, repaired });
         }
-        let is_leased = random.chance(200);
+        let is_external = random.chance(200);
         Self {
             order: random.pick(&[Order::Partition, Order::Partition, Order::Partition, Order::Key]),
             workers: random.pick(&[1, 2, 3]),
             partitions: random.pick(&[1, 2, 3]),
             slots: random.pick(&[1, 2, 8]),
-            batch_size: if is_leased { 1 } else { random.pick(&[1, 4, 100]) },
-            is_leased,
+            batch_size: if is_external { 1 } else { random.pick(&[1, 4, 100]) },
+            is_external,
             page: random.pick(&[1, 3, 256]),
             attempts: random.pick(&[1, 2, 5]),
             circuit_breaker: random.chance(400),

@@ -163,7 +163,7 @@ impl Transaction {
                 return Stage::RollingBack(Ending::Failed(index));
             }
         }
-        if self.mode == RunMode::Rehearse && !scenario.is_leased && !calls.is_empty() {
+        if self.mode == RunMode::Rehearse && !scenario.is_external && !calls.is_empty() {
             history.rehearsed(self.has_retries);
             return Stage::RollingBack(Ending::Rehearsed);
         }

@@ -52,7 +52,7 @@ pub(crate) async fn lease<DB: TransactionStore>(
     match DB::SYNTAX {
         Syntax::Sqlite => {
             sql("UPDATE handstamp.dead_letters SET replay_at = {now + $2}, taken = max(taken, 1) WHERE id {in $1}")
-                .bind_list(leased.iter().map(|letter| letter.id).collect::<Vec<_>>())
+                .bind_list(leased.iter().map(|row| row.id).collect::<Vec<_>>())
                 .bind(seconds(duration))
                 .execute(connection)
                 .await?;
