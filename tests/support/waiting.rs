@@ -3,11 +3,35 @@
 use std::time::Duration;
 
 use handstamp::Store;
-use handstamp_flow::Millis;
-use handstamp_flow::waiting::WaitingSearch;
+use handstamp_flow::queue::QueueConfig;
+use handstamp_flow::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseQuota};
+use handstamp_flow::{Millis, OnFailure, Order, RetryPolicy};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
+
+/// Returns a dispatcher for tests that set each lease's quota themselves.
+#[must_use]
+pub fn dispatcher() -> Dispatcher {
+    let config = QueueConfig {
+        max_running: 1,
+        batch_size: 1,
+        max_messages: 1_000,
+        max_bytes: usize::MAX,
+        prefetch: Millis(0),
+        refill_at: 0,
+        order: Order::None,
+        retry: RetryPolicy { attempts: 1, on_failure: OnFailure::Park, parks_stuck: false },
+        park_limit: None,
+        pauses_at_limit: false,
+        circuit_breaker: false,
+        is_leased: true,
+        drain: Millis(0),
+        seed: 0,
+        unix_time: Millis(0),
+    };
+    Dispatcher::new(config, DispatchOptions { poll: Millis(250), ..DispatchOptions::default() })
+}
 
 /// Leases a due retry, or else the oldest untried message.
 ///
@@ -18,26 +42,19 @@ pub async fn lease_next<DB: Store>(
     consumer: ConsumerId,
     duration: Duration,
 ) -> Option<WaitingRow> {
-    let request = LeaseRequest {
-        consumer,
-        count: 1,
-        retries: 1,
-        is_failing: false,
-        almost_due: &[],
-        successors: (0, 0),
-        follows_versions: false,
-        duration,
-        now: Millis(0),
-    };
-    for request in [LeaseRequest { count: 0, ..request }, LeaseRequest { retries: 0, ..request }] {
-        // Each request gives one key its share.
-        let mut search = WaitingSearch::new(Millis(1));
+    let request = LeaseRequest { consumer, follows_versions: false, duration };
+    for (untried, retries) in [(0, 1), (1, 0)] {
+        // Each lease gives one key its share.
+        let mut dispatcher = dispatcher();
         loop {
-            if let Some(mut chain) = dispatch::lease(pool, &mut search, request).await.expect("a lease").pop()
+            let mut steps = dispatcher.begin(Millis(0));
+            steps.quota = LeaseQuota { untried, retries, ..LeaseQuota::default() };
+            if let Some(mut chain) = dispatch::lease(pool, &mut steps, request).await.expect("a lease").pop()
             {
                 return chain.pop();
             }
-            let has_more = if request.count == 0 { search.has_retries() } else { search.has_backlog() };
+            let has_more = if untried == 0 { steps.has_retries() } else { steps.has_backlog() };
+            dispatcher.end(Millis(0), steps, LeaseEnd::Committed);
             if !has_more {
                 break;
             }

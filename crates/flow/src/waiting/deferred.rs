@@ -9,29 +9,27 @@ const MAX_TIMED_DELAY: Millis = Millis(10_000);
 
 /// The due times and row ids of the messages that this process has deferred.
 #[derive(Debug, Default)]
-pub struct DeferredRetries(BTreeSet<(Millis, i64)>);
+pub(super) struct DeferredRetries(BTreeSet<(Millis, i64)>);
 
 impl DeferredRetries {
     /// Records that a retry is due after `delay`.
-    pub fn insert(&mut self, now: Millis, id: i64, delay: Millis) {
+    pub(super) fn insert(&mut self, now: Millis, id: i64, delay: Millis) {
         // The clock is rounded down.
         self.0.extend((delay <= MAX_TIMED_DELAY).then_some((now + delay + Millis(1), id)));
     }
 
     /// Returns the deferred messages that are due within a second from now.
-    #[must_use]
-    pub fn almost_due(&self, now: Millis) -> Vec<i64> {
+    pub(super) fn almost_due(&self, now: Millis) -> Vec<i64> {
         self.0.range((now, i64::MAX)..(now + Millis(1_000), i64::MAX)).map(|(_, id)| *id).collect()
     }
 
     /// Returns when the next of the deferred messages is due.
-    #[must_use]
-    pub fn next_due(&self) -> Option<Millis> {
+    pub(super) fn next_due(&self) -> Option<Millis> {
         self.0.first().map(|(at, _)| *at)
     }
 
     /// Removes the deferred messages that are due, and returns whether there were any.
-    pub fn take_due(&mut self, now: Millis) -> bool {
+    pub(super) fn take_due(&mut self, now: Millis) -> bool {
         let later = self.0.split_off(&(now, i64::MAX));
         !std::mem::replace(&mut self.0, later).is_empty()
     }

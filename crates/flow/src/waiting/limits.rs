@@ -1,20 +1,20 @@
 //! Counts a consumer's leased messages against the two limits that depend on their number.
 
-use super::{ReadAhead, RetryLimit};
+use super::read_ahead::ReadAhead;
+use super::retry_limit::RetryLimit;
 use crate::Millis;
 
 /// The limits on one consumer's leases in this process.
 #[derive(Debug)]
-pub struct LeaseLimits {
-    pub retries: RetryLimit,
-    pub read_ahead: ReadAhead,
+pub(super) struct LeaseLimits {
+    pub(super) retries: RetryLimit,
+    pub(super) read_ahead: ReadAhead,
     leased_untried: usize,
 }
 
 impl LeaseLimits {
     /// Creates the limits of a scheduler that runs `slots` batches at once, and buffers up to `max_messages`.
-    #[must_use]
-    pub fn new(slots: usize, max_messages: usize) -> Self {
+    pub(super) fn new(slots: usize, max_messages: usize) -> Self {
         Self {
             retries: RetryLimit::new(slots, max_messages),
             read_ahead: ReadAhead::new(slots, max_messages),
@@ -23,16 +23,15 @@ impl LeaseLimits {
     }
 
     /// Returns how many successors to read behind each leased message, and how many in all.
-    #[must_use]
-    pub fn successors(&self) -> (usize, usize) {
+    pub(super) fn successors(&self) -> (usize, usize) {
         self.read_ahead.successors(self.retries.leased + self.leased_untried)
     }
 
-    pub fn leased(&mut self, is_retry: bool) {
+    pub(super) fn leased(&mut self, is_retry: bool) {
         *self.count(is_retry) += 1;
     }
 
-    pub fn released(&mut self, is_retry: bool) {
+    pub(super) fn released(&mut self, is_retry: bool) {
         *self.count(is_retry) -= 1;
     }
 
@@ -41,7 +40,7 @@ impl LeaseLimits {
     }
 
     /// Records a committed batch of this many messages, some of which were `retries`.
-    pub fn succeeded(&mut self, messages: usize, retries: usize, took: Millis) {
+    pub(super) fn succeeded(&mut self, messages: usize, retries: usize, took: Millis) {
         self.read_ahead.succeeded(messages, took);
         self.retries.succeeded(retries);
     }

@@ -25,20 +25,27 @@
 //!
 //! The tests are in this crate and in `tests/suites/transaction/both/dispatch`. The simulation is `tests/sim/src/recovery`.
 //!
-//! # One lease
+//! # When a job starts
 //!
-//! 1. [`RetryLimit`] says how many retries may be leased. Under a rate limit, [`PermitRotation`] then chooses between
-//!    retries and untried messages.
-//! 2. [`WaitingSearch::scans`] asks for the rows that have become due, and their keys join the round-robin.
-//! 3. [`WaitingSearch::shares`] divides the worker's room among the first keys. Each gets a [`KeyShare`], and then goes last.
-//! 4. The store leases those rows, and reads as many of their successors as [`ReadAhead`] allows.
-//! 5. A [`QueueScheduler`](crate::queue::QueueScheduler) runs them, and each result returns as a [`WaitingEvent`].
-//!    [`DeferredRetries`] starts the next lease when a short retry delay ends.
+//! A driver connects a [`Dispatcher`] to a [`QueueScheduler`](crate::queue::QueueScheduler) and to the store.
+//!
+//! 1. The scheduler has room, and the driver calls [`Dispatcher::request`]. A rate limit first reduces that room to the
+//!    permits that come soon.
+//! 2. [`Dispatcher::next_lease`] says when to look: at once while keys are queued, and otherwise at the next poll or when
+//!    a short retry delay ends. In an outage, `Trials` spaces out untried messages, and `RetryLimit` retries.
+//! 3. [`Dispatcher::begin`] sets the [`LeaseQuota`]. Untried messages get the room, and retries what `RetryLimit` allows.
+//!    Under a rate limit, the two alternate.
+//! 4. The store executes each [`LeaseStep`]. Scans add the keys of due rows to the round-robin. The first keys each get a
+//!    [`KeyShare`] of the quota, and then go last. The store leases those rows, and reads their successors.
+//! 5. The scheduler starts each message when a slot is free, or gives it back after a second.
+//! 6. The driver reports each result to the dispatcher, which adapts its limits and queues the key again.
 
 mod backoff;
 mod catch_up;
 mod deferred;
+mod dispatcher;
 mod failing_keys;
+mod lease;
 mod limits;
 mod permits;
 mod rank;
@@ -54,14 +61,11 @@ mod unit;
 pub(crate) use backoff::local_backoff;
 pub use backoff::unit_backoff;
 pub use catch_up::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RetryResult};
-pub use deferred::DeferredRetries;
-pub use limits::LeaseLimits;
-pub use permits::PermitRotation;
+pub use dispatcher::{DispatchOptions, Dispatcher, LeaseEnd, NextLease, ParkCause};
+pub use lease::{Candidate, LeaseQuota, LeaseStep, LeaseTransaction, LeasedRow, MAX_LEASE_BYTES, ShareRows};
 pub use rank::Rank;
-pub use read_ahead::ReadAhead;
 pub use recall::{RecallBudget, RetryCost, RunMode};
-pub use retry_limit::RetryLimit;
-pub use round_robin::{DuePosition, KeyShare, ShareKey, ShareResult};
-pub use search::{Page, Scan, WaitingEvent, WaitingSearch};
+pub use round_robin::{DuePosition, KeyShare, ShareKey};
+pub use search::{Page, Scan};
 pub use state::{WaitingColumns, WaitingState};
 pub use unit::{Route, UnitAccess, UnitLocks};

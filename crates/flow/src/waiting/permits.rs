@@ -2,7 +2,7 @@
 
 /// Which side gets the next permits. Retries go first.
 #[derive(Debug)]
-pub struct PermitRotation {
+pub(super) struct PermitRotation {
     retries_are_next: bool,
 }
 
@@ -14,13 +14,13 @@ impl Default for PermitRotation {
 
 impl PermitRotation {
     /// Gives the next permits under a rate limit to either untried messages or retries. Returns how many of each to lease.
-    pub fn assign(&mut self, untried: usize, retries: usize) -> (usize, usize) {
+    pub(super) fn assign(&mut self, untried: usize, retries: usize) -> (usize, usize) {
         self.retries_are_next &= retries > 0;
         if self.retries_are_next { (0, retries) } else { (untried, 0) }
     }
 
     /// Switches to the other side, once this one has leased a message or has no keys left to look at.
-    pub fn searched(&mut self, has_leased: bool, has_untried: bool, has_retries: bool) {
+    pub(super) fn searched(&mut self, has_leased: bool, has_untried: bool, has_retries: bool) {
         let has_keys = if self.retries_are_next { has_retries } else { has_untried };
         self.retries_are_next ^= has_leased || !has_keys;
     }

@@ -7,7 +7,7 @@ const READ_AHEAD: Millis = Millis(250);
 
 /// One consumer's read-ahead limit, which follows its handler's speed.
 #[derive(Debug)]
-pub struct ReadAhead {
+pub(super) struct ReadAhead {
     slots: usize,
     max_messages: usize,
     /// How many messages one slot runs in [`READ_AHEAD`].
@@ -31,7 +31,7 @@ impl ReadAhead {
     }
 
     /// Records that redelivered messages were rescued. One may have crashed a worker, and only a lease counts crashes.
-    pub fn suspect(&mut self, messages: usize) {
+    pub(super) fn suspect(&mut self, messages: usize) {
         self.suspects = (self.suspects + messages).min(self.max_messages);
     }
 

@@ -6,7 +6,7 @@ use crate::handler::circuit::Probes;
 /// One consumer's limit on leased retries. A retry is any waiting message that has been tried before.
 /// `healthy_jobs_pass_retries_that_time_out` needs its window, and `a_failing_service_gets_few_calls` its probes.
 #[derive(Debug)]
-pub struct RetryLimit {
+pub(super) struct RetryLimit {
     slots: usize,
     max_messages: usize,
     /// How many retries may be leased at once. It grows with each success, and a failure resets it.
@@ -23,14 +23,12 @@ impl RetryLimit {
     }
 
     /// Returns from when retries may be leased, or `None` until one of the leased ones ends.
-    #[must_use]
-    pub fn available_at(&self) -> Option<Millis> {
+    pub(super) fn available_at(&self) -> Option<Millis> {
         (self.leased < self.window).then(|| self.probes.map_or(Millis(0), |probes| probes.next))
     }
 
     /// Returns how many retries to lease now, up to `room`.
-    #[must_use]
-    pub fn available(&self, now: Millis, room: usize) -> usize {
+    pub(super) fn available(&self, now: Millis, room: usize) -> usize {
         match self.available_at() {
             Some(at) if at <= now && self.probes.is_some() => room.min(1),
             Some(at) if at <= now => room.min(self.window - self.leased),
@@ -38,17 +36,16 @@ impl RetryLimit {
         }
     }
 
-    pub fn set_circuit(&mut self, now: Millis, is_open: bool) {
+    pub(super) fn set_circuit(&mut self, now: Millis, is_open: bool) {
         self.probes = is_open.then(|| Probes::new(now));
     }
 
-    #[must_use]
-    pub fn is_circuit_open(&self) -> bool {
+    pub(super) fn is_circuit_open(&self) -> bool {
         self.probes.is_some()
     }
 
     /// Records that a search has leased a retry.
-    pub fn found(&mut self, now: Millis) {
+    pub(super) fn found(&mut self, now: Millis) {
         if let Some(probes) = &mut self.probes {
             probes.started(now);
         }
@@ -63,20 +60,19 @@ impl RetryLimit {
     }
 
     /// Records that the handler applied a message, so an outage may have ended.
-    pub fn applied(&mut self, now: Millis) {
+    pub(super) fn applied(&mut self, now: Millis) {
         if let Some(probes) = &mut self.probes {
             probes.restart(now);
         }
     }
 
-    pub fn failed(&mut self) {
+    pub(super) fn failed(&mut self) {
         self.window = self.slots;
         self.is_failing = true;
     }
 
     /// Returns whether the last retry failed.
-    #[must_use]
-    pub fn is_failing(&self) -> bool {
+    pub(super) fn is_failing(&self) -> bool {
         self.is_failing
     }
 }

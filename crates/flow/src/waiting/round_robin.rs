@@ -43,7 +43,7 @@ pub struct KeyShare {
 
 /// What a key has left after its share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShareResult {
+pub(super) enum ShareResult {
     /// It may have more due messages after this position.
     More(DuePosition),
     /// Its first message is leased, or its retries are backing off.

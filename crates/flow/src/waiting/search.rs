@@ -46,7 +46,7 @@ pub struct Page {
 
 /// What happened to a leased message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WaitingEvent {
+pub(super) enum WaitingEvent {
     /// The last of the messages that were leased together has left this process. It had this order key.
     Finished { order_key: Option<Vec<u8>>, was_retry: bool },
     /// It returned to the database untried, so its key keeps its place in the round-robin.
@@ -113,7 +113,7 @@ impl Class {
 
 /// One consumer's search.
 #[derive(Debug, Default)]
-pub struct WaitingSearch {
+pub(super) struct WaitingSearch {
     poll: Millis,
     /// The time between reads from the first row, while deleted rows make those expensive.
     backoff: Millis,
@@ -135,46 +135,42 @@ pub struct WaitingSearch {
 
 impl WaitingSearch {
     /// Creates a search that scans every `poll`.
-    #[must_use]
-    pub fn new(poll: Millis) -> Self {
+    pub(super) fn new(poll: Millis) -> Self {
         Self { poll, ..Self::default() }
     }
 
     /// Scans from the first row again, because a failed lease has lost the keys that it took from the queue.
-    pub fn restart(&mut self) {
+    pub(super) fn restart(&mut self) {
         (self.untried, self.retries) = Default::default();
     }
 
     /// Returns whether a scan has more pages.
-    #[must_use]
-    pub fn is_scanning(&self) -> bool {
+    pub(super) fn is_scanning(&self) -> bool {
         self.untried.scan.is_some() || self.retries.scan.is_some()
     }
 
     /// Returns whether the last shares left untried messages.
-    #[must_use]
-    pub fn has_backlog(&self) -> bool {
+    pub(super) fn has_backlog(&self) -> bool {
         self.untried.keys.len() > 0
     }
 
     /// The same for retries.
-    #[must_use]
-    pub fn has_retries(&self) -> bool {
+    pub(super) fn has_retries(&self) -> bool {
         self.retries.keys.len() > 0
     }
 
     /// Sets the time between full scans, which the poller chooses.
-    pub fn set_backoff(&mut self, backoff: Millis) {
+    pub(super) fn set_backoff(&mut self, backoff: Millis) {
         self.backoff = backoff;
     }
 
     /// Returns the floors for looking up order keys, if deleted rows make that expensive.
-    pub fn floors(&mut self) -> Option<&mut IdFloors> {
+    pub(super) fn floors(&mut self) -> Option<&mut IdFloors> {
         self.floors.as_mut().filter(|_| self.backoff > Millis(0))
     }
 
     /// Returns the pages to scan before the next shares. Answer each with [`Self::scanned`], and ask again.
-    pub fn scans(&mut self, now: Millis, wants_retries: bool) -> Vec<Scan> {
+    pub(super) fn scans(&mut self, now: Millis, wants_retries: bool) -> Vec<Scan> {
         if self.untried.next_poll <= now {
             let new = self.untried.poll(now, self.poll);
             // These need no scan. They can all run, so only deleted rows could be in the way.
@@ -192,7 +188,7 @@ impl WaitingSearch {
             .collect()
     }
 
-    pub fn scanned(&mut self, now: Millis, scan: Scan, mut page: Page) {
+    pub(super) fn scanned(&mut self, now: Millis, scan: Scan, mut page: Page) {
         page.keys.sort_unstable();
         for (after, key) in page.keys {
             self.add(key, scan.is_retry, after);
@@ -224,22 +220,27 @@ impl WaitingSearch {
     }
 
     /// Returns where to put the key of the newest untried row that may run, if the next shares need it.
-    pub fn newest_key(&mut self, now: Millis) -> Option<&mut Option<ShareKey>> {
+    pub(super) fn newest_key(&mut self, now: Millis) -> Option<&mut Option<ShareKey>> {
         self.outage
             .is_some_and(|trials| trials.wants_newest && trials.next <= now)
             .then_some(&mut self.newest_key)
     }
 
     /// Returns when an untried message may next be leased.
-    #[must_use]
-    pub fn next_trial(&self) -> Millis {
+    pub(super) fn next_trial(&self) -> Millis {
         self.outage.map_or(Millis(0), |trials| trials.next)
     }
 
     /// Returns the next shares, for up to this many untried messages and retries. Answer each with [`Self::share_ended`].
     ///
     /// `is_failing` says whether the circuit breaker is open.
-    pub fn shares(&mut self, now: Millis, untried: usize, retries: usize, is_failing: bool) -> Vec<KeyShare> {
+    pub(super) fn shares(
+        &mut self,
+        now: Millis,
+        untried: usize,
+        retries: usize,
+        is_failing: bool,
+    ) -> Vec<KeyShare> {
         self.outage = (is_failing && self.has_failed).then(|| self.outage.unwrap_or(Trials::new(now)));
         let newest = self.newest_key.take().into_iter().chain([ShareKey::NONE]);
         let mut shares = match &mut self.outage {
@@ -264,14 +265,14 @@ impl WaitingSearch {
         shares
     }
 
-    pub fn share_ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
+    pub(super) fn share_ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
         let class = self.class(share.is_retry);
         class.empty_keys += usize::from(result == ShareResult::Empty);
         class.keys.ended(now, share, result);
     }
 
     /// Records that the shares have leased messages, and whether any was untried.
-    pub fn leased(&mut self, now: Millis, has_untried: bool) {
+    pub(super) fn leased(&mut self, now: Millis, has_untried: bool) {
         if let Some(trials) = self.outage.as_mut().filter(|_| has_untried) {
             trials.started(now);
             trials.wants_newest = self.is_trying_oldest;
@@ -281,8 +282,7 @@ impl WaitingSearch {
 
     /// Returns the keys to check after shares that found nothing: as many as have been empty so far. A cancellation can
     /// empty thousands, and a worker may have room to try only one at a time.
-    #[must_use]
-    pub fn doubtful_keys(&self) -> Vec<KeyShare> {
+    pub(super) fn doubtful_keys(&self) -> Vec<KeyShare> {
         let classes = [(&self.untried, false), (&self.retries, true)].into_iter();
         classes
             .flat_map(|(class, is_retry)| class.keys.peek(class.empty_keys.min(MAX_CHECKED), is_retry))
@@ -290,13 +290,13 @@ impl WaitingSearch {
     }
 
     /// Forgets one of those keys.
-    pub fn found_empty(&mut self, share: &KeyShare) {
+    pub(super) fn found_empty(&mut self, share: &KeyShare) {
         let class = self.class(share.is_retry);
         class.empty_keys += 1;
         class.keys.remove(&share.key);
     }
 
-    pub fn record(&mut self, now: Millis, event: WaitingEvent) {
+    pub(super) fn record(&mut self, now: Millis, event: WaitingEvent) {
         match event {
             WaitingEvent::Finished { order_key, was_retry } => self.finished(order_key, was_retry),
             WaitingEvent::Returned { key, was_retry } => self.class(was_retry).keys.add_first(key),
@@ -316,7 +316,7 @@ impl WaitingSearch {
     }
 
     /// See [`WaitingEvent::Finished`].
-    pub fn finished(&mut self, order_key: Option<Vec<u8>>, was_retry: bool) {
+    pub(super) fn finished(&mut self, order_key: Option<Vec<u8>>, was_retry: bool) {
         if let Some(key) = order_key.map(ShareKey::Ordered) {
             if was_retry {
                 self.add(key.clone(), true, DuePosition::default());
@@ -329,33 +329,31 @@ impl WaitingSearch {
     }
 
     /// Polls at once, because rows may have become due.
-    pub fn expect_more(&mut self) {
+    pub(super) fn expect_more(&mut self) {
         (self.untried.next_poll, self.retries.next_poll) = (Millis(0), Millis(0));
     }
 
     /// The same, if only untried rows are likely.
-    pub fn expect_new(&mut self) {
+    pub(super) fn expect_new(&mut self) {
         self.untried.next_poll = Millis(0);
     }
 
     /// Returns whether to read the successors of a row that was just leased. If a worker died with a row of its key, any
     /// successor may have crashed it, and only a row with a lease of its own is counted as a suspect.
-    pub fn may_read_ahead(&mut self, key: &[u8], was_abandoned: bool) -> bool {
+    pub(super) fn may_read_ahead(&mut self, key: &[u8], was_abandoned: bool) -> bool {
         let left = self.suspects.remove(key).unwrap_or(0).max(if was_abandoned { MAX_READ_AHEAD } else { 0 });
         self.suspects.extend((left > 1).then(|| (key.to_vec(), left - 1)));
         left == 0
     }
 
     /// Returns when there is next something to scan or take. Retries are taken from `retries_at` on.
-    #[must_use]
-    pub fn due(&self, retries_at: Option<Millis>) -> Millis {
+    pub(super) fn due(&self, retries_at: Option<Millis>) -> Millis {
         let untried = self.untried.due().max(self.next_trial());
         retries_at.map_or(untried, |at| at.max(self.retries.due()).min(untried))
     }
 
     /// Returns whether it expects nothing until the poller has seen a due row.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.untried.is_idle() && self.retries.is_idle()
     }
 }

@@ -9,7 +9,7 @@ use super::{DIRECT_SOURCE, STOPPED};
 use crate::db::{Dialect, Fragments, FromRow, Row};
 use crate::failure::Reason;
 use handstamp_core::message::{Headers, Message, Position};
-use handstamp_flow::waiting::{Rank, WaitingColumns, WaitingState};
+use handstamp_flow::waiting::{LeasedRow, Rank, WaitingColumns, WaitingState};
 
 /// Selects the columns of a [`WaitingRow`] from the rows `d`, with their consumers `c`.
 pub(crate) const ROW: Fragments = &[(
@@ -127,6 +127,20 @@ impl WaitingRow {
     #[must_use]
     pub fn was_tried(&self) -> bool {
         self.attempts > 0 || self.replays > 0
+    }
+
+    /// Returns what the dispatcher needs to know about it.
+    #[must_use]
+    pub fn as_leased(&self) -> LeasedRow<'_> {
+        LeasedRow {
+            order_key: self.order_key.as_deref(),
+            key_hash: self.key_hash,
+            attempts: self.attempts.unsigned_abs(),
+            was_tried: self.was_tried(),
+            is_stored: self.has_reason(Reason::Stored),
+            was_parked: self.has_failed(),
+            was_abandoned: self.crashes > 0,
+        }
     }
 
     /// Returns when it is retried automatically, in Unix seconds.

@@ -9,14 +9,15 @@ use tokio::time::Instant;
 
 use crate::batch::WaitingMessage;
 use crate::context::lock;
-use handstamp_flow::waiting::LeaseLimits;
+use handstamp_flow::waiting::Dispatcher;
 
 /// How many messages that wait for a lock or a schema may stay in the scheduler, which reports them: a tenth of its buffer.
 pub(super) const MAX_STALLED: usize = 100;
 
-/// A feed's limits, and the signal that they have changed.
-pub(super) struct SharedLimits {
-    pub(super) limits: Mutex<LeaseLimits>,
+/// A feed's dispatcher, and the signal that its next lease may have moved.
+pub(super) struct SharedDispatcher {
+    /// Dropping a [`Lease`] locks it.
+    pub(super) dispatcher: Mutex<Dispatcher>,
     pub(super) changed: Notify,
     /// See [`MAX_STALLED`].
     pub(super) stalled: Arc<Semaphore>,
@@ -34,7 +35,7 @@ pub(crate) struct Lease {
     runnable: Arc<AtomicUsize>,
     /// Set once it waits in the scheduler, and so no longer counts as a leased retry.
     stalled: OnceLock<OwnedSemaphorePermit>,
-    shared: Arc<SharedLimits>,
+    shared: Arc<SharedDispatcher>,
 }
 
 impl Lease {
@@ -42,13 +43,13 @@ impl Lease {
     pub(super) fn chain(
         mut messages: Vec<WaitingMessage>,
         until: Instant,
-        shared: &Arc<SharedLimits>,
+        shared: &Arc<SharedDispatcher>,
     ) -> Vec<Self> {
         let runnable = Arc::new(AtomicUsize::new(messages.len()));
         let mut successor = None;
         for waiting in messages.iter_mut().rev() {
             waiting.batch_row.successor = successor.replace(waiting.row.id);
-            lock(&shared.limits).leased(waiting.row.was_tried());
+            lock(&shared.dispatcher).acquired(waiting.row.was_tried());
         }
         let lease = |(position, waiting)| Self {
             stalled: OnceLock::new(),
@@ -86,9 +87,9 @@ impl Lease {
         if let Ok(permit) = Arc::clone(&self.shared.stalled).try_acquire_owned()
             && self.stalled.set(permit).is_ok()
         {
-            let mut limits = lock(&self.shared.limits);
-            limits.released(self.waiting.row.was_tried());
-            limits.leased(false);
+            let mut dispatcher = lock(&self.shared.dispatcher);
+            dispatcher.released(self.waiting.row.was_tried());
+            dispatcher.acquired(false);
             self.shared.changed.notify_one();
         }
         self.stalled.get().is_some()
@@ -106,7 +107,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        lock(&self.shared.limits).released(self.waiting.row.was_tried() && self.stalled.get().is_none());
+        lock(&self.shared.dispatcher).released(self.waiting.row.was_tried() && self.stalled.get().is_none());
         self.shared.changed.notify_one();
     }
 }

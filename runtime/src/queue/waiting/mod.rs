@@ -9,23 +9,21 @@ mod receive;
 mod run;
 
 use std::hash::RandomState;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use self::lease::{Lease, MAX_STALLED, SharedLimits};
+use self::lease::{Lease, MAX_STALLED, SharedDispatcher};
 use super::feed::{BatchEnd, Binding, Feed, Item, Items};
 use crate::batch::CrashStore;
 use crate::context::{SHUTDOWN_TIMEOUT, WorkerContext, lock, until_abandoned};
 use handstamp_core::source::{Settle, async_trait};
+use handstamp_flow::Millis;
 use handstamp_flow::queue::{HoldLimits, QueueBatch, Settlement};
-use handstamp_flow::waiting::{
-    DeferredRetries, LeaseLimits, PermitRotation, ShareKey, WaitingEvent, WaitingSearch,
-};
-use handstamp_flow::{Millis, OnFailure, Order};
+use handstamp_flow::waiting::{DispatchOptions, Dispatcher};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::db::ConsumerId;
@@ -37,8 +35,6 @@ use handstamp_ops::report::BatchSource;
 const LEASE: Duration = Duration::from_secs(30);
 /// The same for a consumer without `workers`. Its queue may be waiting for that message after a crash.
 const SHORT_LEASE: Duration = Duration::from_secs(10);
-/// How many ready messages keep a worker busy while the next ones are leased.
-const READY_PER_WORKER: usize = 8;
 /// How many batches write a failure or a crash count at once. Hundreds of external calls can fail together.
 const MAX_WRITES: usize = 4;
 
@@ -47,13 +43,8 @@ pub(crate) struct WaitingFeed<DB: Store> {
     /// Whether the consumer has no `workers`, and so runs waiting messages on the connections of live ones.
     shares_slots: bool,
     lease: Duration,
-    search: tokio::sync::Mutex<WaitingSearch>,
-    shared: Arc<SharedLimits>,
-    deferred: Mutex<DeferredRetries>,
-    permits: Mutex<PermitRotation>,
+    shared: Arc<SharedDispatcher>,
     clock_origin: Instant,
-    /// What the search has yet to learn.
-    events: Mutex<Vec<WaitingEvent>>,
     hasher: RandomState,
     writes: Semaphore,
 }
@@ -71,37 +62,27 @@ impl<DB: Store> WaitingFeed<DB> {
         if !shares_slots && binding.consumer.options().lease.is_some() {
             binding.runner.share_connections();
         }
-        let config = &mut binding.config;
-        if shares_slots {
-            config.park_limit = None;
-        } else {
-            config.max_running = workers;
-        }
-        config.batch_size = binding.consumer.waiting_batch_size();
-        config.is_leased = true;
-        config.refill_at = (READY_PER_WORKER * config.max_running).max(config.batch_size);
-        config.retry.on_failure = OnFailure::Park;
-        config.order = Order::None;
-        // External calls vary too much in duration to keep a message from other workers.
-        if binding.consumer.options().lease.is_some() {
-            config.prefetch = Millis(0);
-        }
+        binding.config.batch_size = binding.consumer.waiting_batch_size();
         let poll = if shares_slots { context.intervals.replay_poll } else { context.intervals.stored_poll };
-        let limits = LeaseLimits::new(config.max_running, config.max_messages);
+        let options = DispatchOptions {
+            workers,
+            poll: poll.into(),
+            is_external: binding.consumer.options().lease.is_some(),
+            has_rate_limit: binding.consumer.rate_gate().is_some(),
+            has_sequence: binding.consumer.has_sequence(),
+        };
+        let dispatcher = Dispatcher::new(binding.config, options);
+        binding.config = dispatcher.scheduler_config();
         Arc::new(Self {
             binding,
             shares_slots,
             lease: if shares_slots { SHORT_LEASE } else { LEASE },
-            search: WaitingSearch::new(poll.into()).into(),
-            shared: Arc::new(SharedLimits {
-                limits: limits.into(),
+            shared: Arc::new(SharedDispatcher {
+                dispatcher: dispatcher.into(),
                 changed: Notify::new(),
                 stalled: Arc::new(Semaphore::new(MAX_STALLED)),
             }),
-            deferred: Mutex::default(),
-            permits: Mutex::default(),
             clock_origin: Instant::now(),
-            events: Mutex::default(),
             hasher: RandomState::new(),
             writes: Semaphore::new(MAX_WRITES),
         })
@@ -111,12 +92,13 @@ impl<DB: Store> WaitingFeed<DB> {
         self.clock_origin.elapsed().into()
     }
 
-    fn lease_limits(&self) -> MutexGuard<'_, LeaseLimits> {
-        lock(&self.shared.limits)
+    fn dispatcher(&self) -> MutexGuard<'_, Dispatcher> {
+        lock(&self.shared.dispatcher)
     }
 
-    fn record(&self, events: impl IntoIterator<Item = WaitingEvent>) {
-        lock(&self.events).extend(events);
+    /// Reports to the dispatcher, and wakes the pending receive.
+    fn report(&self, report: impl FnOnce(&mut Dispatcher)) {
+        report(&mut self.dispatcher());
         self.shared.changed.notify_one();
     }
 
@@ -129,12 +111,11 @@ impl<DB: Store> WaitingFeed<DB> {
     /// Returns messages that were not tried. Their keys keep their places in the round-robin.
     async fn give_back(&self, leases: &[&Lease]) -> Result<(), Failure> {
         self.release(leases, Duration::ZERO).await?;
-        self.record(leases.iter().rev().filter(|lease| lease.is_first()).filter_map(|lease| {
-            let row = &lease.waiting.row;
-            let key =
-                row.order_key.clone().map(ShareKey::Ordered).or(row.key_hash.map(ShareKey::Unordered))?;
-            Some(WaitingEvent::Returned { key, was_retry: row.was_tried() })
-        }));
+        self.report(|dispatcher| {
+            for lease in leases.iter().rev().filter(|lease| lease.is_first()) {
+                dispatcher.returned(lease.waiting.row.as_leased());
+            }
+        });
         Ok(())
     }
 
@@ -183,16 +164,14 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
 
     async fn settle(&self, items: &Items<Self>, how: Settle) -> Vec<Settlement> {
         match how {
-            Settle::Ack => {
-                let untried =
-                    valid(items).into_iter().map(|lease| &lease.waiting.row).filter(|row| !row.was_tried());
-                self.record(untried.map(|row| WaitingEvent::Settled(row.key_hash)));
-                let last = items.iter().map(|item| &item.receipt).filter(|lease| lease.is_last());
-                self.record(last.map(|lease| &lease.waiting.row).map(|row| WaitingEvent::Finished {
-                    order_key: row.order_key.clone(),
-                    was_retry: row.was_tried(),
-                }));
-            }
+            Settle::Ack => self.report(|dispatcher| {
+                for lease in valid(items) {
+                    dispatcher.settled(lease.waiting.row.as_leased());
+                }
+                for item in items.iter().filter(|item| item.receipt.is_last()) {
+                    dispatcher.finished(item.receipt.waiting.row.as_leased());
+                }
+            }),
             Settle::Extend(_) => {
                 let until = Instant::now() + self.lease;
                 let ids = ids(&valid(items));
@@ -251,7 +230,7 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
             .write(transitions::retry_later(&self.binding.context.pool, id, failures, error, delay))
             .await
         {
-            Ok(()) => lock(&self.deferred).insert(self.now(), id, delay.into()),
+            Ok(()) => self.dispatcher().deferred(self.now(), id, delay.into()),
             Err(error) => {
                 debug!(%error, letter = id, "failed to schedule a retry; it runs when the lease expires");
             }
@@ -259,8 +238,7 @@ impl<DB: Store> Feed for WaitingFeed<DB> {
     }
 
     fn set_circuit(&self, is_open: bool) {
-        self.lease_limits().retries.set_circuit(self.now(), is_open);
-        self.shared.changed.notify_one();
+        self.report(|dispatcher| dispatcher.set_circuit(self.now(), is_open));
     }
 
     fn describe(&self, item: &Item<Lease>) -> String {

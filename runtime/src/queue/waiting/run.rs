@@ -12,8 +12,8 @@ use super::lease::Lease;
 use crate::batch::{CrashStore, ParkRequest, Slot, WaitingBatch};
 use crate::context::{StopSignal, lock, stopped, until_abandoned};
 use crate::queue::feed::{BatchEnd, Binding, Items};
-use handstamp_flow::waiting::WaitingEvent;
-use handstamp_flow::{BatchReport, Coordination, Outcome};
+use handstamp_flow::waiting::ParkCause;
+use handstamp_flow::{Coordination, Outcome};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{BatchFailure, Disposition, Tenure};
 use handstamp_inbox::failure::{CancelCause, Failure, FailureKind, Reason};
@@ -48,7 +48,7 @@ impl<DB: Store> WaitingFeed<DB> {
         let slot = match messages.len() {
             0 => return BatchEnd::skipped(),
             _ if !self.shares_slots => Slot::Reserved,
-            all if retries == all && self.lease_limits().retries.is_failing() => Slot::Failing,
+            all if retries == all && self.dispatcher().are_retries_failing() => Slot::Failing,
             _ => Slot::Waiting,
         };
         let batch = WaitingBatch::new(consumer, &messages, Tenure::Leased(self.lease), coordination);
@@ -76,13 +76,15 @@ impl<DB: Store> WaitingFeed<DB> {
         end.report.culprit = end.report.culprit.map(|culprit| indexes[culprit]);
         match result {
             Ok(done) => {
-                self.lease_limits().succeeded(done.dispositions.len(), retries, batch.elapsed().into());
-                let applied =
-                    messages.iter().zip(&done.dispositions).filter(|(_, it)| **it == Disposition::Applied);
-                self.record(applied.map(|(waiting, _)| WaitingEvent::Applied(waiting.row.key_hash)));
-                if end.report.applied > 0 {
-                    self.lease_limits().retries.applied(self.now());
-                }
+                let now = self.now();
+                self.report(|dispatcher| {
+                    dispatcher.committed(done.dispositions.len(), retries, batch.elapsed().into());
+                    for (waiting, disposition) in messages.iter().zip(&done.dispositions) {
+                        if *disposition == Disposition::Applied {
+                            dispatcher.applied(now, waiting.row.key_hash);
+                        }
+                    }
+                });
                 end.report.postponed =
                     indexes.get(done.dispositions.len()).map_or(0, |first| items.len() - first);
             }
@@ -153,17 +155,9 @@ impl<DB: Store> WaitingFeed<DB> {
 
     /// Handles a message's failed attempt, after which the scheduler defers or parks it.
     fn failed(&self, lease: &Lease, end: &mut BatchEnd) {
-        let row = &lease.waiting.row;
         lease.end_chain();
-
-        if row.was_tried() {
-            self.lease_limits().retries.failed();
-        }
-        // A message that was parked before says nothing about an outage.
-        end.report.is_data_error |= self.shares_slots && !row.has_reason(Reason::Stored);
-        if self.binding.config.circuit_breaker && end.outcome == Outcome::Failed && !end.report.is_data_error
-        {
-            self.record([WaitingEvent::Failed { key: row.key_hash, was_retry: row.was_tried() }]);
+        if self.dispatcher().failed(lease.waiting.row.as_leased(), end.outcome, &mut end.report) {
+            self.shared.changed.notify_one();
         }
     }
 
@@ -178,21 +172,12 @@ impl<DB: Store> WaitingFeed<DB> {
         let retry_after = *lock(&lease.retry_after);
         let request = ParkRequest { reason, error: &error, attempts, retry_after };
         let will_retry = self.binding.runner.park(&lease.waiting, request).await?;
-        let (row, config) = (&lease.waiting.row, &self.binding.config);
-        let counts = match reason {
-            // It only means that `when` has changed.
-            Reason::Filter => false,
-            // `UnrecordedCalls` has counted the call, so a pause would come twice. An explicit limit still stops the worker at
-            // that many dead letters, unless a kill or a deploy interrupted their calls.
-            Reason::Unknown => {
-                !config.pauses_at_limit && row.crashes == 0 && (row.was_tried() || config.retry.attempts == 1)
-            }
-            _ => true,
+        let cause = match reason {
+            Reason::Filter => ParkCause::Filter,
+            Reason::Unknown => ParkCause::Unknown,
+            _ => ParkCause::Other,
         };
-        // A failed replay says nothing about new messages.
-        let counts = counts && row.has_reason(Reason::Stored);
-        let report =
-            BatchReport { parked: counts.into(), scheduled: will_retry.into(), ..BatchReport::default() };
+        let report = self.dispatcher().park_report(lease.waiting.row.as_leased(), cause, will_retry);
         Ok(BatchEnd { outcome: Outcome::Done, report, cause: Some((reason, error)) })
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use handstamp_flow::waiting::{DuePosition, KeyShare, Page, Rank, RetryPage, Scan, ShareKey, ShareResult};
+use handstamp_flow::waiting::{
+    Candidate, DuePosition, KeyShare, Page, Rank, RetryPage, Scan, ShareKey, ShareRows,
+};
 use handstamp_flow::{Millis, Order, RetrySchedule};
 
 use super::handlers::Handlers;
@@ -144,27 +146,22 @@ impl Database {
     }
 
     /// Returns the dead letters that a share may lease.
-    pub(super) fn share(
-        &self,
-        scenario: &Scenario,
-        now: u64,
-        share: &KeyShare,
-    ) -> (Vec<MessageId>, ShareResult) {
+    pub(super) fn share(&self, scenario: &Scenario, now: u64, share: &KeyShare) -> ShareRows {
         let mut rows = self.due(now, share.is_retry);
         rows.retain(|row| share_key(scenario, row.id) == share.key);
-        let result = if let ShareKey::Ordered(_) = share.key {
+        let is_busy = if let ShareKey::Ordered(_) = share.key {
             let first = self.letters.iter().find(|(id, _)| share_key(scenario, **id) == share.key);
             rows.retain(|row| first.is_some_and(|(id, _)| *id == row.id));
-            let is_busy = !rows.is_empty() || first.is_some_and(|(_, letter)| letter.leased_by.is_some());
-            if is_busy { ShareResult::Busy } else { ShareResult::Empty }
+            !rows.is_empty() || first.is_some_and(|(_, letter)| letter.leased_by.is_some())
         } else {
             rows.retain(|row| *row > share.after);
             rows.truncate(share.limit);
-            rows.get(share.limit - 1).map_or(ShareResult::Empty, |last| ShareResult::More(*last))
+            false
         };
-        let mut ids: Vec<_> = rows.iter().map(|row| row.id).collect();
-        ids.sort_unstable();
-        (ids, result)
+        ShareRows {
+            candidates: rows.into_iter().map(|position| Candidate { position, bytes: 0 }).collect(),
+            is_busy,
+        }
     }
 
     /// Leases a dead letter and up to this many that it blocks. Returns each, and whether it has failed before.

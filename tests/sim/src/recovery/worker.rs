@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use handstamp_flow::queue::{
     Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
 };
-use handstamp_flow::waiting::{LeaseLimits, ShareKey, WaitingSearch};
+use handstamp_flow::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, LeasedRow, ShareKey};
 use handstamp_flow::{
     Action, BatchReport, Config, Epoch, Event, LaneStart, LogScheduler, Millis, NextOffset, Offset,
     OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task,
@@ -26,10 +26,8 @@ pub(super) struct Worker {
     /// The next message to fetch. A restarted worker reads from the oldest unapplied one, and the inbox deduplicates.
     position: MessageId,
     waiting: QueueScheduler,
-    limits: LeaseLimits,
-    search: WaitingSearch,
-    /// The room of the pending receive, or 0.
-    room: usize,
+    dispatcher: Dispatcher,
+    is_receiving: bool,
     /// Each leased dead letter, and whether it has failed before.
     leased: BTreeMap<Ticket, (MessageId, bool)>,
     next_ticket: u64,
@@ -39,6 +37,14 @@ pub(super) struct Worker {
 
 fn tp(partition: u32) -> TopicPartition {
     TopicPartition { topic: 0, partition: partition.cast_signed() }
+}
+
+fn row(key: &ShareKey, was_tried: bool) -> LeasedRow<'_> {
+    let order_key = match key {
+        ShareKey::Ordered(key) => Some(key.as_slice()),
+        ShareKey::Unordered(_) => None,
+    };
+    LeasedRow { order_key, was_tried, was_parked: true, ..LeasedRow::default() }
 }
 
 impl Worker {
@@ -63,14 +69,15 @@ impl Worker {
             seed,
             unix_time: Millis(0),
         };
+        let dispatcher =
+            Dispatcher::new(waiting, DispatchOptions { poll: POLL, ..DispatchOptions::default() });
         let mut worker = Self {
             number,
             live: LogScheduler::new(Config { max_running: slots, seed, ..Config::default() }),
             position: env.database.handlers.unapplied.first().copied().unwrap_or_default(),
-            waiting: QueueScheduler::new(waiting, HoldLimits::default()),
-            limits: LeaseLimits::new(slots, MAX_LEASED),
-            search: WaitingSearch::new(POLL),
-            room: 0,
+            waiting: QueueScheduler::new(dispatcher.scheduler_config(), HoldLimits::default()),
+            dispatcher,
+            is_receiving: false,
             leased: BTreeMap::new(),
             next_ticket: 0,
             started: Vec::new(),
@@ -103,9 +110,9 @@ impl Worker {
         worker
     }
 
-    pub(super) fn next_wakeup(&self, scenario: &Scenario) -> Option<u64> {
-        let record = scenario.message(self.position).map(|message| Millis(message.sent));
-        let lease = (self.room > 0).then(|| self.search.due(self.limits.retries.available_at()));
+    pub(super) fn next_wakeup(&mut self, env: &Environment) -> Option<u64> {
+        let record = env.scenario.message(self.position).map(|message| Millis(message.sent));
+        let lease = self.is_receiving.then(|| self.dispatcher.next_lease(Millis(env.now)).at);
         [record, lease, self.live.next_wakeup(), self.waiting.next_wakeup()]
             .into_iter()
             .flatten()
@@ -141,7 +148,7 @@ impl Worker {
         env: &mut Environment,
         request: &Request,
         outcome: Outcome,
-        report: BatchReport,
+        mut report: BatchReport,
     ) {
         let batch = request.id;
         if !request.is_waiting {
@@ -150,9 +157,11 @@ impl Worker {
         let retries =
             self.leased.values().filter(|(id, is_retry)| *is_retry && request.messages.contains(id)).count();
         if report.applied > 0 {
-            self.limits.succeeded(report.applied, retries, report.handlers);
-        } else if outcome == Outcome::Failed && retries > 0 {
-            self.limits.retries.failed();
+            self.dispatcher.committed(report.applied, retries, report.handlers);
+            self.dispatcher.applied(Millis(env.now), None);
+        } else if outcome == Outcome::Failed && request.messages.len() == 1 {
+            let key = share_key(&env.scenario, request.messages[0]);
+            self.dispatcher.failed(row(&key, retries > 0), outcome, &mut report);
         }
         self.step_waiting(env, QueueEvent::Finished { batch, outcome, report });
         self.lease(env);
@@ -160,51 +169,55 @@ impl Worker {
 
     fn lease(&mut self, env: &mut Environment) {
         let Environment { scenario, database, now, .. } = env;
-        if self.room == 0 {
+        if !self.is_receiving || Millis(*now) < self.dispatcher.next_lease(Millis(*now)).at {
             return;
         }
-        let retries = self.limits.retries.available(Millis(*now), self.room);
-        for scan in self.search.scans(Millis(*now), retries > 0) {
-            self.search.scanned(Millis(*now), scan, database.scan(scenario, *now, scan));
-        }
-        let mut firsts = Vec::new();
-        for share in self.search.shares(Millis(*now), self.room, retries, false) {
-            let (ids, result) = database.share(scenario, *now, &share);
-            self.search.share_ended(Millis(*now), share, result);
-            firsts.extend(ids);
-        }
+        let mut lease = self.dispatcher.begin(Millis(*now));
+        let mut step = lease.start();
+        let firsts = loop {
+            step = match step {
+                LeaseStep::Scan(scan) => lease.scanned(scan, database.scan(scenario, *now, scan), Millis(0)),
+                LeaseStep::FindNewest => unreachable!("dead letters do not open the circuit breaker"),
+                LeaseStep::Find(shares) => lease
+                    .found(shares.into_iter().map(|share| (database.share(scenario, *now, &share), share))),
+                LeaseStep::Lease(ids) => break ids,
+                LeaseStep::End => return self.dispatcher.end(Millis(*now), lease, LeaseEnd::Committed),
+            };
+        };
+        let keys: Vec<_> = firsts.iter().map(|id| share_key(scenario, *id)).collect();
+        let rows: Vec<_> = firsts
+            .iter()
+            .zip(&keys)
+            .map(|(id, key)| row(key, database.letters[id].failed_at.is_some()))
+            .collect();
+        lease.leased(rows.iter().copied());
+        let successors = lease.successors(firsts.len());
+        self.dispatcher.end(Millis(*now), lease, LeaseEnd::Committed);
         let mut arrivals = Vec::new();
-        for first in firsts {
-            let (each, in_all) = self.limits.successors();
+        for (first, row) in firsts.into_iter().zip(rows) {
             let arrival = Arrival {
                 group: Some(OrderKey(scenario.unit(first).into())),
                 unit: Some(OrderKey(first.try_into().unwrap_or_default())),
-                is_replay: true,
-                is_failing: self.limits.retries.is_failing(),
-                ..Arrival::default()
+                ..self.dispatcher.arrival(row)
             };
-            for (id, is_retry) in database.lease(scenario, self.number, first, each.min(in_all)) {
-                self.limits.leased(is_retry);
+            for (id, is_retry) in database.lease(scenario, self.number, first, successors) {
+                self.dispatcher.acquired(is_retry);
                 self.next_ticket += 1;
                 self.leased.insert(Ticket(self.next_ticket), (id, is_retry));
                 arrivals.push((Ticket(self.next_ticket), arrival));
             }
         }
         if !arrivals.is_empty() {
-            self.room = 0;
+            self.is_receiving = false;
             self.step_waiting(env, QueueEvent::Received(arrivals));
         }
     }
 
     fn release(&mut self, env: &mut Environment, tickets: &[Ticket]) {
         for (id, is_retry) in tickets.iter().filter_map(|ticket| self.leased.remove(ticket)) {
-            self.limits.released(is_retry);
+            self.dispatcher.released(is_retry);
             env.database.letters.entry(id).and_modify(|letter| letter.leased_by = None);
-            let order_key = match share_key(&env.scenario, id) {
-                ShareKey::Ordered(key) => Some(key),
-                ShareKey::Unordered(_) => None,
-            };
-            self.search.finished(order_key, is_retry);
+            self.dispatcher.finished(row(&share_key(&env.scenario, id), is_retry));
         }
     }
 
@@ -255,7 +268,10 @@ impl Worker {
     fn step_waiting(&mut self, env: &mut Environment, event: QueueEvent) {
         for action in self.waiting.step(Millis(env.now), event) {
             match action {
-                QueueAction::Receive(room) => self.room = room,
+                QueueAction::Receive(room) => {
+                    self.is_receiving = true;
+                    self.dispatcher.request(room);
+                }
                 QueueAction::Start(batch) => {
                     let messages = batch.tickets.iter().map(|ticket| self.leased[ticket].0).collect();
                     let task = batch.park.map_or(Task::Apply, |_| Task::Park);

@@ -67,9 +67,9 @@ impl RecoveryWorld {
     fn step(&mut self) -> Checked {
         let Self { env, random, workers, runs, trace, .. } = self;
         let wakeup = workers
-            .iter()
+            .iter_mut()
             .enumerate()
-            .filter_map(|(index, worker)| Some((worker.next_wakeup(&env.scenario)?, index)))
+            .filter_map(|(index, worker)| Some((worker.next_wakeup(env)?, index)))
             .min();
         let times = runs
             .iter()

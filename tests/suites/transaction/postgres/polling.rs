@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use handstamp::{Outbox, Record, Timer, TimerName};
 use handstamp_flow::Millis;
-use handstamp_flow::waiting::WaitingSearch;
+use handstamp_flow::waiting::{Dispatcher, LeaseEnd, LeaseQuota, LeasedRow};
 use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::db::{hints, id_sequences};
 use handstamp_inbox::dead_letters::{Selection, replays};
@@ -107,26 +107,33 @@ impl Fixture {
         ids
     }
 
-    async fn lease(&self, search: &mut WaitingSearch, finished: &[Vec<u8>]) -> usize {
-        self.lease_up_to(10, search, finished).await
+    async fn lease(&self, search: &mut Dispatcher, finished: &[Vec<u8>]) -> usize {
+        self.lease_up_to(10, search, finished).await.0
     }
 
-    async fn lease_up_to(&self, count: usize, search: &mut WaitingSearch, finished: &[Vec<u8>]) -> usize {
+    /// Returns how many rows it leased, and whether it left a backlog.
+    async fn lease_up_to(
+        &self,
+        untried: usize,
+        search: &mut Dispatcher,
+        finished: &[Vec<u8>],
+    ) -> (usize, bool) {
         for key in finished {
-            search.finished(Some(key.clone()), true);
+            search.finished(LeasedRow {
+                order_key: Some(key.as_slice()),
+                was_tried: true,
+                ..LeasedRow::default()
+            });
         }
-        let request = LeaseRequest {
-            consumer: self.assigned.id,
-            count,
-            retries: 10,
-            is_failing: false,
-            almost_due: &[],
-            successors: (10, 10),
-            follows_versions: false,
-            duration: Duration::ZERO,
-            now: Millis(0),
-        };
-        dispatch::lease(&self.pool, search, request).await.unwrap().concat().len()
+        search.next_lease(Millis(0));
+        let mut steps = search.begin(Millis(0));
+        steps.quota = LeaseQuota { untried, retries: 10, successors: (10, 10), ..LeaseQuota::default() };
+        let request =
+            LeaseRequest { consumer: self.assigned.id, follows_versions: false, duration: Duration::ZERO };
+        let leased = dispatch::lease(&self.pool, &mut steps, request).await.unwrap().concat().len();
+        let has_backlog = steps.has_backlog();
+        search.end(Millis(0), steps, LeaseEnd::Committed);
+        (leased, has_backlog)
     }
 
     async fn poll(&self, recent: Option<[i64; 3]>) -> poll::Polled {
@@ -169,9 +176,16 @@ fn sha256_of_nothing() -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
 }
 
+fn lease_floors(search: &mut Dispatcher) -> Vec<i64> {
+    let mut steps = search.begin(Millis(0));
+    let floors = steps.floors().unwrap().get().to_vec();
+    search.end(Millis(0), steps, LeaseEnd::Abandoned);
+    floors
+}
+
 /// Returns a search whose poller has found many deleted rows.
-fn search_with_backoff() -> WaitingSearch {
-    let mut search = WaitingSearch::new(Millis(250));
+fn search_with_backoff() -> Dispatcher {
+    let mut search = handstamp_tests::dispatcher();
     search.set_backoff(Millis(5_000));
     search
 }
@@ -188,7 +202,7 @@ async fn plans_for_empty_tables_suit_a_burst() {
                 Ok(rows)
             );
         };
-        let mut search = WaitingSearch::new(Millis(250));
+        let mut search = handstamp_tests::dispatcher();
         let reads = [
             ("poll", 100, fixture.reads(fixture.poll(None)).await),
             ("claim", 100, fixture.reads(fixture.claim(offset..offset + 5)).await),
@@ -375,7 +389,7 @@ async fn raising_a_floor_reads_neither_a_backlog_nor_all_other_rows() {
             let read = fixture.reads(lease).await;
             assert!(read < 4_000, "{read}");
         }
-        assert_eq!(search.floors().unwrap().get(), [others + 1]);
+        assert_eq!(lease_floors(&mut search), [others + 1]);
     }
 }
 
@@ -492,8 +506,8 @@ async fn large_jobs_are_leased_in_smaller_numbers() {
                 "UPDATE handstamp.dead_letters SET order_key = NULL, payload = repeat('x', {bytes})::bytea"
             ))
             .await;
-        let mut search = WaitingSearch::default();
-        assert_eq!((fixture.lease_up_to(256, &mut search, &[]).await, search.has_backlog()), expected);
+        let mut search = handstamp_tests::dispatcher();
+        assert_eq!(fixture.lease_up_to(256, &mut search, &[]).await, expected);
     }
 }
 
@@ -539,7 +553,7 @@ async fn a_dead_letter_that_gains_its_order_key_below_the_floor_still_runs_first
     fixture.execute("DELETE FROM handstamp.dead_letters WHERE id > 1".to_owned()).await;
     let (mut search, key) = (search_with_backoff(), [sha256_of_nothing()]);
     assert_eq!(fixture.lease(&mut search, &key).await, 0);
-    assert_eq!(search.floors().unwrap().get(), [302]);
+    assert_eq!(lease_floors(&mut search), [302]);
 
     park(Some(&key[0])).await;
     fixture.fill(1).await;
@@ -566,17 +580,17 @@ async fn a_unit_backs_off_without_a_write_to_each_of_its_retries() {
         execute(database, &format!("UPDATE {{dead_letters}} SET {change}")).await;
         // Health hides no other unit's retries.
         assert_eq!(backlog::sample(pool, id).await.unwrap().backlog.due.is_some(), leased > 0, "{change}");
-        assert_eq!(fixture.lease(&mut WaitingSearch::default(), &[]).await, leased, "{change}");
+        assert_eq!(fixture.lease(&mut handstamp_tests::dispatcher(), &[]).await, leased, "{change}");
     }
     replays::request(pool, &Selection { letters: vec![4_999], ..Selection::default() }).await.unwrap();
     assert_eq!(
-        fixture.lease(&mut WaitingSearch::default(), &[]).await,
+        fixture.lease(&mut handstamp_tests::dispatcher(), &[]).await,
         6,
         "an operator's replay ends the rest"
     );
     transitions::back_off_unit(pool, 1, Duration::from_hours(1)).await.unwrap();
     transitions::retry_now(pool, id).await.unwrap();
-    assert_eq!(fixture.lease(&mut WaitingSearch::default(), &[]).await, 6);
+    assert_eq!(fixture.lease(&mut handstamp_tests::dispatcher(), &[]).await, 6);
 }
 
 #[tokio::test]
@@ -589,7 +603,7 @@ async fn a_lease_reads_neither_postponed_rows_nor_a_backlog_of_retries() {
                             order_key = CASE WHEN id % 2 = 0 THEN int8send(id) END WHERE reason = 'stored'";
         fixture.execute(postpone.to_owned()).await;
         fixture.execute("VACUUM handstamp.dead_letters".to_owned()).await;
-        let mut search = WaitingSearch::new(Millis(250));
+        let mut search = handstamp_tests::dispatcher();
         fixture.lease(&mut search, &[]).await;
         search.expect_more();
         let work = async {
@@ -609,7 +623,7 @@ async fn a_scan_skips_the_deleted_rows_of_a_key_once() {
     fixture.fill(1_200).await;
     let _snapshot = fixture.snapshot().await;
     fixture.execute("DELETE FROM handstamp.dead_letters WHERE id <= 600".to_owned()).await;
-    let read = fixture.reads(fixture.lease(&mut WaitingSearch::default(), &[])).await;
+    let read = fixture.reads(fixture.lease(&mut handstamp_tests::dispatcher(), &[])).await;
     // The scan reads each row, and then it, the share and the lease look up the first.
     assert!(read < 1_200 + 3 * 600 + 100, "{read}");
 }

@@ -6,7 +6,10 @@ use crate::queue::{
     Arrival, HoldLimits, QueueAction, QueueConfig, QueueEvent, QueueScheduler, Settlement, Ticket,
 };
 use crate::tests::queues::leasing;
-use crate::waiting::{DuePosition, LeaseLimits, Page, ShareKey, ShareResult, WaitingEvent, WaitingSearch};
+use crate::waiting::{
+    Candidate, DispatchOptions, Dispatcher, DuePosition, KeyShare, LeaseEnd, LeaseStep, LeasedRow, Page,
+    ShareKey, ShareRows,
+};
 use crate::{BatchId, BatchReport, Millis, OrderKey, Outcome, RetryPolicy};
 
 const TICK: usize = 10;
@@ -44,9 +47,8 @@ struct Worker {
     history: History,
     now: Millis,
     scheduler: QueueScheduler,
-    search: WaitingSearch,
-    limits: LeaseLimits,
-    room: usize,
+    dispatcher: Dispatcher,
+    is_receiving: bool,
     /// The rows without a lease, by whether they are retries and by key.
     table: BTreeMap<(bool, ShareKey), BTreeSet<Row>>,
     leased: BTreeMap<Ticket, Row>,
@@ -56,21 +58,21 @@ struct Worker {
 impl Workload {
     pub(super) fn run(self) -> History {
         let config = QueueConfig {
-            max_running: self.workers,
             batch_size: 1,
-            refill_at: 8 * self.workers,
             circuit_breaker: self.circuit_breaker,
             retry: RetryPolicy { attempts: u32::MAX, ..leasing().retry },
             ..leasing()
         };
+        let options =
+            DispatchOptions { workers: self.workers, poll: Millis(200), ..DispatchOptions::default() };
+        let dispatcher = Dispatcher::new(config, options);
         let mut worker = Worker {
             workload: self,
             history: History::default(),
             now: Millis(0),
-            scheduler: QueueScheduler::new(config, HoldLimits::default()),
-            search: WaitingSearch::new(Millis(200)),
-            limits: LeaseLimits::new(self.workers, config.max_messages),
-            room: 0,
+            scheduler: QueueScheduler::new(dispatcher.scheduler_config(), HoldLimits::default()),
+            dispatcher,
+            is_receiving: false,
             table: BTreeMap::new(),
             leased: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -83,7 +85,7 @@ impl Workload {
                 worker.finish(batch, row, outcome);
             }
             worker.step(QueueEvent::Tick);
-            if worker.room > 0 {
+            while worker.is_receiving && worker.dispatcher.next_lease(worker.now).at <= worker.now {
                 worker.lease();
             }
         }
@@ -92,75 +94,98 @@ impl Workload {
 }
 
 impl Worker {
-    fn insert(&mut self, row: Row) {
+    fn rows_like(&mut self, row: Row) -> &mut BTreeSet<Row> {
         let key = (self.workload.key)(row.job).map_or(ShareKey::NONE, ShareKey::Unordered);
-        self.table.entry((row.failures > 0, key)).or_default().insert(row);
+        self.table.entry((row.failures > 0, key)).or_default()
+    }
+
+    fn insert(&mut self, row: Row) {
+        self.rows_like(row).insert(row);
+    }
+
+    fn describe(&self, row: Row) -> LeasedRow<'static> {
+        LeasedRow {
+            key_hash: (self.workload.key)(row.job),
+            attempts: row.failures,
+            was_tried: row.failures > 0,
+            is_stored: true,
+            ..LeasedRow::default()
+        }
+    }
+
+    fn due_keys(&self, is_retry: bool) -> impl Iterator<Item = ShareKey> {
+        let is_due = |rows: &BTreeSet<Row>| rows.first().is_some_and(|row| row.due <= self.now.0);
+        self.table
+            .iter()
+            .filter(move |(class, rows)| class.0 == is_retry && is_due(rows))
+            .map(|((_, key), _)| key.clone())
+    }
+
+    /// Returns a share's rows, and adds them to `seen`.
+    fn find(&mut self, share: &KeyShare, seen: &mut BTreeMap<i64, Row>) -> ShareRows {
+        let rows = self.table.entry((share.is_retry, share.key.clone())).or_default();
+        let mut due = rows.range(..Row { due: self.now.0 + 1, job: 0, failures: 0 });
+        let next = || if share.is_reversed { due.next_back() } else { due.next() };
+        let candidates = std::iter::from_fn(next).take(share.limit).map(|row| {
+            seen.insert(row.job.into(), *row);
+            Candidate { position: DuePosition { micros: 0, id: row.job.into() }, bytes: 0 }
+        });
+        ShareRows { candidates: candidates.collect(), is_busy: false }
     }
 
     fn lease(&mut self) {
-        let (now, start) = (self.now, DuePosition::default());
-        let retries = self.limits.retries.available(now, self.room);
-        for scan in self.search.scans(now, retries > 0) {
-            let due = self.table.iter().filter(|((is_retry, _), rows)| {
-                *is_retry == scan.is_retry && rows.first().is_some_and(|row| row.due <= now.0)
-            });
-            let keys = due.map(|((_, key), _)| (start, key.clone())).collect();
-            self.search.scanned(now, scan, Page { keys, ..Page::default() });
-        }
-        let mut found = Vec::new();
-        for share in self.search.shares(now, self.room, retries, self.limits.retries.is_circuit_open()) {
-            let rows = self.table.entry((share.is_retry, share.key.clone())).or_default();
-            let mut due = rows.range(..Row { due: now.0 + 1, job: 0, failures: 0 }).copied();
-            let next = || if share.is_reversed { due.next_back() } else { due.next() };
-            let taken: Vec<_> = std::iter::from_fn(next).take(share.limit).collect();
-            let result =
-                if taken.len() == share.limit { ShareResult::More(start) } else { ShareResult::Empty };
-            found.extend(taken.iter().filter_map(|row| rows.take(row)));
-            self.search.share_ended(now, share, result);
-        }
-        if found.is_empty() {
-            return;
-        }
-        self.search.leased(now, found.iter().any(|row| row.failures == 0));
-        if found.iter().any(|row| row.failures > 0) {
-            self.limits.retries.found(now);
-        }
-        let arrivals = found.into_iter().map(|row| self.hold(row)).collect();
-        self.room = 0;
+        let (mut lease, mut seen) = (self.dispatcher.begin(self.now), BTreeMap::new());
+        let mut step = lease.start();
+        let rows = loop {
+            step = match step {
+                LeaseStep::Scan(scan) => {
+                    let keys =
+                        self.due_keys(scan.is_retry).map(|key| (DuePosition::default(), key)).collect();
+                    lease.scanned(scan, Page { keys, ..Page::default() }, Millis(0))
+                }
+                LeaseStep::FindNewest => {
+                    lease.found_newest(self.due_keys(false).find(|key| *key != ShareKey::NONE))
+                }
+                LeaseStep::Find(shares) => {
+                    lease.found(shares.into_iter().map(|share| (self.find(&share, &mut seen), share)))
+                }
+                LeaseStep::Lease(ids) => break ids.iter().map(|id| seen[id]).collect::<Vec<_>>(),
+                LeaseStep::End => return self.dispatcher.end(self.now, lease, LeaseEnd::Committed),
+            };
+        };
+        lease.leased(rows.iter().map(|row| self.describe(*row)));
+        self.dispatcher.end(self.now, lease, LeaseEnd::Committed);
+        let arrivals = rows.into_iter().map(|row| self.hold(row)).collect();
+        self.is_receiving = false;
         self.step(QueueEvent::Received(arrivals));
     }
 
     fn hold(&mut self, row: Row) -> (Ticket, Arrival) {
         let ticket = Ticket(self.history.leases);
         self.history.leases += 1;
-        self.limits.leased(row.failures > 0);
+        self.rows_like(row).remove(&row);
+        self.dispatcher.acquired(row.failures > 0);
         self.leased.insert(ticket, row);
         let key = (self.workload.key)(row.job).map(|key| OrderKey(key.unsigned_abs().into()));
-        (ticket, Arrival { key, failures: row.failures, ..Arrival::default() })
+        (ticket, Arrival { key, ..self.dispatcher.arrival(self.describe(row)) })
     }
 
     fn release(&mut self, ticket: Ticket) -> Row {
         let row = self.leased.remove(&ticket).unwrap();
-        self.limits.released(row.failures > 0);
+        self.dispatcher.released(row.failures > 0);
         row
     }
 
     fn finish(&mut self, batch: BatchId, row: Row, outcome: Outcome) {
-        let (key, was_retry) = ((self.workload.key)(row.job), row.failures > 0);
+        let leased = self.describe(row);
+        let mut report = BatchReport { applied: (outcome == Outcome::Done).into(), ..BatchReport::default() };
         if outcome == Outcome::Done {
             self.history.latencies.insert(row.job, self.now.0 - (self.workload.submitted)(row.job));
-            self.limits.succeeded(1, was_retry.into(), Millis(0));
-            self.limits.retries.applied(self.now);
-            self.search.record(self.now, WaitingEvent::Applied(key));
+            self.dispatcher.committed(1, leased.was_tried.into(), Millis(0));
+            self.dispatcher.applied(self.now, leased.key_hash);
         } else {
-            if was_retry {
-                self.limits.retries.failed();
-            }
-            if self.workload.circuit_breaker {
-                self.search.record(self.now, WaitingEvent::Failed { key, was_retry });
-            }
+            self.dispatcher.failed(leased, outcome, &mut report);
         }
-        let report = BatchReport { applied: (outcome == Outcome::Done).into(), ..BatchReport::default() };
         self.step(QueueEvent::Finished { batch, outcome, report });
     }
 
@@ -168,7 +193,10 @@ impl Worker {
         let mut acked = Vec::new();
         for action in self.scheduler.step(self.now, event) {
             match action {
-                QueueAction::Receive(room) => self.room = room,
+                QueueAction::Receive(room) => {
+                    self.is_receiving = true;
+                    self.dispatcher.request(room);
+                }
                 QueueAction::Start(batch) => {
                     let row = self.leased[&batch.tickets[0]];
                     let (took, outcome) = (self.workload.call)(self.now.0, row.job);
@@ -178,20 +206,24 @@ impl Worker {
                 QueueAction::Defer { ticket, failures, delay } => {
                     let row = self.release(ticket);
                     self.insert(Row { due: (self.now + delay).0, failures, ..row });
+                    self.dispatcher.deferred(self.now, row.job.into(), delay);
                 }
                 QueueAction::GiveBack(tickets) => {
                     for ticket in tickets {
                         let row = self.release(ticket);
                         self.insert(row);
+                        self.dispatcher.returned(self.describe(row));
                     }
                 }
                 QueueAction::Ack(tickets) => {
                     for ticket in tickets {
-                        self.release(ticket);
+                        let row = self.release(ticket);
+                        self.dispatcher.settled(self.describe(row));
+                        self.dispatcher.finished(self.describe(row));
                         acked.push((ticket, Settlement::Done));
                     }
                 }
-                QueueAction::Circuit { is_open } => self.limits.retries.set_circuit(self.now, is_open),
+                QueueAction::Circuit { is_open } => self.dispatcher.set_circuit(self.now, is_open),
                 _ => {}
             }
         }

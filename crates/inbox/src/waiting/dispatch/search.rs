@@ -1,4 +1,4 @@
-//! Runs the scans and shares of a `WaitingSearch`, in a transaction that has called `prepare_search`.
+//! Runs the scans and shares of a `LeaseTransaction`, in a transaction that has called `prepare_search`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -9,22 +9,7 @@ use super::statements::{
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Statement, expand, sql};
 use crate::transaction::TransactionStore;
 use crate::waiting::may_run::MAY_RUN;
-use handstamp_flow::waiting::{DuePosition, KeyShare, Page, Scan, ShareKey};
-
-/// A row that a share may lease.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Candidate {
-    pub(super) position: DuePosition,
-    pub(super) bytes: i64,
-}
-
-/// What a share has found.
-#[derive(Debug, Default)]
-pub(super) struct Found {
-    pub(super) candidates: Vec<Candidate>,
-    /// Whether the key has work that may run later without becoming due again.
-    pub(super) is_busy: bool,
-}
+use handstamp_flow::waiting::{Candidate, DuePosition, KeyShare, Page, Scan, ShareKey, ShareRows};
 
 /// A key of a page, or its summary.
 struct ScanRow {
@@ -73,8 +58,8 @@ pub(super) async fn shares<DB: TransactionStore>(
     consumer: ConsumerId,
     shares: &[KeyShare],
     floor: i64,
-) -> sqlx::Result<Vec<Found>> {
-    let mut found: Vec<_> = shares.iter().map(|_| Found::default()).collect();
+) -> sqlx::Result<Vec<ShareRows>> {
+    let mut found: Vec<_> = shares.iter().map(|_| ShareRows::default()).collect();
     ordered::<DB>(connection, consumer, shares, floor, &mut found).await?;
     let shape = |share: &KeyShare| (share.is_retry, share.is_reversed, share.limit);
     for wanted @ (is_retry, ..) in shares.iter().map(shape).collect::<BTreeSet<_>>() {
@@ -134,7 +119,7 @@ async fn ordered<DB: TransactionStore>(
     consumer: ConsumerId,
     shares: &[KeyShare],
     floor: i64,
-    found: &mut [Found],
+    found: &mut [ShareRows],
 ) -> sqlx::Result<()> {
     let keys = shares.iter().enumerate().filter_map(|(index, share)| match &share.key {
         ShareKey::Ordered(key) => Some((index, key)),
@@ -173,7 +158,7 @@ impl FromRow for ShareRow {
 async fn unordered<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    shares: Vec<(i32, &KeyShare, &mut Found)>,
+    shares: Vec<(i32, &KeyShare, &mut ShareRows)>,
 ) -> sqlx::Result<()> {
     let Some(&(_, &KeyShare { is_retry, is_reversed, limit, .. }, _)) = shares.first() else { return Ok(()) };
     let statement: Statement<DB> = if is_reversed {

@@ -2,17 +2,13 @@
 
 use std::collections::HashMap;
 
-use super::LeaseRequest;
 use super::statements::{NEXT_OF_KEY, NEXT_OF_KEY_ON_SQLITE, NEXT_VERSIONS, NEXT_VERSIONS_ON_SQLITE};
 use crate::db::{Statement, sql};
 use crate::failure::Reason;
 use crate::transaction::TransactionStore;
 use crate::waiting::WaitingRow;
 use crate::waiting::may_run::may_follow;
-use handstamp_flow::waiting::{WaitingSearch, WaitingState};
-
-/// The most payload that one statement reads ahead: a quarter of what a scheduler buffers.
-pub(super) const MAX_BYTES: i64 = 8 << 20;
+use handstamp_flow::waiting::{LeaseTransaction, MAX_LEASE_BYTES, WaitingState};
 
 /// What orders a row with its successors.
 #[derive(PartialEq, Eq, Hash)]
@@ -31,21 +27,20 @@ impl Chain {
 /// Returns each head with the successors that can run right after it.
 pub(super) async fn read<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    search: &mut WaitingSearch,
+    steps: &mut LeaseTransaction,
     heads: Vec<WaitingRow>,
-    request: LeaseRequest<'_>,
+    follows_versions: bool,
     floor: i64,
 ) -> sqlx::Result<Vec<Vec<WaitingRow>>> {
     let mut chains = HashMap::new();
-    // A message that has failed will probably fail again.
-    for (index, head) in heads.iter().enumerate().filter(|(_, head)| !head.was_tried()) {
-        let chain = Chain::of(head).filter(|_| head.order_key.is_some() || request.follows_versions);
+    for (index, head) in heads.iter().enumerate() {
+        let chain = Chain::of(head).filter(|_| head.order_key.is_some() || follows_versions);
         let chain = chain.filter(|(Chain::OrderKey(key) | Chain::Entity(key))| {
-            search.may_read_ahead(key, head.crashes > 0)
+            steps.may_read_ahead(key, head.as_leased())
         });
         chains.extend(chain.map(|chain| (chain, index)));
     }
-    let each = request.successors.0.min(request.successors.1 / chains.len().max(1));
+    let each = steps.successors(chains.len());
     let mut runs: Vec<_> = heads.into_iter().map(|head| vec![head]).collect();
     for by_key in [true, false] {
         let heads = chains.values().map(|index| &runs[*index][0]);
@@ -55,7 +50,8 @@ pub(super) async fn read<DB: TransactionStore>(
             continue;
         }
         let statement = statement::<DB>(by_key).bind_list(ids).bind(i64::try_from(each).unwrap_or(i64::MAX));
-        let mut found: Vec<WaitingRow> = statement.bind(MAX_BYTES).bind(floor).fetch_all(connection).await?;
+        let mut found: Vec<WaitingRow> =
+            statement.bind(MAX_LEASE_BYTES).bind(floor).fetch_all(connection).await?;
         found.sort_by_key(|next| (version(next).filter(|_| !by_key), next.id));
         for next in found {
             let Some((chain, index)) = Chain::of(&next).and_then(|chain| chains.remove_entry(&chain)) else {

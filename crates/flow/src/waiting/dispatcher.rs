@@ -1,0 +1,300 @@
+//! Decides when a worker leases waiting messages and how many, from what became of the earlier ones.
+
+use super::deferred::DeferredRetries;
+use super::limits::LeaseLimits;
+use super::permits::PermitRotation;
+use super::search::{WaitingEvent, WaitingSearch};
+use super::{LeaseQuota, LeaseTransaction, LeasedRow, ShareKey};
+use crate::queue::{Arrival, QueueConfig};
+use crate::{BatchReport, Millis, OnFailure, Order, Outcome};
+
+/// The most messages leased in one statement. The statements around it then cost little beside it.
+const MAX_LEASED: usize = 256;
+/// The same for retries, which may fail again.
+const MAX_RETRIES: usize = 64;
+/// The delay before polling again after a database error.
+const RETRY_DELAY: Millis = Millis(1_000);
+/// How many ready messages keep a worker busy while the next ones are leased.
+const READY_PER_WORKER: usize = 8;
+
+/// The options of a consumer that only its waiting messages use.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DispatchOptions {
+    /// How many stored messages may run concurrently, or 0 if waiting messages use the slots of live ones.
+    pub workers: usize,
+    /// The time between scans.
+    pub poll: Millis,
+    /// Whether the handler makes an external call.
+    pub is_external: bool,
+    pub has_rate_limit: bool,
+    pub has_sequence: bool,
+}
+
+/// When to begin the next lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NextLease {
+    pub at: Millis,
+    /// Whether to wait after that until the poller has seen a due row.
+    pub is_idle: bool,
+}
+
+/// How a [`LeaseTransaction`] ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseEnd {
+    Committed,
+    Failed,
+    /// A pause or a shutdown stopped waiting for it.
+    Abandoned,
+}
+
+/// Why a waiting message is parked, as far as the park limit distinguishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ParkCause {
+    Filter,
+    /// Its external call may have acted.
+    Unknown,
+    Other,
+}
+
+/// Supplies one consumer's scheduler with waiting messages. [The module](super) describes its loop.
+#[derive(Debug)]
+pub struct Dispatcher {
+    config: QueueConfig,
+    options: DispatchOptions,
+    /// A running lease has the search, so that reports need not wait for its statements.
+    search: WaitingSearch,
+    /// What the search has yet to learn.
+    events: Vec<WaitingEvent>,
+    limits: LeaseLimits,
+    permits: PermitRotation,
+    deferred: DeferredRetries,
+    request: Request,
+}
+
+/// The scheduler's latest request for messages.
+#[derive(Debug, Default)]
+struct Request {
+    room: usize,
+    not_before: Millis,
+    has_searched: bool,
+}
+
+impl Dispatcher {
+    /// `config` has the handler's options as they would apply to a broker's queue.
+    #[must_use]
+    pub fn new(mut config: QueueConfig, options: DispatchOptions) -> Self {
+        match options.workers {
+            0 => config.park_limit = None,
+            workers => config.max_running = workers,
+        }
+        config.is_leased = true;
+        config.refill_at = (READY_PER_WORKER * config.max_running).max(config.batch_size);
+        config.retry.on_failure = OnFailure::Park;
+        config.order = Order::None;
+        // External calls vary too much in duration to keep a message from other workers.
+        if options.is_external {
+            config.prefetch = Millis(0);
+        }
+        Self {
+            config,
+            options,
+            search: WaitingSearch::new(options.poll),
+            events: Vec::new(),
+            limits: LeaseLimits::new(config.max_running, config.max_messages),
+            permits: PermitRotation::default(),
+            deferred: DeferredRetries::default(),
+            request: Request::default(),
+        }
+    }
+
+    /// Returns the configuration of the scheduler that runs the leased messages.
+    #[must_use]
+    pub fn scheduler_config(&self) -> QueueConfig {
+        self.config
+    }
+
+    /// Records that the scheduler has room for this many messages. Lease until one is found.
+    pub fn request(&mut self, room: usize) {
+        self.request = Request { room: room.min(MAX_LEASED), ..Request::default() };
+    }
+
+    /// Returns when to lease. Ask again after each report, but not while a lease is running.
+    pub fn next_lease(&mut self, now: Millis) -> NextLease {
+        for event in std::mem::take(&mut self.events) {
+            self.search.record(now, event);
+            // The next version may have become due.
+            if self.options.has_sequence {
+                self.search.expect_more();
+            }
+        }
+        let (due, deferred) = (self.search.due(self.limits.retries.available_at()), self.deferred.next_due());
+        NextLease {
+            at: deferred.map_or(due, |deferred| deferred.min(due)).max(self.request.not_before),
+            is_idle: self.request.has_searched && self.search.is_idle() && deferred.is_none(),
+        }
+    }
+
+    /// Makes the next lease scan, because rows may have become due.
+    pub fn expect_more(&mut self) {
+        self.search.expect_more();
+    }
+
+    /// The same, if only untried rows are likely.
+    pub fn expect_new(&mut self) {
+        self.search.expect_new();
+    }
+
+    /// Sets the time between full scans, which the poller chooses.
+    pub fn set_backoff(&mut self, backoff: Millis) {
+        self.search.set_backoff(backoff);
+    }
+
+    /// Records that redelivered messages were rescued. One of them may have crashed a worker.
+    pub fn suspect(&mut self, messages: usize) {
+        self.limits.read_ahead.suspect(messages);
+    }
+
+    /// Begins a lease. Pass it to [`Self::end`] before the next.
+    pub fn begin(&mut self, now: Millis) -> LeaseTransaction {
+        if self.deferred.take_due(now) {
+            self.search.expect_more();
+        }
+        let room = self.request.room;
+        let retries = self.limits.retries.available(now, room.min(MAX_RETRIES));
+        let ((untried, retries), successors) = if self.options.has_rate_limit {
+            // A successor would take the permit of another key.
+            (self.permits.assign(room, retries), (0, 0))
+        } else {
+            ((room, retries), self.limits.successors())
+        };
+        let quota = LeaseQuota {
+            untried,
+            retries,
+            successors,
+            is_circuit_open: self.limits.retries.is_circuit_open(),
+            almost_due: self.deferred.almost_due(now),
+        };
+        LeaseTransaction::new(now, std::mem::take(&mut self.search), quota)
+    }
+
+    pub fn end(&mut self, now: Millis, lease: LeaseTransaction, end: LeaseEnd) {
+        let LeaseTransaction { search, began, leased_untried, leased_retry, .. } = lease;
+        self.search = search;
+        self.request.has_searched = end == LeaseEnd::Committed;
+        match end {
+            LeaseEnd::Committed => {
+                let has_untried = self.search.has_backlog() && self.search.next_trial() <= began;
+                self.permits.searched(leased_untried || leased_retry, has_untried, self.search.has_retries());
+                if leased_retry {
+                    self.limits.retries.found(began);
+                }
+            }
+            LeaseEnd::Failed => {
+                self.search.restart();
+                self.request.not_before = now + RETRY_DELAY;
+            }
+            LeaseEnd::Abandoned => {}
+        }
+    }
+
+    /// Describes a leased message to the scheduler. The driver adds its size and what orders it.
+    #[must_use]
+    pub fn arrival(&self, row: LeasedRow<'_>) -> Arrival {
+        Arrival {
+            is_replay: row.was_parked,
+            is_failing: row.was_parked && self.are_retries_failing(),
+            redelivered: row.was_abandoned,
+            failures: if row.was_parked { 0 } else { row.attempts },
+            ..Arrival::default()
+        }
+    }
+
+    /// Counts a message as in flight, until [`Self::released`].
+    pub fn acquired(&mut self, is_retry: bool) {
+        self.limits.leased(is_retry);
+    }
+
+    pub fn released(&mut self, is_retry: bool) {
+        self.limits.released(is_retry);
+    }
+
+    /// Returns whether the last retry failed.
+    #[must_use]
+    pub fn are_retries_failing(&self) -> bool {
+        self.limits.retries.is_failing()
+    }
+
+    pub fn set_circuit(&mut self, now: Millis, is_open: bool) {
+        self.limits.retries.set_circuit(now, is_open);
+    }
+
+    /// Reports a committed batch of this many messages, some of which were `retries`.
+    pub fn committed(&mut self, messages: usize, retries: usize, took: Millis) {
+        self.limits.succeeded(messages, retries, took);
+    }
+
+    /// Reports that the handler applied one of them, which has this [key hash](LeasedRow::key_hash).
+    pub fn applied(&mut self, now: Millis, key_hash: Option<i32>) {
+        self.limits.retries.applied(now);
+        self.events.push(WaitingEvent::Applied(key_hash));
+    }
+
+    /// Reports a message's failed attempt, and completes the scheduler's `report`. Returns whether an outage could explain it.
+    pub fn failed(&mut self, row: LeasedRow<'_>, outcome: Outcome, report: &mut BatchReport) -> bool {
+        if row.was_tried {
+            self.limits.retries.failed();
+        }
+        // A message that was parked before says nothing about an outage.
+        report.is_data_error |= self.options.workers == 0 && !row.is_stored;
+        let may_be_outage =
+            self.config.circuit_breaker && outcome == Outcome::Failed && !report.is_data_error;
+        if may_be_outage {
+            self.events.push(WaitingEvent::Failed { key: row.key_hash, was_retry: row.was_tried });
+        }
+        may_be_outage
+    }
+
+    /// Reports that a failed message is back in the table, and due after `delay`.
+    pub fn deferred(&mut self, now: Millis, id: i64, delay: Millis) {
+        self.deferred.insert(now, id, delay);
+    }
+
+    /// Reports that a leased row is back in the table without an attempt. Its key goes first.
+    pub fn returned(&mut self, row: LeasedRow<'_>) {
+        let key = row
+            .order_key
+            .map(|key| ShareKey::Ordered(key.to_vec()))
+            .or(row.key_hash.map(ShareKey::Unordered));
+        self.events.extend(key.map(|key| WaitingEvent::Returned { key, was_retry: row.was_tried }));
+    }
+
+    /// Reports that the scheduler has acknowledged a message whose lease was still valid.
+    pub fn settled(&mut self, row: LeasedRow<'_>) {
+        self.events.extend((!row.was_tried).then_some(WaitingEvent::Settled(row.key_hash)));
+    }
+
+    /// Reports that it has acknowledged the last to run of a row and its successors, so the key's next row may be leased.
+    pub fn finished(&mut self, row: LeasedRow<'_>) {
+        let order_key = row.order_key.map(<[u8]>::to_vec);
+        self.events.push(WaitingEvent::Finished { order_key, was_retry: row.was_tried });
+    }
+
+    /// Returns the scheduler's report of a parked message, in which only those count that count towards the park limit.
+    #[must_use]
+    pub fn park_report(&self, row: LeasedRow<'_>, cause: ParkCause, will_retry: bool) -> BatchReport {
+        let QueueConfig { pauses_at_limit, retry, .. } = self.config;
+        let counts = match cause {
+            // It only means that `when` has changed.
+            ParkCause::Filter => false,
+            // `UnrecordedCalls` has counted the call, so a pause would come twice. An explicit limit still stops the worker at
+            // that many dead letters, unless a kill or a deploy interrupted their calls.
+            ParkCause::Unknown => {
+                !pauses_at_limit && !row.was_abandoned && (row.was_tried || retry.attempts == 1)
+            }
+            ParkCause::Other => true,
+        };
+        // A failed replay says nothing about new messages.
+        let counts = counts && row.is_stored;
+        BatchReport { parked: counts.into(), scheduled: will_retry.into(), ..BatchReport::default() }
+    }
+}

@@ -1,0 +1,212 @@
+//! Chooses the statements of one transaction that finds and leases waiting rows.
+
+use std::collections::VecDeque;
+
+use super::round_robin::ShareResult;
+use super::search::WaitingSearch;
+use super::{DuePosition, KeyShare, Page, Scan, ShareKey};
+use crate::Millis;
+use crate::poll::IdFloors;
+
+/// The most payload that one statement leases or reads ahead: a quarter of what a scheduler buffers.
+pub const MAX_LEASE_BYTES: i64 = 8 << 20;
+/// A slow handler leases rarely, so each lease scans a long way. The next one continues the scan.
+const MAX_SCAN_TIME: Millis = Millis(500);
+
+/// A waiting row, as it was before its lease.
+#[derive(Clone, Copy, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they come from different columns")]
+pub struct LeasedRow<'a> {
+    pub order_key: Option<&'a [u8]>,
+    /// The hash of its key, if that orders nothing.
+    pub key_hash: Option<i32>,
+    pub attempts: u32,
+    pub was_tried: bool,
+    /// Whether it is a job or a stored message that has never been parked.
+    pub is_stored: bool,
+    /// Whether it was parked for a failure of its own.
+    pub was_parked: bool,
+    /// Whether a worker died with it.
+    pub was_abandoned: bool,
+}
+
+/// How much one lease may take.
+#[derive(Clone, Debug, Default)]
+pub struct LeaseQuota {
+    pub untried: usize,
+    pub retries: usize,
+    /// How many successors to read behind each message, and how many in all.
+    pub successors: (usize, usize),
+    pub is_circuit_open: bool,
+    /// Retries that are due within a second. SQLite stores whole seconds, and would take them as due now.
+    pub almost_due: Vec<i64>,
+}
+
+/// A row that a share may lease.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    pub position: DuePosition,
+    pub bytes: i64,
+}
+
+/// What a share has found.
+#[derive(Debug, Default)]
+pub struct ShareRows {
+    pub candidates: Vec<Candidate>,
+    /// Whether the key has work that may run later without becoming due again.
+    pub is_busy: bool,
+}
+
+/// What the store does next. Each answer returns the following step.
+#[derive(Debug, PartialEq, Eq)]
+#[must_use]
+pub enum LeaseStep {
+    /// Answer with [`LeaseTransaction::scanned`].
+    Scan(Scan),
+    /// Find the key of the newest untried row that may run, and answer with [`LeaseTransaction::found_newest`].
+    FindNewest,
+    /// Find the rows of each share, and answer with [`LeaseTransaction::found`].
+    Find(Vec<KeyShare>),
+    /// Lease those of these rows that may run, and report them to [`LeaseTransaction::leased`]. Then read their
+    /// [successors](LeaseTransaction::successors), and commit.
+    Lease(Vec<i64>),
+    /// Commit without a lease.
+    End,
+}
+
+/// One lease, from [`Dispatcher::begin`](super::Dispatcher::begin).
+#[derive(Debug, Default)]
+pub struct LeaseTransaction {
+    pub quota: LeaseQuota,
+    pub(super) search: WaitingSearch,
+    pub(super) began: Millis,
+    pub(super) leased_untried: bool,
+    pub(super) leased_retry: bool,
+    scans: VecDeque<Scan>,
+    /// Set once the shares have found nothing, and the next keys are only checked.
+    is_checking: bool,
+}
+
+impl LeaseTransaction {
+    pub(super) fn new(began: Millis, search: WaitingSearch, quota: LeaseQuota) -> Self {
+        Self { quota, search, began, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn began(&self) -> Millis {
+        self.began
+    }
+
+    /// Returns the floors to raise before the first step, if deleted rows make looking up order keys expensive.
+    pub fn floors(&mut self) -> Option<&mut IdFloors> {
+        self.search.floors()
+    }
+
+    /// Returns the first step.
+    pub fn start(&mut self) -> LeaseStep {
+        self.scans = self.search.scans(self.began, self.quota.retries > 0).into();
+        self.next_scan()
+    }
+
+    /// `elapsed` is the time since the first step.
+    pub fn scanned(&mut self, scan: Scan, page: Page, elapsed: Millis) -> LeaseStep {
+        self.search.scanned(self.began, scan, page);
+        if self.scans.is_empty() && self.search.is_scanning() && elapsed < MAX_SCAN_TIME {
+            self.start()
+        } else {
+            self.next_scan()
+        }
+    }
+
+    fn next_scan(&mut self) -> LeaseStep {
+        match self.scans.pop_front() {
+            Some(scan) => LeaseStep::Scan(scan),
+            None if self.search.newest_key(self.began).is_some() => LeaseStep::FindNewest,
+            None => self.shares(),
+        }
+    }
+
+    pub fn found_newest(&mut self, key: Option<ShareKey>) -> LeaseStep {
+        if let Some(newest) = self.search.newest_key(self.began) {
+            *newest = key;
+        }
+        self.shares()
+    }
+
+    fn shares(&mut self) -> LeaseStep {
+        let LeaseQuota { untried, retries, is_circuit_open, .. } = self.quota;
+        LeaseStep::Find(self.search.shares(self.began, untried, retries, is_circuit_open))
+    }
+
+    pub fn found(&mut self, found: impl IntoIterator<Item = (ShareRows, KeyShare)>) -> LeaseStep {
+        if self.is_checking {
+            for (rows, share) in found {
+                if rows.candidates.is_empty() && !rows.is_busy {
+                    self.search.found_empty(&share);
+                }
+            }
+            return LeaseStep::End;
+        }
+        let (mut ids, mut bytes) = (Vec::new(), 0);
+        for (rows, share) in found {
+            let first = ids.len();
+            let result = choose(&share, &rows, &mut ids, &mut bytes);
+            // Retries of one message key must run oldest first.
+            ids[first..].sort_unstable();
+            self.search.share_ended(self.began, share, result);
+        }
+        ids.retain(|id| !self.quota.almost_due.contains(id));
+        self.is_checking = ids.is_empty();
+        if self.is_checking { LeaseStep::Find(self.search.doubtful_keys()) } else { LeaseStep::Lease(ids) }
+    }
+
+    pub fn leased<'a>(&mut self, rows: impl IntoIterator<Item = LeasedRow<'a>>) {
+        for row in rows {
+            self.leased_retry |= row.was_tried;
+            self.leased_untried |= !row.was_tried;
+        }
+        self.search.leased(self.began, self.leased_untried);
+    }
+
+    /// Returns whether to read the successors of a leased row, which `key` orders. Ask once for each.
+    pub fn may_read_ahead(&mut self, key: &[u8], row: LeasedRow<'_>) -> bool {
+        // A message that has failed will probably fail again.
+        !row.was_tried && self.search.may_read_ahead(key, row.was_abandoned)
+    }
+
+    /// Returns how many successors to read for each, if this many keys [may have them](Self::may_read_ahead).
+    #[must_use]
+    pub fn successors(&self, keys: usize) -> usize {
+        let (each, in_all) = self.quota.successors;
+        each.min(in_all / keys.max(1))
+    }
+
+    /// Returns whether the shares have left untried messages.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        self.search.has_backlog()
+    }
+
+    /// The same for retries.
+    #[must_use]
+    pub fn has_retries(&self) -> bool {
+        self.search.has_retries()
+    }
+}
+
+/// Adds a share's candidates to `ids` until their payloads reach [`MAX_LEASE_BYTES`].
+fn choose(share: &KeyShare, found: &ShareRows, ids: &mut Vec<i64>, bytes: &mut i64) -> ShareResult {
+    let mut after = share.after;
+    for candidate in &found.candidates {
+        if *bytes >= MAX_LEASE_BYTES {
+            return ShareResult::More(after);
+        }
+        ids.push(candidate.position.id);
+        (after, *bytes) = (candidate.position, *bytes + candidate.bytes);
+    }
+    match share.key {
+        _ if found.is_busy => ShareResult::Busy,
+        ShareKey::Unordered(_) if found.candidates.len() >= share.limit => ShareResult::More(after),
+        _ => ShareResult::Empty,
+    }
+}
