@@ -42,6 +42,7 @@ pub use self::handler::park_limit::{OnFailure, ParkLimiter};
 pub use self::handler::rate_limit::{RateDecision, RateLimit};
 pub use self::handler::retry::{RetryPolicy, ends_attempts, outage_delay, serialization_delay};
 pub use self::handler::retry_schedule::RetrySchedule;
+pub use self::handler::shutdown::ShutdownPhase;
 pub use self::handler::unrecorded::{CallEnd, UnrecordedCalls};
 pub use self::handler::writer_gap::WriterGap;
 use self::ids::SubLaneId;

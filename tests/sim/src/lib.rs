@@ -2,7 +2,7 @@
 //!
 //! It models Kafka (offset gaps, evictions, offsets that move back), the database (locks, crashes, unacknowledged
 //! commits, restores), misbehaving handlers and worker processes. Each seed also runs the queue scheduler against a
-//! model of a broker, scheduled retries beside live traffic, and the relay's selection of outbox events.
+//! model of a broker, scheduled retries beside live traffic, jobs, and the relay's selection of outbox events.
 //!
 //! A seed determines every rate. Each run has a fault phase, a quiet phase in which all records must be processed, and
 //! a graceful shutdown.
@@ -19,6 +19,7 @@ mod database;
 mod faults;
 mod group;
 mod handler;
+mod jobs;
 mod kafka;
 mod knobs;
 mod locks;
@@ -40,6 +41,7 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::check::Checked;
+use self::jobs::JobWorld;
 use self::queue::QueueWorld;
 use self::recovery::RecoveryWorld;
 use self::relay::RelayWorld;
@@ -53,20 +55,23 @@ const REGRESSIONS: &str = include_str!("regressions.txt");
 pub fn run(seed: u64, trace: bool) -> (Report, Option<Violation>) {
     let (mut world, mut queue) = (World::new(seed, trace), QueueWorld::new(seed, trace));
     let mut recovery = RecoveryWorld::new(seed, trace);
+    let mut jobs = JobWorld::new(seed, trace);
     let result = checked("", || world.run())
         .and_then(|()| checked("queue: ", || queue.run()))
         .and_then(|()| checked("recovery: ", || recovery.run()))
+        .and_then(|()| checked("jobs: ", || jobs.run()))
         .and_then(|()| checked("relay: ", || RelayWorld::new(seed, trace).run()));
     let mut report = world.report;
     report += queue.report();
     report += recovery.report();
+    report += jobs.report();
     let violation = result.err().map(|(invariant, details)| {
         report.violations = 1;
         report.overlapped = u64::from(invariant == Invariant::NoneOverlapped);
         report.stale = u64::from(invariant == Invariant::NoneStale);
         Violation {
             seed,
-            step: report.steps + report.queue_steps + report.recovery_steps,
+            step: report.steps + report.queue_steps + report.recovery_steps + report.job_steps,
             invariant,
             details,
         }

@@ -76,6 +76,8 @@ pub struct Report {
     pub overlapped: u64,
     /// Seeds in which a message was applied ahead of an earlier one that it was not allowed to overtake.
     pub stale: u64,
+    /// Steps of the simulation of jobs.
+    pub job_steps: u64,
 }
 
 impl AddAssign for Report {
@@ -129,6 +131,7 @@ impl AddAssign for Report {
         self.witnesses_finished += other.witnesses_finished;
         self.overlapped += other.overlapped;
         self.stale += other.stale;
+        self.job_steps += other.job_steps;
     }
 }
 
@@ -168,7 +171,7 @@ pub enum Invariant {
     NoReceiveInOutage,
     /// No delivery expires while its worker and the broker are healthy.
     HoldsKept,
-    /// A worker stays within its limits for messages, bytes, batches and recalls.
+    /// A worker stays within its limits for messages, bytes, batches, recalls, dead letters and calls in an outage.
     Bounded,
     /// The queue driver can execute every action.
     DriverContract,
@@ -176,6 +179,10 @@ pub enum Invariant {
     NoneOverlapped,
     /// A key's retries apply in order and before its later messages, unless they keep failing while those succeed.
     NoneStale,
+    /// A process stops making external calls once more than the park limit were not recorded.
+    UnrecordedBounded,
+    /// No external call starts after the stop signal.
+    NoCallAfterStop,
     /// No state machine panics or fails one of its debug assertions.
     Assertion,
 }

@@ -15,6 +15,7 @@ pub(crate) mod recent_keys;
 pub(crate) mod retry;
 pub(crate) mod retry_schedule;
 pub(crate) mod retry_slots;
+pub(crate) mod shutdown;
 pub(crate) mod sizer;
 pub(crate) mod throttle;
 pub(crate) mod unrecorded;

@@ -36,7 +36,7 @@ use crate::failure::{CancelCause, Failure, FailureKind, Reason, report};
 use crate::transaction::Connections;
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
-use handstamp_flow::{CallDecision, Disposition, outage_delay};
+use handstamp_flow::{CallDecision, Disposition, ShutdownPhase, outage_delay};
 
 /// How long a cancelled batch may still take to record a call that has succeeded.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
@@ -57,13 +57,15 @@ pub(super) async fn run<DB: Store>(
 ) -> CallResult {
     let (cancel, is_cancelled) = (cancel.shared(), &Arc::new(AtomicBool::new(false)));
     let own_cancel = pin!(maybe_done(cancel.clone()));
+    let enter = |phase: ShutdownPhase| is_cancelled.store(!phase.allows_new_calls(), Ordering::Relaxed);
     let abandoned = async {
         match handler.supervisor.get() {
             Some(supervisor) => drop(select(supervisor.stopping(), cancel.clone()).await),
             None => cancel.clone().await,
         }
-        is_cancelled.store(true, Ordering::Relaxed);
+        enter(ShutdownPhase::Draining);
         cancel.await;
+        enter(ShutdownPhase::Cancelled);
         sleep(CANCEL_TIMEOUT).await;
     };
     let call_batch = CallBatch { handler, connections, message, batch, duration, is_cancelled };

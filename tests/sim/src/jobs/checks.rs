@@ -1,0 +1,97 @@
+//! What users rely on. These checks see only calls and dead letters, and nothing of the dispatcher's state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use handstamp_flow::waiting::ShareKey;
+
+use super::scenario::{Fault, Keys, PARK_LIMIT, Scenario, TENANTS};
+use super::table::{Row, Table};
+use crate::check::{Checked, ensure};
+use crate::report::Invariant;
+
+/// The longest gap between probes, after which a worker has seen that a fault is over.
+const RECOVERY: u64 = 5_000;
+/// A second in a busy worker, a second until another tries the key again, and their polls.
+const HANDOVER: u64 = 3_000;
+
+/// The calls of all processes.
+#[derive(Default)]
+pub(super) struct Calls {
+    running: BTreeSet<i64>,
+    /// When a call of each key last started or ended.
+    served: BTreeMap<ShareKey, u64>,
+}
+
+impl Calls {
+    /// Checks that a job is first of its order key, and that its key has not waited longer than a handover, one call of
+    /// each tenant, and the two that a slot may have ahead of it.
+    pub(super) fn started(&mut self, now: u64, scenario: &Scenario, table: &Table, row: &Row) -> Checked {
+        ensure(table.is_first(row) && self.running.insert(row.id), Invariant::Order, || {
+            format!("{row:?} started at {now}")
+        })?;
+        let recovered = if scenario.fault == Fault::None { 0 } else { scenario.fault_time.end + RECOVERY };
+        let served = self.served.insert(row.key.clone(), now).unwrap_or(0);
+        let waited = now.saturating_sub(row.waits_since.max(served).max(recovered));
+        let calls = 2 + u64::from(TENANTS).div_ceil(scenario.options.workers as u64);
+        ensure(waited <= HANDOVER + calls * scenario.call_time, Invariant::BoundedWait, || {
+            format!("{row:?} had waited {waited} ms at {now}")
+        })
+    }
+
+    /// Records the end of a call, or of a job's turn without one.
+    pub(super) fn ended(&mut self, now: u64, row: &Row) {
+        self.running.remove(&row.id);
+        self.served.insert(row.key.clone(), now);
+    }
+}
+
+/// The harm that one process does during a fault.
+#[derive(Default)]
+pub(super) struct Harm {
+    unrecorded: usize,
+    rejected: usize,
+    /// When its breaker opened, and how many jobs it could have leased by then.
+    opened: Option<(u64, u64)>,
+    trials: u64,
+    probes: u64,
+}
+
+impl Harm {
+    /// The call that exceeds the park limit stops all but those that are running.
+    pub(super) fn unrecorded(&mut self, scenario: &Scenario, row: &Row) -> Checked {
+        // A repeat has the idempotency key of the first call.
+        self.unrecorded += usize::from(row.open_calls == 0);
+        let jobs = self.unrecorded;
+        ensure(jobs <= PARK_LIMIT as usize + scenario.options.workers, Invariant::UnrecordedBounded, || {
+            format!("the calls of {jobs} jobs were not recorded")
+        })
+    }
+
+    /// A bad deploy can begin late in the park limit's window. One key's dead letters do not pause the others.
+    pub(super) fn rejected(&mut self, scenario: &Scenario) -> Checked {
+        self.rejected += usize::from(scenario.keys == Keys::None || !scenario.config.pauses_at_limit);
+        ensure(
+            self.rejected <= 2 * (PARK_LIMIT as usize + scenario.options.workers),
+            Invariant::Bounded,
+            || format!("{} jobs were parked", self.rejected),
+        )
+    }
+
+    pub(super) fn breaker_opened(&mut self, now: u64, leased: usize) {
+        self.opened.get_or_insert((now, leased as u64));
+    }
+
+    /// Behind an open breaker, untried jobs start 20 ms apart, and retries at gaps that double from 100 ms to 5 s.
+    pub(super) fn failed(&mut self, now: u64, is_retry: bool) -> Checked {
+        let Some((since, leased)) = self.opened else { return Ok(()) };
+        let (calls, allowed) = if is_retry {
+            (&mut self.probes, 7 + (now - since) / RECOVERY)
+        } else {
+            (&mut self.trials, 2 + (now - since) / 20)
+        };
+        *calls += 1;
+        ensure(*calls <= leased + allowed, Invariant::Bounded, || {
+            format!("{calls} calls in {} ms of an outage; retries: {is_retry}", now - since)
+        })
+    }
+}

@@ -1,0 +1,12 @@
+//! Simulates jobs through outages, bad deploys, kills and shutdowns, with 1 to 200 workers in each process.
+//!
+//! It drives the dispatcher and the queue scheduler as the runtime does. [`checks`] has what users rely on.
+
+mod batch;
+mod checks;
+mod process;
+mod scenario;
+mod table;
+mod world;
+
+pub(crate) use world::JobWorld;

@@ -1,0 +1,119 @@
+//! What a seed decides before the run starts.
+
+use std::ops::Range;
+
+use handstamp_flow::queue::QueueConfig;
+use handstamp_flow::waiting::{DispatchOptions, ShareKey};
+use handstamp_flow::{Millis, OnFailure, OnUnknown, Order, RetryPolicy};
+
+use crate::random::Random;
+
+pub(super) const PARK_LIMIT: u32 = 10;
+pub(super) const TENANTS: u8 = 8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    None,
+    /// Every call fails at once.
+    Outage,
+    /// Every lease fails.
+    Leases,
+    /// A deploy rejects every job.
+    Rejections,
+    /// After a deploy, every external call acts, and its write violates a constraint.
+    Writes,
+    /// Batches wait for a lock before their calls.
+    Lock,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Keys {
+    None,
+    Unordered,
+    Ordered,
+}
+
+#[derive(Debug)]
+pub(super) struct Scenario {
+    pub(super) processes: usize,
+    pub(super) config: QueueConfig,
+    pub(super) options: DispatchOptions,
+    pub(super) on_unknown: OnUnknown,
+    pub(super) keys: Keys,
+    pub(super) call_time: u64,
+    pub(super) fault: Fault,
+    /// At its end, an operator resumes the consumer, and restarts the processes that its park limit has stopped.
+    pub(super) fault_time: Range<u64>,
+}
+
+impl Scenario {
+    pub(super) fn draw(random: &mut Random) -> Self {
+        use Fault::{Leases, Lock, Outage, Rejections, Writes};
+
+        let fault = random.pick(&[Fault::None, Outage, Outage, Leases, Rejections, Writes, Lock]);
+        let is_external = fault == Writes || random.chance(500);
+        let (workers, call_time) = if random.chance(60) {
+            (200, 2_000)
+        } else {
+            random.pick(&[(1, 50), (1, 200), (4, 100), (4, 1_200)])
+        };
+        let start = random.below(1_000);
+        Self {
+            processes: random.pick(&[1, 1, 2]),
+            config: QueueConfig {
+                max_running: 1,
+                batch_size: 1,
+                max_messages: 1_000,
+                max_bytes: 1 << 20,
+                prefetch: Millis(250),
+                refill_at: usize::MAX,
+                order: Order::None,
+                retry: RetryPolicy {
+                    attempts: random.pick(&[1, 5, 5]),
+                    on_failure: OnFailure::Park,
+                    parks_stuck: false,
+                },
+                park_limit: Some(PARK_LIMIT),
+                pauses_at_limit: random.chance(750),
+                circuit_breaker: true,
+                is_leased: true,
+                drain: Millis(10_000),
+                seed: random.next(),
+                unix_time: Millis(0),
+            },
+            options: DispatchOptions {
+                workers,
+                poll: Millis(250),
+                is_external,
+                has_rate_limit: is_external && random.chance(250),
+                has_sequence: false,
+            },
+            on_unknown: random.pick(&[OnUnknown::Park, OnUnknown::Retry]),
+            keys: random.pick(&[Keys::None, Keys::Unordered, Keys::Ordered]),
+            call_time,
+            fault,
+            fault_time: start..start + random.between(2_000, 8_000),
+        }
+    }
+
+    /// Returns when each job is submitted, and its key. One tenant has a backlog, and the others submit now and then.
+    pub(super) fn jobs(&self, random: &mut Random) -> Vec<(u64, ShareKey)> {
+        let key = |tenant: u8| match self.keys {
+            Keys::None => ShareKey::NONE,
+            Keys::Unordered => ShareKey::Unordered(tenant.into()),
+            Keys::Ordered => ShareKey::Ordered(vec![tenant]),
+        };
+        let backlog = if self.keys == Keys::Ordered { 20 } else { 60 + 2 * self.options.workers };
+        let mut jobs = vec![(0, key(0)); backlog];
+        let mut now = 0;
+        for tenant in (1..TENANTS).cycle().take(16) {
+            now += random.pick(&[0, 100, 300, 4_000]);
+            jobs.push((now, key(tenant)));
+        }
+        jobs
+    }
+
+    pub(super) fn fault_at(&self, now: u64) -> Fault {
+        if self.fault_time.contains(&now) { self.fault } else { Fault::None }
+    }
+}

@@ -1,0 +1,115 @@
+//! Runs one scenario until every job is applied or dropped.
+
+use handstamp_flow::ShutdownPhase;
+use handstamp_flow::queue::QueueEvent;
+
+use super::checks::Calls;
+use super::process::Process;
+use super::scenario::Scenario;
+use super::table::Table;
+use crate::check::{Checked, ensure};
+use crate::random::Random;
+use crate::report::{Invariant, Report};
+
+/// Separates this simulation's random numbers from those of the others.
+const STREAM: u64 = 0x6a6f_6273;
+/// More steps than this count as a busy loop.
+const MAX_STEPS: u64 = 20_000;
+
+/// What processes act on.
+pub(super) struct Environment {
+    pub(super) now: u64,
+    pub(super) scenario: Scenario,
+    pub(super) random: Random,
+    pub(super) table: Table,
+    pub(super) calls: Calls,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Operation {
+    Kill,
+    Shutdown,
+    Resume,
+}
+
+pub(crate) struct JobWorld {
+    env: Environment,
+    processes: Vec<Process>,
+    /// The latest is first.
+    operations: Vec<(u64, Operation)>,
+    trace: bool,
+    steps: u64,
+}
+
+impl JobWorld {
+    pub(crate) fn new(seed: u64, trace: bool) -> Self {
+        let mut random = Random::new(seed ^ STREAM);
+        let scenario = Scenario::draw(&mut random);
+        // The fault's last dead letters are written just after it.
+        let mut operations = vec![(scenario.fault_time.end + 100, Operation::Resume)];
+        for _ in 0..random.below(3) {
+            operations.push((random.below(8_000), random.pick(&[Operation::Kill, Operation::Shutdown])));
+        }
+        operations.sort_unstable_by(|one, other| other.cmp(one));
+        if trace {
+            println!("{scenario:?} {operations:?}");
+        }
+        let table = Table::new(scenario.jobs(&mut random));
+        let env = Environment { now: 0, scenario, random, table, calls: Calls::default() };
+        Self { env, processes: Vec::new(), operations, trace, steps: 0 }
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        Report { job_steps: self.steps, ..Report::default() }
+    }
+
+    pub(crate) fn run(&mut self) -> Checked {
+        self.start_processes();
+        while !self.env.table.rows.is_empty() {
+            let Self { env, processes, operations, .. } = self;
+            let wakeups = processes.iter_mut().enumerate();
+            let wakeup =
+                wakeups.filter_map(|(index, process)| Some((process.next_wakeup(env)?, index))).min();
+            let operation = operations.pop_if(|(at, _)| wakeup.is_none_or(|(wakeup, _)| *at <= wakeup));
+            self.steps += 1;
+            ensure(self.steps < MAX_STEPS, Invariant::Liveness, || {
+                format!("{:?} is open at {}", env.table.rows.values().next(), env.now)
+            })?;
+            if let Some((at, operation)) = operation {
+                env.now = env.now.max(at);
+                self.operate(operation);
+            } else if let Some((at, index)) = wakeup {
+                env.now = env.now.max(at);
+                processes[index].step(env)?;
+                if self.trace {
+                    let jobs: Vec<_> = processes[index].jobs.values().map(|job| job.row.id).collect();
+                    println!("{} process {index} has jobs {jobs:?}", env.now);
+                }
+                // A supervisor restarts a process that stops after the fault.
+                if env.scenario.fault_time.end <= env.now {
+                    self.start_processes();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn operate(&mut self, operation: Operation) {
+        let index = self.env.random.index(self.processes.len());
+        match operation {
+            Operation::Kill => self.processes.remove(index).kill(&mut self.env),
+            Operation::Shutdown => self.processes[index].stop(),
+            Operation::Resume => {
+                for process in &mut self.processes {
+                    process.events.push_back(QueueEvent::Paused(false));
+                }
+            }
+        }
+        self.start_processes();
+    }
+
+    fn start_processes(&mut self) {
+        let running = self.processes.iter().filter(|process| process.phase == ShutdownPhase::Running).count();
+        self.processes.extend((running..self.env.scenario.processes).map(|_| Process::new(&self.env)));
+    }
+}
