@@ -43,6 +43,10 @@ impl QueueScheduler {
         if tickets.is_empty() {
             return;
         }
+        // The slots that retries may not take are still free for untried messages.
+        let has_room = self.batches.len() < self.config.max_running
+            && !self.retry_slots.admit(self.now, false)
+            && tickets.iter().all(|ticket| self.backlog.entries[ticket].is_retry());
         for &ticket in &tickets {
             let entry = self.backlog.remove(ticket);
             debug_assert!(entry.is_some_and(|entry| !entry.is_running));
@@ -50,7 +54,7 @@ impl QueueScheduler {
         self.batcher.remove(&tickets);
         // The handler is slower than the window assumed.
         self.window = self.config.max_running;
-        if !self.batches.is_empty() {
+        if !self.batches.is_empty() && !has_room {
             self.busy_until = self.now + BUSY_FOR;
         }
         self.actions.push(QueueAction::GiveBack(tickets));

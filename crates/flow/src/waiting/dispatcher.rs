@@ -261,6 +261,9 @@ impl Dispatcher {
 
     /// Reports that a leased row is back in the table without an attempt. Its key goes first.
     pub fn returned(&mut self, row: LeasedRow<'_>) {
+        if row.was_tried {
+            self.limits.retries.returned();
+        }
         let key = row
             .order_key
             .map(|key| ShareKey::Ordered(key.to_vec()))

@@ -54,7 +54,7 @@ impl RetryLimit {
     /// Records a committed batch with this many retries.
     pub(super) fn succeeded(&mut self, retries: usize) {
         if retries > 0 {
-            self.window = (self.window + retries).min(self.max_messages / 2);
+            self.window = (self.window.max(self.slots) + retries).min(self.max_messages / 2);
             self.is_failing = false;
         }
     }
@@ -69,6 +69,12 @@ impl RetryLimit {
     pub(super) fn failed(&mut self) {
         self.window = self.slots;
         self.is_failing = true;
+    }
+
+    /// Records that a retry was given back. Until another ends, only as many are leased as a scheduler runs while they fail,
+    /// which leaves that one to other workers.
+    pub(super) fn returned(&mut self) {
+        self.window = (self.slots / 2).max(1);
     }
 
     /// Returns whether the last retry failed.
@@ -90,6 +96,16 @@ mod tests {
         assert_eq!(limit.available(Millis(0), 64), 8);
         limit.leased = 8;
         assert_eq!(limit.available_at(), None);
+    }
+
+    #[test]
+    fn a_returned_retry_is_left_to_other_workers() {
+        let mut limit = RetryLimit::new(8, 1_000);
+        limit.leased = 4;
+        limit.returned();
+        assert_eq!(limit.available_at(), None);
+        limit.succeeded(1);
+        assert_eq!(limit.available(Millis(0), 64), 5);
     }
 
     #[test]

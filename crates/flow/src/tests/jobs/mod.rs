@@ -45,7 +45,7 @@ fn healthy_jobs_pass_retries_that_time_out() {
         ..OUTAGE
     };
     let history = workload.run();
-    assert_eq!(history.latencies.values().filter(|latency| **latency <= 1_500).count(), 390);
+    assert_eq!(history.latencies.values().filter(|latency| **latency <= 250).count(), 390);
     assert!(history.leases < history.calls.len() as u64 * 11 / 10, "{} leases", history.leases);
 }
 
