@@ -141,8 +141,10 @@ impl LeaseTransaction {
     pub fn found(&mut self, found: impl IntoIterator<Item = (ShareRows, KeyShare)>) -> LeaseStep {
         if self.is_checking {
             for (rows, share) in found {
-                if rows.candidates.is_empty() && !rows.is_busy {
-                    self.search.found_empty(&share);
+                match (rows.candidates.is_empty(), rows.is_busy) {
+                    (true, true) => self.search.found_busy(self.began, share),
+                    (true, false) => self.search.found_empty(&share),
+                    (false, _) => {}
                 }
             }
             return LeaseStep::End;
@@ -208,5 +210,39 @@ fn choose(share: &KeyShare, found: &ShareRows, ids: &mut Vec<i64>, bytes: &mut i
         _ if found.is_busy => ShareResult::Busy,
         ShareKey::Unordered(_) if found.candidates.len() >= share.limit => ShareResult::More(after),
         _ => ShareResult::Empty,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_keys_are_polled_together() {
+        let mut search = WaitingSearch::new(Millis(250));
+        for key in 0..150 {
+            search.finished(Some(vec![key]), false);
+        }
+        for now in [Millis(0), Millis(1_000)] {
+            let (mut leases, mut polled) = (0, 0);
+            while search.due(None) <= now {
+                let mut lease =
+                    LeaseTransaction::new(now, search, LeaseQuota { untried: 1, ..LeaseQuota::default() });
+                let mut step = lease.start();
+                loop {
+                    step = match step {
+                        LeaseStep::Scan(scan) => lease.scanned(scan, Page::default(), Millis(0)),
+                        LeaseStep::Find(shares) => lease.found(shares.into_iter().map(|share| {
+                            let is_busy = share.key != ShareKey::NONE;
+                            polled += usize::from(is_busy);
+                            (ShareRows { candidates: Vec::new(), is_busy }, share)
+                        })),
+                        _ => break,
+                    };
+                }
+                (search, leases) = (lease.search, leases + 1);
+            }
+            assert!(polled == 150 && leases <= 7, "{polled} keys in {leases} leases");
+        }
     }
 }

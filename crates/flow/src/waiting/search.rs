@@ -75,8 +75,8 @@ struct Class {
     paused_until: Millis,
     scan: Option<OpenScan>,
     cursor: DueCursor,
-    /// How many keys have turned out empty since a message was leased.
-    empty_keys: usize,
+    /// How many keys have turned out empty or busy since a message was leased.
+    misses: usize,
 }
 
 impl Class {
@@ -267,7 +267,7 @@ impl WaitingSearch {
 
     pub(super) fn share_ended(&mut self, now: Millis, share: KeyShare, result: ShareResult) {
         let class = self.class(share.is_retry);
-        class.empty_keys += usize::from(result == ShareResult::Empty);
+        class.misses += usize::from(!matches!(result, ShareResult::More(_)));
         class.keys.ended(now, share, result);
     }
 
@@ -277,23 +277,29 @@ impl WaitingSearch {
             trials.started(now);
             trials.wants_newest = self.is_trying_oldest;
         }
-        (self.untried.empty_keys, self.retries.empty_keys) = (0, 0);
+        (self.untried.misses, self.retries.misses) = (0, 0);
     }
 
-    /// Returns the keys to check after shares that found nothing: as many as have been empty so far. A cancellation can
-    /// empty thousands, and a worker may have room to try only one at a time.
+    /// Returns the keys to check after shares that found nothing: as many as have been empty or busy so far. A cancellation can
+    /// empty thousands, hundreds can be running, and a worker may have room to try only one at a time.
     pub(super) fn doubtful_keys(&self) -> Vec<KeyShare> {
         let classes = [(&self.untried, false), (&self.retries, true)].into_iter();
         classes
-            .flat_map(|(class, is_retry)| class.keys.peek(class.empty_keys.min(MAX_CHECKED), is_retry))
+            .flat_map(|(class, is_retry)| class.keys.peek(class.misses.min(MAX_CHECKED), is_retry))
             .collect()
     }
 
     /// Forgets one of those keys.
     pub(super) fn found_empty(&mut self, share: &KeyShare) {
         let class = self.class(share.is_retry);
-        class.empty_keys += 1;
+        class.misses += 1;
         class.keys.remove(&share.key);
+    }
+
+    /// Puts one of them off, as its share would.
+    pub(super) fn found_busy(&mut self, now: Millis, share: KeyShare) {
+        self.class(share.is_retry).keys.remove(&share.key);
+        self.share_ended(now, share, ShareResult::Busy);
     }
 
     pub(super) fn record(&mut self, now: Millis, event: WaitingEvent) {
