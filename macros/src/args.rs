@@ -13,7 +13,7 @@ use crate::spelling::nearest;
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 35] = [
+const OPTIONS: [&str; 36] = [
     "consumer",
     "key",
     "format",
@@ -38,6 +38,7 @@ const OPTIONS: [&str; 35] = [
     "batch",
     "isolation",
     "on_failure",
+    "on_dead",
     "park_limit",
     "start_at",
     "on_collision",

@@ -122,6 +122,10 @@ fn implementation(model: &Model) -> TokenStream {
         Setting::Around(path) => Some(around(root, handler, path)),
         _ => None,
     });
+    let on_dead = model.settings.iter().find_map(|setting| match setting {
+        Setting::OnDead(path) => Some(on_dead(root, path)),
+        _ => None,
+    });
     let impl_token = impl_keyword(name);
     let takes_no_payload =
         model.settings.iter().any(|setting| matches!(setting, Setting::Schedule(_))).then(|| {
@@ -149,6 +153,7 @@ fn implementation(model: &Model) -> TokenStream {
             #version
             #options
             #around
+            #on_dead
             type Arguments = #arguments;
             #call
             #check
@@ -251,6 +256,14 @@ fn around(root: &Path, handler: &Handler, path: &Path) -> TokenStream {
     quote! {
         const AROUND: ::core::option::Option<#root::__private::Hook<<Self::Access as #root::Access>::Database>> =
             ::core::option::Option::Some(#hook);
+    }
+}
+
+/// Generates `Handler::ON_DEAD`. The compiler reports another payload type at `path`.
+fn on_dead(root: &Path, path: &Path) -> TokenStream {
+    quote! {
+        const ON_DEAD: ::core::option::Option<#root::__private::FailureHandler> =
+            ::core::option::Option::Some(#root::__private::FailureHandler::of::<Self, #path>());
     }
 }
 

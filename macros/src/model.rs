@@ -132,6 +132,7 @@ fn settings(options: &Options) -> Vec<Setting> {
         options.check.value.clone().map(Setting::Check),
         options.rate_limit.value.map(Setting::RateLimit),
         options.around.value.clone().map(|(path, _)| Setting::Around(path)),
+        options.on_dead.value.clone().map(Setting::OnDead),
         options.forward.value.clone().map(Setting::Forward),
         options.workers.value.filter(|_| !matches!(mode, Some(Setting::Stored(_)))).map(Setting::Workers),
         options.schedule.value.clone().map(Setting::Schedule),

@@ -66,6 +66,7 @@ pub struct Options {
     pub rate_limit: Parsed<RateLimit>,
     /// The hook, and the state that it takes.
     pub around: Parsed<(Path, Option<syn::Type>)>,
+    pub on_dead: Parsed<Path>,
     pub forward: Parsed<Vec<LitStr>>,
     pub redelivered_by: Parsed<Vec<Source>>,
     pub retention: Parsed<Retention>,
@@ -127,6 +128,7 @@ impl Options {
             check: args.read("check", |input| function(input, "check", "was_charged"), settings),
             rate_limit: args.read("rate_limit", RateLimit::parse, settings),
             around: args.read("around", around, settings),
+            on_dead: args.read("on_dead", |input| function(input, "on_dead", "refund"), settings),
             forward: args.read("forward", forward, settings),
             redelivered_by: args.read("redelivered_by", window::sources, settings),
             retention: args.read("retention", window::retention, settings),

@@ -29,6 +29,7 @@ pub fn check(options: &Options, invalid: ValueErrors, errors: &mut Errors) {
     check_collisions(options, errors);
     check_external_call(options, errors);
     check_schedule(options, errors);
+    check_on_dead(options, errors);
 }
 
 /// Returns the `on_failure` policy if it disables parking.
@@ -293,6 +294,15 @@ fn check_schedule(options: &Options, errors: &mut Errors) {
             format!("the job of a `schedule` has no payload or headers for `{}`; remove it", site.name),
             errors,
         );
+    }
+}
+
+/// Checks that the inbox can tell by a job's id whether another copy of it has applied.
+fn check_on_dead(options: &Options, errors: &mut Errors) {
+    if options.key.value.as_ref().is_some_and(|key| !key.is_event_id()) {
+        options
+            .on_dead
+            .reject("`on_dead` requires `key = header(\"event_id\")`, which is a job's id", errors);
     }
 }
 

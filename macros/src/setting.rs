@@ -41,6 +41,8 @@ pub enum Setting {
     RateLimit(RateLimit),
     /// The hook that wraps each handler call.
     Around(Path),
+    /// The handler of a job's final failure.
+    OnDead(Path),
     /// The headers that follow-up work inherits.
     Forward(Vec<LitStr>),
     /// The number of jobs to run concurrently.
@@ -79,7 +81,7 @@ impl Setting {
             Self::OnUnknown(keyword) => quote!(.on_unknown(#root::handler::OnUnknown::#keyword)),
             Self::Check(_) => quote!(.on_unknown(#root::handler::OnUnknown::Check)),
             Self::RateLimit(RateLimit { calls, period_ms }) => quote!(.rate_limit(#calls, #period_ms)),
-            Self::Around(_) => TokenStream::new(),
+            Self::Around(_) | Self::OnDead(_) => TokenStream::new(),
             Self::Forward(names) => quote!(.forward(&[#(#names),*])),
             Self::Workers(workers) => quote!(.job_workers(#workers)),
             Self::Schedule(Declared { encoded, .. }) => quote!(.schedule(#encoded)),
@@ -123,6 +125,9 @@ impl fmt::Display for Setting {
             }
             Self::Around(path) => {
                 write!(f, "around = {}", path.to_token_stream().to_string().replace(' ', ""))
+            }
+            Self::OnDead(path) => {
+                write!(f, "on_dead = {}", path.to_token_stream().to_string().replace(' ', ""))
             }
             Self::RateLimit(limit) => write!(f, "rate_limit = {limit}"),
             Self::Forward(names) => write!(f, "forward = {}", ignored::list_to_source(names)),

@@ -177,7 +177,9 @@ pub use handstamp_inbox::failure::{
     reject, retry_after,
 };
 #[doc(inline)]
-pub use handstamp_inbox::jobs::ResubmissionRefused;
+pub use handstamp_inbox::jobs::{
+    JobCancellation, JobFailure, JobRef, JobState, JobStatus, ResubmissionRefused,
+};
 #[doc(inline)]
 pub use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
 #[doc(inline)]
@@ -251,7 +253,7 @@ pub mod __private {
 
     #[cfg(feature = "kafka")]
     pub use crate::worker::List;
-    pub use handstamp_inbox::api::follow_up::JobArgument;
+    pub use handstamp_inbox::api::follow_up::{FailureHandler, JobArgument};
     pub use handstamp_inbox::api::handler::adapter::{Adapter, Savepoint, boxed};
     pub use handstamp_inbox::api::handler::generated::{
         Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,

@@ -8,7 +8,7 @@ use serde::Serialize;
 use handstamp_core::record::{KAFKA, Record};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::follow_up::{self, AsTransaction, FollowUp, Job, Timer};
-use handstamp_inbox::jobs::Submitter;
+use handstamp_inbox::jobs::{JobCancellation, JobRef, JobStatus, Submitter, by_id};
 use handstamp_inbox::outbox::EventWriter;
 use handstamp_inbox::outbox::publish::{APPLICATION, EventOrigin};
 use handstamp_inbox::timers::TimerName;
@@ -152,6 +152,31 @@ impl Outbox {
         timer: TimerName,
     ) -> sqlx::Result<bool> {
         follow_up::cancel(&mut *transaction.session(), &timer).await
+    }
+
+    /// Returns a job's status, or `None` if no such job has committed, or it applied and its key was pruned. It only reads, so a
+    /// connection will do.
+    ///
+    /// # Errors
+    /// Fails if the consumer is unknown, its key is not the job's id, or the database fails.
+    pub async fn job_status<C: AsTransaction>(
+        &self,
+        transaction: &mut C,
+        job: JobRef,
+    ) -> sqlx::Result<Option<JobStatus>> {
+        by_id::status(&mut *transaction.session(), &job).await
+    }
+
+    /// Cancels a job if and only if `transaction` commits, and returns whether that came in time. It submits no failure job.
+    ///
+    /// # Errors
+    /// As [`job_status`](Self::job_status).
+    pub async fn cancel_job<C: AsTransaction>(
+        &self,
+        transaction: &mut C,
+        job: JobRef,
+    ) -> sqlx::Result<JobCancellation> {
+        by_id::cancel(&mut *transaction.session(), &job).await
     }
 
     async fn add(&self, transaction: &mut impl AsTransaction, follow_up: FollowUp) -> sqlx::Result<String> {

@@ -98,6 +98,7 @@ pub(crate) async fn register<DB: Store>(
             handstamp_inbox::waiting::transitions::resume_retries(pool, id, schedule.window.into()).await?;
         }
         consumers::declare_job_order(pool, id, consumer.spec().options.order).await?;
+        handstamp_inbox::apply::declare_on_dead(pool, id, consumer.spec().on_dead.as_ref()).await?;
         if options.by_day && options.retention.is_some() {
             days::prepare(pool, id).await?;
         }

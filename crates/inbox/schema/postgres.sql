@@ -5,11 +5,11 @@
 --
 --     UPDATE_EXPECT=1 tests/run --workspace --test transaction schema_file
 --
--- Tables are in alphabetical order, each with its indexes. The view and the routines follow. Privileges are omitted.
+-- Tables are in alphabetical order, each with its indexes. The views and the routines follow. Privileges are omitted.
 --
 --     Deduplication                 consumers, inbox, inbox_by_day, results, versions
 --     Sources                       progress, queues, crashes
---     Dead letters, jobs, timers    dead_letters, blocked, timers
+--     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers
 --     Outbox                        outbox, outbox_shards, sink_outbox, relay_leases
 --     External calls                leases, rate_limits
 --     Retention                     sweeps, caught_up
@@ -191,6 +191,8 @@ CREATE TABLE handstamp.dead_letters (
     turn integer,
     -- Whether it was a job or stored message before it was parked.
     was_stored boolean NOT NULL DEFAULT false,
+    -- The id of the job that `on_dead` submitted for it. Only a replay by id runs it again.
+    failure_job text,
     PRIMARY KEY (id)
 );
 
@@ -224,6 +226,12 @@ CREATE INDEX dead_letters_gained ON handstamp.dead_letters
 CREATE INDEX dead_letters_head ON handstamp.dead_letters
     (consumer, order_key, id)
     WHERE order_key IS NOT NULL AND closed_at IS NULL;
+
+-- `JobKeys::find`, `close_job` and `insert::replace` find a job by its id. The condition on the length keeps other
+-- statements from using this index.
+CREATE INDEX dead_letters_job ON handstamp.dead_letters
+    (consumer, event_key)
+    WHERE source = 'apply'::text AND length(event_key) > 0;
 
 -- `sweep` and `close_day` retain the inbox keys of open dead letters. `request_applied` finds dead letters whose event
 -- has since been applied.
@@ -288,6 +296,13 @@ CREATE INDEX dead_letters_unrelayed ON handstamp.dead_letters
 CREATE INDEX dead_letters_unretried ON handstamp.dead_letters
     (consumer, parked_at)
     WHERE replay_at IS NULL AND closed_at IS NULL AND reason = 'failed'::text;
+
+-- Each consumer's `on_dead`: the consumer that gets its failure jobs.
+CREATE TABLE handstamp.failure_handlers (
+    consumer smallint NOT NULL,
+    handler smallint NOT NULL,
+    PRIMARY KEY (consumer)
+);
 
 -- Each worker's latest report, for the console and diagnostics. Counts are totals since the worker started.
 CREATE TABLE handstamp.heartbeats (
@@ -635,6 +650,11 @@ CREATE TABLE handstamp.timers (
 CREATE INDEX timers_due ON handstamp.timers
     (due_ms, id);
 
+-- `JobKeys::find` and `close_job` find a delayed job by its id.
+CREATE INDEX timers_job ON handstamp.timers
+    (substr(event_id, 1, 256) COLLATE "C")
+    WHERE consumer <> 0 AND schedule IS NULL;
+
 -- `timers::fire` checks that no earlier timer has the same key. A whole key might not fit in an index entry.
 CREATE INDEX timers_key ON handstamp.timers
     (substr(message_key, 1, 256), due_ms, id)
@@ -666,6 +686,71 @@ CREATE TABLE handstamp.versions (
     PRIMARY KEY (consumer, entity),
     FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
 ) WITH (fillfactor=70);
+
+-- Public: the unfinished jobs, including delayed and failed ones.
+CREATE VIEW handstamp.jobs AS
+ SELECT c.name AS consumer,
+    j.id,
+    j.key,
+    j.state,
+    j.attempts,
+    j.last_error,
+    j.is_unknown OR ((c.id, j.event_key) IN ( SELECT leases.consumer,
+            leases.event_key
+           FROM handstamp.leases
+          WHERE leases.open_calls > 0)) OR ((c.name || ':'::text) || j.id IN ( SELECT leases.idempotency_key
+           FROM handstamp.leases
+          WHERE leases.open_calls > 0)) AS may_have_acted,
+    j.run_at,
+    j.payload,
+    j.failure_job,
+    j.row_number
+   FROM ( SELECT dead_letters.consumer,
+            dead_letters.event_key,
+            dead_letters.message_key AS key,
+            dead_letters.attempts + dead_letters.replays AS attempts,
+            dead_letters.payload,
+            dead_letters.failure_job,
+            dead_letters.id AS row_number,
+                CASE
+                    WHEN substr(dead_letters.headers, 1, 14) = decode('000000086576656e745f69640000'::text, 'hex'::text) AND dead_letters.source = 'apply'::text AND (dead_letters.reason = 'stored'::text OR dead_letters.was_stored) THEN convert_from(substr(dead_letters.headers, 17, get_byte(dead_letters.headers, 14) * 256 + get_byte(dead_letters.headers, 15)), 'UTF8'::name) COLLATE "default"
+                    ELSE NULL::text
+                END AS id,
+                CASE
+                    WHEN dead_letters.taken > 0 AND dead_letters.replay_at > statement_timestamp() THEN 'running'::text
+                    WHEN dead_letters.replay_at IS NULL AND dead_letters.replay_error = 'stopped by an operator'::text THEN 'stopped'::text
+                    WHEN dead_letters.replay_at IS NULL AND (dead_letters.reason <> ALL (ARRAY['blocked'::text, 'early'::text])) THEN 'failed'::text
+                    WHEN (dead_letters.attempts + dead_letters.replays) > 0 THEN 'retrying'::text
+                    ELSE 'waiting'::text
+                END AS state,
+            NULLIF(COALESCE(NULLIF(dead_letters.replay_error, 'stopped by an operator'::text), dead_letters.error), ''::text) AS last_error,
+            dead_letters.reason = ANY (ARRAY['unknown'::text, 'transaction_ended_by_handler'::text]) AS is_unknown,
+                CASE
+                    WHEN dead_letters.taken = 0 THEN dead_letters.replay_at
+                    ELSE NULL::timestamp with time zone
+                END AS run_at
+           FROM handstamp.dead_letters
+          WHERE dead_letters.closed_at IS NULL
+        UNION ALL
+         SELECT timers.consumer,
+            '\x'::bytea,
+            timers.message_key,
+            timers.attempts,
+            timers.payload,
+            NULL::text,
+            NULL::bigint,
+            timers.event_id,
+                CASE
+                    WHEN timers.attempts > 0 THEN 'retrying'::text
+                    ELSE 'waiting'::text
+                END AS "case",
+            NULL::text,
+            false,
+            to_timestamp((timers.due_ms::numeric / 1000.0)::double precision) AS to_timestamp
+           FROM handstamp.timers
+          WHERE timers.consumer <> 0 AND timers.schedule IS NULL) j
+     JOIN handstamp.consumers c ON c.id = j.consumer
+  WHERE j.id IS NOT NULL;
 
 -- The inbox with readable names, keys and times, for ad hoc queries.
 CREATE VIEW handstamp.processed_messages AS
@@ -784,7 +869,7 @@ BEGIN
         FOR result IN SELECT DISTINCT unnest(outcomes) LOOP
             UPDATE handstamp.dead_letters SET closed_at = now(), outcome = result, replay_at = NULL
             WHERE id = ANY (ARRAY(SELECT letter FROM unnest(letters, outcomes) AS given (letter, its) WHERE its = result))
-              AND (closed_at IS NULL) IS TRUE;
+              AND (closed_at IS NULL AND (failure_job IS NULL OR replay_at IS NOT NULL)) IS TRUE;
             GET DIAGNOSTICS changed = ROW_COUNT;
             closed := closed + changed;
         END LOOP;
@@ -812,6 +897,65 @@ BEGIN
         WHERE id = ANY (kept) AND (replay_at <= now()) IS TRUE;
     END IF;
     RETURN closed = cardinality(letters);
+END $function$;
+
+-- Closes a job's rows except `spared`, turns its timers into closed rows, and returns those rows. Called by `close_job`.
+CREATE OR REPLACE FUNCTION handstamp.close_job(
+    owner bigint,
+    job_key bytea,
+    inbox_key bytea,
+    job_id text,
+    spared bigint,
+    accepts_doubt boolean
+)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    ids int8[];
+    timer_ids text[];
+    locked int8[] := '{}';
+    locked_timers text[] := '{}';
+BEGIN
+    -- The job may move between the tables while this waits for a lock.
+    LOOP
+        SELECT ARRAY(SELECT id FROM handstamp.job_rows(owner, job_key, inbox_key) WHERE closed_at IS NULL AND id <> spared),
+               ARRAY(SELECT id FROM handstamp.job_timers(owner, job_id)) INTO ids, timer_ids;
+        EXIT WHEN ids <@ locked AND timer_ids <@ locked_timers;
+        PERFORM FROM handstamp.timers WHERE id = ANY (timer_ids) ORDER BY id FOR UPDATE;
+        PERFORM FROM handstamp.dead_letters WHERE id = ANY (ids) ORDER BY id FOR UPDATE;
+        locked := ids;
+        locked_timers := timer_ids;
+    END LOOP;
+    -- No call can begin now. An older snapshot would miss the call of a job that a worker had already leased.
+    IF EXISTS (SELECT FROM handstamp.leases WHERE consumer = owner AND event_key = inbox_key AND open_calls > 0
+                 AND (NOT accepts_doubt OR locked_until > clock_timestamp()))
+       OR NOT accepts_doubt AND EXISTS (
+           SELECT FROM handstamp.job_rows(owner, job_key, inbox_key)
+           WHERE failure_job IS NOT NULL OR reason IN ('unknown', 'transaction_ended_by_handler')
+              OR closed_at IS NULL AND taken > 0 AND current_setting('transaction_isolation') <> 'read committed')
+    THEN
+        RETURN;
+    END IF;
+    RETURN QUERY UPDATE handstamp.dead_letters SET closed_at = now(), outcome = 'dropped', replay_at = NULL
+                 WHERE id = ANY (ids) RETURNING id::text;
+    RETURN QUERY WITH deleted AS (DELETE FROM handstamp.timers WHERE id = ANY (timer_ids) RETURNING *)
+        INSERT INTO handstamp.dead_letters
+            (consumer, source, payload_digest, event_key, payload, headers, message_key, attempts, reason, error, closed_at, outcome)
+        SELECT consumer, 'apply', sha256(uuid_send(gen_random_uuid())), inbox_key, payload,
+               int4send(8) || 'event_id'::bytea || int4send(length(id_bytes)) || id_bytes || headers,
+               message_key, attempts, 'stored', '', now(), 'dropped'
+        FROM deleted, convert_to(job_id, 'UTF8') AS id_bytes RETURNING id::text;
+    -- As `drop_rows`: the next job of the key needs a new due time for a scan to find it soon.
+    ids := ARRAY(SELECT (SELECT id FROM handstamp.dead_letters
+                         WHERE consumer = d.consumer AND order_key BETWEEN d.order_key AND d.order_key AND closed_at IS NULL
+                         ORDER BY order_key, id LIMIT 1)
+                 FROM handstamp.dead_letters d WHERE id = ANY (ids));
+    UPDATE handstamp.dead_letters SET replay_at = statement_timestamp()
+    WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters WHERE id = ANY (ids) AND (replay_at <= now() AND taken = 0) IS TRUE
+                          FOR UPDATE SKIP LOCKED));
 END $function$;
 
 -- Counts the given rows that may still run. `tries` has each row's replays + overtaken as the worker read them. Called
@@ -1281,6 +1425,31 @@ BEGIN
     lock_ms := set_config('lock_timeout', '0', true);
 END $procedure$;
 
+-- Returns whether one of these jobs has a row with another payload or a failure job. Called by every submission whose id
+-- may be in use.
+CREATE OR REPLACE FUNCTION handstamp.has_other_copies(
+    owner smallint,
+    definition text,
+    job_keys bytea[],
+    digests bytea[]
+)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+BEGIN
+    IF NOT has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT') THEN RETURN false; END IF;
+    IF definition LIKE 'uuid(%' THEN
+        job_keys := job_keys || ARRAY(SELECT handstamp.job_inbox_key(definition, key) FROM unnest(job_keys) AS key);
+    END IF;
+    PERFORM FROM handstamp.dead_letters
+    WHERE consumer = owner AND event_key = ANY (job_keys) AND source = 'apply' AND length(event_key) > 0
+      AND (failure_job IS NOT NULL OR payload_digest <> ALL (digests));
+    RETURN FOUND;
+END $function$;
+
 -- Returns a table's last id and, once that reaches `probe_from`, the transactions that may still commit a lower one.
 -- `writers` is null if they are unknown. `floors::observe` uses it to decide which ids a search may skip.
 CREATE OR REPLACE FUNCTION handstamp.id_status(
@@ -1320,6 +1489,45 @@ CREATE OR REPLACE FUNCTION handstamp.insert_event(
 AS $function$
 BEGIN
     RETURN handstamp.publish_encoded(topic, payload, id, convert_to(key, 'UTF8'), headers, via);
+END $function$;
+
+-- Returns the key that a handler reads from a job's id. An external call stores it in the job's row.
+CREATE OR REPLACE FUNCTION handstamp.job_inbox_key(definition text, job_key bytea)
+ RETURNS bytea
+ LANGUAGE sql
+ IMMUTABLE
+AS $function$
+    SELECT CASE WHEN definition LIKE 'uuid(%' AND translate(encode(substr(job_key, 2), 'escape'), '-', '') ~ '^[0-9a-fA-F]{32}$'
+                THEN decode('01' || translate(encode(substr(job_key, 2), 'escape'), '-', ''), 'hex') ELSE job_key END
+$function$;
+
+-- Returns a job's rows, open or closed. Called by `JobKeys::find`.
+CREATE OR REPLACE FUNCTION handstamp.job_rows(owner bigint, job_key bytea, inbox_key bytea)
+ RETURNS SETOF handstamp.dead_letters
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+BEGIN
+    RETURN QUERY SELECT d.* FROM (SELECT job_key UNION SELECT inbox_key) AS keys (key), LATERAL (
+        SELECT * FROM handstamp.dead_letters
+        WHERE consumer = owner AND event_key = key AND source = 'apply' AND length(event_key) > 0
+          AND (reason = 'stored' OR was_stored AND reason <> 'collision') IS TRUE OFFSET 0) AS d;
+END $function$;
+
+-- Returns a job's timers. Called by `JobKeys::find`.
+CREATE OR REPLACE FUNCTION handstamp.job_timers(owner bigint, job_id text)
+ RETURNS SETOF handstamp.timers
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+BEGIN
+    RETURN QUERY SELECT * FROM handstamp.timers
+                 WHERE substr(event_id, 1, 256) COLLATE "C" = substr(job_id, 1, 256) AND consumer <> 0 AND schedule IS NULL
+                   AND (consumer = owner AND event_id = job_id) IS TRUE;
 END $function$;
 
 -- Returns a row if none of a consumer's workers has reported in the last `seconds`. It runs in the application's
@@ -1424,7 +1632,8 @@ CREATE OR REPLACE FUNCTION handstamp.lock_letter(letter bigint)
  SET jit TO 'off'
 AS $function$
 BEGIN
-    RETURN QUERY SELECT closed_at IS NULL, event_key FROM handstamp.dead_letters WHERE id = letter FOR SHARE;
+    RETURN QUERY SELECT closed_at IS NULL AND (failure_job IS NULL OR replay_at IS NOT NULL), event_key
+                 FROM handstamp.dead_letters WHERE id = letter FOR SHARE;
 END $function$;
 
 -- Locks ordering units, waiting up to `patience` milliseconds. Returns the position of the lock that it did not get, -1
@@ -1788,6 +1997,49 @@ BEGIN
     END LOOP;
 END $function$;
 
+-- Gives a failed job a new payload, or returns the rows that forbid its submission. Called by `insert::replace` and
+-- `handstamp.write_job`.
+CREATE OR REPLACE FUNCTION handstamp.replace_job(
+    of_consumer text,
+    job_key bytea,
+    digest bytea,
+    new_payload bytea
+)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    owner int2;
+    inbox_key bytea;
+    ids int8[];
+    is_called boolean := false;
+    -- A role that may only insert adds a second row instead.
+    may_write boolean := has_table_privilege('handstamp.dead_letters', 'UPDATE')
+        AND has_table_privilege('handstamp.dead_letters', 'DELETE') AND has_table_privilege('handstamp.leases', 'SELECT');
+BEGIN
+    SELECT id, handstamp.job_inbox_key(key_definition, job_key) INTO owner, inbox_key FROM handstamp.consumers
+    WHERE name = of_consumer AND key_definition LIKE '%header("event_id")%' AND key_definition NOT LIKE '(%';
+    ids := ARRAY(SELECT id FROM handstamp.job_rows(owner, job_key, inbox_key));
+    IF ids = '{}' THEN RETURN; END IF;
+    IF may_write THEN
+        -- A worker that gives the job up either precedes this, or sees the new copy.
+        PERFORM FROM handstamp.dead_letters WHERE id = ANY (ids) ORDER BY id FOR UPDATE;
+        is_called := EXISTS (SELECT FROM handstamp.leases WHERE consumer = owner AND event_key = inbox_key AND open_calls > 0);
+    END IF;
+    RETURN QUERY SELECT id::text FROM handstamp.job_rows(owner, job_key, inbox_key)
+                 WHERE failure_job IS NOT NULL OR closed_at IS NULL AND payload_digest <> digest AND (
+                     is_called OR reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error = 'stopped by an operator');
+    IF FOUND OR NOT may_write THEN RETURN; END IF;
+    DELETE FROM handstamp.dead_letters WHERE id = ANY (ids) AND (outcome = 'dropped') IS TRUE;
+    UPDATE handstamp.dead_letters SET payload = new_payload, payload_digest = digest
+    WHERE id = (SELECT min(id) FROM handstamp.job_rows(owner, job_key, inbox_key)
+                WHERE closed_at IS NULL AND replay_at IS NULL AND reason NOT IN ('early', 'blocked'))
+      AND NOT EXISTS (SELECT FROM handstamp.dead_letters
+                      WHERE consumer = owner AND source = 'apply' AND payload_digest = digest AND "offset" IS NULL);
+END $function$;
+
 -- Locks job ids in one order, so that two calls of `submit_all` cannot deadlock. An insert waits for the transaction that
 -- inserted its digest, even if that has deleted the row again. Called by `NewJobs::reserve`.
 CREATE OR REPLACE FUNCTION handstamp.reserve_jobs(of_consumer text, digests bytea)
@@ -1831,6 +2083,7 @@ BEGIN
     PERFORM FROM handstamp.dead_letters WHERE id = ANY (ids) ORDER BY id FOR UPDATE;
     kept := ARRAY(SELECT id FROM handstamp.dead_letters WHERE id = ANY (ids) AND (closed_at IS NULL AND replay_at IS NULL AND (
             reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error IS NOT DISTINCT FROM 'stopped by an operator'
+            OR failure_job IS NOT NULL
             OR (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0))) IS TRUE);
     UPDATE handstamp.dead_letters
     SET replay_at = statement_timestamp(), reason = 'stored', attempts = 0, taken = 0, replay_error = NULL, retrying_since = NULL
@@ -2061,6 +2314,8 @@ DECLARE
     due_ms int8;
     clock_us int8;
     in_doubt text;
+    definition text;
+    has_fresh_id boolean := id IS NULL;
 BEGIN
     IF payload IS NULL OR length(payload) > 1000000 THEN
         RAISE invalid_parameter_value USING MESSAGE = 'a job needs a payload of at most 1000000 bytes';
@@ -2069,7 +2324,8 @@ BEGIN
     ELSIF length(payload) + coalesce(length(id_bytes), 36) + coalesce(length(key_bytes), 0) + length(encoded) > 1048000 THEN
         RAISE invalid_parameter_value USING MESSAGE = 'a job''s payload, id, key and headers must total at most 1048000 bytes';
     END IF;
-    SELECT c.id, c.orders_jobs INTO target, is_ordered FROM handstamp.consumers c WHERE c.name = consumer_name;
+    SELECT c.id, c.orders_jobs, c.key_definition INTO target, is_ordered, definition
+    FROM handstamp.consumers c WHERE c.name = consumer_name;
     IF NOT FOUND THEN
         RAISE undefined_object USING MESSAGE = format(
             'there is no consumer %L; to register it, start a worker that adds its handler with `consume_enqueued`', consumer);
@@ -2111,23 +2367,28 @@ BEGIN
 
     -- As `insert_one`. Each attempt can meet another submission of the job, which finishes before the next check.
     FOR attempt IN 1 .. 20 LOOP
-        INSERT INTO handstamp.dead_letters
-            (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at,
-             message_key, order_key, turn)
-        VALUES (target, 'apply', digest, event_key, payload, encoded, 0, -1, 'stored', '', statement_timestamp(),
-                key_bytes, order_key, key_hash)
-        ON CONFLICT DO NOTHING;
-        IF FOUND THEN RETURN id; END IF;
-        SELECT * INTO in_doubt FROM handstamp.resubmit_jobs(consumer_name, digest);
-        IF FOUND THEN
+        IF NOT has_fresh_id AND handstamp.has_other_copies(target, definition, ARRAY[event_key], ARRAY[digest]) THEN
+            SELECT * INTO in_doubt FROM handstamp.replace_job(consumer_name, event_key, digest, payload);
+        END IF;
+        IF in_doubt IS NULL THEN
+            INSERT INTO handstamp.dead_letters
+                (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at,
+                 message_key, order_key, turn)
+            VALUES (target, 'apply', digest, event_key, payload, encoded, 0, -1, 'stored', '', statement_timestamp(),
+                    key_bytes, order_key, key_hash)
+            ON CONFLICT DO NOTHING;
+            IF FOUND THEN RETURN id; END IF;
+            SELECT * INTO in_doubt FROM handstamp.resubmit_jobs(consumer_name, digest);
+        END IF;
+        IF in_doubt IS NOT NULL THEN
             RAISE object_not_in_prerequisite_state USING CONSTRAINT = 'job_needs_operator', MESSAGE = format(
                 'a job was not submitted again, because its earlier run may have taken effect or an operator stopped it; '
-                'replay or drop dead letter %s', in_doubt);
+                'replay or drop dead letter %s. If its failure job was submitted, use a new id', in_doubt);
         END IF;
         IF EXISTS (SELECT FROM handstamp.find_open(consumer_name, 'apply', digest)) THEN RETURN id; END IF;
         -- A cached plan may date from an empty table, and EXECUTE keeps none.
         EXECUTE 'DELETE FROM handstamp.dead_letters WHERE consumer = $1 AND source = ''apply'' AND payload_digest = $2
-                   AND "offset" IS NULL AND closed_at IS NOT NULL' USING target, digest;
+                   AND "offset" IS NULL AND closed_at IS NOT NULL AND failure_job IS NULL' USING target, digest;
         PERFORM handstamp.repair_sequences();
     END LOOP;
     RAISE 'an insert into dead_letters wrote no row; remove any trigger, rule or unique index that was added to it';

@@ -9,7 +9,7 @@
 --
 --     Deduplication                 consumers, inbox, results, versions
 --     Sources                       progress, queues, crashes
---     Dead letters, jobs, timers    dead_letters, blocked, timers
+--     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers
 --     Outbox                        outbox, sink_outbox, relay_leases
 --     External calls                leases, rate_limits
 --     Retention                     sweeps, caught_up
@@ -178,7 +178,9 @@ CREATE TABLE handstamp_dead_letters (
     -- The hash of a key that imposes no order. Each hash gets a round-robin share.
     turn INTEGER,
     -- Whether it was a job or stored message before it was parked.
-    was_stored INTEGER NOT NULL DEFAULT 0
+    was_stored INTEGER NOT NULL DEFAULT 0,
+    -- The id of the job that `on_dead` submitted for it. Only a replay by id runs it again.
+    failure_job TEXT
 ) STRICT;
 
 -- `search::scan` and `poll::run` find due retries.
@@ -195,6 +197,11 @@ CREATE INDEX handstamp_dead_letters_failed ON handstamp_dead_letters
     (consumer, coalesce(message_key, x''), overtaken, coalesce(topic, source),
      (CASE WHEN message_key IS NULL THEN coalesce(partition, unit, -2) ELSE -3 END), id)
     WHERE reason = 'failed' AND order_key IS NULL AND closed_at IS NULL AND (overtaken = 0 OR replay_at IS NOT NULL);
+
+-- `JobKeys::find`, `close_job` and `insert::replace` find a job by its id. The condition on the length keeps other
+-- statements from using this index.
+CREATE INDEX handstamp_dead_letters_job ON handstamp_dead_letters (consumer, event_key)
+    WHERE source = 'apply' AND length(event_key) > 0;
 
 -- `sweep` retains the inbox keys of open dead letters. `request_applied` finds dead letters whose event has since been
 -- applied.
@@ -250,6 +257,12 @@ CREATE INDEX handstamp_dead_letters_unerased ON handstamp_dead_letters (consumer
 -- `Uncopied::take` finds the dead letters to copy to Kafka.
 CREATE INDEX handstamp_dead_letters_unrelayed ON handstamp_dead_letters (id)
     WHERE relayed_at IS NULL AND closed_at IS NULL AND reason <> 'stored' AND "offset" IS NOT NULL;
+
+-- Each consumer's `on_dead`: the consumer that gets its failure jobs.
+CREATE TABLE handstamp_failure_handlers (
+    consumer INTEGER PRIMARY KEY,
+    handler INTEGER NOT NULL
+) STRICT;
 
 -- Each worker's latest report, for the console and diagnostics. Counts are totals since the worker started.
 CREATE TABLE handstamp_heartbeats (
@@ -555,6 +568,9 @@ CREATE TABLE handstamp_timers (
 
 -- `timers::fire` and `oldest_due` find due timers.
 CREATE INDEX handstamp_timers_due ON handstamp_timers (due_ms, id);
+
+-- `JobKeys::find` and `close_job` find a delayed job by its id.
+CREATE INDEX handstamp_timers_job ON handstamp_timers (event_id) WHERE consumer <> 0 AND schedule IS NULL;
 
 -- `timers::fire` checks that no earlier timer has the same key.
 CREATE INDEX handstamp_timers_key ON handstamp_timers (substr(message_key, 1, 256), due_ms, id) WHERE message_key IS NOT NULL;

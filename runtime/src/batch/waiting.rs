@@ -169,6 +169,10 @@ impl<DB: Store> BatchRunner<DB> {
         waiting: &WaitingMessage,
         request: ParkRequest<'_>,
     ) -> Result<bool, Failure> {
+        if let on_dead @ Some(_) = self.consumer.spec().on_dead.as_ref() {
+            // During a deploy, a worker without the option may have started after this one.
+            Box::pin(handstamp_inbox::apply::declare_on_dead(&self.context.pool, self.id, on_dead)).await?;
+        }
         let WaitingMessage { row, message, .. } = waiting;
         let RecordedFailure { reason, error, will_retry } =
             record_failure(&self.context.pool, &self.consumer.spec().options, row, request).await?;

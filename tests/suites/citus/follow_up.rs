@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use handstamp::testing::register;
 use handstamp::{
-    BoxError, Effects, EventId, Inbox, Job, Kafka, Outbox, Period, Record, State, Timer, TimerName, Worker,
-    apply, idempotent, may_have_acted,
+    BoxError, Effects, EventId, Inbox, Job, JobCancellation, JobFailure, JobRef, JobState, Kafka, Outbox,
+    Period, Record, State, Timer, TimerName, Worker, apply, idempotent, may_have_acted, reject,
 };
 use handstamp_tests::{Running, TestTopic, kafka_brokers, unique};
 use sqlx::{PgConnection, Postgres};
@@ -72,6 +72,52 @@ async fn sql_functions_commit_and_roll_back_with_a_distributed_write() {
         fixture.until(WAITING, 0).await;
         worker.stop().await.expect("a graceful shutdown");
         assert_eq!((fixture.effects().await, fixture.keys().await), (20, 10), "{layout}");
+        fixture.finish().await;
+    }
+}
+
+#[idempotent(consumer = "payouts", key = header("event_id"), on_dead = refund)]
+async fn pay(EventId(event): EventId, conn: &mut PgConnection) -> Result<(), BoxError> {
+    sqlx::query(INSERT).bind(&event).execute(conn).await?;
+    if event.starts_with("failed") { Err(reject("declined").into()) } else { Ok(()) }
+}
+
+#[idempotent(consumer = "refunds", key = header("event_id"))]
+async fn refund(failure: JobFailure, inbox: &mut Inbox<Postgres>) -> sqlx::Result<()> {
+    let status = inbox.job_status(JobRef::new::<pay>(&failure.id)).await?;
+    assert_eq!(status.map(|status| status.state), Some(JobState::Failed));
+    sqlx::query(INSERT).bind(failure.id).execute(&mut **inbox).await.map(drop)
+}
+
+#[tokio::test]
+async fn each_job_ends_once_as_applied_failed_or_cancelled() {
+    let states = [JobState::Applied, JobState::Failed, JobState::Cancelled].into_iter().cycle();
+    let jobs: Vec<_> =
+        events().zip(states).map(|(event, state)| (format!("{} {event}", state.as_str()), state)).collect();
+    for layout in LAYOUTS {
+        let (fixture, outbox) = (CitusFixture::new(layout).await, Outbox::without_relay());
+        register::<pay>(&fixture.pool).await.unwrap();
+        let mut transaction = fixture.pool.begin().await.unwrap();
+        for (id, state) in &jobs {
+            outbox.submit(&mut transaction, Job::new::<pay>(&()).id(id)).await.unwrap();
+            if *state == JobState::Cancelled {
+                sqlx::query(INSERT).bind(id).execute(&mut *transaction).await.unwrap();
+                let answer = outbox.cancel_job(&mut transaction, JobRef::new::<pay>(id)).await.unwrap();
+                assert_eq!(answer, JobCancellation::Cancelled, "{layout}");
+            }
+        }
+        transaction.commit().await.unwrap();
+        let worker = Running::start(
+            Worker::builder(fixture.pool.clone()).consume_enqueued::<pay>().consume_enqueued::<refund>(),
+        );
+        fixture.until("SELECT count(*) FROM citus_suite.jobs WHERE state <> 'failed'", 0).await;
+        worker.stop().await.expect("a graceful shutdown");
+        for (id, state) in &jobs {
+            let mut connection = fixture.pool.acquire().await.unwrap();
+            let status = outbox.job_status(&mut *connection, JobRef::new::<pay>(id)).await.unwrap();
+            assert_eq!(status.unwrap().state, *state, "{layout}");
+        }
+        assert_eq!((fixture.number(EVENTS).await, fixture.effects().await), (20, 20), "{layout}");
         fixture.finish().await;
     }
 }

@@ -16,7 +16,8 @@ use crate::variant::{Variant, endpoint, variant};
 
 /// The compile errors that list all options, and those that a request refuses.
 const ALL_OPTIONS: &str = include_str!("../../../macros/src/args.rs");
-const REFUSED_FOR_REQUESTS: [&str; 3] = [
+const REFUSED_FOR_REQUESTS: [&str; 4] = [
+    include_str!("../../attribute/ui/attribute/request_with_on_dead.stderr"),
     include_str!("../../attribute/ui/attribute/request_with_broker_options.stderr"),
     include_str!("../../attribute/ui/attribute/request_with_effect.stderr"),
     include_str!("../../attribute/ui/attribute/request_with_job_options.stderr"),
@@ -53,6 +54,7 @@ table! {
     retry_for: "retry_for", variant!(h(attempts = 1, retry_for = "1 hour")), None, schedules_a_retry;
     on_failure_stop: "on_failure", variant!(h(on_failure = stop)), None, stops;
     on_failure_block: "on_failure", variant!(h(on_failure = block)), None, blocks;
+    on_dead: "on_dead", variant!(scheduled h(key = header("event_id"), on_dead = give_up)), None, records_its_failure_handler;
     park_limit: "park_limit", variant!(h(park_limit = 2)), None, stops;
     on_stuck: "on_stuck", variant!(h(on_stuck = park)), None, parks_a_stuck_message;
     batch: "batch", variant!(h(batch = 2)), None, limits_a_transaction;
@@ -419,6 +421,16 @@ async fn spaces_its_calls(service: &mut Service) {
         service.apply_next().await;
     }
     assert!(started.elapsed() >= Duration::from_secs(3));
+}
+
+#[handstamp::idempotent(consumer = "failures", key = header("event_id"))]
+async fn give_up(conn: &mut sqlx::PgConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT 1").execute(conn).await.map(drop)
+}
+
+async fn records_its_failure_handler(service: &mut Service) {
+    let handlers = "SELECT count(*) FROM handstamp.failure_handlers";
+    eventually(SOON, async || reached(service.fixture.count(handlers).await, 1)).await;
 }
 
 async fn sets_a_timer(service: &mut Service) {

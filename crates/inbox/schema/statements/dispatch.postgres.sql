@@ -152,7 +152,7 @@ WITH due AS (
     extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
     extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
     extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-    coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+    coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
     FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (:ids) AND (d.replay_at <= now() AND d.closed_at IS NULL AND (d.order_key IS NULL OR d.id = coalesce(
                 (SELECT b.id FROM handstamp.dead_letters b
                     WHERE b.consumer = :consumer AND b.order_key <= d.order_key AND b.closed_at IS NULL
@@ -185,7 +185,7 @@ extract(epoch FROM d.parked_at)::int8 AS parked_at,
 extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
 extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
 extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
 FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (ARRAY(SELECT id FROM (
             SELECT next.id, sum(size) OVER (ORDER BY next.id) AS total FROM handstamp.dead_letters h, LATERAL (
                 SELECT id, version, coalesce(length(payload), 0) AS size FROM handstamp.dead_letters
@@ -207,7 +207,7 @@ extract(epoch FROM d.parked_at)::int8 AS parked_at,
 extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
 extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
 extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
 FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (ARRAY(SELECT id FROM (
             SELECT next.id, sum(size) OVER (ORDER BY next.version) AS total FROM handstamp.dead_letters h, LATERAL (
                 SELECT id, version, coalesce(length(payload), 0) AS size FROM handstamp.dead_letters

@@ -175,7 +175,7 @@ d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT value FROM json_each(:ids)) AND (d.replay_at <= unixepoch() AND d.closed_at IS NULL AND (d.order_key IS NULL OR d.id = coalesce(
             (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_taken
                 WHERE b.consumer = :consumer AND b.order_key <= d.order_key AND b.closed_at IS NULL
@@ -209,7 +209,7 @@ d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT id FROM (
         SELECT next.id, total(length(next.payload)) OVER (ORDER BY next.id) AS total
         FROM handstamp_dead_letters h CROSS JOIN handstamp_dead_letters next ON next.id IN (
@@ -234,7 +234,7 @@ d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT id FROM (
         SELECT next.id, total(length(next.payload)) OVER (ORDER BY next.version) AS total
         FROM handstamp_dead_letters h CROSS JOIN handstamp_dead_letters next ON next.id IN (

@@ -24,6 +24,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::follow_up::{Job, Timer};
 use super::handler::adapter::Adapter;
 use super::{Inbox, Store};
+use crate::jobs::{JobCancellation, JobRef, JobStatus};
 use crate::timers::TimerName;
 use crate::transaction::nesting;
 use handstamp_core::record::Record;
@@ -102,6 +103,22 @@ impl<'c, DB: Store> SeaOrmConnection<'c, DB> {
     /// As that method, and while a nested transaction is open.
     pub async fn cancel_timer(&self, timer: TimerName) -> Result<bool, DbErr> {
         self.lock().await?.cancel_timer(timer).await.map_err(exec_error)
+    }
+
+    /// Reads a job, as [`Inbox::job_status`] does.
+    ///
+    /// # Errors
+    /// As that method, and while a nested transaction is open.
+    pub async fn job_status(&self, job: JobRef) -> Result<Option<JobStatus>, DbErr> {
+        self.lock().await?.job_status(job).await.map_err(exec_error)
+    }
+
+    /// Cancels a job, as [`Inbox::cancel_job`] does.
+    ///
+    /// # Errors
+    /// As that method, and while a nested transaction is open.
+    pub async fn cancel_job(&self, job: JobRef) -> Result<JobCancellation, DbErr> {
+        self.lock().await?.cancel_job(job).await.map_err(exec_error)
     }
 
     /// Borrows the [`Inbox`]. Every other method waits until the guard is dropped, so do not keep it in a variable.

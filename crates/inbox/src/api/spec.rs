@@ -5,6 +5,7 @@ use std::any::{Any, TypeId};
 use futures_util::future::BoxFuture;
 
 use super::effects::EffectsStore;
+use super::follow_up::FailureHandler;
 use super::handler::{Handler, Options, Outcome};
 use super::request::{self, Reply};
 use super::{Access, Hook, Inbox, Store};
@@ -34,6 +35,7 @@ pub struct HandlerSpec {
     pub versions: Option<VersionGuard>,
     /// The options as declared. `Consumer::options` returns the effective ones.
     pub options: Options,
+    pub on_dead: Option<FailureHandler>,
     pub(crate) span: Span,
     pub(crate) needs_payload: bool,
     pub needs_position: bool,
@@ -64,6 +66,7 @@ impl HandlerSpec {
             event_time: H::EVENT_TIME,
             versions: H::VERSIONS,
             options: H::OPTIONS,
+            on_dead: H::ON_DEAD,
             span: H::Arguments::SPAN,
             needs_payload: H::Arguments::NEEDS_PAYLOAD,
             needs_position: H::Arguments::NEEDS_POSITION,

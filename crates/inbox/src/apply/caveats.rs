@@ -22,9 +22,11 @@ pub fn caveats<DB: Store>(spec: &HandlerSpec, path: CallPath) -> Vec<Caveat> {
     let options = &spec.options;
     match path {
         _ if options.is_request => Vec::new(),
-        CallPath::Broker => in_worker::<DB>(spec).collect(),
+        CallPath::Broker => only_for_jobs(spec, "a broker's messages").chain(in_worker::<DB>(spec)).collect(),
         CallPath::Jobs => on_jobs(spec).chain(in_worker::<DB>(spec)).collect(),
-        CallPath::Direct => on_direct_calls(options).collect(),
+        CallPath::Direct => {
+            on_direct_calls(options).chain(only_for_jobs(spec, "webhooks and `apply` calls")).collect()
+        }
     }
 }
 
@@ -40,6 +42,11 @@ fn ignored(
     set.map(move |(_, option, reason)| {
         Caveat::new(option, &format!("has no effect on {place}: {reason}"), remedy)
     })
+}
+
+fn only_for_jobs(spec: &HandlerSpec, place: &'static str) -> impl Iterator<Item = Caveat> {
+    let rules = [(spec.on_dead.is_some(), "on_dead", "only a job gets a failure job")];
+    ignored(place, "Remove it, unless this handler runs jobs too", rules)
 }
 
 fn without_broker(options: &Options) -> [Rule; 3] {

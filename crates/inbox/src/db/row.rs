@@ -33,7 +33,7 @@ impl<DB: Dialect> Row<DB> {
     }
 }
 
-/// A type that a row decodes to: a single value, a tuple of up to three, or a struct.
+/// A type that a row decodes to: a single value, a tuple of up to four, or a struct.
 pub trait FromRow: Sized {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self>;
 }
@@ -59,5 +59,11 @@ impl<A: Column, B: Column> FromRow for (A, B) {
 impl<A: Column, B: Column, C: Column> FromRow for (A, B, C) {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         Ok((row.at(0)?, row.at(1)?, row.at(2)?))
+    }
+}
+
+impl<A: Column, B: Column, C: Column, D: Column> FromRow for (A, B, C, D) {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok((row.at(0)?, row.at(1)?, row.at(2)?, row.at(3)?))
     }
 }

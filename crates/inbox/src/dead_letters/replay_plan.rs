@@ -25,6 +25,8 @@ pub struct ReplayCandidate {
     pub is_blocked: bool,
     /// Whether its effects may already exist.
     pub may_be_done: bool,
+    /// Whether `on_dead` has submitted a job for it.
+    pub has_failure_job: bool,
 }
 
 /// The dead letters that a replay request schedules or leaves out.
@@ -34,7 +36,7 @@ pub struct ReplayPlan {
     pub letters: Vec<i64>,
     /// Requested dead letters that must wait, each paired with the earlier, unrequested one that blocks it.
     pub waiting: Vec<(i64, i64)>,
-    /// Matching dead letters whose effects may already exist. They must be requested by id or reason.
+    /// Matching dead letters whose effects may already exist, or that have a failure job. They need an explicit request.
     pub undecided: Vec<i64>,
     /// Dead letters that exceed [`ReplayLimits::count`].
     pub over_limit: Vec<i64>,
@@ -69,11 +71,12 @@ impl ReplayPlan {
     /// Plans the replay of the dead letters in `requested`.
     ///
     /// `open` holds those and all other open dead letters with the same order keys. `decided` is whether the operator
-    /// selected them by id or reason.
+    /// selected them by id.
     #[must_use]
     pub fn of(requested: &BTreeSet<i64>, open: &[ReplayCandidate], decided: bool) -> Self {
-        let is_undecided =
-            |letter: &&ReplayCandidate| letter.may_be_done && !decided && requested.contains(&letter.id);
+        let is_undecided = |letter: &&ReplayCandidate| {
+            (letter.may_be_done || letter.has_failure_job) && !decided && requested.contains(&letter.id)
+        };
         let undecided: Vec<_> = open.iter().filter(is_undecided).map(|letter| letter.id).collect();
         let requested: BTreeSet<_> = requested.iter().copied().filter(|id| !undecided.contains(id)).collect();
         let mut orders: BTreeMap<_, Vec<&ReplayCandidate>> = BTreeMap::new();
@@ -123,6 +126,7 @@ impl FromRow for ReplayCandidate {
             order_key: row.get("order_key")?,
             is_blocked: reason == Reason::Blocked.as_str(),
             may_be_done: may_be_done(&reason),
+            has_failure_job: row.get::<Option<String>>("failure_job")?.is_some(),
         })
     }
 }
@@ -133,7 +137,14 @@ mod tests {
 
     fn letter(id: i64, order: Option<u8>, is_blocked: bool) -> ReplayCandidate {
         let order_key = order.map(|order| vec![order]);
-        ReplayCandidate { id, consumer: ConsumerId(1), order_key, is_blocked, may_be_done: false }
+        ReplayCandidate {
+            id,
+            consumer: ConsumerId(1),
+            order_key,
+            is_blocked,
+            may_be_done: false,
+            has_failure_job: false,
+        }
     }
 
     fn plan(requested: &[i64], open: &[ReplayCandidate]) -> (Vec<i64>, Vec<(i64, i64)>) {

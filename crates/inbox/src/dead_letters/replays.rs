@@ -114,7 +114,7 @@ pub(crate) async fn candidates<DB: TransactionStore>(
         WITH asked AS (
             SELECT id, consumer, order_key FROM handstamp.dead_letters WHERE id {in $1} AND closed_at IS NULL
         )
-        SELECT id, consumer, order_key, reason FROM handstamp.dead_letters
+        SELECT id, consumer, order_key, reason, failure_job FROM handstamp.dead_letters
         WHERE closed_at IS NULL
           AND (id IN (SELECT id FROM asked)
                OR (consumer, order_key) IN (SELECT consumer, order_key FROM asked
@@ -165,9 +165,14 @@ async fn planned<DB: TransactionStore>(
     selection: &Selection,
 ) -> Result<ReplayPlan, Failure> {
     let requested = open_ids::<DB>(connection, selection).await?;
-    let open = candidates::<DB>(connection, &requested).await?;
-    let decided = !selection.letters.is_empty() || selection.reason.is_some();
-    Ok(ReplayPlan::of(&requested.into_iter().collect(), &open, decided))
+    let mut open = candidates::<DB>(connection, &requested).await?;
+    if selection.reason.is_some() {
+        // A reason says whether an effect may exist, but not whether a failure job has compensated for its absence.
+        for letter in &mut open {
+            letter.may_be_done = false;
+        }
+    }
+    Ok(ReplayPlan::of(&requested.into_iter().collect(), &open, !selection.letters.is_empty()))
 }
 
 /// Schedules the selected dead letters for replay.
@@ -194,7 +199,7 @@ pub async fn request_limited<DB: TransactionStore>(
         return Ok(plan);
     }
     let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
-    transitions::schedule::<DB>(connection, &plan.letters, &delays).await?;
+    transitions::schedule::<DB>(connection, &plan.letters, &delays, !selection.letters.is_empty()).await?;
     transitions::end_backoffs::<DB>(connection, &plan.letters).await?;
     if !plan.over_limit.is_empty() {
         // Workers would otherwise continue past the limit with the blocked messages of the same keys.
@@ -378,8 +383,17 @@ pub(crate) async fn drop_locked<DB: VersionStore>(
     ids: &[i64],
 ) -> Result<Vec<i64>, Failure> {
     let dropped = transitions::drop_rows::<DB>(connection, ids).await?;
-    versions::skip_dropped::<DB>(connection, &dropped).await?;
-    calls::drop_calls::<DB>(connection, &dropped).await.map(|()| dropped)
+    finish_drop::<DB>(connection, &dropped).await.map(|()| dropped)
+}
+
+/// Does what follows when an operator has closed these rows.
+pub(crate) async fn finish_drop<DB: VersionStore>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<(), Failure> {
+    versions::skip_dropped::<DB>(connection, ids).await?;
+    transitions::submit_failure_jobs::<DB>(connection, ids).await?;
+    calls::drop_calls::<DB>(connection, ids).await
 }
 
 pub(crate) async fn record<DB: TransactionStore>(

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use super::submit::NewJob;
 use crate::db::{Fragments, Session, Syntax, Value, expand};
+use crate::waiting::job_copies::{COPIES_ON_SQLITE, KEYED_BY_ID};
 use crate::waiting::{DIRECT_SOURCE, NO_UNIT};
 
-/// Inserts a job, unless its consumer is unknown or it has a row.
+/// Inserts a job, unless its consumer is unknown or it has a row. With `checks_id`, a row with another payload counts too.
 pub(crate) async fn insert_job(
     session: &mut dyn Session,
     consumer: &str,
     job: &NewJob,
+    checks_id: bool,
 ) -> sqlx::Result<bool> {
     const INSERT: &str = "
         -- :consumer, :source, :digest, :event_key, :payload, :headers, :attempts, :unit, :key, :order_key,
@@ -20,8 +22,16 @@ pub(crate) async fn insert_job(
              message_key, order_key, turn)
         SELECT id, :source, :digest, :event_key, :payload, :headers, :attempts, :unit, 'stored', '', {statement_time},
                :key, CASE WHEN orders_jobs THEN :order_key END, CASE WHEN NOT orders_jobs THEN nullif(:key_hash, -1) END
-        FROM handstamp.consumers WHERE name = :consumer
+        FROM handstamp.consumers c WHERE name = :consumer {if_new}
         ON CONFLICT DO NOTHING RETURNING ''";
+    const IF_NEW: &str =
+        "AND NOT handstamp.has_other_copies(id, key_definition, ARRAY[:event_key], ARRAY[:digest])";
+    const IF_NEW_ON_SQLITE: &str = "AND NOT EXISTS (SELECT 1 FROM {job_rows c.id})";
+    let insert = match session.syntax() {
+        _ if !checks_id => expand!(INSERT, &[("if_new", "")]),
+        Syntax::Postgres => expand!(INSERT, &[("if_new", IF_NEW)]),
+        Syntax::Sqlite => expand!(INSERT, &[("if_new", IF_NEW_ON_SQLITE)], COPIES_ON_SQLITE),
+    };
     let values = [
         consumer.into(),
         DIRECT_SOURCE.into(),
@@ -35,7 +45,7 @@ pub(crate) async fn insert_job(
         Value::Bytes(job.order_key.as_ref().map(<[u8; 16]>::as_slice)),
         Value::Integer(job.key_hash.into()),
     ];
-    session.has_rows(INSERT, &values).await
+    session.has_rows(insert, &values).await
 }
 
 /// Inserts jobs with one statement, on PostgreSQL. Answers as [`resubmit`] does, and inserts none with `None`.
@@ -65,10 +75,16 @@ pub(crate) async fn insert_jobs(
                  unnest(:starts::text::int4[], :event_keys::text::int4[], :payloads::text::int4[], :headers::text::int4[],
                         :keys::text::int4[], :order_keys::text::int4[], :key_hashes::text::int4[], :attempts::text::int4[])
                      WITH ORDINALITY AS j (start, event_key, payload, headers, key, order_key, turn, attempts, place)
-            WHERE c.name = :consumer ORDER BY j.place
+            WHERE c.name = :consumer {if_new} ORDER BY j.place
             ON CONFLICT {target} DO NOTHING RETURNING id
         )
         SELECT CASE WHEN count(*) = :distinct_jobs THEN '' ELSE coalesce(array_agg(id), '{}')::text END FROM inserted";
+    const IF_ALL_NEW: &str = "
+        AND NOT (SELECT handstamp.has_other_copies(id, key_definition, job_keys, digests)
+                 FROM handstamp.consumers,
+                      (SELECT array_agg(substr(:bytes, start + 32, size)) AS job_keys, array_agg(substr(:bytes, start, 32)) AS digests
+                       FROM unnest(:starts::text::int4[], :event_keys::text::int4[]) AS j (start, size)) AS jobs
+                 WHERE name = :consumer)";
 
     let (mut bytes, mut columns) = (Vec::new(), <[Vec<Option<i64>>; 8]>::default());
     for job in jobs {
@@ -96,9 +112,9 @@ pub(crate) async fn insert_jobs(
     let digests = || jobs.iter().map(|job| job.digest).collect::<BTreeSet<_>>();
     let (insert, distinct_jobs) = if jobs.iter().all(|job| job.has_fresh_id) {
         // Saves a lookup of each digest. A row's id can still conflict, if the sequence lags.
-        (expand!(INSERT, &[("target", "(id)")]), jobs.len())
+        (expand!(INSERT, &[("target", "(id)"), ("if_new", "")]), jobs.len())
     } else {
-        (expand!(INSERT, &[("target", "")]), digests().len())
+        (expand!(INSERT, &[("target", ""), ("if_new", IF_ALL_NEW)]), digests().len())
     };
     let mut values =
         vec![consumer.into(), DIRECT_SOURCE.into(), Value::Integer(NO_UNIT.into()), bytes[..].into()];
@@ -126,8 +142,49 @@ pub(crate) async fn remove_closed_job(session: &mut dyn Session, values: &[Value
     const REMOVE_CLOSED: &str = r#"
         DELETE FROM handstamp.dead_letters
         WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1) AND source = $2 AND payload_digest = $3
-          AND "offset" IS NULL AND closed_at IS NOT NULL RETURNING ''"#;
+          AND "offset" IS NULL AND closed_at IS NOT NULL AND failure_job IS NULL RETURNING ''"#;
     session.has_rows(REMOVE_CLOSED, values).await
+}
+
+/// Gives this payload to a failed job with the same id, for [`resubmit`] to run, and deletes the id's cancelled rows. Changes
+/// nothing if it returns the ids of rows that forbid the submission.
+pub(super) async fn replace(
+    session: &mut dyn Session,
+    consumer: &str,
+    job: &NewJob,
+) -> sqlx::Result<Vec<String>> {
+    const OWNER: Fragments = &[
+        ("copies", "{job_rows (SELECT id FROM keyed)}"),
+        (
+            "with_owner",
+            "WITH keyed AS (SELECT id FROM handstamp.consumers WHERE name = :consumer AND {is_keyed_by_id})",
+        ),
+    ];
+    const REFUSING: &str = "
+        -- :consumer, :event_key
+        {with_owner} SELECT CAST(id AS TEXT) FROM {copies}
+        WHERE failure_job IS NOT NULL OR closed_at IS NULL AND (
+            reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error = 'stopped by an operator')";
+    const REMOVE_CANCELLED: &str = "
+        -- :consumer, :event_key
+        {with_owner} DELETE FROM handstamp.dead_letters WHERE id IN (SELECT id FROM {copies} WHERE outcome = 'dropped')";
+    const REPLACE: &str = "
+        -- :consumer, :event_key, :digest, :payload
+        {with_owner} UPDATE OR IGNORE handstamp.dead_letters SET payload = :payload, payload_digest = :digest
+        WHERE id = (SELECT min(id) FROM {copies}
+                    WHERE closed_at IS NULL AND replay_at IS NULL AND reason NOT IN ('early', 'blocked'))";
+    let values: [Value<'_>; 4] =
+        [consumer.into(), job.event_key[..].into(), job.digest[..].into(), job.payload[..].into()];
+    if let Syntax::Postgres = session.syntax() {
+        return session.fetch("SELECT * FROM handstamp.replace_job($1, $2, $3, $4)", &values).await;
+    }
+    let refusing =
+        session.fetch(expand!(REFUSING, OWNER, KEYED_BY_ID, COPIES_ON_SQLITE), &values[..2]).await?;
+    if refusing.is_empty() {
+        session.fetch(expand!(REMOVE_CANCELLED, OWNER, KEYED_BY_ID, COPIES_ON_SQLITE), &values[..2]).await?;
+        session.fetch(expand!(REPLACE, OWNER, KEYED_BY_ID, COPIES_ON_SQLITE), &values).await?;
+    }
+    Ok(refusing)
 }
 
 /// Runs the jobs with these digests again if they have failed or were postponed. Returns the ids of those that it leaves to an
@@ -147,6 +204,7 @@ pub(super) async fn resubmit(
             "needs_operator",
             "replay_at IS NULL AND (
             reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error IS NOT DISTINCT FROM 'stopped by an operator'
+            OR failure_job IS NOT NULL
             OR (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0))",
         ),
     ];

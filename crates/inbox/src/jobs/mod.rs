@@ -1,7 +1,9 @@
 //! Jobs: messages that the application writes in its own transaction.
 
 mod admin;
+pub mod by_id;
 mod cancellation;
+pub(crate) mod failure_handlers;
 mod insert;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
@@ -11,8 +13,12 @@ pub(crate) mod submit;
 pub mod unattended;
 mod wakeups;
 
-pub use self::admin::{JobFilter, list, show};
+pub use self::admin::{JobFilter, list, show, with_failure_job};
+pub use self::by_id::{JobCancellation, JobRef};
 pub use self::cancellation::{CancelledJobs, cancel, cancel_observed};
 pub use self::refusal::{ResubmissionRefused, Submitter};
 pub use self::row::JobRow;
 pub use self::wakeups::listen;
+pub use crate::waiting::job_copies::FoundJob;
+pub use crate::waiting::job_status::{JobState, JobStatus};
+pub use crate::waiting::transitions::JobFailure;

@@ -9,7 +9,8 @@ pub enum Submitter {
     Handler,
 }
 
-/// `Outbox` did not submit a job again, because its earlier run may have taken effect or an operator stopped it.
+/// `Outbox` did not submit a job again, because its earlier run may have taken effect, an operator stopped it, or
+/// its failure job was submitted.
 ///
 /// The transaction stays usable, and has the other jobs of a `submit_all`.
 ///
@@ -26,7 +27,7 @@ pub enum Submitter {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a job was not submitted again, because its earlier run may have taken effect or an operator stopped it; see \
-     `handstamp dlq show {row_id}`, then replay or drop it"
+     `handstamp dlq show {row_id}`, then replay or drop it. If its failure job was submitted, use a new id"
 )]
 pub struct ResubmissionRefused {
     row_id: String,

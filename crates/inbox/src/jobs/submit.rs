@@ -91,6 +91,8 @@ impl NewJobs {
                 if !one.try_insert::<DB>(connection).await? {
                     for job in one.0.values_mut().flatten() {
                         job.digest[16..].copy_from_slice(uuid::Uuid::now_v7().as_bytes());
+                        // Replacing the locked row would wait for it.
+                        job.has_fresh_id = true;
                     }
                     one.insert(&mut SqlxSession::<DB>(connection)).await?;
                 }
@@ -147,15 +149,20 @@ impl NewJobs {
 
 async fn insert_one(session: &mut dyn Session, consumer: &str, job: &NewJob) -> sqlx::Result<Vec<String>> {
     let identity = [consumer.into(), DIRECT_SOURCE.into(), job.digest[..].into()];
-    for _ in 0..ATTEMPTS {
-        if insert::insert_job(session, consumer, job).await? {
+    for attempt in 0..ATTEMPTS {
+        let checks_id = attempt == 0 && !job.has_fresh_id;
+        if insert::insert_job(session, consumer, job, checks_id).await? {
             return Ok(Vec::new());
         }
         if let Some(in_doubt) = insert::resubmit(session, consumer, &job.digest).await? {
             return Ok(in_doubt);
         }
         require_consumer(session, consumer).await?;
-        if !insert::remove_closed_job(session, &identity).await? {
+        let refusing = insert::replace(session, consumer, job).await?;
+        if !refusing.is_empty() {
+            return Ok(refusing);
+        }
+        if !checks_id && !insert::remove_closed_job(session, &identity).await? {
             id_sequences::repair_in(session).await?;
         }
     }

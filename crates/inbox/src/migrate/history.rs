@@ -67,6 +67,8 @@ macro_rules! include_migrations {
             "0047_cheaper_jobs"
             "0048_plain_sql"
             "0049_producers"
+            "0050_job_ids"
+            "0051_timer_ids"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

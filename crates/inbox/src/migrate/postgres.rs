@@ -146,12 +146,13 @@ END $migration$;
 
 const GRANTS: &str = r#"
 GRANT USAGE ON SCHEMA handstamp TO "{role}";
-GRANT SELECT ON handstamp.migrations, handstamp.processed_messages TO "{role}";
+GRANT SELECT ON handstamp.migrations, handstamp.processed_messages, handstamp.jobs TO "{role}";
 GRANT SELECT, INSERT, UPDATE, DELETE
     ON handstamp.consumers, handstamp.inbox, handstamp.progress, handstamp.dead_letters, handstamp.blocked,
        handstamp.versions, handstamp.outbox, handstamp.outbox_shards,
        handstamp.leases, handstamp.results, handstamp.heartbeats, handstamp.activity, handstamp.queues,
-       handstamp.crashes, handstamp.sink_outbox, handstamp.relay_leases, handstamp.timers, handstamp.rate_limits
+       handstamp.crashes, handstamp.sink_outbox, handstamp.relay_leases, handstamp.timers, handstamp.rate_limits,
+       handstamp.failure_handlers
     TO "{role}";
 GRANT SELECT, INSERT ON handstamp.audit TO "{role}";
 GRANT SELECT, INSERT, UPDATE, DELETE ON handstamp.sweeps, handstamp.caught_up, handstamp.inbox_by_day TO "{role}";

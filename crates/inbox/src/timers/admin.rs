@@ -7,7 +7,9 @@ use sqlx::Pool;
 
 use crate::db::{Dialect, Fragments, FromRow, Row, Timed as _, audit, expand, sql};
 use crate::failure::Failure;
+use crate::jobs::{JobRef, by_id};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
+use crate::waiting::versions::VersionStore;
 use handstamp_core::duration;
 use handstamp_schedule::Schedule;
 
@@ -108,7 +110,7 @@ pub async fn list<DB: TransactionStore>(
 
 /// Cancels the matching timers in audited batches, which stay cancelled if a later one fails. It skips a timer that has
 /// been fired for the last time or replaced meanwhile.
-pub async fn cancel<DB: TransactionStore>(
+pub async fn cancel<DB: VersionStore>(
     pool: &Pool<DB>,
     filter: &TimerFilter,
     is_preview: bool,
@@ -195,13 +197,14 @@ async fn page<DB: TransactionStore>(
     read.timed_by(HOUSEKEEPING, "reading timers").await
 }
 
-async fn delete<DB: TransactionStore>(
+async fn delete<DB: VersionStore>(
     pool: &Pool<DB>,
     ids: Vec<String>,
     filter: &TimerFilter,
 ) -> Result<Vec<String>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
+    let mut dropped = drop_followed_jobs::<DB>(connection, &ids).await?;
     let mut deleted: Vec<(i64, String, String)> =
         sql("DELETE FROM handstamp.timers WHERE id {in $1} RETURNING due_ms, id, event_id")
             .persistent(false)
@@ -209,6 +212,7 @@ async fn delete<DB: TransactionStore>(
             .fetch_all(connection)
             .timed_by(HOUSEKEEPING, "cancelling timers")
             .await?;
+    deleted.append(&mut dropped);
     deleted.sort_unstable();
     if !deleted.is_empty() {
         // Names are left out, because they can hold personal data.
@@ -219,4 +223,26 @@ async fn delete<DB: TransactionStore>(
     }
     transaction.commit().await?;
     Ok(deleted.into_iter().map(|(_, id, _)| id).collect())
+}
+
+/// Cancels those of these timers whose jobs need a failure job. Returns their due times, ids and event ids.
+async fn drop_followed_jobs<DB: VersionStore>(
+    connection: &mut DB::Connection,
+    ids: &[String],
+) -> Result<Vec<(i64, String, String)>, Failure> {
+    let followed: Vec<(i64, String, String, String)> = sql("
+        SELECT t.due_ms, t.id, t.event_id, c.name FROM handstamp.timers t JOIN handstamp.consumers c ON c.id = t.consumer
+        WHERE t.id {in $1} AND t.schedule IS NULL AND c.id IN (SELECT consumer FROM handstamp.failure_handlers)")
+    .persistent(false)
+    .bind_list(ids)
+    .fetch_all(connection)
+    .timed_by(HOUSEKEEPING, "cancelling timers")
+    .await?;
+    let mut dropped = Vec::new();
+    for (due_ms, id, event_id, consumer) in followed {
+        if !by_id::drop_job::<DB>(connection, &JobRef::untyped(&consumer, &event_id)).await?.is_empty() {
+            dropped.push((due_ms, id, event_id));
+        }
+    }
+    Ok(dropped)
 }

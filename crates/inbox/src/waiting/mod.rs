@@ -7,6 +7,8 @@ pub mod backlog;
 pub mod blockers;
 pub mod dispatch;
 mod last_attempt;
+pub(crate) mod job_copies;
+pub(crate) mod job_status;
 pub(crate) mod order_keys;
 pub(crate) mod park;
 pub mod retries;

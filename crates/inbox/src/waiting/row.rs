@@ -20,7 +20,7 @@ pub(crate) const ROW: Fragments = &[(
               {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
               {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
               {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
-              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored
+              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
        FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer"#,
 )];
 
@@ -88,6 +88,8 @@ pub struct WaitingRow {
     pub sequence: Option<(Vec<u8>, i64)>,
     /// The error of the last failed attempt to forward it to Kafka.
     pub relay_error: Option<String>,
+    /// The id of the job that `on_dead` submitted for it.
+    pub failure_job: Option<String>,
     /// Whether its reason was once [`Reason::Stored`]. Version 0.1.3 does not record that.
     was_stored: bool,
 }
@@ -110,6 +112,13 @@ impl WaitingRow {
         (self.has_reason(Reason::Stored) || self.was_stored)
             && self.source.as_deref() == Some(DIRECT_SOURCE)
             && (self.has_job_headers() || self.erased_at.is_some())
+    }
+
+    /// Returns the id that `submit` returned, unless it is no job or was erased.
+    #[must_use]
+    pub fn job_id(&self) -> Option<&str> {
+        let id = self.headers.get_all(handstamp_core::record::EVENT_ID).flatten().next()?;
+        str::from_utf8(id).ok().filter(|_| self.began_as_job())
     }
 
     /// No column marks a job. `submit` writes exactly one `event_id` header, which tells it from other messages that were
@@ -243,6 +252,7 @@ impl FromRow for WaitingRow {
             rank: Rank { id, level: row.get("overtaken")? },
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,
+            failure_job: row.get("failure_job")?,
             was_stored: row.get("was_stored")?,
         })
     }

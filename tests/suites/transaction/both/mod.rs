@@ -13,6 +13,7 @@ mod failing_jobs;
 pub mod handlers;
 mod heartbeats;
 mod hooks;
+mod job_ends;
 pub mod jobs;
 mod late;
 mod outbox;

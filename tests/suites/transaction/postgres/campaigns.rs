@@ -171,7 +171,7 @@ async fn submissions_in_opposite_orders_do_not_deadlock() {
     let campaign = Campaign::of(Vec::new()).await;
     let jobs: Vec<_> = (0..2_500).map(|id| job("quick").id(format!("job-{id}")).key("campaign")).collect();
     // The rows are first new, then failed, and then cancelled.
-    for change in ["reason = 'rejected'", "closed_at = now()", "error = ''"] {
+    for change in ["reason = 'rejected'", "closed_at = now(), outcome = 'dropped'", "error = ''"] {
         tokio::try_join!(
             campaign.submit(jobs.clone()),
             campaign.submit(jobs.iter().rev().cloned().collect())

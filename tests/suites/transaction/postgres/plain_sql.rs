@@ -329,3 +329,39 @@ async fn sql_writes_the_same_uuid_key_as_rust() {
     call(&database, &format!("publish_bytes('orders', NULL, {rest})")).await.unwrap();
     assert_eq!(rows(database.pool.begin().await.unwrap()).await, expected);
 }
+
+#[tokio::test]
+async fn a_corrected_payload_replaces_a_failed_job_in_the_view() {
+    const JOBS: &str =
+        "SELECT concat_ws(' ', consumer, id, state, may_have_acted, convert_from(payload, 'UTF8'))
+                        FROM handstamp.jobs ORDER BY id";
+    let database = prepared().await;
+    execute(
+        &database,
+        "SELECT {submit}('notes', '1', 'a'), {submit}('notes', '1', 'b'), {submit}('notes', '1', 'c', run_at => '2100-01-01');
+         UPDATE {dead_letters} SET reason = CASE id WHEN 1 THEN 'failed' ELSE 'unknown' END, was_stored = true, replay_at = NULL",
+    )
+    .await;
+    call(&database, "submit('notes', '2', 'a')").await.unwrap();
+    let error = call(&database, "submit('notes', '2', 'b')").await.unwrap_err();
+    assert_eq!(error.as_database_error().unwrap().constraint(), Some("job_needs_operator"));
+    let jobs: Vec<String> = sqlx::query_scalar(JOBS).fetch_all(&database.pool).await.unwrap();
+    assert_eq!(jobs, ["notes a waiting f 2", "notes b failed t 1", "notes c waiting f 1"]);
+}
+
+#[tokio::test]
+async fn a_cancellation_is_too_late_for_a_call_that_its_snapshot_cannot_see() {
+    let database = prepared().await;
+    submit(&database, job("a").id("a")).await;
+    execute(&database, "UPDATE {dead_letters} SET taken = 1, replay_at = now() + '1 hour'").await;
+    let mut transaction = database.pool.begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
+    sqlx::query("SELECT 1").execute(&mut *transaction).await.unwrap();
+    execute(
+        &database,
+        "INSERT INTO {leases} (effect, consumer, open_calls, event_key, idempotency_key)
+         SELECT event_key, consumer, 1, event_key, 'notes:a' FROM {dead_letters}",
+    )
+    .await;
+    let answer = OUTBOX.cancel_job(&mut transaction, handstamp::JobRef::new::<note>("a")).await.unwrap();
+    assert!(matches!(answer, handstamp::JobCancellation::TooLate(_)), "{answer:?}");
+}

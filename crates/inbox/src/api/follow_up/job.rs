@@ -2,6 +2,7 @@ use serde::Serialize;
 
 use super::FollowUp;
 use crate::api::handler::Handler;
+use crate::jobs::JobRef;
 use crate::timers::timing::Recipient;
 use handstamp_core::message::{Arguments, Json};
 use handstamp_core::record::{Record, RecordBytes};
@@ -63,8 +64,8 @@ impl Job {
     /// That holds for as long as the consumer retains keys. A later job with the same id and another payload is a
     /// collision, which is parked unless the handler has `on_collision = skip`.
     ///
-    /// Submitting a failed or postponed job again runs it. That returns an error instead if its external call may have taken
-    /// effect.
+    /// Submitting a failed or postponed job again runs it, and a failed one gets the new payload. That returns an error
+    /// instead if its external call may have taken effect, or its failure job was submitted.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.record = self.record.map(|record| record.event_id(id));
         self
@@ -90,6 +91,13 @@ impl Job {
     pub(crate) fn inherit(mut self, headers: &[(&str, Vec<u8>)]) -> Self {
         self.record.iter_mut().for_each(|record| record.inherit(headers));
         self
+    }
+}
+
+impl JobRef {
+    /// Identifies a job for the handler `H`.
+    pub fn new<H: Handler>(id: impl Into<String>) -> Self {
+        Self::untyped(H::CONSUMER, id)
     }
 }
 

@@ -1,5 +1,6 @@
 //! What a transaction leaves to be done after its commit: events, jobs and timers.
 
+mod failure_handler;
 mod job;
 mod timer;
 mod transaction;
@@ -8,6 +9,7 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
+pub use self::failure_handler::FailureHandler;
 pub use self::job::{Job, JobArgument, JobHandler};
 pub use self::timer::{Timer, TimerAction};
 pub use self::transaction::{AsConnection, AsTransaction};
@@ -73,12 +75,15 @@ impl FollowUp {
             let event = recipient.timer_event(record, &timing, derived_id)?;
             return timers::set(session, origin, &recipient, event, &timing).await;
         }
+        let has_fresh_id = derived_id.is_none() && !record.as_ref().is_ok_and(Record::has_event_id);
         let event = recipient.event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
         let id = event.event_id.clone();
         match recipient {
             Recipient::Consumer(consumer) => {
                 let mut jobs = NewJobs::default();
-                jobs.push(consumer, NewJob::new(event, 0)?);
+                let mut job = NewJob::new(event, 0)?;
+                job.has_fresh_id = has_fresh_id;
+                jobs.push(consumer, job);
                 let submitter = if origin.consumer == publish::APPLICATION {
                     Submitter::Application
                 } else {

@@ -11,6 +11,7 @@ mod options;
 use self::generated::Checked;
 pub(crate) use self::options::BULK;
 pub use self::options::{OnCollision, OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
+use super::follow_up::FailureHandler;
 use super::request::Reply;
 use super::{Access, Hook};
 use crate::failure::Failure;
@@ -45,6 +46,9 @@ pub trait Handler: Send + Sync + 'static {
     /// The `around` hook, if any.
     #[doc(hidden)]
     const AROUND: Option<Hook<<Self::Access as Access>::Database>> = None;
+    /// The `on_dead` handler, if any.
+    #[doc(hidden)]
+    const ON_DEAD: Option<FailureHandler> = None;
     /// Whether it takes `&mut Transaction`, and so implements [`Self::call_in_savepoint`].
     #[doc(hidden)]
     const TAKES_SAVEPOINT: bool = false;

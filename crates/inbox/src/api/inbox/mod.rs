@@ -3,6 +3,7 @@
 #[cfg(all(feature = "sqlx-macros", any(feature = "postgres", feature = "sqlite")))]
 mod executor;
 mod id_seed;
+mod jobs;
 mod output;
 mod recorded;
 mod sharing;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use super::submit_failure_jobs;
 use crate::db::{Timed as _, seconds, sql};
 use crate::failure::{Failure, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
@@ -56,7 +57,7 @@ pub async fn mark_dead<DB: TransactionStore>(
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let locked = order_keys::lock::<DB>(connection, id).await?;
-    sql("
+    let parked = sql("
         -- :id, :reason, :error, :attempts, :retry_in, :blocks
         UPDATE handstamp.dead_letters
         SET reason = :reason, error = :error, attempts = :attempts, parked_at = {now}, taken = 0, was_stored = true,
@@ -74,6 +75,9 @@ pub async fn mark_dead<DB: TransactionStore>(
     .timed::<DB>("parking a waiting message")
     .await?;
     order_keys::release::<DB>(connection, locked).await?;
+    if parked == 1 && retry_in.is_none() {
+        submit_failure_jobs::<DB>(connection, &[id]).await?;
+    }
     transaction.commit().await
 }
 
@@ -130,6 +134,9 @@ async fn record_replay<DB: TransactionStore>(
     .fetch_optional(connection)
     .timed::<DB>("recording a failed replay")
     .await?;
+    if failed.is_some() {
+        submit_failure_jobs::<DB>(connection, &[id]).await?;
+    }
     if let Some((consumer, Some(order_key))) = failed {
         // `IS TRUE` keeps the planner from walking the primary key, through other keys' backlogs.
         sql("

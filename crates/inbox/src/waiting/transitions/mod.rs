@@ -6,6 +6,8 @@
 //! | `lease` | A row that may run | `Leased`, and back |
 //! | `failure` | `Leased` | `Queued`, `Retrying`, `Dead`, `Early` |
 //! | `close` | Any open state | `Closed`, and its successor to `Queued` |
+//! | `job` | Every open copy of a job | `Closed` |
+//! | `failure_job` | A job that is `Dead` or dropped | The same, and a new job to `Queued` |
 //! | `replay` | A dead letter | `Replaying`, `Stopped` |
 //! | `details` | Any state | The same |
 //!
@@ -19,6 +21,8 @@ mod bulk;
 mod close;
 mod details;
 mod failure;
+mod failure_job;
+mod job;
 mod lease;
 mod replay;
 
@@ -27,5 +31,7 @@ pub(crate) use bulk::*;
 pub(crate) use close::*;
 pub use details::*;
 pub use failure::*;
+pub use failure_job::*;
+pub(crate) use job::*;
 pub use lease::*;
 pub use replay::*;

@@ -12,34 +12,37 @@ use crate::failure::Failure;
 use crate::transaction::TransactionStore;
 use crate::waiting::STOPPED;
 
-/// Makes each dead letter due for replay after its delay in seconds.
+/// Makes each dead letter due for replay after its delay in seconds. Unless they `are_named` by id, skips those that got a
+/// failure job after the replay was planned.
 pub(crate) async fn schedule<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
     delays: &[i32],
+    are_named: bool,
 ) -> Result<(), Failure> {
     sql("
         UPDATE handstamp.dead_letters d SET replay_at = {now + due.delay}, replay_error = NULL, taken = 0
         FROM (SELECT id, delay FROM unnest($1::int8[], $2::int4[]) AS asked (id, delay)
               JOIN handstamp.dead_letters letter USING (id)
-              WHERE closed_at IS NULL ORDER BY id FOR UPDATE OF letter) AS due
+              WHERE closed_at IS NULL AND ($3 OR failure_job IS NULL) ORDER BY id FOR UPDATE OF letter) AS due
         WHERE d.id = due.id")
     .sqlite(
         "UPDATE handstamp.dead_letters AS d SET replay_at = {now + due.delay}, replay_error = NULL, taken = 0
          FROM (SELECT sum(id) AS id, sum(delay) AS delay
                FROM (SELECT key, value AS id, 0 AS delay FROM json_each($1) UNION ALL SELECT key, 0, value FROM json_each($2))
                GROUP BY key) AS due
-         WHERE d.id = due.id AND d.closed_at IS NULL",
+         WHERE d.id = due.id AND d.closed_at IS NULL AND ($3 OR d.failure_job IS NULL)",
     )
     .bind_list(letters)
     .bind_list(delays)
+    .bind(are_named)
     .execute(connection)
     .timed::<DB>("scheduling replays")
     .await
     .map(drop)
 }
 
-/// Makes these dead letters due for replay now.
+/// Makes these dead letters due for replay now, unless they have a failure job.
 pub(crate) async fn schedule_now<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
@@ -47,7 +50,7 @@ pub(crate) async fn schedule_now<DB: TransactionStore>(
     sql("
         UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
         WHERE id IN (SELECT id FROM handstamp.dead_letters
-                     WHERE id {in $1} AND closed_at IS NULL ORDER BY id {FOR UPDATE})")
+                     WHERE id {in $1} AND closed_at IS NULL AND failure_job IS NULL ORDER BY id {FOR UPDATE})")
     .bind_list(letters)
     .execute(connection)
     .timed::<DB>("requesting replays")

@@ -1,0 +1,28 @@
+//! A handler reads and cancels jobs.
+
+use crate::api::{Inbox, Store};
+use crate::db::SqlxSession;
+use crate::jobs::{JobCancellation, JobRef, JobStatus, by_id};
+use crate::transaction::role::Role;
+
+impl<DB: Store> Inbox<DB> {
+    /// Returns a job's status, or `None` if no such job has committed, or it applied and its key was pruned.
+    ///
+    /// # Errors
+    /// Fails if the consumer is unknown, its key is not the job's id, or the database fails.
+    pub async fn job_status(&mut self, job: JobRef) -> sqlx::Result<Option<JobStatus>> {
+        self.switch_role(Role::Worker).await?;
+        let status = by_id::status(&mut SqlxSession::<DB>(self.transaction.connection()), &job).await;
+        self.return_to_handler(status).await
+    }
+
+    /// Cancels a job if and only if the transaction commits, and returns whether that came in time. It submits no failure job.
+    ///
+    /// # Errors
+    /// As [`job_status`](Self::job_status).
+    pub async fn cancel_job(&mut self, job: JobRef) -> sqlx::Result<JobCancellation> {
+        self.switch_role(Role::Worker).await?;
+        let answer = by_id::cancel(&mut SqlxSession::<DB>(self.transaction.connection()), &job).await;
+        self.return_to_handler(answer).await
+    }
+}

@@ -1,0 +1,32 @@
+use sqlx::Pool;
+
+use super::instance::key_definition;
+use crate::api::Store;
+use crate::api::follow_up::FailureHandler;
+use crate::consumers::{self, Registration};
+use crate::db::ConsumerId;
+use crate::failure::Failure;
+use crate::jobs::failure_handlers;
+
+/// Records a consumer's `on_dead`, or that it has none. Registers that handler, so that giving up on a job never has to wait
+/// for its worker.
+pub async fn declare_on_dead<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    on_dead: Option<&FailureHandler>,
+) -> Result<(), Failure> {
+    if failure_handlers::name(pool, consumer).await?.as_deref() == on_dead.map(|handler| handler.consumer) {
+        return Ok(());
+    }
+    let Some(handler) = on_dead else { return failure_handlers::set(pool, consumer, None).await };
+    let key_definition = &key_definition(&handler.key, handler.format, &handler.options);
+    let registration = Registration {
+        name: handler.consumer,
+        key_definition,
+        handler: (handler.path)(),
+        group: None,
+        topics: &[],
+    };
+    let id = consumers::register(pool, &registration).await?;
+    failure_handlers::set(pool, consumer, Some(id)).await
+}

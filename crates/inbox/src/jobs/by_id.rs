@@ -1,0 +1,121 @@
+//! Reads and cancels a job by the id that `submit` returned.
+
+use sqlx::Pool;
+
+use super::submit::require_consumer;
+use super::{FoundJob, JobState, JobStatus};
+use crate::db::{Session, SqlxSession, Syntax, Timed as _, acquire};
+use crate::dead_letters::{Selection, replays};
+use crate::failure::{Failure, FailureKind};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
+use crate::waiting::job_copies::JobKeys;
+use crate::waiting::transitions::{Closer, close_job};
+use crate::waiting::versions::VersionStore;
+
+const STEP: &str = "looking up a job";
+
+/// Identifies a job by its consumer, and the id that `submit` or `schedule` returned.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct JobRef {
+    consumer: String,
+    id: String,
+}
+
+/// Whether a job's cancellation came in time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the job may have run, or may still run"]
+pub enum JobCancellation {
+    /// The job has had no effect, and has none if the transaction commits.
+    Cancelled,
+    /// The job is unchanged. It has applied, may have taken effect, has a failure job, or was already cancelled.
+    TooLate(JobStatus),
+    /// No such job has committed, or it applied and its key was pruned.
+    NotFound,
+}
+
+impl JobRef {
+    /// Identifies a job for a consumer whose handler this program cannot name.
+    pub fn untyped(consumer: &str, id: impl Into<String>) -> Self {
+        Self { consumer: consumer.to_owned(), id: id.into() }
+    }
+
+    async fn keys(&self, session: &mut dyn Session) -> sqlx::Result<JobKeys<'_>> {
+        if let Some(keys) = JobKeys::read(session, &self.consumer, &self.id).await? {
+            return Ok(keys);
+        }
+        require_consumer(session, &self.consumer).await?;
+        Err(sqlx::Error::Configuration(self.other_key().into()))
+    }
+
+    fn other_key(&self) -> Failure {
+        let text = format!(
+            "an id identifies a job only if its handler has `key = header(\"event_id\")`, and `{}` has another key",
+            self.consumer
+        );
+        Failure::new(FailureKind::Configuration, text)
+    }
+}
+
+/// Reads a job for the application.
+pub async fn status(session: &mut dyn Session, job: &JobRef) -> sqlx::Result<Option<JobStatus>> {
+    let keys = job.keys(session).await?;
+    Ok(keys.find(session).await?.map(|found| found.status))
+}
+
+/// Cancels a job for the application.
+pub async fn cancel(session: &mut dyn Session, job: &JobRef) -> sqlx::Result<JobCancellation> {
+    if let Syntax::Sqlite = session.syntax() {
+        // Takes the write lock, which SQLite may refuse after a read.
+        session.fetch("UPDATE handstamp.timers SET missed = 0 WHERE false RETURNING ''", &[]).await?;
+    }
+    let keys = job.keys(session).await?;
+    let Some(FoundJob { status, .. }) = keys.find(session).await? else {
+        return Ok(JobCancellation::NotFound);
+    };
+    if status.state == JobState::Applied || status.may_have_acted || status.failure_job.is_some() {
+        return Ok(JobCancellation::TooLate(status));
+    }
+    let closed = close_job(session, &keys, Closer::Application).await?;
+    // A copy may have applied while that waited for its lock.
+    Ok(match keys.find(session).await? {
+        Some(found) if found.status.state == JobState::Cancelled && !closed.is_empty() => {
+            JobCancellation::Cancelled
+        }
+        Some(found) => JobCancellation::TooLate(found.status),
+        None => JobCancellation::NotFound,
+    })
+}
+
+/// Looks up a job of a registered consumer for an operator. Fails with `Configuration` if that has another key than the id.
+pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, job: &JobRef) -> Result<Option<FoundJob>, Failure> {
+    let mut connection = acquire(pool).await?;
+    let session = &mut SqlxSession::<DB>(&mut connection);
+    let keys = JobKeys::read(session, &job.consumer, &job.id).timed::<DB>(STEP).await?;
+    let keys = keys.ok_or_else(|| job.other_key())?;
+    keys.find(session).timed::<DB>(STEP).await
+}
+
+/// Cancels a job for an operator, and submits its failure job. Returns the rows that it has closed, which are none if the job
+/// has ended or is making an external call.
+pub async fn cancel_as_operator<DB: VersionStore>(
+    pool: &Pool<DB>,
+    job: &JobRef,
+) -> Result<Vec<i64>, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let ids = drop_job::<DB>(connection, job).await?;
+    if !ids.is_empty() {
+        replays::record::<DB>(connection, "dlq drop", &Selection::default(), &ids).await?;
+    }
+    transaction.commit().await.map(|()| ids)
+}
+
+pub(crate) async fn drop_job<DB: VersionStore>(
+    connection: &mut DB::Connection,
+    job: &JobRef,
+) -> Result<Vec<i64>, Failure> {
+    let session = &mut SqlxSession::<DB>(&mut *connection);
+    let keys = job.keys(session).timed::<DB>(STEP).await?;
+    let ids = close_job(session, &keys, Closer::Operator).timed::<DB>("cancelling a job").await?;
+    replays::finish_drop::<DB>(connection, &ids).await.map(|()| ids)
+}

@@ -1,0 +1,157 @@
+//! Finds a job by its id.
+//!
+//! A job usually has one row or one timer. It has several *copies* if it was submitted again with other payload bytes, or
+//! while it was a timer. The inbox applies only one of them.
+
+use super::job_status::{JobState, JobStatus};
+use crate::db::{Fragments, Session, Syntax, Value, expand};
+use crate::failure::Reason;
+use crate::keys::layout;
+use handstamp_core::key::{Key, KeyShape};
+
+/// Whether a consumer's key is its jobs' id. With another key, jobs that share an id may all apply.
+pub(crate) const KEYED_BY_ID: Fragments =
+    &[("is_keyed_by_id", r#"(key_definition LIKE '%header("event_id")%' AND key_definition NOT LIKE '(%')"#)];
+
+/// The counterparts of PostgreSQL's routines `job_rows` and `job_timers`. Only an external call changes a row's event key, and
+/// SQLite has none.
+pub(crate) const COPIES_ON_SQLITE: Fragments = &[
+    (
+        "job_rows owner",
+        "(SELECT * FROM handstamp.dead_letters {indexed dead_letters_job}
+          WHERE consumer = {owner} AND event_key = :event_key AND source = 'apply' AND length(event_key) > 0
+            AND (reason = 'stored' OR was_stored AND reason <> 'collision'))",
+    ),
+    (
+        "job_timers",
+        "(SELECT * FROM handstamp.timers {indexed timers_job}
+          WHERE event_id = :id AND consumer = :owner AND consumer <> 0 AND schedule IS NULL)",
+    ),
+    ("array", "json_array"),
+];
+const COPIES_ON_POSTGRES: Fragments = &[
+    ("job_rows owner", "handstamp.job_rows({owner}, :event_key, :inbox_key)"),
+    ("job_timers", "handstamp.job_timers(:owner, :id)"),
+    ("array", "json_build_array"),
+];
+
+/// One snapshot covers both tables, because a job moves between them. The view `jobs` has the same states.
+const READ: &str = "
+    -- :owner, :event_key, :inbox_key, :id
+    SELECT CAST({array}(state, row_id, timer_id, attempts, reason, error, failure_job,
+                        (SELECT count(*) FROM handstamp.leases
+                         WHERE consumer = :owner AND event_key = :inbox_key AND open_calls > 0)) AS TEXT)
+    FROM (SELECT CASE WHEN outcome = 'dropped' THEN 'cancelled' WHEN closed_at IS NOT NULL THEN 'applied'
+                      WHEN taken > 0 AND replay_at > {statement_time} THEN 'running'
+                      WHEN replay_at IS NULL AND replay_error = 'stopped by an operator' THEN 'stopped'
+                      WHEN replay_at IS NULL AND reason NOT IN ('blocked', 'early') THEN 'failed'
+                      WHEN attempts + replays > 0 THEN 'retrying' ELSE 'waiting' END AS state,
+                 id AS row_id, NULL AS timer_id, attempts + replays AS attempts, reason, failure_job,
+                 nullif(coalesce(nullif(replay_error, 'stopped by an operator'), error), '') AS error
+          FROM {job_rows :owner} AS d
+          UNION ALL
+          SELECT CASE WHEN attempts > 0 THEN 'retrying' ELSE 'waiting' END, NULL, id, attempts, 'stored', NULL, NULL
+          FROM {job_timers} AS t) AS copies";
+
+/// The columns of [`READ`].
+type Columns = (String, Option<i64>, Option<String>, u32, String, Option<String>, Option<String>, u32);
+
+/// A job's status, and the copy that it describes.
+#[derive(Clone, Debug)]
+pub struct FoundJob {
+    pub status: JobStatus,
+    /// Its row number. `None` if it is a timer, or has applied.
+    pub row: Option<i64>,
+    /// Its timer's id, while it is delayed or postponed.
+    pub timer: Option<String>,
+}
+
+/// The keys under which a job is stored.
+pub(crate) struct JobKeys<'a> {
+    owner: i64,
+    pub(super) id: &'a str,
+    /// The key with which its row is inserted.
+    event_key: Vec<u8>,
+    /// The key that its handler reads, which differs with `uuid(…)`.
+    inbox_key: Vec<u8>,
+}
+
+impl<'a> JobKeys<'a> {
+    /// Returns `None` if the consumer is unknown, or its key is not the id. An invalid id matches no job.
+    pub(crate) async fn read(
+        session: &mut dyn Session,
+        consumer: &str,
+        id: &'a str,
+    ) -> sqlx::Result<Option<Self>> {
+        let select = expand!(
+            "SELECT id || ' ' || key_definition FROM handstamp.consumers WHERE name = $1 AND {is_keyed_by_id}",
+            KEYED_BY_ID
+        );
+        let found = session.fetch(select, &[consumer.into()]).await?.concat();
+        let Some((owner, definition)) = found.split_once(' ') else { return Ok(None) };
+        let (id, event_key) = Key::text(id).map(|key| (id, key.stored())).unwrap_or_default();
+        let inbox_key = KeyShape::of(layout::split(definition).0).and_then(|shape| shape.key(id).ok());
+        let inbox_key = inbox_key.map_or_else(|| event_key.clone(), |key| key.stored());
+        Ok(owner.parse().ok().map(|owner| Self { owner, id, event_key, inbox_key }))
+    }
+
+    /// Returns `:owner, :event_key, :inbox_key, :id`.
+    pub(super) fn values(&self) -> [Value<'_>; 4] {
+        [Value::Integer(self.owner), self.event_key[..].into(), self.inbox_key[..].into(), self.id.into()]
+    }
+
+    pub(crate) async fn find(&self, session: &mut dyn Session) -> sqlx::Result<Option<FoundJob>> {
+        let read = match session.syntax() {
+            Syntax::Postgres => expand!(READ, COPIES_ON_POSTGRES),
+            Syntax::Sqlite => expand!(READ, COPIES_ON_SQLITE),
+        };
+        let (mut copies, mut has_ended_transaction) = (Vec::new(), false);
+        let texts = session.fetch(read, &self.values()).await?;
+        for text in texts {
+            let (name, row, timer, attempts, reason, last_error, failure_job, calls): Columns =
+                serde_json::from_str(&text).map_err(|error| sqlx::Error::Decode(error.into()))?;
+            let state = JobState::PRECEDENCE.into_iter().find(|state| state.as_str() == name);
+            let state = state.ok_or_else(|| sqlx::Error::Decode(name.into()))?;
+            let is_ended = reason == Reason::TransactionEnded.as_str();
+            has_ended_transaction |= is_ended && state != JobState::Applied;
+            let may_have_acted = calls > 0 || is_ended || reason == Reason::Unknown.as_str();
+            let status = JobStatus { state, attempts, last_error, may_have_acted, failure_job };
+            copies.push(FoundJob { status, row, timer });
+        }
+        let failure_job = copies.iter().find_map(|copy| copy.status.failure_job.clone());
+        let may_have_acted = copies.iter().any(|copy| copy.status.may_have_acted);
+        let first = copies
+            .into_iter()
+            .min_by_key(|copy| JobState::PRECEDENCE.iter().position(|state| *state == copy.status.state));
+        // The inbox is read last, so a job that applies meanwhile is not missed. A handler that ended its transaction may have
+        // committed the key without all of its writes.
+        if first.as_ref().is_some_and(|copy| copy.status.state == JobState::Applied)
+            || (!has_ended_transaction && self.is_in_inbox(session).await?)
+        {
+            let status = JobStatus {
+                state: JobState::Applied,
+                attempts: 0,
+                last_error: None,
+                may_have_acted: false,
+                failure_job,
+            };
+            return Ok(Some(FoundJob { status, row: None, timer: None }));
+        }
+        Ok(first.map(|mut copy| {
+            (copy.status.may_have_acted, copy.status.failure_job) = (may_have_acted, failure_job);
+            copy
+        }))
+    }
+
+    /// Citus cannot join a distributed inbox with the other tables.
+    async fn is_in_inbox(&self, session: &mut dyn Session) -> sqlx::Result<bool> {
+        let select = match session.syntax() {
+            Syntax::Postgres => {
+                "SELECT at::text FROM handstamp.inbox WHERE consumer = $1 AND key = $2
+                 UNION ALL SELECT at::text FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2"
+            }
+            Syntax::Sqlite => "SELECT '' FROM handstamp.inbox WHERE consumer = $1 AND key = $2",
+        };
+        session.has_rows(select, &[Value::Integer(self.owner), self.inbox_key[..].into()]).await
+    }
+}

@@ -1,0 +1,66 @@
+//! Closes every copy of a job, in a transaction that the application may own.
+
+use crate::db::{Session, Syntax, Value, expand};
+use crate::waiting::job_copies::{COPIES_ON_SQLITE, JobKeys};
+use handstamp_core::message::Message;
+use handstamp_core::record::EVENT_ID;
+
+/// Who closes a job's copies. None may do so during its external call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Closer {
+    /// It acts on the answer, so it leaves a job that may have taken effect or has a failure job.
+    Application,
+    Operator,
+    /// The final failure of this row, which stays as it is.
+    Failure(i64),
+}
+
+const CLOSE_ON_SQLITE: &str = "
+    -- :owner, :event_key, :inbox_key, :id, :spared
+    UPDATE handstamp.dead_letters SET closed_at = {now}, outcome = 'dropped', replay_at = NULL
+    WHERE id IN (SELECT id FROM {job_rows :owner} WHERE closed_at IS NULL AND id <> :spared) RETURNING CAST(id AS TEXT)";
+const WAKE_SUCCESSORS_ON_SQLITE: &str = "
+    -- :owner, :event_key
+    UPDATE handstamp.dead_letters SET replay_at = {now}
+    WHERE id IN (SELECT (SELECT min(id) FROM handstamp.dead_letters {indexed dead_letters_order}
+                         WHERE consumer = d.consumer AND order_key = d.order_key AND closed_at IS NULL)
+                 FROM {job_rows :owner} AS d)
+      AND replay_at <= {now} AND taken = 0";
+const COPY_TIMERS_ON_SQLITE: &str = "
+    -- :owner, :event_key, :inbox_key, :id, :id_header
+    INSERT INTO handstamp.dead_letters
+        (consumer, source, payload_digest, event_key, payload, headers, message_key, attempts, reason, error, closed_at, outcome)
+    SELECT consumer, 'apply', randomblob(32), :event_key, payload, CAST(:id_header || headers AS BLOB), message_key, attempts,
+           'stored', '', {now}, 'dropped'
+    FROM {job_timers} RETURNING CAST(id AS TEXT)";
+const DELETE_TIMERS_ON_SQLITE: &str = "
+    -- :owner, :event_key, :inbox_key, :id
+    DELETE FROM handstamp.timers WHERE id IN (SELECT id FROM {job_timers})";
+
+/// Returns the rows that it has closed. A timer becomes a closed row, which records the cancellation.
+///
+/// PostgreSQL checks what `closer` may do once it has locked the copies. On SQLite, the caller does so under the write lock.
+pub(crate) async fn close_job(
+    session: &mut dyn Session,
+    job: &JobKeys<'_>,
+    closer: Closer,
+) -> sqlx::Result<Vec<i64>> {
+    let mut values = job.values().to_vec();
+    values.push(Value::Integer(if let Closer::Failure(row) = closer { row } else { 0 }));
+    let ids = match session.syntax() {
+        Syntax::Postgres => {
+            values.push(Value::Integer((closer != Closer::Application).into()));
+            session.fetch("SELECT * FROM handstamp.close_job($1, $2, $3, $4, $5, $6 = 1)", &values).await?
+        }
+        Syntax::Sqlite => {
+            let mut ids = session.fetch(expand!(CLOSE_ON_SQLITE, COPIES_ON_SQLITE), &values).await?;
+            session.fetch(expand!(WAKE_SUCCESSORS_ON_SQLITE, COPIES_ON_SQLITE), &values[..2]).await?;
+            let id_header = Message::builder().header(EVENT_ID, job.id).build().headers();
+            let values = [values[0], values[1], values[2], values[3], id_header.as_encoded().into()];
+            ids.extend(session.fetch(expand!(COPY_TIMERS_ON_SQLITE, COPIES_ON_SQLITE), &values).await?);
+            session.fetch(expand!(DELETE_TIMERS_ON_SQLITE, COPIES_ON_SQLITE), &values[..4]).await?;
+            ids
+        }
+    };
+    Ok(ids.iter().filter_map(|id| id.parse().ok()).collect())
+}

@@ -1,0 +1,195 @@
+//! An application follows a job to its end: its status, its cancellation and its failure job.
+
+use handstamp::testing::{register, run_pending};
+use handstamp::{
+    BoxError, Inbox, Job, JobCancellation, JobFailure, JobRef, JobState, JobStatus, Json,
+    ResubmissionRefused, Timer, Worker, apply, idempotent, reject,
+};
+use handstamp_inbox::dead_letters::{Selection, bulk_replay, replays};
+use handstamp_inbox::failure::Reason;
+use handstamp_inbox::timers::admin::TimerFilter;
+use handstamp_inbox::waiting::transitions::{mark_dead, replay_failed, resume_retries};
+use handstamp_inbox::{consumers, jobs, timers};
+use handstamp_tests::Running;
+
+use super::handlers::record;
+use super::jobs::submit;
+use super::timers::{HOUR, OUTBOX, job, note, notes, prepared, skip_an_hour};
+use super::{Connection, Store, effects, number, until_count};
+use crate::database::Database;
+use crate::messages::message;
+
+#[idempotent(consumer = "payouts", key = header("event_id"), attempts = 1, on_dead = refund)]
+async fn pay(Json(cents): Json<u32>, conn: &mut Connection) -> Result<(), BoxError> {
+    match cents {
+        1 => Err("down".into()),
+        2 => Err(reject("declined").into()),
+        _ => Ok(record("paid", conn).await?),
+    }
+}
+
+#[idempotent(consumer = "refunds", key = header("event_id"))]
+async fn refund(Json(cents): Json<u32>, failure: JobFailure, conn: &mut Connection) -> sqlx::Result<()> {
+    record(&format!("{} {cents} {} {}", failure.id, failure.reason, failure.may_have_acted), conn).await
+}
+
+async fn with_payouts(jobs: &[(&str, u32)]) -> Database<Store> {
+    let database = prepared().await;
+    register::<pay>(&database.pool).await.unwrap();
+    for (id, cents) in jobs {
+        submit(&database, Job::new::<pay>(cents).id(*id)).await;
+    }
+    database
+}
+
+/// Runs the due jobs, and returns all effects, sorted.
+async fn run(database: &Database<Store>) -> Vec<String> {
+    let worker = Worker::builder(database.pool.clone()).consume_enqueued::<note>();
+    run_pending(&worker.consume_enqueued::<pay>().consume_enqueued::<refund>()).await.unwrap();
+    let mut effects = effects(database).await;
+    effects.sort();
+    effects
+}
+
+async fn delay(database: &Database<Store>, job: Job) -> String {
+    OUTBOX.schedule(&mut *database.pool.acquire().await.unwrap(), Timer::after(HOUR, job)).await.unwrap()
+}
+
+async fn status(database: &Database<Store>, id: &str) -> JobStatus {
+    let mut connection = database.pool.acquire().await.unwrap();
+    OUTBOX.job_status(&mut *connection, JobRef::new::<note>(id)).await.unwrap().unwrap()
+}
+
+async fn cancel(database: &Database<Store>, job: JobRef) -> JobCancellation {
+    let mut transaction = database.pool.begin().await.unwrap();
+    let answer = OUTBOX.cancel_job(&mut transaction, job).await.unwrap();
+    transaction.commit().await.unwrap();
+    answer
+}
+
+/// Submits a job alone, and then in one statement with another.
+async fn assert_refused(database: &Database<Store>, job: Job) {
+    for jobs in [vec![job.clone()], vec![job.clone().id("other"), job]] {
+        let mut transaction = database.pool.begin().await.unwrap();
+        let error = OUTBOX.submit_all(&mut transaction, jobs).await.unwrap_err();
+        assert!(ResubmissionRefused::of(&error).is_some(), "{error}");
+        transaction.rollback().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn one_id_follows_a_job_from_its_timer_to_its_corrected_payload() {
+    let database = prepared().await;
+    let id = delay(&database, job("wrong").id("long".repeat(100))).await;
+    assert_eq!(status(&database, &id).await.state, JobState::Waiting);
+    skip_an_hour(&database).await;
+    mark_dead(&database.pool, 1, Reason::Failed, "down", 5, Some(HOUR), true).await.unwrap();
+    assert_eq!(status(&database, &id).await.state, JobState::Retrying);
+    replay_failed(&database.pool, 1, Reason::Rejected, "declined", None).await.unwrap();
+    let JobStatus { state, attempts, last_error, may_have_acted, .. } = status(&database, &id).await;
+    assert_eq!(
+        (state, attempts, last_error.as_deref(), may_have_acted),
+        (JobState::Failed, 6, Some("declined"), false)
+    );
+
+    submit(&database, job("right").id(&id)).await;
+    assert_eq!(run(&database).await, ["right"]);
+    assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters}").await, 0);
+    let applied = status(&database, &id).await;
+    assert_eq!(applied.state, JobState::Applied);
+    assert_eq!(cancel(&database, JobRef::new::<note>(id)).await, JobCancellation::TooLate(applied));
+}
+
+#[tokio::test]
+async fn a_job_in_doubt_is_neither_replaced_nor_cancelled() {
+    let database = prepared().await;
+    submit(&database, job("5").id("a")).await;
+    mark_dead(&database.pool, 1, Reason::Unknown, "lost", 1, None, true).await.unwrap();
+    assert_refused(&database, job("999").id("a")).await;
+    let answer = cancel(&database, JobRef::new::<note>("a")).await;
+    assert!(matches!(answer, JobCancellation::TooLate(JobStatus { may_have_acted: true, .. })), "{answer:?}");
+}
+
+#[idempotent(consumer = "withdrawals", key = header("event_id"))]
+async fn withdraw(inbox: &mut Inbox<Store>) -> sqlx::Result<()> {
+    let answer = inbox.cancel_job(JobRef::new::<note>("a")).await?;
+    let state = inbox.job_status(JobRef::new::<note>("a")).await?.map(|status| status.state);
+    record(&format!("{answer:?} {state:?}"), inbox).await
+}
+
+#[tokio::test]
+async fn a_cancellation_commits_with_its_transaction_and_ends_every_copy() {
+    let database = prepared().await;
+    for (text, id) in [("first", "a"), ("copy", "a"), ("next", "b")] {
+        submit(&database, job(text).id(id).key("k")).await;
+    }
+    delay(&database, job("later").id("a")).await;
+    let mut transaction = database.pool.begin().await.unwrap();
+    let answer = OUTBOX.cancel_job(&mut transaction, JobRef::new::<note>("a")).await.unwrap();
+    transaction.rollback().await.unwrap();
+    assert_eq!((answer, notes(&database).await.len()), (JobCancellation::Cancelled, 3));
+
+    apply::<withdraw>(&database.pool, &message("w")).await.unwrap();
+    skip_an_hour(&database).await;
+    assert_eq!(run(&database).await, ["Cancelled Some(Cancelled)", "next"]);
+    assert!(matches!(cancel(&database, JobRef::new::<note>("a")).await, JobCancellation::TooLate(_)));
+    for id in ["absent", "", "\0"] {
+        assert_eq!(cancel(&database, JobRef::new::<note>(id)).await, JobCancellation::NotFound);
+    }
+}
+
+#[tokio::test]
+async fn a_worker_submits_one_failure_job_for_each_final_failure() {
+    let database = with_payouts(&[("a", 1), ("b", 2), ("c", 3), ("d", 4), ("e", 5)]).await;
+    mark_dead(&database.pool, 4, Reason::Crashed, "", 3, None, true).await.unwrap();
+    mark_dead(&database.pool, 5, Reason::Unknown, "lost", 1, None, true).await.unwrap();
+    let worker = Running::start(
+        Worker::builder(database.pool.clone()).consume_enqueued::<pay>().consume_enqueued::<refund>(),
+    );
+    until_count(&database, "effect", 5).await;
+    worker.stop().await.unwrap();
+    replays::drop_letters(&database.pool, &Selection::default()).await.unwrap();
+    assert_eq!(
+        run(&database).await,
+        ["a 1 failed false", "b 2 rejected false", "d 4 crashed false", "e 5 unknown true", "paid"]
+    );
+}
+
+#[tokio::test]
+async fn only_a_replay_by_id_runs_a_job_after_its_failure_job() {
+    let database = with_payouts(&[("a", 5), ("a", 6)]).await;
+    let pool = &database.pool;
+    mark_dead(pool, 1, Reason::Failed, "down", 5, Some(HOUR), true).await.unwrap();
+    assert_eq!(number(&database, "SELECT count(failure_job) FROM {dead_letters}").await, 0);
+    replay_failed(pool, 1, Reason::Failed, "down", None).await.unwrap();
+    for cents in [5, 6, 7] {
+        assert_refused(&database, Job::new::<pay>(&cents).id("a")).await;
+    }
+    resume_retries(pool, consumers::get(pool, "payouts").await.unwrap().id, HOUR).await.unwrap();
+    let by_reason = Selection { reason: Some("failed".to_owned()), ..Selection::default() };
+    assert_eq!(replays::request(pool, &by_reason).await.unwrap().undecided, [1]);
+    assert_eq!(bulk_replay::request(pool, &[1]).await.unwrap().undecided, [1]);
+    assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
+    assert_eq!(run(&database).await, ["a 5 failed false"]);
+    assert_eq!(number(&database, "SELECT count(replay_at) FROM {dead_letters}").await, 0);
+
+    replays::request(pool, &Selection { letters: vec![1], ..Selection::default() }).await.unwrap();
+    assert_eq!(number(&database, "SELECT count(replay_at) FROM {dead_letters}").await, 1);
+}
+
+#[tokio::test]
+async fn only_an_operators_cancellation_of_an_unapplied_job_submits_the_failure_job() {
+    let database = with_payouts(&[("applied", 4)]).await;
+    let pool = &database.pool;
+    run(&database).await;
+    for id in ["applied", "own", "row"] {
+        submit(&database, Job::new::<pay>(&4).id(id)).await;
+    }
+    delay(&database, Job::new::<pay>(&4).id("timer")).await;
+    assert_eq!(cancel(&database, JobRef::new::<pay>("own")).await, JobCancellation::Cancelled);
+    let rows = jobs::list(pool, jobs::JobFilter::default(), 0, 10).await.unwrap();
+    jobs::cancel(pool, rows.iter().map(|row| row.id).collect()).await.unwrap();
+    assert_eq!(timers::admin::cancel(pool, &TimerFilter::default(), false).await.unwrap().count, 1);
+    assert_eq!(run(&database).await, ["paid", "row 4 cancelled false", "timer 4 cancelled false"]);
+    assert_refused(&database, Job::new::<pay>(&4).id("row")).await;
+}
