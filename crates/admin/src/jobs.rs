@@ -10,6 +10,7 @@ use crate::dlq::{
     LetterStates, attempts, doubt_warning, event_key, ids_in_doubt, job_page, job_state, last_error,
 };
 use crate::error::CliError;
+use crate::job_by_id;
 use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, one_line, short_error};
 use crate::utc::utc;
@@ -20,6 +21,8 @@ use handstamp_inbox::waiting::WaitingState;
 
 /// How many jobs `cancel` reads at a time.
 const PAGE_SIZE: u32 = 500;
+/// As many as `output::ids` lists.
+const NAMED_JOBS: usize = 20;
 
 /// Inspect and cancel jobs that are waiting, running, retrying or failed
 ///
@@ -62,11 +65,12 @@ impl database::Command for ListJobs {
             JobFilter { consumer: self.consumer.as_deref(), key: self.key.as_deref().map(str::as_bytes) };
         let found = jobs::list(pool, filter, 0, self.listing.to_fetch()).await?;
         let states = LetterStates::load(pool, found.iter().map(|job| job.id).collect()).await?;
-        let columns = ["id", "consumer", "key", "since", "attempts", "state", "last error"];
+        let columns = ["row", "consumer", "job id", "key", "since", "attempts", "state", "last error"];
         let cells = |job: &JobRow| {
             [
                 job.id.to_string(),
                 job.consumer.clone(),
+                job_id(job),
                 job_key(job),
                 utc(job.parked_at),
                 attempts(job).to_string(),
@@ -82,8 +86,15 @@ impl database::Command for ListJobs {
 /// Show a job's state, last error, headers and payload
 #[derive(Debug, Args)]
 pub(super) struct ShowJob {
-    /// Job ID, from `jobs list`
-    id: i64,
+    /// Row number, from `jobs list`
+    #[arg(required_unless_present = "job_id", conflicts_with_all = ["job_id", "consumer"], value_parser = row_number)]
+    id: Option<i64>,
+    /// The consumer of the job that --id names
+    #[arg(long, value_name = "NAME")]
+    consumer: Option<String>,
+    /// The id that `submit` returned
+    #[arg(long = "id", requires = "consumer")]
+    job_id: Option<String>,
     /// Do not truncate long values
     #[arg(long)]
     full: bool,
@@ -94,7 +105,15 @@ pub(super) struct ShowJob {
 
 impl database::Command for ShowJob {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let job = jobs::show(pool, self.id).await?;
+        let row = match self.consumer.zip(self.job_id) {
+            Some((consumer, id)) => {
+                let found = job_by_id::find(pool, &consumer, &id).await?;
+                let Some(row) = found.row else { return job_by_id::show(&consumer, &id, &found, self.json) };
+                row
+            }
+            None => self.id.unwrap_or_default(),
+        };
+        let job = jobs::show(pool, row).await?;
         let states = LetterStates::load(pool, vec![job.id]).await?;
         if !self.json {
             return output::text(job_page(&job, &states, self.full));
@@ -109,11 +128,11 @@ impl database::Command for ShowJob {
 /// Cancel jobs permanently
 ///
 /// A running handler is not interrupted, but its transaction rolls back. A job that is making an external call is
-/// skipped and named.
+/// skipped and named. If its handler has `on_dead`, a cancelled job gets its failure job.
 #[derive(Debug, Args)]
 pub(super) struct CancelJobs {
-    /// Job IDs, from `jobs list`
-    #[arg(value_name = "ID", required_unless_present = "consumer", conflicts_with = "consumer")]
+    /// Row numbers, from `jobs list`
+    #[arg(value_name = "ID", required_unless_present = "consumer", conflicts_with = "consumer", value_parser = row_number)]
     ids: Vec<i64>,
     /// Select all jobs of this consumer, except the failed ones
     #[arg(long, value_name = "NAME")]
@@ -121,6 +140,9 @@ pub(super) struct CancelJobs {
     /// Select only its jobs with this job key
     #[arg(long, requires = "consumer", conflicts_with = "ids")]
     key: Option<String>,
+    /// Select only its job with the id that `submit` returned, even if that is delayed or postponed
+    #[arg(long = "id", requires = "consumer", conflicts_with_all = ["ids", "key"])]
+    job_id: Option<String>,
     /// Apply the change instead of previewing it
     #[arg(long)]
     yes: bool,
@@ -161,6 +183,9 @@ impl CancelJobs {
 
 impl database::Command for CancelJobs {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
+        if let (Some(consumer), Some(id)) = (&self.consumer, &self.job_id) {
+            return job_by_id::cancel(pool, consumer, id, self.yes, self.format).await;
+        }
         let ids = self.resolve(pool).await?;
         let CancelledJobs { ids, may_have_acted, running } = if self.yes {
             cancel(pool, ids).await?
@@ -170,11 +195,14 @@ impl database::Command for CancelJobs {
         let in_doubt = if self.yes { Some(may_have_acted) } else { ids_in_doubt(pool, &ids).await? };
         let warning = doubt_warning("jobs", in_doubt.as_deref());
         let selected = format!("{}: {}", count(ids.len(), "job"), output::ids(&ids));
+        let names = name_jobs(pool, &ids).await;
         let text = match ids.len() {
             0 if running.is_empty() => "no jobs to cancel".to_owned(),
             0 => "cancelled no jobs".to_owned(),
-            _ if self.yes => format!("cancelled {selected}{warning}"),
-            _ => format!("would cancel {selected}. This cannot be undone; add --yes to confirm{warning}"),
+            _ if self.yes => format!("cancelled {selected}{names}{warning}"),
+            _ => format!(
+                "would cancel {selected}. This cannot be undone; add --yes to confirm{names}{warning}"
+            ),
         };
         let skipped = format!(
             "skipped {}: {}; repeat the command when they have ended, or those that fail are retried",
@@ -212,6 +240,27 @@ async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJo
     })
 }
 
+fn row_number(text: &str) -> Result<i64, &'static str> {
+    text.parse()
+        .map_err(|_| "expected a row number; for the id that `submit` returned, use --consumer and --id")
+}
+
+/// Returns a line with the id of each of the first rows, so that an operator notices a wrong number.
+async fn name_jobs<DB: Store>(pool: &Pool<DB>, rows: &[i64]) -> String {
+    let mut lines = Vec::new();
+    for row in rows.iter().take(NAMED_JOBS) {
+        // It may have finished since it was selected.
+        if let Ok(job) = jobs::show(pool, *row).await {
+            lines.push(format!("\n  row {row} is job `{}` of `{}`", job_id(&job), job.consumer));
+        }
+    }
+    lines.concat()
+}
+
+pub(crate) fn job_id(job: &JobRow) -> String {
+    one_line(job.job_id().unwrap_or_default(), 80)
+}
+
 pub(crate) fn job_key(job: &JobRow) -> String {
     one_line(&String::from_utf8_lossy(job.message_key.as_deref().unwrap_or_default()), 60)
 }
@@ -222,6 +271,8 @@ fn document(job: &JobRow, states: &LetterStates) -> Value {
         "consumer": job.consumer,
         "key": job.message_key.as_deref().map(lossless),
         "event_id": job.event_key.as_deref().map(event_key),
+        "job_id": job.job_id(),
+        "failure_job": job.failure_job,
         "state": job_state(job),
         "may_have_acted": states.may_have_acted(job),
         "blocks": states.blocking(job).blocks,

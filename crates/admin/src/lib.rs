@@ -15,6 +15,7 @@ mod details;
 mod dlq;
 mod doctor;
 mod error;
+mod job_by_id;
 mod jobs;
 mod keys;
 mod logs;

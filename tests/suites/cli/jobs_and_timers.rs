@@ -223,6 +223,31 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn a_jobs_id_is_never_taken_for_a_row_number() {
+        let fixture = populated().await.unwrap();
+        let (cli, pool) = (&fixture.cli, &fixture.pool);
+        let timer = Timer::after(Duration::from_hours(1), Job::untyped("charges", &1).id("3"));
+        Outbox::without_relay().schedule(&mut *pool.acquire().await.unwrap(), timer).await.unwrap();
+        let row = cli.json(["jobs", "show", "3", "--json"]).await;
+        assert!(cli.run(["jobs", "cancel", "3"]).await.done().contains(row["job_id"].as_str().unwrap()));
+        let show = ["jobs", "show", "--consumer=charges", "--id=3", "--json"];
+        assert!(cli.json(show).await["timer"].is_string());
+        cli.run(["jobs", "cancel", "--consumer=charges", "--id=3", "--yes"]).await.done();
+        let cancelled = cli.json(show).await;
+        assert_eq!([&cancelled["job_id"], &cancelled["state"]], ["3", "cancelled"]);
+        assert_eq!(cli.json(["jobs", "show", "3", "--json"]).await, row);
+    }
+
+    #[tokio::test]
+    async fn a_replay_after_a_failure_job_needs_its_flag() {
+        let fixture = populated().await.unwrap();
+        fixture.execute("INSERT INTO handstamp.failure_handlers SELECT id, id FROM handstamp.consumers").await;
+        mark_dead(&fixture.pool, 2, Reason::Rejected, "declined", 1, None, false).await.unwrap();
+        assert!(fixture.cli.run(["dlq", "replay", "2", "--no-wait"]).await.refused().contains("--despite-failure-job"));
+        fixture.cli.run(["dlq", "replay", "2", "--no-wait", "--despite-failure-job"]).await.done();
+    }
+
+    #[tokio::test]
     async fn timers_are_cancelled_by_job_key() {
         let fixture = populated().await.unwrap();
         for key in ["a", "b", "a"] {

@@ -215,7 +215,7 @@ pub(super) async fn replay_many<DB: Store>(
         }
         @if !plan.undecided.is_empty() {
             section.card {
-                h2 { (plan.undecided.len()) " skipped: the effect may already have happened" }
+                h2 { (plan.undecided.len()) " skipped: the effect may already have happened, or a failure job was submitted" }
                 p { "Check each one, then replay or drop it on its own page:" @for id in &plan.undecided { " " (link(id)) } }
             }
         }

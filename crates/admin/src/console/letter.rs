@@ -58,6 +58,9 @@ fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> P
                 }
             }
         }
+        @if let Some(id) = &letter.failure_job {
+            p.card.error { "Its failure job " (id) " was submitted. Undo what that did, such as a refund, before a replay." }
+        }
         @if let Some(call) = states.open_call(letter) {
             p.card.error { "Its external call " (printable(call.as_bytes())) "." }
         }

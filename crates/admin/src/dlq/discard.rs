@@ -10,6 +10,8 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::dead_letters::replays;
 
 /// Close dead letters permanently, without applying their messages
+///
+/// A job whose handler has `on_dead` gets its failure job, unless it already has one.
 #[derive(Debug, Args)]
 pub(crate) struct Discard {
     #[command(flatten)]

@@ -16,6 +16,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::dead_letters::replay_plan::{ReplayLimits, ReplayPlan};
 use handstamp_inbox::dead_letters::replays::{self, ReplayProgress};
 use handstamp_inbox::dead_letters::{self, Selection};
+use handstamp_inbox::jobs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -25,10 +26,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// dead letter are replayed after it, and stay open if it fails.
 ///
 /// --consumer skips dead letters that may already have taken effect (`late`, `unknown`,
-/// `transaction_ended_by_handler`). Check those first, then select them by ID or --reason.
+/// `transaction_ended_by_handler`). Check those first, then select them by ID or --reason. A job whose
+/// failure job (`on_dead`) was submitted needs its ID and --despite-failure-job.
 ///
 /// Ctrl-C cancels the replays that have not started, as does `handstamp dlq cancel`.
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent flags")]
 pub(crate) struct Replay {
     #[command(flatten)]
     args: SelectionArgs,
@@ -38,6 +41,9 @@ pub(crate) struct Replay {
     /// Spread the replays over time at this rate, such as 50 or 0.5
     #[arg(long, value_name = "PER_SECOND", value_parser = rate)]
     rate: Option<f64>,
+    /// Run jobs although their failure jobs, such as refunds, were submitted
+    #[arg(long)]
+    despite_failure_job: bool,
     /// Show what would be replayed, without scheduling it
     #[arg(long)]
     dry_run: bool,
@@ -54,9 +60,12 @@ pub(crate) struct Replay {
 
 impl database::Command for Replay {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { args, limit, rate, dry_run, no_wait, patience, json } = self;
+        let Self { args, limit, rate, despite_failure_job, dry_run, no_wait, patience, json } = self;
         let limits = ReplayLimits { count: limit.map(NonZeroUsize::get), rate };
         let selection = args.resolve(pool).await?;
+        if !despite_failure_job {
+            require_no_failure_job(pool, &selection.letters).await?;
+        }
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         // The first poll installs the handler, so no replay is scheduled that Ctrl-C would leave behind.
         if !dry_run
@@ -121,6 +130,18 @@ impl database::Command for Replay {
         }
         fail_if_skipped(&plan)
     }
+}
+
+async fn require_no_failure_job<DB: Store>(pool: &Pool<DB>, ids: &[i64]) -> Result<(), CliError> {
+    let followed = jobs::with_failure_job(pool, ids).await?;
+    if followed.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::failed(format!(
+        "nothing was scheduled, because a failure job was submitted for {}; undo what that did, such as a refund, then \
+         add --despite-failure-job",
+        output::ids(&followed)
+    )))
 }
 
 fn rate(text: &str) -> Result<f64, &'static str> {
@@ -217,7 +238,7 @@ fn describe_result(plan: &ReplayPlan, progress: &ReplayProgress) -> String {
 fn describe_skipped(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     let undecided = (!plan.undecided.is_empty()).then(|| {
         format!(
-            "\nskipped {} that may already have taken effect: {}. Check them with `handstamp dlq show`, \
+            "\nskipped {} that may already have taken effect, or have a failure job: {}. Check them with `handstamp dlq show`, \
              then replay them by ID or drop them",
             plan.undecided.len(),
             output::ids(&plan.undecided)

@@ -43,6 +43,12 @@ impl database::Command for Show {
 pub(crate) fn job_page(job: &WaitingRow, states: &LetterStates, full: bool) -> String {
     let title = format!("job {} of `{}`, {}", job.id, job.consumer, states.describe_job(job));
     let mut details = Details::new(title, full);
+    if let Some(id) = job.job_id() {
+        details.field("job id", id);
+    }
+    if let Some(id) = &job.failure_job {
+        details.field("failure job", id);
+    }
     details.field(if job.is_job() { "submitted" } else { "parked" }, utc(job.parked_at));
     if let Some(call) = states.open_call(job) {
         details.field("call", call);
@@ -63,6 +69,9 @@ fn page(letter: &WaitingRow, states: &LetterStates, full: bool) -> String {
     details.field("from", origin(letter));
     if let Some(id) = &letter.message_id {
         details.field("message id", id);
+    }
+    if let Some(id) = &letter.failure_job {
+        details.field("failure job", id);
     }
     details.field("reason", &letter.reason);
     if let Some(call) = states.open_call(letter) {

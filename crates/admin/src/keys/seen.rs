@@ -57,6 +57,14 @@ impl database::Command for Seen {
 }
 
 fn describe_letter(letter: &WaitingRow, letter_states: &LetterStates) -> String {
+    if letter.is_job() {
+        return format!(
+            "job in row {}, submitted {}, {}",
+            letter.id,
+            utc(letter.parked_at),
+            letter_states.describe(letter)
+        );
+    }
     format!(
         "dead letter {} ({}), from {}, parked {}, {}",
         letter.id,
@@ -74,6 +82,9 @@ fn describe_missing(
 ) -> String {
     let ResolvedKey { consumer, name, .. } = resolved;
     let why = match (status.open().next(), pruned_before) {
+        (Some(job), _) if job.is_job() => {
+            format!("its job has not finished; see `handstamp jobs show {}`", job.id)
+        }
         (Some(letter), _) => format!("its message is a dead letter; see `handstamp dlq show {}`", letter.id),
         (None, Some(at)) => {
             format!("it was never applied, or was applied before {} and pruned", utc(at.unix()))
