@@ -8,7 +8,7 @@ use crate::Millis;
 /// How long a message may wait for its first call. Only a source that keeps order itself can take one back.
 const MAX_WAIT: Millis = Millis(1_000);
 /// How long a worker then leaves them to the others, which outlasts their polls.
-const BUSY_FOR: Millis = Millis(3_000);
+pub(crate) const BUSY_FOR: Millis = Millis(3_000);
 
 impl QueueScheduler {
     /// Returns the unstarted first messages of units, each with the time to give it back. The list has all that are due,

@@ -17,6 +17,7 @@ mod rescue;
 mod scheduler;
 mod stall;
 
+pub(crate) use give_back::BUSY_FOR;
 pub use prefetch::first_prefetch;
 pub use protocol::{
     Arrival, HoldLimits, ParkReason, QueueAction, QueueBatch, QueueConfig, QueueEvent, QueueStop, Settlement,

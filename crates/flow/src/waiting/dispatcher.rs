@@ -260,9 +260,9 @@ impl Dispatcher {
     }
 
     /// Reports that a leased row is back in the table without an attempt. Its key goes first.
-    pub fn returned(&mut self, row: LeasedRow<'_>) {
+    pub fn returned(&mut self, now: Millis, row: LeasedRow<'_>) {
         if row.was_tried {
-            self.limits.retries.returned();
+            self.limits.retries.returned(now);
         }
         let key = row
             .order_key

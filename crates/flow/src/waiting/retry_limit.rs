@@ -2,6 +2,7 @@
 
 use crate::Millis;
 use crate::handler::circuit::Probes;
+use crate::queue::BUSY_FOR;
 
 /// One consumer's limit on leased retries. A retry is any waiting message that has been tried before.
 /// `healthy_jobs_pass_retries_that_time_out` needs its window, and `a_failing_service_gets_few_calls` its probes.
@@ -13,25 +14,42 @@ pub(super) struct RetryLimit {
     window: usize,
     pub(super) leased: usize,
     is_failing: bool,
+    /// Until when only half the slots get retries, unless one ends, because one was given back.
+    busy_until: Millis,
     /// Set while the circuit breaker is open. Retries are then leased one at a time.
     probes: Option<Probes>,
 }
 
 impl RetryLimit {
     pub(super) fn new(slots: usize, max_messages: usize) -> Self {
-        Self { slots, max_messages, window: slots, leased: 0, is_failing: false, probes: None }
+        Self {
+            slots,
+            max_messages,
+            window: slots,
+            leased: 0,
+            is_failing: false,
+            busy_until: Millis(0),
+            probes: None,
+        }
     }
 
     /// Returns from when retries may be leased, or `None` until one of the leased ones ends.
     pub(super) fn available_at(&self) -> Option<Millis> {
-        (self.leased < self.window).then(|| self.probes.map_or(Millis(0), |probes| probes.next))
+        let at = if self.leased < self.busy_window() { Millis(0) } else { self.busy_until };
+        (self.leased < self.window).then(|| self.probes.map_or(at, |probes| probes.next.max(at)))
+    }
+
+    /// Returns how many retries a scheduler runs while they fail.
+    fn busy_window(&self) -> usize {
+        (self.slots / 2).max(1)
     }
 
     /// Returns how many retries to lease now, up to `room`.
     pub(super) fn available(&self, now: Millis, room: usize) -> usize {
+        let window = if now < self.busy_until { self.busy_window() } else { self.window };
         match self.available_at() {
             Some(at) if at <= now && self.probes.is_some() => room.min(1),
-            Some(at) if at <= now => room.min(self.window - self.leased),
+            Some(at) if at <= now => room.min(window - self.leased),
             _ => 0,
         }
     }
@@ -54,8 +72,8 @@ impl RetryLimit {
     /// Records a committed batch with this many retries.
     pub(super) fn succeeded(&mut self, retries: usize) {
         if retries > 0 {
-            self.window = (self.window.max(self.slots) + retries).min(self.max_messages / 2);
-            self.is_failing = false;
+            self.window = (self.window + retries).min(self.max_messages / 2);
+            (self.is_failing, self.busy_until) = (false, Millis(0));
         }
     }
 
@@ -68,13 +86,13 @@ impl RetryLimit {
 
     pub(super) fn failed(&mut self) {
         self.window = self.slots;
-        self.is_failing = true;
+        (self.is_failing, self.busy_until) = (true, Millis(0));
     }
 
-    /// Records that a retry was given back. Until another ends, only as many are leased as a scheduler runs while they fail,
-    /// which leaves that one to other workers.
-    pub(super) fn returned(&mut self) {
-        self.window = (self.slots / 2).max(1);
+    /// Records that a retry was given back, and leaves it to other workers for a while. A pause or a missed permit also
+    /// returns one, and the running ones may take hours.
+    pub(super) fn returned(&mut self, now: Millis) {
+        (self.window, self.busy_until) = (self.slots, now + BUSY_FOR);
     }
 
     /// Returns whether the last retry failed.
@@ -102,10 +120,20 @@ mod tests {
     fn a_returned_retry_is_left_to_other_workers() {
         let mut limit = RetryLimit::new(8, 1_000);
         limit.leased = 4;
-        limit.returned();
-        assert_eq!(limit.available_at(), None);
+        limit.returned(Millis(0));
+        assert_eq!(limit.available(Millis(2_999), 64), 0);
         limit.succeeded(1);
-        assert_eq!(limit.available(Millis(0), 64), 5);
+        assert_eq!(limit.available(Millis(2_999), 64), 5);
+    }
+
+    #[test]
+    fn long_retries_regain_every_slot_after_one_was_returned() {
+        let mut limit = RetryLimit::new(8, 1_000);
+        limit.returned(Millis(0));
+        assert_eq!(limit.available(Millis(0), 64), 4);
+        limit.leased = 4;
+        assert_eq!(limit.available_at(), Some(Millis(3_000)));
+        assert_eq!(limit.available(Millis(3_000), 64), 4);
     }
 
     #[test]

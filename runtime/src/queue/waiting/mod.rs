@@ -113,7 +113,7 @@ impl<DB: Store> WaitingFeed<DB> {
         self.release(leases, Duration::ZERO).await?;
         self.report(|dispatcher| {
             for lease in leases.iter().rev().filter(|lease| lease.is_first()) {
-                dispatcher.returned(lease.waiting.row.as_leased());
+                dispatcher.returned(self.now(), lease.waiting.row.as_leased());
             }
         });
         Ok(())

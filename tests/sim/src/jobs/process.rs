@@ -180,7 +180,7 @@ impl Process {
     pub(super) fn give_back(&mut self, env: &mut Environment, row: &Row) {
         let keeps_place = !row.is_retry() && row.key == ShareKey::NONE;
         env.table.reschedule(row.id, if keeps_place { row.due } else { env.now }, row.is_taken);
-        self.dispatcher.returned(row.as_leased());
+        self.dispatcher.returned(Millis(env.now), row.as_leased());
     }
 
     fn perform(&mut self, env: &mut Environment, action: QueueAction) {

@@ -212,7 +212,7 @@ impl Worker {
                     for ticket in tickets {
                         let row = self.release(ticket);
                         self.insert(row);
-                        self.dispatcher.returned(self.describe(row));
+                        self.dispatcher.returned(self.now, self.describe(row));
                     }
                 }
                 QueueAction::Ack(tickets) => {
