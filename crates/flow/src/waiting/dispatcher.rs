@@ -42,9 +42,8 @@ pub struct NextLease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
     Committed,
+    /// A statement failed, or a pause or a shutdown stopped waiting for it.
     Failed,
-    /// A pause or a shutdown stopped waiting for it.
-    Abandoned,
 }
 
 /// Why a waiting message is parked, as far as the park limit distinguishes.
@@ -193,7 +192,6 @@ impl Dispatcher {
                 self.search.restart();
                 self.request.not_before = now + RETRY_DELAY;
             }
-            LeaseEnd::Abandoned => {}
         }
     }
 

@@ -79,7 +79,7 @@ impl<DB: Store> WaitingFeed<DB> {
             let mut dispatcher = self.dispatcher();
             dispatcher.set_backoff(backoff);
             dispatcher.suspect(runner.waiting.suspects.swap(0, Ordering::Relaxed));
-            RunningLease { feed: self, steps: dispatcher.begin(self.now()), end: LeaseEnd::Abandoned }
+            RunningLease { feed: self, steps: dispatcher.begin(self.now()), end: LeaseEnd::Failed }
         };
         let request =
             LeaseRequest { consumer: *id, follows_versions: consumer.buffers_gaps(), duration: self.lease };

@@ -179,7 +179,7 @@ fn sha256_of_nothing() -> Vec<u8> {
 fn lease_floors(search: &mut Dispatcher) -> Vec<i64> {
     let mut steps = search.begin(Millis(0));
     let floors = steps.floors().unwrap().get().to_vec();
-    search.end(Millis(0), steps, LeaseEnd::Abandoned);
+    search.end(Millis(0), steps, LeaseEnd::Committed);
     floors
 }
 

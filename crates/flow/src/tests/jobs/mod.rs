@@ -3,7 +3,10 @@
 mod harness;
 
 use self::harness::Workload;
+use super::queues::leasing;
+use crate::Millis;
 use crate::Outcome::{Done, Failed};
+use crate::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, Page};
 
 const OUTAGE: Workload = Workload {
     jobs: 5_000,
@@ -47,6 +50,21 @@ fn healthy_jobs_pass_retries_that_time_out() {
     let history = workload.run();
     assert_eq!(history.latencies.values().filter(|latency| **latency <= 250).count(), 390);
     assert!(history.leases < history.calls.len() as u64 * 11 / 10, "{} leases", history.leases);
+}
+
+#[test]
+fn a_lease_that_does_not_commit_is_followed_by_a_full_scan() {
+    let mut dispatcher = Dispatcher::new(leasing(), DispatchOptions::default());
+    dispatcher.set_backoff(Millis(60_000));
+    dispatcher.request(1);
+    let starts = [LeaseEnd::Committed, LeaseEnd::Failed, LeaseEnd::Committed].map(|end| {
+        let mut lease = dispatcher.begin(Millis(0));
+        let LeaseStep::Scan(scan) = lease.start() else { panic!("no scan") };
+        drop(lease.scanned(scan, Page { now_micros: 10_000_000, ..Page::default() }, Millis(0)));
+        dispatcher.end(Millis(0), lease, end);
+        scan.after.micros
+    });
+    assert_eq!(starts, [0, 8_000_000, 0]);
 }
 
 #[test]
