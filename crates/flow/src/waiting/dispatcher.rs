@@ -55,7 +55,24 @@ pub enum ParkCause {
     Other,
 }
 
-/// Supplies one consumer's scheduler with waiting messages. [The module](super) describes its loop.
+/// Supplies one consumer's scheduler with waiting messages.
+///
+/// # When a job starts
+///
+/// A job may run once it is due and first of its order key. A driver connects the dispatcher to the store and to a
+/// [`QueueScheduler`](crate::queue::QueueScheduler), and repeats these steps.
+///
+/// 1. The scheduler has room and is not paused or stopping, so the driver calls [`Self::request`]. A rate limit first
+///    reduces that room to the permits that come soon.
+/// 2. [`Self::next_lease`] says when to look: at once while keys are queued, and otherwise at the next poll or when a short
+///    retry delay ends. The driver also looks at once when it hears of new rows.
+/// 3. [`Self::begin`] sets the [`LeaseQuota`]. Untried messages get the room, and retries what `RetryLimit` allows besides.
+///    Under a rate limit, the two alternate. In an outage, both are leased one at a time, at growing gaps.
+/// 4. The store executes each [`LeaseStep`](super::LeaseStep). Scans add the keys of due rows to the round-robin. The first
+///    keys each get a share of the quota, and then go last. The store leases those rows, and reads their successors.
+/// 5. The scheduler starts each message when a slot is free, or gives it back after a second. Failing retries get half the
+///    slots. An external call also needs its permit, and does not start after the stop signal.
+/// 6. The driver reports each result to the dispatcher, which adapts its limits and queues the key again.
 #[derive(Debug)]
 pub struct Dispatcher {
     config: QueueConfig,
@@ -153,7 +170,7 @@ impl Dispatcher {
         self.limits.read_ahead.suspect(messages);
     }
 
-    /// Begins a lease. Pass it to [`Self::end`] before the next.
+    /// Begins a lease. Pass it to [`Self::end`] before the next, even if it is cancelled: it has the search until then.
     pub fn begin(&mut self, now: Millis) -> LeaseTransaction {
         if self.deferred.take_due(now) {
             self.search.expect_more();

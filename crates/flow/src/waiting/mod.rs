@@ -1,4 +1,5 @@
 //! Dispatches waiting messages: the jobs, stored and rescued messages, retries and replays that wait in the database.
+//! [`Dispatcher`] describes when a job starts.
 //!
 //! # Invariants
 //!
@@ -24,21 +25,6 @@
 //!    by `only_bad_messages_are_overtaken_whenever_an_outage_ends` and the simulation's `NoneStale`.
 //!
 //! The tests are in this crate and in `tests/suites/transaction/both/dispatch`. The simulation is `tests/sim/src/recovery`.
-//!
-//! # When a job starts
-//!
-//! A driver connects a [`Dispatcher`] to a [`QueueScheduler`](crate::queue::QueueScheduler) and to the store.
-//!
-//! 1. The scheduler has room, and the driver calls [`Dispatcher::request`]. A rate limit first reduces that room to the
-//!    permits that come soon.
-//! 2. [`Dispatcher::next_lease`] says when to look: at once while keys are queued, and otherwise at the next poll or when
-//!    a short retry delay ends. In an outage, `Trials` spaces out untried messages, and `RetryLimit` retries.
-//! 3. [`Dispatcher::begin`] sets the [`LeaseQuota`]. Untried messages get the room, and retries what `RetryLimit` allows.
-//!    Under a rate limit, the two alternate.
-//! 4. The store executes each [`LeaseStep`]. Scans add the keys of due rows to the round-robin. The first keys each get a
-//!    [`KeyShare`] of the quota, and then go last. The store leases those rows, and reads their successors.
-//! 5. The scheduler starts each message when a slot is free, or gives it back after a second.
-//! 6. The driver reports each result to the dispatcher, which adapts its limits and queues the key again.
 
 mod backoff;
 mod catch_up;
