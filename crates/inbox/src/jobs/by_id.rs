@@ -39,7 +39,7 @@ impl JobRef {
         Self { consumer: consumer.to_owned(), id: id.into() }
     }
 
-    async fn keys(&self, session: &mut dyn Session) -> sqlx::Result<JobKeys<'_>> {
+    async fn keys(&self, session: &mut dyn Session) -> sqlx::Result<JobKeys> {
         if let Some(keys) = JobKeys::read(session, &self.consumer, &self.id).await? {
             return Ok(keys);
         }

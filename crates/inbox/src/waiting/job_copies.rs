@@ -67,21 +67,21 @@ pub struct FoundJob {
 }
 
 /// The keys under which a job is stored.
-pub(crate) struct JobKeys<'a> {
+pub(crate) struct JobKeys {
     owner: i64,
-    pub(super) id: &'a str,
+    pub(super) id: String,
     /// The key with which its row is inserted.
     event_key: Vec<u8>,
     /// The key that its handler reads, which differs with `uuid(…)`.
     inbox_key: Vec<u8>,
 }
 
-impl<'a> JobKeys<'a> {
+impl JobKeys {
     /// Returns `None` if the consumer is unknown, or its key is not the id. An invalid id matches no job.
     pub(crate) async fn read(
         session: &mut dyn Session,
         consumer: &str,
-        id: &'a str,
+        id: &str,
     ) -> sqlx::Result<Option<Self>> {
         let select = expand!(
             "SELECT id || ' ' || key_definition FROM handstamp.consumers WHERE name = $1 AND {is_keyed_by_id}",
@@ -92,12 +92,12 @@ impl<'a> JobKeys<'a> {
         let (id, event_key) = Key::text(id).map(|key| (id, key.stored())).unwrap_or_default();
         let inbox_key = KeyShape::of(layout::split(definition).0).and_then(|shape| shape.key(id).ok());
         let inbox_key = inbox_key.map_or_else(|| event_key.clone(), |key| key.stored());
-        Ok(owner.parse().ok().map(|owner| Self { owner, id, event_key, inbox_key }))
+        Ok(owner.parse().ok().map(|owner| Self { owner, id: id.to_owned(), event_key, inbox_key }))
     }
 
     /// Returns `:owner, :event_key, :inbox_key, :id`.
     pub(super) fn values(&self) -> [Value<'_>; 4] {
-        [Value::Integer(self.owner), self.event_key[..].into(), self.inbox_key[..].into(), self.id.into()]
+        [Value::Integer(self.owner), self.event_key[..].into(), self.inbox_key[..].into(), self.id[..].into()]
     }
 
     pub(crate) async fn find(&self, session: &mut dyn Session) -> sqlx::Result<Option<FoundJob>> {

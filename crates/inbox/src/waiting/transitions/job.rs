@@ -42,7 +42,7 @@ const DELETE_TIMERS_ON_SQLITE: &str = "
 /// PostgreSQL checks what `closer` may do once it has locked the copies. On SQLite, the caller does so under the write lock.
 pub(crate) async fn close_job(
     session: &mut dyn Session,
-    job: &JobKeys<'_>,
+    job: &JobKeys,
     closer: Closer,
 ) -> sqlx::Result<Vec<i64>> {
     let mut values = job.values().to_vec();
@@ -55,7 +55,7 @@ pub(crate) async fn close_job(
         Syntax::Sqlite => {
             let mut ids = session.fetch(expand!(CLOSE_ON_SQLITE, COPIES_ON_SQLITE), &values).await?;
             session.fetch(expand!(WAKE_SUCCESSORS_ON_SQLITE, COPIES_ON_SQLITE), &values[..2]).await?;
-            let id_header = Message::builder().header(EVENT_ID, job.id).build().headers();
+            let id_header = Message::builder().header(EVENT_ID, &job.id).build().headers();
             let values = [values[0], values[1], values[2], values[3], id_header.as_encoded().into()];
             ids.extend(session.fetch(expand!(COPY_TIMERS_ON_SQLITE, COPIES_ON_SQLITE), &values).await?);
             session.fetch(expand!(DELETE_TIMERS_ON_SQLITE, COPIES_ON_SQLITE), &values[..4]).await?;
