@@ -28,7 +28,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("http", "core inbox ops sqlx"),
     ("admin", "core flow inbox kafka ops sqlx"),
     ("cli", "admin"),
-    ("testing", "core inbox sqlx"),
+    ("testing", "core flow inbox sqlx"),
     (
         "handstamp",
         "avro cli core flow http inbox kafka macros nats ops pubsub rabbitmq redis service-bus share-groups sqs testing sqlx",

@@ -8,10 +8,12 @@ use sqlx::Pool;
 use handstamp_flow::{AbortReason, Outcome, ends_attempts};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::OnFailure;
-use handstamp_inbox::apply::{Batch, BatchFailure, BatchRow, Consumer, Origin, Tenure, WaitingOrigin};
+use handstamp_inbox::apply::{
+    Batch, BatchFailure, BatchRow, Consumer, Origin, ParkRequest, Tenure, WaitingOrigin, record_failure,
+};
 use handstamp_inbox::failure::{Failure, FailureKind, Reason, report};
 use handstamp_inbox::transaction::Connections;
-use handstamp_inbox::waiting::{ParkRequest, WaitingRow, record_failure, transitions};
+use handstamp_inbox::waiting::{WaitingRow, transitions};
 use handstamp_inbox::{calls, timers};
 
 /// What a run does when a job fails.

@@ -11,7 +11,7 @@ mod runner;
 mod waiting;
 mod writer;
 
-pub(crate) use handstamp_inbox::waiting::ParkRequest;
+pub(crate) use handstamp_inbox::apply::ParkRequest;
 pub(crate) use resources::{BatchResources, Slot};
 pub(crate) use runner::{BatchRequest, BatchResult, BatchRunner, CrashStore};
 pub(crate) use waiting::{WaitingBatch, WaitingMessage};

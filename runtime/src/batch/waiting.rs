@@ -15,10 +15,11 @@ use handstamp_flow::waiting::{Route, unit_backoff};
 use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{
-    Batch, BatchFailure, BatchRow, Consumer, Disposition, Origin, Task, Tenure, WaitingOrigin,
+    Batch, BatchFailure, BatchRow, Consumer, Disposition, Origin, ParkRequest, RecordedFailure, Task, Tenure,
+    WaitingOrigin, record_failure,
 };
 use handstamp_inbox::failure::{Failure, Reason, report};
-use handstamp_inbox::waiting::{ParkRequest, RecordedFailure, WaitingRow, record_failure, transitions};
+use handstamp_inbox::waiting::{WaitingRow, transitions};
 use handstamp_ops::report::{BatchInfo, WaitingFailure};
 use handstamp_ops::{circuit, spans};
 

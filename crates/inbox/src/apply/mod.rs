@@ -13,6 +13,7 @@ mod execute;
 mod format;
 mod ingest;
 mod instance;
+mod last_attempt;
 mod learned;
 mod leased;
 mod on_dead;
@@ -37,6 +38,7 @@ pub use self::batch::{
 pub use self::caveats::{CallPath, caveats};
 pub use self::consumer::Consumer;
 pub use self::instance::key_definition;
+pub use self::last_attempt::{ParkRequest, RecordedFailure, record_failure};
 pub use self::leased::{CallSupervisor, DelayedWrite};
 pub use self::on_dead::declare_on_dead;
 pub use self::rate_gate::{RateGate, without_rate_limits};

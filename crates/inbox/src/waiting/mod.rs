@@ -6,7 +6,6 @@ pub(crate) mod may_run;
 pub mod backlog;
 pub mod blockers;
 pub mod dispatch;
-mod last_attempt;
 pub(crate) mod job_copies;
 pub(crate) mod job_status;
 pub(crate) mod order_keys;
@@ -16,7 +15,6 @@ mod row;
 pub mod transitions;
 pub mod versions;
 
-pub use self::last_attempt::{ParkRequest, RecordedFailure, record_failure};
 pub(crate) use self::park::key_hash;
 pub use self::park::{NewRow, digest, park};
 pub(crate) use self::row::ROW;

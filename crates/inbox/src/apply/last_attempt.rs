@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use super::{WaitingRow, transitions};
 use crate::api::Store;
 use crate::api::handler::Options;
 use crate::calls;
 use crate::failure::{Failure, Reason};
+use crate::waiting::{WaitingRow, transitions};
 
 /// The failure that ends a waiting message's attempts.
 #[derive(Clone, Copy)]
