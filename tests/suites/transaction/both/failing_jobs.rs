@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use handstamp::testing::{enqueued, parked, run_pending, run_with_retries};
 use handstamp::{
-    BoxError, EventId, FailureKind, Job, Json, State, Worker, WorkerBuilder, idempotent, retry_after,
+    BoxError, EventId, FailureKind, Job, JobFailure, Json, State, Worker, WorkerBuilder, idempotent, reject,
+    retry_after,
 };
 
 use super::handlers::record;
@@ -51,12 +52,32 @@ async fn for_a_day(
     calls.make(&id, failures).map_err(|error| retry_after(Duration::from_hours(10), error).into())
 }
 
+#[idempotent(consumer = "payouts", key = job_id, attempts = 2, retry_for = "1 hour", on_dead = refund)]
+async fn pay(Json(is_declined): Json<bool>, conn: &mut Connection) -> Result<(), BoxError> {
+    record("paid", conn).await?;
+    if is_declined {
+        return Err(reject("declined").into());
+    }
+    Err(retry_after(Duration::from_hours(2), "down").into())
+}
+
+#[idempotent(consumer = "refunds", key = job_id)]
+async fn refund(
+    Json(is_declined): Json<bool>,
+    failure: JobFailure,
+    conn: &mut Connection,
+) -> sqlx::Result<()> {
+    record(&format!("{} {is_declined} {}", failure.id, failure.reason), conn).await
+}
+
 async fn worker_with(jobs: Vec<Job>) -> (Database<Store>, WorkerBuilder<Store, Calls>, Calls) {
     let (database, calls) = (new_database().await, Calls::default());
     let worker = Worker::builder(database.pool.clone())
         .state(calls.clone())
         .consume_enqueued::<thrice>()
-        .consume_enqueued::<for_a_day>();
+        .consume_enqueued::<for_a_day>()
+        .consume_enqueued::<pay>()
+        .consume_enqueued::<refund>();
     run_pending(&worker).await.unwrap();
     for job in jobs {
         OUTBOX.submit(&mut *database.pool.acquire().await.unwrap(), job).await.unwrap();
@@ -98,4 +119,13 @@ async fn a_parked_job_is_retried_until_it_applies_or_its_day_ends() {
     assert_eq!(effects(&database).await, ["b", "c"]);
     let dead = "SELECT count(*) FROM {dead_letters} WHERE closed_at IS NULL AND replay_at IS NULL";
     assert_eq!(number(&database, dead).await, 1);
+}
+
+#[tokio::test]
+async fn a_final_failure_runs_its_failure_job_once() {
+    let jobs = vec![Job::new::<pay>(&true).id("a"), Job::new::<pay>(&false).id("b").key("seller")];
+    let (database, worker, _) = worker_with(jobs).await;
+    assert_eq!(run_with_retries(&worker).await.unwrap(), 1 + 3 + 2, "a once, b thrice, and their refunds");
+    assert_eq!(run_with_retries(&worker).await.unwrap(), 0);
+    assert_eq!(effects(&database).await, ["a true rejected", "b false failed"]);
 }
