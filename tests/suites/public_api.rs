@@ -37,10 +37,10 @@ type Crates = BTreeMap<String, Value>;
 
 #[test]
 fn the_snapshot_matches_the_code() {
-    let folder = document();
-    let file = |name: &str| folder.join(format!("{name}.json"));
     let mut names = vec!["handstamp".to_owned()];
     names.extend(INNER.map(|name| format!("handstamp_{name}")));
+    let folder = document(&names);
+    let file = |name: &str| folder.join(format!("{name}.json"));
     let crates: Crates = names
         .iter()
         .map(|name| (name.clone(), serde_json::from_slice(&fs::read(file(name)).unwrap()).unwrap()))
@@ -61,14 +61,18 @@ fn the_snapshot_matches_the_code() {
     expect_file!["../public-traits.txt"].assert_eq(&(traits.join("\n") + "\n"));
 }
 
-/// Writes rustdoc's JSON for the workspace, and returns its folder.
-fn document() -> PathBuf {
+/// Writes rustdoc's JSON for these crates, and returns its folder.
+fn document(names: &[String]) -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("the target directory");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     // Only rustdoc gets `RUSTC_BOOTSTRAP`. Setting it for Cargo would rebuild the dependencies.
     let wrapper = target.join("rustdoc-unstable");
-    let script =
-        "#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc -Z unstable-options --output-format json \"$@\"\n";
+    // The wrapper skips the other crates, because selecting fewer packages would change the dependencies' features.
+    let script = format!(
+        "#!/bin/sh\ncase $CARGO_CRATE_NAME in ''|{}) ;; *) exit 0 ;; esac\n\
+         RUSTC_BOOTSTRAP=1 exec rustdoc -Z unstable-options --output-format json \"$@\"\n",
+        names.join("|")
+    );
     fs::write(&wrapper, script).expect("write the wrapper");
     fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).expect("make it executable");
     // Cargo would skip rustdoc if the HTML is up to date.
@@ -77,6 +81,10 @@ fn document() -> PathBuf {
     cargo.args(["doc", "--locked", "--quiet", "--workspace", "--no-deps", "--lib", "--all-features"]);
     // An example enables dev-dependencies, so this reuses the dependencies that clippy has checked.
     cargo.args(["--example", "torture"]);
+    // `.ci/run` sets this, to reuse clippy's checks of our own crates too.
+    if let Some(driver) = std::env::var_os("SNAPSHOT_RUSTC_WRAPPER") {
+        cargo.env("RUSTC_WORKSPACE_WRAPPER", driver);
+    }
     // Nothing is linked, so skip the build of librdkafka.
     let rustc = Command::new("rustc").args(["--print", "host-tuple"]).output().expect("rustc runs");
     let host = String::from_utf8_lossy(&rustc.stdout);
