@@ -31,7 +31,7 @@ NAMESAKES = (
 # Listed items that a user's program cannot name, or that are hidden from the docs.
 EXEMPT = {
     r"pub mod handstamp::docs": "exists only under cfg(doc)",
-    r"handstamp::flow::|::AbortReason$": "conversion to an internal type",
+    r"handstamp::flow::|::AbortReason($|::from)": "conversion to an internal type",
     r"argument::Argument for|::(Provides<.*>|Argument) for|::read\(&handstamp::Message"
     r"|^pub \w+ handstamp::State<T>::": "hidden trait; src/attribute.rs checks State arguments",
     r"^pub (mod|use) handstamp_": "module of an inner crate",
@@ -41,7 +41,8 @@ EXEMPT = {
     r"^pub (type|(async )?fn) sqlx::(Postgres|Sqlite)::": "member of a hidden trait",
     r"::drop\(&mut self\)$": "a destructor cannot be called",
     r"::Receipt = handstamp_": "the type has no public name",
-    r"::JobHandler for H$": "hidden trait; src/attribute.rs checks typed jobs",
+    r"::JobHandler for H$"
+    r"|^pub type H::Payload = ": "hidden trait; src/attribute.rs checks typed jobs",
     r"::request::returned::": "hidden trait; src/attribute.rs checks what requests return",
     r"^pub fn &'c mut handstamp::Inbox<": "sqlx defines the methods of its Executor",
     NAMESAKES: "internal item",
@@ -101,9 +102,10 @@ FEATURES["0.1.4"] = FEATURES["0.1.3"] | {
 
 FEATURES["0.1.5"] = FEATURES["0.1.4"]
 
-# Public items whose re-export the list omits. src/queues.rs checks their members.
+# Public items whose re-export the list omits. Up to 0.1.5 it also omits their
+# members, which src/queues.rs checks.
 UNLISTED = {
-    "handstamp::sink": ["NewEvent", "Sent"],
+    "handstamp::sink": ["NewEvent", "RefusalScope", "Sent"],
     "handstamp::source": [
         "Backlog",
         "Delivery",
@@ -257,7 +259,8 @@ def bind(types: list[str]) -> tuple[str, str]:
 def pattern_of(path: str, lines: list[str]) -> str:
     """Return a pattern that is exhaustive if users could write an exhaustive one."""
     matches = (re.match(rf"pub {path}::(\w+): ", line) for line in lines)
-    fields = [f"{match[1]}: _" for match in matches if match]
+    # A type with two paths is listed twice.
+    fields = list(dict.fromkeys(f"{match[1]}: _" for match in matches if match))
     marked = rf"#\[non_exhaustive\] pub (struct )?{path}"
     if not fields or any(re.fullmatch(marked, line) for line in lines):
         fields.append("..")
