@@ -300,9 +300,7 @@ fn check_schedule(options: &Options, errors: &mut Errors) {
 /// Checks that the inbox can tell by a job's id whether another copy of it has applied.
 fn check_on_dead(options: &Options, errors: &mut Errors) {
     if options.key.value.as_ref().is_some_and(|key| !key.is_event_id()) {
-        options
-            .on_dead
-            .reject("`on_dead` requires `key = header(\"event_id\")`, which is a job's id", errors);
+        options.on_dead.reject("`on_dead` requires `key = job_id`", errors);
     }
 }
 
