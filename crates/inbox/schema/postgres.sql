@@ -698,9 +698,9 @@ CREATE VIEW handstamp.jobs AS
     j.is_unknown OR ((c.id, j.event_key) IN ( SELECT leases.consumer,
             leases.event_key
            FROM handstamp.leases
-          WHERE leases.open_calls > 0)) OR ((c.name || ':'::text) || j.id IN ( SELECT leases.idempotency_key
+          WHERE leases.open_calls > 0 OR leases.confirmed)) OR ((c.name || ':'::text) || j.id IN ( SELECT leases.idempotency_key
            FROM handstamp.leases
-          WHERE leases.open_calls > 0)) AS may_have_acted,
+          WHERE leases.open_calls > 0 OR leases.confirmed)) AS may_have_acted,
     j.run_at,
     j.payload,
     j.failure_job,
@@ -930,7 +930,7 @@ BEGIN
         locked_timers := timer_ids;
     END LOOP;
     -- No call can begin now. An older snapshot would miss the call of a job that a worker had already leased.
-    IF EXISTS (SELECT FROM handstamp.leases WHERE consumer = owner AND event_key = inbox_key AND open_calls > 0
+    IF EXISTS (SELECT FROM handstamp.leases WHERE consumer = owner AND event_key = inbox_key AND (open_calls > 0 OR confirmed)
                  AND (NOT accepts_doubt OR locked_until > clock_timestamp()))
        OR NOT accepts_doubt AND EXISTS (
            SELECT FROM handstamp.job_rows(owner, job_key, inbox_key)

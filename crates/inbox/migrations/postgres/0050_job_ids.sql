@@ -12,8 +12,9 @@ CREATE TABLE handstamp.failure_handlers (
 -- A job's first header is its id.
 CREATE VIEW handstamp.jobs AS
 SELECT c.name AS consumer, j.id, j.key, j.state, j.attempts, j.last_error,
-       j.is_unknown OR (c.id, j.event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0)
-           OR c.name || ':' || j.id IN (SELECT idempotency_key FROM handstamp.leases WHERE open_calls > 0) AS may_have_acted,
+       j.is_unknown OR (c.id, j.event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0 OR confirmed)
+           OR c.name || ':' || j.id IN (SELECT idempotency_key FROM handstamp.leases WHERE open_calls > 0 OR confirmed)
+           AS may_have_acted,
        j.run_at, j.payload, j.failure_job, j.row_number
 FROM (
     SELECT consumer, event_key, message_key AS key, attempts + replays AS attempts, payload, failure_job, id AS row_number,
@@ -147,7 +148,7 @@ BEGIN
         locked_timers := timer_ids;
     END LOOP;
     -- No call can begin now. An older snapshot would miss the call of a job that a worker had already leased.
-    IF EXISTS (SELECT FROM handstamp.leases WHERE consumer = owner AND event_key = inbox_key AND open_calls > 0
+    IF EXISTS (SELECT FROM handstamp.leases WHERE consumer = owner AND event_key = inbox_key AND (open_calls > 0 OR confirmed)
                  AND (NOT accepts_doubt OR locked_until > clock_timestamp()))
        OR NOT accepts_doubt AND EXISTS (
            SELECT FROM handstamp.job_rows(owner, job_key, inbox_key)

@@ -40,7 +40,7 @@ const READ: &str = "
     -- :owner, :event_key, :inbox_key, :id
     SELECT CAST({array}(state, row_id, timer_id, attempts, reason, error, failure_job,
                         (SELECT count(*) FROM handstamp.leases
-                         WHERE consumer = :owner AND event_key = :inbox_key AND open_calls > 0)) AS TEXT)
+                         WHERE consumer = :owner AND event_key = :inbox_key AND (open_calls > 0 OR confirmed))) AS TEXT)
     FROM (SELECT CASE WHEN outcome = 'dropped' THEN 'cancelled' WHEN closed_at IS NOT NULL THEN 'applied'
                       WHEN taken > 0 AND replay_at > {statement_time} THEN 'running'
                       WHEN replay_at IS NULL AND replay_error = 'stopped by an operator' THEN 'stopped'

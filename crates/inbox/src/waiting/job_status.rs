@@ -57,8 +57,8 @@ pub struct JobStatus {
     pub attempts: u32,
     /// The error of its last failed attempt. An applied or postponed job may have lost it.
     pub last_error: Option<String>,
-    /// Whether it may have taken effect without having applied: an external call is running or has an unknown outcome, or
-    /// the handler ended its own transaction.
+    /// Whether it may have taken effect without having applied: an external call is running, was confirmed or has an
+    /// unknown outcome, or the handler ended its own transaction.
     pub may_have_acted: bool,
     /// The id of the job that `on_dead` submitted for it. It stays set if an operator replays the job.
     pub failure_job: Option<String>,

@@ -193,3 +193,17 @@ async fn only_an_operators_cancellation_of_an_unapplied_job_submits_the_failure_
     assert_eq!(run(&database).await, ["paid", "row 4 cancelled false", "timer 4 cancelled false"]);
     assert_refused(&database, Job::new::<pay>(&4).id("row")).await;
 }
+
+#[tokio::test]
+async fn a_confirmed_call_has_acted_although_its_handler_failed() {
+    let database = with_payouts(&[("a", 5)]).await;
+    super::execute(
+        &database,
+        "INSERT INTO {leases} (effect, consumer, confirmed, event_key, idempotency_key)
+         SELECT event_key, consumer, true, event_key, 'payouts:a' FROM {dead_letters}",
+    )
+    .await;
+    assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
+    mark_dead(&database.pool, 1, Reason::Failed, "down", 1, None, true).await.unwrap();
+    assert_eq!(run(&database).await, ["a 5 failed true"]);
+}
