@@ -207,3 +207,21 @@ async fn a_confirmed_call_has_acted_although_its_handler_failed() {
     mark_dead(&database.pool, 1, Reason::Failed, "down", 1, None, true).await.unwrap();
     assert_eq!(run(&database).await, ["a 5 failed true"]);
 }
+
+#[idempotent(consumer = "stalls", key = header("event_id"), attempts = 2, timeout = "500 ms", on_dead = refund)]
+async fn stall(_: Json<u32>, _: &mut Connection) -> sqlx::Result<()> {
+    std::future::pending().await
+}
+
+#[tokio::test]
+async fn a_job_that_keeps_timing_out_gets_a_failure_job() {
+    let database = prepared().await;
+    register::<stall>(&database.pool).await.unwrap();
+    submit(&database, Job::new::<stall>(&5).id("a")).await;
+    let worker = Running::start(
+        Worker::builder(database.pool.clone()).consume_enqueued::<stall>().consume_enqueued::<refund>(),
+    );
+    until_count(&database, "effect", 1).await;
+    worker.stop().await.unwrap();
+    assert_eq!(effects(&database).await, ["a 5 failed false"]);
+}
