@@ -1587,6 +1587,35 @@ BEGIN
     END CASE;
 END $function$;
 
+-- Returns those of these rows whose job has a failure job on another row. Called by `drop_late_copies`.
+CREATE OR REPLACE FUNCTION handstamp.late_copies(letters bigint[])
+ RETURNS SETOF bigint
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+DECLARE
+    pair record;
+BEGIN
+    FOR pair IN
+        SELECT d.id, other.id AS other_id
+        FROM (SELECT id, consumer, event_key,
+                     handstamp.job_inbox_key((SELECT key_definition FROM handstamp.consumers WHERE id = consumer), event_key) AS inbox_key
+              FROM handstamp.dead_letters
+              WHERE id = ANY (letters) AND (source = 'apply' AND failure_job IS NULL) IS TRUE OFFSET 0) AS d,
+             LATERAL (SELECT id FROM handstamp.dead_letters
+                      WHERE consumer = d.consumer AND event_key = ANY (ARRAY[d.event_key, d.inbox_key])
+                        AND source = 'apply' AND length(event_key) > 0 OFFSET 0) AS other
+        WHERE other.id <> d.id ORDER BY other.id
+    LOOP
+        -- A transaction that gives up on the other row either precedes this lock, or sees this copy and closes it.
+        IF (SELECT failure_job IS NOT NULL FROM handstamp.dead_letters WHERE id = pair.other_id FOR SHARE) THEN
+            RETURN NEXT pair.id;
+        END IF;
+    END LOOP;
+END $function$;
+
 -- Tightens an inbox transaction's timeouts and makes its commit durable, on a connection whose settings the caller has
 -- not cached. See `compared_by_procedure`.
 CREATE OR REPLACE PROCEDURE handstamp.limit_transaction(

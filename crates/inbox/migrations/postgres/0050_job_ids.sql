@@ -176,8 +176,31 @@ BEGIN
                           FOR UPDATE SKIP LOCKED));
 END $$;
 
+CREATE FUNCTION handstamp.late_copies(letters int8[]) RETURNS SETOF int8
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    pair record;
+BEGIN
+    FOR pair IN
+        SELECT d.id, other.id AS other_id
+        FROM (SELECT id, consumer, event_key,
+                     handstamp.job_inbox_key((SELECT key_definition FROM handstamp.consumers WHERE id = consumer), event_key) AS inbox_key
+              FROM handstamp.dead_letters
+              WHERE id = ANY (letters) AND (source = 'apply' AND failure_job IS NULL) IS TRUE OFFSET 0) AS d,
+             LATERAL (SELECT id FROM handstamp.dead_letters
+                      WHERE consumer = d.consumer AND event_key = ANY (ARRAY[d.event_key, d.inbox_key])
+                        AND source = 'apply' AND length(event_key) > 0 OFFSET 0) AS other
+        WHERE other.id <> d.id ORDER BY other.id
+    LOOP
+        -- A transaction that gives up on the other row either precedes this lock, or sees this copy and closes it.
+        IF (SELECT failure_job IS NOT NULL FROM handstamp.dead_letters WHERE id = pair.other_id FOR SHARE) THEN
+            RETURN NEXT pair.id;
+        END IF;
+    END LOOP;
+END $$;
+
 GRANT EXECUTE ON FUNCTION handstamp.job_inbox_key, handstamp.job_rows, handstamp.job_timers, handstamp.has_other_copies,
-    handstamp.replace_job, handstamp.close_job TO PUBLIC;
+    handstamp.replace_job, handstamp.close_job, handstamp.late_copies TO PUBLIC;
 
 CREATE OR REPLACE FUNCTION handstamp.resubmit_jobs(of_consumer text, digests bytea)
 RETURNS SETOF text LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$

@@ -9,6 +9,7 @@ use super::{Batch, BatchDone, BatchFailure, Origin, Task, execute};
 use crate::api::Store;
 use crate::transaction::pools::HandlerSlot;
 use crate::transaction::{Connections, SharedPool};
+use crate::waiting::transitions::drop_late_copies;
 use handstamp_core::message::Message;
 
 /// Waits for one of the pool's slots, and runs a batch's messages. Returns `None` if the consumer is not registered.
@@ -20,6 +21,18 @@ pub(super) async fn execute<DB: Store>(
     mut cancel: Cancel<'_>,
     phase: &mut CallPhase<DB>,
 ) -> Result<Option<BatchDone>, BatchFailure> {
+    if let (Some(_), Some(waiting)) = (&handler.spec.on_dead, batch.waiting())
+        && !matches!(phase, CallPhase::Made(_))
+    {
+        let ids = waiting.ids();
+        // The batch then finds such a row closed, as after an operator's drop.
+        let dropped = tokio::select! {
+            biased;
+            dropped = Box::pin(drop_late_copies(connections, &ids)) => dropped,
+            () = cancel.as_mut() => Err(cancelled()),
+        };
+        dropped.map_err(BatchFailure::elsewhere)?;
+    }
     let is_direct = matches!(batch.origin, Origin::Direct);
     // Storing must not wait for handlers, and a worker's external calls wait for connections of its own.
     if !is_direct && (matches!(batch.task, Task::Store { .. }) || handler.spec.options.lease.is_some()) {

@@ -225,3 +225,22 @@ async fn a_job_that_keeps_timing_out_gets_a_failure_job() {
     worker.stop().await.unwrap();
     assert_eq!(effects(&database).await, ["a 5 failed false"]);
 }
+
+#[tokio::test]
+async fn a_copy_that_commits_after_the_failure_job_does_not_run() {
+    let database = with_payouts(&[]).await;
+    let mut slow = database.pool.begin().await.unwrap();
+    OUTBOX.submit(&mut slow, Job::new::<pay>(&6).id("a")).await.unwrap();
+    let give_up = async || {
+        submit(&database, Job::new::<pay>(&5).id("a")).await;
+        mark_dead(&database.pool, 2, Reason::Failed, "down", 1, None, true).await.unwrap();
+    };
+    if super::CONCURRENT_WRITERS {
+        give_up().await;
+        slow.commit().await.unwrap();
+    } else {
+        slow.commit().await.unwrap();
+        give_up().await;
+    }
+    assert_eq!(run(&database).await, ["a 5 failed false"]);
+}

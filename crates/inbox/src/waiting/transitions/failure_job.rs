@@ -5,10 +5,10 @@
 
 use uuid::Uuid;
 
-use super::{Closer, close_job};
-use crate::db::{ConsumerId, SqlxSession, Timed as _, expand, sql};
+use super::{Closer, close_job, drop_rows};
+use crate::db::{ConsumerId, SqlxSession, Syntax, Timed as _, expand, sql};
 use crate::failure::{Failure, Reason};
-use crate::transaction::TransactionStore;
+use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_copies::JobKeys;
 use crate::waiting::job_status::JobState;
 use crate::waiting::{DIRECT_SOURCE, NO_UNIT, NewRow, ROW, WaitingRow, park};
@@ -154,4 +154,35 @@ async fn end_job<DB: TransactionStore>(
         error: status.last_error.unwrap_or_default(),
         may_have_acted: status.may_have_acted,
     }))
+}
+
+/// Drops those of these rows whose job already has a failure job. A submission cannot refuse every such copy, because it may
+/// commit after the job was given up, or read from an older snapshot.
+pub(crate) async fn drop_late_copies<DB: TransactionStore>(
+    connections: &Connections<DB>,
+    ids: &[i64],
+) -> Result<(), Failure> {
+    // SQLite has one writer.
+    let Syntax::Postgres = DB::SYNTAX else { return Ok(()) };
+    let mut connection = connections.acquire().await?;
+    let late: Result<Vec<i64>, Failure> = sql("SELECT * FROM handstamp.late_copies($1)")
+        .bind_list(ids)
+        .fetch_all(&mut **connection)
+        .timed::<DB>("looking for failure jobs")
+        .await;
+    match late {
+        Ok(late) if late.is_empty() => {
+            connections.give_back(connection);
+            Ok(())
+        }
+        Ok(late) => {
+            let mut transaction = Transaction::begin_on(connection, connections, HOUSEKEEPING).await?;
+            drop_rows::<DB>(transaction.connection(), &late).await?;
+            transaction.commit().await
+        }
+        Err(failure) => {
+            connections.uncached().give_back(connection);
+            Err(failure)
+        }
+    }
 }
