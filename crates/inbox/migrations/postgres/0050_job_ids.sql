@@ -110,21 +110,22 @@ DECLARE
 BEGIN
     SELECT id, handstamp.job_inbox_key(key_definition, job_key) INTO owner, inbox_key FROM handstamp.consumers
     WHERE name = of_consumer AND key_definition LIKE '%header("event_id")%' AND key_definition NOT LIKE '(%';
-    ids := ARRAY(SELECT id FROM handstamp.job_rows(owner, job_key, inbox_key));
+    -- A lock on a job that may still run would block its worker until the application commits.
+    ids := ARRAY(SELECT id FROM handstamp.job_rows(owner, job_key, inbox_key)
+                 WHERE failure_job IS NOT NULL OR replay_at IS NULL AND (closed_at IS NOT NULL OR reason <> 'early'));
     IF ids = '{}' THEN RETURN; END IF;
     IF may_write THEN
-        -- A worker that gives the job up either precedes this, or sees the new copy.
         PERFORM FROM handstamp.dead_letters WHERE id = ANY (ids) ORDER BY id FOR UPDATE;
         is_called := EXISTS (SELECT FROM handstamp.leases WHERE consumer = owner AND event_key = inbox_key AND open_calls > 0);
     END IF;
     RETURN QUERY SELECT id::text FROM handstamp.job_rows(owner, job_key, inbox_key)
-                 WHERE failure_job IS NOT NULL OR closed_at IS NULL AND payload_digest <> digest AND (
+                 WHERE failure_job IS NOT NULL OR closed_at IS NULL AND replay_at IS NULL AND payload_digest <> digest AND (
                      is_called OR reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error = 'stopped by an operator');
     IF FOUND OR NOT may_write THEN RETURN; END IF;
     DELETE FROM handstamp.dead_letters WHERE id = ANY (ids) AND (outcome = 'dropped') IS TRUE;
     UPDATE handstamp.dead_letters SET payload = new_payload, payload_digest = digest
     WHERE id = (SELECT min(id) FROM handstamp.job_rows(owner, job_key, inbox_key)
-                WHERE closed_at IS NULL AND replay_at IS NULL AND reason NOT IN ('early', 'blocked'))
+                WHERE id = ANY (ids) AND closed_at IS NULL AND replay_at IS NULL AND reason NOT IN ('early', 'blocked'))
       AND NOT EXISTS (SELECT FROM handstamp.dead_letters
                       WHERE consumer = owner AND source = 'apply' AND payload_digest = digest AND "offset" IS NULL);
 END $$;

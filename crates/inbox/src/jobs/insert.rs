@@ -163,7 +163,7 @@ pub(super) async fn replace(
     const REFUSING: &str = "
         -- :consumer, :event_key
         {with_owner} SELECT CAST(id AS TEXT) FROM {copies}
-        WHERE failure_job IS NOT NULL OR closed_at IS NULL AND (
+        WHERE failure_job IS NOT NULL OR closed_at IS NULL AND replay_at IS NULL AND (
             reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error = 'stopped by an operator')";
     const REMOVE_CANCELLED: &str = "
         -- :consumer, :event_key

@@ -365,3 +365,22 @@ async fn a_cancellation_is_too_late_for_a_call_that_its_snapshot_cannot_see() {
     let answer = OUTBOX.cancel_job(&mut transaction, handstamp::JobRef::new::<note>("a")).await.unwrap();
     assert!(matches!(answer, handstamp::JobCancellation::TooLate(_)), "{answer:?}");
 }
+
+#[tokio::test]
+async fn another_payload_for_a_running_call_is_accepted_without_locking_it() {
+    let database = prepared().await;
+    submit(&database, job("first").id("a")).await;
+    execute(
+        &database,
+        "UPDATE {dead_letters} SET taken = 1, replay_at = now() + '1 hour';
+         INSERT INTO {leases} (effect, consumer, open_calls, event_key, idempotency_key)
+         SELECT event_key, consumer, 1, event_key, 'notes:a' FROM {dead_letters}",
+    )
+    .await;
+    let mut transaction = database.pool.begin().await.unwrap();
+    OUTBOX.submit(&mut transaction, job("second").id("a")).await.unwrap();
+    sqlx::query("SELECT handstamp.submit('notes', '3', 'a')").execute(&mut *transaction).await.unwrap();
+    execute(&database, "SELECT FROM {dead_letters} FOR UPDATE NOWAIT").await;
+    transaction.commit().await.unwrap();
+    assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters}").await, 3);
+}
