@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use sqlx::Pool;
 
-use crate::amounts::count;
+use crate::amounts::{count, number};
 use crate::database::{self, Database};
 use crate::dlq::{
     LetterStates, attempts, doubt_warning, event_key, ids_in_doubt, job_page, job_state, last_error,
@@ -16,6 +16,7 @@ use crate::printable::{lossless, lossless_headers, one_line, short_error};
 use crate::utc::utc;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
+use handstamp_inbox::jobs::search::{JobCounts, JobSearch, STATES};
 use handstamp_inbox::jobs::{self, CancelledJobs, JobFilter, JobRow};
 use handstamp_inbox::waiting::WaitingState;
 
@@ -79,8 +80,24 @@ impl database::Command for ListJobs {
             ]
         };
         let empty = "no jobs; `handstamp timers list` shows those that wait for their time";
-        self.listing.print(&found, |job| document(job, &states), columns, cells, empty)
+        self.listing.print(&found, |job| document(job, &states), columns, cells, empty)?;
+        if self.listing.json || found.is_empty() {
+            return Ok(());
+        }
+        let search = JobSearch { consumer: self.consumer.as_deref(), key: self.key.as_deref(), id: None };
+        output::text(totals(&search.count_rows(pool).await?))
     }
+}
+
+fn totals(counts: &JobCounts) -> String {
+    let states = STATES.into_iter().filter(|state| counts.of(&[*state]) > 0);
+    let states: Vec<_> =
+        states.map(|state| format!("{} {}", number(counts.of(&[state])), state.as_str())).collect();
+    format!(
+        "{} in total: {}; `handstamp timers list` shows any delayed ones",
+        count(counts.of(&STATES), "job"),
+        states.join(", ")
+    )
 }
 
 /// Show a job's state, last error, headers and payload
@@ -261,7 +278,7 @@ pub(crate) fn job_id(job: &JobRow) -> String {
     one_line(job.job_id().unwrap_or_default(), 80)
 }
 
-pub(crate) fn job_key(job: &JobRow) -> String {
+fn job_key(job: &JobRow) -> String {
     one_line(&String::from_utf8_lossy(job.message_key.as_deref().unwrap_or_default()), 60)
 }
 

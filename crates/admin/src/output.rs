@@ -81,7 +81,7 @@ pub(super) struct Listing {
     limit: u32,
     /// Print JSON
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
 }
 
 impl Listing {

@@ -19,6 +19,7 @@ use crate::runner::CONSUMER;
 
 /// A phone's width in CSS pixels.
 const PHONE: u32 = 360;
+const DESKTOP: u32 = 1280;
 
 struct Browser {
     process: ChildProcess,
@@ -95,7 +96,7 @@ impl Browser {
     /// Saves screenshots for a phone and a desktop if `SCREENSHOTS` names a folder.
     async fn screenshot(&self, name: &str) {
         let Some(folder) = std::env::var_os("SCREENSHOTS") else { return };
-        for width in [390, 1280] {
+        for width in [390, DESKTOP] {
             self.resize(width).await;
             let picture = self.command(&format!("GET {}/screenshot", self.session), &json!({})).await;
             let picture = BASE64_STANDARD.decode(picture.as_str().expect("base64")).expect("base64");
@@ -103,6 +104,51 @@ impl Browser {
             std::fs::write(file, picture).expect("the folder can be written to");
         }
         self.resize(PHONE).await;
+    }
+
+    /// Checks the current page on a desktop and a phone, and saves its screenshots.
+    async fn check_page(&self, name: &str) {
+        for width in [DESKTOP, PHONE] {
+            self.resize(width).await;
+            assert_eq!(
+                self.run("return document.documentElement.scrollWidth").await,
+                width,
+                "{name} is wider than the screen"
+            );
+            let clipped = "return [...document.querySelectorAll('.stacked td')].some(it => it.getBoundingClientRect().right > innerWidth)";
+            assert_eq!(self.run(clipped).await, false, "{name} has cells outside {width} pixels");
+        }
+        let unnamed = "return [...document.querySelectorAll('input:not([type=hidden]), select')].filter(it => !it.labels.length).length";
+        assert_eq!(self.run(unnamed).await, 0, "{name} has fields without a label");
+        let (dark, light) = (self.background("dark").await, self.background("light").await);
+        assert_ne!(dark, light, "{name} is the same in the dark");
+        self.screenshot(name).await;
+    }
+
+    async fn click(&self, selector: &str, expected: &str) {
+        self.run(&format!("document.querySelector('{selector}').click()")).await;
+        self.wait_for(expected).await;
+    }
+
+    /// Fills in a field and submits its form.
+    async fn submit(&self, field: &str, value: &str, expected: &str) {
+        let script = format!(
+            "const it = document.querySelector('[name={field}]'); it.value = '{value}'; it.form.submit()"
+        );
+        self.run(&script).await;
+        self.wait_for(expected).await;
+    }
+
+    async fn wait_for(&self, expected: &str) {
+        eventually(Duration::from_secs(30), async || {
+            let text = self
+                .run("return document.readyState == 'complete' && document.body.innerText")
+                .await
+                .to_string();
+            anyhow::ensure!(text.contains(expected), "no `{expected}` in: {text}");
+            Ok(())
+        })
+        .await;
     }
 
     async fn close(mut self) {
@@ -142,6 +188,39 @@ async fn add_jobs_and_timers(pool: &PgPool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Searches, pages and cancels a campaign, and confirms an early run and a replay. The console must be unlocked.
+async fn manage_jobs(browser: &Browser, root: &str, pool: &PgPool) -> anyhow::Result<()> {
+    let payload = json!({ "email": "ada@example.com", "token": "0123456789".repeat(20) });
+    let jobs =
+        (0..30).map(|index| Job::untyped(CONSUMER, &payload).id(format!("mail-{index}")).key("spring"));
+    Outbox::without_relay().submit_all(&mut *pool.acquire().await?, jobs).await?;
+    browser.open(&format!("{root}/jobs")).await;
+    browser.check_page("jobs-unlocked").await;
+    browser.submit("key", "spring", "Cancel 30 jobs").await;
+    browser.click("[rel=next]", "First page").await;
+    browser.check_page("jobs-last-page").await;
+    browser.click("a.button.error", "Cancel 30 jobs?").await;
+    browser.check_page("jobs-cancel").await;
+    browser.click("button.error", "30 jobs cancelled").await;
+
+    browser.open(&format!("{root}/timers/expire-order-17")).await;
+    browser.click("a.button", "Run expire-order-17 now?").await;
+    browser.check_page("timer-run").await;
+    browser.click("button.primary", "The timer runs now").await;
+
+    execute(pool, "UPDATE handstamp.dead_letters SET replay_at = NULL, failure_job = 'refund' WHERE id = 8")
+        .await;
+    browser.open(&format!("{root}/jobs")).await;
+    browser.click(".states a:last-child", "1 job").await;
+    browser.click(".jobs a", "Despite its failure job").await;
+    browser.check_page("job-failed").await;
+    let is_valid = browser.run("return document.querySelector('button.primary').form.checkValidity()").await;
+    assert_eq!(is_valid, false, "the replay needs no confirmation");
+    browser.run("document.querySelector('[name=despite_failure_job]').click()").await;
+    browser.click("button.primary", "retrying").await;
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "needs chromedriver: tests/scripts/browser"]
 async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes() {
@@ -162,17 +241,7 @@ async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes(
         ("keys", "/keys?key=b"),
     ] {
         browser.open(&format!("{root}{path}")).await;
-        let width = browser.run("return document.documentElement.scrollWidth").await;
-        assert_eq!(width, PHONE, "{path} is wider than a phone");
-        let clipped = "return [...document.querySelectorAll('.stacked td')].some(it => it.getBoundingClientRect().right > innerWidth)";
-        assert_eq!(browser.run(clipped).await, false, "{path} has cells outside the screen");
-        let unnamed = browser
-            .run("return [...document.querySelectorAll('input:not([type=hidden]), select')].filter(it => !it.labels.length).length")
-            .await;
-        assert_eq!(unnamed, 0, "{path} has fields without a label");
-        let (dark, light) = (browser.background("dark").await, browser.background("light").await);
-        assert_ne!(dark, light, "{path} is the same in the dark");
-        browser.screenshot(name).await;
+        browser.check_page(name).await;
     }
 
     // From the top of the overview to the dead letters, with the keyboard alone.
@@ -192,24 +261,12 @@ async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes(
 
     // Unlocking keeps the search, so the bulk replay covers only its results.
     browser.open(&format!("{root}/letters?reason=rejected")).await;
-    for (script, expected) in [
-        (
-            "const field = document.querySelector('[name=token]'); field.value = 'sesame'; field.form.submit()",
-            "Replay all 3",
-        ),
-        ("document.querySelector('[name=ids]').click()", "3 dead letters queued"),
-    ] {
-        browser.run(script).await;
-        eventually(Duration::from_secs(10), async || {
-            let text = browser.run("return document.body.innerText").await.to_string();
-            anyhow::ensure!(text.contains(expected), "{text}");
-            Ok(())
-        })
-        .await;
-    }
+    browser.submit("token", "sesame", "Replay all 3").await;
+    browser.click("[name=ids]", "3 dead letters queued").await;
 
     browser.open(&format!("{root}/timers")).await;
-    browser.screenshot("timers-unlocked").await;
+    browser.check_page("timers-unlocked").await;
+    manage_jobs(&browser, &root, database.pool()).await.unwrap();
 
     let complaints = browser.post("se/log", json!({ "type": "browser" })).await;
     // Chromium's suggestions are not errors.

@@ -125,7 +125,7 @@ on_both! {
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
         }
         console.wait_for("/jobs", &["2 jobs"]).await;
-        console.wait_for("/jobs/2", &["Job 2 of charges", "cancelled"]).await;
+        console.wait_for("/jobs/2", &["of charges", "Row 2", "cancelled"]).await;
         assert!(!fixture.cli.run(["doctor"]).await.stdout.contains("a timer is overdue"));
         console.stop().await;
     }
@@ -147,7 +147,7 @@ on_both! {
         assert_eq!([&counts[0]["jobs"], &counts[0]["stored_messages"]], [3, 1]);
 
         let console = ConsoleServer::start(&fixture.url, &[]).await;
-        console.wait_for("/jobs", &["3 jobs", "failed", "retrying, runs in "]).await;
+        console.wait_for("/jobs", &["4 jobs", "failed declined", "retrying, runs in "]).await;
         assert!(console.send("GET /letters", "", "").await.contains("will be retried <time datetime="));
         console.stop().await;
 

@@ -18,6 +18,7 @@ mod erasure;
 mod failing_topics;
 mod incidents;
 mod jobs_and_timers;
+mod jobs_page;
 mod keys;
 mod migrate;
 mod outbox;

@@ -1,5 +1,6 @@
 //! Requests that change state: unlock, replay, drop, erase, run, cancel, pause and resume.
 
+use axum::body::Bytes;
 use axum::extract::{Form, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
@@ -32,6 +33,8 @@ pub(super) struct UnlockForm {
     overview: Option<String>,
     /// If set, return to the timers with this query string instead.
     timers: Option<String>,
+    /// If set, return to the jobs with this query string instead.
+    jobs: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -81,17 +84,18 @@ pub(super) async fn unlock<DB: Store>(
         return Page::error(StatusCode::FORBIDDEN, "The token does not match the console's `--token`.")
             .into_response();
     };
-    let target = match (form.back, &form.timers) {
+    let target = match (form.back, &form.timers, &form.jobs) {
         _ if form.overview.is_some() => "/".to_owned(),
-        (Some(id), _) => format!("/letters/{id}"),
-        (None, Some(search)) => list_url("/timers", search),
-        (None, None) => list_url("/letters", &form.search),
+        (Some(id), ..) => format!("/letters/{id}"),
+        (None, Some(search), _) => list_url("/timers", search),
+        (None, None, Some(search)) => list_url("/jobs", search),
+        (None, None, None) => list_url("/letters", &form.search),
     };
     ([(header::SET_COOKIE, token.cookie())], Redirect::to(&target)).into_response()
 }
 
 /// Encodes the query string again, because it goes into a header.
-fn list_url(path: &str, search: &str) -> String {
+pub(super) fn list_url(path: &str, search: &str) -> String {
     let pairs = form_urlencoded::parse(search.as_bytes());
     format!("{path}?{}", form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish())
 }
@@ -163,11 +167,20 @@ pub(super) async fn change_letter<DB: Store>(
     State(context): SharedContext<DB>,
     Path((id, action)): Path<(i64, String)>,
     headers: HeaderMap,
+    // `Form` would refuse a request without a content type.
+    form: Bytes,
 ) -> Result<Redirect, Page> {
     authorize(&context, &headers)?;
     let selection = Selection { letters: vec![id], ..Selection::default() };
     match &*action {
         "replay" => {
+            let is_confirmed = form_urlencoded::parse(&form)
+                .any(|(name, value)| name == "despite_failure_job" && value == "1");
+            if !is_confirmed && !jobs::with_failure_job(&context.pool, &[id]).await?.is_empty() {
+                let message = "The job was not replayed, because its failure job was submitted. Undo what that did, such as a \
+                               refund, then reload the job's page and confirm the replay.";
+                return Err(Page::error(StatusCode::CONFLICT, message));
+            }
             if let Some((_, earlier)) = replays::request(&context.pool, &selection).await?.waiting.first() {
                 let message = format!(
                     "Dead letter {earlier} has the same message key and is older. Replay or drop it first."
@@ -250,7 +263,7 @@ pub(super) async fn pause_or_resume<DB: Store>(
     }
 }
 
-fn authorize<DB: Store>(context: &ConsoleContext<DB>, headers: &HeaderMap) -> Result<(), Page> {
+pub(super) fn authorize<DB: Store>(context: &ConsoleContext<DB>, headers: &HeaderMap) -> Result<(), Page> {
     if context.permission(headers) == Permission::Write {
         return Ok(());
     }

@@ -1,58 +1,115 @@
-//! The list of jobs.
+//! The list of unfinished jobs, including delayed ones.
 
-use axum::extract::{Query, State};
-use maud::html;
-use serde::Deserialize;
+use axum::extract::{Query, RawQuery, State};
+use axum::http::HeaderMap;
+use maud::{Markup, html};
+use sqlx::Pool;
 
+use super::access::Permission;
+use super::actions::unlock_form;
+use super::contents::excerpt;
 use super::context::SharedContext;
-use super::format::{RelativeTime, count, url};
+use super::format::{count, number};
+use super::job_query::JobQuery;
+use super::job_table;
 use super::layout::Page;
 use super::letters::consumer_select;
-use crate::dlq::{LetterStates, attempts, last_error};
-use crate::printable::short_error;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::{consumers, jobs};
+use handstamp_inbox::consumers;
+use handstamp_inbox::db::Consumer;
+use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::jobs::search::{JobCounts, STATES};
+use handstamp_inbox::jobs::{JobRef, by_id};
 
-const MAX_JOBS: u16 = 200;
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct JobQuery {
-    consumer: String,
-}
+pub(super) const PAGE_SIZE: u16 = 25;
 
 pub(super) async fn list<DB: Store>(
     State(context): SharedContext<DB>,
     Query(query): Query<JobQuery>,
+    RawQuery(raw_query): RawQuery,
+    headers: HeaderMap,
 ) -> Result<Page, Page> {
-    let selected = query.consumer.as_str();
-    let consumers = consumers::list(&context.pool).await?;
-    let filter = jobs::JobFilter { consumer: (!selected.is_empty()).then_some(selected), key: None };
-    let found = jobs::list(&context.pool, filter, 0, MAX_JOBS.into()).await?;
-    let states = LetterStates::load(&context.pool, found.iter().map(|job| job.id).collect()).await?;
+    let (pool, permission, states) = (&context.pool, context.permission(&headers), query.states()?);
+    let consumers = consumers::list(pool).await?;
+    let counts = query.search().count(pool).await?;
+    let mut found = query.search().page(pool, &states, &query.after(), PAGE_SIZE + 1).await?;
+    let has_more = found.len() > usize::from(PAGE_SIZE);
+    found.truncate(PAGE_SIZE.into());
+    let table = job_table::load(pool, &found).await?;
+    let finished = finished_jobs(pool, &query, &consumers).await?;
+    let cancellable = counts.of(&query.cancellable_states()?);
+    let next = found.last().filter(|_| has_more);
     let body = html! {
         h1 { "Jobs" }
-        form.card { (consumer_select(&consumers, selected)) button { "Filter" } }
+        form.card {
+            (consumer_select(&consumers, &query.consumer))
+            label { "Job id " input name="id" type="search" value=(query.id) placeholder="exact id"; }
+            label { "Key " input name="key" type="search" value=(query.key) placeholder="exact job key"; }
+            button { "Search" }
+        }
+        @for notice in &finished { (notice) }
+        (state_links(&query, &counts))
         div.heading {
-            h2 { @if found.len() == usize::from(MAX_JOBS) { "The oldest " } (count(found.len(), "job")) }
-            span.muted.end {
-                "Delayed jobs are " a href=(url("/timers", &[("consumer", selected)])) { "timers" } "."
+            h2 { (count(counts.of(&states), "job")) }
+            @if cancellable > 0 {
+                div.end {
+                    (unlock_form(permission, "jobs", &raw_query.unwrap_or_default()))
+                    @if permission == Permission::Write {
+                        a.button.error href=(query.url("/jobs/cancel")) { "Cancel " (count(cancellable, "job")) "…" }
+                    }
+                }
             }
         }
-        @if !found.is_empty() {
-            div.card.scroll { table.stacked {
-                thead { tr { @for name in ["ID", "Consumer", "Key", "State", "Since", "Attempts", "Last error"] { th { (name) } } } }
-                tbody { @for job in &found { tr {
-                    td data-label="ID" { a href={ "/jobs/" (job.id) } { (job.id) } }
-                    td data-label="Consumer" { (job.consumer) }
-                    td.wrap data-label="Key" { (crate::jobs::job_key(job)) }
-                    td data-label="State" { span.error[job.needs_operator()] { (states.describe_job(job)) } }
-                    td data-label="Since" { (RelativeTime(job.parked_at)) }
-                    td data-label="Attempts" { (attempts(job)) }
-                    td.wrap data-label="Last error" { (short_error(last_error(job))) }
-                } } }
-            } }
+        (table)
+        div.heading {
+            @if !query.is_first_page() { a.button href=(query.url("/jobs")) { "First page" } }
+            @if let Some(last) = next { a.button.end rel="next" href=(query.url_after(last)) { "Next page" } }
         }
     };
     Ok(Page::new("/jobs", "Jobs", body))
+}
+
+fn state_links(query: &JobQuery, counts: &JobCounts) -> Markup {
+    let link = |label: &str, state: &str, jobs: i64| {
+        html! {
+            a href=(query.url_of_state(state)) aria-current=[(query.state == state).then_some("true")] {
+                (label) " " strong { (number(jobs)) }
+            }
+        }
+    };
+    html! {
+        nav.states aria-label="States" {
+            (link("all", "", counts.of(&STATES)))
+            @for state in STATES { (link(state.as_str(), state.as_str(), counts.of(&[state]))) }
+        }
+    }
+}
+
+/// Returns a notice for each consumer whose job with the searched id has applied or was cancelled.
+async fn finished_jobs<DB: Store>(
+    pool: &Pool<DB>,
+    query: &JobQuery,
+    consumers: &[Consumer],
+) -> Result<Vec<Markup>, Failure> {
+    let mut notices = Vec::new();
+    for consumer in consumers {
+        if query.id.is_empty() || (!query.consumer.is_empty() && query.consumer != consumer.name) {
+            continue;
+        }
+        let found = match by_id::find(pool, &JobRef::untyped(&consumer.name, &query.id)).await {
+            // The consumer's key is not a job's id.
+            Err(failure) if failure.kind() == FailureKind::Configuration => None,
+            found => found?,
+        };
+        let Some(found) = found.filter(|found| !STATES.contains(&found.status.state)) else { continue };
+        notices.push(html! {
+            p.card {
+                "Job " code { (excerpt(query.id.as_bytes())) } " of " (consumer.name) " was " (found.status.state.as_str()) "."
+                @if found.status.may_have_acted { " " span.error { "Its external call may have taken effect." } }
+                @if found.status.failure_job.is_some() { " It has a failure job." }
+                @if let Some(row) = found.row { " " a href={ "/jobs/" (row) } { "Show row " (row) } }
+            }
+        });
+    }
+    Ok(notices)
 }

@@ -41,8 +41,12 @@ pub(super) async fn show_job<DB: Store>(
 
 fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> Page {
     let (id, is_job) = (letter.id, letter.is_job());
-    let (section, noun) = if letter.began_as_job() { ("/jobs", "Job") } else { ("/letters", "Dead letter") };
-    let title = format!("{noun} {id} of {}", letter.consumer);
+    let (section, name) = match letter.job_id() {
+        Some(job_id) => ("/jobs", format!("Job {}", printable(job_id.as_bytes()))),
+        None if letter.began_as_job() => ("/jobs", "Erased job".to_owned()),
+        None => ("/letters", format!("Dead letter {id}")),
+    };
+    let title = format!("{name} of {}", letter.consumer);
     let body = html! {
         div.heading {
             h1.grow { (title) }
@@ -53,18 +57,27 @@ fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> P
                 } @else if permission == Permission::Write && is_job {
                     form method="post" action={ "/jobs/" (id) "/cancel" } { button.error { "Cancel permanently" } }
                 } @else if permission == Permission::Write {
-                    form method="post" action={ "/letters/" (id) "/replay" } { button.primary { "Replay" } }
+                    form method="post" action={ "/letters/" (id) "/replay" } {
+                        @if letter.failure_job.is_some() {
+                            label { input type="checkbox" name="despite_failure_job" value="1" required; " Despite its failure job" }
+                        }
+                        button.primary { "Replay" }
+                    }
                     form method="post" action={ "/letters/" (id) "/drop" } { button.error { "Drop permanently" } }
                 }
             }
         }
         @if let Some(id) = &letter.failure_job {
-            p.card.error { "Its failure job " (id) " was submitted. Undo what that did, such as a refund, before a replay." }
+            p.card.error {
+                "Its failure job " a href=(url("/jobs", &[("id", id.as_str())])) { (id) }
+                " was submitted. Undo what that did, such as a refund, before a replay."
+            }
         }
         @if let Some(call) = states.open_call(letter) {
             p.card.error { "Its external call " (printable(call.as_bytes())) "." }
         }
         dl.card {
+            @if letter.began_as_job() { dt { "Row" } dd { (id) } }
             dt { "State" } dd { @if letter.began_as_job() && letter.closed_at.is_none() { (states.describe_job(letter)) } @else { (states.describe(letter)) } }
             @if !is_job {
                 dt { "Source" } dd { (origin(letter)) }
@@ -82,8 +95,9 @@ fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> P
                     }
                 } @else { "none" }
             }
-            @if letter.erased_at.is_none() && !is_job {
-                dt { "Message key" } dd { (excerpt(letter.message_key.as_deref().unwrap_or(b"none"))) }
+            @if letter.erased_at.is_none() {
+                dt { @if letter.began_as_job() { "Job key" } @else { "Message key" } }
+                dd { (excerpt(letter.message_key.as_deref().unwrap_or(b"none"))) }
             }
             (header_rows(&letter.headers))
         }

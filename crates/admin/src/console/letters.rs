@@ -7,6 +7,7 @@ use serde::Deserialize;
 
 use super::access::Permission;
 use super::actions::unlock_form;
+use super::contents::excerpt;
 use super::context::SharedContext;
 use super::format::{count, number, short_event_key, short_key};
 use super::grouping::group;
@@ -148,7 +149,11 @@ fn table(letters: &[&WaitingRow], states: &LetterStates) -> Markup {
             thead { tr { @for name in ["ID", "Event key", "Message key", "Source", "Parked", "State"] { th { (name) } } } }
             tbody { @for letter in letters { tr {
                 td data-label="ID" { a href={ "/letters/" (letter.id) } { (letter.id) } }
-                td data-label="Event key" { (short_event_key(letter.event_key.as_deref())) }
+                td data-label="Event key" {
+                    @if let Some(id) = letter.job_id() {
+                        span.muted { "job " } (excerpt(id.as_bytes()))
+                    } @else { (short_event_key(letter.event_key.as_deref())) }
+                }
                 td data-label="Message key" { (short_key(letter.message_key.as_deref())) }
                 td data-label="Source" { (origin(letter)) }
                 td data-label="Parked" { (RelativeTime(letter.parked_at)) }

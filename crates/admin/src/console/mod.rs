@@ -9,6 +9,9 @@ mod contents;
 mod context;
 mod format;
 mod grouping;
+mod job_cancellation;
+mod job_query;
+mod job_table;
 mod jobs;
 mod keys;
 #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only `lag_age` uses the waiting partitions"))]
@@ -97,10 +100,12 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
         .route("/letters/{id}/{action}", post(actions::change_letter::<DB>))
         .route("/consumers/{action}", post(actions::pause_or_resume::<DB>))
         .route("/jobs", get(jobs::list::<DB>))
+        .route("/jobs/cancel", get(job_cancellation::preview::<DB>).post(job_cancellation::confirm::<DB>))
         .route("/jobs/{id}", get(letter::show_job::<DB>))
         .route("/jobs/{id}/cancel", post(actions::cancel_job::<DB>))
         .route("/timers", get(timers::show::<DB>))
         .route("/timers/{id}", get(timers::show_one::<DB>))
+        .route("/timers/{id}/run", get(timers::preview_run::<DB>))
         .route("/timers/run", post(actions::run_timer::<DB>))
         .route("/timers/cancel", post(actions::cancel_timer::<DB>))
         .route("/outbox", get(outbox::show::<DB>))

@@ -4,10 +4,11 @@ use axum::extract::{Path, Query, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use maud::{Markup, html};
 use serde::Deserialize;
+use sqlx::Pool;
 use uuid::Uuid;
 
 use super::access::Permission;
-use super::actions::unlock_form;
+use super::actions::{list_url, unlock_form};
 use super::contents::{excerpt, header_rows, payload_view};
 use super::context::SharedContext;
 use super::format::count;
@@ -71,12 +72,13 @@ pub(super) async fn show<DB: Store>(
         @if !found.is_empty() {
             div.card.scroll { table.stacked {
                 thead { tr {
-                    @for name in ["Name or ID", "Sends", "State"] { th { (name) } }
+                    @for name in ["Timer", "Sends", "Job id", "State"] { th { (name) } }
                     @if permission == Permission::Write { th { "Action" } }
                 } }
                 tbody { @for timer in &found { tr {
                     td.wrap { a href={ "/timers/" (timer.id) } { @if timer.name.is_some() { (timers::name(timer)) } @else { (timer.id) } } }
                     td.wrap data-label="Sends" { (timers::target(timer)) }
+                    td.wrap data-label="Job id" { @if is_delayed_job(timer) { (excerpt(timer.event_id.as_bytes())) } }
                     td data-label="State" { (state(timer)) }
                     @if permission == Permission::Write { td { (action_form(timer, &search)) } }
                 } } }
@@ -91,8 +93,7 @@ pub(super) async fn show_one<DB: Store>(
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Result<Page, Page> {
-    let found = timers::find(&context.pool, &id).await?;
-    let (timer, contents) = found.ok_or_else(|| Page::error(StatusCode::NOT_FOUND, GONE))?;
+    let (timer, details) = find(&context.pool, &id).await?;
     let permission = context.permission(&headers);
     let body = html! {
         div.heading {
@@ -100,16 +101,66 @@ pub(super) async fn show_one<DB: Store>(
             (unlock_form(permission, "timers", ""))
             @if permission == Permission::Write { (action_form(&timer, "")) }
         }
+        (details)
+    };
+    Ok(Page::new("/timers", "Timer", body))
+}
+
+/// Asks before a timer runs early. The query string is that of the list to return to.
+pub(super) async fn preview_run<DB: Store>(
+    State(context): SharedContext<DB>,
+    Path(id): Path<String>,
+    RawQuery(search): RawQuery,
+    headers: HeaderMap,
+) -> Result<Page, Page> {
+    let (timer, details) = find(&context.pool, &id).await?;
+    let (permission, search) = (context.permission(&headers), search.unwrap_or_default());
+    let title = format!(
+        "Run {} now?",
+        if timer.name.is_some() { timers::name(&timer) } else { "this timer".to_owned() }
+    );
+    let body = html! {
+        h1 { (title) }
+        div.card.heading {
+            span.grow {
+                @if timer.schedule.is_some() { "It submits an extra job, and keeps its schedule." }
+                @else { "It fires now instead of at its due time." }
+                " This cannot be undone."
+            }
+            (unlock_form(permission, "timers", &search))
+            @if permission == Permission::Write {
+                form method="post" action="/timers/run" {
+                    input type="hidden" name="search" value=(search);
+                    input type="hidden" name="run" value=(Uuid::now_v7());
+                    button.primary name="id" value=(timer.id) { "Run now" }
+                }
+            }
+            a href=(list_url("/timers", &search)) { "Back to timers" }
+        }
+        (details)
+    };
+    Ok(Page::new("/timers", title, body))
+}
+
+/// Looks up a timer and renders its details, or returns an error page.
+async fn find<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<(TimerEntry, Markup), Page> {
+    let found = timers::find(pool, id).await?;
+    let (timer, contents) = found.ok_or_else(|| Page::error(StatusCode::NOT_FOUND, GONE))?;
+    let details = html! {
         dl.card {
             dt { "State" } dd { (state(&timer)) }
             dt { "Sends" } dd { (timers::target(&timer)) }
-            dt { "Event id" } dd { (excerpt(timer.event_id.as_bytes())) }
+            dt { @if is_delayed_job(&timer) { "Job id" } @else { "Event id" } } dd { (excerpt(timer.event_id.as_bytes())) }
             @if let Some(key) = &contents.key { dt { "Message key" } dd { (excerpt(key)) } }
             (header_rows(&contents.headers))
         }
         section.card { @if let Some(payload) = &contents.payload { (payload_view(payload)) } @else { "No payload (a tombstone)." } }
     };
-    Ok(Page::new("/timers", "Timer", body))
+    Ok((timer, details))
+}
+
+fn is_delayed_job(timer: &TimerEntry) -> bool {
+    timer.route.is_none() && timer.schedule.is_none()
 }
 
 fn state(timer: &TimerEntry) -> Markup {
@@ -122,8 +173,7 @@ fn action_form(timer: &TimerEntry, search: &str) -> Markup {
     html! {
         form method="post" action="/timers/cancel" {
             input type="hidden" name="search" value=(search);
-            input type="hidden" name="run" value=(Uuid::now_v7());
-            button name="id" value=(timer.id) formaction="/timers/run" { "Run now" }
+            a.button href=(list_url(&format!("/timers/{}/run", timer.id), search)) { "Run now…" }
             @if timer.is_declared {
                 span.muted title=(timers::DECLARED) { "Declared in code" }
             } @else {

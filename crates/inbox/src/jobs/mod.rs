@@ -9,6 +9,7 @@ mod insert;
 pub(crate) mod postgres;
 mod refusal;
 mod row;
+pub mod search;
 pub(crate) mod submit;
 pub mod unattended;
 mod wakeups;

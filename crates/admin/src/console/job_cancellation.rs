@@ -1,0 +1,130 @@
+//! Previews and cancels the jobs that a search selects.
+
+use axum::extract::{Form, Query, RawQuery, State};
+use axum::http::{HeaderMap, StatusCode};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::access::Permission;
+use super::actions::{authorize, unlock_form};
+use super::contents::excerpt;
+use super::context::SharedContext;
+use super::format::{count, number};
+use super::job_query::JobQuery;
+use super::job_table;
+use super::jobs::PAGE_SIZE;
+use super::layout::Page;
+use crate::dlq::ids_in_doubt;
+use handstamp_inbox::api::Store;
+use handstamp_inbox::jobs::search::JobLocation;
+use handstamp_inbox::jobs::{self, CancelledJobs};
+use handstamp_inbox::timers::{self, admin::TimerFilter};
+
+/// Keeps the form well below axum's limit of 2 MB.
+const MAX_JOBS: u16 = 10_000;
+const IN_DOUBT: &str = "The external calls of these jobs may have taken effect. Check with the provider:";
+
+/// Lists the previewed jobs, separated by commas, so that it never cancels one that arrived later.
+#[derive(Deserialize)]
+pub(super) struct CancellationForm {
+    rows: String,
+    timers: String,
+}
+
+pub(super) async fn preview<DB: Store>(
+    State(context): SharedContext<DB>,
+    Query(query): Query<JobQuery>,
+    RawQuery(raw_query): RawQuery,
+    headers: HeaderMap,
+) -> Result<Page, Page> {
+    let (pool, permission, states) =
+        (&context.pool, context.permission(&headers), query.cancellable_states()?);
+    // Cancelling only the oldest jobs of an order key would let the others run.
+    let selected = query.search().last(pool, &states, MAX_JOBS).await?;
+    let shown = &selected[selected.len().saturating_sub(PAGE_SIZE.into())..];
+    let table = job_table::load(pool, shown).await?;
+    let (rows, timers) = JobLocation::split(&selected);
+    let in_doubt = ids_in_doubt(pool, &rows).await?.unwrap_or_default();
+    let rows: Vec<_> = rows.iter().map(ToString::to_string).collect();
+    let title = format!("Cancel {}?", count(selected.len(), "job"));
+    let body = html! {
+        h1 { (title) }
+        section.card {
+            dl {
+                @if query.consumer.is_empty() { dt { "consumer" } dd.warning { "all consumers" } }
+                @for (name, value) in query.fields() { dt { (name) } dd { (excerpt(value.as_bytes())) } }
+            }
+            p {
+                "This cannot be undone. A job whose handler has " code { "on_dead" } " gets its failure job. "
+                "Failed and stopped jobs stay, as do those that are making an external call."
+            }
+            @if selected.len() == usize::from(MAX_JOBS) {
+                p.warning { "Only the last " (number(MAX_JOBS)) " are selected. Repeat the cancellation for the rest." }
+            }
+            (row_links(IN_DOUBT, &in_doubt))
+            div.heading {
+                (unlock_form(permission, "jobs", &raw_query.unwrap_or_default()))
+                @if permission == Permission::Write && !selected.is_empty() {
+                    form method="post" action=(query.url("/jobs/cancel")) {
+                        input type="hidden" name="rows" value=(rows.join(","));
+                        input type="hidden" name="timers" value=(timers.join(","));
+                        button.error { "Cancel " (count(selected.len(), "job")) " permanently" }
+                    }
+                }
+                a href=(query.url("/jobs")) { "Back to jobs" }
+            }
+        }
+        (table)
+        @if selected.len() > shown.len() { p.muted { "… and " (number(selected.len() - shown.len())) " more" } }
+    };
+    Ok(Page::new("/jobs", title, body))
+}
+
+/// The query only names the list to return to.
+pub(super) async fn confirm<DB: Store>(
+    State(context): SharedContext<DB>,
+    Query(query): Query<JobQuery>,
+    headers: HeaderMap,
+    Form(form): Form<CancellationForm>,
+) -> Result<Page, Page> {
+    authorize(&context, &headers)?;
+    let rows: Result<Vec<i64>, _> = form.rows.split_terminator(',').map(str::parse).collect();
+    let rows = rows.map_err(|_| {
+        Page::error(StatusCode::BAD_REQUEST, "`rows` must be row numbers, separated by commas.")
+    })?;
+    let filter = TimerFilter {
+        ids: form.timers.split_terminator(',').map(str::to_owned).collect(),
+        ..TimerFilter::default()
+    };
+    let selected = rows.len() + filter.ids.len();
+    // A filter without ids selects every timer.
+    let delayed = if filter.ids.is_empty() {
+        0
+    } else {
+        timers::admin::cancel(&context.pool, &filter, false).await?.count
+    };
+    let CancelledJobs { ids, may_have_acted, running } = jobs::cancel(&context.pool, rows).await?;
+    let missed = selected.saturating_sub(delayed + ids.len() + running.len());
+    let title = format!("{} cancelled", count(delayed + ids.len(), "job"));
+    let body = html! {
+        h1 { (title) }
+        (row_links(IN_DOUBT, &may_have_acted))
+        (row_links("These jobs were running, and were skipped. Cancel them again, or those that fail are retried:", &running))
+        @if missed > 0 {
+            p.warning {
+                (count(missed, "job")) " had ended, failed, become due or been postponed since the preview. "
+                "Check the list for any that are left."
+            }
+        }
+        p { a href=(query.url("/jobs")) { "Back to jobs" } }
+    };
+    Ok(Page::new("/jobs", title, body))
+}
+
+fn row_links(warning: &str, rows: &[i64]) -> Markup {
+    html! {
+        @if !rows.is_empty() {
+            p.error { (warning) @for row in rows { " " a href={ "/jobs/" (row) } { "row " (row) } } }
+        }
+    }
+}

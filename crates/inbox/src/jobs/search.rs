@@ -1,0 +1,213 @@
+//! Counts and searches unfinished jobs for operators. A search scans the backlog, because an index would slow every job.
+
+use sqlx::Pool;
+
+use super::{JobRow, JobState};
+use crate::db::{Dialect, Fragments, FromRow, Row, Statement, Timed as _, expand, sql};
+use crate::failure::Failure;
+use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
+use crate::waiting::{ROW, WaitingRow};
+use handstamp_core::message::Message;
+use handstamp_core::record::EVENT_ID;
+
+/// The states that a search finds.
+pub const STATES: [JobState; 5] =
+    [JobState::Waiting, JobState::Running, JobState::Retrying, JobState::Stopped, JobState::Failed];
+
+/// How the encoded headers of every job's row begin.
+const ID_HEADER_NAME: &[u8] = b"\0\0\0\x08event_id";
+
+/// A row has the state that `jobs list` prints for it.
+const JOBS: Fragments = &[
+    ("parameters", "-- :consumer, :key, :id, :id_header, :states, :limit, :after_timer, :after_row"),
+    (
+        "rows",
+        "SELECT '' AS timer_id, id AS row_id, consumer, message_key,
+                CASE WHEN taken > 0 AND replay_at > {now} THEN 'running'
+                     WHEN reason NOT IN ('stored', 'blocked', 'early')
+                         THEN CASE WHEN replay_at IS NULL THEN 'failed' ELSE 'retrying' END
+                     WHEN replay_at IS NULL AND (reason = 'stored' OR replay_error = 'stopped by an operator') THEN 'stopped'
+                     WHEN attempts + replays > 0 THEN 'retrying' ELSE 'waiting' END AS state
+         FROM handstamp.dead_letters
+         WHERE closed_at IS NULL AND source = 'apply' AND (reason = 'stored' OR was_stored)
+           AND substr(headers, 1, length(:id_header)) = :id_header",
+    ),
+    ("timer_state", "CASE WHEN attempts > 0 THEN 'retrying' ELSE 'waiting' END"),
+    (
+        "rows_and_timers",
+        "{rows} UNION ALL SELECT id, 0::int8, consumer, message_key, {timer_state} FROM handstamp.timers
+         WHERE consumer <> 0 AND schedule IS NULL AND (:id::text IS NULL OR event_id = :id)",
+    ),
+    (
+        "matches",
+        "(:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
+         AND (:key::bytea IS NULL OR message_key = :key) AND state {in :states}",
+    ),
+];
+const COUNT: &str = "{parameters}
+    SELECT state, count(*) FROM ({rows_and_timers}) AS jobs WHERE {matches} GROUP BY state";
+const COUNT_ROWS: &str = "{parameters}
+    SELECT state, count(*) FROM ({rows}) AS jobs WHERE {matches} GROUP BY state";
+const PAGE: &str = "{parameters}
+    SELECT timer_id, row_id FROM ({rows_and_timers}) AS jobs
+    WHERE {matches} AND (timer_id, row_id) > (:after_timer, :after_row) ORDER BY timer_id, row_id LIMIT :limit";
+const LAST: &str = "{parameters}
+    SELECT timer_id, row_id FROM ({rows_and_timers}) AS jobs
+    WHERE {matches} ORDER BY timer_id DESC, row_id DESC LIMIT :limit";
+const READ_TIMERS: &str = "
+    SELECT t.id, c.name, event_id, message_key, payload, attempts, due_ms, {timer_state} AS state
+    FROM handstamp.timers t JOIN handstamp.consumers c ON c.id = t.consumer WHERE t.id {in $1} ORDER BY t.id";
+
+/// Selects the jobs that match every field that is set.
+#[derive(Clone, Copy, Debug)]
+pub struct JobSearch<'a> {
+    pub consumer: Option<&'a str>,
+    pub key: Option<&'a str>,
+    /// The id that `submit` returned.
+    pub id: Option<&'a str>,
+}
+
+/// Where a job waits.
+#[derive(Clone, Debug)]
+pub enum JobLocation {
+    Row(i64),
+    Timer(String),
+}
+
+/// The number of jobs in each state.
+#[derive(Debug)]
+pub struct JobCounts(Vec<(String, i64)>);
+
+/// A job that waits in a timer, because it was delayed or postponed.
+#[derive(Debug)]
+pub struct DelayedJob {
+    pub timer: String,
+    pub consumer: String,
+    pub id: String,
+    pub key: Option<Vec<u8>>,
+    pub payload: Option<Vec<u8>>,
+    pub state: String,
+    pub attempts: i32,
+    /// Unix milliseconds.
+    pub due_ms: i64,
+}
+
+impl JobSearch<'_> {
+    pub async fn count<DB: TransactionStore>(self, pool: &Pool<DB>) -> Result<JobCounts, Failure> {
+        fetch(pool, self.statement(expand!(COUNT, JOBS), &STATES)).await.map(JobCounts)
+    }
+
+    /// Counts the jobs that are not delayed, which needs no privilege on the timers.
+    pub async fn count_rows<DB: TransactionStore>(self, pool: &Pool<DB>) -> Result<JobCounts, Failure> {
+        fetch(pool, self.statement(expand!(COUNT_ROWS, JOBS), &STATES)).await.map(JobCounts)
+    }
+
+    /// Returns the jobs that follow `after`: the rows and then the timers, each oldest first.
+    pub async fn page<DB: TransactionStore>(
+        self,
+        pool: &Pool<DB>,
+        states: &[JobState],
+        after: &JobLocation,
+        limit: u16,
+    ) -> Result<Vec<JobLocation>, Failure> {
+        let (timer, row) = match after {
+            JobLocation::Row(row) => ("", *row),
+            JobLocation::Timer(timer) => (timer.as_str(), 0),
+        };
+        let statement = self.statement::<DB>(expand!(PAGE, JOBS), states);
+        fetch(pool, statement.bind(i64::from(limit)).bind(timer).bind(row)).await
+    }
+
+    /// Returns the jobs at the end of that order, in reverse.
+    pub async fn last<DB: TransactionStore>(
+        self,
+        pool: &Pool<DB>,
+        states: &[JobState],
+        limit: u16,
+    ) -> Result<Vec<JobLocation>, Failure> {
+        fetch(pool, self.statement::<DB>(expand!(LAST, JOBS), states).bind(i64::from(limit))).await
+    }
+
+    fn statement<DB: Dialect>(self, text: &'static str, states: &[JobState]) -> Statement<DB> {
+        let id_header = match self.id {
+            Some(id) => Message::builder().header(EVENT_ID, id).build().headers().as_encoded().to_vec(),
+            None => ID_HEADER_NAME.to_vec(),
+        };
+        let states: Vec<_> = states.iter().map(|state| state.as_str().to_owned()).collect();
+        sql(text)
+            .bind(self.consumer)
+            .bind(self.key.map(str::as_bytes))
+            .bind(self.id)
+            .bind(id_header)
+            .bind_list(states)
+    }
+}
+
+impl JobLocation {
+    /// Returns the row numbers and the timers' ids.
+    pub fn split(locations: &[Self]) -> (Vec<i64>, Vec<String>) {
+        let (mut rows, mut timers) = (Vec::new(), Vec::new());
+        for location in locations {
+            match location {
+                Self::Row(row) => rows.push(*row),
+                Self::Timer(timer) => timers.push(timer.clone()),
+            }
+        }
+        (rows, timers)
+    }
+}
+
+impl JobCounts {
+    /// Returns how many jobs are in any of these states.
+    pub fn of(&self, states: &[JobState]) -> i64 {
+        let counted =
+            self.0.iter().filter(|(name, _)| states.iter().any(|state| state.as_str() == name.as_str()));
+        counted.map(|(_, count)| count).sum()
+    }
+}
+
+/// Reads the jobs that are still at these locations.
+pub async fn read<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    locations: &[JobLocation],
+) -> Result<(Vec<JobRow>, Vec<DelayedJob>), Failure> {
+    let (rows, timers) = JobLocation::split(locations);
+    let select = sql(expand!("{select_rows} WHERE d.id {in $1} ORDER BY d.id", ROW));
+    let rows: Vec<WaitingRow> = fetch(pool, select.bind_list(rows)).await?;
+    let delayed: Vec<DelayedJob> = fetch(pool, sql(expand!(READ_TIMERS, JOBS)).bind_list(timers)).await?;
+    Ok((rows.into_iter().filter_map(JobRow::of).collect(), delayed))
+}
+
+async fn fetch<DB: TransactionStore, T: FromRow + Send>(
+    pool: &Pool<DB>,
+    statement: Statement<DB>,
+) -> Result<Vec<T>, Failure> {
+    let read = async {
+        let mut transaction = begin_reading(pool).await?;
+        let found: Vec<T> = statement.persistent(false).fetch_all(&mut *transaction).await?;
+        transaction.commit().await.map(|()| found)
+    };
+    read.timed_by(HOUSEKEEPING, "searching jobs").await
+}
+
+impl FromRow for JobLocation {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let timer: String = row.get("timer_id")?;
+        Ok(if timer.is_empty() { Self::Row(row.get("row_id")?) } else { Self::Timer(timer) })
+    }
+}
+
+impl FromRow for DelayedJob {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            timer: row.get("id")?,
+            consumer: row.get("name")?,
+            id: row.get("event_id")?,
+            key: row.get("message_key")?,
+            payload: row.get("payload")?,
+            state: row.get("state")?,
+            attempts: row.get("attempts")?,
+            due_ms: row.get("due_ms")?,
+        })
+    }
+}
