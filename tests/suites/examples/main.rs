@@ -1,5 +1,7 @@
 //! Runs each example with the command in its header.
 
+mod payouts;
+
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -27,8 +29,8 @@ const ENDINGS: [(&str, &str, bool); 12] = [
     ("webhook", "payments: 1", false),
 ];
 
-/// Starts what the first lines of an example tell people to run.
-fn start(example: &str, kafka: &PrivateKafka, database: &TestDatabase) -> ChildProcess {
+/// Returns the command that an example's header names.
+fn command(example: &str, database: &TestDatabase) -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let text = fs::read_to_string(root.join(format!("examples/examples/{example}.rs"))).expect("it is there");
     let mut head = text.lines().take_while(|line| line.starts_with("//!"));
@@ -36,7 +38,13 @@ fn start(example: &str, kafka: &PrivateKafka, database: &TestDatabase) -> ChildP
     let (_, arguments) = reported.unwrap_or_else(|| panic!("{example} does not say how it is run"));
     assert_eq!(arguments.trim_end_matches('`'), format!("run -p examples --example {example}"));
     let mut command = Command::new(binary(&format!("examples/{example}")));
-    command.env("DATABASE_URL", database.url()).env("KAFKA_BROKERS", kafka.brokers());
+    command.env("DATABASE_URL", database.url());
+    command
+}
+
+fn start(example: &str, kafka: &PrivateKafka, database: &TestDatabase) -> ChildProcess {
+    let mut command = command(example, database);
+    command.env("KAFKA_BROKERS", kafka.brokers());
     ChildProcess::spawn(command)
 }
 
@@ -79,8 +87,8 @@ async fn the_quickstart_credits_each_deposit_once() {
 
 #[test]
 fn the_page_for_a_first_job_shows_the_jobs_example() {
-    let (_, program) = include_str!("../../examples/examples/jobs.rs").split_once("\n\n").unwrap();
-    let page = include_str!("../../docs/guide/first-job.md");
+    let (_, program) = include_str!("../../../examples/examples/jobs.rs").split_once("\n\n").unwrap();
+    let page = include_str!("../../../docs/guide/first-job.md");
     assert_eq!(page.split("```").find_map(|block| block.strip_prefix("rust,no_run\n")), Some(program));
 }
 
@@ -91,7 +99,7 @@ fn every_example_is_tested() {
     let mut names: Vec<_> =
         files.map(|file| file.file_stem().expect("it has a name").to_string_lossy().into_owned()).collect();
     names.sort();
-    let mut run: Vec<_> = ENDINGS.iter().map(|(name, ..)| *name).chain(["quickstart"]).collect();
+    let mut run: Vec<_> = ENDINGS.iter().map(|(name, ..)| *name).chain(["payouts", "quickstart"]).collect();
     run.sort_unstable();
     assert_eq!(names, run);
 }
