@@ -2,6 +2,7 @@
 
 pub mod campaign;
 pub mod program;
+mod status;
 mod trial;
 
 use std::path::PathBuf;
@@ -60,6 +61,8 @@ enum Measurement {
     Delay,
     /// The cost of waking workers.
     Notifying,
+    /// `job_status` among a million waiting jobs, against 10,000.
+    Status,
 }
 
 /// One queue's results, where they were measured.
@@ -84,6 +87,16 @@ struct Results {
 
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     services::require_for(&[""; 0])?;
+    if arguments.only != [Measurement::Status] {
+        compare(arguments).await?;
+    }
+    if arguments.selects(Measurement::Status) {
+        return status::run(arguments.rounds, &arguments.output).await;
+    }
+    Ok(Vec::new())
+}
+
+async fn compare(arguments: &Arguments) -> Result<()> {
     let queues = queues(arguments)?;
     let mut rounds = Vec::new();
     for round in 1..=arguments.rounds {
@@ -120,7 +133,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
             cell(results.slow_notifying_ratio, 2),
         ]);
     }
-    arguments.output.print(&medians, &table).map(|()| Vec::new())
+    arguments.output.print(&medians, &table)
 }
 
 fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
