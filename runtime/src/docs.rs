@@ -21,6 +21,7 @@
 //! [formats]: crate::docs::formats
 //! [getting-started]: crate::docs::getting_started
 //! [glossary]: crate::docs::glossary
+//! [job-recipes]: crate::docs::job_recipes
 //! [jobs]: crate::docs::jobs
 //! [jobs#run-a-campaign]: crate::docs::jobs#run-a-campaign
 //! [keys]: crate::docs::keys
@@ -114,6 +115,7 @@ macro_rules! page {
         #[doc = "[getting-started#receive-payments]: crate::docs::getting_started#receive-payments"]
         #[doc = "[getting-started#test-it]: crate::docs::getting_started#test-it"]
         #[doc = "[glossary]: crate::docs::glossary"]
+        #[doc = "[job-recipes]: crate::docs::job_recipes"]
         #[doc = "[jobs#run-a-campaign]: crate::docs::jobs#run-a-campaign"]
         #[doc = "[jobs]: crate::docs::jobs"]
         #[doc = "[keys]: crate::docs::keys"]
@@ -211,6 +213,8 @@ page!(first_job, "guide/first-job.md");
 page!(formats, "reference/formats.md");
 page!(getting_started, "guide/getting-started.md");
 page!(glossary, "reference/glossary.md");
+#[cfg(any(not(doctest), all(feature = "testing", feature = "sqlite")))]
+page!(job_recipes, "guide/job-recipes.md");
 page!(jobs, "reference/jobs.md");
 page!(keys, "reference/keys.md");
 page!(limitations, "reference/limitations.md");
