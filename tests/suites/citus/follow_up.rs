@@ -114,8 +114,8 @@ async fn each_job_ends_once_as_applied_failed_or_cancelled() {
         worker.stop().await.expect("a graceful shutdown");
         for (id, state) in &jobs {
             let mut connection = fixture.pool.acquire().await.unwrap();
-            let status = outbox.job_status(&mut *connection, JobRef::new::<pay>(id)).await.unwrap();
-            assert_eq!(status.unwrap().state, *state, "{layout}");
+            let found = outbox.job_status(&mut *connection, JobRef::new::<pay>(id)).await.unwrap();
+            assert_eq!(found.unwrap().state, *state, "{layout}");
         }
         assert_eq!((fixture.number(EVENTS).await, fixture.effects().await), (20, 20), "{layout}");
         fixture.finish().await;
