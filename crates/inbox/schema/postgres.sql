@@ -687,8 +687,28 @@ CREATE TABLE handstamp.versions (
     FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
 ) WITH (fillfactor=70);
 
+-- The inbox with readable names, keys and times, for ad hoc queries.
+CREATE VIEW handstamp.processed_messages AS
+ SELECT c.name AS consumer,
+        CASE get_byte(i.key, 0)
+            WHEN 1 THEN encode(substr(i.key, 2), 'hex'::text)::uuid::text
+            WHEN 2 THEN convert_from(substr(i.key, 2), 'UTF8'::name)
+            ELSE encode(i.key, 'hex'::text)
+        END AS message_id,
+    '2020-01-01 00:00:00+00'::timestamp with time zone + i.at::double precision * '00:00:01'::interval AS processed_at
+   FROM ( SELECT inbox.at,
+            inbox.consumer,
+            inbox.key
+           FROM handstamp.inbox
+        UNION ALL
+         SELECT inbox_by_day.at,
+            inbox_by_day.consumer,
+            inbox_by_day.key
+           FROM handstamp.inbox_by_day) i
+     JOIN handstamp.consumers c ON c.id = i.consumer;
+
 -- Public: the unfinished jobs, including delayed and failed ones.
-CREATE VIEW handstamp.jobs AS
+CREATE VIEW handstamp.unfinished_jobs AS
  SELECT c.name AS consumer,
     j.id,
     j.key,
@@ -751,26 +771,6 @@ CREATE VIEW handstamp.jobs AS
           WHERE timers.consumer <> 0 AND timers.schedule IS NULL) j
      JOIN handstamp.consumers c ON c.id = j.consumer
   WHERE j.id IS NOT NULL;
-
--- The inbox with readable names, keys and times, for ad hoc queries.
-CREATE VIEW handstamp.processed_messages AS
- SELECT c.name AS consumer,
-        CASE get_byte(i.key, 0)
-            WHEN 1 THEN encode(substr(i.key, 2), 'hex'::text)::uuid::text
-            WHEN 2 THEN convert_from(substr(i.key, 2), 'UTF8'::name)
-            ELSE encode(i.key, 'hex'::text)
-        END AS message_id,
-    '2020-01-01 00:00:00+00'::timestamp with time zone + i.at::double precision * '00:00:01'::interval AS processed_at
-   FROM ( SELECT inbox.at,
-            inbox.consumer,
-            inbox.key
-           FROM handstamp.inbox
-        UNION ALL
-         SELECT inbox_by_day.at,
-            inbox_by_day.consumer,
-            inbox_by_day.key
-           FROM handstamp.inbox_by_day) i
-     JOIN handstamp.consumers c ON c.id = i.consumer;
 
 -- Deletes a named timer and returns its id. Called by `timers::cancel`.
 CREATE OR REPLACE FUNCTION handstamp.cancel_timer(

@@ -181,7 +181,7 @@ async fn each_payout_ends_once_under_random_kills() {
     }
 
     // Once no job can run, no second ending can follow the audit.
-    let runnable = "SELECT count(*) FROM handstamp.jobs WHERE state <> 'failed'";
+    let runnable = "SELECT count(*) FROM handstamp.unfinished_jobs WHERE state <> 'failed'";
     eventually(MAX_STALL, async || {
         // The leases take long to expire, and frequent polls would waste CPU time.
         sleep(Duration::from_millis(100)).await;

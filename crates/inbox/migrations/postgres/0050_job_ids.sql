@@ -10,7 +10,7 @@ CREATE TABLE handstamp.failure_handlers (
 );
 
 -- A job's first header is its id.
-CREATE VIEW handstamp.jobs AS
+CREATE VIEW handstamp.unfinished_jobs AS
 SELECT c.name AS consumer, j.id, j.key, j.state, j.attempts, j.last_error,
        j.is_unknown OR (c.id, j.event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0 OR confirmed)
            OR c.name || ':' || j.id IN (SELECT idempotency_key FROM handstamp.leases WHERE open_calls > 0 OR confirmed)
@@ -55,7 +55,7 @@ BEGIN
             EXECUTE format('GRANT %s ON handstamp.failure_handlers TO %s', acl.privilege_type, acl.grantee);
         END IF;
         IF acl.privilege_type = 'SELECT' AND acl.tables @> ARRAY['dead_letters', 'timers'] THEN
-            EXECUTE format('GRANT SELECT ON handstamp.jobs TO %s', acl.grantee);
+            EXECUTE format('GRANT SELECT ON handstamp.unfinished_jobs TO %s', acl.grantee);
         END IF;
     END LOOP;
 END $$;

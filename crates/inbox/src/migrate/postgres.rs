@@ -146,7 +146,7 @@ END $migration$;
 
 const GRANTS: &str = r#"
 GRANT USAGE ON SCHEMA handstamp TO "{role}";
-GRANT SELECT ON handstamp.migrations, handstamp.processed_messages, handstamp.jobs TO "{role}";
+GRANT SELECT ON handstamp.migrations, handstamp.processed_messages, handstamp.unfinished_jobs TO "{role}";
 GRANT SELECT, INSERT, UPDATE, DELETE
     ON handstamp.consumers, handstamp.inbox, handstamp.progress, handstamp.dead_letters, handstamp.blocked,
        handstamp.versions, handstamp.outbox, handstamp.outbox_shards,

@@ -35,7 +35,7 @@ const COPIES_ON_POSTGRES: Fragments = &[
     ("array", "json_build_array"),
 ];
 
-/// One snapshot covers both tables, because a job moves between them. The view `jobs` has the same states.
+/// One snapshot covers both tables, because a job moves between them. The view `unfinished_jobs` has the same states.
 const READ: &str = "
     -- :owner, :event_key, :inbox_key, :id
     SELECT CAST({array}(state, row_id, timer_id, attempts, reason, error, failure_job,

@@ -32,7 +32,7 @@ impl JobState {
         Self::Cancelled,
     ];
 
-    /// Returns its name in lower case, as in the view `jobs`.
+    /// Returns its name in lower case, as in the view `unfinished_jobs`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

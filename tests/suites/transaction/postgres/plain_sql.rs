@@ -334,7 +334,7 @@ async fn sql_writes_the_same_uuid_key_as_rust() {
 async fn a_corrected_payload_replaces_a_failed_job_in_the_view() {
     const JOBS: &str =
         "SELECT concat_ws(' ', consumer, id, state, may_have_acted, convert_from(payload, 'UTF8'))
-                        FROM handstamp.jobs ORDER BY id";
+                        FROM handstamp.unfinished_jobs ORDER BY id";
     let database = prepared().await;
     execute(
         &database,
