@@ -1425,8 +1425,8 @@ BEGIN
     lock_ms := set_config('lock_timeout', '0', true);
 END $procedure$;
 
--- Returns whether one of these jobs has a row with another payload or a failure job. Called by every submission whose id
--- may be in use.
+-- Returns whether one of these jobs has a row with another payload or a failure job. Called by `insert_jobs` and
+-- `has_other_copy`.
 CREATE OR REPLACE FUNCTION handstamp.has_other_copies(
     owner smallint,
     definition text,
@@ -1447,6 +1447,28 @@ BEGIN
     PERFORM FROM handstamp.dead_letters
     WHERE consumer = owner AND event_key = ANY (job_keys) AND source = 'apply' AND length(event_key) > 0
       AND (failure_job IS NOT NULL OR payload_digest <> ALL (digests));
+    RETURN FOUND;
+END $function$;
+
+-- A cheaper `has_other_copies` for one job. Called by `insert_job` and `write_job`.
+CREATE OR REPLACE FUNCTION handstamp.has_other_copy(
+    owner smallint,
+    definition text,
+    job_key bytea,
+    digest bytea
+)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+AS $function$
+BEGIN
+    IF starts_with(definition, 'uuid(') OR NOT has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT') THEN
+        RETURN handstamp.has_other_copies(owner, definition, ARRAY[job_key], ARRAY[digest]);
+    END IF;
+    PERFORM FROM handstamp.dead_letters
+    WHERE consumer = owner AND event_key = job_key AND source = 'apply' AND length(event_key) > 0
+      AND (failure_job IS NOT NULL OR payload_digest <> digest);
     RETURN FOUND;
 END $function$;
 
@@ -2397,7 +2419,7 @@ BEGIN
 
     -- As `insert_one`. Each attempt can meet another submission of the job, which finishes before the next check.
     FOR attempt IN 1 .. 20 LOOP
-        IF NOT has_fresh_id AND handstamp.has_other_copies(target, definition, ARRAY[event_key], ARRAY[digest]) THEN
+        IF NOT has_fresh_id AND handstamp.has_other_copy(target, definition, event_key, digest) THEN
             SELECT * INTO in_doubt FROM handstamp.replace_job(consumer_name, event_key, digest, payload);
         END IF;
         IF in_doubt IS NULL THEN

@@ -97,6 +97,18 @@ BEGIN
     RETURN FOUND;
 END $$;
 
+CREATE FUNCTION handstamp.has_other_copy(owner int2, definition text, job_key bytea, digest bytea)
+RETURNS boolean LANGUAGE plpgsql STABLE SET enable_seqscan = off AS $$
+BEGIN
+    IF starts_with(definition, 'uuid(') OR NOT has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT') THEN
+        RETURN handstamp.has_other_copies(owner, definition, ARRAY[job_key], ARRAY[digest]);
+    END IF;
+    PERFORM FROM handstamp.dead_letters
+    WHERE consumer = owner AND event_key = job_key AND source = 'apply' AND length(event_key) > 0
+      AND (failure_job IS NOT NULL OR payload_digest <> digest);
+    RETURN FOUND;
+END $$;
+
 CREATE FUNCTION handstamp.replace_job(of_consumer text, job_key bytea, digest bytea, new_payload bytea)
 RETURNS SETOF text LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
 DECLARE
@@ -201,7 +213,7 @@ BEGIN
 END $$;
 
 GRANT EXECUTE ON FUNCTION handstamp.job_inbox_key, handstamp.job_rows, handstamp.job_timers, handstamp.has_other_copies,
-    handstamp.replace_job, handstamp.close_job, handstamp.late_copies TO PUBLIC;
+    handstamp.has_other_copy, handstamp.replace_job, handstamp.close_job, handstamp.late_copies TO PUBLIC;
 
 CREATE OR REPLACE FUNCTION handstamp.resubmit_jobs(of_consumer text, digests bytea)
 RETURNS SETOF text LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $$
@@ -298,7 +310,7 @@ BEGIN
 
     -- As `insert_one`. Each attempt can meet another submission of the job, which finishes before the next check.
     FOR attempt IN 1 .. 20 LOOP
-        IF NOT has_fresh_id AND handstamp.has_other_copies(target, definition, ARRAY[event_key], ARRAY[digest]) THEN
+        IF NOT has_fresh_id AND handstamp.has_other_copy(target, definition, event_key, digest) THEN
             SELECT * INTO in_doubt FROM handstamp.replace_job(consumer_name, event_key, digest, payload);
         END IF;
         IF in_doubt IS NULL THEN

@@ -24,8 +24,7 @@ pub(crate) async fn insert_job(
                :key, CASE WHEN orders_jobs THEN :order_key END, CASE WHEN NOT orders_jobs THEN nullif(:key_hash, -1) END
         FROM handstamp.consumers c WHERE name = :consumer {if_new}
         ON CONFLICT DO NOTHING RETURNING ''";
-    const IF_NEW: &str =
-        "AND NOT handstamp.has_other_copies(id, key_definition, ARRAY[:event_key], ARRAY[:digest])";
+    const IF_NEW: &str = "AND NOT handstamp.has_other_copy(id, key_definition, :event_key, :digest)";
     const IF_NEW_ON_SQLITE: &str = "AND NOT EXISTS (SELECT 1 FROM {job_rows c.id})";
     let insert = match session.syntax() {
         _ if !checks_id => expand!(INSERT, &[("if_new", "")]),
