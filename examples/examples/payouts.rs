@@ -130,8 +130,7 @@ async fn show_payout(
     let select = "SELECT state FROM payouts WHERE id = $1";
     let state: String = sqlx::query_scalar(select).bind(&id).fetch_one(&mut *conn).await?;
     let job = app.outbox.job_status(&mut *conn, JobRef::new::<pay>(id)).await?;
-    let job = job
-        .map(|job| json!({ "state": job.state.as_str(), "attempts": job.attempts, "error": job.last_error }));
+    let job = job.map(|job| json!({ "state": job.state, "attempts": job.attempts, "error": job.last_error }));
     Ok(axum::Json(json!({ "state": state, "job": job })))
 }
 

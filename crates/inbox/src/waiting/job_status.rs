@@ -1,7 +1,10 @@
 //! What an application learns about a job.
 
-/// How far a job has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+use serde::Serialize;
+
+/// How far a job has come. It serializes as its name in lower case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum JobState {
     /// It waits for a worker, for its time, or for an earlier job with its key.
@@ -48,7 +51,7 @@ impl JobState {
 }
 
 /// A job's state, and what its attempts have left.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct JobStatus {
     /// How far it has come.

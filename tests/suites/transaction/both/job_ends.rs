@@ -96,7 +96,9 @@ async fn one_id_follows_a_job_from_its_timer_to_its_corrected_payload() {
     assert_eq!(run(&database).await, ["right"]);
     assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters}").await, 0);
     let applied = status(&database, &id).await;
-    assert_eq!(applied.state, JobState::Applied);
+    let expected =
+        r#"{"state":"applied","attempts":0,"last_error":null,"may_have_acted":false,"failure_job":null}"#;
+    assert_eq!(serde_json::to_string(&applied).unwrap(), expected);
     assert_eq!(cancel(&database, JobRef::new::<note>(id)).await, JobCancellation::TooLate(applied));
 }
 
