@@ -170,7 +170,7 @@ impl Outbox {
     /// Cancels a job if and only if `transaction` commits, and returns whether that came in time. It submits no failure job.
     ///
     /// # Errors
-    /// As [`job_status`](Self::job_status).
+    /// As [`job_status`](Self::job_status), and if the job's handler has `sequence`, whose later versions need the job.
     pub async fn cancel_job<C: AsTransaction>(
         &self,
         transaction: &mut C,

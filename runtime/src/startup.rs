@@ -97,7 +97,8 @@ pub(crate) async fn register<DB: Store>(
         if let Some(schedule) = options.retry_schedule() {
             handstamp_inbox::waiting::transitions::resume_retries(pool, id, schedule.window.into()).await?;
         }
-        consumers::declare_job_order(pool, id, consumer.spec().options.order).await?;
+        let versions = consumer.spec().versions.map(|guard| guard.versions);
+        consumers::declare_job_order(pool, id, consumer.spec().options.order, versions).await?;
         handstamp_inbox::apply::declare_on_dead(pool, id, consumer.spec().on_dead.as_ref()).await?;
         if options.by_day && options.retention.is_some() {
             days::prepare(pool, id).await?;

@@ -99,6 +99,8 @@ CREATE TABLE handstamp.consumers (
     former_handler text NOT NULL DEFAULT ''::text,
     -- Whether a new job's key becomes its order key. Otherwise it sets `dead_letters.turn`.
     orders_jobs boolean NOT NULL DEFAULT true,
+    -- Whether its handler has `sequence`, so that its jobs cannot be cancelled by id.
+    has_sequence boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id),
     UNIQUE (name)
 );

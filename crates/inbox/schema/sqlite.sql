@@ -89,7 +89,9 @@ CREATE TABLE handstamp_consumers (
     -- The most recent other path, or empty. It identifies the handler while a deploy moves it.
     former_handler TEXT NOT NULL DEFAULT '',
     -- Whether a new job's key becomes its order key. Otherwise it sets `dead_letters.turn`.
-    orders_jobs INTEGER NOT NULL DEFAULT 1
+    orders_jobs INTEGER NOT NULL DEFAULT 1,
+    -- Whether its handler has `sequence`, so that its jobs cannot be cancelled by id.
+    has_sequence INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
 -- How often a queue's message crashed a worker. Kafka's counts are in `progress`.

@@ -61,7 +61,8 @@ pub async fn register<H: Handler>(pool: &Pool<DatabaseOf<H>>) -> Result<(), Fail
     let registration =
         Registration { name: H::CONSUMER, key_definition, handler: H::path(), group: None, topics: &[] };
     let id = consumers::register(pool, &registration).await?;
-    consumers::declare_job_order(pool, id, H::OPTIONS.order).await?;
+    let versions = H::VERSIONS.map(|guard| guard.versions);
+    consumers::declare_job_order(pool, id, H::OPTIONS.order, versions).await?;
     handstamp_inbox::apply::declare_on_dead(pool, id, H::ON_DEAD.as_ref()).await?;
     retention::declare_option(pool, id, H::OPTIONS.retention).await
 }

@@ -45,7 +45,8 @@ pub async fn run_until_idle<DB: Store>(
     migrate::migrate(pool).await?;
     for Subscriber { consumer, .. } in subscribers {
         let id = consumers::register(pool, &consumer.registration(None, &[])).await?;
-        consumers::declare_job_order(pool, id, consumer.spec().options.order).await?;
+        let versions = consumer.spec().versions.map(|guard| guard.versions);
+        consumers::declare_job_order(pool, id, consumer.spec().options.order, versions).await?;
         handstamp_inbox::apply::declare_on_dead(pool, id, consumer.spec().on_dead.as_ref()).await?;
         retention::declare_option(pool, id, consumer.options().retention).await?;
         let own = Declaration::new(id, consumer.name(), consumer.options().schedule);

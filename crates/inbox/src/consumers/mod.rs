@@ -21,7 +21,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::keys::layout;
 use crate::server::ServerStore;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore, setup_failed};
-use handstamp_flow::Order;
+use handstamp_flow::{Order, Versions};
 
 /// An operator's change to a consumer.
 #[derive(Clone, Copy, Debug)]
@@ -258,19 +258,21 @@ pub async fn get<DB: TransactionStore>(pool: &Pool<DB>, name: &str) -> Result<Co
     find::<DB>(&mut *acquire(pool).await?, name).await
 }
 
-/// Records whether the jobs that are submitted from now on are ordered by their keys.
+/// Records whether the jobs that are submitted from now on are ordered by their keys, and whether they form sequences.
 pub async fn declare_job_order<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,
     order: Order,
+    versions: Option<Versions>,
 ) -> Result<(), Failure> {
     let (step, is_ordered) = ("registering the consumer", order != Order::None);
+    let has_sequence = matches!(versions, Some(Versions::Sequence { .. }));
     let connection = &mut *acquire(pool).await?;
-    let known = sql("SELECT orders_jobs FROM handstamp.consumers WHERE id = $1").bind(id.0);
+    let known = sql("SELECT orders_jobs, has_sequence FROM handstamp.consumers WHERE id = $1").bind(id.0);
     // An UPDATE would wait for SQLite's writer even if it matched nothing.
-    if known.fetch_one::<bool, _>(connection).timed::<DB>(step).await? != is_ordered {
-        let update = sql("UPDATE handstamp.consumers SET orders_jobs = $2 WHERE id = $1").bind(id.0);
-        update.bind(is_ordered).execute(connection).timed::<DB>(step).await?;
+    if known.fetch_one::<(bool, bool), _>(connection).timed::<DB>(step).await? != (is_ordered, has_sequence) {
+        let update = sql("UPDATE handstamp.consumers SET orders_jobs = $2, has_sequence = $3 WHERE id = $1");
+        update.bind(id.0).bind(is_ordered).bind(has_sequence).execute(connection).timed::<DB>(step).await?;
     }
     Ok(())
 }

@@ -47,9 +47,23 @@ impl JobRef {
         Err(sqlx::Error::Configuration(self.other_key().into()))
     }
 
+    /// Only the handler can read a waiting job's version, so a cancellation cannot skip that version.
+    async fn sequence_refusal(&self, session: &mut dyn Session) -> sqlx::Result<Option<Failure>> {
+        let select = "SELECT name FROM handstamp.consumers WHERE name = $1 AND has_sequence";
+        let names = session.fetch(select, &[self.consumer.as_str().into()]).await?;
+        Ok(names.first().map(|name| {
+            let text = format!(
+                "`{name}` has `sequence`, so later versions would wait forever for a cancelled job. Have its handler \
+                 return `Ok` without acting, or cancel the job by its row number or timer and skip its version with \
+                 `handstamp set-version`"
+            );
+            Failure::new(FailureKind::Configuration, text)
+        }))
+    }
+
     fn other_key(&self) -> Failure {
         let text = format!(
-            "an id identifies a job only if its handler has `key = header(\"event_id\")`, and `{}` has another key",
+            "an id identifies a job only if its handler has `key = job_id`, and `{}` has another key",
             self.consumer
         );
         Failure::new(FailureKind::Configuration, text)
@@ -75,6 +89,9 @@ pub async fn cancel(session: &mut dyn Session, job: &JobRef) -> sqlx::Result<Job
     if status.state == JobState::Applied || status.may_have_acted || status.failure_job.is_some() {
         return Ok(JobCancellation::TooLate(status));
     }
+    if let Some(refusal) = job.sequence_refusal(session).await? {
+        return Err(sqlx::Error::Configuration(refusal.into()));
+    }
     let closed = close_job(session, &keys, Closer::Application).await?;
     // A copy may have applied while that waited for its lock.
     Ok(match keys.find(session).await? {
@@ -96,13 +113,17 @@ pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, job: &JobRef) -> Result
 }
 
 /// Cancels a job for an operator, and submits its failure job. Returns the rows that it has closed, which are none if the job
-/// has ended or is making an external call.
+/// has ended or is making an external call. Fails with `Configuration` if its handler has `sequence`.
 pub async fn cancel_as_operator<DB: VersionStore>(
     pool: &Pool<DB>,
     job: &JobRef,
 ) -> Result<Vec<i64>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
+    let refusal = job.sequence_refusal(&mut SqlxSession::<DB>(&mut *connection)).timed::<DB>(STEP).await?;
+    if let Some(refusal) = refusal {
+        return transaction.commit().await.and(Err(refusal));
+    }
     let ids = drop_job::<DB>(connection, job).await?;
     if !ids.is_empty() {
         replays::record::<DB>(connection, "dlq drop", &Selection::default(), &ids).await?;

@@ -246,3 +246,29 @@ async fn a_copy_that_commits_after_the_failure_job_does_not_run() {
     }
     assert_eq!(run(&database).await, ["a 5 failed false"]);
 }
+
+#[idempotent(consumer = "entries", key = job_id, sequence(json("/version"), per = json("/account")))]
+async fn post_entry(_: Json<serde_json::Value>, conn: &mut Connection) -> sqlx::Result<()> {
+    record("posted", conn).await
+}
+
+#[tokio::test]
+async fn a_job_in_a_sequence_is_not_cancelled_by_id() {
+    let database = prepared().await;
+    let pool = &database.pool;
+    register::<post_entry>(pool).await.unwrap();
+    for (id, version) in [("a", 1), ("b", 2)] {
+        let entry = serde_json::json!({ "account": "x", "version": version });
+        submit(&database, Job::new::<post_entry>(&entry).id(id)).await;
+    }
+    let first = JobRef::new::<post_entry>("a");
+    let refusal = jobs::by_id::cancel_as_operator(pool, &first).await.unwrap_err();
+    assert!(refusal.to_string().contains("set-version"), "{refusal}");
+    let mut transaction = pool.begin().await.unwrap();
+    let refusal = OUTBOX.cancel_job(&mut transaction, first).await.unwrap_err();
+    assert!(refusal.to_string().contains("set-version"), "{refusal}");
+    transaction.commit().await.unwrap();
+
+    run_pending(&Worker::builder(pool.clone()).consume_enqueued::<post_entry>()).await.unwrap();
+    assert_eq!(effects(&database).await, ["posted", "posted"]);
+}

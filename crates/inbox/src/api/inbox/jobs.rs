@@ -19,7 +19,7 @@ impl<DB: Store> Inbox<DB> {
     /// Cancels a job if and only if the transaction commits, and returns whether that came in time. It submits no failure job.
     ///
     /// # Errors
-    /// As [`job_status`](Self::job_status).
+    /// As [`job_status`](Self::job_status), and if the job's handler has `sequence`, whose later versions need the job.
     pub async fn cancel_job(&mut self, job: JobRef) -> sqlx::Result<JobCancellation> {
         self.switch_role(Role::Worker).await?;
         let answer = by_id::cancel(&mut SqlxSession::<DB>(self.transaction.connection()), &job).await;
