@@ -21,6 +21,7 @@
 //! [formats]: crate::docs::formats
 //! [getting-started]: crate::docs::getting_started
 //! [glossary]: crate::docs::glossary
+//! [job-outcomes]: crate::docs::job_outcomes
 //! [job-recipes]: crate::docs::job_recipes
 //! [jobs]: crate::docs::jobs
 //! [jobs#run-a-campaign]: crate::docs::jobs#run-a-campaign
@@ -115,6 +116,7 @@ macro_rules! page {
         #[doc = "[getting-started#receive-payments]: crate::docs::getting_started#receive-payments"]
         #[doc = "[getting-started#test-it]: crate::docs::getting_started#test-it"]
         #[doc = "[glossary]: crate::docs::glossary"]
+        #[doc = "[job-outcomes]: crate::docs::job_outcomes"]
         #[doc = "[job-recipes]: crate::docs::job_recipes"]
         #[doc = "[jobs#run-a-campaign]: crate::docs::jobs#run-a-campaign"]
         #[doc = "[jobs]: crate::docs::jobs"]
@@ -213,6 +215,7 @@ page!(first_job, "guide/first-job.md");
 page!(formats, "reference/formats.md");
 page!(getting_started, "guide/getting-started.md");
 page!(glossary, "reference/glossary.md");
+page!(job_outcomes, "reference/job-outcomes.md");
 #[cfg(any(not(doctest), all(feature = "testing", feature = "sqlite")))]
 page!(job_recipes, "guide/job-recipes.md");
 page!(jobs, "reference/jobs.md");
