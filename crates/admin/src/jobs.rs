@@ -84,8 +84,13 @@ impl database::Command for ListJobs {
         if self.listing.json || found.is_empty() {
             return Ok(());
         }
-        let search = JobSearch { consumer: self.consumer.as_deref(), key: self.key.as_deref(), id: None };
-        output::text(totals(&search.count_rows(pool).await?))
+        let search = JobSearch {
+            consumer: self.consumer.as_deref(),
+            key: self.key.as_deref(),
+            id: None,
+            rows_only: true,
+        };
+        output::text(totals(&search.count(pool).await?))
     }
 }
 

@@ -8,6 +8,8 @@ use handstamp_inbox::waiting::transitions::mark_dead;
 
 use crate::both_databases::{Fixture, on_both};
 use crate::console_server::ConsoleServer;
+use crate::role::{Role, execute};
+use crate::runner::migrated;
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -35,6 +37,31 @@ fn assert_has(response: &str, text: &str) {
 
 fn job(id: &str, key: &str) -> Job {
     Job::untyped("payouts", &format!("<b>{}", "x".repeat(200))).id(id).key(key)
+}
+
+#[tokio::test]
+async fn a_role_that_cannot_read_timers_sees_the_other_jobs() {
+    let database = migrated().await;
+    let role = Role::create(&database).await;
+    let name = &role.name;
+    let setup = format!(
+        r#"GRANT USAGE ON SCHEMA handstamp TO {name};
+           GRANT SELECT ON ALL TABLES IN SCHEMA handstamp TO {name};
+           REVOKE SELECT ON handstamp.timers, handstamp.inbox FROM {name};
+           INSERT INTO handstamp.consumers (id, name, key_definition, handler) VALUES (1, 'payouts', 'header("event_id")', 'pay')"#
+    );
+    execute(database.pool(), setup).await;
+    let mut transaction = database.pool().begin().await.unwrap();
+    Outbox::without_relay().submit(&mut transaction, job("queued", "a")).await.unwrap();
+    transaction.commit().await.unwrap();
+    let console = ConsoleServer::start(&role.url(), &[]).await;
+    for request in ["GET /jobs", "GET /jobs?id=queued"] {
+        let html = console.send(request, "", "").await;
+        assert_has(&html, "This role cannot read");
+        assert_eq!(listed(&html), ["queued"]);
+    }
+    console.stop().await;
+    role.drop().await;
 }
 
 on_both! {

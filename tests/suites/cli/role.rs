@@ -36,9 +36,13 @@ impl<'a> Role<'a> {
         execute(self.database.pool(), &sql[grants..]).await;
     }
 
-    pub fn cli(&self) -> CliRunner {
+    pub fn url(&self) -> String {
         let options = self.database.options().username(&self.name).password("stamp");
-        CliRunner::on(options.to_url_lossy().as_str())
+        options.to_url_lossy().to_string()
+    }
+
+    pub fn cli(&self) -> CliRunner {
+        CliRunner::on(&self.url())
     }
 
     pub async fn drop(self) {

@@ -23,7 +23,12 @@ pub(super) struct JobQuery {
 
 impl JobQuery {
     pub(super) fn search(&self) -> JobSearch<'_> {
-        JobSearch { consumer: given(&self.consumer), key: given(&self.key), id: given(&self.id) }
+        JobSearch {
+            consumer: given(&self.consumer),
+            key: given(&self.key),
+            id: given(&self.id),
+            rows_only: false,
+        }
     }
 
     pub(super) fn states(&self) -> Result<Vec<JobState>, Page> {

@@ -18,7 +18,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::db::Consumer;
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::jobs::search::{JobCounts, STATES};
+use handstamp_inbox::jobs::search::{JobCounts, JobSearch, STATES, can_read_timers};
 use handstamp_inbox::jobs::{JobRef, by_id};
 
 pub(super) const PAGE_SIZE: u16 = 25;
@@ -31,12 +31,14 @@ pub(super) async fn list<DB: Store>(
 ) -> Result<Page, Page> {
     let (pool, permission, states) = (&context.pool, context.permission(&headers), query.states()?);
     let consumers = consumers::list(pool).await?;
-    let counts = query.search().count(pool).await?;
-    let mut found = query.search().page(pool, &states, &query.after(), PAGE_SIZE + 1).await?;
+    let rows_only = !can_read_timers(pool).await?;
+    let search = JobSearch { rows_only, ..query.search() };
+    let counts = search.count(pool).await?;
+    let mut found = search.page(pool, &states, &query.after(), PAGE_SIZE + 1).await?;
     let has_more = found.len() > usize::from(PAGE_SIZE);
     found.truncate(PAGE_SIZE.into());
     let table = job_table::load(pool, &found).await?;
-    let finished = finished_jobs(pool, &query, &consumers).await?;
+    let finished = if rows_only { Vec::new() } else { finished_jobs(pool, &query, &consumers).await? };
     let cancellable = counts.of(&query.cancellable_states()?);
     let next = found.last().filter(|_| has_more);
     let body = html! {
@@ -47,11 +49,14 @@ pub(super) async fn list<DB: Store>(
             label { "Key " input name="key" type="search" value=(query.key) placeholder="exact job key"; }
             button { "Search" }
         }
+        @if rows_only {
+            p.warning { "This role cannot read " code { "timers" } ", so delayed and finished jobs are left out." }
+        }
         @for notice in &finished { (notice) }
         (state_links(&query, &counts))
         div.heading {
             h2 { (count(counts.of(&states), "job")) }
-            @if cancellable > 0 {
+            @if cancellable > 0 && !rows_only {
                 div.end {
                     (unlock_form(permission, "jobs", &raw_query.unwrap_or_default()))
                     @if permission == Permission::Write {

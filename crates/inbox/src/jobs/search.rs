@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use super::{JobRow, JobState};
 use crate::db::{Dialect, Fragments, FromRow, Row, Statement, Timed as _, expand, sql};
-use crate::failure::Failure;
+use crate::failure::{Condition, Failure};
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
 use crate::waiting::{ROW, WaitingRow};
 use handstamp_core::message::Message;
@@ -51,6 +51,9 @@ const COUNT_ROWS: &str = "{parameters}
 const PAGE: &str = "{parameters}
     SELECT timer_id, row_id FROM ({rows_and_timers}) AS jobs
     WHERE {matches} AND (timer_id, row_id) > (:after_timer, :after_row) ORDER BY timer_id, row_id LIMIT :limit";
+const PAGE_ROWS: &str = "{parameters}
+    SELECT timer_id, row_id FROM ({rows}) AS jobs
+    WHERE {matches} AND (timer_id, row_id) > (:after_timer, :after_row) ORDER BY row_id LIMIT :limit";
 const LAST: &str = "{parameters}
     SELECT timer_id, row_id FROM ({rows_and_timers}) AS jobs
     WHERE {matches} ORDER BY timer_id DESC, row_id DESC LIMIT :limit";
@@ -65,6 +68,8 @@ pub struct JobSearch<'a> {
     pub key: Option<&'a str>,
     /// The id that `submit` returned.
     pub id: Option<&'a str>,
+    /// Whether `count` and `page` leave out delayed jobs, and so need no privilege on the timers.
+    pub rows_only: bool,
 }
 
 /// Where a job waits.
@@ -94,12 +99,8 @@ pub struct DelayedJob {
 
 impl JobSearch<'_> {
     pub async fn count<DB: TransactionStore>(self, pool: &Pool<DB>) -> Result<JobCounts, Failure> {
-        fetch(pool, self.statement(expand!(COUNT, JOBS), &STATES)).await.map(JobCounts)
-    }
-
-    /// Counts the jobs that are not delayed, which needs no privilege on the timers.
-    pub async fn count_rows<DB: TransactionStore>(self, pool: &Pool<DB>) -> Result<JobCounts, Failure> {
-        fetch(pool, self.statement(expand!(COUNT_ROWS, JOBS), &STATES)).await.map(JobCounts)
+        let text = if self.rows_only { expand!(COUNT_ROWS, JOBS) } else { expand!(COUNT, JOBS) };
+        fetch(pool, self.statement(text, &STATES)).await.map(JobCounts)
     }
 
     /// Returns the jobs that follow `after`: the rows and then the timers, each oldest first.
@@ -114,7 +115,8 @@ impl JobSearch<'_> {
             JobLocation::Row(row) => ("", *row),
             JobLocation::Timer(timer) => (timer.as_str(), 0),
         };
-        let statement = self.statement::<DB>(expand!(PAGE, JOBS), states);
+        let text = if self.rows_only { expand!(PAGE_ROWS, JOBS) } else { expand!(PAGE, JOBS) };
+        let statement = self.statement::<DB>(text, states);
         fetch(pool, statement.bind(i64::from(limit)).bind(timer).bind(row)).await
     }
 
@@ -174,8 +176,20 @@ pub async fn read<DB: TransactionStore>(
     let (rows, timers) = JobLocation::split(locations);
     let select = sql(expand!("{select_rows} WHERE d.id {in $1} ORDER BY d.id", ROW));
     let rows: Vec<WaitingRow> = fetch(pool, select.bind_list(rows)).await?;
-    let delayed: Vec<DelayedJob> = fetch(pool, sql(expand!(READ_TIMERS, JOBS)).bind_list(timers)).await?;
+    let delayed: Vec<DelayedJob> = if timers.is_empty() {
+        Vec::new()
+    } else {
+        fetch(pool, sql(expand!(READ_TIMERS, JOBS)).bind_list(timers)).await?
+    };
     Ok((rows.into_iter().filter_map(JobRow::of).collect(), delayed))
+}
+
+/// A role that submits jobs may read their rows, but only insert timers.
+pub async fn can_read_timers<DB: TransactionStore>(pool: &Pool<DB>) -> Result<bool, Failure> {
+    match fetch::<DB, i64>(pool, sql("SELECT due_ms FROM handstamp.timers LIMIT 0")).await {
+        Err(failure) if failure.condition() == Some(Condition::InsufficientPrivilege) => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 async fn fetch<DB: TransactionStore, T: FromRow + Send>(
