@@ -90,7 +90,11 @@ impl database::Command for ListJobs {
             id: None,
             rows_only: true,
         };
-        output::text(totals(&search.count(pool).await?))
+        // The count scans the backlog, so it can time out where the list did not.
+        output::text(match search.count(pool).await {
+            Ok(counts) => totals(&counts),
+            Err(failure) => format!("no totals: {failure}"),
+        })
     }
 }
 
