@@ -177,6 +177,26 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn a_cancelled_delayed_job_keeps_its_status_and_its_warning() {
+        let (fixture, console) = populated().await.unwrap();
+        let mut transaction = fixture.pool.begin().await.unwrap();
+        Outbox::without_relay().schedule(&mut transaction, Timer::after(HOUR, job("flaky", "c"))).await.unwrap();
+        transaction.commit().await.unwrap();
+        // As if it was postponed after a call that timed out.
+        fixture.execute("
+            INSERT INTO handstamp.leases (effect, consumer, open_calls, event_key, idempotency_key)
+            SELECT payload_digest, consumer, 1, event_key, 'flaky' FROM handstamp.dead_letters WHERE id = 4;
+            DELETE FROM handstamp.dead_letters WHERE id = 4").await;
+        let cookie = console.unlock("sesame").await;
+        let preview = console.send("GET /jobs/cancel?id=flaky", &cookie, "").await;
+        let result = console.send("POST /jobs/cancel", &cookie, &form(&preview, ["rows", "timers"])).await;
+        assert_has(&result, "1 job cancelled");
+        assert_has(&result, "may have taken effect");
+        assert_has(&console.send("GET /jobs?id=flaky", "", "").await, "of payouts was cancelled");
+        console.stop().await;
+    }
+
+    #[tokio::test]
     async fn run_now_asks_first_and_names_the_job() {
         let (_fixture, console) = populated().await.unwrap();
         let cookie = console.unlock("sesame").await;

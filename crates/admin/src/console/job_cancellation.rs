@@ -4,6 +4,7 @@ use axum::extract::{Form, Query, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use maud::{Markup, html};
 use serde::Deserialize;
+use sqlx::Pool;
 
 use super::access::Permission;
 use super::actions::{authorize, unlock_form};
@@ -16,8 +17,9 @@ use super::jobs::PAGE_SIZE;
 use super::layout::Page;
 use crate::dlq::ids_in_doubt;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::jobs::search::JobLocation;
-use handstamp_inbox::jobs::{self, CancelledJobs};
+use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::jobs::search::{self, JobLocation};
+use handstamp_inbox::jobs::{self, CancelledJobs, JobRef, JobState, by_id};
 use handstamp_inbox::timers::{self, admin::TimerFilter};
 
 /// Keeps the form well below axum's limit of 2 MB.
@@ -29,6 +31,14 @@ const IN_DOUBT: &str = "The external calls of these jobs may have taken effect. 
 pub(super) struct CancellationForm {
     rows: String,
     timers: String,
+}
+
+/// What a cancellation has committed so far.
+#[derive(Default)]
+struct CancellationProgress {
+    cancelled: usize,
+    may_have_acted: Vec<i64>,
+    running: Vec<i64>,
 }
 
 pub(super) async fn preview<DB: Store>(
@@ -62,6 +72,9 @@ pub(super) async fn preview<DB: Store>(
                 p.warning { "Only the last " (number(MAX_JOBS)) " are selected. Repeat the cancellation for the rest." }
             }
             (row_links(IN_DOUBT, &in_doubt))
+            @if !timers.is_empty() {
+                p { "The next page names any postponed job whose external call may have taken effect." }
+            }
             div.heading {
                 (unlock_form(permission, "jobs", &raw_query.unwrap_or_default()))
                 @if permission == Permission::Write && !selected.is_empty() {
@@ -92,25 +105,24 @@ pub(super) async fn confirm<DB: Store>(
     let rows = rows.map_err(|_| {
         Page::error(StatusCode::BAD_REQUEST, "`rows` must be row numbers, separated by commas.")
     })?;
-    let filter = TimerFilter {
-        ids: form.timers.split_terminator(',').map(str::to_owned).collect(),
-        ..TimerFilter::default()
+    let delayed: Vec<_> =
+        form.timers.split_terminator(',').map(|id| JobLocation::Timer(id.to_owned())).collect();
+    let selected = rows.len() + delayed.len();
+    let mut progress = CancellationProgress::default();
+    let failure = match progress.cancel(&context.pool, rows, &delayed).await {
+        Err(failure) if progress.cancelled == 0 => return Err(failure.into()),
+        result => result.err(),
     };
-    let selected = rows.len() + filter.ids.len();
-    // A filter without ids selects every timer.
-    let delayed = if filter.ids.is_empty() {
-        0
-    } else {
-        timers::admin::cancel(&context.pool, &filter, false).await?.count
-    };
-    let CancelledJobs { ids, may_have_acted, running } = jobs::cancel(&context.pool, rows).await?;
-    let missed = selected.saturating_sub(delayed + ids.len() + running.len());
-    let title = format!("{} cancelled", count(delayed + ids.len(), "job"));
+    let CancellationProgress { cancelled, may_have_acted, running } = progress;
+    let missed = selected.saturating_sub(cancelled + running.len());
+    let title = format!("{} cancelled", count(cancelled, "job"));
     let body = html! {
         h1 { (title) }
         (row_links(IN_DOUBT, &may_have_acted))
         (row_links("These jobs were running, and were skipped. Cancel them again, or those that fail are retried:", &running))
-        @if missed > 0 {
+        @if let Some(failure) = &failure {
+            p.error role="alert" { "The cancellation stopped early, so repeat it for the rest: " (failure.to_string()) }
+        } @else if missed > 0 {
             p.warning {
                 (count(missed, "job")) " had ended, failed, become due or been postponed since the preview. "
                 "Check the list for any that are left."
@@ -119,6 +131,59 @@ pub(super) async fn confirm<DB: Store>(
         p { a href=(query.url("/jobs")) { "Back to jobs" } }
     };
     Ok(Page::new("/jobs", title, body))
+}
+
+impl CancellationProgress {
+    /// The rows go first, because workers are taking them meanwhile.
+    async fn cancel<DB: Store>(
+        &mut self,
+        pool: &Pool<DB>,
+        rows: Vec<i64>,
+        delayed: &[JobLocation],
+    ) -> Result<(), Failure> {
+        let observe = |batch: &CancelledJobs| {
+            self.cancelled += batch.ids.len();
+            self.may_have_acted.extend(&batch.may_have_acted);
+        };
+        let skipped = jobs::cancel_observed(pool, rows, observe).await?.running;
+        self.running = skipped;
+        for page in delayed.chunks(PAGE_SIZE.into()) {
+            self.cancel_delayed(pool, page).await?;
+        }
+        Ok(())
+    }
+
+    /// Cancels by id where it can, because a deleted timer leaves no status for the application to read.
+    async fn cancel_delayed<DB: Store>(
+        &mut self,
+        pool: &Pool<DB>,
+        page: &[JobLocation],
+    ) -> Result<(), Failure> {
+        let (_, found) = search::read(pool, page).await?;
+        let mut others = TimerFilter::default();
+        for delayed in found.into_iter().rev() {
+            let job = JobRef::untyped(&delayed.consumer, delayed.id);
+            let current = match by_id::find(pool, &job).await {
+                // The consumer's key is not a job's id.
+                Err(failure) if failure.kind() == FailureKind::Configuration => None,
+                result => result?,
+            };
+            let Some(current) = current.filter(|it| it.status.state != JobState::Applied) else {
+                others.ids.push(delayed.timer);
+                continue;
+            };
+            let closed = by_id::cancel_as_operator(pool, &job).await?;
+            self.cancelled += usize::from(!closed.is_empty());
+            if current.status.may_have_acted {
+                self.may_have_acted.extend(closed);
+            }
+        }
+        // A filter without ids selects every timer.
+        if !others.ids.is_empty() {
+            self.cancelled += timers::admin::cancel(pool, &others, false).await?.count;
+        }
+        Ok(())
+    }
 }
 
 fn row_links(warning: &str, rows: &[i64]) -> Markup {
