@@ -60,7 +60,7 @@ use proc_macro::TokenStream;
 #[doc = "[failures]: ../handstamp/docs/failures/index.html"]
 #[doc = "[formats]: ../handstamp/docs/formats/index.html"]
 #[doc = "[getting-started#handle-several-event-types]: ../handstamp/docs/getting_started/index.html#handle-several-event-types"]
-#[doc = "[jobs#react-to-a-final-failure]: ../handstamp/docs/jobs/index.html#react-to-a-final-failure"]
+#[doc = "[job-outcomes#react-to-a-final-failure]: ../handstamp/docs/job_outcomes/index.html#react-to-a-final-failure"]
 #[doc = "[jobs]: ../handstamp/docs/jobs/index.html"]
 #[doc = "[keys]: ../handstamp/docs/keys/index.html"]
 #[doc = "[requests]: ../handstamp/docs/requests/index.html"]
