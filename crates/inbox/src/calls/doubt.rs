@@ -32,7 +32,8 @@ pub(crate) async fn doubt_of_new_row<DB: TransactionStore>(
         return Ok(None);
     }
     let is_open: bool = sql("
-        SELECT EXISTS (SELECT 1 FROM handstamp.leases WHERE consumer = $1 AND event_key = $2 AND open_calls > 0)")
+        SELECT EXISTS (SELECT 1 FROM handstamp.leases
+                       WHERE consumer = $1 AND event_key = $2 AND (open_calls > 0 OR confirmed))")
     .bind(row.consumer.0)
     .bind(row.key)
     .fetch_one(connection)
@@ -72,7 +73,7 @@ async fn idempotency_keys<DB: TransactionStore>(
     sql("
         SELECT d.id, l.idempotency_key FROM handstamp.dead_letters d
         JOIN handstamp.leases l ON l.consumer = d.consumer AND l.event_key = d.event_key
-        WHERE d.id {in $1} AND l.open_calls > 0")
+        WHERE d.id {in $1} AND (l.open_calls > 0 OR l.confirmed)")
     .persistent(false)
     .bind_list(ids)
     .fetch_all(&mut *acquire(pool).await?)

@@ -205,6 +205,8 @@ async fn a_confirmed_call_has_acted_although_its_handler_failed() {
          SELECT event_key, consumer, true, event_key, 'payouts:a' FROM {dead_letters}",
     )
     .await;
+    let in_doubt = handstamp_inbox::calls::rows_in_doubt(&database.pool, &[1]).await.unwrap().unwrap();
+    assert_eq!(in_doubt[&1], "payouts:a");
     assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
     mark_dead(&database.pool, 1, Reason::Failed, "down", 1, None, true).await.unwrap();
     assert_eq!(run(&database).await, ["a 5 failed true"]);
