@@ -1453,12 +1453,7 @@ BEGIN
 END $function$;
 
 -- A cheaper `has_other_copies` for one job. Called by `insert_job` and `write_job`.
-CREATE OR REPLACE FUNCTION handstamp.has_other_copy(
-    owner smallint,
-    definition text,
-    job_key bytea,
-    digest bytea
-)
+CREATE OR REPLACE FUNCTION handstamp.has_other_copy(owner smallint, definition text, job_key bytea, digest bytea)
  RETURNS boolean
  LANGUAGE plpgsql
  STABLE
