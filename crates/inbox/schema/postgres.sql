@@ -9,7 +9,7 @@
 --
 --     Deduplication                 consumers, inbox, inbox_by_day, results, versions
 --     Sources                       progress, queues, crashes
---     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers
+--     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers, job_options
 --     Outbox                        outbox, outbox_shards, sink_outbox, relay_leases
 --     External calls                leases, rate_limits
 --     Retention                     sweeps, caught_up
@@ -99,8 +99,6 @@ CREATE TABLE handstamp.consumers (
     former_handler text NOT NULL DEFAULT ''::text,
     -- Whether a new job's key becomes its order key. Otherwise it sets `dead_letters.turn`.
     orders_jobs boolean NOT NULL DEFAULT true,
-    -- Whether its handler has `sequence`, so that its jobs cannot be cancelled by id.
-    has_sequence boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id),
     UNIQUE (name)
 );
@@ -347,6 +345,13 @@ CREATE TABLE handstamp.inbox_by_day (
     canonical bigint,
     PRIMARY KEY (consumer, key)
 ) PARTITION BY LIST (consumer);
+
+-- Whether a consumer's handler has `sequence`, so that its jobs cannot be cancelled by id. No row means that it does not.
+CREATE TABLE handstamp.job_options (
+    consumer smallint NOT NULL,
+    has_sequence boolean NOT NULL,
+    PRIMARY KEY (consumer)
+);
 
 -- External calls (`effect = lease(…)`). A row commits before the call, and is deleted when its message is applied.
 CREATE TABLE handstamp.leases (

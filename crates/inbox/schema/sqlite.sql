@@ -9,7 +9,7 @@
 --
 --     Deduplication                 consumers, inbox, results, versions
 --     Sources                       progress, queues, crashes
---     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers
+--     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers, job_options
 --     Outbox                        outbox, sink_outbox, relay_leases
 --     External calls                leases, rate_limits
 --     Retention                     sweeps, caught_up
@@ -89,9 +89,7 @@ CREATE TABLE handstamp_consumers (
     -- The most recent other path, or empty. It identifies the handler while a deploy moves it.
     former_handler TEXT NOT NULL DEFAULT '',
     -- Whether a new job's key becomes its order key. Otherwise it sets `dead_letters.turn`.
-    orders_jobs INTEGER NOT NULL DEFAULT 1,
-    -- Whether its handler has `sequence`, so that its jobs cannot be cancelled by id.
-    has_sequence INTEGER NOT NULL DEFAULT 0
+    orders_jobs INTEGER NOT NULL DEFAULT 1
 ) STRICT;
 
 -- How often a queue's message crashed a worker. Kafka's counts are in `progress`.
@@ -295,6 +293,12 @@ CREATE TABLE handstamp_inbox (
     -- A hash of the payload's canonical form, so that another encoding is no collision. If null, fingerprint is used.
     canonical INTEGER,
     PRIMARY KEY (consumer, key)
+) STRICT;
+
+-- Whether a consumer's handler has `sequence`, so that its jobs cannot be cancelled by id. No row means that it does not.
+CREATE TABLE handstamp_job_options (
+    consumer INTEGER PRIMARY KEY,
+    has_sequence INTEGER NOT NULL
 ) STRICT;
 
 -- External calls (`effect = lease(…)`). A row commits before the call, and is deleted when its message is applied.

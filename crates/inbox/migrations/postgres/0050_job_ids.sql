@@ -9,6 +9,12 @@ CREATE TABLE handstamp.failure_handlers (
     handler  int2 NOT NULL
 );
 
+-- A new column in `consumers` would have to wait for every running handler.
+CREATE TABLE handstamp.job_options (
+    consumer     int2 PRIMARY KEY,
+    has_sequence boolean NOT NULL
+);
+
 -- A job's first header is its id.
 CREATE VIEW handstamp.unfinished_jobs AS
 SELECT c.name AS consumer, j.id, j.key, j.state, j.attempts, j.last_error,
@@ -37,8 +43,8 @@ FROM (
 ) AS j JOIN handstamp.consumers c ON c.id = j.consumer
 WHERE j.id IS NOT NULL;
 
--- Every role that parks or drops a job reads the new table, which has only consumers' numbers.
-GRANT SELECT ON handstamp.failure_handlers TO PUBLIC;
+-- Every role that parks or drops a job reads the new tables, which have only consumers' numbers.
+GRANT SELECT ON handstamp.failure_handlers, handstamp.job_options TO PUBLIC;
 DO $$
 DECLARE
     acl record;
@@ -52,7 +58,7 @@ BEGIN
         GROUP BY 1, 2
     LOOP
         IF 'consumers' = ANY (acl.tables) THEN
-            EXECUTE format('GRANT %s ON handstamp.failure_handlers TO %s', acl.privilege_type, acl.grantee);
+            EXECUTE format('GRANT %s ON handstamp.failure_handlers, handstamp.job_options TO %s', acl.privilege_type, acl.grantee);
         END IF;
         IF acl.privilege_type = 'SELECT' AND acl.tables @> ARRAY['dead_letters', 'timers'] THEN
             EXECUTE format('GRANT SELECT ON handstamp.unfinished_jobs TO %s', acl.grantee);

@@ -10,4 +10,9 @@ CREATE TABLE handstamp_failure_handlers (
     handler  INTEGER NOT NULL
 ) STRICT;
 
+CREATE TABLE handstamp_job_options (
+    consumer INTEGER PRIMARY KEY,
+    has_sequence INTEGER NOT NULL
+) STRICT;
+
 INSERT INTO handstamp_migrations (version, name) VALUES (50, 'job_ids');

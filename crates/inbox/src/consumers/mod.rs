@@ -268,11 +268,23 @@ pub async fn declare_job_order<DB: TransactionStore>(
     let (step, is_ordered) = ("registering the consumer", order != Order::None);
     let has_sequence = matches!(versions, Some(Versions::Sequence { .. }));
     let connection = &mut *acquire(pool).await?;
-    let known = sql("SELECT orders_jobs, has_sequence FROM handstamp.consumers WHERE id = $1").bind(id.0);
-    // An UPDATE would wait for SQLite's writer even if it matched nothing.
-    if known.fetch_one::<(bool, bool), _>(connection).timed::<DB>(step).await? != (is_ordered, has_sequence) {
-        let update = sql("UPDATE handstamp.consumers SET orders_jobs = $2, has_sequence = $3 WHERE id = $1");
-        update.bind(id.0).bind(is_ordered).bind(has_sequence).execute(connection).timed::<DB>(step).await?;
+    let (was_ordered, had_sequence): (bool, bool) = sql("
+        SELECT orders_jobs, coalesce(has_sequence, false)
+        FROM handstamp.consumers LEFT JOIN handstamp.job_options ON consumer = id WHERE id = $1")
+    .bind(id.0)
+    .fetch_one(connection)
+    .timed::<DB>(step)
+    .await?;
+    // A write would wait for SQLite's writer even if it changed nothing.
+    if was_ordered != is_ordered {
+        let update = sql("UPDATE handstamp.consumers SET orders_jobs = $2 WHERE id = $1").bind(id.0);
+        update.bind(is_ordered).execute(connection).timed::<DB>(step).await?;
+    }
+    if had_sequence != has_sequence {
+        let upsert = sql("
+            INSERT INTO handstamp.job_options (consumer, has_sequence) VALUES ($1, $2)
+            ON CONFLICT (consumer) DO UPDATE SET has_sequence = excluded.has_sequence");
+        upsert.bind(id.0).bind(has_sequence).execute(connection).timed::<DB>(step).await?;
     }
     Ok(())
 }

@@ -49,7 +49,8 @@ impl JobRef {
 
     /// Only the handler can read a waiting job's version, so a cancellation cannot skip that version.
     async fn sequence_refusal(&self, session: &mut dyn Session) -> sqlx::Result<Option<Failure>> {
-        let select = "SELECT name FROM handstamp.consumers WHERE name = $1 AND has_sequence";
+        let select = "SELECT name FROM handstamp.consumers JOIN handstamp.job_options ON consumer = id
+                      WHERE name = $1 AND has_sequence";
         let names = session.fetch(select, &[self.consumer.as_str().into()]).await?;
         Ok(names.first().map(|name| {
             let text = format!(

@@ -69,7 +69,6 @@ macro_rules! include_migrations {
             "0049_producers"
             "0050_job_ids"
             "0051_timer_ids"
-            "0052_sequenced_jobs"
         )
     };
     ($folder:literal: $($stem:literal)*) => {
