@@ -110,7 +110,7 @@ async fn each_job_ends_once_as_applied_failed_or_cancelled() {
         let worker = Running::start(
             Worker::builder(fixture.pool.clone()).consume_enqueued::<pay>().consume_enqueued::<refund>(),
         );
-        fixture.until("SELECT count(*) FROM citus_suite.jobs WHERE state <> 'failed'", 0).await;
+        fixture.until("SELECT count(*) FROM citus_suite.unfinished_jobs WHERE state <> 'failed'", 0).await;
         worker.stop().await.expect("a graceful shutdown");
         for (id, state) in &jobs {
             let mut connection = fixture.pool.acquire().await.unwrap();
