@@ -60,6 +60,10 @@ async fn a_role_that_cannot_read_timers_sees_the_other_jobs() {
         assert_has(&html, "This role cannot read");
         assert_eq!(listed(&html), ["queued"]);
     }
+    let swap =
+        format!("GRANT SELECT ON handstamp.timers TO {name}; REVOKE SELECT ON handstamp.leases FROM {name}");
+    execute(database.pool(), swap).await;
+    assert_has(&console.send("GET /jobs/cancel", "", "").await, "external calls were not checked");
     console.stop().await;
     role.drop().await;
 }

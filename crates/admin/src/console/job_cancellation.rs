@@ -54,7 +54,7 @@ pub(super) async fn preview<DB: Store>(
     let shown = &selected[selected.len().saturating_sub(PAGE_SIZE.into())..];
     let table = job_table::load(pool, shown).await?;
     let (rows, timers) = JobLocation::split(&selected);
-    let in_doubt = ids_in_doubt(pool, &rows).await?.unwrap_or_default();
+    let in_doubt = ids_in_doubt(pool, &rows).await?;
     let rows: Vec<_> = rows.iter().map(ToString::to_string).collect();
     let title = format!("Cancel {}?", count(selected.len(), "job"));
     let body = html! {
@@ -71,7 +71,11 @@ pub(super) async fn preview<DB: Store>(
             @if selected.len() == usize::from(MAX_JOBS) {
                 p.warning { "Only the last " (number(MAX_JOBS)) " are selected. Repeat the cancellation for the rest." }
             }
-            (row_links(IN_DOUBT, &in_doubt))
+            @if let Some(in_doubt) = &in_doubt {
+                (row_links(IN_DOUBT, in_doubt))
+            } @else {
+                p.warning { "This role cannot read " code { "leases" } ", so external calls were not checked." }
+            }
             @if !timers.is_empty() {
                 p { "The next page names any postponed job whose external call may have taken effect." }
             }
