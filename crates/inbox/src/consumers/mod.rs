@@ -268,7 +268,7 @@ pub async fn declare_job_order<DB: TransactionStore>(
     let (step, is_ordered) = ("registering the consumer", order != Order::None);
     let has_sequence = matches!(versions, Some(Versions::Sequence { .. }));
     let connection = &mut *acquire(pool).await?;
-    let (was_ordered, had_sequence): (bool, bool) = sql("
+    let (was_ordered, was_sequenced): (bool, bool) = sql("
         SELECT orders_jobs, coalesce(has_sequence, false)
         FROM handstamp.consumers LEFT JOIN handstamp.job_options ON consumer = id WHERE id = $1")
     .bind(id.0)
@@ -280,7 +280,7 @@ pub async fn declare_job_order<DB: TransactionStore>(
         let update = sql("UPDATE handstamp.consumers SET orders_jobs = $2 WHERE id = $1").bind(id.0);
         update.bind(is_ordered).execute(connection).timed::<DB>(step).await?;
     }
-    if had_sequence != has_sequence {
+    if was_sequenced != has_sequence {
         let upsert = sql("
             INSERT INTO handstamp.job_options (consumer, has_sequence) VALUES ($1, $2)
             ON CONFLICT (consumer) DO UPDATE SET has_sequence = excluded.has_sequence");
