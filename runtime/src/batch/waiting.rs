@@ -16,7 +16,7 @@ use handstamp_flow::{Coordination, RetrySchedule, outage_delay};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{
     Batch, BatchFailure, BatchRow, Consumer, Disposition, Origin, ParkRequest, RecordedFailure, Task, Tenure,
-    WaitingOrigin, record_failure,
+    WaitingOrigin, declare_on_dead, record_failure,
 };
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::waiting::{WaitingRow, transitions};
@@ -170,13 +170,14 @@ impl<DB: Store> BatchRunner<DB> {
         waiting: &WaitingMessage,
         request: ParkRequest<'_>,
     ) -> Result<bool, Failure> {
-        if let on_dead @ Some(_) = self.consumer.spec().on_dead.as_ref() {
+        let on_dead = match self.consumer.spec().on_dead.as_ref() {
+            None => None,
             // During a deploy, a worker without the option may have started after this one.
-            Box::pin(handstamp_inbox::apply::declare_on_dead(&self.context.pool, self.id, on_dead)).await?;
-        }
+            handler => Box::pin(declare_on_dead(&self.context.pool, self.id, handler)).await?,
+        };
         let WaitingMessage { row, message, .. } = waiting;
         let RecordedFailure { reason, error, will_retry } =
-            record_failure(&self.context.pool, &self.consumer.spec().options, row, request).await?;
+            record_failure(&self.context.pool, &self.consumer.spec().options, row, request, on_dead).await?;
         let key = self.consumer.logged_key(message);
         let failure =
             WaitingFailure { letter: row.id, key: key.as_deref(), reason, error: &error, will_retry };

@@ -184,7 +184,7 @@ async fn add_jobs_and_timers(pool: &PgPool) -> anyhow::Result<()> {
         execute(pool, statement).await;
     }
     let retry = Some(Duration::from_secs(40));
-    mark_dead(pool, 8, Reason::Failed, "charging the card: 502 Bad Gateway", 5, retry, false).await?;
+    mark_dead(pool, 8.into(), Reason::Failed, "charging the card: 502 Bad Gateway", 5, retry, false).await?;
     Ok(())
 }
 

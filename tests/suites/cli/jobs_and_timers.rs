@@ -134,8 +134,8 @@ on_both! {
     async fn a_failed_job_stays_a_job() {
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);
-        mark_dead(pool, 2, Reason::Rejected, "declined", 1, None, false).await.unwrap();
-        mark_dead(pool, 3, Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
+        mark_dead(pool, 2.into(), Reason::Rejected, "declined", 1, None, false).await.unwrap();
+        mark_dead(pool, 3.into(), Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
         let jobs = cli.json(["jobs", "list", "charges", "--json"]).await;
         let states = jobs.as_array().unwrap().iter().map(|job| job["state"].as_str().unwrap());
         assert!(states.eq(["failed", "retrying", "waiting"]), "{jobs}");
@@ -160,8 +160,8 @@ on_both! {
     async fn cancelling_skips_running_calls_and_names_those_that_may_have_acted() {
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);
-        mark_dead(pool, 3, Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
-        mark_dead(pool, 4, Reason::Rejected, "declined", 1, None, false).await.unwrap();
+        mark_dead(pool, 3.into(), Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
+        mark_dead(pool, 4.into(), Reason::Rejected, "declined", 1, None, false).await.unwrap();
         let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
         let response = console.send("POST /jobs/4/cancel", &console.unlock("sesame").await, "").await;
         assert!(response.starts_with("HTTP/1.1 409"), "{response}");
@@ -185,7 +185,7 @@ on_both! {
         const WARNING: &str = "may have taken effect";
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);
-        mark_dead(pool, 3, Reason::Failed, "503", 5, Some(Duration::from_hours(1)), false).await.unwrap();
+        mark_dead(pool, 3.into(), Reason::Failed, "503", 5, Some(Duration::from_hours(1)), false).await.unwrap();
         fixture.execute("
             INSERT INTO handstamp.leases (effect, consumer, open_calls, event_key, idempotency_key)
             SELECT event_key, consumer, 1, event_key, 'charges:lost' FROM handstamp.dead_letters WHERE id = 3").await;
@@ -242,7 +242,7 @@ on_both! {
     async fn a_replay_after_a_failure_job_needs_its_flag() {
         let fixture = populated().await.unwrap();
         fixture.execute("INSERT INTO handstamp.failure_handlers SELECT id, id FROM handstamp.consumers").await;
-        mark_dead(&fixture.pool, 2, Reason::Rejected, "declined", 1, None, false).await.unwrap();
+        mark_dead(&fixture.pool, 2.into(), Reason::Rejected, "declined", 1, None, false).await.unwrap();
         assert!(fixture.cli.run(["dlq", "replay", "2", "--no-wait"]).await.refused().contains("--despite-failure-job"));
         fixture.cli.run(["dlq", "replay", "2", "--no-wait", "--despite-failure-job"]).await.done();
     }

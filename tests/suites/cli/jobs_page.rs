@@ -91,7 +91,7 @@ on_both! {
             outbox.schedule(&mut transaction, timer).await?;
         }
         transaction.commit().await?;
-        mark_dead(&fixture.pool, 1, Reason::Rejected, "no account", 1, None, false).await?;
+        mark_dead(&fixture.pool, 1.into(), Reason::Rejected, "no account", 1, None, false).await?;
         let later = if fixture.url.starts_with("sqlite") { "4102444800" } else { "'2100-01-01'" };
         fixture.execute(&format!("
             UPDATE handstamp.dead_letters SET taken = 1, replay_at = {later} WHERE id = 3;

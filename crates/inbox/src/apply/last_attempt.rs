@@ -7,6 +7,7 @@ use sqlx::Pool;
 use crate::api::Store;
 use crate::api::handler::Options;
 use crate::calls;
+use crate::db::ConsumerId;
 use crate::failure::{Failure, Reason};
 use crate::waiting::{WaitingRow, transitions};
 
@@ -34,6 +35,7 @@ pub async fn record_failure<DB: Store>(
     options: &Options,
     row: &WaitingRow,
     request: ParkRequest<'_>,
+    on_dead: Option<ConsumerId>,
 ) -> Result<RecordedFailure, Failure> {
     let ParkRequest { reason, error, attempts, retry_after } = request;
     // An operator's replay starts no schedule.
@@ -47,15 +49,16 @@ pub async fn record_failure<DB: Store>(
         None
     };
     let (reason, error) = doubt.as_deref().map_or((reason, error), |error| (Reason::Unknown, error));
+    let failed = transitions::FailedRow { id: row.id, on_dead };
     if row.has_reason(Reason::Stored) {
         let is_by_key =
             row.is_job() || (row.message_key.is_some() && options.order.is_by_key(options.workers.is_some()));
         let blocks = is_by_key && request.reason != Reason::Filter;
-        transitions::mark_dead(pool, row.id, reason, error, attempts, retry_in, blocks).await?;
+        transitions::mark_dead(pool, failed, reason, error, attempts, retry_in, blocks).await?;
     } else if doubt.is_some() {
-        transitions::replay_failed_in_doubt(pool, row.id, request.reason, error).await?;
+        transitions::replay_failed_in_doubt(pool, failed, request.reason, error).await?;
     } else {
-        transitions::replay_failed(pool, row.id, reason, error, retry_in).await?;
+        transitions::replay_failed(pool, failed, reason, error, retry_in).await?;
     }
     Ok(RecordedFailure { reason, error: error.to_owned(), will_retry: retry_in.is_some() })
 }

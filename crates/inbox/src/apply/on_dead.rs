@@ -9,16 +9,20 @@ use crate::failure::Failure;
 use crate::jobs::failure_handlers;
 
 /// Records a consumer's `on_dead`, or that it has none. Registers that handler, so that giving up on a job never has to wait
-/// for its worker.
+/// for its worker, and returns its id.
 pub async fn declare_on_dead<DB: Store>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
     on_dead: Option<&FailureHandler>,
-) -> Result<(), Failure> {
-    if failure_handlers::name(pool, consumer).await?.as_deref() == on_dead.map(|handler| handler.consumer) {
-        return Ok(());
+) -> Result<Option<ConsumerId>, Failure> {
+    let (id, name) = failure_handlers::get(pool, consumer).await?.unzip();
+    if name.as_deref() == on_dead.map(|handler| handler.consumer) {
+        return Ok(id.map(ConsumerId));
     }
-    let Some(handler) = on_dead else { return failure_handlers::set(pool, consumer, None).await };
+    let Some(handler) = on_dead else {
+        failure_handlers::set(pool, consumer, None).await?;
+        return Ok(None);
+    };
     let key_definition = &key_definition(&handler.key, handler.format, &handler.options);
     let registration = Registration {
         name: handler.consumer,
@@ -28,5 +32,6 @@ pub async fn declare_on_dead<DB: Store>(
         topics: &[],
     };
     let id = consumers::register(pool, &registration).await?;
-    failure_handlers::set(pool, consumer, Some(id)).await
+    failure_handlers::set(pool, consumer, Some(id)).await?;
+    Ok(Some(id))
 }

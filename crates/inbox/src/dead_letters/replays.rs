@@ -392,7 +392,7 @@ pub(crate) async fn finish_drop<DB: VersionStore>(
     ids: &[i64],
 ) -> Result<(), Failure> {
     versions::skip_dropped::<DB>(connection, ids).await?;
-    transitions::submit_failure_jobs::<DB>(connection, ids).await?;
+    transitions::submit_failure_jobs::<DB>(connection, ids, None).await?;
     calls::drop_calls::<DB>(connection, ids).await
 }
 

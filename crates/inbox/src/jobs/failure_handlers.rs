@@ -8,11 +8,12 @@ use crate::transaction::TransactionStore;
 
 const STEP: &str = "registering `on_dead`";
 
-pub(crate) async fn name<DB: TransactionStore>(
+/// Returns the id and the name of a consumer's failure handler.
+pub(crate) async fn get<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
-) -> Result<Option<String>, Failure> {
-    sql("SELECT c.name FROM handstamp.failure_handlers f JOIN handstamp.consumers c ON c.id = f.handler WHERE f.consumer = $1")
+) -> Result<Option<(i16, String)>, Failure> {
+    sql("SELECT c.id, c.name FROM handstamp.failure_handlers f JOIN handstamp.consumers c ON c.id = f.handler WHERE f.consumer = $1")
         .bind(consumer.0)
         .fetch_optional(&mut *acquire(pool).await?)
         .timed::<DB>(STEP)

@@ -83,9 +83,9 @@ async fn one_id_follows_a_job_from_its_timer_to_its_corrected_payload() {
     let id = delay(&database, job("wrong").id("long".repeat(100))).await;
     assert_eq!(status(&database, &id).await.state, JobState::Waiting);
     skip_an_hour(&database).await;
-    mark_dead(&database.pool, 1, Reason::Failed, "down", 5, Some(HOUR), true).await.unwrap();
+    mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 5, Some(HOUR), true).await.unwrap();
     assert_eq!(status(&database, &id).await.state, JobState::Retrying);
-    replay_failed(&database.pool, 1, Reason::Rejected, "declined", None).await.unwrap();
+    replay_failed(&database.pool, 1.into(), Reason::Rejected, "declined", None).await.unwrap();
     let JobStatus { state, attempts, last_error, may_have_acted, .. } = status(&database, &id).await;
     assert_eq!(
         (state, attempts, last_error.as_deref(), may_have_acted),
@@ -106,7 +106,7 @@ async fn one_id_follows_a_job_from_its_timer_to_its_corrected_payload() {
 async fn a_job_in_doubt_is_neither_replaced_nor_cancelled() {
     let database = prepared().await;
     submit(&database, job("5").id("a")).await;
-    mark_dead(&database.pool, 1, Reason::Unknown, "lost", 1, None, true).await.unwrap();
+    mark_dead(&database.pool, 1.into(), Reason::Unknown, "lost", 1, None, true).await.unwrap();
     assert_refused(&database, job("999").id("a")).await;
     let answer = cancel(&database, JobRef::new::<note>("a")).await;
     assert!(matches!(answer, JobCancellation::TooLate(JobStatus { may_have_acted: true, .. })), "{answer:?}");
@@ -143,8 +143,8 @@ async fn a_cancellation_commits_with_its_transaction_and_ends_every_copy() {
 #[tokio::test]
 async fn a_worker_submits_one_failure_job_for_each_final_failure() {
     let database = with_payouts(&[("a", 1), ("b", 2), ("c", 3), ("d", 4), ("e", 5)]).await;
-    mark_dead(&database.pool, 4, Reason::Crashed, "", 3, None, true).await.unwrap();
-    mark_dead(&database.pool, 5, Reason::Unknown, "lost", 1, None, true).await.unwrap();
+    mark_dead(&database.pool, 4.into(), Reason::Crashed, "", 3, None, true).await.unwrap();
+    mark_dead(&database.pool, 5.into(), Reason::Unknown, "lost", 1, None, true).await.unwrap();
     let worker = Running::start(
         Worker::builder(database.pool.clone()).consume_enqueued::<pay>().consume_enqueued::<refund>(),
     );
@@ -161,9 +161,9 @@ async fn a_worker_submits_one_failure_job_for_each_final_failure() {
 async fn only_a_replay_by_id_runs_a_job_after_its_failure_job() {
     let database = with_payouts(&[("a", 5), ("a", 6)]).await;
     let pool = &database.pool;
-    mark_dead(pool, 1, Reason::Failed, "down", 5, Some(HOUR), true).await.unwrap();
+    mark_dead(pool, 1.into(), Reason::Failed, "down", 5, Some(HOUR), true).await.unwrap();
     assert_eq!(number(&database, "SELECT count(failure_job) FROM {dead_letters}").await, 0);
-    replay_failed(pool, 1, Reason::Failed, "down", None).await.unwrap();
+    replay_failed(pool, 1.into(), Reason::Failed, "down", None).await.unwrap();
     for cents in [5, 6, 7] {
         assert_refused(&database, Job::new::<pay>(&cents).id("a")).await;
     }
@@ -208,7 +208,7 @@ async fn a_confirmed_call_has_acted_although_its_handler_failed() {
     let in_doubt = handstamp_inbox::calls::rows_in_doubt(&database.pool, &[1]).await.unwrap().unwrap();
     assert_eq!(in_doubt[&1], "payouts:a");
     assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
-    mark_dead(&database.pool, 1, Reason::Failed, "down", 1, None, true).await.unwrap();
+    mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 1, None, true).await.unwrap();
     assert_eq!(run(&database).await, ["a 5 failed true"]);
 }
 
@@ -231,13 +231,34 @@ async fn a_job_that_keeps_timing_out_gets_a_failure_job() {
 }
 
 #[tokio::test]
+async fn a_worker_without_on_dead_cannot_suppress_the_failure_job_of_one_with_it() {
+    let database = with_payouts(&[("a", 2)]).await;
+    // The trigger does what that worker does when it starts, at the last possible moment.
+    let forget = if <Store as sqlx::Database>::NAME == "PostgreSQL" {
+        "CREATE FUNCTION forget() RETURNS trigger LANGUAGE plpgsql
+         AS 'BEGIN DELETE FROM {failure_handlers}; RETURN NULL; END';
+         CREATE TRIGGER forget AFTER UPDATE OF reason ON {dead_letters} FOR EACH ROW EXECUTE FUNCTION forget()"
+    } else {
+        "CREATE TRIGGER forget AFTER UPDATE OF reason ON {dead_letters} BEGIN DELETE FROM {failure_handlers}; END"
+    };
+    super::execute(&database, forget).await;
+    let worker = Running::start(
+        Worker::builder(database.pool.clone()).consume_enqueued::<pay>().consume_enqueued::<refund>(),
+    );
+    until_count(&database, "effect", 1).await;
+    worker.stop().await.unwrap();
+    assert_eq!(effects(&database).await, ["a 2 rejected false"]);
+    assert_eq!(number(&database, "SELECT count(*) FROM {failure_handlers}").await, 0);
+}
+
+#[tokio::test]
 async fn a_copy_that_commits_after_the_failure_job_does_not_run() {
     let database = with_payouts(&[]).await;
     let mut slow = database.pool.begin().await.unwrap();
     OUTBOX.submit(&mut slow, Job::new::<pay>(&6).id("a")).await.unwrap();
     let give_up = async || {
         submit(&database, Job::new::<pay>(&5).id("a")).await;
-        mark_dead(&database.pool, 2, Reason::Failed, "down", 1, None, true).await.unwrap();
+        mark_dead(&database.pool, 2.into(), Reason::Failed, "down", 1, None, true).await.unwrap();
     };
     if super::CONCURRENT_WRITERS {
         give_up().await;

@@ -132,7 +132,7 @@ async fn c26_a_failed_replay_stays_open_and_writes_nothing() {
     let letter = letters(&database).await.remove(0);
     let failure = replay(&database, &by_key, &letter).await.unwrap_err();
     assert_eq!(failure.kind(), FailureKind::Handler);
-    transitions::replay_failed(&database.pool, letter.id, Reason::Failed, &failure.to_string(), None)
+    transitions::replay_failed(&database.pool, letter.id.into(), Reason::Failed, &failure.to_string(), None)
         .await
         .unwrap();
     let letter = letters(&database).await.remove(0);
@@ -203,7 +203,7 @@ async fn replays_run_in_order_and_a_failure_cancels_later_ones() {
     replay(&database, &by_key, &taken).await.unwrap();
     let second = take().await.expect("the second");
     assert_eq!(second.offset, Some(1));
-    transitions::replay_failed(&database.pool, second.id, Reason::Failed, "no", None).await.unwrap();
+    transitions::replay_failed(&database.pool, second.id.into(), Reason::Failed, "no", None).await.unwrap();
     assert!(take().await.is_none());
     let tally = replays::progress(&database.pool, &plan.letters).await.unwrap();
     assert_eq!((tally.replayed, tally.failed, tally.waiting), (1, 2, 0));
@@ -251,7 +251,7 @@ async fn a_blocked_key_passes_through_the_documented_states() {
     assert_eq!(states(&database).await, [Replaying, Queued, Queued]);
     handstamp_tests::lease_next(pool, assigned.id, LEASE).await.unwrap();
     assert_eq!(states(&database).await, [Leased, Queued, Queued]);
-    transitions::replay_failed(pool, 1, Reason::Failed, "no", None).await.unwrap();
+    transitions::replay_failed(pool, 1.into(), Reason::Failed, "no", None).await.unwrap();
     assert_eq!(states(&database).await, [Dead, Blocked, Blocked]);
     replays::drop_letters(pool, &first).await.unwrap();
     assert_eq!(states(&database).await, [Closed, Queued, Blocked]);
@@ -271,7 +271,7 @@ async fn abandoned_leases_are_counted_until_an_outcome_is_recorded() {
     let id = letters(&database).await[0].id;
     transitions::reschedule(&database.pool, &[id], 0, Duration::ZERO).await.unwrap();
     assert_eq!(take().await.map(|taken| taken.crashes), Some(0));
-    transitions::replay_failed(&database.pool, id, Reason::Failed, "no", None).await.unwrap();
+    transitions::replay_failed(&database.pool, id.into(), Reason::Failed, "no", None).await.unwrap();
     replays::request(&database.pool, &selection).await.unwrap();
     assert_eq!(take().await.map(|taken| taken.crashes), Some(0));
 }
@@ -310,9 +310,15 @@ async fn close_resent(database: &Database<Store>, consumer: &Consumer<Store>, id
     let resent = replays::request_applied(&database.pool, &[id]).await.unwrap();
     while let Some(letter) = handstamp_tests::lease_next(&database.pool, id, LEASE).await {
         if let Err(failure) = replay(database, consumer, &letter).await {
-            transitions::replay_failed(&database.pool, letter.id, Reason::Failed, &failure.to_string(), None)
-                .await
-                .unwrap();
+            transitions::replay_failed(
+                &database.pool,
+                letter.id.into(),
+                Reason::Failed,
+                &failure.to_string(),
+                None,
+            )
+            .await
+            .unwrap();
         }
     }
     resent

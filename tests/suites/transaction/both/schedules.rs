@@ -403,10 +403,10 @@ async fn a_retrying_run_skips_periods_until_it_fails_permanently() {
     run_pending(&builder(&database).consume_enqueued::<skipping>()).await.unwrap();
     assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 1);
     let id = number(&database, "SELECT id FROM {dead_letters}").await;
-    mark_dead(pool, id, Reason::Failed, "outage", 5, Some(DAY), false).await.unwrap();
+    mark_dead(pool, id.into(), Reason::Failed, "outage", 5, Some(DAY), false).await.unwrap();
     assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 0);
     for (retry_in, jobs) in [(Some(DAY), 0), (None, 1)] {
-        replay_failed(pool, id, Reason::Failed, "outage", retry_in).await.unwrap();
+        replay_failed(pool, id.into(), Reason::Failed, "outage", retry_in).await.unwrap();
         assert_eq!(advance_timers(pool, HOUR).await.unwrap(), jobs);
     }
     assert_eq!(timers(&database).await[0].missed, 2);

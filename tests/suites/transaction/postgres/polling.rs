@@ -289,7 +289,8 @@ async fn releasing_a_key_reads_no_backlog() {
         if is_analysed {
             fixture.execute("VACUUM ANALYZE handstamp.dead_letters".to_owned()).await;
         }
-        let fail = transitions::mark_dead(&fixture.pool, ROWS + 1, Reason::Rejected, "", 1, None, false);
+        let fail =
+            transitions::mark_dead(&fixture.pool, (ROWS + 1).into(), Reason::Rejected, "", 1, None, false);
         let read = fixture.reads(async { fail.await.unwrap() }).await;
         assert!(read < 100, "analysed: {is_analysed}, read: {read}");
         let queued = "SELECT count(*) FROM {dead_letters} WHERE reason = 'blocked' AND replay_at IS NOT NULL";
@@ -311,7 +312,7 @@ async fn a_failed_replay_reads_no_other_keys_backlog() {
         fixture.execute("VACUUM ANALYZE handstamp.dead_letters".to_owned()).await;
         // The statement is not cached, so in production it is planned for its values.
         fixture.execute("SET plan_cache_mode = auto".to_owned()).await;
-        let fail = transitions::replay_failed(&fixture.pool, 1, Reason::Rejected, "", None);
+        let fail = transitions::replay_failed(&fixture.pool, 1.into(), Reason::Rejected, "", None);
         let read = fixture.reads(async { fail.await.unwrap() }).await;
         assert!(read < 100, "{order_key}: {read}");
         let cancelled = "SELECT count(*) FROM {dead_letters} WHERE replay_error LIKE 'not tried%'";

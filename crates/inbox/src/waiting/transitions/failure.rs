@@ -5,7 +5,7 @@ use std::time::Duration;
 use sqlx::Pool;
 
 use super::submit_failure_jobs;
-use crate::db::{Timed as _, seconds, sql};
+use crate::db::{ConsumerId, Timed as _, seconds, sql};
 use crate::failure::{Failure, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::order_keys;
@@ -43,11 +43,25 @@ pub async fn retry_later<DB: TransactionStore>(
     transaction.commit().await
 }
 
+/// A row whose failure may be its last.
+#[derive(Clone, Copy)]
+pub struct FailedRow {
+    pub id: i64,
+    /// The worker's own failure handler. During a deploy, another worker can delete the database's record at any time.
+    pub on_dead: Option<ConsumerId>,
+}
+
+impl From<i64> for FailedRow {
+    fn from(id: i64) -> Self {
+        Self { id, on_dead: None }
+    }
+}
+
 /// Turns a stored message into an ordinary dead letter. If it `blocks`, later messages with its order key wait
 /// behind it.
 pub async fn mark_dead<DB: TransactionStore>(
     pool: &Pool<DB>,
-    id: i64,
+    FailedRow { id, on_dead }: FailedRow,
     reason: Reason,
     error: &str,
     attempts: u32,
@@ -76,7 +90,7 @@ pub async fn mark_dead<DB: TransactionStore>(
     .await?;
     order_keys::release::<DB>(connection, locked).await?;
     if parked == 1 && retry_in.is_none() {
-        submit_failure_jobs::<DB>(connection, &[id]).await?;
+        submit_failure_jobs::<DB>(connection, &[id], on_dead).await?;
     }
     transaction.commit().await
 }
@@ -86,28 +100,28 @@ pub async fn mark_dead<DB: TransactionStore>(
 /// an operator has cancelled that.
 pub async fn replay_failed<DB: TransactionStore>(
     pool: &Pool<DB>,
-    id: i64,
+    row: FailedRow,
     reason: Reason,
     error: &str,
     retry_in: Option<Duration>,
 ) -> Result<(), Failure> {
-    record_replay(pool, id, reason, error, retry_in, reason == Reason::Failed).await
+    record_replay(pool, row, reason, error, retry_in, reason == Reason::Failed).await
 }
 
 /// Like [`replay_failed`], for a last failure while a call is open. The reason becomes `unknown` instead of `cause`.
 pub async fn replay_failed_in_doubt<DB: TransactionStore>(
     pool: &Pool<DB>,
-    id: i64,
+    row: FailedRow,
     cause: Reason,
     error: &str,
 ) -> Result<(), Failure> {
-    record_replay(pool, id, Reason::Unknown, error, None, cause == Reason::Failed).await
+    record_replay(pool, row, Reason::Unknown, error, None, cause == Reason::Failed).await
 }
 
 /// If the failure `is_retryable`, the row keeps the start of its retries, so that a longer `retry_for` resumes them.
 async fn record_replay<DB: TransactionStore>(
     pool: &Pool<DB>,
-    id: i64,
+    FailedRow { id, on_dead }: FailedRow,
     reason: Reason,
     error: &str,
     retry_in: Option<Duration>,
@@ -135,7 +149,7 @@ async fn record_replay<DB: TransactionStore>(
     .timed::<DB>("recording a failed replay")
     .await?;
     if failed.is_some() {
-        submit_failure_jobs::<DB>(connection, &[id]).await?;
+        submit_failure_jobs::<DB>(connection, &[id], on_dead).await?;
     }
     if let Some((consumer, Some(order_key))) = failed {
         // `IS TRUE` keeps the planner from walking the primary key, through other keys' backlogs.

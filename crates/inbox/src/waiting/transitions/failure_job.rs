@@ -79,12 +79,14 @@ impl JobFailure {
 }
 
 /// Submits the failure jobs of those rows that have no attempt left. The transaction has just parked or dropped them.
+/// `on_dead` overrides the handler that the database has recorded.
 pub(crate) async fn submit_failure_jobs<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
+    on_dead: Option<ConsumerId>,
 ) -> Result<(), Failure> {
-    let ended: Vec<(i64, i16)> = sql("
-        SELECT d.id, f.handler FROM handstamp.dead_letters d JOIN handstamp.failure_handlers f ON f.consumer = d.consumer
+    let ended: Vec<(i64, Option<i16>)> = sql("
+        SELECT d.id, f.handler FROM handstamp.dead_letters d LEFT JOIN handstamp.failure_handlers f ON f.consumer = d.consumer
         WHERE d.id {in $1} AND (d.replay_at IS NULL AND d.failure_job IS NULL AND d.reason <> 'collision') IS TRUE
         ORDER BY d.id")
     .persistent(false)
@@ -93,7 +95,9 @@ pub(crate) async fn submit_failure_jobs<DB: TransactionStore>(
     .timed::<DB>(STEP)
     .await?;
     for (id, handler) in ended {
-        Box::pin(submit::<DB>(connection, id, ConsumerId(handler))).timed::<DB>(STEP).await?;
+        if let Some(handler) = on_dead.or(handler.map(ConsumerId)) {
+            Box::pin(submit::<DB>(connection, id, handler)).timed::<DB>(STEP).await?;
+        }
     }
     Ok(())
 }
