@@ -22,8 +22,9 @@ impl Render for RelativeTime {
 
 fn relative(seconds: i64) -> String {
     match (seconds, duration::approximate(seconds.saturating_abs())) {
-        (0, _) => "now".to_owned(),
-        (1.., time) => format!("in {time}"),
+        // PostgreSQL rounds to the nearest second, so a time that has just passed can be one ahead.
+        (0 | 1, _) => "now".to_owned(),
+        (2.., time) => format!("in {time}"),
         (_, time) => format!("{time} ago"),
     }
 }
@@ -41,7 +42,7 @@ mod tests {
 
     #[test]
     fn a_relative_time_has_a_direction() {
-        assert_eq!([40, 0, -40].map(relative), ["in 40 s", "now", "40 s ago"]);
+        assert_eq!([40, 1, 0, -40].map(relative), ["in 40 s", "now", "now", "40 s ago"]);
     }
 
     #[test]
