@@ -8,6 +8,7 @@ use uuid::Uuid;
 use crate::amounts::count;
 use crate::database::{self, Database};
 use crate::details::Details;
+use crate::dlq::doubt_warning;
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, one_line};
@@ -198,7 +199,7 @@ impl database::Command for CancelTimers {
             text
         };
         let document = json!({ "cancelled": self.yes, "count": done.count, "timers": done.ids, "declared": done.declared });
-        self.format.print(text, &document)
+        self.format.print(text + &doubt_warning("jobs", done.in_doubt.as_deref()), &document)
     }
 }
 

@@ -181,6 +181,19 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn cancelling_a_timer_warns_of_its_open_call() {
+        let fixture = populated().await.unwrap();
+        let (cli, preview) = (&fixture.cli, ["timers", "cancel", "--name=expire"]);
+        fixture.execute("
+            INSERT INTO handstamp.leases (effect, consumer, open_calls, event_key, idempotency_key)
+            SELECT event_key, consumer, 1, event_key, 'charges:lost' FROM handstamp.dead_letters WHERE id = 3").await;
+        assert!(!cli.run(preview).await.done().contains("external calls"));
+        fixture.execute("UPDATE handstamp.timers SET event_id = 'lost' WHERE name = 'expire'").await;
+        assert!(cli.run(preview).await.done().contains("charges:lost"));
+        assert!(cli.run(["timers", "cancel", "--name=expire", "--yes"]).await.done().contains("charges:lost"));
+    }
+
+    #[tokio::test]
     async fn an_open_call_is_shown_wherever_an_operator_decides() {
         const WARNING: &str = "may have taken effect";
         let fixture = populated().await.unwrap();

@@ -15,7 +15,7 @@ pub(crate) async fn ids_in_doubt<DB: Store>(
 }
 
 /// Returns a line to append to a command's output, or an empty string.
-pub(crate) fn doubt_warning(nouns: &str, ids: Option<&[i64]>) -> String {
+pub(crate) fn doubt_warning<T: std::fmt::Debug>(nouns: &str, ids: Option<&[T]>) -> String {
     match ids {
         Some([]) => String::new(),
         Some(ids) => format!(

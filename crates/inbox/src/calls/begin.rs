@@ -99,7 +99,7 @@ impl FromRow for LockedLease {
 }
 
 /// Replaces a key that is longer than Stripe's limit by its hash.
-fn provider_key(key: &str) -> String {
+pub(super) fn provider_key(key: &str) -> String {
     if key.len() <= 255 { key.to_owned() } else { format!("{HASHED}{}", hex::encode(effect(key))) }
 }
 

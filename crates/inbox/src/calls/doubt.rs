@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 
 use sqlx::Pool;
 
+use super::begin::provider_key;
 use crate::db::{Timed as _, acquire, sql};
 use crate::failure::{Condition, Failure, Reason};
 use crate::transaction::TransactionStore;
 use crate::waiting::NewRow;
+use handstamp_core::key::Key;
 
 const STEP: &str = "reading leases";
 
@@ -63,6 +65,32 @@ pub async fn rows_in_doubt<DB: TransactionStore>(
         Ok(keys) => Ok(Some(keys.into_iter().collect())),
         Err(failure) if failure.condition() == Some(Condition::InsufficientPrivilege) => Ok(None),
         Err(failure) => Err(failure),
+    }
+}
+
+/// Returns the idempotency keys of these jobs' calls that may have taken effect. Each job is a consumer's name and an id, so
+/// this misses a handler with another key. Returns `None` to a role that may not read `leases`.
+pub(crate) async fn jobs_in_doubt<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    jobs: &[(&str, &str)],
+) -> Result<Option<Vec<String>>, Failure> {
+    let keys: Vec<String> = jobs
+        .iter()
+        .filter_map(|(consumer, id)| Key::text(id).ok().map(|key| provider_key(&format!("{consumer}:{key}"))))
+        .collect();
+    if keys.is_empty() {
+        return Ok(Some(keys));
+    }
+    let found: Result<Vec<String>, Failure> = sql("
+        SELECT idempotency_key FROM handstamp.leases WHERE idempotency_key {in $1} AND (open_calls > 0 OR confirmed)")
+    .persistent(false)
+    .bind_list(keys)
+    .fetch_all(&mut *acquire(pool).await?)
+    .timed::<DB>(STEP)
+    .await;
+    match found {
+        Err(failure) if failure.condition() == Some(Condition::InsufficientPrivilege) => Ok(None),
+        found => found.map(Some),
     }
 }
 

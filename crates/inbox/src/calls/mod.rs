@@ -29,7 +29,7 @@ use sha2::{Digest, Sha256};
 use sqlx::Pool;
 
 pub use self::begin::{CallLeaseRequest, CallLeaseResult, CallTerms, retract, take};
-pub(crate) use self::doubt::doubt_of_new_row;
+pub(crate) use self::doubt::{doubt_of_new_row, jobs_in_doubt};
 pub use self::doubt::{doubt_of_row, rows_in_doubt};
 pub use self::open::{AbandonedCall, abandoned, confirm_call};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use sqlx::Pool;
 
+use crate::calls::jobs_in_doubt;
 use crate::db::{Dialect, Fragments, FromRow, Row, Timed as _, audit, expand, sql};
 use crate::failure::Failure;
 use crate::jobs::{JobRef, by_id};
@@ -97,6 +98,8 @@ pub struct Cancellation {
     pub ids: Vec<String>,
     /// How many matching schedules stay, because workers declare them.
     pub declared: usize,
+    /// The idempotency keys of the matching jobs' calls that may have taken effect, if the role can read them.
+    pub in_doubt: Option<Vec<String>>,
 }
 
 /// Returns the matching timers that are due first.
@@ -117,7 +120,7 @@ pub async fn cancel<DB: VersionStore>(
 ) -> Result<Cancellation, Failure> {
     // A schedule is overdue whenever its consumer is paused or down, which is no reason to end it.
     let ends_schedules = !filter.ids.is_empty() || filter.name.is_some() || filter.consumer.is_some();
-    let mut done = Cancellation::default();
+    let mut done = Cancellation { in_doubt: Some(Vec::new()), ..Cancellation::default() };
     let mut batch = Vec::new();
     loop {
         batch = page(pool, filter, batch.last(), BATCH_SIZE).await?;
@@ -125,6 +128,15 @@ pub async fn cancel<DB: VersionStore>(
             batch.iter().filter(|timer| !timer.is_declared && (ends_schedules || timer.schedule.is_none()));
         let mut ids: Vec<_> = cancelled.map(|timer| timer.id.clone()).collect();
         done.declared += batch.iter().filter(|timer| timer.is_declared).count();
+        let jobs: Vec<(&str, &str)> = batch
+            .iter()
+            .filter_map(|timer| Some((timer.consumer.as_deref()?, timer.event_id.as_str())))
+            .collect();
+        let in_doubt = jobs_in_doubt(pool, &jobs).await?;
+        done.in_doubt = done.in_doubt.zip(in_doubt).map(|(mut all, new)| {
+            all.extend(new);
+            all
+        });
         if !is_preview && !ids.is_empty() {
             ids = delete(pool, ids, filter).await?;
         }
