@@ -122,7 +122,7 @@ fn kinds(topic: &str) -> Result<Vec<(&'static str, NewEvent)>> {
 enum Exception {
     /// It stays in the outbox, with an error that contains this text.
     Refused(&'static str),
-    /// It arrives changed, and the page says so in these words.
+    /// It arrives changed, and the broker's page or the page on all sinks says so in these words.
     Changed(Change, &'static str),
 }
 
@@ -150,8 +150,11 @@ struct Broker {
     exceptions: &'static [Exceptions],
 }
 
-const EMPTY_TOMBSTONE: Exception = Changed(EmptyPayload, "A tombstone arrives with an empty payload");
-const EMPTY_NULL: Exception = Changed(EmptyHeader, "a null header with an empty value");
+const EMPTY_TOMBSTONE: Exception = Changed(
+    EmptyPayload,
+    "On RabbitMQ, Redis, NATS, Pub/Sub and Service Bus, a tombstone arrives with an empty payload",
+);
+const EMPTY_NULL: Exception = Changed(EmptyHeader, "A null header arrives with an empty value");
 const HEADER_BECOMES_KEY: Exception = Changed(HeaderAsKey, "a header `key` becomes the key");
 const UNORDERED_HEADERS: &str = "Headers lose their order";
 
@@ -402,14 +405,15 @@ impl Broker {
 
 #[test]
 fn each_page_names_the_changes_of_its_sink() -> Result<()> {
+    const ALL_SINKS: &str = include_str!("../../../../../../docs/reference/external-calls.md");
     let kinds = kinds("t")?;
     for broker in [RABBITMQ, NATS, REDIS, SQS, SQS_FIFO, PUBSUB, SERVICE_BUS] {
         let path = format!("{}/../../../docs/sources/{}", env!("CARGO_MANIFEST_DIR"), broker.page);
         let page = std::fs::read_to_string(path)?;
         let section = page.split("\n## ").find(|section| section.starts_with("Publish"));
-        let section =
-            section.context("no section on publishing")?.split_whitespace().collect::<Vec<_>>().join(" ");
-        let names = |words: &str| assert!(section.contains(words), "{} does not say: {words}", broker.page);
+        let parts = [section.context("no section on publishing")?, ALL_SINKS];
+        let text = parts.into_iter().flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
+        let names = |words: &str| assert!(text.contains(words), "{} does not say: {words}", broker.page);
         if !broker.keeps_header_order {
             names(UNORDERED_HEADERS);
         }
