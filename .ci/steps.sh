@@ -14,6 +14,9 @@ select_toolchain() {
     export RUSTUP_TOOLCHAIN=$TOOLCHAIN
 }
 
+# Prints a Cargo argument that skips the build of librdkafka, for commands that link nothing.
+without_librdkafka() { echo "--config=target.$(rustc --print host-tuple).rdkafka.rustc-link-lib=[]"; }
+
 # CI builds each target once, and neither debugs nor measures it.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=0 CFLAGS="-O1 -g0"
 # anyhow would capture a backtrace each time that a test polls in vain. Panics keep theirs.
