@@ -16,10 +16,12 @@ pub fn for_kills() -> Result<PathBuf> {
 /// Builds it with the clients that `lab queues` measures, in the lab's own profile.
 pub fn for_benchmarks() -> Result<PathBuf> {
     let profile = if cfg!(debug_assertions) { "--profile=dev" } else { "--profile=release" };
-    // `--workspace` shares artifacts with the lab's build.
+    // The workspace without `tls` shares the most artifacts with the lab's build.
     build(&[
         profile,
         "--workspace",
+        "--exclude=handstamp-secured",
+        "--no-default-features",
         "--features=handstamp-brokers/rabbitmq,handstamp-brokers/redis,handstamp-brokers/nats",
         "--features=handstamp-brokers/share-groups,handstamp-brokers/service-bus",
     ])
