@@ -1,4 +1,4 @@
--- Generated. To update: UPDATE_EXPECT=1 cargo test --workspace --lib statements_match
+-- Generated. To update: UPDATE_EXPECT=1 cargo test --lib statements_match
 
 -- SCAN_RETRIES
 -- :consumer, :after_micros, :after_id, :limit, :floor

@@ -1,4 +1,4 @@
--- Generated. To update: UPDATE_EXPECT=1 cargo test --workspace --lib statements_match
+-- Generated. To update: UPDATE_EXPECT=1 cargo test --lib statements_match
 
 -- OLDEST
 -- :sink, :topics, :retries, :suspects, :shard, :topic, :key, :floor, :limit
