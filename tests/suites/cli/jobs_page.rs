@@ -75,6 +75,12 @@ on_both! {
         Ok(())
     }
 
+    #[idempotent(consumer = "credits", key = header("event_id"))]
+    async fn credit(_: &mut Inbox<Db>) -> Result<(), BoxError> {
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+
     /// Applies `paid`, and creates rows 1 to 5, the delayed job `1`, and two timers that are not delayed jobs.
     async fn populated() -> anyhow::Result<(Fixture<Db>, ConsoleServer)> {
         let fixture = Fixture::<Db>::new().await;
@@ -197,6 +203,29 @@ on_both! {
         assert_has(&result, "1 job cancelled");
         assert_has(&result, "may have taken effect");
         assert_has(&console.send("GET /jobs?id=flaky", "", "").await, "of payouts was cancelled");
+        console.stop().await;
+    }
+
+    #[tokio::test]
+    async fn a_cancellation_continues_past_the_delayed_job_of_a_sequence() {
+        let (fixture, console) = populated().await.unwrap();
+        apply::<credit>(&fixture.pool, &Message::builder().header("event_id", "first").build()).await.unwrap();
+        fixture.execute("INSERT INTO handstamp.job_options SELECT id, true FROM handstamp.consumers WHERE name = 'credits'").await;
+        let mut transaction = fixture.pool.begin().await.unwrap();
+        let timer = Timer::after(2 * HOUR, Job::untyped("credits", &0).id("second").key("a"));
+        Outbox::without_relay().schedule(&mut transaction, timer).await.unwrap();
+        transaction.commit().await.unwrap();
+        let cookie = console.unlock("sesame").await;
+        for title in ["2 jobs cancelled", "0 jobs cancelled"] {
+            let preview = console.send("GET /jobs/cancel?key=a", &cookie, "").await;
+            assert_has(&preview, "its delayed jobs stay");
+            let result = console.send("POST /jobs/cancel", &cookie, &form(&preview, ["rows", "timers"])).await;
+            assert_has(&result, title);
+            assert_has(&result, "Skipped 1 delayed job");
+            assert_has(&result, "`credits` has `sequence`");
+            assert!(!result.contains("had ended"), "{result}");
+        }
+        assert_eq!(listed(&console.send("GET /jobs?key=a", "", "").await), ["declined", "second"]);
         console.stop().await;
     }
 

@@ -1,5 +1,7 @@
 //! Previews and cancels the jobs that a search selects.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Form, Query, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use maud::{Markup, html};
@@ -39,6 +41,8 @@ struct CancellationProgress {
     cancelled: usize,
     may_have_acted: Vec<i64>,
     running: Vec<i64>,
+    /// The number of delayed jobs that were skipped, by the text of their refusal.
+    refused: BTreeMap<String, usize>,
 }
 
 pub(super) async fn preview<DB: Store>(
@@ -67,6 +71,11 @@ pub(super) async fn preview<DB: Store>(
             p {
                 "This cannot be undone. A job whose handler has " code { "on_dead" } " gets its failure job. "
                 "Failed and stopped jobs stay, as do those that are making an external call."
+            }
+            p {
+                "If a handler has " code { "sequence" } " and " code { "key = job_id" } ", its delayed jobs stay too. "
+                "In any sequence, later versions wait for a cancelled job that never ran, until you run "
+                code { "handstamp set-version" } "."
             }
             @if selected.len() == usize::from(MAX_JOBS) {
                 p.warning { "Only the last " (number(MAX_JOBS)) " are selected. Repeat the cancellation for the rest." }
@@ -117,13 +126,16 @@ pub(super) async fn confirm<DB: Store>(
         Err(failure) if progress.cancelled == 0 => return Err(failure.into()),
         result => result.err(),
     };
-    let CancellationProgress { cancelled, may_have_acted, running } = progress;
-    let missed = selected.saturating_sub(cancelled + running.len());
+    let CancellationProgress { cancelled, may_have_acted, running, refused } = progress;
+    let missed = selected.saturating_sub(cancelled + running.len() + refused.values().sum::<usize>());
     let title = format!("{} cancelled", count(cancelled, "job"));
     let body = html! {
         h1 { (title) }
         (row_links(IN_DOUBT, &may_have_acted))
         (row_links("These jobs were running, and were skipped. Cancel them again, or those that fail are retried:", &running))
+        @for (refusal, skipped) in &refused {
+            p.error { "Skipped " (count(*skipped, "delayed job")) ": " (refusal) }
+        }
         @if let Some(failure) = &failure {
             p.error role="alert" { "The cancellation stopped early, so repeat it for the rest: " (failure.to_string()) }
         } @else if missed > 0 {
@@ -176,7 +188,13 @@ impl CancellationProgress {
                 others.ids.push(delayed.timer);
                 continue;
             };
-            let closed = by_id::cancel_as_operator(pool, &job).await?;
+            let closed = match by_id::cancel_as_operator(pool, &job).await {
+                Err(refusal) if refusal.kind() == FailureKind::Configuration => {
+                    *self.refused.entry(refusal.to_string()).or_default() += 1;
+                    continue;
+                }
+                result => result?,
+            };
             self.cancelled += usize::from(!closed.is_empty());
             if current.status.may_have_acted {
                 self.may_have_acted.extend(closed);
