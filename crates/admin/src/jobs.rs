@@ -151,10 +151,11 @@ impl database::Command for ShowJob {
     }
 }
 
-/// Cancel jobs permanently
+/// Cancel jobs
 ///
 /// A running handler is not interrupted, but its transaction rolls back. A job that is making an external call is
-/// skipped and named. If its handler has `on_dead`, a cancelled job gets its failure job.
+/// skipped and named. If its handler has `on_dead`, a cancelled job gets its failure job. A job without a
+/// failure job runs if the application submits its id again.
 #[derive(Debug, Args)]
 pub(super) struct CancelJobs {
     /// Row numbers, from `jobs list`

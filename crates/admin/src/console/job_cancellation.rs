@@ -72,6 +72,7 @@ pub(super) async fn preview<DB: Store>(
                 "This cannot be undone. A job whose handler has " code { "on_dead" } " gets its failure job. "
                 "Failed and stopped jobs stay, as do those that are making an external call."
             }
+            p { "A cancelled job can still run if the application submits its id again." }
             p {
                 "If a handler has " code { "sequence" } " and " code { "key = job_id" } ", its delayed jobs stay too. "
                 "In any sequence, later versions wait for a cancelled job that never ran, until you run "
@@ -94,7 +95,7 @@ pub(super) async fn preview<DB: Store>(
                     form method="post" action=(query.url("/jobs/cancel")) {
                         input type="hidden" name="rows" value=(rows.join(","));
                         input type="hidden" name="timers" value=(timers.join(","));
-                        button.error { "Cancel " (count(selected.len(), "job")) " permanently" }
+                        button.error { "Cancel " (count(selected.len(), "job")) }
                     }
                 }
                 a href=(query.url("/jobs")) { "Back to jobs" }

@@ -55,7 +55,7 @@ fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> P
                 @if permission == Permission::Write && letter.closed_at.is_some() {
                     form method="post" action={ "/letters/" (id) "/erase" } { button.error { "Erase contents permanently" } }
                 } @else if permission == Permission::Write && is_job {
-                    form method="post" action={ "/jobs/" (id) "/cancel" } { button.error { "Cancel permanently" } }
+                    form method="post" action={ "/jobs/" (id) "/cancel" } { button.error { "Cancel job" } }
                 } @else if permission == Permission::Write {
                     form method="post" action={ "/letters/" (id) "/replay" } {
                         @if letter.failure_job.is_some() {

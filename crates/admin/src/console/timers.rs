@@ -177,7 +177,7 @@ fn action_form(timer: &TimerEntry, search: &str) -> Markup {
             @if timer.is_declared {
                 span.muted title=(timers::DECLARED) { "Declared in code" }
             } @else {
-                button.error name="id" value=(timer.id) { "Cancel permanently" }
+                button.error name="id" value=(timer.id) { "Cancel timer" }
             }
         }
     }
