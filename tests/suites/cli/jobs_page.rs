@@ -230,6 +230,18 @@ on_both! {
     }
 
     #[tokio::test]
+    async fn a_cancelled_timer_names_its_open_call() {
+        let (fixture, console) = populated().await.unwrap();
+        fixture.execute("
+            INSERT INTO handstamp.leases (effect, consumer, open_calls, event_key, idempotency_key)
+            SELECT payload_digest, consumer, 1, event_key, 'payouts:1' FROM handstamp.dead_letters WHERE id = 4").await;
+        let cookie = console.unlock("sesame").await;
+        let timer = attribute(&console.send("GET /jobs?id=1", "", "").await, "<tr><td><a href=").unwrap();
+        assert_has(&console.send("POST /timers/cancel", &cookie, &timer.replace("/timers/", "id=")).await, "payouts:1");
+        console.stop().await;
+    }
+
+    #[tokio::test]
     async fn run_now_asks_first_and_names_the_job() {
         let (_fixture, console) = populated().await.unwrap();
         let cookie = console.unlock("sesame").await;

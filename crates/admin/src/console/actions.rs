@@ -104,13 +104,23 @@ pub(super) async fn cancel_timer<DB: Store>(
     State(context): SharedContext<DB>,
     headers: HeaderMap,
     Form(form): Form<TimerForm>,
-) -> Result<Redirect, Page> {
+) -> Result<Response, Page> {
     authorize(&context, &headers)?;
     let filter = TimerFilter { ids: vec![form.id], ..TimerFilter::default() };
-    if timers::admin::cancel(&context.pool, &filter, false).await?.count == 0 {
+    let done = timers::admin::cancel(&context.pool, &filter, false).await?;
+    if done.count == 0 {
         return Err(Page::error(StatusCode::CONFLICT, GONE));
     }
-    Ok(Redirect::to(&list_url("/timers", &form.search)))
+    let list = list_url("/timers", &form.search);
+    let Some(key) = done.in_doubt.unwrap_or_default().pop() else {
+        return Ok(Redirect::to(&list).into_response());
+    };
+    let body = html! {
+        h1 { "Timer cancelled" }
+        p.error { "Its job's external call may have taken effect. Check this idempotency key with the provider: " code { (key) } }
+        p { a href=(list) { "Back to timers" } }
+    };
+    Ok(Page::new("/timers", "Timer cancelled", body).into_response())
 }
 
 pub(super) async fn run_timer<DB: Store>(
