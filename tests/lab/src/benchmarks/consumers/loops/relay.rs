@@ -54,6 +54,8 @@ fn producer(task: &Task) -> Result<FutureProducer> {
     Ok(ClientConfig::new()
         .set("bootstrap.servers", &task.source.brokers)
         .set("enable.idempotence", "true")
+        // The same as handstamp's.
+        .set("linger.ms", "1")
         .create()?)
 }
 
