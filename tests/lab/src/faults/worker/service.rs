@@ -102,7 +102,7 @@ async fn tick(period: Period, inbox: &mut Inbox<Postgres>) -> Result<(), BoxErro
 
 #[idempotent(
     consumer = "limited-calls", key = header("event_id"), effect = lease("2 seconds"), on_unknown = retry, workers = 50,
-    rate_limit = "4 per second"
+    batch = 50, rate_limit = "4 per second"
 )]
 async fn limited_call(Json(due): Json<i64>, fx: &mut Effects) -> Result<(), BoxError> {
     fx.execute("INSERT INTO limited_calls VALUES ($1, $2)", (due, unix_ms(SystemTime::now())?));
