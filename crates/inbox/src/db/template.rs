@@ -94,9 +94,8 @@ pub(super) fn number_parameters(mut text: &str) -> String {
 /// Fails unless `schema/statements/FILE` has these statements as the database receives them, but for the parameters' names.
 #[cfg(test)]
 pub(crate) fn assert_snapshot<DB: super::Dialect>(file: &str, statements: &[(&str, &Template)]) {
-    let mut lines = vec![
-        "-- Generated. To update: UPDATE_EXPECT=1 cargo test --lib statements_match".to_owned(),
-    ];
+    let mut lines =
+        vec!["-- Generated. To update: UPDATE_EXPECT=1 cargo test --lib statements_match".to_owned()];
     for (name, template) in statements {
         let text = DB::qualify(&super::markers::render(&template.with_fragments(), DB::SYNTAX)) + ";";
         lines.push(format!("\n-- {name}"));
