@@ -67,7 +67,8 @@ pub enum ParkCause {
 /// 2. [`Self::next_lease`] says when to look: at once while keys are queued, and otherwise at the next poll or when a short
 ///    retry delay ends. The driver also looks at once when it hears of new rows.
 /// 3. [`Self::begin`] sets the [`LeaseQuota`]. Untried messages get the room, and retries what `RetryLimit` allows besides.
-///    Under a rate limit, the two alternate. In an outage, both are leased one at a time, at growing gaps.
+///    The kind that was last given back gets the next lease to itself, or it could lose every slot to the other. Under a rate
+///    limit, the two alternate instead. In an outage, both are leased one at a time, at growing gaps.
 /// 4. The store executes each [`LeaseStep`](super::LeaseStep). Scans add the keys of due rows to the round-robin. The first
 ///    keys each get a share of the quota, and then go last. The store leases those rows, and reads their successors.
 /// 5. The scheduler starts each message when a slot is free, or gives it back after a second. Failing retries get half the
@@ -83,8 +84,16 @@ pub struct Dispatcher {
     events: Vec<WaitingEvent>,
     limits: LeaseLimits,
     permits: PermitRotation,
+    /// The kind of row that was last given back, until the next lease begins.
+    returned: Option<RowKind>,
     deferred: DeferredRetries,
     request: Request,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RowKind {
+    Untried,
+    Retry,
 }
 
 /// The scheduler's latest request for messages.
@@ -118,6 +127,7 @@ impl Dispatcher {
             events: Vec::new(),
             limits: LeaseLimits::new(config.max_running, config.max_messages),
             permits: PermitRotation::default(),
+            returned: None,
             deferred: DeferredRetries::default(),
             request: Request::default(),
         }
@@ -181,7 +191,12 @@ impl Dispatcher {
             // A successor would take the permit of another key.
             (self.permits.assign(room, retries), (0, 0))
         } else {
-            ((room, retries), self.limits.successors())
+            let shares = match self.returned.take() {
+                Some(RowKind::Untried) => (room, 0),
+                Some(RowKind::Retry) if retries > 0 => (0, retries),
+                _ => (room, retries),
+            };
+            (shares, self.limits.successors())
         };
         let quota = LeaseQuota {
             untried,
@@ -276,13 +291,15 @@ impl Dispatcher {
 
     /// Reports that a leased row is back in the table without an attempt. Its key goes first.
     pub fn returned(&mut self, now: Millis, row: LeasedRow<'_>) {
+        self.returned = Some(if row.was_tried { RowKind::Retry } else { RowKind::Untried });
         if row.was_tried {
             self.limits.retries.returned(now);
         }
         let key = row
             .order_key
             .map(|key| ShareKey::Ordered(key.to_vec()))
-            .or(row.key_hash.map(ShareKey::Unordered));
+            .or(row.key_hash.map(ShareKey::Unordered))
+            .or((!row.was_tried).then_some(ShareKey::NONE));
         self.events.extend(key.map(|key| WaitingEvent::Returned { key, was_retry: row.was_tried }));
     }
 

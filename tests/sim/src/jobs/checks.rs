@@ -13,6 +13,8 @@ use crate::report::Invariant;
 const RECOVERY: u64 = 5_000;
 /// A second in a busy worker, a second until another tries the key again, and their polls.
 const HANDOVER: u64 = 3_000;
+/// How many times longer a pass over the tenants may take while untried jobs and retries share the workers.
+const SHARING: u64 = 3;
 
 /// The calls of all processes.
 #[derive(Default)]
@@ -20,13 +22,13 @@ pub(super) struct Calls {
     running: BTreeSet<i64>,
     /// When a call of each key last started or ended.
     served: BTreeMap<ShareKey, u64>,
-    /// When a retry last started.
-    retried: Option<u64>,
+    /// When a call last started, by whether it was a retry.
+    started: BTreeMap<bool, u64>,
 }
 
 impl Calls {
     /// Checks that a job is first of its order key, and that its key has not waited longer than a handover, one call of
-    /// each tenant, and the two that a slot may have ahead of it. Due retries run first, and may leave untried jobs one slot.
+    /// each tenant, and the two that a slot may have ahead of it.
     pub(super) fn started(&mut self, now: u64, scenario: &Scenario, table: &Table, row: &Row) -> Checked {
         ensure(table.is_first(row) && self.running.insert(row.id), Invariant::Order, || {
             format!("{row:?} started at {now}")
@@ -35,12 +37,10 @@ impl Calls {
         let served = self.served.insert(row.key.clone(), now).unwrap_or(0);
         let since = row.waits_since.max(served).max(recovered);
         let waited = now.saturating_sub(since);
-        if row.is_retry() {
-            self.retried = Some(now);
-        }
-        let is_behind_retries = !row.is_retry() && self.retried >= Some(since);
-        let slots = if is_behind_retries { 1 } else { scenario.options.workers as u64 };
-        let calls = 2 + u64::from(TENANTS).div_ceil(slots);
+        self.started.insert(row.is_retry(), now);
+        let is_shared = self.started.get(&!row.is_retry()).is_some_and(|at| *at >= since);
+        let pass = u64::from(TENANTS) * if is_shared { SHARING } else { 1 };
+        let calls = 2 + pass.div_ceil(scenario.options.workers as u64);
         ensure(waited <= HANDOVER + calls * scenario.call_time, Invariant::BoundedWait, || {
             format!("{row:?} had waited {waited} ms at {now}")
         })

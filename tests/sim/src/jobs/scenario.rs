@@ -55,7 +55,7 @@ impl Scenario {
         let (workers, call_time) = if random.chance(60) {
             (200, 2_000)
         } else {
-            random.pick(&[(1, 50), (1, 200), (4, 100), (4, 1_200)])
+            random.pick(&[(1, 50), (1, 200), (1, 1_200), (4, 100), (4, 1_200)])
         };
         let start = random.below(1_000);
         Self {

@@ -19,6 +19,8 @@ pub(super) struct Workload {
     pub(super) jobs: u32,
     pub(super) workers: usize,
     pub(super) circuit_breaker: bool,
+    /// Whether a job that has failed returns as a dead letter's scheduled retry.
+    pub(super) parks: bool,
     pub(super) key: fn(u32) -> Option<i32>,
     pub(super) submitted: fn(u32) -> u64,
     /// Is given the time and a job. Returns the call's duration and outcome.
@@ -104,11 +106,13 @@ impl Worker {
     }
 
     fn describe(&self, row: Row) -> LeasedRow<'static> {
+        let was_parked = self.workload.parks && row.failures > 0;
         LeasedRow {
             key_hash: (self.workload.key)(row.job),
             attempts: row.failures,
             was_tried: row.failures > 0,
-            is_stored: true,
+            is_stored: !was_parked,
+            was_parked,
             ..LeasedRow::default()
         }
     }

@@ -6,12 +6,13 @@ use self::harness::Workload;
 use super::queues::leasing;
 use crate::Millis;
 use crate::Outcome::{Done, Failed};
-use crate::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, Page};
+use crate::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, LeasedRow, Page, ShareKey};
 
 const OUTAGE: Workload = Workload {
     jobs: 5_000,
     workers: 8,
     circuit_breaker: true,
+    parks: false,
     key: |_| None,
     submitted: |_| 0,
     call: |_, _| (10, Failed),
@@ -50,6 +51,68 @@ fn healthy_jobs_pass_retries_that_time_out() {
     let history = workload.run();
     assert_eq!(history.latencies.values().filter(|latency| **latency <= 250).count(), 390);
     assert!(history.leases < history.calls.len() as u64 * 11 / 10, "{} leases", history.leases);
+}
+
+/// An outage leaves 100 retries per worker, whose calls then succeed. Meanwhile as many new jobs arrive. Checks that each
+/// side gets a third of the time that is left.
+fn assert_backlogs_share_the_workers<const WORKERS: u32, const CALL: u64>(parks: bool) {
+    let history = Workload {
+        jobs: 200 * WORKERS,
+        workers: WORKERS as usize,
+        circuit_breaker: false,
+        parks,
+        key: |_| None,
+        submitted: |job| if job < 100 * WORKERS { 0 } else { 5_000 + 10 * CALL },
+        // The lengths differ, so that the workers do not finish together.
+        call: |now, job| {
+            if now < 5_000 { (10, Failed) } else { (CALL + u64::from(job % 7) * CALL / 50, Done) }
+        },
+        duration: 5_000 + 70 * CALL,
+    }
+    .run();
+    let old = history.latencies.range(..100 * WORKERS).filter(|(_, at)| **at > 5_000 + 10 * CALL).count();
+    let new = history.latencies.range(100 * WORKERS..).count();
+    assert!(
+        old.min(new) >= 20 * WORKERS as usize,
+        "{WORKERS} workers, {CALL} ms: {old} retries, {new} new jobs"
+    );
+}
+
+fn assert_slow_calls_share_the_workers(parks: bool) {
+    assert_backlogs_share_the_workers::<1, 1_200>(parks);
+    assert_backlogs_share_the_workers::<1, 10_000>(parks);
+    assert_backlogs_share_the_workers::<2, 5_000>(parks);
+    assert_backlogs_share_the_workers::<4, 10_000>(parks);
+    assert_backlogs_share_the_workers::<20, 3_000>(parks);
+}
+
+#[test]
+fn new_jobs_do_not_wait_for_a_backlog_of_retries() {
+    assert_slow_calls_share_the_workers(false);
+}
+
+#[test]
+fn scheduled_retries_do_not_wait_for_a_backlog_of_new_jobs() {
+    assert_slow_calls_share_the_workers(true);
+}
+
+#[test]
+fn a_returned_job_without_a_key_gets_the_next_lease() {
+    let mut dispatcher = Dispatcher::new(leasing(), DispatchOptions::default());
+    // Each of these queues its key, in case it has a successor.
+    for key in [b"a", b"b"] {
+        dispatcher.finished(LeasedRow { order_key: Some(key), was_tried: true, ..LeasedRow::default() });
+    }
+    dispatcher.returned(Millis(0), LeasedRow::default());
+    dispatcher.request(1);
+    assert_eq!(dispatcher.next_lease(Millis(0)).at, Millis(0));
+    let mut lease = dispatcher.begin(Millis(0));
+    let LeaseStep::Scan(scan) = lease.start() else { panic!("no scan") };
+    let LeaseStep::Find(shares) = lease.scanned(scan, Page::default(), Millis(0)) else {
+        panic!("no shares")
+    };
+    let shares: Vec<_> = shares.into_iter().map(|share| (share.key, share.is_retry)).collect();
+    assert_eq!(shares, [(ShareKey::NONE, false)]);
 }
 
 #[test]

@@ -1,0 +1,50 @@
+//! New jobs share a single worker with retries that take longer than a leased job may wait.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use handstamp::testing::register;
+use handstamp::{Job, Json, Worker, idempotent};
+use handstamp_ops::Intervals;
+use handstamp_tests::{Running, eventually};
+
+use super::super::handlers::record;
+use super::super::timers::OUTBOX;
+use super::super::{Connection, effects, execute, new_database};
+use crate::database::WAIT_TIMEOUT;
+
+#[idempotent(consumer = "slow", key = job_id)]
+async fn slow(Json(name): Json<String>, conn: &mut Connection) -> sqlx::Result<()> {
+    tokio::time::sleep(Duration::from_millis(1_200)).await;
+    record(&name, conn).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_job_does_not_wait_for_other_keys_retries() {
+    const RETRIES: usize = 16;
+    let database = new_database().await;
+    register::<slow>(&database.pool).await.unwrap();
+    let submit = async |name: &str, key: usize| {
+        let job = Job::new::<slow>(&name.to_owned()).key(key.to_string());
+        OUTBOX.submit(&mut *database.pool.acquire().await.unwrap(), job).await.unwrap();
+    };
+    let until_applied = async |name: &str| {
+        eventually(WAIT_TIMEOUT, async || {
+            ensure!(effects(&database).await.iter().any(|applied| applied == name), "{name} waits");
+            Ok(())
+        })
+        .await;
+    };
+    for key in 0..RETRIES {
+        submit("retry", key).await;
+    }
+    execute(&database, "UPDATE {dead_letters} SET attempts = 1").await;
+    let worker = Worker::builder(database.pool.clone()).consume_enqueued::<slow>();
+    let worker = Running::with_intervals(worker, Intervals::default());
+    until_applied("retry").await;
+    submit("new", RETRIES).await;
+    until_applied("new").await;
+    worker.stop().await.unwrap();
+    let applied = effects(&database).await;
+    assert!(applied.len() <= RETRIES, "{applied:?}");
+}
