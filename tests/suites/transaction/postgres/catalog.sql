@@ -46,7 +46,9 @@ WITH relations AS (
     SELECT 1, relname, 3, tgname, pg_get_triggerdef(pg_trigger.oid, true)
     FROM pg_trigger JOIN relations ON relations.oid = tgrelid WHERE NOT tgisinternal
     UNION ALL
-    SELECT 2, relname, 1, relname, format(E'CREATE VIEW %s AS\n%s', oid::regclass, rtrim(pg_get_viewdef(oid, true), ';'))
+    -- PostgreSQL 15 also puts parentheses around a concatenation before IN.
+    SELECT 2, relname, 1, relname, format(E'CREATE VIEW %s AS\n%s', oid::regclass, regexp_replace(
+        rtrim(pg_get_viewdef(oid, true), ';'), '\((\([^()]*\) \|\| [\w.]+)\) IN ', '\1 IN ', 'g'))
     FROM relations WHERE relkind = 'v'
     UNION ALL
     -- A long signature gets one line per parameter.
