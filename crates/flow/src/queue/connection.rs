@@ -28,6 +28,7 @@ impl QueueScheduler {
     }
 
     pub(super) fn received(&mut self, arrivals: Vec<(Ticket, Arrival)>) {
+        self.passed_over.received(&arrivals);
         self.receive = Request::NotBefore(if arrivals.is_empty() { self.now + IDLE_DELAY } else { self.now });
         self.streaks.source = 0;
         for (ticket, arrival) in arrivals {

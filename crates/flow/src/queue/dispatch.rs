@@ -31,14 +31,15 @@ impl QueueScheduler {
         let group = |ticket: &Ticket| entries.get(ticket)?.arrival.group;
         let is_busy = |group| self.running_groups.values().any(|running| *running == group);
         let is_free = |ticket: &&Ticket| !group(ticket).is_some_and(is_busy);
-        let untried =
-            ready.iter().find(is_free).filter(|_| self.policy.admit(self.now, RetryState::default()));
+        let untried = self
+            .first_in_line(ready.iter().filter(is_free))
+            .filter(|_| self.policy.admit(self.now, RetryState::default()));
         // A group is a single slot.
         let yielded = untried.and_then(group).filter(|_| self.retry_slots.yields(self.now));
-        let mut retries = retries.iter().filter(|ticket| {
+        let retries = retries.iter().filter(|ticket| {
             group(ticket).is_none_or(|group| Some(group) != yielded && !self.backoffs.contains_key(&group))
         });
-        let retry = retries.find(is_free).filter(|ticket| {
+        let retry = self.first_in_line(retries.filter(is_free)).filter(|ticket| {
             self.retry_slots.admit(self.now, untried.is_some())
                 && self.policy.admit(self.now, entries[ticket].retry)
         });
@@ -52,7 +53,8 @@ impl QueueScheduler {
             && (self.batches.values().any(|batch| batch.store.is_some())
                 || ready.iter().any(|ticket| entries[ticket].is_rescued));
         let call = match self.source {
-            SourceState::Open if !is_rescuing => retry.or(untried.filter(|_| self.lingers_until().is_none())),
+            SourceState::Open if !is_rescuing => self
+                .first_in_line(retry.into_iter().chain(untried.filter(|_| self.lingers_until().is_none()))),
             SourceState::Open => None,
             // Finish parking, or the next worker would call the handler again.
             SourceState::Draining(deadline) if self.now < deadline => None,
@@ -105,6 +107,7 @@ impl QueueScheduler {
         if head.is_retry() {
             self.retry_slots.started(batch.id);
         }
+        self.passed_over.started(&head.arrival);
         self.next_batch += 1;
         self.running_messages += batch.tickets.len();
         let group = self.backlog.entries[&batch.tickets[0]].arrival.group;

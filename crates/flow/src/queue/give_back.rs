@@ -48,6 +48,7 @@ impl QueueScheduler {
             && !self.retry_slots.admit(self.now, false)
             && tickets.iter().all(|ticket| self.backlog.entries[ticket].is_retry());
         for &ticket in &tickets {
+            self.passed_over.given_back(&self.backlog.entries[&ticket].arrival);
             let entry = self.backlog.remove(ticket);
             debug_assert!(entry.is_some_and(|entry| !entry.is_running));
         }

@@ -11,6 +11,7 @@ mod dispatch;
 mod finish;
 mod give_back;
 mod handover;
+mod passed_over;
 mod prefetch;
 mod protocol;
 mod rescue;

@@ -88,6 +88,8 @@ pub struct Arrival {
     pub group: Option<OrderKey>,
     /// The messages with one key count as one towards the circuit breaker and a park limit that pauses.
     pub key: Option<OrderKey>,
+    /// Whether the source leased it as a retry.
+    pub was_tried: bool,
     /// Whether it was parked before. It then gets one attempt, which the circuit breaker ignores.
     pub is_replay: bool,
     /// Whether it counts as a retry even without `failures`, because it is a dead letter that will probably fail again.

@@ -1,6 +1,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::backlog::Backlog;
+use super::passed_over::PassedOver;
 use super::{HoldLimits, QueueAction, QueueBatch, QueueConfig, QueueEvent, Ticket};
 use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
@@ -96,6 +97,7 @@ pub struct QueueScheduler {
     pub(super) parking_keys: RecentKeys,
     /// Until when it receives nothing, unless a batch ends, because it has given messages back.
     pub(super) busy_until: Millis,
+    pub(super) passed_over: PassedOver,
     /// Until when each group's retries leave its unit to live messages, after one has failed.
     pub(super) backoffs: HashMap<OrderKey, Millis>,
     /// The messages before this one have been rescued for their age.
@@ -151,6 +153,7 @@ impl QueueScheduler {
             parked_keys: RecentKeys::default(),
             parking_keys: RecentKeys::default(),
             busy_until: Millis(0),
+            passed_over: PassedOver::default(),
             retry_slots: RetrySlots::new(config.max_running),
             aged_before: Ticket(0),
             rescue_throttle: Throttle::default(),

@@ -67,12 +67,12 @@ pub enum ParkCause {
 /// 2. [`Self::next_lease`] says when to look: at once while keys are queued, and otherwise at the next poll or when a short
 ///    retry delay ends. The driver also looks at once when it hears of new rows.
 /// 3. [`Self::begin`] sets the [`LeaseQuota`]. Untried messages get the room, and retries what `RetryLimit` allows besides.
-///    The kind that was last given back gets the next lease to itself, or it could lose every slot to the other. Under a rate
-///    limit, the two alternate instead. In an outage, both are leased one at a time, at growing gaps.
+///    Under a rate limit, the two alternate. In an outage, both are leased one at a time, at growing gaps.
 /// 4. The store executes each [`LeaseStep`](super::LeaseStep). Scans add the keys of due rows to the round-robin. The first
 ///    keys each get a share of the quota, and then go last. The store leases those rows, and reads their successors.
-/// 5. The scheduler starts each message when a slot is free, or gives it back after a second. Failing retries get half the
-///    slots. An external call also needs its permit, and does not start after the stop signal.
+/// 5. The scheduler starts each message when a slot is free, or gives it back after a second. The kind that was given back
+///    then starts first. Failing retries get half the slots. An external call also needs its permit, and does not start
+///    after the stop signal.
 /// 6. The driver reports each result to the dispatcher, which adapts its limits and queues the key again.
 #[derive(Debug)]
 pub struct Dispatcher {
@@ -84,16 +84,8 @@ pub struct Dispatcher {
     events: Vec<WaitingEvent>,
     limits: LeaseLimits,
     permits: PermitRotation,
-    /// The kind of row that was last given back, until the next lease begins.
-    returned: Option<RowKind>,
     deferred: DeferredRetries,
     request: Request,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RowKind {
-    Untried,
-    Retry,
 }
 
 /// The scheduler's latest request for messages.
@@ -127,7 +119,6 @@ impl Dispatcher {
             events: Vec::new(),
             limits: LeaseLimits::new(config.max_running, config.max_messages),
             permits: PermitRotation::default(),
-            returned: None,
             deferred: DeferredRetries::default(),
             request: Request::default(),
         }
@@ -191,12 +182,7 @@ impl Dispatcher {
             // A successor would take the permit of another key.
             (self.permits.assign(room, retries), (0, 0))
         } else {
-            let shares = match self.returned.take() {
-                Some(RowKind::Untried) => (room, 0),
-                Some(RowKind::Retry) if retries > 0 => (0, retries),
-                _ => (room, retries),
-            };
-            (shares, self.limits.successors())
+            ((room, retries), self.limits.successors())
         };
         let quota = LeaseQuota {
             untried,
@@ -231,6 +217,7 @@ impl Dispatcher {
     #[must_use]
     pub fn arrival(&self, row: LeasedRow<'_>) -> Arrival {
         Arrival {
+            was_tried: row.was_tried,
             is_replay: row.was_parked,
             is_failing: row.was_parked && self.are_retries_failing(),
             redelivered: row.was_abandoned,
@@ -291,7 +278,6 @@ impl Dispatcher {
 
     /// Reports that a leased row is back in the table without an attempt. Its key goes first.
     pub fn returned(&mut self, now: Millis, row: LeasedRow<'_>) {
-        self.returned = Some(if row.was_tried { RowKind::Retry } else { RowKind::Untried });
         if row.was_tried {
             self.limits.retries.returned(now);
         }

@@ -13,15 +13,15 @@ use crate::report::Invariant;
 const RECOVERY: u64 = 5_000;
 /// A second in a busy worker, a second until another tries the key again, and their polls.
 const HANDOVER: u64 = 3_000;
-/// How many times longer a pass over the tenants may take while untried jobs and retries share the workers.
-const SHARING: u64 = 3;
+/// How many times longer a pass over the tenants takes while untried jobs and retries alternate.
+const SHARING: u64 = 2;
 
 /// The calls of all processes.
 #[derive(Default)]
 pub(super) struct Calls {
     running: BTreeSet<i64>,
-    /// When a call of each key last started or ended.
-    served: BTreeMap<ShareKey, u64>,
+    /// When a call of each [`share`] last started or ended.
+    served: BTreeMap<(ShareKey, bool), u64>,
     /// When a call last started, by whether it was a retry.
     started: BTreeMap<bool, u64>,
 }
@@ -34,7 +34,7 @@ impl Calls {
             format!("{row:?} started at {now}")
         })?;
         let recovered = if scenario.fault == Fault::None { 0 } else { scenario.fault_time.end + RECOVERY };
-        let served = self.served.insert(row.key.clone(), now).unwrap_or(0);
+        let served = self.served.insert(share(row), now).unwrap_or(0);
         let since = row.waits_since.max(served).max(recovered);
         let waited = now.saturating_sub(since);
         self.started.insert(row.is_retry(), now);
@@ -49,8 +49,13 @@ impl Calls {
     /// Records the end of a call, or of a job's turn without one.
     pub(super) fn ended(&mut self, now: u64, row: &Row) {
         self.running.remove(&row.id);
-        self.served.insert(row.key.clone(), now);
+        self.served.insert(share(row), now);
     }
+}
+
+/// Identifies the jobs that may wait for each other. Without an order, a key's retries and untried jobs may not.
+fn share(row: &Row) -> (ShareKey, bool) {
+    (row.key.clone(), row.is_retry() && matches!(row.key, ShareKey::Unordered(_)))
 }
 
 /// The harm that one process does during a fault.

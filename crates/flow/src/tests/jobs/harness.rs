@@ -14,14 +14,25 @@ use crate::{BatchId, BatchReport, Millis, OrderKey, Outcome, RetryPolicy};
 
 const TICK: usize = 10;
 
+/// How a job that has failed runs again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RerunKind {
+    Retry,
+    /// It is a dead letter with a scheduled retry.
+    Replay,
+    /// Its id was submitted again, which resets its attempts.
+    Resubmission,
+}
+
 #[derive(Clone, Copy)]
 pub(super) struct Workload {
     pub(super) jobs: u32,
     pub(super) workers: usize,
     pub(super) circuit_breaker: bool,
-    /// Whether a job that has failed returns as a dead letter's scheduled retry.
-    pub(super) parks: bool,
+    pub(super) returns_as: RerunKind,
     pub(super) key: fn(u32) -> Option<i32>,
+    /// The jobs of a group run one at a time.
+    pub(super) group: fn(u32) -> Option<OrderKey>,
     pub(super) submitted: fn(u32) -> u64,
     /// Is given the time and a job. Returns the call's duration and outcome.
     pub(super) call: fn(u64, u32) -> (u64, Outcome),
@@ -106,10 +117,10 @@ impl Worker {
     }
 
     fn describe(&self, row: Row) -> LeasedRow<'static> {
-        let was_parked = self.workload.parks && row.failures > 0;
+        let was_parked = self.workload.returns_as == RerunKind::Replay && row.failures > 0;
         LeasedRow {
             key_hash: (self.workload.key)(row.job),
-            attempts: row.failures,
+            attempts: if self.workload.returns_as == RerunKind::Resubmission { 0 } else { row.failures },
             was_tried: row.failures > 0,
             is_stored: !was_parked,
             was_parked,
@@ -171,7 +182,8 @@ impl Worker {
         self.dispatcher.acquired(row.failures > 0);
         self.leased.insert(ticket, row);
         let key = (self.workload.key)(row.job).map(|key| OrderKey(key.unsigned_abs().into()));
-        (ticket, Arrival { key, ..self.dispatcher.arrival(self.describe(row)) })
+        let group = (self.workload.group)(row.job);
+        (ticket, Arrival { key, group, ..self.dispatcher.arrival(self.describe(row)) })
     }
 
     fn release(&mut self, ticket: Ticket) -> Row {
@@ -213,7 +225,7 @@ impl Worker {
                     self.dispatcher.deferred(self.now, row.job.into(), delay);
                 }
                 QueueAction::GiveBack(tickets) => {
-                    for ticket in tickets {
+                    for ticket in tickets.into_iter().rev() {
                         let row = self.release(ticket);
                         self.insert(row);
                         self.dispatcher.returned(self.now, self.describe(row));

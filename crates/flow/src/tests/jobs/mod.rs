@@ -2,18 +2,20 @@
 
 mod harness;
 
+use self::harness::RerunKind::{self, Replay, Resubmission, Retry};
 use self::harness::Workload;
 use super::queues::leasing;
-use crate::Millis;
 use crate::Outcome::{Done, Failed};
 use crate::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, LeasedRow, Page, ShareKey};
+use crate::{Millis, OrderKey};
 
 const OUTAGE: Workload = Workload {
     jobs: 5_000,
     workers: 8,
     circuit_breaker: true,
-    parks: false,
+    returns_as: Retry,
     key: |_| None,
+    group: |_| None,
     submitted: |_| 0,
     call: |_, _| (10, Failed),
     duration: 60_000,
@@ -55,13 +57,14 @@ fn healthy_jobs_pass_retries_that_time_out() {
 
 /// An outage leaves 100 retries per worker, whose calls then succeed. Meanwhile as many new jobs arrive. Checks that each
 /// side gets a third of the time that is left.
-fn assert_backlogs_share_the_workers<const WORKERS: u32, const CALL: u64>(parks: bool) {
+fn assert_backlogs_share_the_workers<const WORKERS: u32, const CALL: u64>(returns_as: RerunKind) {
     let history = Workload {
         jobs: 200 * WORKERS,
         workers: WORKERS as usize,
         circuit_breaker: false,
-        parks,
+        returns_as,
         key: |_| None,
+        group: |_| None,
         submitted: |job| if job < 100 * WORKERS { 0 } else { 5_000 + 10 * CALL },
         // The lengths differ, so that the workers do not finish together.
         call: |now, job| {
@@ -78,22 +81,96 @@ fn assert_backlogs_share_the_workers<const WORKERS: u32, const CALL: u64>(parks:
     );
 }
 
-fn assert_slow_calls_share_the_workers(parks: bool) {
-    assert_backlogs_share_the_workers::<1, 1_200>(parks);
-    assert_backlogs_share_the_workers::<1, 10_000>(parks);
-    assert_backlogs_share_the_workers::<2, 5_000>(parks);
-    assert_backlogs_share_the_workers::<4, 10_000>(parks);
-    assert_backlogs_share_the_workers::<20, 3_000>(parks);
+fn assert_slow_calls_share_the_workers(returns_as: RerunKind) {
+    assert_backlogs_share_the_workers::<1, 1_200>(returns_as);
+    assert_backlogs_share_the_workers::<1, 10_000>(returns_as);
+    assert_backlogs_share_the_workers::<2, 5_000>(returns_as);
+    assert_backlogs_share_the_workers::<4, 10_000>(returns_as);
+    assert_backlogs_share_the_workers::<20, 3_000>(returns_as);
 }
 
 #[test]
 fn new_jobs_do_not_wait_for_a_backlog_of_retries() {
-    assert_slow_calls_share_the_workers(false);
+    assert_slow_calls_share_the_workers(Retry);
 }
 
 #[test]
 fn scheduled_retries_do_not_wait_for_a_backlog_of_new_jobs() {
-    assert_slow_calls_share_the_workers(true);
+    assert_slow_calls_share_the_workers(Replay);
+}
+
+#[test]
+fn resubmitted_jobs_do_not_wait_for_a_backlog_of_new_jobs() {
+    assert_slow_calls_share_the_workers(Resubmission);
+}
+
+/// An outage leaves 100 retries in one group. As many new jobs follow, and all calls then take `CALL`.
+fn serial_backlogs<const CALL: u64>(returns_as: RerunKind) -> Workload {
+    Workload {
+        jobs: 200,
+        circuit_breaker: false,
+        returns_as,
+        group: |_| Some(OrderKey(0)),
+        submitted: |job| if job < 100 { 0 } else { 5_000 + 3 * CALL },
+        call: |now, _| if now < 5_000 { (10, Failed) } else { (CALL, Done) },
+        duration: 5_000 + 60 * CALL,
+        ..OUTAGE
+    }
+}
+
+/// The calls end at each stage of a busy worker's cycle of leasing and giving back.
+fn all_serial_backlogs() -> impl Iterator<Item = Workload> {
+    [serial_backlogs::<1_500>, serial_backlogs::<4_500>, serial_backlogs::<6_000>, serial_backlogs::<30_000>]
+        .into_iter()
+        .flat_map(|workload| [Retry, Replay, Resubmission].map(workload))
+}
+
+#[test]
+fn new_jobs_and_retries_share_a_group() {
+    for (case, workload) in all_serial_backlogs().enumerate() {
+        let applied = workload.run().latencies;
+        let (old, new) = (applied.range(..100).count(), applied.range(100..).count());
+        assert!(old.min(new) >= 20, "case {case}: {old} retries, {new} new jobs");
+    }
+}
+
+#[test]
+fn new_jobs_use_the_slots_beside_a_group_of_retries() {
+    for (case, workload) in all_serial_backlogs().enumerate() {
+        let applied =
+            Workload { group: |job| (job < 100).then_some(OrderKey(0)), ..workload }.run().latencies;
+        assert_eq!(applied.range(100..).count(), 100, "case {case}");
+    }
+}
+
+#[test]
+fn new_jobs_and_retries_share_a_group_beside_another() {
+    // The other group has half of the retries, or half of the new jobs.
+    let groups: [fn(u32) -> _; 2] = [
+        |job| Some(OrderKey((job < 100 && job % 2 == 1).into())),
+        |job| Some(OrderKey((job >= 100 && job % 2 == 1).into())),
+    ];
+    let workloads =
+        all_serial_backlogs().flat_map(|workload| groups.map(|group| Workload { group, ..workload }));
+    for (case, workload) in workloads.enumerate() {
+        let applied = Workload { key: |job| Some((job % 2 + 1).cast_signed()), ..workload }.run().latencies;
+        let [old, new] = [0..100, 100..200].map(|jobs| {
+            applied.range(jobs).filter(|(job, _)| (workload.group)(**job) == Some(OrderKey(0))).count()
+        });
+        assert!(old.min(new) >= 20, "case {case}: {old} retries, {new} new jobs");
+    }
+}
+
+#[test]
+fn a_retry_does_not_wait_for_its_groups_backlog() {
+    let workload = Workload {
+        group: |_| Some(OrderKey(0)),
+        call: |now, _| (1_500, if now == 0 { Failed } else { Done }),
+        duration: 10_000,
+        ..OUTAGE
+    };
+    let calls = workload.run().calls;
+    assert!(calls.contains(&2), "{calls:?}");
 }
 
 #[test]
@@ -107,12 +184,13 @@ fn a_returned_job_without_a_key_gets_the_next_lease() {
     dispatcher.request(1);
     assert_eq!(dispatcher.next_lease(Millis(0)).at, Millis(0));
     let mut lease = dispatcher.begin(Millis(0));
-    let LeaseStep::Scan(scan) = lease.start() else { panic!("no scan") };
-    let LeaseStep::Find(shares) = lease.scanned(scan, Page::default(), Millis(0)) else {
-        panic!("no shares")
-    };
-    let shares: Vec<_> = shares.into_iter().map(|share| (share.key, share.is_retry)).collect();
-    assert_eq!(shares, [(ShareKey::NONE, false)]);
+    let mut step = lease.start();
+    while let LeaseStep::Scan(scan) = step {
+        step = lease.scanned(scan, Page::default(), Millis(0));
+    }
+    let LeaseStep::Find(shares) = step else { panic!("no shares") };
+    let untried: Vec<_> = shares.into_iter().filter(|share| !share.is_retry).map(|share| share.key).collect();
+    assert_eq!(untried, [ShareKey::NONE]);
 }
 
 #[test]

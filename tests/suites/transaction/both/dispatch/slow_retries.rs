@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::testing::register;
+use handstamp::testing::{MockBroker, register};
 use handstamp::{Job, Json, Worker, idempotent};
 use handstamp_ops::Intervals;
-use handstamp_tests::{Running, eventually};
+use handstamp_tests::{Running, eventually, reached};
 
 use super::super::handlers::record;
 use super::super::timers::OUTBOX;
@@ -47,4 +47,29 @@ async fn a_new_job_does_not_wait_for_other_keys_retries() {
     worker.stop().await.unwrap();
     let applied = effects(&database).await;
     assert!(applied.len() <= RETRIES, "{applied:?}");
+}
+
+/// Such a handler leases several jobs, runs one at a time, and gives the others back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kafka_handlers_new_jobs_and_retries_alternate() {
+    const EACH: usize = 12;
+    let (database, broker) = (new_database().await, MockBroker::start(&["events"]).unwrap());
+    register::<slow>(&database.pool).await.unwrap();
+    let submit = async |name: &str| {
+        for _ in 0..EACH {
+            let job = Job::new::<slow>(&name.to_owned());
+            OUTBOX.submit(&mut *database.pool.acquire().await.unwrap(), job).await.unwrap();
+        }
+    };
+    submit("retry").await;
+    execute(&database, "UPDATE {dead_letters} SET attempts = 1").await;
+    submit("new").await;
+    let worker = Worker::builder(database.pool.clone()).kafka(broker.kafka()).consume::<slow>("events");
+    let worker = Running::with_intervals(worker, Intervals::default());
+    eventually(WAIT_TIMEOUT, async || reached(effects(&database).await.len().min(EACH), EACH)).await;
+    worker.stop().await.unwrap();
+    let applied = effects(&database).await;
+    for name in ["new", "retry"] {
+        assert!(applied.iter().filter(|applied| *applied == name).count() >= EACH / 4, "{applied:?}");
+    }
 }
