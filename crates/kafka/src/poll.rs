@@ -1,3 +1,4 @@
+use std::collections::VecDeque;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::sync::{Arc, Mutex};
@@ -97,6 +98,7 @@ impl Poll {
             self.kafka.get("group.protocol").is_some_and(|name| name.eq_ignore_ascii_case("consumer"));
         let mut check = AssignmentCheck::default();
         let mut positions_read = Instant::now();
+        let mut pending = VecDeque::new();
         loop {
             loop {
                 match self.commands.try_recv() {
@@ -106,10 +108,11 @@ impl Poll {
                     {
                         return ExitReason::Stalled("a partition stalled");
                     }
-                    Ok(command) => self.execute(consumer, command),
+                    Ok(command) => pending.push_back(command),
                     Err(TryRecvError::Empty) => break,
                 }
             }
+            self.execute_pending(consumer, &mut pending);
             let (mut records, mut bytes) = (Vec::new(), 0);
             let (mut wait, mut failure) = (POLL_TIMEOUT, None);
             while records.len() < MAX_BATCH_RECORDS && bytes < MAX_BATCH_BYTES {
@@ -162,12 +165,22 @@ impl Poll {
         }
     }
 
+    /// Commands wait while the assignment is lost, because assigning would clear that flag before the revocation callback
+    /// reads it. They may still apply afterwards: a cooperative member loses only a deleted topic's partitions.
+    fn execute_pending(&self, consumer: &Consumer, pending: &mut VecDeque<Command>) {
+        while let Some(command) = pending.pop_front_if(|_| !consumer.assignment_lost()) {
+            self.execute(consumer, command);
+        }
+        // The next poll may assign a lost partition again, which then needs a new start offset.
+        for command in pending {
+            if let Command::Assign(starts) = command {
+                consumer.context().assignment(|assignment| starts.retain(|start| assignment.owns(start.tp)));
+            }
+        }
+    }
+
     fn execute(&self, consumer: &Consumer, command: Command) {
         let (context, topics) = (consumer.context(), &self.topics);
-        // Assigning would clear the lost flag. The revocation callback is about to run anyway.
-        if consumer.assignment_lost() {
-            return;
-        }
         match command {
             Command::Assign(starts) => {
                 if let Err(error) = context.assignment(|assignment| assignment.add(consumer, topics, &starts))
@@ -286,3 +299,6 @@ impl Poll {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
