@@ -81,6 +81,10 @@ impl OwnedPartitions {
         self.partitions.contains_key(&tp)
     }
 
+    pub(super) fn has_other_than(&self, tps: &[TopicPartition]) -> bool {
+        self.partitions.keys().any(|tp| !tps.contains(tp))
+    }
+
     pub(super) fn opened(&mut self, tp: TopicPartition, epoch: Epoch) {
         if let Some(partition) = self.partitions.get_mut(&tp) {
             partition.stage = Stage::Open(epoch);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use handstamp::{Disposition, Kafka, Notice};
-use handstamp_tests::{Running, eventually, reached};
+use handstamp_tests::{Running, TestTopic, eventually, reached};
 
 use crate::fixture::{OffsetsFixture, SOON, event, ids, started, until_started};
 use crate::ledger::{Gate, ledger};
@@ -141,4 +141,20 @@ async fn cooperative_rebalances_keep_unmoved_partitions() {
     assert_eq!((ended, begun), (2, PARTITIONS));
     group.leave(second).await;
     group.leave(first).await;
+}
+
+#[tokio::test]
+async fn a_cooperative_member_reads_and_reports_its_other_topics_after_one_is_deleted() {
+    let (fixture, deleted) = (OffsetsFixture::new(2).await, TestTopic::create(1).await);
+    let builder = fixture.builder(cooperative(&fixture, "only")).state(Gate::open());
+    let builder = builder.consume::<ledger>(fixture.topic.name()).consume::<ledger>(deleted.name());
+    let health = builder.health();
+    let mut running = Running::start(builder);
+    until_started(&mut running, 3).await;
+    deleted.delete().await;
+    eventually(SOON, async || reached(health.report().partitions.len(), 2)).await;
+    fixture.produce(0, ids("e", 0..3)).await;
+    fixture.until_at(0, 3).await;
+    assert_eq!(health.report().partitions.len(), 2);
+    running.stop().await.expect("a clean stop");
 }

@@ -53,7 +53,7 @@ impl<DB: Store> Driver<DB> {
                 self.step(Event::Revoke { tps: open.into_iter().collect() });
             }
             Input::Lost(tps) => {
-                self.reporter.evicted();
+                self.reporter.lost(self.owned.has_other_than(&tps));
                 for tp in &tps {
                     self.remove_partition(*tp);
                 }

@@ -99,10 +99,13 @@ impl GroupReporter {
         self.metrics.rebalanced(Rebalance::Revoked);
     }
 
-    pub(super) fn evicted(&mut self) {
+    /// Reports lost partitions. A worker that keeps others is still in its group.
+    pub(super) fn lost(&mut self, keeps_others: bool) {
         self.metrics.rebalanced(Rebalance::Lost);
-        self.access.group_lost();
-        self.health.update(|health| health.evicted(&self.group));
+        if !keeps_others {
+            self.access.group_lost();
+            self.health.update(|health| health.evicted(&self.group));
+        }
     }
 
     pub(super) fn fetched(&mut self) {
