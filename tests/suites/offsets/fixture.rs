@@ -2,7 +2,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::{Kafka, Notice, Worker, WorkerBuilder};
-use handstamp_tests::{Record, Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
+use handstamp_tests::{
+    Record, Running, SESSION_TIMEOUT_MS, TestDatabase, TestTopic, eventually, kafka_brokers, unique,
+};
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::client::DefaultClientContext;
@@ -45,12 +47,17 @@ impl OffsetsFixture {
         Self { database, topic, group: unique("group"), brokers: kafka_brokers() }
     }
 
-    /// Short timeouts, so that what waits for them is quick.
+    /// Kafka for a worker that notices changes quickly, and stays in its group through a stall.
     pub fn kafka(&self) -> Kafka {
         Kafka::new(&self.brokers)
-            .property("session.timeout.ms", "1500")
+            .property("session.timeout.ms", SESSION_TIMEOUT_MS)
             .property("heartbeat.interval.ms", "200")
             .property("topic.metadata.refresh.interval.ms", "1000")
+    }
+
+    /// Kafka for a test that waits for a session to expire. Any stall may evict the worker.
+    pub fn short_session(&self) -> Kafka {
+        self.kafka().property("session.timeout.ms", "1500")
     }
 
     /// A worker without handlers, with a pool of its own.

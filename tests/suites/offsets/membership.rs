@@ -27,7 +27,8 @@ async fn a_start_delayed_by_a_dead_member_is_reported() {
     fixture.produce(0, ids("e", 0..1)).await;
     let mut dead = Member::join(&fixture, &[]).await;
     dead.go_silent();
-    let mut running = Running::start(fixture.worker());
+    let builder = fixture.builder(fixture.short_session()).state(Gate::open());
+    let mut running = Running::start(builder.consume::<ledger>(fixture.topic.name()));
     let line = log::says(&fixture.group, "no partitions yet", SOON).await;
     assert!(line.contains("1.5 s") && line.contains("session.timeout.ms"), "{line}");
     assert!(line.contains("group_instance_id"), "{line}");

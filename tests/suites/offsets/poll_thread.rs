@@ -5,6 +5,7 @@ use handstamp::Notice;
 use handstamp_tests::{PrivateKafka, Running, TestDatabase, TestTopic};
 
 use crate::fixture::{OffsetsFixture, SOON, ids};
+use crate::ledger::{Gate, ledger};
 use crate::log;
 
 #[tokio::test]
@@ -16,7 +17,8 @@ async fn a_poll_thread_panic_recreates_the_client() {
         brokers: kafka.brokers().to_owned(),
         ..OffsetsFixture::with(topic, TestDatabase::new().await).await
     };
-    let mut running = Running::start(fixture.worker());
+    let builder = fixture.builder(fixture.short_session()).state(Gate::open());
+    let mut running = Running::start(builder.consume::<ledger>(fixture.topic.name()));
     fixture.produce(0, ids("e", 0..3)).await;
     running.until_done(3).await;
     log::says(kafka.brokers(), "deletes a group's offsets 1 hour after", SOON).await;
