@@ -28,7 +28,6 @@ impl QueueScheduler {
     }
 
     pub(super) fn received(&mut self, arrivals: Vec<(Ticket, Arrival)>) {
-        self.passed_over.received(&arrivals);
         self.receive = Request::NotBefore(if arrivals.is_empty() { self.now + IDLE_DELAY } else { self.now });
         self.streaks.source = 0;
         for (ticket, arrival) in arrivals {
@@ -45,6 +44,7 @@ impl QueueScheduler {
                 self.rescue(ticket);
             }
         }
+        self.prune_line();
         self.adjust_prefetch();
     }
 

@@ -47,8 +47,8 @@ impl QueueScheduler {
         let has_room = self.batches.len() < self.config.max_running
             && !self.retry_slots.admit(self.now, false)
             && tickets.iter().all(|ticket| self.backlog.entries[ticket].is_retry());
+        self.line_up();
         for &ticket in &tickets {
-            self.passed_over.given_back(&self.backlog.entries[&ticket].arrival);
             let entry = self.backlog.remove(ticket);
             debug_assert!(entry.is_some_and(|entry| !entry.is_running));
         }

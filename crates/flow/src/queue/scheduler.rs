@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::backlog::Backlog;
-use super::passed_over::PassedOver;
+use super::passed_over::MessageClass;
 use super::{HoldLimits, QueueAction, QueueBatch, QueueConfig, QueueEvent, Ticket};
 use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
@@ -97,7 +97,8 @@ pub struct QueueScheduler {
     pub(super) parking_keys: RecentKeys,
     /// Until when it receives nothing, unless a batch ends, because it has given messages back.
     pub(super) busy_until: Millis,
-    pub(super) passed_over: PassedOver,
+    /// The classes that get the next slots, longest waiting first.
+    pub(super) passed_over: Vec<MessageClass>,
     /// Until when each group's retries leave its unit to live messages, after one has failed.
     pub(super) backoffs: HashMap<OrderKey, Millis>,
     /// The messages before this one have been rescued for their age.
@@ -153,7 +154,7 @@ impl QueueScheduler {
             parked_keys: RecentKeys::default(),
             parking_keys: RecentKeys::default(),
             busy_until: Millis(0),
-            passed_over: PassedOver::default(),
+            passed_over: Vec::new(),
             retry_slots: RetrySlots::new(config.max_running),
             aged_before: Ticket(0),
             rescue_throttle: Throttle::default(),

@@ -70,9 +70,9 @@ pub enum ParkCause {
 ///    Under a rate limit, the two alternate. In an outage, both are leased one at a time, at growing gaps.
 /// 4. The store executes each [`LeaseStep`](super::LeaseStep). Scans add the keys of due rows to the round-robin. The first
 ///    keys each get a share of the quota, and then go last. The store leases those rows, and reads their successors.
-/// 5. The scheduler starts each message when a slot is free, or gives it back after a second. The kind that was given back
-///    then starts first. Failing retries get half the slots. An external call also needs its permit, and does not start
-///    after the stop signal.
+/// 5. The scheduler starts each message when a slot is free, or gives it back after a second. Untried messages and retries
+///    then line up for the next slots. Failing retries get half the slots. An external call also needs its permit, and does
+///    not start after the stop signal.
 /// 6. The driver reports each result to the dispatcher, which adapts its limits and queues the key again.
 #[derive(Debug)]
 pub struct Dispatcher {
@@ -285,8 +285,8 @@ impl Dispatcher {
             .order_key
             .map(|key| ShareKey::Ordered(key.to_vec()))
             .or(row.key_hash.map(ShareKey::Unordered))
-            .or((!row.was_tried).then_some(ShareKey::NONE));
-        self.events.extend(key.map(|key| WaitingEvent::Returned { key, was_retry: row.was_tried }));
+            .unwrap_or(ShareKey::NONE);
+        self.events.push(WaitingEvent::Returned { key, was_retry: row.was_tried });
     }
 
     /// Reports that the scheduler has acknowledged a message whose lease was still valid.

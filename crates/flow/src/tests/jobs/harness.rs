@@ -25,17 +25,18 @@ pub(super) enum RerunKind {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Workload {
+pub(super) struct Workload<'a> {
     pub(super) jobs: u32,
     pub(super) workers: usize,
+    pub(super) poll: u64,
     pub(super) circuit_breaker: bool,
     pub(super) returns_as: RerunKind,
     pub(super) key: fn(u32) -> Option<i32>,
     /// The jobs of a group run one at a time.
     pub(super) group: fn(u32) -> Option<OrderKey>,
-    pub(super) submitted: fn(u32) -> u64,
+    pub(super) submitted: &'a dyn Fn(u32) -> u64,
     /// Is given the time and a job. Returns the call's duration and outcome.
-    pub(super) call: fn(u64, u32) -> (u64, Outcome),
+    pub(super) call: &'a dyn Fn(u64, u32) -> (u64, Outcome),
     pub(super) duration: u64,
 }
 
@@ -55,8 +56,8 @@ struct Row {
     failures: u32,
 }
 
-struct Worker {
-    workload: Workload,
+struct Worker<'a> {
+    workload: Workload<'a>,
     history: History,
     now: Millis,
     scheduler: QueueScheduler,
@@ -68,7 +69,7 @@ struct Worker {
     running: BTreeMap<(u64, BatchId), (Row, Outcome)>,
 }
 
-impl Workload {
+impl Workload<'_> {
     pub(super) fn run(self) -> History {
         let config = QueueConfig {
             batch_size: 1,
@@ -77,7 +78,7 @@ impl Workload {
             ..leasing()
         };
         let options =
-            DispatchOptions { workers: self.workers, poll: Millis(200), ..DispatchOptions::default() };
+            DispatchOptions { workers: self.workers, poll: Millis(self.poll), ..DispatchOptions::default() };
         let dispatcher = Dispatcher::new(config, options);
         let mut worker = Worker {
             workload: self,
@@ -106,7 +107,7 @@ impl Workload {
     }
 }
 
-impl Worker {
+impl Worker<'_> {
     fn rows_like(&mut self, row: Row) -> &mut BTreeSet<Row> {
         let key = (self.workload.key)(row.job).map_or(ShareKey::NONE, ShareKey::Unordered);
         self.table.entry((row.failures > 0, key)).or_default()
@@ -183,7 +184,7 @@ impl Worker {
         self.leased.insert(ticket, row);
         let key = (self.workload.key)(row.job).map(|key| OrderKey(key.unsigned_abs().into()));
         let group = (self.workload.group)(row.job);
-        (ticket, Arrival { key, group, ..self.dispatcher.arrival(self.describe(row)) })
+        (ticket, Arrival { group, key, ..self.dispatcher.arrival(self.describe(row)) })
     }
 
     fn release(&mut self, ticket: Ticket) -> Row {
@@ -206,7 +207,7 @@ impl Worker {
     }
 
     fn step(&mut self, event: QueueEvent) {
-        let mut acked = Vec::new();
+        let (mut acked, mut is_probing) = (Vec::new(), false);
         for action in self.scheduler.step(self.now, event) {
             match action {
                 QueueAction::Receive(room) => {
@@ -239,9 +240,13 @@ impl Worker {
                         acked.push((ticket, Settlement::Done));
                     }
                 }
+                QueueAction::Probe => is_probing = true,
                 QueueAction::Circuit { is_open } => self.dispatcher.set_circuit(self.now, is_open),
                 _ => {}
             }
+        }
+        if is_probing {
+            self.step(QueueEvent::Probed(true));
         }
         if !acked.is_empty() {
             self.step(QueueEvent::Acked(acked));

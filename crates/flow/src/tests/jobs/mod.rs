@@ -2,22 +2,25 @@
 
 mod harness;
 
+use std::cell::RefCell;
+
 use self::harness::RerunKind::{self, Replay, Resubmission, Retry};
 use self::harness::Workload;
 use super::queues::leasing;
-use crate::Outcome::{Done, Failed};
+use crate::Outcome::{Done, Environment, Failed};
 use crate::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, LeasedRow, Page, ShareKey};
-use crate::{Millis, OrderKey};
+use crate::{Millis, OrderKey, Outcome};
 
 const OUTAGE: Workload = Workload {
     jobs: 5_000,
     workers: 8,
+    poll: 200,
     circuit_breaker: true,
     returns_as: Retry,
     key: |_| None,
     group: |_| None,
-    submitted: |_| 0,
-    call: |_, _| (10, Failed),
+    submitted: &|_| 0,
+    call: &|_, _| (10, Failed),
     duration: 60_000,
 };
 
@@ -42,8 +45,8 @@ fn healthy_jobs_pass_retries_that_time_out() {
     let workload = Workload {
         jobs: 2_390,
         circuit_breaker: false,
-        submitted: |job| job.checked_sub(2_000).map_or(0, |healthy| 20_000 + u64::from(healthy) * 100),
-        call: |now, job| match (job, now) {
+        submitted: &|job| job.checked_sub(2_000).map_or(0, |healthy| 20_000 + u64::from(healthy) * 100),
+        call: &|now, job| match (job, now) {
             (2_000.., _) => (10, Done),
             (_, ..10_000) => (10, Failed),
             _ => (2_000, Failed),
@@ -61,13 +64,14 @@ fn assert_backlogs_share_the_workers<const WORKERS: u32, const CALL: u64>(return
     let history = Workload {
         jobs: 200 * WORKERS,
         workers: WORKERS as usize,
+        poll: 200,
         circuit_breaker: false,
         returns_as,
         key: |_| None,
         group: |_| None,
-        submitted: |job| if job < 100 * WORKERS { 0 } else { 5_000 + 10 * CALL },
+        submitted: &|job| if job < 100 * WORKERS { 0 } else { 5_000 + 10 * CALL },
         // The lengths differ, so that the workers do not finish together.
-        call: |now, job| {
+        call: &|now, job| {
             if now < 5_000 { (10, Failed) } else { (CALL + u64::from(job % 7) * CALL / 50, Done) }
         },
         duration: 5_000 + 70 * CALL,
@@ -105,21 +109,21 @@ fn resubmitted_jobs_do_not_wait_for_a_backlog_of_new_jobs() {
 }
 
 /// An outage leaves 100 retries in one group. As many new jobs follow, and all calls then take `CALL`.
-fn serial_backlogs<const CALL: u64>(returns_as: RerunKind) -> Workload {
+fn serial_backlogs<const CALL: u64>(returns_as: RerunKind) -> Workload<'static> {
     Workload {
         jobs: 200,
         circuit_breaker: false,
         returns_as,
         group: |_| Some(OrderKey(0)),
-        submitted: |job| if job < 100 { 0 } else { 5_000 + 3 * CALL },
-        call: |now, _| if now < 5_000 { (10, Failed) } else { (CALL, Done) },
+        submitted: &|job| if job < 100 { 0 } else { 5_000 + 3 * CALL },
+        call: &|now, _| if now < 5_000 { (10, Failed) } else { (CALL, Done) },
         duration: 5_000 + 60 * CALL,
         ..OUTAGE
     }
 }
 
 /// The calls end at each stage of a busy worker's cycle of leasing and giving back.
-fn all_serial_backlogs() -> impl Iterator<Item = Workload> {
+fn all_serial_backlogs() -> impl Iterator<Item = Workload<'static>> {
     [serial_backlogs::<1_500>, serial_backlogs::<4_500>, serial_backlogs::<6_000>, serial_backlogs::<30_000>]
         .into_iter()
         .flat_map(|workload| [Retry, Replay, Resubmission].map(workload))
@@ -161,16 +165,40 @@ fn new_jobs_and_retries_share_a_group_beside_another() {
     }
 }
 
+/// One job of a serial backlog fails with each of `failures`. The calls' length and the first lease's size decide when the
+/// worker gives jobs back, so this tries many.
+fn assert_retry_passes_its_groups_backlog(failures: &[Outcome]) {
+    for took in (300..=2_000).step_by(100) {
+        for (early, failing) in (1..=8).flat_map(|early| (0..4).map(move |failing| (early, failing))) {
+            let outcomes = RefCell::new(failures.iter().copied());
+            let workload = Workload {
+                jobs: 200,
+                poll: 2_000,
+                group: |_| Some(OrderKey(0)),
+                submitted: &|job| if job < early { 0 } else { 10 },
+                call: &|_, job| {
+                    (took, if job == failing { outcomes.borrow_mut().next().unwrap_or(Done) } else { Done })
+                },
+                duration: 5_000 + 15 * took,
+                ..OUTAGE
+            };
+            assert!(
+                workload.run().latencies.contains_key(&failing),
+                "{took} ms, {early} early, job {failing}"
+            );
+        }
+    }
+}
+
 #[test]
 fn a_retry_does_not_wait_for_its_groups_backlog() {
-    let workload = Workload {
-        group: |_| Some(OrderKey(0)),
-        call: |now, _| (1_500, if now == 0 { Failed } else { Done }),
-        duration: 10_000,
-        ..OUTAGE
-    };
-    let calls = workload.run().calls;
-    assert!(calls.contains(&2), "{calls:?}");
+    assert_retry_passes_its_groups_backlog(&[Failed]);
+}
+
+/// The worker keeps such a retry, and never gives it back.
+#[test]
+fn a_retry_after_a_database_error_does_not_wait_for_its_groups_backlog() {
+    assert_retry_passes_its_groups_backlog(&[Failed, Environment]);
 }
 
 #[test]
@@ -210,6 +238,6 @@ fn a_lease_that_does_not_commit_is_followed_by_a_full_scan() {
 
 #[test]
 fn five_hundred_workers_stay_busy() {
-    let workload = Workload { workers: 500, call: |_, _| (100, Done), duration: 1_100, ..OUTAGE };
+    let workload = Workload { workers: 500, call: &|_, _| (100, Done), duration: 1_100, ..OUTAGE };
     assert_eq!(workload.run().latencies.len(), 5_000);
 }
