@@ -222,7 +222,8 @@ impl Worker<'_> {
                 }
                 QueueAction::Defer { ticket, failures, delay } => {
                     let row = self.release(ticket);
-                    self.insert(Row { due: (self.now + delay).0, failures, ..row });
+                    // The dispatcher rounds up too. It would skip a row that is due sooner, and this table would offer it again.
+                    self.insert(Row { due: (self.now + delay).0 + 1, failures, ..row });
                     self.dispatcher.deferred(self.now, row.job.into(), delay);
                 }
                 QueueAction::GiveBack(tickets) => {
