@@ -107,7 +107,7 @@ impl QueueScheduler {
         if head.is_retry() {
             self.retry_slots.started(batch.id);
         }
-        self.passed_over.retain(|class| *class != head.class());
+        self.passed_over.retain(|waiting| waiting.class != head.class());
         self.next_batch += 1;
         self.running_messages += batch.tickets.len();
         let group = self.backlog.entries[&batch.tickets[0]].arrival.group;

@@ -7,11 +7,22 @@ use super::backlog::{Backlog, Entry};
 use super::{QueueScheduler, Ticket};
 use crate::OrderKey;
 
+/// How many leases in a row may miss a class before it loses its place. Its messages may still be on their way back to the
+/// table, or another worker may have finished them.
+const MAX_MISSES: u32 = 4;
+
 /// One group's untried messages, or its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MessageClass {
     group: Option<OrderKey>,
     was_tried: bool,
+}
+
+/// A class in the line.
+#[derive(Debug)]
+pub(super) struct PassedOver {
+    pub(super) class: MessageClass,
+    misses: u32,
 }
 
 impl Entry {
@@ -29,15 +40,19 @@ impl Backlog {
 impl QueueScheduler {
     pub(super) fn line_up(&mut self) {
         for class in self.backlog.runnable_classes() {
-            if !self.passed_over.contains(&class) {
-                self.passed_over.push(class);
+            if self.passed_over.iter().all(|waiting| waiting.class != class) {
+                self.passed_over.push(PassedOver { class, misses: 0 });
             }
         }
     }
 
-    /// Drops the classes that have no message even after a lease. Another worker may have finished them.
+    /// Drops the classes that leases no longer bring. Call it after each lease.
     pub(super) fn prune_line(&mut self) {
-        self.passed_over.retain(|waiting| self.backlog.runnable_classes().any(|class| class == *waiting));
+        self.passed_over.retain_mut(|waiting| {
+            let is_present = self.backlog.runnable_classes().any(|class| class == waiting.class);
+            waiting.misses = if is_present { 0 } else { waiting.misses + 1 };
+            waiting.misses <= MAX_MISSES
+        });
     }
 
     /// Returns the first candidate of the class that has waited longest, or else the first of all.
@@ -45,8 +60,8 @@ impl QueueScheduler {
         &self,
         mut candidates: impl Iterator<Item = &'a Ticket> + Clone,
     ) -> Option<&'a Ticket> {
-        let first_of = |class: &MessageClass| {
-            candidates.clone().find(|ticket| self.backlog.entries[ticket].class() == *class)
+        let first_of = |waiting: &PassedOver| {
+            candidates.clone().find(|ticket| self.backlog.entries[ticket].class() == waiting.class)
         };
         self.passed_over.iter().find_map(first_of).or_else(|| candidates.next())
     }

@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::backlog::Backlog;
-use super::passed_over::MessageClass;
+use super::passed_over::PassedOver;
 use super::{HoldLimits, QueueAction, QueueBatch, QueueConfig, QueueEvent, Ticket};
 use crate::handler::batcher::Batcher;
 use crate::handler::policy::HandlerPolicy;
@@ -98,7 +98,7 @@ pub struct QueueScheduler {
     /// Until when it receives nothing, unless a batch ends, because it has given messages back.
     pub(super) busy_until: Millis,
     /// The classes that get the next slots, longest waiting first.
-    pub(super) passed_over: Vec<MessageClass>,
+    pub(super) passed_over: Vec<PassedOver>,
     /// Until when each group's retries leave its unit to live messages, after one has failed.
     pub(super) backoffs: HashMap<OrderKey, Millis>,
     /// The messages before this one have been rescued for their age.

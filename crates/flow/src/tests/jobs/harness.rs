@@ -29,6 +29,8 @@ pub(super) struct Workload<'a> {
     pub(super) jobs: u32,
     pub(super) workers: usize,
     pub(super) poll: u64,
+    /// Whether a lease overtakes the rows that are being given back, as when both wait for SQLite's write lock.
+    pub(super) gives_back_late: bool,
     pub(super) circuit_breaker: bool,
     pub(super) returns_as: RerunKind,
     pub(super) key: fn(u32) -> Option<i32>,
@@ -66,6 +68,7 @@ struct Worker<'a> {
     /// The rows without a lease, by whether they are retries and by key.
     table: BTreeMap<(bool, ShareKey), BTreeSet<Row>>,
     leased: BTreeMap<Ticket, Row>,
+    returning: Vec<Ticket>,
     running: BTreeMap<(u64, BatchId), (Row, Outcome)>,
 }
 
@@ -89,6 +92,7 @@ impl Workload<'_> {
             is_receiving: false,
             table: BTreeMap::new(),
             leased: BTreeMap::new(),
+            returning: Vec::new(),
             running: BTreeMap::new(),
         };
         (0..self.jobs).for_each(|job| worker.insert(Row { due: (self.submitted)(job), job, failures: 0 }));
@@ -101,6 +105,7 @@ impl Workload<'_> {
             worker.step(QueueEvent::Tick);
             while worker.is_receiving && worker.dispatcher.next_lease(worker.now).at <= worker.now {
                 worker.lease();
+                worker.give_back();
             }
         }
         worker.history
@@ -193,6 +198,14 @@ impl Worker<'_> {
         row
     }
 
+    fn give_back(&mut self) {
+        while let Some(ticket) = self.returning.pop() {
+            let row = self.release(ticket);
+            self.insert(row);
+            self.dispatcher.returned(self.now, self.describe(row));
+        }
+    }
+
     fn finish(&mut self, batch: BatchId, row: Row, outcome: Outcome) {
         let leased = self.describe(row);
         let mut report = BatchReport { applied: (outcome == Outcome::Done).into(), ..BatchReport::default() };
@@ -227,10 +240,9 @@ impl Worker<'_> {
                     self.dispatcher.deferred(self.now, row.job.into(), delay);
                 }
                 QueueAction::GiveBack(tickets) => {
-                    for ticket in tickets.into_iter().rev() {
-                        let row = self.release(ticket);
-                        self.insert(row);
-                        self.dispatcher.returned(self.now, self.describe(row));
+                    self.returning.extend(tickets);
+                    if !self.workload.gives_back_late {
+                        self.give_back();
                     }
                 }
                 QueueAction::Ack(tickets) => {

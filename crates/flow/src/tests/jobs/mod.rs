@@ -15,6 +15,7 @@ const OUTAGE: Workload = Workload {
     jobs: 5_000,
     workers: 8,
     poll: 200,
+    gives_back_late: false,
     circuit_breaker: true,
     returns_as: Retry,
     key: |_| None,
@@ -65,6 +66,7 @@ fn assert_backlogs_share_the_workers<const WORKERS: u32, const CALL: u64>(return
         jobs: 200 * WORKERS,
         workers: WORKERS as usize,
         poll: 200,
+        gives_back_late: false,
         circuit_breaker: false,
         returns_as,
         key: |_| None,
@@ -136,6 +138,14 @@ fn new_jobs_and_retries_share_a_group() {
         let (old, new) = (applied.range(..100).count(), applied.range(100..).count());
         assert!(old.min(new) >= 20, "case {case}: {old} retries, {new} new jobs");
     }
+}
+
+#[test]
+fn a_job_keeps_its_place_while_it_is_being_given_back() {
+    let workload =
+        Workload { jobs: 101, workers: 1, gives_back_late: true, ..serial_backlogs::<1_500>(Retry) };
+    let latency = workload.run().latencies.get(&100).copied();
+    assert!(latency.is_some_and(|latency| latency <= 6 * 1_500), "{latency:?}");
 }
 
 #[test]
