@@ -101,6 +101,7 @@ FEATURES["0.1.4"] = FEATURES["0.1.3"] | {
 }
 
 FEATURES["0.1.5"] = FEATURES["0.1.4"]
+FEATURES["0.1.6"] = FEATURES["0.1.5"]
 
 # Public items whose re-export the list omits. Up to 0.1.5 it also omits their
 # members, which src/queues.rs checks.
@@ -261,7 +262,7 @@ def pattern_of(path: str, lines: list[str]) -> str:
     matches = (re.match(rf"pub {path}::(\w+): ", line) for line in lines)
     # A type with two paths is listed twice.
     fields = list(dict.fromkeys(f"{match[1]}: _" for match in matches if match))
-    marked = rf"#\[non_exhaustive\] pub (struct )?{path}"
+    marked = rf"#\[non_exhaustive\] pub (struct )?{path}(<.*>)?"
     if not fields or any(re.fullmatch(marked, line) for line in lines):
         fields.append("..")
     return f"{path} {{ {', '.join(fields)} }}"

@@ -71,6 +71,9 @@ async fn fixtures_and_interfaces() {
         if release >= Release::V0_1_5 && dialect == Dialect::Postgres {
             write_from_sql(release, &database).await;
         }
+        if release >= Release::V0_1_6 {
+            end_payouts(release, &database).await;
+        }
         if release >= Release::V0_1_2 {
             run(Released(release).cli_on(&database, "consumers pause audits")).await;
             run(Released(release).service(&database, &["announce"])).await;
@@ -267,6 +270,29 @@ async fn write_from_sql(release: Release, database: &Database) {
     for statements in [plain_sql::JOBS, plain_sql::TIMER, plain_sql::EVENTS] {
         database.execute(statements).await;
     }
+}
+
+/// Leaves a job that applied, one that failed, three cancelled ones, one that waits, and two failure jobs.
+async fn end_payouts(release: Release, database: &Database) {
+    let build = Released(release);
+    let payout = async |command, id| run(build.service(database, &["payout", command, id])).await;
+    let worker = Server::start(during_outage(release, database, &["payout-worker"])).await;
+    database.wait_for_count("handstamp.failure_handlers", 1).await;
+    for id in ["paid", "rejected"] {
+        assert_eq!(payout("submit", id).await, "accepted");
+    }
+    database.wait_for_count("applied WHERE idempotency_key = 'payouts:paid'", 1).await;
+    database.wait_for_count("handstamp.dead_letters WHERE failure_job IS NOT NULL", 1).await;
+    worker.stop().await;
+    for id in ["withdrawn", "dropped", "waiting"] {
+        assert_eq!(payout("submit", id).await, "accepted");
+    }
+    payout("delay", "delayed").await;
+    for id in ["withdrawn", "delayed"] {
+        assert_eq!(payout("cancel", id).await, "Cancelled");
+    }
+    run(build.cli_on(database, "jobs cancel --consumer payouts --id dropped --yes")).await;
+    assert_eq!(database.count("handstamp.dead_letters WHERE failure_job IS NOT NULL").await, 2);
 }
 
 async fn take_permit(release: Release, database: &Database) {

@@ -93,7 +93,13 @@ impl Database {
         let database = Self::empty(dialect).await;
         let dump = std::fs::read_to_string(release.file(database.fixture_name())).expect("read the fixture");
         let dumped_at = dump.lines().find_map(|line| line.strip_prefix(DUMP_HEADER)?.parse::<i64>().ok());
-        database.execute(&dump).await;
+        // `pg_dump` orders functions by name, and relies on this setting.
+        let unchecked = if dialect == Dialect::Postgres {
+            "SELECT set_config('check_function_bodies', 'off', true);\n"
+        } else {
+            ""
+        };
+        database.execute(&format!("{unchecked}{dump}")).await;
 
         let seconds = now() - FIXTURE_AGE_SECONDS - dumped_at.expect("the fixture has a header");
         if release >= V0_1_3 {

@@ -17,6 +17,8 @@ pub enum Release {
     V0_1_4,
     /// Schema 48. Adds jobs and events from SQL.
     V0_1_5,
+    /// Schema 51. Adds failure jobs, and the status and cancellation of a job.
+    V0_1_6,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
@@ -44,6 +46,10 @@ macro_rules! release_tests {
     };
     (since V0_1_5: $($call:tt)*) => {
         release_tests!(v0_1_5 = V0_1_5: $($call)*);
+        release_tests!(since V0_1_6: $($call)*);
+    };
+    (since V0_1_6: $($call:tt)*) => {
+        release_tests!(v0_1_6 = V0_1_6: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -54,8 +60,8 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 6] =
-        [Self::V0_1_0, Self::V0_1_1, Self::V0_1_2, Self::V0_1_3, Self::V0_1_4, Self::V0_1_5];
+    pub const ALL: [Self; 7] =
+        [Self::V0_1_0, Self::V0_1_1, Self::V0_1_2, Self::V0_1_3, Self::V0_1_4, Self::V0_1_5, Self::V0_1_6];
 
     /// Returns the release whose version is in `COMPAT_RELEASE`, if that is set.
     pub fn from_env() -> Option<Self> {

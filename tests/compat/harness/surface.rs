@@ -143,6 +143,13 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
         invoke("timers cancel", "--consumer notes --key a --yes").await;
         invoke("erase-results", "bookings --without-caller --yes").await;
     }
+    if release >= Release::V0_1_6 {
+        let rejected = database.dead_letter("rejected").await;
+        invoke("jobs show", "--consumer payouts --id rejected").await;
+        invoke("jobs cancel", "--consumer payouts --id waiting --yes").await;
+        invoke("dlq show", &rejected).await;
+        invoke("dlq replay", &format!("{rejected} --despite-failure-job --dry-run")).await;
+    }
     invoke("relay", &format!("--once {brokers}")).await;
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
 

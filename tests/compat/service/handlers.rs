@@ -85,6 +85,8 @@ macro_rules! shared_handlers {
         crate::requests::request_handlers!($db);
         #[cfg(feature = "since-0-1-4")]
         crate::schedules::schedule_handlers!($db);
+        #[cfg(feature = "since-0-1-6")]
+        crate::payouts::payout_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
             order = key, attempts = 1, retention = "30 days")]
@@ -163,6 +165,10 @@ macro_rules! shared_handlers {
                 ["submit", ids] => submit_statements(pool, ids).await?,
                 #[cfg(feature = "since-0-1-4")]
                 ["repeat"] => repeat_renewal(pool).await?,
+                #[cfg(feature = "since-0-1-6")]
+                ["payout-worker"] => Box::pin(crate::serve(pool, payout_worker(pool), webhook)).await?,
+                #[cfg(feature = "since-0-1-6")]
+                ["payout", command, id] => payout(pool, command, id).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }
             Ok(())

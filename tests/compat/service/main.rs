@@ -14,6 +14,8 @@
 //! compat-service schedule-worker          runs keyed jobs and schedules
 //! compat-service submit IDS               submits a job for each word, whose key is the part before `-`
 //! compat-service repeat                   sets a repeating timer
+//! compat-service payout-worker            runs payouts and their failure jobs
+//! compat-service payout COMMAND ID        `submit`, `delay` or `cancel` a payout, or print its `status`
 //! ```
 //!
 //! On PostgreSQL only:
@@ -40,6 +42,8 @@ mod held;
 mod jobs;
 #[cfg(feature = "since-0-1-5")]
 mod notes;
+#[cfg(feature = "since-0-1-6")]
+mod payouts;
 mod postgres;
 #[cfg(feature = "since-0-1-1")]
 mod queues;

@@ -195,6 +195,14 @@ handlers! { (_: &mut Inbox<Db>): [key = header("event_id"), schedule = every("1 
 #[cfg(feature = "cron")]
 handlers! { (_: &mut Inbox<Db>): [key = header("event_id"), schedule = cron("0 2 * * *", "UTC").without_overlap()] }
 
+// Since 0.1.6.
+handlers! { (_: &mut Inbox<Db>): [key = job_id] [key = job_id, on_dead = failure_handler] }
+
+#[idempotent(consumer = "failures", key = job_id)]
+async fn failure_handler(_: handstamp::JobFailure, _: &mut Inbox<Db>) -> Result<(), BoxError> {
+    std::future::ready(Ok(())).await
+}
+
 /// Since 0.1.4, a request's handler can return axum's responses, with each kind of error.
 #[cfg(feature = "http")]
 mod responses {

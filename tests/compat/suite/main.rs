@@ -33,6 +33,7 @@ mod held;
 mod interfaces;
 mod jobs;
 mod outcomes;
+mod payouts;
 mod plain_sql;
 mod queues;
 mod schedules;

@@ -14,8 +14,6 @@ use core::marker::PhantomData;
 // line_13 is exempt: exists only under cfg(doc)
 // line_14 is exempt: exists only under cfg(doc)
 // line_15 is exempt: exists only under cfg(doc)
-#[cfg(feature = "testing")] fn line_183<F: core::ops::AsyncFn() -> T, T: core::cmp::PartialEq + core::fmt::Debug>(v: PhantomData<<F as handstamp::testing::Look>::Seen>) -> PhantomData<T> { v }
-#[cfg(feature = "testing")] fn line_184<'s, F: core::ops::AsyncFn() -> T, T: core::cmp::PartialEq + core::fmt::Debug>(a0: &'s F) -> impl core::future::Future<Output = T> { <F as handstamp::testing::Look>::look(a0) }
 #[cfg(feature = "testing")] async fn line_185<H: handstamp::handler::Handler>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: core::time::Duration) -> core::result::Result<u64, handstamp::Failure> { handstamp::testing::advance::<H>(a0, a1).await }
 #[cfg(feature = "testing")] async fn line_186<H>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &[handstamp::Message], a2: impl handstamp::testing::Look) -> core::result::Result<usize, handstamp::testing::TortureError> where H: handstamp::handler::Handler<Arguments = ()> { handstamp::testing::torture::<H>(a0, a1, a2).await }
 #[cfg(feature = "testing")] async fn line_187<H: handstamp::handler::Handler<Arguments = ()>>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &impl Sized, a2: &[handstamp::Message], a3: impl handstamp::testing::Look) -> core::result::Result<usize, handstamp::testing::TortureError> { handstamp::testing::torture_with_state::<H>(a0, a1, a2, a3).await }
@@ -214,13 +212,6 @@ use core::marker::PhantomData;
 #[cfg(feature = "kafka")] fn line_596<DB: handstamp::Store, S>(a0: handstamp::WorkerBuilder<DB, S>, a1: impl core::future::Future<Output = ()> + core::marker::Send + 'static) -> handstamp::WorkerBuilder<DB, S> { <handstamp::WorkerBuilder<DB, S>>::with_graceful_shutdown(a0, a1) }
 #[cfg(feature = "kafka")] fn line_597<DB: handstamp::Store, S>(v: handstamp::WorkerBuilder<DB, S>) -> impl core::fmt::Debug { v }
 #[cfg(feature = "kafka")] fn line_598<'s, DB: handstamp::Store, S>(a0: &'s handstamp::WorkerBuilder<DB, S>, a1: &mut core::fmt::Formatter<'_>) -> core::fmt::Result { <handstamp::WorkerBuilder<DB, S> as core::fmt::Debug>::fmt(a0, a1) }
-#[cfg(feature = "postgres")] fn line_606(v: PhantomData<<sqlx::PgConnection as handstamp::Access>::Database>) -> PhantomData<sqlx::Postgres> { v }
-#[cfg(feature = "sqlite")] fn line_609(v: PhantomData<<sqlx::SqliteConnection as handstamp::Access>::Database>) -> PhantomData<sqlx::Sqlite> { v }
-fn line_653<A: handstamp::FromMessage, B: handstamp::FromMessage, C: handstamp::FromMessage, D: handstamp::FromMessage>() -> bool { <(A, B, C, D) as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_656<A: handstamp::FromMessage, B: handstamp::FromMessage, C: handstamp::FromMessage>() -> bool { <(A, B, C) as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_659<A: handstamp::FromMessage, B: handstamp::FromMessage>() -> bool { <(A, B) as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_662<T: handstamp::FromMessage>() -> bool { <core::option::Option<T> as handstamp::FromMessage>::NEEDS_PAYLOAD }
-fn line_679<T: core::clone::Clone>(a0: &T) -> T { <T as handstamp::FromRef<T>>::from_ref(a0) }
 fn line_680<X: handstamp::Handler>(v: X) -> impl core::marker::Send + core::marker::Sync + 'static { v }
 fn line_681<X: handstamp::Handler>(v: <X as handstamp::Handler>::Access) -> impl handstamp::Access { v }
 fn line_682<X: handstamp::Handler>(v: <X as handstamp::Handler>::Arguments) -> impl core::marker::Send { v }
@@ -233,13 +224,10 @@ fn line_688<X: handstamp::Handler>() -> handstamp::handler::Options { <X as hand
 fn line_689<X: handstamp::Handler>() -> core::option::Option<handstamp::handler::VersionGuard> { <X as handstamp::Handler>::VERSIONS }
 fn line_690<X: handstamp::Handler>(a0: <X as handstamp::Handler>::Arguments, a1: &mut <X as handstamp::Handler>::Access) -> impl core::future::Future<Output = <X as handstamp::Handler>::Output> + core::marker::Send { <X as handstamp::Handler>::call(a0, a1) }
 fn line_691<X: handstamp::Handler>() -> &'static str { <X as handstamp::Handler>::path() }
-#[cfg(feature = "postgres")] fn line_693_postgres() -> impl handstamp::Store { sqlx::Postgres }
-#[cfg(feature = "sqlite")] fn line_693_sqlite() -> impl handstamp::Store { sqlx::Sqlite }
 async fn line_694<H>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &handstamp::Message) -> core::result::Result<handstamp::Disposition, handstamp::Failure> where H: handstamp::handler::Handler<Arguments = ()> { handstamp::apply::<H>(a0, a1).await }
 async fn line_695<H: handstamp::handler::Handler<Arguments = ()>>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &impl Sized, a2: &handstamp::Message) -> core::result::Result<handstamp::Disposition, handstamp::Failure> { handstamp::apply_with_state::<H>(a0, a1, a2).await }
 async fn line_703<H, T>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &handstamp::Message) -> core::result::Result<core::option::Option<T>, handstamp::Failure> where H: handstamp::handler::Handler, T: serde::de::DeserializeOwned { handstamp::stored_result::<H, T>(a0, a1).await }
 #[cfg(feature = "axum")] fn line_704<H>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: handstamp::Signature) -> handstamp::Webhook<H> where H: handstamp::handler::Handler<Arguments = ()> { handstamp::webhook::<H>(a0, a1) }
 #[cfg(feature = "axum")] fn line_705<H: handstamp::handler::Handler<Arguments = ()>>(a0: &sqlx::Pool<<<H as handstamp::handler::Handler>::Access as handstamp::Access>::Database>, a1: &impl Sized, a2: handstamp::Signature) -> handstamp::Webhook<H> { handstamp::webhook_with_state::<H>(a0, a1, a2) }
-// A newer release checks lines 1-5 16-182 188-213 216-221 345-371 374-411 427-429 431-432 434-499 505-532
-// A newer release checks lines 541-550 560-560 569-572 586-586 588-590 592-592 599-605 607-608 610-652 654-655
-// A newer release checks lines 657-658 660-661 663-678 692-692 696-702 706-706
+// A newer release checks lines 1-5 16-184 188-213 216-221 345-371 374-411 427-429 431-432 434-499 505-532
+// A newer release checks lines 541-550 560-560 569-572 586-586 588-590 592-592 599-679 692-693 696-702 706-706
