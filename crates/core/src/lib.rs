@@ -27,6 +27,7 @@ pub mod source;
 pub mod sync;
 #[cfg(feature = "otel")]
 pub mod trace;
+pub mod utc;
 pub mod version;
 pub mod wrapper;
 
