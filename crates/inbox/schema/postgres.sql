@@ -23,7 +23,8 @@
 --
 -- Many routines disable sequential scans, because a plan cached while a table was empty would scan a whole backlog. An
 -- expression such as `id + 0` lets a statement choose an index by ordering on it. The routines that change daily tables
--- are SECURITY DEFINER, so workers need no DDL privileges, and are not granted to PUBLIC.
+-- are SECURITY DEFINER, so workers need no DDL privileges, and are not granted to PUBLIC. A routine that runs as the owner
+-- qualifies the types of its variables, because a caller can have it compiled under another search path.
 
 -- Message counts in ten-second buckets, for the console. Processing never reads them.
 CREATE TABLE handstamp.activity (
@@ -1033,9 +1034,9 @@ CREATE OR REPLACE FUNCTION handstamp.drop_day(consumer smallint, day date)
  SET lock_timeout TO '200ms'
 AS $function$
 DECLARE
-    parent text := handstamp.day_table(consumer);
-    child text := handstamp.day_table(consumer, day);
-    empty bool;
+    parent pg_catalog.text := handstamp.day_table(consumer);
+    child pg_catalog.text := handstamp.day_table(consumer, day);
+    empty pg_catalog.bool;
 BEGIN
     EXECUTE format('LOCK TABLE handstamp.%I IN ACCESS EXCLUSIVE MODE', parent);
     EXECUTE format('LOCK TABLE handstamp.%I IN ACCESS EXCLUSIVE MODE', child);
@@ -1067,9 +1068,9 @@ CREATE OR REPLACE FUNCTION handstamp.encode_headers(headers jsonb)
  IMMUTABLE STRICT
 AS $function$
 DECLARE
-    entries jsonb;
-    entry jsonb;
-    parts bytea[] := '{}';
+    entries pg_catalog.jsonb;
+    entry pg_catalog.jsonb;
+    parts pg_catalog.bytea[] := '{}';
 BEGIN
     IF jsonb_typeof(headers) <> 'object' THEN
         RAISE invalid_parameter_value USING MESSAGE = 'headers must be a JSON object of strings, without `event_id`';
@@ -1169,7 +1170,7 @@ CREATE OR REPLACE FUNCTION handstamp.find_open(of_consumer text, of_source text,
  SET jit TO 'off'
 AS $function$
 DECLARE
-    target int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
+    target pg_catalog.int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
 BEGIN
     RETURN QUERY SELECT ''::text FROM generate_series(1, length(digests), 32) AS start,
         LATERAL (SELECT closed_at FROM handstamp.dead_letters
@@ -1724,8 +1725,8 @@ CREATE OR REPLACE FUNCTION handstamp.make_day(consumer smallint, day date)
  SET lock_timeout TO '5s'
 AS $function$
 DECLARE
-    parent text := handstamp.day_table(consumer);
-    child text := handstamp.day_table(consumer, day);
+    parent pg_catalog.text := handstamp.day_table(consumer);
+    child pg_catalog.text := handstamp.day_table(consumer, day);
 BEGIN
     PERFORM FROM handstamp.consumers WHERE id = consumer FOR NO KEY UPDATE;
     IF NOT FOUND THEN
@@ -2038,7 +2039,7 @@ CREATE OR REPLACE FUNCTION handstamp.repair_sequences()
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS $function$
 DECLARE
-    lagging record;
+    lagging pg_catalog.record;
 BEGIN
     IF NOT EXISTS (SELECT FROM handstamp.lagging_sequences()) THEN RETURN; END IF;
     PERFORM pg_advisory_xact_lock(hashtextextended('handstamp.repair_sequences', 0));
@@ -2064,9 +2065,9 @@ CREATE OR REPLACE FUNCTION handstamp.replace_job(
  SET jit TO 'off'
 AS $function$
 DECLARE
-    owner int2;
-    inbox_key bytea;
-    ids int8[];
+    owner pg_catalog.int2;
+    inbox_key pg_catalog.bytea;
+    ids pg_catalog.int8[];
     is_called boolean := false;
     -- A role that may only insert adds a second row instead.
     may_write boolean := has_table_privilege('handstamp.dead_letters', 'UPDATE')
@@ -2124,9 +2125,9 @@ CREATE OR REPLACE FUNCTION handstamp.resubmit_jobs(of_consumer text, digests byt
  SET jit TO 'off'
 AS $function$
 DECLARE
-    target int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
-    ids int8[];
-    kept int8[];
+    target pg_catalog.int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
+    ids pg_catalog.int8[];
+    kept pg_catalog.int8[];
 BEGIN
     ids := ARRAY(SELECT id FROM generate_series(1, length(digests), 32) AS start,
         LATERAL (SELECT id, closed_at, replay_at, taken, attempts FROM handstamp.dead_letters
@@ -2356,19 +2357,19 @@ AS $function$
 #variable_conflict use_variable
 DECLARE
     -- One argument's collation applies to all. The lookups need the default one to match exactly and to use indexes.
-    consumer_name text COLLATE "default" := consumer;
-    id_bytes bytea := convert_to(id, 'UTF8');
-    encoded bytea := coalesce(handstamp.encode_headers(headers), '');
-    target int2;
+    consumer_name pg_catalog.text COLLATE "default" := consumer;
+    id_bytes pg_catalog.bytea := convert_to(id, 'UTF8');
+    encoded pg_catalog.bytea := coalesce(handstamp.encode_headers(headers), '');
+    target pg_catalog.int2;
     is_ordered boolean;
-    order_key bytea;
-    key_hash int4;
-    event_key bytea;
-    digest bytea;
-    due_ms int8;
-    clock_us int8;
-    in_doubt text;
-    definition text;
+    order_key pg_catalog.bytea;
+    key_hash pg_catalog.int4;
+    event_key pg_catalog.bytea;
+    digest pg_catalog.bytea;
+    due_ms pg_catalog.int8;
+    clock_us pg_catalog.int8;
+    in_doubt pg_catalog.text;
+    definition pg_catalog.text;
     has_fresh_id boolean := id IS NULL;
 BEGIN
     IF payload IS NULL OR length(payload) > 1000000 THEN

@@ -69,6 +69,7 @@ macro_rules! include_migrations {
             "0049_producers"
             "0050_job_ids"
             "0051_timer_ids"
+            "0052_qualified_types"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -33,6 +33,7 @@ mod many_calls;
 mod migrations;
 mod notifications;
 mod out_of_order;
+mod owner_routines;
 mod payments;
 mod plain_sql;
 mod polling;

@@ -19,9 +19,9 @@ use crate::database::{Database, administer};
 use crate::messages::{Assigned, TOPIC, message_at};
 
 /// A database and a role that may connect to it and nothing else.
-struct Service {
+pub struct Service {
     database: Option<Database<Postgres>>,
-    role: String,
+    pub role: String,
     pool: PgPool,
 }
 
@@ -34,7 +34,7 @@ impl Service {
         Self { database: Some(database), role, pool }
     }
 
-    fn database(&self) -> &Database<Postgres> {
+    pub fn database(&self) -> &Database<Postgres> {
         self.database.as_ref().expect("it is not dropped")
     }
 }
@@ -159,7 +159,7 @@ const CALLS: [&str; 4] = [
 ];
 
 /// Returns a role that may use the schema, which was migrated under these default privileges.
-async fn producer(defaults: &str) -> Service {
+pub async fn producer(defaults: &str) -> Service {
     let service = Service::new().await;
     let pool = &service.database().pool;
     grant(&service, &format!("ALTER DEFAULT PRIVILEGES {defaults}")).await;
@@ -170,7 +170,7 @@ async fn producer(defaults: &str) -> Service {
 }
 
 /// Runs statements that call the role `shop`.
-async fn grant(service: &Service, sql: &str) {
+pub async fn grant(service: &Service, sql: &str) {
     execute(service.database(), &sql.replace("shop", &service.role)).await;
 }
 
