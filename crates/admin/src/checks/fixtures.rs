@@ -35,6 +35,7 @@ pub(super) fn facts() -> PostgresInfo {
         has_pending_step: false,
         tables: ["handstamp.inbox", "handstamp.progress"].map(table).into(),
         missing_privileges: Vec::new(),
+        public_routines: Vec::new(),
         asynchronous_standbys: Vec::new(),
         daily_table_publications: Vec::new(),
         pooling: Pooling::Own,

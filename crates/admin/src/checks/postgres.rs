@@ -14,6 +14,7 @@ pub(super) fn evaluate(facts: &PostgresInfo) -> Vec<Finding> {
         vec![version(facts), encoding(facts), standby(facts), role(facts), schema::evaluate(facts.schema)];
     findings.extend(schema::pending_step(facts));
     findings.extend(privileges(facts));
+    findings.extend(public_routines(&facts.public_routines));
     findings.push(pooling(&facts.pooling));
     findings.extend(facts.citus.as_deref().map(citus).unwrap_or_default());
     findings.extend(settings::evaluate(facts));
@@ -98,6 +99,20 @@ fn privileges(facts: &PostgresInfo) -> Vec<Finding> {
         )
     };
     facts.missing_privileges.iter().map(finding).collect()
+}
+
+fn public_routines(routines: &[String]) -> Option<Finding> {
+    let routines = Some(routines.join(", ")).filter(|routines| !routines.is_empty())?;
+    Some(Finding::warning(
+        "public_routines",
+        "routines that run as the tables' owner are granted to PUBLIC, as after a restore without privileges",
+        "any role that may use the schema can empty daily tables, and SQL producers with only the documented grant \
+         are refused",
+        format!(
+            "Run `REVOKE ALL ON ROUTINE {routines} FROM PUBLIC` as the owner of the tables. First give each \
+             worker's role the GRANTs from `handstamp migrate --print --role NAME`"
+        ),
+    ))
 }
 
 fn pooling(pooling: &Pooling) -> Finding {

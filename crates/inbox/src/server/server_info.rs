@@ -47,6 +47,8 @@ pub struct PostgresInfo {
     pub tables: Vec<TableInfo>,
     /// Privileges that workers need and the role lacks.
     pub missing_privileges: Vec<Privilege>,
+    /// The routines that change data with the owner's privileges, and that every role may run.
+    pub public_routines: Vec<String>,
     /// The names of connected standbys that commits do not wait for.
     pub asynchronous_standbys: Vec<String>,
     /// The publications that include daily inbox tables.

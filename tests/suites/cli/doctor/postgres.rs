@@ -182,3 +182,24 @@ async fn a_server_without_durability_is_a_danger() {
     }
     findings.assert("autovacuum", "warning", &["Start the server without"]);
 }
+
+#[tokio::test]
+async fn owners_routines_that_a_restore_made_public_are_reported() {
+    let (database, cli) = fixture().await;
+    assert!(!Findings::of(&cli, []).await.has("public_routines"));
+    execute(database.pool(), "GRANT EXECUTE ON ALL ROUTINES IN SCHEMA handstamp TO PUBLIC").await;
+    let findings = Findings::of(&cli, []).await;
+    findings.assert("public_routines", "warning", &["handstamp.empty_day", "handstamp.submit_as_owner"]);
+    let remedy = findings.one("public_routines")["remedy"].as_str().expect("text");
+    execute(database.pool(), remedy.split('`').nth(1).expect("a statement")).await;
+    assert!(!Findings::of(&cli, []).await.has("public_routines"));
+    // Every role needs these.
+    let role = Role::create(&database).await;
+    role.grant().await;
+    execute(
+        database.pool(),
+        format!("BEGIN; SET LOCAL ROLE {}; SELECT handstamp.repair_sequences(); COMMIT", role.name),
+    )
+    .await;
+    role.drop().await;
+}

@@ -121,6 +121,7 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
         has_pending_step: optional_step::is_pending_on::<Postgres>(connection).await?,
         tables,
         missing_privileges,
+        public_routines: query_scalar(PUBLIC_ROUTINES).fetch_all(&mut *connection).await?,
         asynchronous_standbys: query_scalar(ASYNCHRONOUS_STANDBYS).fetch_all(&mut *connection).await?,
         daily_table_publications: query_scalar(DAILY_TABLE_PUBLICATIONS).fetch_all(connection).await?,
         pooling: Pooling::Own,
@@ -159,6 +160,14 @@ SELECT 'handstamp.' || c.relname, c.relpersistence = 'u', row_security_active(c.
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE n.nspname = 'handstamp' AND c.relkind IN ('r', 'p')
 ORDER BY c.relname";
+
+/// The migrations revoke these from `PUBLIC`. The schema may also hold the application's routines.
+const PUBLIC_ROUTINES: &str = "
+SELECT 'handstamp.' || p.proname
+FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace
+WHERE n.nspname = 'handstamp' AND p.prosecdef AND has_function_privilege('public', p.oid, 'EXECUTE')
+  AND p.proname IN ('submit_as_owner', 'publish_as_owner', 'make_day', 'close_day', 'empty_day', 'drop_day')
+ORDER BY 1";
 
 /// Physical WAL senders have no database. `sync_state` is null without `pg_read_all_stats`; the setting is then the
 /// only evidence.
