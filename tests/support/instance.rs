@@ -81,6 +81,11 @@ impl PrivatePostgres {
         Self::with(flags).await
     }
 
+    /// Like [`Self::with_flags`], in the oldest supported version.
+    pub async fn oldest(flags: &str) -> Self {
+        Self::node(vec![("POSTGRES_MAJOR", "15".to_owned()), (Postgres::SETTINGS, flags.to_owned())]).await
+    }
+
     /// Starts one through a command that follows child processes, such as a profiler.
     pub async fn under(launcher: &str) -> Self {
         Self::node(vec![("POSTGRES_LAUNCHER", launcher.to_owned())]).await

@@ -43,6 +43,7 @@ mod retention;
 mod scheduled_retries;
 mod sharing;
 mod shutdown;
+mod statement_statistics;
 mod stored;
 mod stored_duplicates;
 mod transaction_state;

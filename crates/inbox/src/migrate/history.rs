@@ -70,6 +70,7 @@ macro_rules! include_migrations {
             "0050_job_ids"
             "0051_timer_ids"
             "0052_qualified_types"
+            "0053_guard_functions"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

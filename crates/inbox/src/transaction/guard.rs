@@ -6,10 +6,10 @@
 //! | 2. The row has the same cluster, topic id and incarnation | A reset is overwritten | `a_reset_while_the_handler_runs_undoes_it` |
 //! | 3. It covers every acknowledged offset | Lost commits are skipped | `a_restore_while_the_handler_runs_undoes_it` |
 //! | 4. No other worker has processed these offsets | A message is parked and applied | `a_message_is_not_applied_while_it_is_parked` |
-//! | 5. A batch left no temporary table, nor a setting that `guard_partitions` lists | One message affects the next | `tests/suites/transaction/postgres/sharing.rs` |
+//! | 5. A batch left no temporary table, nor a setting that `guard_many` lists | One message affects the next | `tests/suites/transaction/postgres/sharing.rs` |
 //!
 //! On PostgreSQL, `postgres/guard.rs` calls the routines in `schema/postgres.sql`, which change only with a new migration.
-//! `guard_partitions` checks all five, with `guard_ahead` for 3 and 4 on out-of-order offsets. Its fast path `guard_message`
+//! `guard_many` checks all five, with `guard_ahead` for 3 and 4 on out-of-order offsets. Its fast path `guard_one`
 //! repeats 1 to 4. Without partitions, `guard` in `postgres/mod.rs` checks 1. In that case, or if the handler takes a role,
 //! `inspect_batch` checks 5 before the guard.
 //!

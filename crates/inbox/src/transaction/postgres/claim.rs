@@ -46,7 +46,7 @@ impl Scans {
     }
 }
 
-/// Returns the clauses that select a progress row. They scan its versions backwards, as `guard_partitions` does, to skip
+/// Returns the clauses that select a progress row. They scan its versions backwards, as `guard_many` does, to skip
 /// those that an open snapshot keeps.
 pub(super) fn progress_row(consumer: &str, topic: &str, partition: &str) -> String {
     format!(

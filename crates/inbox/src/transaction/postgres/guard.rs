@@ -1,7 +1,8 @@
 //! Sends the guard and COMMIT in one round trip.
 //!
 //! sqlx cannot pipeline prepared statements, so this is one simple query. Its text holds no key or payload, and all
-//! characters of names but letters and digits are escaped.
+//! characters of names but letters and digits are escaped. It has no utility statement with literals, because before
+//! PostgreSQL 17 each would get its own entry in `pg_stat_statements`.
 
 use std::fmt::Write as _;
 
@@ -22,7 +23,7 @@ use handstamp_core::failpoint::{self, Point};
 use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::{ClaimedRow, Millis, NextOffset, OutOfOrderOffsets};
 
-/// The errors that the guard procedure raises.
+/// The errors that the guard raises.
 const TRANSACTION_ENDED: &str = "HS001";
 const ROW_CHANGED: &str = "HS002";
 const LEFT_STATE: &str = "HS003";
@@ -42,9 +43,7 @@ pub(super) async fn commit(
     if std::mem::take(&mut state.role_is_switched) {
         let _ = write!(script, "{}; ", here(USE_HANDLER_ROLE));
     }
-    // COMMIT must outlast the connection. Aborting it would fail every retry of a slow deferred trigger, and repeat a
-    // write that a foreign server has committed.
-    script.push_str("SET LOCAL client_connection_check_interval = 0; COMMIT");
+    script.push_str("COMMIT");
     let mut completed = 0;
     let run = async {
         let mut results = connection.execute_many(AssertSqlSafe(script));
@@ -116,7 +115,7 @@ fn calls(state: &TransactionState, guard: &Guard<'_>) -> Vec<String> {
     let settings = state.batch.as_ref().filter(|_| guard.checks_state);
     let settings = settings.map_or_else(|| NULL.to_owned(), |entry| text(&entry.settings));
     let xid = state.xid.as_deref().unwrap_or("0");
-    let (procedure, consumer) = (here("handstamp.guard_partitions"), guard.consumer.0);
+    let (function, consumer) = (here("handstamp.guard_many"), guard.consumer.0);
     let groups = guard.partitions.chunk_by(|one, other| {
         let (one, other) = (&one.tracking.partition, &other.tracking.partition);
         (&one.cluster, one.topic_id) == (&other.cluster, other.topic_id)
@@ -134,7 +133,7 @@ fn calls(state: &TransactionState, guard: &Guard<'_>) -> Vec<String> {
         if let ([partition], true, NULL, NULL) = (partitions, is_ordered, &*settings, &*lock_timeout) {
             return call_for_one(xid, &source, partition);
         }
-        let mut call = format!("CALL {procedure}('{xid}', {settings}, {lock_timeout}, {source}");
+        let mut call = format!("SELECT {function}('{xid}', {settings}, {lock_timeout}, {source}");
         for element in ARRAYS {
             let _ = write!(call, ", E'{{{}}}'", partitions.iter().map(element).collect::<Vec<_>>().join(","));
         }
@@ -155,13 +154,13 @@ fn call_for_one(
     let anchor = anchor
         .map_or_else(|| NULL.to_owned(), |anchor| format!(r"E'\\x{}'", hex::encode(encode_anchor(anchor))));
     format!(
-        "CALL {}('{xid}', {source}, '{partition}', '{incarnation}', '{watermark}', '{acknowledged}', '{ceiling}', {anchor}, '{}'); ",
-        here("handstamp.guard_message"),
+        "SELECT {}('{xid}', {source}, '{partition}', '{incarnation}', '{watermark}', '{acknowledged}', '{ceiling}', {anchor}, '{}'); ",
+        here("handstamp.guard_one"),
         multirange(applied)
     )
 }
 
-/// The procedure's array arguments, as the element that each has for a partition.
+/// The function's array arguments, as the element that each has for a partition.
 const ARRAYS: [fn(&GuardedPartition) -> String; 7] = [
     |it| it.tracking.partition.partition.to_string(),
     |it| it.tracking.partition.incarnation.to_string(),

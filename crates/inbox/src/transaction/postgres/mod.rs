@@ -237,7 +237,8 @@ impl ClaimStore for Postgres {
             return Ok(if is_open(connection, mark).await? { Guarded::Passed } else { Guarded::Broken });
         }
         // A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
-        // COMMIT must outlast the connection, as in `guard::commit`.
+        // COMMIT must outlast the connection. Aborting it would fail every retry of a slow deferred trigger, and repeat a
+        // write that a foreign server has committed. The SQL guard makes the same two settings.
         let current: Option<String> = query_scalar(
             "SELECT pg_current_xact_id_if_assigned()::text, set_config('lock_timeout', '0', true),
                     set_config('client_connection_check_interval', '0', true)",

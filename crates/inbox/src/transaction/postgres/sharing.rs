@@ -22,7 +22,7 @@ use handstamp_flow::{LockLimits, Millis};
 const PATIENCE: Millis = Millis(20);
 
 /// Settings that change what later statements read or write. Listing all of `pg_settings` would cost more than a small
-/// batch saves, and it omits custom settings anyway. The procedure `guard_partitions` has the same list.
+/// batch saves, and it omits custom settings anyway. The function `guard_many` has the same list.
 const WATCHED: [&str; 10] = [
     "role",
     "session_authorization",

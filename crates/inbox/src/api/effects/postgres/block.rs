@@ -1,5 +1,5 @@
 use std::any::TypeId;
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -37,23 +37,20 @@ struct Distinct<'a> {
 impl<'a> Block<'a> {
     /// Builds a block, or returns `None` if the statements cannot be combined.
     pub(super) fn of(recorded: Vec<&'a Effect>) -> Option<Self> {
-        let mut known: HashMap<(&str, TypeId, Option<u64>), usize> = HashMap::new();
-        let mut distinct: Vec<Distinct<'a>> = Vec::new();
-        let mut which = Vec::with_capacity(recorded.len());
-        for &effect in &recorded {
-            let same = (effect.sql(), effect.arguments.as_any().type_id(), effect.rows);
-            let index = match known.get(&same) {
-                Some(&index) => index,
-                None if distinct.len() == MAX_STATEMENTS => return None,
-                None => {
-                    let statement = Statement::parse(effect.sql(), effect.arguments.count())?;
-                    known.insert(same, distinct.len());
-                    distinct.push(Distinct { first: effect, statement });
-                    distinct.len() - 1
-                }
-            };
-            which.push(index);
+        let mut known = HashSet::new();
+        let mut distinct = Vec::new();
+        for &effect in recorded.iter().filter(|effect| known.insert(identity(effect))) {
+            if distinct.len() == MAX_STATEMENTS {
+                return None;
+            }
+            let statement = Statement::parse(effect.sql(), effect.arguments.count())?;
+            distinct.push(Distinct { first: effect, statement });
         }
+        // One text for each set of statements, because `pg_stat_statements` keeps an entry for each text.
+        distinct.sort_by_key(|distinct| identity(distinct.first));
+        let index =
+            |effect| distinct.binary_search_by_key(&identity(effect), |distinct| identity(distinct.first));
+        let which = recorded.iter().map(|effect| index(effect).ok()).collect::<Option<_>>()?;
         Some(Self { recorded, distinct, which })
     }
 
@@ -139,6 +136,10 @@ impl<'a> Block<'a> {
     }
 }
 
+fn identity(effect: &Effect) -> (&str, TypeId, Option<u64>) {
+    (effect.sql(), effect.arguments.as_any().type_id(), effect.rows)
+}
+
 fn column(statement: usize, argument: usize) -> String {
     format!("s{statement}_{argument}")
 }
@@ -157,21 +158,21 @@ mod tests {
         effects.execute("SELECT credit($1)", ("$handstamp$".to_owned(),));
         effects.execute("UPDATE a SET b = b + $1 WHERE id = $2 -- no $3", (3_i64, 4_i64)).expect_rows(1);
         let block = Block::of(effects.recorded().iter().collect()).expect("they go together");
-        assert_eq!(block.which, [0, 1, 0]);
+        assert_eq!(block.which, [1, 0, 1]);
         expect![[r"
-            DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT unnest($1) AS statement, unnest($2) AS s0_1, unnest($3) AS s0_2, unnest($4) AS s1_1
+            DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT unnest($1) AS statement, unnest($2) AS s0_1, unnest($3) AS s1_1, unnest($4) AS s1_2
             DO $handstamp$
             #variable_conflict use_column
             DECLARE handstamp_effects refcursor := 'handstamp_effects'; handstamp_effect record; handstamp_rows int8;
             BEGIN LOOP
             FETCH handstamp_effects INTO handstamp_effect; EXIT WHEN NOT FOUND;
             IF handstamp_effect.statement = 0 THEN
-            UPDATE a SET b = b + (handstamp_effect.s0_1) WHERE id = (handstamp_effect.s0_2) -- no $3
+            PERFORM credit((handstamp_effect.s0_1))
+            ;
+            ELSIF handstamp_effect.statement = 1 THEN
+            UPDATE a SET b = b + (handstamp_effect.s1_1) WHERE id = (handstamp_effect.s1_2) -- no $3
             ;
             GET DIAGNOSTICS handstamp_rows = ROW_COUNT; IF handstamp_rows <> 1 THEN RAISE EXCEPTION 'affected % rows instead of 1', handstamp_rows; END IF;
-            ELSIF handstamp_effect.statement = 1 THEN
-            PERFORM credit((handstamp_effect.s1_1))
-            ;
             END IF; END LOOP; CLOSE handstamp_effects; END $handstamp$
         "]]
         .assert_eq(&format!("{}\n{}\n", block.cursor(), block.block()));
@@ -190,7 +191,22 @@ mod tests {
         let mut effects = Effects::new();
         effects.execute("DELETE FROM a WHERE b = $1", (1_i64,));
         effects.execute("DELETE FROM a WHERE b = $1", (1_i32,));
-        assert_eq!(Block::of(effects.recorded().iter().collect()).expect("they go together").which, [0, 1]);
+        assert_eq!(
+            Block::of(effects.recorded().iter().collect()).expect("they go together").distinct.len(),
+            2
+        );
+    }
+
+    #[test]
+    fn the_text_does_not_depend_on_the_order_of_statements() {
+        let text = |statements: [&'static str; 2]| {
+            let mut effects = Effects::new();
+            for statement in statements {
+                effects.execute(statement, (1_i64,));
+            }
+            Block::of(effects.recorded().iter().collect()).expect("they go together").block()
+        };
+        assert_eq!(text(["SELECT a($1)", "SELECT b($1)"]), text(["SELECT b($1)", "SELECT a($1)"]));
     }
 
     #[test]
