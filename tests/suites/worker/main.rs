@@ -39,6 +39,7 @@ mod postponing;
 mod publishing;
 mod refusals;
 mod removed_options;
+mod replaced_types;
 mod retention;
 mod scheduled_retries;
 mod sharing;

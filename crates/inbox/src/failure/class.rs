@@ -1,4 +1,4 @@
-//! Classifies errors by SQLSTATE and type, never by the server's text, which is localised.
+//! Classifies errors by SQLSTATE and type. The server localises the text of all but its internal errors.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -101,6 +101,10 @@ impl Class {
             match (error.code(), error.routine()) {
                 // A schema change invalidated a statement that this connection has prepared.
                 (_, Some("RevalidateCachedQuery")) => return Self::BROKEN,
+                // It dropped a type whose id this connection remembers. Extensions use the same code for bad data.
+                ("XX000", _) if error.message().starts_with("cache lookup failed for type") => {
+                    return Self::BROKEN;
+                }
                 // Parameters of the wrong number or encoding. PgBouncer reports outages with this code, but no routine.
                 ("08P01", Some(routine)) if routine == "exec_bind_message" || routine.starts_with("pq_") => {
                     return Self::HANDLER;
@@ -186,11 +190,19 @@ impl Failure {
         self.kind == FailureKind::Environment && self.sqlstate().as_deref() == Some("40001")
     }
 
-    /// Returns whether a schema change has invalidated a statement that the connection had prepared.
+    /// Returns whether a schema change has invalidated a statement or a type that the connection had cached.
     pub(crate) fn is_stale_statement(&self) -> bool {
         self.kind == FailureKind::Environment
             && self.breaks_connection
-            && self.sqlstate().as_deref() == Some("0A000")
+            && matches!(self.sqlstate().as_deref(), Some("0A000" | "XX000"))
+    }
+
+    /// Returns whether the connection's cached types could have caused a handler's error. A handler can hide a statement's
+    /// error, but not that it `was_aborted`.
+    pub(crate) fn may_be_stale(&self, was_aborted: bool) -> bool {
+        self.kind == FailureKind::Handler
+            && (was_aborted || self.sqlstate().is_some())
+            && !self.describes_data()
     }
 
     /// Returns whether this is a serialization failure, a deadlock or a lock wait.

@@ -136,6 +136,15 @@ pub struct Claim {
     pub has_entered_units: bool,
 }
 
+/// What has ended the transaction of a handler that failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    StillOpen,
+    /// The database aborted it or rolled it back.
+    Aborted,
+    ByHandler,
+}
+
 /// What the server does for a transaction whose connection is silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
@@ -196,15 +205,13 @@ pub trait ClaimStore: Dialect {
         found: &mut [ClaimStatus],
     ) -> impl Future<Output = sqlx::Result<Vec<Option<Duration>>>> + Send;
 
-    /// Returns whether the handler ended the transaction that claimed `key`.
-    ///
-    /// Returns `false` if the database itself aborted or rolled back the transaction. May roll back an aborted one.
-    fn was_ended(
+    /// Returns what has ended the transaction that claimed `key`. May roll back an aborted one.
+    fn ending(
         connection: &mut Self::Connection,
         mark: &Self::Mark,
         consumer: ConsumerId,
         key: &[u8],
-    ) -> impl Future<Output = sqlx::Result<bool>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Ending>> + Send;
 
     /// Returns what the server does for this transaction. Asks over a new connection, because the
     /// transaction's own is not answering.
@@ -221,7 +228,7 @@ pub trait ClaimStore: Dialect {
         keys: &[&[u8]],
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
 
-    /// Discards the connection's prepared statements.
+    /// Discards the connection's prepared statements, and the ids of types that it has looked up.
     fn clear_statements(connection: &mut Self::Connection) -> impl Future<Output = sqlx::Result<()>> + Send;
 
     /// Prepares a connection whose transactions have ended for its return to the pool.

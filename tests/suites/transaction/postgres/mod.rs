@@ -41,6 +41,7 @@ mod pool_limits;
 mod postponed;
 mod privileges;
 mod recorded_output;
+mod replaced_types;
 mod replay_locks;
 mod replication;
 mod round_trips;

@@ -25,7 +25,7 @@ use crate::consumers::pruning;
 use crate::db::{ConsumerId, Timed as _, within};
 use crate::failure::{CancelCause, Class, Condition, Failure, FailureKind, LockConflict, describe};
 use crate::retention::results::CallerHash;
-use crate::transaction::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest};
+use crate::transaction::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, Ending};
 use crate::transaction::guard::{Guard, GuardFailure};
 use crate::transaction::link::InboxConnection;
 use crate::transaction::role::Role;
@@ -297,7 +297,7 @@ impl<DB: Store> Inbox<DB> {
         };
         let (started, is_probed) = (Instant::now(), failure.kind() == FailureKind::Handler);
         let (ended, activity) = {
-            let mut ended = pin!(within(CLASSIFY_TIMEOUT, DB::was_ended(connection, mark, consumer, &key)));
+            let mut ended = pin!(within(CLASSIFY_TIMEOUT, DB::ending(connection, mark, consumer, &key)));
             tokio::select! {
                 biased;
                 ended = &mut ended => {
@@ -308,7 +308,7 @@ impl<DB: Store> Inbox<DB> {
             }
         };
         match (ended, activity) {
-            (Ok(true), _) => self.broken(GuardFailure::Ended { committed: None }),
+            (Ok(Ending::ByHandler), _) => self.broken(GuardFailure::Ended { committed: None }),
             (_, Activity::LockWait) => {
                 Failure::new(FailureKind::Environment, LockConflict(Interruption::LockWait))
             }
@@ -316,8 +316,16 @@ impl<DB: Store> Inbox<DB> {
                 FailureKind::Environment,
                 "the database stopped responding while the handler was running, or its pooler has no free connection",
             ),
+            // After a migration has given a type's name to another, the same statement would keep failing here.
+            (Ok(ending), Activity::Executing) if failure.may_be_stale(ending == Ending::Aborted) => {
+                let cleared = within(CLASSIFY_TIMEOUT, DB::clear_statements(connection)).await;
+                cleared.map_or_else(
+                    |error| Failure::environment("discarding prepared statements", error),
+                    |()| failure,
+                )
+            }
             // A connection that does not answer is closed by the rollback.
-            (Ok(false) | Err(_), Activity::Executing) => failure,
+            (_, Activity::Executing) => failure,
         }
     }
 

@@ -19,7 +19,7 @@ use self::claim::{Claimed, Scans};
 use self::settings::SessionCache;
 use self::sharing::BatchBaseline;
 use super::Isolation;
-use super::claim::{Activity, Begin, Claim, ClaimRequest, ClaimStore};
+use super::claim::{Activity, Begin, Claim, ClaimRequest, ClaimStore, Ending};
 use super::guard::{Guard, GuardFailure, Guarded};
 use super::nesting;
 use crate::db::ConsumerId;
@@ -171,23 +171,25 @@ impl ClaimStore for Postgres {
         claim::recall(connection, consumer, request, found).await
     }
 
-    async fn was_ended(
+    async fn ending(
         connection: &mut PgConnection,
         mark: &TransactionState,
         _: ConsumerId,
         _: &[u8],
-    ) -> sqlx::Result<bool> {
+    ) -> sqlx::Result<Ending> {
         match is_open(connection, mark).await {
-            Ok(open) => Ok(!open),
+            Ok(true) => Ok(Ending::StillOpen),
+            Ok(false) => Ok(Ending::ByHandler),
             // The current transaction is aborted, or a statement that was still running has failed. Roll back, then ask
             // the server for the status of the transaction that claimed.
             Err(sqlx::Error::Database(_)) => {
                 if mark.is_joined && connection.execute("ROLLBACK TO SAVEPOINT handstamp").await.is_ok() {
-                    return Ok(false);
+                    return Ok(Ending::Aborted);
                 }
                 // Begin again because the caller also rolls back, and the server warns if no transaction is open.
                 settings::begin_for_rollback(connection, "ROLLBACK; BEGIN").await?;
-                Ok(was_committed(connection, mark).await? == Some(true))
+                let is_committed = was_committed(connection, mark).await? == Some(true);
+                Ok(if is_committed { Ending::ByHandler } else { Ending::Aborted })
             }
             Err(error) => Err(error),
         }

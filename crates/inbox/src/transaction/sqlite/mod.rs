@@ -13,7 +13,7 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Executor as _, Pool, SqlSafeStr, Sqlite, SqliteConnection};
 use uuid::Uuid;
 
-use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore};
+use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Ending};
 use super::guard::{Guard, GuardFailure, Guarded, GuardedPartition};
 use super::{Tracking, nesting, tracking};
 use crate::db::{ConsumerId, Dialect as _};
@@ -150,20 +150,20 @@ impl ClaimStore for Sqlite {
         Ok(ages)
     }
 
-    async fn was_ended(
+    async fn ending(
         connection: &mut SqliteConnection,
         mark: &Savepoint,
         consumer: ConsumerId,
         key: &[u8],
-    ) -> sqlx::Result<bool> {
+    ) -> sqlx::Result<Ending> {
         if is_open(connection, mark).await? {
-            return Ok(false);
+            return Ok(Ending::StillOpen);
         }
-        sqlx::query_scalar("SELECT EXISTS (SELECT 1 FROM handstamp_inbox WHERE consumer = ? AND key = ?)")
-            .bind(consumer.0)
-            .bind(key)
-            .fetch_one(connection)
-            .await
+        let has_key = sqlx::query_scalar(
+            "SELECT EXISTS (SELECT 1 FROM handstamp_inbox WHERE consumer = ? AND key = ?)",
+        );
+        let has_key = has_key.bind(consumer.0).bind(key).fetch_one(connection).await?;
+        Ok(if has_key { Ending::ByHandler } else { Ending::Aborted })
     }
 
     async fn unclaim(
