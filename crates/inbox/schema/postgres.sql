@@ -427,10 +427,9 @@ CREATE INDEX outbox_keys ON handstamp.outbox
      (CASE WHEN message_key IS NULL THEN '\x6e6f206b657920'::bytea || int8send(id) WHEN length(message_key) > 64 THEN sha256(message_key) ELSE message_key END), (id + 0))
     WHERE length(topic) >= 0;
 
--- A relay of 0.1.4 checks whether a refused event blocks a later one. `depth` counts refused events.
--- It leaves out the key, which can exceed an index row.
+-- `depth` counts refused events. It leaves out the topic and the key, which can exceed an index row.
 CREATE INDEX outbox_refused ON handstamp.outbox
-    (shard, topic, id)
+    (shard, id)
     WHERE retry_at IS NOT NULL;
 
 -- The shards 0 to 63. A relay locks a shard's row while it sends that shard's events. See `outbox::lock`.
@@ -2458,8 +2457,10 @@ BEGIN
     -- Kafka's default limit is just above these, and an event that it refuses blocks its key.
     IF topic IS NULL OR length(payload) > 1000000 THEN
         RAISE invalid_parameter_value USING MESSAGE = 'an event needs a topic, and a payload of at most 1000000 bytes';
-    ELSIF coalesce(length(payload), 0) + coalesce(octet_length(id), 36) + coalesce(length(key), 0) + length(headers) > 1048000 THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'an event''s payload, id, key and headers must total at most 1048000 bytes';
+    ELSIF octet_length(topic) + coalesce(length(payload), 0) + coalesce(octet_length(id), 36) + coalesce(length(key), 0)
+          + length(headers) > 1048000 THEN
+        RAISE invalid_parameter_value USING MESSAGE =
+            'an event''s topic, payload, id, key and headers must total at most 1048000 bytes';
     ELSIF id IS NULL THEN
         id := handstamp.uuid_at((date_part('epoch', clock_timestamp()) * 1000)::int8);
     ELSIF id = '' THEN

@@ -15,6 +15,7 @@ use crate::limiter::Limiter;
 use crate::metrics::{OutboxMetrics, RelayResult};
 use crate::tasks::MaintenanceTask;
 use crate::tasks::poller::{KnownWork, WorkKind};
+use handstamp_core::error::storable;
 use handstamp_core::error::{BoxError, report};
 use handstamp_core::escape::Escaped;
 use handstamp_core::round::is_unanswered;
@@ -251,6 +252,8 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
     /// Logs a refusal, and returns what to store about it.
     fn refused(&mut self, waiting: &WaitingEvent, error: &str) -> RefusedEvent {
         self.metrics.sent(RelayResult::Refused, 1);
+        // PostgreSQL cannot store NUL in text, and the error may quote a huge topic.
+        let error = storable(&error.replace('\0', "\\0"));
         if let Some(repeats) = self.refusals.should_log(&waiting.event.topic, Instant::now()) {
             let event = Escaped(&waiting.event.event_id).to_string();
             warn!(
@@ -258,17 +261,11 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
                 destination = self.destination,
                 repeats,
                 "an event was refused, which blocks its message key: {}",
-                Escaped(error)
+                Escaped(&error)
             );
         }
         let retry_in_seconds = i32::try_from(RelayScheduler::REFUSAL_DELAY.0 / 1_000).unwrap_or(i32::MAX);
-        // PostgreSQL cannot store NUL in text.
-        RefusedEvent {
-            shard: waiting.shard,
-            id: waiting.id,
-            error: error.replace('\0', "\\0"),
-            retry_in_seconds,
-        }
+        RefusedEvent { shard: waiting.shard, id: waiting.id, error, retry_in_seconds }
     }
 
     /// Sends the events that belong to this relay's cluster, and returns a result for every event.

@@ -170,6 +170,26 @@ async fn warm_relay(fixture: &WorkerFixture, topic: &TestTopic) -> Running {
     running
 }
 
+#[tokio::test]
+async fn an_event_with_a_long_topic_blocks_only_itself() {
+    let (fixture, topic) = (WorkerFixture::new(1).await, TestTopic::create(1).await);
+    let running = warm_relay(&fixture, &topic).await;
+    // The topics do not compress, and have about 4 kB and 1 MB.
+    let write = "SELECT handstamp.publish(CASE WHEN n IN (128, 32000) THEN
+                     (SELECT string_agg(md5(part::text), '') FROM generate_series(1, n) AS part) ELSE $1 END, n::text)
+                 FROM (SELECT generate_series(0, 200) UNION ALL SELECT 32000) AS events (n)";
+    sqlx::query(write).bind(topic.name()).execute(fixture.database.pool()).await.expect("they are written");
+    eventually(SOON, async || reached(left(&fixture).await, 2)).await;
+    eventually(SOON, async || {
+        let refused =
+            "SELECT count(*) FROM handstamp.outbox WHERE retry_at IS NOT NULL AND length(error) < 10000";
+        reached(sqlx::query_scalar(refused).fetch_one(fixture.database.pool()).await?, 2_i64)
+    })
+    .await;
+    running.stop().await.expect("a clean stop");
+    assert_eq!(topic.read_all().await.len(), 2 + 200);
+}
+
 /// Writes events of these sizes to the outbox in one transaction. Each payload begins with its index.
 async fn write_events(fixture: &WorkerFixture, topic: &TestTopic, keys: i32, sizes: &[i32]) {
     let write =

@@ -71,6 +71,7 @@ macro_rules! include_migrations {
             "0051_timer_ids"
             "0052_qualified_types"
             "0053_guard_functions"
+            "0054_long_topics"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -300,7 +300,7 @@ async fn an_invalid_header_is_named() {
 }
 
 #[tokio::test]
-async fn the_size_limit_covers_ids_keys_and_headers() {
+async fn the_size_limit_covers_topics_ids_keys_and_headers() {
     let database = prepared().await;
     for function in ["submit", "publish"] {
         let with = |rest: &str| format!("{function}('notes', repeat('1', 1000000), {rest})");
@@ -314,6 +314,8 @@ async fn the_size_limit_covers_ids_keys_and_headers() {
             assert!(error.to_string().contains("1048000 bytes"), "{error}");
         }
     }
+    let error = call(&database, "publish(repeat('t', 1048000), '5')").await.unwrap_err();
+    assert!(error.to_string().contains("topic, payload"), "{error}");
 }
 
 #[tokio::test]
