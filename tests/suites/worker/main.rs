@@ -51,5 +51,6 @@ mod transaction_state;
 mod unanswered_calls;
 mod unattended;
 mod unread;
+mod unreadable;
 mod unsent;
 mod zombies;

@@ -61,41 +61,56 @@ pub struct FilterFunction {
     pub matches: fn(&Message) -> bool,
 }
 
+/// Why a filter's comparisons were false.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct FilterNotes {
+    /// A comparison that was false only because of a value's type or quoting.
+    pub near_miss: Option<String>,
+    /// The value that the message lacks, if the filter rejected it for that reason.
+    pub missing: Option<KeySource>,
+}
+
 impl Filter {
     /// Returns whether the handler should receive the message.
     ///
     /// # Errors
     /// Fails if the header is repeated, the payload is not JSON, or a member on the path is repeated.
     pub fn matches(&self, message: &Message) -> Result<bool, KeyError> {
-        self.evaluate(message, &mut None)
+        self.evaluate(message, &mut FilterNotes::default())
     }
 
-    /// As [`Self::matches`]. Sets `near_miss` if a comparison was false only because of a value's type or quoting.
+    /// As [`Self::matches`]. Also notes why comparisons were false.
     #[doc(hidden)]
-    pub fn evaluate(&self, message: &Message, near_miss: &mut Option<String>) -> Result<bool, KeyError> {
-        self.evaluate_within(self, message, near_miss)
+    pub fn evaluate(&self, message: &Message, notes: &mut FilterNotes) -> Result<bool, KeyError> {
+        self.evaluate_within(self, message, notes)
     }
 
     fn evaluate_within(
         &self,
         root: &Self,
         message: &Message,
-        near_miss: &mut Option<String>,
+        notes: &mut FilterNotes,
     ) -> Result<bool, KeyError> {
+        notes.missing = None;
         let mut note_near_miss = |source: KeySource, is_equal: bool, found: &[u8], expected: &str| {
             if !is_equal && resembles(found, expected) {
                 let found = Excerpt::text(found);
-                *near_miss = Some(format!(
+                notes.near_miss = Some(format!(
                     "{source} is {found}, which differs from the expected value only in type or spelling; check the \
                      `when` filter"
                 ));
             }
             is_equal
         };
+        let mut missing = |source| {
+            notes.missing = Some(source);
+            false
+        };
         let mut header = |source: KeySource, text: &str| {
             let is_equal = source
                 .with_header(message, |value| note_near_miss(source, value == text.as_bytes(), value, text));
-            Ok(is_equal? == Some(true))
+            Ok(is_equal?.unwrap_or_else(|| missing(source)))
         };
         match self {
             Self::Everything => Ok(true),
@@ -113,27 +128,52 @@ impl Filter {
                     Err(KeyError::new(format!("{error}{}", message.format_advice()))
                         .at(&KeySource::Json(pointer)))
                 }
-                Ok(JsonLookup::Missing(_)) => Ok(false),
+                Ok(JsonLookup::Missing(_)) => Ok(missing(KeySource::Json(pointer))),
                 Err(error) => Err(error.at(&KeySource::Json(pointer))),
             },
             Self::With(function) => Ok((function.matches)(message)),
-            Self::Not(inner) => inner.evaluate_within(root, message, near_miss).map(|matches| !matches),
+            Self::Not(inner) => inner.evaluate_within(root, message, notes).map(|matches| !matches),
             Self::All(filters) => {
                 for filter in *filters {
-                    if !filter.evaluate_within(root, message, near_miss)? {
+                    if !filter.evaluate_within(root, message, notes)? {
                         return Ok(false);
                     }
                 }
                 Ok(true)
             }
             Self::Any(filters) => {
+                // Alternatives often name several places for one value, of which a message has one.
+                let mut missing = Vec::new();
                 for filter in *filters {
-                    if filter.evaluate_within(root, message, near_miss)? {
+                    if filter.evaluate_within(root, message, notes)? {
                         return Ok(true);
                     }
+                    missing.extend(notes.missing);
                 }
+                notes.missing = missing.first().copied().filter(|_| missing.len() == filters.len());
                 Ok(false)
             }
+        }
+    }
+
+    /// Returns the result for every tombstone, or `None` if that depends on its headers or on a function.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_tombstone(&self) -> Option<bool> {
+        let combine = |filters: &[Self], decisive: bool| {
+            let mut results = filters.iter().map(Self::on_tombstone);
+            if results.clone().any(|result| result == Some(decisive)) {
+                return Some(decisive);
+            }
+            results.all(|result| result.is_some()).then_some(!decisive)
+        };
+        match self {
+            Self::Everything => Some(true),
+            Self::Json(..) => Some(false),
+            Self::Header(..) | Self::HttpHeader(..) | Self::With(_) => None,
+            Self::Not(inner) => inner.on_tombstone().map(|matches| !matches),
+            Self::All(filters) => combine(filters, false),
+            Self::Any(filters) => combine(filters, true),
         }
     }
 
@@ -293,14 +333,29 @@ mod tests {
     #[test]
     fn a_value_in_another_type_or_spelling_is_reported() {
         let is_reported = |filter: Filter, message: Message| {
-            let mut near_miss = None;
-            assert_eq!(filter.evaluate(&message, &mut near_miss), Ok(false));
-            near_miss.is_some()
+            let mut notes = FilterNotes::default();
+            assert_eq!(filter.evaluate(&message, &mut notes), Ok(false));
+            notes.near_miss.is_some()
         };
         let five = Filter::Json("/0", JsonScalar::Integer("5"));
         assert!(is_reported(five, json(r#"["5"]"#)) && is_reported(five, json("[5.0]")));
         assert!(is_reported(DEPOSIT, Message::builder().header("type", "\"deposit\"").build()));
         assert!(!is_reported(five, json("[6]")));
+    }
+
+    #[test]
+    fn a_missing_value_is_noted_only_if_it_decides() {
+        const LIVE: Filter = Filter::Json("/live", JsonScalar::Bool(true));
+        let missing = |filter: Filter, payload| {
+            let mut notes = FilterNotes::default();
+            assert_eq!(filter.evaluate(&json(payload), &mut notes), Ok(false));
+            notes.missing.map(|source| source.to_string()).unwrap_or_default()
+        };
+        assert_eq!(missing(Filter::All(&[LIVE, DEPOSIT]), r#"{"live":true}"#), r#"header("type")"#);
+        assert_eq!(missing(Filter::All(&[LIVE, DEPOSIT]), r#"{"live":false}"#), "");
+        assert_eq!(missing(Filter::Any(&[LIVE, DEPOSIT]), "{}"), r#"json("/live")"#);
+        assert_eq!(missing(Filter::Any(&[LIVE, DEPOSIT]), r#"{"live":false}"#), "");
+        assert_eq!(missing(Filter::All(&[Filter::Not(&DEPOSIT), LIVE]), r#"{"live":false}"#), "");
     }
 
     #[test]

@@ -27,6 +27,9 @@ pub trait Argument: Sized + Send {
     const NEEDS_POSITION: bool = false;
     /// As [`FromMessage::NEEDS_MESSAGE_KEY`].
     const NEEDS_MESSAGE_KEY: bool = false;
+    /// As `FromMessage::WANTS_TOMBSTONES`.
+    #[doc(hidden)]
+    const WANTS_TOMBSTONES: bool = false;
 
     /// Extracts the value from one message.
     ///
@@ -67,6 +70,7 @@ impl<T: FromMessage> Argument for T {
     const NEEDS_PAYLOAD: bool = <T as FromMessage>::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = <T as FromMessage>::NEEDS_POSITION;
     const NEEDS_MESSAGE_KEY: bool = <T as FromMessage>::NEEDS_MESSAGE_KEY;
+    const WANTS_TOMBSTONES: bool = <T as FromMessage>::WANTS_TOMBSTONES;
 
     fn read(message: &Message, key: &Key) -> Result<T, BoxError> {
         T::from_message(message, key)
@@ -88,6 +92,7 @@ impl<T: FromMessage> Argument for Vec<T> {
     const NEEDS_PAYLOAD: bool = <T as FromMessage>::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = <T as FromMessage>::NEEDS_POSITION;
     const NEEDS_MESSAGE_KEY: bool = <T as FromMessage>::NEEDS_MESSAGE_KEY;
+    const WANTS_TOMBSTONES: bool = <T as FromMessage>::WANTS_TOMBSTONES;
 
     fn read(message: &Message, key: &Key) -> Result<T, BoxError> {
         T::from_message(message, key)
@@ -155,6 +160,9 @@ pub trait Arguments: Sized + Send {
     const NEEDS_POSITION: bool = false;
     /// As [`FromMessage::NEEDS_MESSAGE_KEY`].
     const NEEDS_MESSAGE_KEY: bool = false;
+    /// As `FromMessage::WANTS_TOMBSTONES`.
+    #[doc(hidden)]
+    const WANTS_TOMBSTONES: bool = false;
 
     /// Extracts each argument's value from one message, in order.
     ///
@@ -195,6 +203,7 @@ impl<A: Argument, R: Arguments> Arguments for (A, R) {
     const NEEDS_PAYLOAD: bool = A::NEEDS_PAYLOAD || R::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = A::NEEDS_POSITION || R::NEEDS_POSITION;
     const NEEDS_MESSAGE_KEY: bool = A::NEEDS_MESSAGE_KEY || R::NEEDS_MESSAGE_KEY;
+    const WANTS_TOMBSTONES: bool = A::WANTS_TOMBSTONES || R::WANTS_TOMBSTONES;
 
     fn read(message: &Message, key: &Key) -> Result<Self::Each, BoxError> {
         Ok((A::read(message, key)?, R::read(message, key)?))

@@ -50,6 +50,10 @@ pub trait FromMessage: Sized + Send {
     /// Whether the extractor reads a [`MessageKey`](super::MessageKey). If so, `format = avro` also decodes the key.
     const NEEDS_MESSAGE_KEY: bool = false;
 
+    /// Whether the extractor has a value for a tombstone. If so, a worker warns when none can reach the handler.
+    #[doc(hidden)]
+    const WANTS_TOMBSTONES: bool = false;
+
     /// Reads the value.
     ///
     /// # Errors
@@ -138,6 +142,7 @@ impl FromMessage for Message {
 /// tombstone checks still run first.
 impl<T: FromMessage> FromMessage for Result<T, BoxError> {
     const NEEDS_PAYLOAD: bool = T::NEEDS_PAYLOAD;
+    const WANTS_TOMBSTONES: bool = T::WANTS_TOMBSTONES;
     const NEEDS_MESSAGE_KEY: bool = T::NEEDS_MESSAGE_KEY;
 
     fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {
@@ -153,6 +158,7 @@ macro_rules! tuple {
             const NEEDS_PAYLOAD: bool = $($value::NEEDS_PAYLOAD)||*;
             const NEEDS_POSITION: bool = $($value::NEEDS_POSITION)||*;
             const NEEDS_MESSAGE_KEY: bool = $($value::NEEDS_MESSAGE_KEY)||*;
+            const WANTS_TOMBSTONES: bool = $($value::WANTS_TOMBSTONES)||*;
 
             fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {
                 Ok(($($value::from_message(message, key)?),*))
@@ -167,6 +173,7 @@ tuple!(A B C D);
 
 /// `None` for a message without a payload (a tombstone).
 impl<T: FromMessage> FromMessage for Option<T> {
+    const WANTS_TOMBSTONES: bool = T::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = T::NEEDS_POSITION;
     const NEEDS_MESSAGE_KEY: bool = T::NEEDS_MESSAGE_KEY;
 

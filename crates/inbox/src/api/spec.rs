@@ -38,6 +38,7 @@ pub struct HandlerSpec {
     pub on_dead: Option<FailureHandler>,
     pub(crate) span: Span,
     pub(crate) needs_payload: bool,
+    pub(crate) wants_tombstones: bool,
     pub needs_position: bool,
     /// Whether its statements are written after all calls of a transaction.
     pub(crate) records: bool,
@@ -69,6 +70,7 @@ impl HandlerSpec {
             on_dead: H::ON_DEAD,
             span: H::Arguments::SPAN,
             needs_payload: H::Arguments::NEEDS_PAYLOAD,
+            wants_tombstones: H::Arguments::WANTS_TOMBSTONES,
             needs_position: H::Arguments::NEEDS_POSITION,
             records: H::Access::RECORDS && H::AROUND.is_none(),
             has_hook: H::AROUND.is_some(),

@@ -9,7 +9,7 @@ use crate::api::HandlerSpec;
 use crate::failure::{CancelCause, Condition, Failure, FailureKind, Reason};
 use crate::transaction::Tracking;
 use crate::waiting::retries::EarlierRetries;
-use handstamp_core::key::Key;
+use handstamp_core::key::{Key, KeySource};
 use handstamp_flow::waiting::{Rank, RunMode};
 use handstamp_flow::{AbortReason, BatchReport, Cause, Coordination, Disposition, Millis, Outcome};
 
@@ -172,6 +172,8 @@ pub struct BatchDone {
     pub quoted: usize,
     /// Values that an option could not use as intended.
     pub unusable: Vec<UnusableValue>,
+    /// The index of each message that `when` skipped because it lacks a value, and that value.
+    pub missing_values: Vec<(usize, KeySource)>,
     /// The time spent in each phase.
     pub times: Times,
     /// What a request's handler returned.
@@ -183,9 +185,15 @@ pub struct BatchDone {
 impl BatchDone {
     /// Splits the result of a batch that parked nothing by message. What concerns the whole transaction goes to the first.
     pub(super) fn split(mut self) -> Vec<Self> {
-        let mut duplicates = take(&mut self.duplicates).into_iter();
-        let messages = take(&mut self.dispositions).into_iter().zip(take(&mut self.keys));
-        let part = |(disposition, key)| Self {
+        let (mut duplicates, missing) =
+            (take(&mut self.duplicates).into_iter(), take(&mut self.missing_values));
+        let messages = take(&mut self.dispositions).into_iter().zip(take(&mut self.keys)).enumerate();
+        let part = |(index, (disposition, key))| Self {
+            missing_values: missing
+                .iter()
+                .filter(|(at, _)| *at == index)
+                .map(|(_, value)| (0, *value))
+                .collect(),
             dispositions: vec![disposition],
             keys: vec![key],
             duplicates: duplicates.by_ref().take((disposition == Disposition::Duplicate).into()).collect(),

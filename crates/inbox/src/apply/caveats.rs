@@ -5,6 +5,7 @@
 use crate::api::handler::{OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
 use crate::api::{HandlerSpec, Store};
 use crate::status::Caveat;
+use handstamp_core::key::KeySource;
 use handstamp_core::message::Span;
 use handstamp_flow::{OnFailure, Order};
 
@@ -22,7 +23,10 @@ pub fn caveats<DB: Store>(spec: &HandlerSpec, path: CallPath) -> Vec<Caveat> {
     let options = &spec.options;
     match path {
         _ if options.is_request => Vec::new(),
-        CallPath::Broker => only_for_jobs(spec, "a broker's messages").chain(in_worker::<DB>(spec)).collect(),
+        CallPath::Broker => only_for_jobs(spec, "a broker's messages")
+            .chain(lost_tombstones(spec))
+            .chain(in_worker::<DB>(spec))
+            .collect(),
         CallPath::Jobs => on_jobs(spec).chain(in_worker::<DB>(spec)).collect(),
         CallPath::Direct => {
             on_direct_calls(options).chain(only_for_jobs(spec, "webhooks and `apply` calls")).collect()
@@ -47,6 +51,27 @@ fn ignored(
 fn only_for_jobs(spec: &HandlerSpec, place: &'static str) -> impl Iterator<Item = Caveat> {
     let rules = [(spec.on_dead.is_some(), "on_dead", "only a job gets a failure job")];
     ignored(place, "Remove it, unless this handler runs jobs too", rules)
+}
+
+/// Explains why a handler that takes its payload as an `Option` never gets `None`.
+fn lost_tombstones(spec: &HandlerSpec) -> Option<Caveat> {
+    const IMPACT: &str =
+        "reads the payload, so the handler gets no tombstones, although it takes an `Option`";
+    // Debezium sends an event for the delete before each tombstone.
+    if !spec.wants_tombstones || matches!(spec.key, KeySource::Debezium) {
+        None
+    } else if spec.key.needs_payload() {
+        let remedy = "To get them, use a header or `position` as the key of a new consumer. Otherwise remove the `Option`";
+        Some(Caveat::new("key", IMPACT, remedy))
+    } else if spec.filter.on_tombstone() == Some(false) {
+        Some(Caveat::new(
+            "when",
+            IMPACT,
+            "To get them, filter by a header or `with(…)`. Otherwise remove the `Option`",
+        ))
+    } else {
+        None
+    }
 }
 
 fn without_broker(options: &Options) -> [Rule; 3] {

@@ -11,7 +11,8 @@ use crate::failure::Reason;
 use crate::retention::Window;
 use crate::waiting::NO_UNIT;
 use crate::waiting::order_keys::digest;
-use handstamp_core::key::{EventTime, Key, event_time, uuid_timestamp};
+use handstamp_core::filter::FilterNotes;
+use handstamp_core::key::{EventTime, Key, KeySource, event_time, uuid_timestamp};
 use handstamp_core::message::Message;
 use handstamp_core::version::EntityVersion;
 use handstamp_core::wrapper::sns_advice;
@@ -34,8 +35,7 @@ pub(super) struct DecodedMessage<'a> {
     pub(super) fingerprint: Option<Fingerprint>,
     /// The time of its event, if the handler checks for late events.
     pub(super) event_time: EventTime,
-    /// A comparison of `when` that was false only because of a type or a spelling.
-    near_miss: Option<String>,
+    filter_notes: FilterNotes,
     /// The entity and version, if the handler uses `newer` or `sequence`.
     pub(super) version: Option<EntityVersion>,
     /// The extracted arguments. The handler call consumes them.
@@ -73,7 +73,7 @@ impl<'a> DecodedMessage<'a> {
             unit: NO_UNIT,
             fingerprint: None,
             event_time: EventTime::Absent,
-            near_miss: None,
+            filter_notes: FilterNotes::default(),
             version: None,
             each: None,
             park_cause: None,
@@ -92,7 +92,7 @@ impl<'a> DecodedMessage<'a> {
         let misread = |result| {
             caught(|| Ok::<_, String>(spec.filter.misread_attribute(message, result))).unwrap_or_else(Some)
         };
-        match caught(|| spec.filter.evaluate(message, &mut nothing.near_miss)) {
+        match caught(|| spec.filter.evaluate(message, &mut nothing.filter_notes)) {
             Ok(true) => {
                 if let Some(error) = misread(true) {
                     return nothing.unreadable(batch, Reason::Filter, error);
@@ -172,6 +172,11 @@ impl<'a> DecodedMessage<'a> {
         (i128::from(time) < i128::try_from(young.as_millis()).unwrap_or(i128::MAX)).then_some(time)
     }
 
+    /// Returns the value that it lacks, if `when` skips it for that reason.
+    pub(super) fn missing_value(&self) -> Option<KeySource> {
+        self.filter_notes.missing.filter(|_| self.intent == Intent::FilterOut)
+    }
+
     pub(super) fn unusable(&self) -> impl Iterator<Item = UnusableValue> {
         let time = match &self.event_time {
             EventTime::Unreadable { error, .. } => {
@@ -182,7 +187,7 @@ impl<'a> DecodedMessage<'a> {
             ),
             EventTime::At(_) | EventTime::Absent => None,
         };
-        let problems = [("when", self.near_miss.clone()), ("event_time", time)];
+        let problems = [("when", self.filter_notes.near_miss.clone()), ("event_time", time)];
         problems.into_iter().filter_map(|(option, problem)| Some(UnusableValue { option, problem: problem? }))
     }
 

@@ -31,6 +31,8 @@ pub(super) struct LogState {
     has_matched: bool,
     /// How many messages `when` filtered out before its first match.
     unmatched: u64,
+    /// How many it filtered out because they lack its value.
+    unreadable: u64,
 }
 
 impl BatchLog {
@@ -73,6 +75,18 @@ impl BatchLog {
             );
         }
         let mut state = lock(&self.state);
+        for (index, value) in &done.missing_values {
+            state.unreadable += 1;
+            // Some topics have such messages by design, so the warning becomes rarer instead of repeating on a timer.
+            let total = state.unreadable;
+            if total == 10_u64.pow(total.ilog10()) {
+                warn!(
+                    group, consumer, position = %(batch.position)(*index), total,
+                    "`when` skipped a message that has no {value}; if that is unexpected, check whether its producer \
+                     has renamed or moved that value"
+                );
+            }
+        }
         for (index, disposition) in done.dispositions.iter().enumerate() {
             if let Some(text) = state.skip_warning(*disposition)
                 && let Some(repeats) = state.limiter.should_log(text, Instant::now())

@@ -139,6 +139,10 @@ impl<DB: Store> Executor<'_, DB> {
             duplicates: duplicates.collect(),
             quoted: keys.filter(|key| key.is_quoted()).count(),
             unusable: unusable.collect(),
+            missing_values: (0..)
+                .zip(processed)
+                .filter_map(|(index, decoded)| Some((index, decoded.missing_value()?)))
+                .collect(),
             times,
             reply,
             sharing: monitor.report,
