@@ -136,10 +136,18 @@ async fn only_lost_commits_tell_a_queues_workers_to_recover() {
     until("SELECT count(*) FROM handstamp.heartbeats", 2).await;
     send("kept");
     until("SELECT count(*) FROM effects", 1).await;
+    // The queue reports its own time far less often than the workers write heartbeats.
+    eventually(SOON, async || {
+        fixture.execute("UPDATE handstamp.queues SET caught_up_at = 86400").await;
+        let known = "SELECT count(*) FROM handstamp.heartbeats WHERE status LIKE '%1577923200%'";
+        reached(sqlx::query_scalar::<_, i64>(known).fetch_one(&fixture.pool).await?, 2)
+    })
+    .await;
     fixture.execute("CREATE TABLE backup AS TABLE handstamp.heartbeats").await;
     fixture.execute("CREATE TABLE backup_keys AS TABLE handstamp.inbox").await;
     send("lost");
     until("SELECT count(*) FROM effects", 2).await;
+    fixture.execute("UPDATE handstamp.queues SET caught_up_at = 172800").await;
 
     // These are the rows after a step of the clock.
     fixture.execute("UPDATE handstamp.queues SET seen_at = seen_at - 3600").await;
@@ -165,6 +173,7 @@ async fn only_lost_commits_tell_a_queues_workers_to_recover() {
         Ok(())
     })
     .await;
+    assert!(!logged("from 2020-01-02T00:00:00Z").is_empty(), "{:#?}", logged("lost commits"));
     assert!(Scrape::now().0.iter().any(|series| {
         series.name == "handstamp_partition_reassignments_total"
             && series.labels["group"] == "failed-over"

@@ -98,7 +98,7 @@ pub async fn list<DB: TransactionStore>(
     read::<DB>(&mut *acquire(pool).await?, consumer).await
 }
 
-pub(super) async fn read<DB: TransactionStore>(
+pub(crate) async fn read<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
 ) -> Result<Vec<Queue>, Failure> {

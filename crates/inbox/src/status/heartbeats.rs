@@ -50,6 +50,9 @@ pub struct WorkerStatus {
     /// the database, and one with a lower number never replaces it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
+    /// The Unix time up to which each of the consumer's queues was processed. If this heartbeat survives, so did that work.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub caught_up: BTreeMap<String, i64>,
 }
 
 /// A partition in a [`WorkerStatus`].
@@ -158,22 +161,28 @@ pub async fn write_all<DB: StatusStore>(
     guard.finish(written)
 }
 
-/// Returns the `sequence` of a worker's stored heartbeat.
-pub async fn sequence<DB: TransactionStore>(
+/// Returns a worker's stored heartbeat, and the `caught_up` for its next one.
+pub async fn stored<DB: TransactionStore>(
     shared: &SharedConnection<DB>,
     consumer: ConsumerId,
     worker: Uuid,
-) -> Result<Option<u64>, Failure> {
+) -> Result<(WorkerStatus, BTreeMap<String, i64>), Failure> {
     let mut guard = shared.borrow().await?;
-    let stored: Result<Vec<String>, Failure> =
-        sql("SELECT status FROM handstamp.heartbeats WHERE consumer = $1 AND worker = $2")
-            .bind(consumer.0)
-            .bind(worker)
-            .fetch_all(guard.connection())
-            .timed::<DB>("reading a heartbeat")
-            .await;
-    let stored = guard.finish(stored)?;
-    Ok(stored.first().and_then(|status| serde_json::from_str::<WorkerStatus>(status).ok()?.sequence))
+    let read = async {
+        let stored: Vec<String> =
+            sql("SELECT status FROM handstamp.heartbeats WHERE consumer = $1 AND worker = $2")
+                .bind(consumer.0)
+                .bind(worker)
+                .fetch_all(guard.connection())
+                .timed::<DB>("reading a heartbeat")
+                .await?;
+        Ok((stored, consumers::queues::read::<DB>(guard.connection(), consumer).await?))
+    }
+    .await;
+    let (stored, queues) = guard.finish(read)?;
+    let status = stored.first().and_then(|status| serde_json::from_str(status).ok());
+    let caught_up = queues.into_iter().filter_map(|queue| Some((queue.source, queue.caught_up_at?.unix())));
+    Ok((status.unwrap_or_default(), caught_up.collect()))
 }
 
 /// Adds counts to a consumer's activity, for a process that writes no heartbeats.

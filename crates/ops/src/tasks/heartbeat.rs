@@ -81,6 +81,7 @@ impl<DB: Store> Heartbeat<DB> {
                         host: self.host.clone(),
                         caveats: self.caveats.get(scope.name).cloned().unwrap_or_default(),
                         sequence,
+                        caught_up: self.lost_commits.caught_up(scope.id),
                         ..status(scope)
                     },
                 )

@@ -3,12 +3,16 @@
 //! A worker numbers its heartbeats, and no other process writes them. So the stored number falls only if the database goes
 //! back, whatever clocks, other workers and operators do.
 
+use std::collections::BTreeMap;
+
 use metrics::Counter;
 use tracing::warn;
 use uuid::Uuid;
 
 use super::ConsumerScope;
 use crate::metrics::went_back;
+use handstamp_core::escape::Escaped;
+use handstamp_core::utc::utc;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
@@ -27,12 +31,18 @@ struct QueueReader {
     id: ConsumerId,
     name: &'static str,
     went_back: Counter,
+    caught_up: BTreeMap<String, i64>,
 }
 
 impl LostCommitCheck {
     /// Adds a consumer that reads a queue.
     pub fn watch(&mut self, scope: &ConsumerScope) {
-        self.readers.push(QueueReader { id: scope.id, name: scope.name, went_back: went_back(scope.name) });
+        self.readers.push(QueueReader {
+            id: scope.id,
+            name: scope.name,
+            went_back: went_back(scope.name),
+            caught_up: BTreeMap::new(),
+        });
     }
 
     /// Returns the next heartbeat's number, if it needs one.
@@ -52,20 +62,42 @@ impl LostCommitCheck {
         connection: &SharedConnection<DB>,
         worker: Uuid,
     ) -> Result<(), Failure> {
-        // All consumers share the database, so one row tells.
-        let Some(consumer) = self.readers.first().map(|reader| reader.id) else { return Ok(()) };
-        let stored = heartbeats::sequence(connection, consumer, worker).await?;
+        let mut found = Vec::new();
+        for reader in &mut self.readers {
+            let (stored, caught_up) = heartbeats::stored(connection, reader.id, worker).await?;
+            reader.caught_up = caught_up;
+            found.push(stored);
+        }
+        // One transaction writes the rows of all consumers, so one of them tells.
+        let Some(stored) = found.first().map(|status| status.sequence) else { return Ok(()) };
         if stored < self.confirmed {
-            for reader in &self.readers {
+            for (reader, survivor) in self.readers.iter().zip(&found) {
                 reader.went_back.increment(1);
                 warn!(
                     consumer = reader.name,
                     "the database lost commits in a restore or failover, and a queue does not redeliver acknowledged \
-                     messages; rewind the queue or resend them, as the manual describes under \"Recover the sources\""
+                     messages; rewind the queue or resend them {}, as the manual describes under \"Recover the sources\"",
+                    Escaped(how_far(&survivor.caught_up))
                 );
             }
         }
         self.confirmed = stored;
         Ok(())
     }
+
+    /// Returns what a consumer's next heartbeat says about its queues.
+    pub(super) fn caught_up(&self, consumer: ConsumerId) -> BTreeMap<String, i64> {
+        let reader = self.readers.iter().find(|reader| reader.id == consumer);
+        reader.map(|reader| reader.caught_up.clone()).unwrap_or_default()
+    }
+}
+
+/// Says where recovery must start. The heartbeat's own time would miss a backlog, and running workers have moved the
+/// queues' times since.
+fn how_far(caught_up: &BTreeMap<String, i64>) -> String {
+    if caught_up.is_empty() {
+        return "from well before the lost writes and any backlog".to_owned();
+    }
+    let times = caught_up.iter().map(|(queue, time)| format!("from {} for `{queue}`", utc(*time)));
+    times.collect::<Vec<_>>().join(" and ")
 }
