@@ -79,7 +79,7 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
     let (name, mut warnings) = (&client.group, Vec::new());
     let command = |setting: &str| {
         format!(
-            "run `kafka-configs.sh --alter --entity-type groups --entity-name {name} --add-config {setting}`"
+            "run `kafka-configs.sh --bootstrap-server \"$KAFKA_BROKERS\" --alter --entity-type groups --entity-name {name} --add-config {setting}`"
         )
     };
     if !group.is(OFFSET_RESET, "earliest") {

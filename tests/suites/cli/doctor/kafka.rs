@@ -92,7 +92,11 @@ async fn a_deleted_topic_is_a_danger() {
     let topic = unique("gone");
     register(database.pool(), KEY, "group", &topic).await.expect("it is new");
     let cli = CliRunner::on(&database.url()).and_kafka();
-    Findings::of(&cli, []).await.assert("topic", "danger", &[&topic, "kafka-topics.sh --create"]);
+    Findings::of(&cli, []).await.assert(
+        "topic",
+        "danger",
+        &[&topic, r#"kafka-topics.sh --bootstrap-server \"$KAFKA_BROKERS\" --create"#],
+    );
     // And was not made by asking for it.
     Findings::of(&cli, []).await.assert("topic", "danger", &[]);
 }

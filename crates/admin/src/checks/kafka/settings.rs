@@ -48,7 +48,7 @@ impl Topic<'_> {
 
     fn set(&self, setting: &str) -> String {
         format!(
-            "Run `kafka-configs.sh --alter --entity-type topics --entity-name {} --add-config {setting}`",
+            "Run `kafka-configs.sh --bootstrap-server \"$KAFKA_BROKERS\" --alter --entity-type topics --entity-name {} --add-config {setting}`",
             self.name
         )
     }

@@ -10,7 +10,7 @@ pub(super) fn evaluate(facts: &TopicFacts, features: &str) -> Vec<Finding> {
             format!("topic `{topic}` does not exist"),
             "a consumer is registered for it: its worker refuses to start",
             format!(
-                "Create it with `kafka-topics.sh --create --topic {topic}`, or start the worker to register \
+                "Create it with `kafka-topics.sh --bootstrap-server \"$KAFKA_BROKERS\" --create --topic {topic}`, or start the worker to register \
                  its current topics"
             ),
         )];
@@ -56,7 +56,9 @@ fn copies(facts: &TopicFacts, size: Size) -> Finding {
             CHECK,
             format!("topic `{name}` has {} partitions, `{}` has {partitions}", copies.partitions, facts.name),
             "a tool that replays copies by partition number would send message keys to the wrong partitions",
-            format!("Run `kafka-topics.sh --alter --topic {name} --partitions {partitions}`"),
+            format!(
+                "Run `kafka-topics.sh --bootstrap-server \"$KAFKA_BROKERS\" --alter --topic {name} --partitions {partitions}`"
+            ),
         ),
         Some(_) => Finding::ok(CHECK, format!("topic `{name}` exists"), "dead letters can be copied there"),
     }
