@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::calls::WorkerCalls;
 use super::delayed_writes::DelayedWrites;
-use super::writer::SingleWriter;
+use super::writer::{SingleWriter, WriterPermit};
 use crate::context::lock;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::transaction::{Connections, SharedPool};
@@ -36,7 +36,7 @@ pub(crate) struct BatchResources<DB: Store> {
     _pool: Arc<SharedPool>,
     pub(super) slots: Arc<Semaphore>,
     failing_slots: Semaphore,
-    pub(super) writer: SingleWriter,
+    writer: SingleWriter,
     waiting: Mutex<BTreeMap<&'static str, Arc<WaitingWork>>>,
     calls: Mutex<BTreeMap<&'static str, Arc<WorkerCalls>>>,
 }
@@ -82,6 +82,11 @@ impl<DB: Store> BatchResources<DB> {
             Slot::Failing => [self.failing_slots.acquire().await.ok(), self.slots.acquire().await.ok()],
             Slot::Reserved => [None, None],
         }
+    }
+
+    /// Waits for the right to write, if the database has only one writer.
+    pub(crate) async fn writer(&self) -> Option<WriterPermit<'_>> {
+        if DB::WRITERS == 1 { Some(self.writer.acquire().await) } else { None }
     }
 
     /// Returns the supervisor that a consumer's sources share, which is `new` for the first.

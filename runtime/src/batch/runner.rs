@@ -119,9 +119,8 @@ impl<DB: Store> BatchRunner<DB> {
             let (slot, permit) =
                 Permit::acquire(suspect.as_ref(), self.context.resources.acquire(slot)).await;
             // An external call holds no lock.
-            let is_only_writer = DB::WRITERS == 1 && self.consumer.options().lease.is_none();
-            let writer =
-                if is_only_writer { Some(self.context.resources.writer.acquire().await) } else { None };
+            let is_call = self.consumer.options().lease.is_some();
+            let writer = if is_call { None } else { self.context.resources.writer().await };
             (slot, permit, writer)
         };
         let (_slot, permit, _writer) = tokio::select! {

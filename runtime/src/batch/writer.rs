@@ -1,4 +1,4 @@
-//! Runs a worker's batches one at a time on a database with one writer, with the pauses that [`WriterGap`] decides.
+//! Runs a worker's batches and leases one at a time on a database with one writer, with the pauses that [`WriterGap`] decides.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(super) struct SingleWriter {
     clock_origin: Instant,
 }
 
-pub(super) struct WriterPermit<'a> {
+pub(crate) struct WriterPermit<'a> {
     gap: MutexGuard<'a, WriterGap>,
     clock_origin: Instant,
 }

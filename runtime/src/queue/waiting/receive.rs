@@ -63,6 +63,12 @@ impl<DB: Store> WaitingFeed<DB> {
                 () = may_have_work => {}
                 () = self.shared.changed.notified() => continue,
             }
+            // A lease would otherwise run in the pause that is meant for the application's writes.
+            let _writer = tokio::select! {
+                biased;
+                () = stopped(cancel.clone()) => return Vec::new(),
+                writer = context.resources.writer() => writer,
+            };
             let until = Instant::now() + self.lease;
             match self.lease().await {
                 Ok(chains) if chains.is_empty() => {}
