@@ -70,6 +70,7 @@ macro_rules! page {
         #[doc = "[architecture]: crate::docs::architecture"]
         #[doc = "[attribute]: crate::idempotent"]
         #[doc = "[avro]: crate::docs::avro"]
+        #[doc = "[batching#wait-for-fuller-batches]: crate::docs::batching#wait-for-fuller-batches"]
         #[doc = "[batching#values-of-order]: crate::docs::batching#values-of-order"]
         #[doc = "[batching#ordering]: crate::docs::batching#ordering"]
         #[doc = "[batching#when-to-set-batch--1]: crate::docs::batching#when-to-set-batch--1"]
