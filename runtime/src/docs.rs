@@ -10,6 +10,7 @@
 //! [console]: crate::docs::console
 //! [database]: crate::docs::database
 //! [debezium]: crate::docs::debezium
+//! [decisions]: crate::docs::decisions
 //! [erasure]: crate::docs::erasure
 //! [event-types]: crate::docs::event_types
 //! [expansion]: crate::docs::expansion
@@ -70,12 +71,15 @@ macro_rules! page {
         #[doc = "[architecture]: crate::docs::architecture"]
         #[doc = "[attribute]: crate::idempotent"]
         #[doc = "[avro]: crate::docs::avro"]
+        #[doc = "[batching#slow-handlers]: crate::docs::batching#slow-handlers"]
         #[doc = "[batching#wait-for-fuller-batches]: crate::docs::batching#wait-for-fuller-batches"]
         #[doc = "[batching#values-of-order]: crate::docs::batching#values-of-order"]
         #[doc = "[batching#ordering]: crate::docs::batching#ordering"]
         #[doc = "[batching#when-to-set-batch--1]: crate::docs::batching#when-to-set-batch--1"]
         #[doc = "[batching]: crate::docs::batching"]
         #[doc = "[batching#savepoints]: crate::docs::batching#savepoints"]
+        #[doc = "[benchmarks#workloads]: crate::docs::benchmarks#workloads"]
+        #[doc = "[benchmarks#storage]: crate::docs::benchmarks#storage"]
         #[doc = "[benchmarks#claim-time-by-inbox-size]: crate::docs::benchmarks#claim-time-by-inbox-size"]
         #[doc = "[benchmarks#jobs]: crate::docs::benchmarks#jobs"]
         #[doc = "[benchmarks#long-snapshot]: crate::docs::benchmarks#long-snapshot"]
@@ -91,9 +95,12 @@ macro_rules! page {
         #[doc = "[database#several-services]: crate::docs::database#several-services"]
         #[doc = "[database]: crate::docs::database"]
         #[doc = "[debezium]: crate::docs::debezium"]
+        #[doc = "[decisions]: crate::docs::decisions"]
         #[doc = "[event-types]: crate::docs::event_types"]
         #[doc = "[erasure]: crate::docs::erasure"]
         #[doc = "[expansion]: crate::docs::expansion"]
+        #[doc = "[external-calls#declines]: crate::docs::external_calls#declines"]
+        #[doc = "[external-calls#call-a-service]: crate::docs::external_calls#call-a-service"]
         #[doc = "[external-calls#many-calls-at-once]: crate::docs::external_calls#many-calls-at-once"]
         #[doc = "[external-calls#when-results-cannot-be-recorded]: crate::docs::external_calls#when-results-cannot-be-recorded"]
         #[doc = "[external-calls#publish-events]: crate::docs::external_calls#publish-events"]
@@ -212,6 +219,7 @@ page!(comparison, "guide/comparison.md");
 page!(console, "operations/console.md");
 page!(database, "operations/database.md");
 page!(debezium, "sources/debezium.md");
+page!(decisions, "guide/decisions.md");
 page!(event_types, "guide/event-types.md");
 page!(erasure, "operations/erasure.md");
 page!(expansion, "internals/expansion.md");
