@@ -8,7 +8,7 @@ use metrics::{Counter, Gauge, Label};
 
 use super::names;
 use super::names::Metric;
-use handstamp_flow::{Disposition, NextOffset, ReassignReason, Snapshot, TopicPartition};
+use handstamp_flow::{Disposition, LaneSnapshot, NextOffset, ReassignReason, Snapshot, TopicPartition};
 
 /// One counter for each value of a metric's last label. Known values are registered at startup, because Prometheus sees
 /// no increase for the event that creates a series.
@@ -118,6 +118,7 @@ pub struct PartitionCounts {
 pub struct GroupMetrics {
     group: Arc<str>,
     lags: BTreeMap<TopicPartition, Gauge>,
+    pending_offsets: BTreeMap<TopicPartition, Gauge>,
     buffered_messages: Gauge,
     buffered_bytes: Gauge,
     running: Gauge,
@@ -145,6 +146,7 @@ impl GroupMetrics {
         Self {
             group: Arc::clone(group),
             lags: BTreeMap::new(),
+            pending_offsets: BTreeMap::new(),
             buffered_messages: names::HELD_MESSAGES.gauge(&labels),
             buffered_bytes: names::HELD_BYTES.gauge(&labels),
             running: names::RUNNING.gauge(&labels),
@@ -203,11 +205,15 @@ impl GroupMetrics {
         self.rebuilds.increment(1);
     }
 
-    /// Resets the lag of a partition that is no longer assigned.
+    /// Resets the gauges of a partition that is halted or no longer assigned.
     pub fn closed(&mut self, tp: TopicPartition) {
         // The `metrics` facade cannot remove a series.
         if let Some(lag) = self.lags.remove(&tp) {
             lag.set(0);
+        }
+        // Not -1, which would hide a stall that continues under the next owner.
+        if let Some(pending) = self.pending_offsets.remove(&tp) {
+            pending.set(f64::NAN);
         }
     }
 
@@ -233,20 +239,37 @@ impl GroupMetrics {
             gauge.set(float(value));
         }
         for partition in &snapshot.partitions {
-            let fetched =
-                partition.next().map(|next| next.0.saturating_add_unsigned(count(partition.records)));
-            let Some(lag) = lag(end(partition.tp).max(fetched), partition.durable) else { continue };
             let (group, tp) = (&self.group, partition.tp);
-            let gauge = self.lags.entry(tp).or_insert_with(|| {
-                names::LAG.gauge(&[
+            let register = |metric: Metric| {
+                metric.gauge(&[
                     Label::new("group", Arc::clone(group)),
                     Label::new("topic", topic(tp)),
                     Label::new("partition", tp.partition.to_string()),
                 ])
-            });
-            gauge.set(float(lag));
+            };
+            let log_end = end(tp);
+            let pending = self.pending_offsets.entry(tp).or_insert_with(|| register(names::PENDING_OFFSET));
+            pending.set(pending_offset(log_end, &partition.lanes).map_or(f64::NAN, float_offset));
+            let fetched =
+                partition.next().map(|next| next.0.saturating_add_unsigned(count(partition.records)));
+            let Some(lag) = lag(log_end.max(fetched), partition.durable) else { continue };
+            self.lags.entry(tp).or_insert_with(|| register(names::LAG)).set(float(lag));
         }
     }
+}
+
+/// The pending offset of a partition whose handlers are all caught up or paused.
+const NOTHING_PENDING: i64 = -1;
+
+/// Returns the lowest offset below `end` that an unpaused lane has yet to process, or `None` if that is unknown.
+///
+/// Unlike a duration, an offset stays comparable across restarts and rebalances.
+fn pending_offset(end: Option<i64>, lanes: &[LaneSnapshot]) -> Option<i64> {
+    let Some(lowest) = lanes.iter().filter(|lane| !lane.is_paused).map(|lane| lane.next).min() else {
+        return Some(NOTHING_PENDING);
+    };
+    let next = lowest?.0;
+    Some(if next < end? { next } else { NOTHING_PENDING })
 }
 
 /// Returns the number of offsets between the watermark and `end`, or `None` if either is unknown.
@@ -437,6 +460,11 @@ pub(crate) fn float(count: usize) -> f64 {
     count as f64
 }
 
+#[expect(clippy::cast_precision_loss, reason = "offsets are exact up to 2^53")]
+fn float_offset(offset: i64) -> f64 {
+    offset as f64
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -448,5 +476,23 @@ mod tests {
         assert_eq!(lag(Some(2), Some(NextOffset(10))), Some(0), "a recreated log");
         assert_eq!(lag(None, Some(NextOffset(1))), None);
         assert_eq!(lag(Some(1), None), None);
+    }
+
+    #[test]
+    fn the_pending_offset_is_that_of_the_slowest_unpaused_lane() {
+        let lane = |next: Option<i64>, is_paused: bool| LaneSnapshot {
+            next: next.map(NextOffset),
+            acknowledged: NextOffset(0),
+            is_paused,
+            sub_lanes: Vec::new(),
+        };
+        let (active, paused) = (|next: i64| lane(Some(next), false), |next: i64| lane(Some(next), true));
+        assert_eq!(pending_offset(Some(10), &[active(7), active(4)]), Some(4));
+        assert_eq!(pending_offset(Some(10), &[active(7), paused(4)]), Some(7));
+        assert_eq!(pending_offset(Some(10), &[active(10), paused(4)]), Some(NOTHING_PENDING));
+        assert_eq!(pending_offset(Some(2), &[active(10)]), Some(NOTHING_PENDING), "a recreated log");
+        assert_eq!(pending_offset(None, &[paused(4)]), Some(NOTHING_PENDING));
+        assert_eq!(pending_offset(None, &[active(4)]), None);
+        assert_eq!(pending_offset(Some(10), &[active(4), lane(None, false)]), None);
     }
 }

@@ -113,6 +113,13 @@ pub(super) const LAG: Metric = define_gauge(
     "The partition's last known end offset (or its fetch position, if higher) minus the offset below \
      which every record is processed. Updated every 5 seconds; 0 once the partition is unassigned.",
 );
+pub(super) const PENDING_OFFSET: Metric = define_gauge(
+    "handstamp_pending_offset",
+    &["group", "topic", "partition"],
+    Unit::Count,
+    "The partition's lowest offset that an unpaused handler has yet to process, or -1 if there is none. \
+     NaN while that is unknown, and once the partition is unassigned or halted.",
+);
 pub(super) const HELD_MESSAGES: Metric =
     define_gauge("handstamp_held_messages", BY_GROUP, Unit::Count, "Messages fetched but not yet processed.");
 pub(super) const HELD_BYTES: Metric = define_gauge(
@@ -306,6 +313,7 @@ pub const ALL: &[Metric] = &[
     HANDLER_SECONDS,
     COMMIT_SECONDS,
     LAG,
+    PENDING_OFFSET,
     HELD_MESSAGES,
     HELD_BYTES,
     RUNNING,

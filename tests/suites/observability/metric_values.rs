@@ -28,6 +28,11 @@ async fn lag_and_buffered_messages_are_measured() {
 }
 
 #[tokio::test]
+async fn an_open_transaction_holds_the_pending_offset() {
+    run_once(pending).await;
+}
+
+#[tokio::test]
 async fn late_duplicates_are_counted() {
     run_once(late).await;
 }
@@ -101,6 +106,7 @@ async fn partitions_of_another_environment_are_counted_until_it_stops() {
 async fn exactly_the_listed_metrics_are_emitted() {
     run_once(dispositions).await;
     run_once(lag).await;
+    run_once(pending).await;
     run_once(late).await;
     run_once(lost_commits).await;
     run_once(outage).await;
@@ -223,6 +229,23 @@ pub async fn lag() {
             ("handstamp_running_transactions", &[], 0.0),
         ])
         .await;
+    running.stop().await.expect("a clean stop");
+}
+
+async fn pending() {
+    const PENDING: &str = "handstamp_pending_offset";
+    let fixture = MetricsFixture::new().await;
+    fixture.topic.produce(event("before", "apply")).await;
+    let mut running = Running::start(fixture.worker());
+    running.until_done(1).await;
+    let partition = [("partition", "0")];
+    fixture.until(&[(PENDING, &partition, -1.0)]).await;
+    let transaction = fixture.topic.open_transaction(0).await;
+    fixture.topic.produce(event("behind", "apply")).await;
+    fixture.until(&[(PENDING, &partition, 1.0), ("handstamp_lag_offsets", &partition, 2.0)]).await;
+    transaction.abort().await;
+    running.until_done(1).await;
+    fixture.until(&[(PENDING, &partition, -1.0)]).await;
     running.stop().await.expect("a clean stop");
 }
 
