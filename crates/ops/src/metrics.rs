@@ -238,7 +238,8 @@ impl GroupMetrics {
         ] {
             gauge.set(float(value));
         }
-        for partition in &snapshot.partitions {
+        // A revoked partition is closed before it drains, so nothing would reset its gauges again.
+        for partition in snapshot.partitions.iter().filter(|partition| !partition.draining) {
             let (group, tp) = (&self.group, partition.tp);
             let register = |metric: Metric| {
                 metric.gauge(&[
@@ -254,6 +255,16 @@ impl GroupMetrics {
                 partition.next().map(|next| next.0.saturating_add_unsigned(count(partition.records)));
             let Some(lag) = lag(log_end.max(fetched), partition.durable) else { continue };
             self.lags.entry(tp).or_insert_with(|| register(names::LAG)).set(float(lag));
+        }
+    }
+}
+
+/// The process can outlive its worker, and must not keep reporting that worker's partitions.
+impl Drop for GroupMetrics {
+    fn drop(&mut self) {
+        // Every partition with a lag also has a pending offset.
+        while let Some(tp) = self.pending_offsets.keys().next().copied() {
+            self.closed(tp);
         }
     }
 }
@@ -467,6 +478,8 @@ fn float_offset(offset: i64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use handstamp_flow::{Epoch, PartitionSnapshot};
+
     use super::*;
 
     #[test]
@@ -494,5 +507,31 @@ mod tests {
         assert_eq!(pending_offset(None, &[paused(4)]), Some(NOTHING_PENDING));
         assert_eq!(pending_offset(None, &[active(4)]), None);
         assert_eq!(pending_offset(Some(10), &[active(4), lane(None, false)]), None);
+    }
+
+    #[test]
+    fn a_revoked_partition_is_not_reported_while_it_drains() {
+        let tp = TopicPartition { topic: 0, partition: 0 };
+        let update = |metrics: &mut GroupMetrics, draining: bool| {
+            let partition = PartitionSnapshot {
+                tp,
+                epoch: Epoch(1),
+                records: 0,
+                paused: false,
+                draining,
+                durable: Some(NextOffset(4)),
+                committed: None,
+                lanes: Vec::new(),
+            };
+            let partitions = vec![partition];
+            let snapshot =
+                Snapshot { running: 0, bytes: 0, stopping: false, circuit_open: Vec::new(), partitions };
+            metrics.update_gauges(&snapshot, PartitionCounts::default(), |_| Arc::from("t"), |_| Some(10));
+            (metrics.lags.len(), metrics.pending_offsets.len())
+        };
+        let mut metrics = GroupMetrics::new(&Arc::from("g"));
+        assert_eq!(update(&mut metrics, false), (1, 1));
+        metrics.closed(tp);
+        assert_eq!(update(&mut metrics, true), (0, 0));
     }
 }

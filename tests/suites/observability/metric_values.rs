@@ -247,6 +247,13 @@ async fn pending() {
     running.until_done(1).await;
     fixture.until(&[(PENDING, &partition, -1.0)]).await;
     running.stop().await.expect("a clean stop");
+    fixture
+        .until_that(|scrape| {
+            let released = scrape.of(&fixture, PENDING, &partition)?;
+            anyhow::ensure!(released.is_nan(), "a stopped worker reports {released}");
+            Ok(())
+        })
+        .await;
 }
 
 async fn unreachable() {
