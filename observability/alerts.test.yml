@@ -956,3 +956,157 @@ tests:
       - eval_time: 35m
         alertname: HandstampParked
         exp_alerts: []
+
+  - name: one partition is stuck beside a moving and an idle one
+    interval: 1m
+    input_series:
+      - series: 'handstamp_pending_offset{group="g", topic="t", partition="0"}'
+        values: '-1x9 12345678x19 12345700+50x10'
+      - series: 'handstamp_pending_offset{group="g", topic="t", partition="1"}'
+        values: '0+100x40'
+      - series: 'handstamp_pending_offset{group="g", topic="t", partition="2"}'
+        values: '-1x40'
+    alert_rule_test:
+      - eval_time: 26m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts: []
+      - eval_time: 27m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, group: g, topic: t, partition: "0" }
+            exp_annotations:
+              summary: "g is stuck at offset 12345678 of t/0"
+              description: >-
+                The partition has lag and has not advanced for 15 minutes. Check /readyz and the worker's log for a
+                producer's open transaction, a failing or hanging handler, or restarts.
+              runbook: docs/operations/runbook.md#handstamplagwithoutprogress
+      - eval_time: 30m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts: []
+
+  - name: a partition stays stuck at its first offset through a rebalance
+    interval: 1m
+    input_series:
+      - series: 'handstamp_pending_offset{group="g", topic="t", partition="0", instance="old"}'
+        values: '0x8 NaN+0x31'
+      - series: 'handstamp_pending_offset{group="g", topic="t", partition="0", instance="new"}'
+        values: '_x11 NaN 0x28'
+    alert_rule_test:
+      - eval_time: 17m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, group: g, topic: t, partition: "0" }
+            exp_annotations:
+              summary: "g is stuck at offset 0 of t/0"
+              description: >-
+                The partition has lag and has not advanced for 15 minutes. Check /readyz and the worker's log for a
+                producer's open transaction, a failing or hanging handler, or restarts.
+              runbook: docs/operations/runbook.md#handstamplagwithoutprogress
+      - eval_time: 26m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, group: g, topic: t, partition: "0" }
+            exp_annotations:
+              summary: "g is stuck at offset 0 of t/0"
+              description: >-
+                The partition has lag and has not advanced for 15 minutes. Check /readyz and the worker's log for a
+                producer's open transaction, a failing or hanging handler, or restarts.
+              runbook: docs/operations/runbook.md#handstamplagwithoutprogress
+
+  - name: a partition stays stuck through a crash loop
+    interval: 1m
+    input_series:
+      - series: 'handstamp_pending_offset{group="g", topic="t", partition="0"}'
+        values: 'NaN 7 stale _x5 NaN 7 stale _x5 NaN 7 stale _x5 NaN 7 stale _x5 NaN 7 stale _x5'
+    alert_rule_test:
+      - eval_time: 18m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, group: g, topic: t, partition: "0" }
+            exp_annotations:
+              summary: "g is stuck at offset 7 of t/0"
+              description: >-
+                The partition has lag and has not advanced for 15 minutes. Check /readyz and the worker's log for a
+                producer's open transaction, a failing or hanging handler, or restarts.
+              runbook: docs/operations/runbook.md#handstamplagwithoutprogress
+      - eval_time: 23m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, group: g, topic: t, partition: "0" }
+            exp_annotations:
+              summary: "g is stuck at offset 7 of t/0"
+              description: >-
+                The partition has lag and has not advanced for 15 minutes. Check /readyz and the worker's log for a
+                producer's open transaction, a failing or hanging handler, or restarts.
+              runbook: docs/operations/runbook.md#handstamplagwithoutprogress
+      - eval_time: 31m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, group: g, topic: t, partition: "0" }
+            exp_annotations:
+              summary: "g is stuck at offset 7 of t/0"
+              description: >-
+                The partition has lag and has not advanced for 15 minutes. Check /readyz and the worker's log for a
+                producer's open transaction, a failing or hanging handler, or restarts.
+              runbook: docs/operations/runbook.md#handstamplagwithoutprogress
+
+  - name: a partition is stuck after its old owner froze, until it is paused
+    interval: 1m
+    input_series:
+      - series: 'handstamp_pending_offset{group="g", topic="t", partition="0", instance="old"}'
+        values: '5x40'
+      - series: 'handstamp_pending_offset{group="g", topic="t", partition="0", instance="new"}'
+        values: '_ 9x24 -1x15'
+    alert_rule_test:
+      - eval_time: 18m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, group: g, topic: t, partition: "0" }
+            exp_annotations:
+              summary: "g is stuck at offset 9 of t/0"
+              description: >-
+                The partition has lag and has not advanced for 15 minutes. Check /readyz and the worker's log for a
+                producer's open transaction, a failing or hanging handler, or restarts.
+              runbook: docs/operations/runbook.md#handstamplagwithoutprogress
+      - eval_time: 26m
+        alertname: HandstampLagWithoutProgress
+        exp_alerts: []
+
+  - name: partitions that move, are paused or have no owner are not stuck
+    interval: 1m
+    input_series:
+      - series: 'handstamp_pending_offset{group="slow", topic="t", partition="0"}'
+        values: '1x13 2x13 3x13 4x13 5x4'
+      # Also by filtered, duplicate or stored records, tombstones and transaction markers.
+      - series: 'handstamp_pending_offset{group="moving", topic="t", partition="0"}'
+        values: '0+3x60'
+      - series: 'handstamp_pending_offset{group="idle", topic="t", partition="0"}'
+        values: '-1x29 4 -1x29'
+      # By an operator or the park limit, and resumed at the same offset.
+      - series: 'handstamp_pending_offset{group="paused", topic="t", partition="0"}'
+        values: '4x12 -1x30 4x12 5+1x3'
+      - series: 'handstamp_pending_offset{group="briefly_paused", topic="t", partition="0"}'
+        values: '4x9 -1x2 4x11 5+1x35'
+      - series: 'handstamp_pending_offset{group="halted", topic="t", partition="0"}'
+        values: '4x2 NaN+0x57'
+      - series: 'handstamp_pending_offset{group="scaled_to_zero", topic="t", partition="0"}'
+        values: '4x2 stale'
+      - series: 'handstamp_pending_offset{group="rebalanced", topic="t", partition="0", instance="old"}'
+        values: '4x9 NaN+0x50'
+      - series: 'handstamp_pending_offset{group="rebalanced", topic="t", partition="0", instance="new"}'
+        values: '_x10 4 5+1x49'
+      - series: 'handstamp_pending_offset{group="restarted", topic="t", partition="0"}'
+        values: '4x4 stale _x4 4 5+1x49'
+      # A frozen process still reports the partitions that it has lost.
+      - series: 'handstamp_pending_offset{group="overtaken", topic="t", partition="0", instance="old"}'
+        values: '4x60'
+      - series: 'handstamp_pending_offset{group="overtaken", topic="t", partition="0", instance="new"}'
+        values: '_x5 4+1x55'
+      - series: 'handstamp_pending_offset{group="caught_up", topic="t", partition="0", instance="old"}'
+        values: '4x60'
+      - series: 'handstamp_pending_offset{group="caught_up", topic="t", partition="0", instance="new"}'
+        values: '_x5 -1x55'
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="HandstampLagWithoutProgress"}[1h])
+        eval_time: 1h
+        exp_samples: []

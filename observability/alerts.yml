@@ -477,3 +477,21 @@ groups:
             Run `handstamp dlq list {{ $labels.consumer }} --reason early`. Republish or replay the missing event, or
             skip it with `handstamp set-version`.
           runbook: docs/operations/runbook.md#handstampsequencegap
+
+      # Watches the symptom, whatever the cause: one offset is pending now and was 15 minutes ago, which is the longest
+      # transaction that a broker allows by default. The 10-minute ranges span a rebalance or a crash loop's backoff.
+      # -1 means caught up or paused, and restarts the wait.
+      - alert: HandstampLagWithoutProgress
+        expr: |
+          max by (group, topic, partition) (max_over_time(handstamp_pending_offset[10m]))
+            == max by (group, topic, partition) (max_over_time(handstamp_pending_offset[10m] offset 15m))
+          unless min by (group, topic, partition) (min_over_time(handstamp_pending_offset[15m])) < 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.group }} is stuck at offset {{ $value | printf "%.0f" }} of {{ $labels.topic }}/{{ $labels.partition }}'
+          description: >-
+            The partition has lag and has not advanced for 15 minutes. Check /readyz and the worker's log for a
+            producer's open transaction, a failing or hanging handler, or restarts.
+          runbook: docs/operations/runbook.md#handstamplagwithoutprogress

@@ -187,8 +187,10 @@ fn selectors(text: &str) -> BTreeSet<Selector> {
         let labels = labels.map(|label| {
             let (name, value) = label.split_once('=').expect("a label has a value");
             let values = value.trim_start_matches('~').trim_matches('"').split('|');
-            (name.trim().to_owned(), values.map(str::to_owned).collect())
+            (name.trim().to_owned(), values.map(str::to_owned).collect::<Vec<_>>())
         });
+        // Prometheus adds this label to tell processes apart.
+        let labels = labels.filter(|(name, _)| name != "instance");
         selectors.insert(Selector { series: rest[..end].to_owned(), labels: labels.collect() });
     }
     selectors
