@@ -7,8 +7,10 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     cargo build --locked --release --package orders && cp target/release/orders /usr/local/bin/
 
 FROM debian:bookworm-slim
-RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates libssl3 && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates libssl3 tini && rm -rf /var/lib/apt/lists/*
 COPY --from=build /usr/local/bin/orders /usr/local/bin/
 USER nobody
 EXPOSE 8080 9000
+# As PID 1, the service would ignore SIGTERM until its worker runs.
+ENTRYPOINT ["tini", "--"]
 CMD ["orders"]

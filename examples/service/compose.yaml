@@ -20,8 +20,6 @@ services:
       postgres: { condition: service_healthy }
       topic: { condition: service_completed_successfully }
     restart: on-failure
-    # Without an init, PID 1 ignores SIGTERM until the worker is running.
-    init: true
     # Running handlers get 10 seconds, which is all of Docker's default grace period.
     stop_grace_period: 30s
 
