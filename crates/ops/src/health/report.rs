@@ -567,7 +567,8 @@ fn text<S: Serializer>(text: &Arc<str>, serializer: S) -> Result<S::Ok, S::Error
 /// Says how to get a group's partitions back to the workers of this database.
 pub fn unread_advice(group: &str) -> String {
     format!(
-        "Find the member that has them with `kafka-consumer-groups.sh --bootstrap-server \"$KAFKA_BROKERS\" --describe --group {}`. If it uses another \
+        "Find the member that has them with \
+         `kafka-consumer-groups.sh --bootstrap-server \"$KAFKA_BROKERS\" --describe --group {}`. If it uses another \
          database, stop it or give it its own `.group(…)`; the workers then catch up. Otherwise restore its \
          connection to this database, or restart it",
         handstamp_inbox::consumers::in_shell(group)
