@@ -819,7 +819,7 @@ tests:
               summary: "No worker of this database reads 3 partitions of x"
               description: >-
                 Their records wait, and their lag is unknown. A service with another database has probably joined the
-                group. Run `handstamp doctor`, and do not skip the records.
+                group, or its members run different handlers. Run `handstamp doctor`, and do not skip the records.
               runbook: docs/operations/runbook.md#handstamppartitionsunread
       - eval_time: 35m
         alertname: HandstampPartitionsUnread

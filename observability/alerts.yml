@@ -427,7 +427,7 @@ groups:
           summary: "No worker of this database reads {{ $value }} partitions of {{ $labels.group }}"
           description: >-
             Their records wait, and their lag is unknown. A service with another database has probably joined the
-            group. Run `handstamp doctor`, and do not skip the records.
+            group, or its members run different handlers. Run `handstamp doctor`, and do not skip the records.
           runbook: docs/operations/runbook.md#handstamppartitionsunread
 
       - alert: HandstampNoProgress

@@ -170,6 +170,7 @@ macro_rules! page {
         #[doc = "[retention]: crate::docs::retention"]
         #[doc = "[runbook]: crate::docs::runbook"]
         #[doc = "[runbook#handstamppartitionsrefused]: crate::docs::runbook#handstamppartitionsrefused"]
+        #[doc = "[runbook#handstamppartitionsunread]: crate::docs::runbook#handstamppartitionsunread"]
         #[doc = "[scaling]: crate::docs::scaling"]
         #[doc = "[scaling#shared-pool]: crate::docs::scaling#shared-pool"]
         #[doc = "[sea-orm]: crate::docs::sea_orm"]

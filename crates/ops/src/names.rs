@@ -455,7 +455,7 @@ pub(super) const UNREAD: Metric = define_gauge(
     "handstamp_unread_partitions",
     BY_GROUP,
     Unit::Count,
-    "Partitions that no worker of this database reads. Their lag is unknown. Take the maximum across processes.",
+    "Partitions that no worker of this database reads for one of the group's consumers. Their lag is unknown. Take the maximum across processes.",
 );
 
 pub(super) const UNREACHABLE: Metric = define_gauge(

@@ -1,6 +1,7 @@
-//! Reports partitions that no worker of this database reads, as when another environment has joined the group.
+//! Reports partitions that no worker of this database reads, as when another environment has joined the group, or
+//! its members run different handlers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,8 +10,8 @@ use tracing::{debug, warn};
 use super::driver::Parts;
 use crate::context::WorkerContext;
 use handstamp_core::error::BoxError;
-use handstamp_flow::TopicPartition;
 use handstamp_flow::health::Coverage;
+use handstamp_flow::{LaneId, TopicPartition};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::status::heartbeats;
@@ -20,27 +21,25 @@ use handstamp_ops::limiter::Limiter;
 use handstamp_ops::maintenance::set_unread_partitions;
 use handstamp_ops::tasks::MaintenanceTask;
 
-/// Compares the partitions of one group's topics with those that live heartbeats list.
+/// Compares the partitions of one group's topics with those that each consumer's live heartbeats list.
 pub(super) struct CoverageMonitor<DB: Store> {
     context: Arc<WorkerContext<DB>>,
     kafka: Kafka,
     broker: Broker,
     group: Arc<str>,
     topics: Topics,
-    /// This worker's consumers in the group.
-    consumers: Vec<ConsumerId>,
+    /// This worker's consumers in the group, indexed by topic, then by handler.
+    consumers: Vec<Vec<(&'static str, ConsumerId)>>,
     coverage: Coverage,
+    /// The partitions that other workers last had for any consumer of the group.
+    owned: BTreeSet<TopicPartition>,
     clock_origin: Instant,
     log: Limiter,
 }
 
 impl<DB: Store> CoverageMonitor<DB> {
-    pub(super) fn new(
-        context: &Arc<WorkerContext<DB>>,
-        parts: &Parts<DB>,
-        consumers: Vec<ConsumerId>,
-    ) -> Self {
-        let Parts { kafka, broker, group, topics, .. } = parts;
+    pub(super) fn new(context: &Arc<WorkerContext<DB>>, parts: &Parts<DB>) -> Self {
+        let Parts { kafka, broker, group, topics, handlers, .. } = parts;
         set_unread_partitions(group, 0);
         Self {
             context: Arc::clone(context),
@@ -48,44 +47,59 @@ impl<DB: Store> CoverageMonitor<DB> {
             broker: broker.clone(),
             group: Arc::clone(group),
             topics: topics.clone(),
-            consumers,
+            consumers: handlers.names_and_ids(),
             coverage: Coverage::new(
                 kafka.session_timeout().into(),
                 kafka.refresh_interval().into(),
                 context.intervals.inspect.into(),
             ),
+            owned: BTreeSet::new(),
             clock_origin: Instant::now(),
             log: Limiter::default(),
         }
     }
 
-    /// Returns the partitions that neither this worker nor a live heartbeat has.
-    async fn missing(&self) -> Result<BTreeSet<TopicPartition>, BoxError> {
+    /// Returns the lanes that neither this worker nor a live heartbeat of their consumer has, and the partitions that
+    /// other workers have for any consumer of the group.
+    async fn missing(&self) -> Result<(BTreeSet<LaneId>, BTreeSet<TopicPartition>), BoxError> {
         let report = self.context.health.report();
         if report.problems.contains(&Problem::NoAssignment { group: Arc::clone(&self.group) }) {
             return Err("the worker has not joined the group".into());
         }
-        let mut missing = BTreeSet::new();
+        let (mut missing, mut owned) = (BTreeSet::new(), BTreeSet::new());
         let topics = u16::try_from(self.topics.all().count())?;
         for topic in 0..topics {
             let partitions = self.broker.partitions(topic).await?;
-            missing.extend(partitions);
+            for tp in partitions {
+                missing.extend(self.lanes(tp).map(|(lane, _)| lane));
+            }
         }
         for own in &report.partitions {
             if own.group == self.group
                 && let Some(tp) = self.topics.find(&own.topic, own.partition)
             {
-                missing.remove(&tp);
-            }
-        }
-        if !missing.is_empty() {
-            for listed in heartbeats::assigned(&self.context.shared, &self.group, &self.consumers).await? {
-                if let Some(tp) = self.topics.find(&listed.topic, listed.partition) {
-                    missing.remove(&tp);
+                for (lane, _) in self.lanes(tp) {
+                    missing.remove(&lane);
                 }
             }
         }
-        Ok(missing)
+        if !missing.is_empty() {
+            let ids: Vec<_> = self.consumers.iter().flatten().map(|(_, id)| *id).collect();
+            for (consumer, listed) in heartbeats::assigned(&self.context.shared, &self.group, &ids).await? {
+                let Some(tp) = self.topics.find(&listed.topic, listed.partition) else { continue };
+                owned.insert(tp);
+                if let Some((lane, _)) = self.lanes(tp).find(|(_, id)| *id == consumer) {
+                    missing.remove(&lane);
+                }
+            }
+        }
+        Ok((missing, owned))
+    }
+
+    /// Returns a partition's lanes, each with its consumer.
+    fn lanes(&self, tp: TopicPartition) -> impl Iterator<Item = (LaneId, ConsumerId)> {
+        let consumers = self.consumers[usize::from(tp.topic)].iter().zip(0..);
+        consumers.map(move |((_, id), handler)| (LaneId { tp, handler }, *id))
     }
 
     /// Returns `false` if the broker does not tell, so that a failed lookup hides nothing.
@@ -96,21 +110,29 @@ impl<DB: Store> CoverageMonitor<DB> {
         matches!(described, Ok(Ok(Some((state, _)))) if state != "Stable")
     }
 
-    fn report(&mut self, unread: &[TopicPartition]) {
+    fn report(&mut self, unread: &[LaneId]) {
+        // A partition that no consumer has is reported once, for the whole group.
+        let mut by_consumer = BTreeMap::<_, BTreeSet<i32>>::new();
+        for &LaneId { tp, handler } in unread {
+            let (consumer, _) = self.consumers[usize::from(tp.topic)][usize::from(handler)];
+            let key = (self.owned.contains(&tp).then_some(consumer), Arc::clone(self.topics.name(tp)));
+            by_consumer.entry(key).or_default().insert(tp.partition);
+        }
         let mut warnings = Vec::new();
-        for of_topic in unread.chunk_by(|a, b| a.topic == b.topic) {
-            let topic = self.topics.name(of_topic[0]);
-            let warning = Warning::UnreadPartitions {
-                group: Arc::clone(&self.group),
-                topic: Arc::clone(topic),
-                partitions: of_topic.iter().map(|tp| tp.partition).collect(),
+        for ((consumer, topic), partitions) in by_consumer {
+            let is_logged = self.log.should_log(&format!("{consumer:?} {topic}"), Instant::now()).is_some();
+            let (group, partitions) = (Arc::clone(&self.group), Vec::from_iter(partitions));
+            let warning = match consumer {
+                Some(consumer) => Warning::MissingHandler { consumer, group, topic, partitions },
+                None => Warning::UnreadPartitions { group, topic, partitions },
             };
-            if self.log.should_log(topic, Instant::now()).is_some() {
-                warn!(group = &*self.group, "{warning}");
+            if is_logged {
+                warn!(group = &*self.group, consumer, "{warning}");
             }
             warnings.push(warning);
         }
-        set_unread_partitions(&self.group, unread.len());
+        let partitions: BTreeSet<_> = unread.iter().map(|lane| lane.tp).collect();
+        set_unread_partitions(&self.group, partitions.len());
         self.context.health.update(|health| health.set_unread(&self.group, warnings));
     }
 }
@@ -122,10 +144,11 @@ impl<DB: Store> MaintenanceTask for CoverageMonitor<DB> {
         // Every worker writes a heartbeat between two passes.
         tokio::time::sleep(self.context.intervals.inspect.saturating_mul(2)).await;
         match self.missing().await {
-            Ok(missing) => {
+            Ok((missing, owned)) => {
                 let now = self.clock_origin.elapsed().into();
                 let is_rebalancing = !missing.is_empty() && self.is_rebalancing().await;
-                self.coverage.observe(now, &missing, is_rebalancing);
+                self.coverage.observe(now, &missing, &owned, is_rebalancing);
+                self.owned = owned;
             }
             // The driver reports outages of the database and the brokers.
             Err(error) => {

@@ -45,4 +45,10 @@ impl<DB: Store> Handlers<DB> {
         let names = self.by_topic.iter().map(|handlers| handlers.iter().map(|(consumer, _)| consumer.name()));
         names.map(Iterator::collect).collect()
     }
+
+    /// Like [`Self::names`], with each consumer's id.
+    pub(super) fn names_and_ids(&self) -> Vec<Vec<(&'static str, ConsumerId)>> {
+        let identify = |(consumer, id): &Handler<DB>| (consumer.name(), *id);
+        self.by_topic.iter().map(|handlers| handlers.iter().map(identify).collect()).collect()
+    }
 }

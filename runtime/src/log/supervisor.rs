@@ -269,7 +269,6 @@ impl<DB: Store> LogSupervisor<DB> {
                 own().filter(|subscription| subscription.topic == *topic).filter_map(handler).collect()
             })
             .collect();
-        let consumers = own().filter_map(handler).map(|(_, id)| id).collect();
         let topics = Topics::new(topics);
         let drain_limit = context.intervals.drain.min(kafka.max_poll_interval() / 4);
         let (sender, inputs) = mpsc::channel(CHANNEL_CAPACITY);
@@ -296,7 +295,7 @@ impl<DB: Store> LogSupervisor<DB> {
             drain_limit,
             parked: Arc::clone(parked),
         };
-        tokio::spawn(tasks::run(CoverageMonitor::new(context, &parts, consumers), stop.subscribe()));
+        tokio::spawn(tasks::run(CoverageMonitor::new(context, &parts), stop.subscribe()));
         Ok(Driver::new(context, parts))
     }
 }

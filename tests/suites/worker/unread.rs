@@ -1,4 +1,4 @@
-//! Partitions that another environment has taken by joining the same Kafka group.
+//! Partitions that another environment, or a deployment with other handlers, has taken by joining the same Kafka group.
 
 use std::time::Duration;
 
@@ -63,10 +63,16 @@ async fn until_committed(topic: &TestTopic, group: &str, offset: i64) {
 
 /// Waits until the worker is ready, with or without the warning.
 async fn until_warns(health: &Health, expected: bool) {
+    until_reports(health, if expected { &["unread_partitions"] } else { &[] }).await;
+}
+
+async fn until_reports(health: &Health, expected: &[&str]) {
     eventually(PATIENCE, async || {
         let report = health.report();
-        let warns = report.warnings.iter().any(|warning| json!(warning)["warning"] == "unread_partitions");
-        ensure!(report.ready && warns == expected, "{report:?}");
+        let is_reported =
+            |kind: &&str| report.warnings.iter().any(|warning| json!(warning)["warning"] == *kind);
+        let kinds = ["unread_partitions", "missing_handler"].into_iter().filter(is_reported);
+        ensure!(report.ready && kinds.eq(expected.iter().copied()), "{report:?}");
         Ok(())
     })
     .await;
@@ -144,16 +150,79 @@ async fn a_pause_and_a_deploy_that_adds_a_handler_a_topic_and_partitions_are_not
     until_warns(&new_health, false).await;
     topic.create_partitions(4).await;
     assert!(cli(&database, &["consumers", "pause", "unread-ledger"]).await.status.success());
+    assert_not_reported(&logs, &database, &group, &added).await;
+    for worker in [old, new] {
+        worker.stop().await.expect("a clean stop");
+    }
+}
 
-    // A later fault in another group shows when a warning would have been due.
+#[tokio::test]
+async fn a_deploy_that_removes_a_handler_is_not_reported() {
+    let (logs, database, group) = (Logs::capture(), TestDatabase::with_inbox().await, unique("group"));
+    let topic = TestTopic::create(2).await;
+    let release = || member(&database, &group).consume::<ledger>(topic.name());
+    let (old_health, old) = start(release().consume::<audit>(topic.name()));
+    until_warns(&old_health, false).await;
+    let (new_health, new) = start(release());
+    eventually(PATIENCE, async || {
+        ensure!(!new_health.report().partitions.is_empty(), "the new release has no partition");
+        Ok(())
+    })
+    .await;
+    assert_not_reported(&logs, &database, &group, &topic).await;
+    for worker in [old, new] {
+        worker.stop().await.expect("a clean stop");
+    }
+}
+
+/// Causes a fault in another group, which shows when a warning about `group` would have been due.
+async fn assert_not_reported(logs: &Logs, database: &TestDatabase, group: &str, topic: &TestTopic) {
     let (staging, shared) = (TestDatabase::with_inbox().await, unique("shared"));
-    let (health, own) = start(member(&database, &shared).consume::<control>(added.name()));
+    let (health, own) = start(member(database, &shared).consume::<control>(topic.name()));
     until_warns(&health, false).await;
-    let (_, other) = start(member(&staging, &shared).consume::<control>(added.name()));
+    let (_, other) = start(member(&staging, &shared).consume::<control>(topic.name()));
     until_warns(&health, true).await;
     let warnings = logs.with(UNREAD);
-    assert!(warnings.iter().all(|line| !line.contains(&group)), "{warnings:?}");
-    for worker in [old, new, own, other] {
+    assert!(warnings.iter().all(|line| !line.contains(group)), "{warnings:?}");
+    for worker in [own, other] {
+        worker.stop().await.expect("a clean stop");
+    }
+}
+
+#[tokio::test]
+async fn a_split_service_is_reported_until_each_deployment_has_its_own_group() {
+    let (database, topic, group) =
+        (TestDatabase::with_inbox().await, TestTopic::create(2).await, unique("group"));
+    let (_, whole) =
+        start(member(&database, &group).consume::<ledger>(topic.name()).consume::<audit>(topic.name()));
+    produce_to_both(&topic).await;
+    until_committed(&topic, &group, 1).await;
+    whole.stop().await.expect("a clean stop");
+
+    // The time allowed for a deploy is a multiple of this interval.
+    let start_fast = |builder: WorkerBuilder<Postgres, ()>| {
+        let intervals = Intervals { inspect: Duration::from_millis(200), ..Intervals::default() };
+        (builder.health(), Running::with_intervals(builder, intervals))
+    };
+    let (ledger_health, ledgers) = start_fast(member(&database, &group).consume::<ledger>(topic.name()));
+    let (audit_health, audits) = start_fast(member(&database, &group).consume::<audit>(topic.name()));
+    until_reports(&ledger_health, &["missing_handler"]).await;
+    until_reports(&audit_health, &["missing_handler"]).await;
+    eventually(PATIENCE, async || {
+        let found = findings(&database, "unread_partitions").await;
+        let expected = ["unread-ledger", "unread-audit", "a service was split", "--bootstrap-server"];
+        ensure!(expected.iter().all(|text| found.contains(text)), "{found}");
+        Ok(())
+    })
+    .await;
+    produce_to_both(&topic).await;
+    until_committed(&topic, &group, 2).await;
+
+    audits.stop().await.expect("a clean stop");
+    let (_, audits) = start(member(&database, &unique("audits")).consume::<audit>(topic.name()));
+    until_applied(&database, 8).await;
+    until_warns(&ledger_health, false).await;
+    for worker in [ledgers, audits] {
         worker.stop().await.expect("a clean stop");
     }
 }

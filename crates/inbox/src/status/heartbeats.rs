@@ -33,7 +33,7 @@ pub struct WorkerStatus {
     pub error: Option<String>,
     /// The partitions assigned to it.
     pub partitions: Vec<AssignedPartition>,
-    /// The partitions that no worker of this database reads, by topic.
+    /// The partitions that no worker of this database reads for this consumer, by topic.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unread: BTreeMap<String, Vec<i32>>,
     /// Conditions that block processing, other than halted partitions.
@@ -283,13 +283,13 @@ async fn read<DB: TransactionStore>(pool: &Pool<DB>, direct: bool) -> Result<Vec
     .await
 }
 
-/// Returns the partitions that running workers have for the consumers in `own`, or for any other in `group`. During a
-/// deploy, a group's members may run different consumers.
+/// Returns the partitions that running workers have for the consumers in `own`, or for any other in `group`, each with
+/// its consumer.
 pub async fn assigned<DB: TransactionStore>(
     shared: &SharedConnection<DB>,
     group: &str,
     own: &[ConsumerId],
-) -> Result<Vec<AssignedPartition>, Failure> {
+) -> Result<Vec<(ConsumerId, AssignedPartition)>, Failure> {
     let mut guard = shared.borrow().await?;
     let recent = sql(r#"
         SELECT h.consumer, c."group", h.status
@@ -304,8 +304,8 @@ pub async fn assigned<DB: TransactionStore>(
     Ok(recent
         .into_iter()
         .filter(|(id, its_group, _)| own.contains(&ConsumerId(*id)) || its_group.as_deref() == Some(group))
-        .filter_map(|(.., status)| serde_json::from_str::<WorkerStatus>(&status).ok())
-        .flat_map(|status| status.partitions)
+        .filter_map(|(id, _, status)| Some((id, serde_json::from_str::<WorkerStatus>(&status).ok()?)))
+        .flat_map(|(id, status)| status.partitions.into_iter().map(move |listed| (ConsumerId(id), listed)))
         .collect())
 }
 

@@ -379,6 +379,20 @@ pub enum Warning {
         /// The partitions, in ascending order.
         partitions: Vec<i32>,
     },
+    /// For longer than a deploy takes, these partitions have belonged to members of the group that lack a consumer's
+    /// handler. Usually a service was split, and both parts kept its group.
+    MissingHandler {
+        /// The consumer.
+        consumer: &'static str,
+        /// The group.
+        #[serde(serialize_with = "text")]
+        group: Arc<str>,
+        /// The topic.
+        #[serde(serialize_with = "text")]
+        topic: Arc<str>,
+        /// The partitions, in ascending order.
+        partitions: Vec<i32>,
+    },
 }
 
 /// The health of one assigned partition.
@@ -527,6 +541,13 @@ impl fmt::Display for Warning {
                 let advice = unread_advice(group);
                 write!(f, "no worker of this database reads {topic}{partitions:?}. {advice}")
             }
+            Self::MissingHandler { consumer, group, topic, partitions } => {
+                let advice = unread_advice(group);
+                write!(
+                    f,
+                    "no worker of this database reads {topic}{partitions:?} for consumer {consumer}. {advice}"
+                )
+            }
             Self::SchemaRegistry { error } => write!(f, "{}", Escaped(error)),
             Self::OpenTransaction { topic, partition, offset } => {
                 write!(f, "{topic}[{partition}] waits for the open Kafka transaction at offset {offset}")
@@ -569,7 +590,8 @@ pub fn unread_advice(group: &str) -> String {
     format!(
         "Find the member that has them with \
          `kafka-consumer-groups.sh --bootstrap-server \"$KAFKA_BROKERS\" --describe --group {}`. If it uses another \
-         database, stop it or give it its own `.group(…)`; the workers then catch up. Otherwise restore its \
+         database, stop it or give it its own `.group(…)`. If it runs other handlers, as after a service was split, give \
+         each deployment its own `.group(…)`, or finish the deploy. The workers then catch up. Otherwise restore its \
          connection to this database, or restart it",
         handstamp_inbox::consumers::in_shell(group)
     )

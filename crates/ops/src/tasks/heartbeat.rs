@@ -175,8 +175,10 @@ impl ConsumerScope {
             )
         });
         for warning in warnings.filter(|warning| self.includes(warning)) {
-            if let Warning::UnreadPartitions { topic, partitions, .. } = warning {
-                status.unread.insert(topic.to_string(), partitions.clone());
+            if let Warning::UnreadPartitions { topic, partitions, .. }
+            | Warning::MissingHandler { topic, partitions, .. } = warning
+            {
+                status.unread.entry(topic.to_string()).or_default().extend(partitions);
             } else {
                 status.warnings.push(truncate(warning));
             }

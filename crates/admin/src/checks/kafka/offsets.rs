@@ -91,11 +91,12 @@ fn note_finding(note: &Note) -> Option<Finding> {
                      {stored}"
                 ),
                 format!(
-                    "a service with another database uses the group, the offset was changed manually, or the \
-                     database was restored. Workers resume at {stored}, so Kafka's tools underreport the lag"
+                    "a member of the group uses another database or lacks this handler, the offset was changed \
+                     manually, or the database was restored. Workers resume at {stored}, so Kafka's tools underreport \
+                     the lag"
                 ),
-                "Stop any member of the group that uses another database. If there is none, restart the workers. \
-                 They then apply the records in between",
+                "Stop any member of the group that uses another database, and give deployments with different handlers \
+                 a `.group(…)` each. Otherwise restart the workers. They then apply the records in between",
             ))
         }
         // The worker eventually commits past the floor, and reads a new partition from its start.

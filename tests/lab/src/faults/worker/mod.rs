@@ -204,8 +204,8 @@ async fn report_health(health: Health, publishes: bool) {
         WorkerEvent::Health { ready: report.ready, partitions }.print();
         for warning in &report.warnings {
             let is_false = match warning {
-                // Every member of a seed's groups uses the same database.
-                Warning::UnreadPartitions { .. } => true,
+                // Every member of a seed's groups uses the same database and handlers.
+                Warning::UnreadPartitions { .. } | Warning::MissingHandler { .. } => true,
                 // Faults can really delay the events of a seed that publishes.
                 Warning::OutboxDelayed { .. } | Warning::OutboxRefused { .. } => !publishes,
                 _ => false,
