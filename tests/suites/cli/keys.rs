@@ -1,10 +1,11 @@
 //! Looking up and deleting one key.
 
 use handstamp::Disposition::{self, Applied, Duplicate, Parked};
-use handstamp::{BoxError, Message, Payload, apply, idempotent};
+use handstamp::{BoxError, Key, KeyError, Message, Payload, apply, idempotent};
 use sqlx::sqlite::SqlitePool;
 use sqlx::{PgConnection, PgPool, SqliteConnection};
 
+use crate::console_server::ConsoleServer;
 use crate::role::execute;
 use crate::runner::{CONSUMER, CliRunner, migrated, register};
 
@@ -183,6 +184,64 @@ async fn a_key_is_parsed_by_the_consumers_definition() {
     assert!(wrong.stderr.contains("1 parts instead of 2") && wrong.stderr.contains("--as"), "{wrong:?}");
     let nobody = cli.run(["seen", "nobody", id]).await;
     assert!(nobody.refused().contains("no consumer `nobody`"), "{nobody:?}");
+}
+
+/// Makes the kind of key that the header `kind` names.
+fn any_kind(message: &Message) -> Result<Key, KeyError> {
+    let id = String::from_utf8_lossy(message.payload().unwrap_or_default());
+    let headers = message.headers();
+    let kind = headers.get_all("kind").flatten().next();
+    match kind {
+        Some(b"uuid") => Key::uuid(id.parse().map_err(|_| KeyError::new("not a UUID"))?),
+        Some(b"bytes") => Key::bytes(id.as_bytes()),
+        _ => Key::text(&id),
+    }
+}
+
+#[idempotent(consumer = "calls", key = with(any_kind))]
+async fn call(conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT 1").execute(conn).await.map(drop)
+}
+
+async fn apply_call(pool: &PgPool, kind: &str, id: &str) -> Disposition {
+    let message = Message::builder().header("kind", kind).payload(id).build();
+    apply::<call>(pool, &message).await.expect("the database answers")
+}
+
+#[tokio::test]
+async fn a_functions_key_is_found_without_its_kind() {
+    let database = migrated().await;
+    let (cli, console) = (CliRunner::on(&database.url()), ConsoleServer::start(&database.url(), &[]).await);
+    for (kind, id) in
+        [("text", "call-1"), ("bytes", "call-2"), ("uuid", "0199aaaa-0000-7000-8000-0000000000ff")]
+    {
+        assert_eq!(apply_call(database.pool(), kind, id).await, Applied);
+        cli.run(["seen", "calls", id]).await.done();
+        console.wait_for(&format!("/keys?key={id}"), &["calls Processed"]).await;
+
+        cli.run(["forget", "calls", id, "--reason", "test", "--yes"]).await.done();
+        assert!(cli.run(["seen", "calls", id]).await.refused().contains("does not contain"));
+        console.wait_for(&format!("/keys?key={id}"), &["calls Not found"]).await;
+    }
+    console.stop().await;
+}
+
+#[tokio::test]
+async fn forget_does_not_choose_between_a_functions_keys() {
+    let database = migrated().await;
+    let (cli, pool) = (CliRunner::on(&database.url()), database.pool());
+    for kind in ["text", "bytes"] {
+        assert_eq!(apply_call(pool, kind, "x").await, Applied);
+    }
+    let run = cli.run(["forget", "calls", "x", "--reason", "test", "--yes"]).await;
+    assert!(run.code == 2 && run.stderr.contains("--as stored and one of 0278, 0378"), "{run:?}");
+    let console = ConsoleServer::start(&database.url(), &[]).await;
+    console.wait_for("/keys?key=x", &["Stored as 0278 Processed", "Stored as 0378 Processed"]).await;
+    console.stop().await;
+
+    cli.run(["forget", "calls", "0378", "--as", "stored", "--reason", "test", "--yes"]).await.done();
+    assert_eq!(apply_call(pool, "text", "x").await, Duplicate);
+    assert_eq!(apply_call(pool, "bytes", "x").await, Applied);
 }
 
 #[tokio::test]

@@ -10,14 +10,13 @@ use super::context::SharedContext;
 use super::layout::Page;
 use super::letters::consumer_select;
 use crate::dlq::LetterStates;
-use crate::keys::{KeyEncoding, stored};
+use crate::keys::{KeyEncoding, search};
 use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::db::Consumer;
 use handstamp_inbox::failure::{Failure, Reason};
-use handstamp_inbox::keys::layout;
-use handstamp_inbox::retention::{self, lookup};
+use handstamp_inbox::retention;
 
 /// The values of `seen --as`, and their labels.
 const FORMATS: [(&str, &str); 5] = [
@@ -78,26 +77,35 @@ async fn look_up<DB: Store>(
     consumer: &Consumer,
     query: &KeyQuery,
 ) -> Result<Markup, Failure> {
-    let (definition, _) = layout::split(&consumer.key_definition);
-    let key = match stored(definition, &query.key, KeyEncoding::from_str(&query.format, true).ok()) {
-        Ok(key) => key,
-        Err(error) => return Ok(html! { span.badge.muted { "Invalid key" } " " (error) }),
-    };
-    let known = lookup::look_up(pool, consumer.id, &key).await?;
-    let states = LetterStates::load(pool, known.letters.iter().map(|letter| letter.id).collect()).await?;
+    let candidates =
+        match search::candidates(consumer, &query.key, KeyEncoding::from_str(&query.format, true).ok()) {
+            Ok(candidates) => candidates,
+            Err(error) => return Ok(html! { span.badge.muted { "Invalid key" } " " (error) }),
+        };
+    let found = search::find(pool, consumer.id, &candidates).await?;
+    let letters: Vec<_> =
+        found.iter().flat_map(|(_, known)| &known.letters).map(|letter| letter.id).collect();
+    let states = LetterStates::load(pool, letters).await?;
     let pruned_before =
         retention::record(pool, consumer.id).await?.and_then(|record| record.forgotten_before);
+    let not_found = html! {
+        span.badge.muted { "Not found" }
+        @if let Some(at) = pruned_before { " Event keys processed earlier than " (RelativeTime(at.unix())) " have been pruned." }
+    };
     Ok(html! {
-        @if let Some(at) = known.processed_at {
-            span.badge.ok { "Processed" } " " (RelativeTime(at.unix())) ". A redelivery is skipped."
-        } @else if let Some(letter) = known.open().next() {
-            span.badge.warning { @if letter.has_reason(Reason::Stored) { "Queued" } @else { "Parked" } }
-        } @else {
-            span.badge.muted { "Not found" }
-            @if let Some(at) = pruned_before { " Event keys processed earlier than " (RelativeTime(at.unix())) " have been pruned." }
-        }
-        @for letter in &known.letters {
-            div { a href={ "/letters/" (letter.id) } { "Dead letter " (letter.id) } ": " (letter.reason) ", " (states.describe(letter)) }
+        @if found.is_empty() { (not_found) }
+        @for (key, known) in &found {
+            @if found.len() > 1 { div.muted { "Stored as " code { (hex::encode(key)) } } }
+            @if let Some(at) = known.processed_at {
+                span.badge.ok { "Processed" } " " (RelativeTime(at.unix())) ". A redelivery is skipped."
+            } @else if let Some(letter) = known.open().next() {
+                span.badge.warning { @if letter.has_reason(Reason::Stored) { "Queued" } @else { "Parked" } }
+            } @else {
+                (not_found)
+            }
+            @for letter in &known.letters {
+                div { a href={ "/letters/" (letter.id) } { "Dead letter " (letter.id) } ": " (letter.reason) ", " (states.describe(letter)) }
+            }
         }
     })
 }

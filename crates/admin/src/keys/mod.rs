@@ -1,5 +1,6 @@
 mod erase_results;
 mod forget;
+pub(super) mod search;
 mod seen;
 mod set_version;
 
@@ -27,7 +28,7 @@ struct KeyArgs {
     consumer: String,
     /// Event key: text, a UUID or h1:HASH. Join composite parts with /, writing ~ as ~0 and / as ~1
     key: String,
-    /// Key type, overriding the consumer's key definition
+    /// Key type, overriding the consumer's key definition. Without it, each type is tried for a function's key
     #[arg(long = "as", value_enum, value_name = "KIND")]
     kind: Option<KeyEncoding>,
 }
@@ -64,36 +65,50 @@ impl KeyArgs {
     async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<ResolvedKey, CliError> {
         let Self { consumer, key, kind } = self;
         let consumer = consumers::get(pool, &consumer).await?;
-        let stored = parse(&consumer, &key, kind)?;
+        let name = printable(key.as_bytes());
+        let mut candidates =
+            search::candidates(&consumer, &key, kind).map_err(|error| invalid(&consumer, &key, &error))?;
+        let mut found = search::find(pool, consumer.id, &candidates).await?;
+        if found.len() > 1 {
+            let forms: Vec<_> = found.iter().map(|(stored, _)| hex::encode(stored)).collect();
+            return Err(CliError::usage(format!(
+                "`{name}` matches {} keys of consumer `{}`; repeat the command with --as stored and one of {}",
+                forms.len(),
+                consumer.name,
+                forms.join(", ")
+            )));
+        }
+        let stored = found.pop().map_or_else(|| candidates.swap_remove(0), |(stored, _)| stored);
         let hex = hex::encode(&stored);
-        Ok(ResolvedKey { consumer, stored, name: printable(key.as_bytes()), hex })
+        Ok(ResolvedKey { consumer, stored, name, hex })
     }
 }
 
 /// Converts an argument to the stored form of one of a consumer's keys.
 pub(super) fn parse(consumer: &Consumer, key: &str, kind: Option<KeyEncoding>) -> Result<Vec<u8>, CliError> {
     let (definition, _) = layout::split(&consumer.key_definition);
-    stored(definition, key, kind).map_err(|error| {
-        CliError::usage(format!(
-            "`{}` is not a valid key for consumer `{}` (key = {}): {error}; use --as to set the key \
-             type",
-            printable(key.as_bytes()),
-            consumer.name,
-            consumer.key_definition
-        ))
-    })
+    stored(definition, key, kind).map_err(|error| invalid(consumer, key, &error))
+}
+
+fn invalid(consumer: &Consumer, key: &str, error: &KeyError) -> CliError {
+    CliError::usage(format!(
+        "`{}` is not a valid key for consumer `{}` (key = {}): {error}; use --as to set the key type",
+        printable(key.as_bytes()),
+        consumer.name,
+        consumer.key_definition
+    ))
+}
+
+fn shape(definition: &str) -> Result<KeyShape, KeyError> {
+    KeyShape::of(definition).ok_or_else(|| KeyError::new("unrecognized key definition"))
 }
 
 /// Converts a key that an operator entered to its stored form.
-pub(super) fn stored(definition: &str, input: &str, kind: Option<KeyEncoding>) -> Result<Vec<u8>, KeyError> {
+fn stored(definition: &str, input: &str, kind: Option<KeyEncoding>) -> Result<Vec<u8>, KeyError> {
     let bytes =
         || hex::decode(input).map_err(|_| KeyError::new("expected an even number of hexadecimal digits"));
     let key = match kind {
-        None => {
-            let shape =
-                KeyShape::of(definition).ok_or_else(|| KeyError::new("unrecognized key definition"))?;
-            shape.key(input)
-        }
+        None => shape(definition)?.key(input),
         Some(KeyEncoding::Text) => Key::text(input),
         Some(KeyEncoding::Uuid) => {
             Key::uuid(Uuid::try_parse(input).map_err(|_| KeyError::new("not a UUID"))?)

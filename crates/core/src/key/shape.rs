@@ -3,6 +3,9 @@ use uuid::Uuid;
 use super::source::FORMAT_SEPARATOR;
 use super::{Key, KeyError, Value, debezium};
 
+/// The most parts that are tried for a function's composite key. Each part can multiply the candidates by four.
+const MAX_FUNCTION_PARTS: usize = 4;
+
 /// The structure of the keys that a definition produces. The CLI uses it to parse a [`Key`] from its display form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyShape {
@@ -35,21 +38,75 @@ impl KeyShape {
                 _ => Self::Composite([Self::Text, Self::Uuid, Self::Text, Self::Text].into()).key(input),
             },
             Self::Composite(shapes) => {
-                let parts: Vec<_> = input.split('/').collect();
-                if parts.len() != shapes.len() {
-                    return Err(KeyError::new(format!(
-                        "the key has {} parts instead of {}; join the parts with `/`, and escape `~` as `~0` and `/` \
-                         as `~1` inside a part",
-                        parts.len(),
-                        shapes.len()
-                    )));
-                }
-                let parts = shapes.iter().zip(parts).map(|(shape, part)| shape.key(&unescaped(part)));
+                let parts =
+                    shapes.iter().zip(split(input, shapes.len())?).map(|(shape, part)| shape.key(&part));
                 Key::composite(parts.collect::<Result<Vec<_>, _>>()?)
             }
             Self::Function => Err(KeyError::new("the key comes from a function that the CLI cannot call")),
         }
     }
+
+    /// Returns every key of this shape that `input` can mean, and fails instead of returning none.
+    ///
+    /// Only a function's keys have several: text, which comes first, a UUID, the text's bytes, bytes in hexadecimal, and
+    /// composites of those. An integer is text.
+    pub fn candidates(&self, input: &str) -> Result<Vec<Key>, KeyError> {
+        match self {
+            Self::Function => {
+                let mut keys = simple_keys(input)?;
+                let count = input.split('/').count();
+                if (2..=MAX_FUNCTION_PARTS).contains(&count) {
+                    let parts = split(input, count)?;
+                    // Text such as `a//b` is no composite, because a part cannot be empty.
+                    keys.extend(composites(parts.iter().map(|part| simple_keys(part))).unwrap_or_default());
+                }
+                Ok(keys)
+            }
+            Self::Composite(shapes) => {
+                let parts = split(input, shapes.len())?;
+                composites(shapes.iter().zip(&parts).map(|(shape, part)| shape.candidates(part)))
+            }
+            Self::Text | Self::Uuid | Self::ContentHash | Self::Position => Ok(vec![self.key(input)?]),
+        }
+    }
+}
+
+/// Returns the keys without parts that a function may have made of `input`.
+fn simple_keys(input: &str) -> Result<Vec<Key>, KeyError> {
+    let mut keys = vec![Key::text(input)?];
+    keys.extend(uuid(input).ok());
+    keys.extend(Key::bytes(input.as_bytes()).ok());
+    keys.extend(hex::decode(input).ok().and_then(|bytes| Key::bytes(&bytes).ok()));
+    Ok(keys)
+}
+
+/// Returns a composite for each choice of one candidate per part.
+fn composites(parts: impl Iterator<Item = Result<Vec<Key>, KeyError>>) -> Result<Vec<Key>, KeyError> {
+    let mut choices: Vec<Vec<Key>> = vec![Vec::new()];
+    for candidates in parts {
+        let candidates = candidates?;
+        let mut longer = Vec::new();
+        for choice in &choices {
+            for key in &candidates {
+                longer.push(choice.iter().chain([key]).cloned().collect());
+            }
+        }
+        choices = longer;
+    }
+    choices.into_iter().map(Key::composite).collect()
+}
+
+/// Splits a composite's display form into `count` unescaped parts.
+fn split(input: &str, count: usize) -> Result<Vec<String>, KeyError> {
+    let parts: Vec<_> = input.split('/').map(unescaped).collect();
+    if parts.len() != count {
+        return Err(KeyError::new(format!(
+            "the key has {} parts instead of {count}; join the parts with `/`, and escape `~` as `~0` and `/` as `~1` \
+             inside a part",
+            parts.len()
+        )));
+    }
+    Ok(parts)
 }
 
 /// Consumes one definition from the start of `rest`.
@@ -180,7 +237,29 @@ mod tests {
                 KeyShape::of(&source.to_string()).unwrap_or_else(|| panic!("{source} is not understood"));
             let input = shape.key(&key.to_string()).unwrap_or_else(|error| panic!("{source}: {error}"));
             assert_eq!(input.stored(), key.stored(), "{source}");
+            assert_eq!(shape.candidates(&key.to_string()).unwrap(), [input], "{source}");
         }
+    }
+
+    #[test]
+    fn a_functions_candidates_include_each_kind_of_key() {
+        let (text, bytes) = (Key::text("a/b").unwrap(), Key::bytes(&[0, 255]).unwrap());
+        let id = uuid(ID).unwrap();
+        let composite = Key::composite([text.clone(), id.clone(), bytes.clone()]).unwrap();
+        for key in [text, Key::text("a//b").unwrap(), Key::text(ID).unwrap(), id, bytes, composite] {
+            assert!(KeyShape::Function.candidates(&key.to_string()).unwrap().contains(&key), "{key:?}");
+        }
+        let expected = [Key::text("call-1").unwrap(), Key::bytes(b"call-1").unwrap()];
+        assert_eq!(KeyShape::Function.candidates("call-1").unwrap(), expected);
+        KeyShape::Function.candidates("").unwrap_err();
+    }
+
+    #[test]
+    fn only_the_function_of_a_composite_has_several_candidates() {
+        let shape = KeyShape::of(r#"(header("a"), with(my::path))"#).unwrap();
+        let expected = [Key::text("x"), Key::bytes(b"x")]
+            .map(|part| Key::composite([Key::text("17").unwrap(), part.unwrap()]).unwrap());
+        assert_eq!(shape.candidates("17/x").unwrap(), expected);
     }
 
     #[test]
