@@ -1,4 +1,4 @@
-//! A custom key function, tombstones and rejected messages.
+//! A key function for an id in a header or in the payload, tombstones and rejected messages.
 //!
 //! Needs nothing installed: `cargo run -p examples --example own_key`
 
@@ -12,17 +12,24 @@ struct Price {
     cents: i64,
 }
 
-/// `price/<sku>/<version>`: a SKU has many versions, and each is an event. An error parks the message:
-/// a key is never guessed.
-fn version(message: &Message) -> Result<Key, KeyError> {
-    let key = message.key().ok_or_else(|| KeyError::new("no message key"))?;
-    let version =
-        key.strip_prefix(b"price/").ok_or_else(|| KeyError::new("expected price/<sku>/<version>"))?;
-    Key::bytes(version)
+#[derive(Deserialize)]
+struct Envelope {
+    id: String,
+}
+
+/// Newer producers send the id in a header, and older ones in the payload. An error parks the message.
+fn event_id(message: &Message) -> Result<Key, KeyError> {
+    let headers = message.headers();
+    if let Some(id) = headers.get_all("event_id").flatten().next() {
+        return Key::text(str::from_utf8(id).map_err(|_| KeyError::new("the event_id header is not text"))?);
+    }
+    let envelope: Envelope =
+        message.json().map_err(|error| KeyError::new(format!("no event_id header, and no id: {error}")))?;
+    Key::text(&envelope.id)
 }
 
 /// `None` is a tombstone: the price is gone.
-#[idempotent(consumer = "prices", key = with(version))]
+#[idempotent(consumer = "prices", key = with(event_id))]
 async fn price(price: Option<Json<Price>>, conn: &mut SqliteConnection) -> Result<(), BoxError> {
     let cents = match price {
         Some(Json(Price { cents })) if cents <= 0 => return Err(reject("the price must be positive").into()),
@@ -40,13 +47,14 @@ async fn main() -> anyhow::Result<()> {
     sqlx::raw_sql("CREATE TABLE products (cents INTEGER); INSERT INTO products VALUES (100)")
         .execute(&pool)
         .await?;
-    let message = |key: &str| Message::builder().key(key);
+    let with_header = |id: &str| Message::builder().header("event_id", id);
+    let first = r#"{"id": "evt-1", "cents": 250}"#;
     for message in [
-        message("price/umbrella/1").payload(r#"{"cents": 250}"#).build(),
-        message("price/umbrella/1").payload(r#"{"cents": 250}"#).build(), // a duplicate
-        message("price/umbrella/2").payload(r#"{"cents": -1}"#).build(),  // rejected: parked, not retried
-        message("umbrella").payload(r#"{"cents": 300}"#).build(),         // no key: parked
-        message("price/umbrella/3").build(),                              // a tombstone
+        Message::builder().payload(first).build(),
+        with_header("evt-1").payload(first).build(), // a duplicate
+        with_header("evt-2").payload(r#"{"cents": -1}"#).build(), // rejected: parked, not retried
+        Message::builder().payload(r#"{"cents": 300}"#).build(), // no id: parked
+        with_header("evt-3").build(),                // a tombstone
     ] {
         let disposition = handstamp::apply::<price>(&pool, &message).await?;
         let cents: Option<i64> = sqlx::query_scalar("SELECT cents FROM products").fetch_one(&pool).await?;
