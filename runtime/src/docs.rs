@@ -37,6 +37,7 @@
 //! [pooler]: crate::docs::pooler
 //! [pubsub]: crate::docs::pubsub
 //! [rabbitmq]: crate::docs::rabbitmq
+//! [rebuilding]: crate::docs::rebuilding
 //! [redis]: crate::docs::redis
 //! [requests]: crate::docs::requests
 //! [retention]: crate::docs::retention
@@ -165,6 +166,7 @@ macro_rules! page {
         #[doc = "[pooler]: crate::docs::pooler"]
         #[doc = "[pubsub]: crate::docs::pubsub"]
         #[doc = "[rabbitmq]: crate::docs::rabbitmq"]
+        #[doc = "[rebuilding]: crate::docs::rebuilding"]
         #[doc = "[redis]: crate::docs::redis"]
         #[doc = "[requests]: crate::docs::requests"]
         #[doc = "[retention]: crate::docs::retention"]
@@ -243,6 +245,7 @@ page!(metrics, "operations/metrics.md");
 page!(operations, "operations/operations.md");
 page!(plain_sql, "guide/plain-sql.md");
 page!(pooler, "operations/pooler.md");
+page!(rebuilding, "operations/rebuilding.md");
 #[cfg(any(not(doctest), feature = "http"))]
 page!(requests, "reference/requests.md");
 page!(retention, "operations/retention.md");

@@ -27,6 +27,7 @@ mod progress;
 mod prune;
 mod publish;
 mod queues;
+mod rebuilding;
 mod refusals;
 mod relay;
 mod replay;
