@@ -39,6 +39,7 @@
 //! [rabbitmq]: crate::docs::rabbitmq
 //! [rebuilding]: crate::docs::rebuilding
 //! [redis]: crate::docs::redis
+//! [repositioning]: crate::docs::repositioning
 //! [requests]: crate::docs::requests
 //! [retention]: crate::docs::retention
 //! [runbook]: crate::docs::runbook
@@ -168,6 +169,7 @@ macro_rules! page {
         #[doc = "[rabbitmq]: crate::docs::rabbitmq"]
         #[doc = "[rebuilding]: crate::docs::rebuilding"]
         #[doc = "[redis]: crate::docs::redis"]
+        #[doc = "[repositioning]: crate::docs::repositioning"]
         #[doc = "[requests]: crate::docs::requests"]
         #[doc = "[retention]: crate::docs::retention"]
         #[doc = "[runbook]: crate::docs::runbook"]
@@ -246,6 +248,7 @@ page!(operations, "operations/operations.md");
 page!(plain_sql, "guide/plain-sql.md");
 page!(pooler, "operations/pooler.md");
 page!(rebuilding, "operations/rebuilding.md");
+page!(repositioning, "operations/repositioning.md");
 #[cfg(any(not(doctest), feature = "http"))]
 page!(requests, "reference/requests.md");
 page!(retention, "operations/retention.md");

@@ -200,6 +200,17 @@ impl TestTopic {
         self.watermarks(partition).await.0
     }
 
+    /// Returns the first offset at or after a time, or else the end, as Kafka's `--to-datetime` does.
+    pub async fn offset_for_time(&self, partition: i32, milliseconds: i64) -> i64 {
+        let found = eventually(TIMEOUT, async || {
+            let (consumer, list) = (self.consumer("times"), self.at(partition, Offset::Offset(milliseconds)));
+            Ok(spawn_blocking(move || consumer.offsets_for_times(list, TIMEOUT)).await??)
+        })
+        .await;
+        let offset = found.elements()[0].offset();
+        if let Offset::Offset(offset) = offset { offset } else { self.end_offset(partition).await }
+    }
+
     /// What a group has committed for a partition.
     pub async fn committed_offset(&self, group: &str, partition: i32) -> Option<i64> {
         // A broker that has just recovered may not be the coordinator yet.

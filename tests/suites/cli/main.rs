@@ -32,6 +32,7 @@ mod refusals;
 mod relay;
 mod replay;
 mod replay_limits;
+mod repositioning;
 mod reset;
 mod role;
 mod runner;

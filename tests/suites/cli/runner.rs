@@ -51,6 +51,11 @@ impl CliRunner {
         Self { brokers: Some(kafka_brokers()), ..self }
     }
 
+    /// With `KAFKA_BROKERS` set to another cluster.
+    pub fn and_brokers(self, brokers: &str) -> Self {
+        Self { brokers: Some(brokers.to_owned()), ..self }
+    }
+
     /// With `HANDSTAMP_SCHEMA`.
     pub fn in_schema(self, schema: &str) -> Self {
         Self { schema: Some(schema.to_owned()), ..self }
