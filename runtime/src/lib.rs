@@ -104,6 +104,8 @@ mod error;
 mod log;
 mod notice;
 mod outbox;
+#[cfg(feature = "kafka")]
+mod predecessor;
 mod queue;
 mod request;
 mod startup;
@@ -229,6 +231,8 @@ pub use handstamp_sqs::{Sqs, SqsSink};
 pub use handstamp_sqs::{aws_config, aws_sdk_sqs};
 pub use notice::Notice;
 pub use outbox::Outbox;
+#[cfg(feature = "kafka")]
+pub use predecessor::Predecessor;
 pub use request::{respond, respond_with_state};
 #[doc(hidden)]
 pub use worker::Serves;

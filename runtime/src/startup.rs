@@ -11,7 +11,7 @@ use tracing::warn;
 use crate::error::WorkerError;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::consumers::{self, Registration, pending, readers};
+use handstamp_inbox::consumers::{self, Registration, pending, readers, switches};
 use handstamp_inbox::db::{ConsumerId, acquire, id_sequences};
 use handstamp_inbox::failure::{Failure, describe};
 use handstamp_inbox::migrate;
@@ -156,7 +156,10 @@ async fn check_pending<DB: Store>(
     if !consumer.has_sequence() {
         pending::require_no_early(pool, consumer.name(), id).await?;
     }
-    Ok(())
+    match consumer.predecessor() {
+        Some(claim) => claim.register(pool, id).await,
+        None => switches::require_none_open::<DB>(&mut *acquire(pool).await?, consumer.name(), id).await,
+    }
 }
 
 /// Warns about the Kafka topics that a consumer used to read, when this worker reads only queues for it.

@@ -112,12 +112,21 @@ impl Admin {
 
     /// Returns the group's committed offsets by partition, omitting partitions that have none.
     pub fn committed(&self, topic: &str, log: &TopicLog) -> Result<BTreeMap<i32, i64>, String> {
+        self.committed_on(topic, log.partitions.iter().map(|log| log.partition))
+    }
+
+    /// Like [`Self::committed`], for these partitions.
+    pub fn committed_on(
+        &self,
+        topic: &str,
+        partitions: impl IntoIterator<Item = i32>,
+    ) -> Result<BTreeMap<i32, i64>, String> {
         let failed = |error: &dyn Display| {
             format!("cannot read the offsets of group `{}` on topic `{topic}`: {error}", self.group)
         };
         let mut list = TopicPartitionList::new();
-        for partition in &log.partitions {
-            list.add_partition(topic, partition.partition);
+        for partition in partitions {
+            list.add_partition(topic, partition);
         }
         let list = self.client.committed_offsets(list, REQUEST_TIMEOUT).map_err(|error| {
             // Without an ACL on the group, the client finds no coordinator and the request only times out.

@@ -1,5 +1,6 @@
-//! Reads single records, to check that a log still has what was read from it, or how old a backlog is.
+//! Reads a few records, to check what a log still has, how old a backlog is, or what a predecessor has processed.
 
+use std::ops::Range;
 use std::time::Instant;
 
 use rdkafka::consumer::Consumer as _;
@@ -11,6 +12,7 @@ use uuid::Uuid;
 use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::diagnostics::Diagnostics;
 use super::{Kafka, Topics, convert, ffi};
+use handstamp_core::message::Message;
 use handstamp_flow::TopicPartition;
 use handstamp_flow::truncation::RecordId;
 
@@ -19,8 +21,7 @@ const SHORT_WAIT: &str = "1";
 /// The wait of a second try. Before Kafka 3.8 it also limits a read from tiered storage (KAFKA-15776).
 const LONG_WAIT: &str = "4000";
 
-/// A record and its timestamp.
-type Sample = (RecordId, Option<i64>);
+type Sample = (RecordId, Message);
 
 /// A client that never joins its group. It connects on first use. Reading from it and dropping it both block.
 pub struct Sampler {
@@ -50,14 +51,25 @@ impl Sampler {
 
     /// Returns that record's timestamp in Unix milliseconds.
     pub fn timestamp_from(&mut self, tp: TopicPartition, offset: i64) -> KafkaResult<Option<i64>> {
-        Ok(self.sample(tp, offset)?.and_then(|(_, timestamp)| timestamp))
+        Ok(self.sample(tp, offset)?.and_then(|(_, message)| message.timestamp()))
+    }
+
+    /// Returns the records at these offsets.
+    pub fn messages(&mut self, tp: TopicPartition, offsets: Range<i64>) -> KafkaResult<Vec<Message>> {
+        let records = if offsets.is_empty() { Vec::new() } else { self.records(tp, &offsets)? };
+        let wanted = records.into_iter().filter(|(id, _)| offsets.contains(&id.offset));
+        Ok(wanted.map(|(_, message)| message).collect())
     }
 
     fn sample(&mut self, tp: TopicPartition, offset: i64) -> KafkaResult<Option<Sample>> {
+        Ok(self.records(tp, &(offset..offset + 1))?.pop())
+    }
+
+    fn records(&mut self, tp: TopicPartition, offsets: &Range<i64>) -> KafkaResult<Vec<Sample>> {
         let client = self.client.take().map_or_else(|| self.connect(SHORT_WAIT), Ok)?;
-        let record = self.read(&client, tp, offset);
+        let records = self.read(&client, tp, offsets);
         self.client = Some(client);
-        record.or_else(|_| self.read(&self.connect(LONG_WAIT)?, tp, offset))
+        records.or_else(|_| self.read(&self.connect(LONG_WAIT)?, tp, offsets))
     }
 
     fn connect(&self, wait: &str) -> KafkaResult<LookupClient> {
@@ -65,26 +77,34 @@ impl Sampler {
             .map_err(|error| KafkaError::ClientCreation(error.to_string()))
     }
 
-    fn read(&self, client: &LookupClient, tp: TopicPartition, offset: i64) -> KafkaResult<Option<Sample>> {
+    /// Reads until the log ends, or it has the last of the offsets or a later record.
+    fn read(
+        &self,
+        client: &LookupClient,
+        tp: TopicPartition,
+        offsets: &Range<i64>,
+    ) -> KafkaResult<Vec<Sample>> {
         let topic = self.topics.name(tp);
         let mut list = TopicPartitionList::new();
-        list.add_partition_offset(topic, tp.partition, Offset::Offset(offset))?;
+        list.add_partition_offset(topic, tp.partition, Offset::Offset(offsets.start))?;
         // This also discards whatever the previous assignment fetched.
         client.assign(&list)?;
         // Without this the client learns the partition's leader only at its next periodic scan.
         client.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let (mut records, mut deadline) = (Vec::new(), Instant::now() + REQUEST_TIMEOUT);
         let mut error = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             match client.poll(left) {
                 Some(Ok(record)) => {
                     let message = convert::message(&record, topic, Uuid::nil());
-                    return Ok(Some((
-                        convert::record_id(&message, record.offset(), ffi::leader_epoch(&record)),
-                        message.timestamp(),
-                    )));
+                    let id = convert::record_id(&message, record.offset(), ffi::leader_epoch(&record));
+                    records.push((id, message));
+                    if record.offset() + 1 >= offsets.end {
+                        return Ok(records);
+                    }
+                    deadline = Instant::now() + REQUEST_TIMEOUT;
                 }
-                Some(Err(KafkaError::PartitionEOF(_))) => return Ok(None),
+                Some(Err(KafkaError::PartitionEOF(_))) => return Ok(records),
                 // Errors about other brokers arrive here too.
                 Some(Err(newer)) => error = newer,
                 None => {}

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::predecessor::Predecessor;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::apply::{Consumer, PredecessorClaim};
 use handstamp_kafka::Kafka;
 
 pub(crate) struct LogConfig<DB: Store> {
@@ -12,13 +13,53 @@ pub(crate) struct LogConfig<DB: Store> {
     /// The consumer group for handlers added from now on.
     pub(crate) group: Option<Arc<str>>,
     pub(crate) subscriptions: Vec<Subscription<DB>>,
+    pub(crate) predecessors: Vec<Predecessor>,
     /// Whether to forward dead letters to `<topic>.dlq`.
     pub(crate) copies: bool,
 }
 
 impl<DB: Store> LogConfig<DB> {
     pub(crate) fn new() -> Self {
-        Self { kafka: None, group: None, subscriptions: Vec::new(), copies: false }
+        Self { kafka: None, group: None, subscriptions: Vec::new(), predecessors: Vec::new(), copies: false }
+    }
+
+    /// Gives the handlers their claims in the predecessors' tables, or says why one cannot have it.
+    pub(crate) fn bind_claims(&self, handlers: &[Arc<Consumer<DB>>]) -> Result<(), String> {
+        for Predecessor { group, claims } in &self.predecessors {
+            if claims.is_empty() {
+                return Err(format!(
+                    "no handler takes over from group `{group}`: name each with `Predecessor::claim`"
+                ));
+            }
+            if let Some(own) = self.subscriptions.iter().find(|own| own.group == *group) {
+                return Err(format!(
+                    "`{}` is in its predecessor's group `{group}`, but needs offsets of its own: call `.group(…)` with a \
+                     new name before `consume`",
+                    own.consumer.name()
+                ));
+            }
+            for (name, claim) in claims {
+                let Some(own) = self.subscriptions.iter().find(|own| own.consumer.name() == *name) else {
+                    return Err(format!(
+                        "`{name}` has a predecessor, but reads no topic: add it with `consume`"
+                    ));
+                };
+                if let Some(obstacle) = PredecessorClaim::obstacle(own.consumer.spec()) {
+                    return Err(format!(
+                        "`{name}` cannot share a table with group `{group}`, because {obstacle}. Change that until the \
+                         switch has ended, or switch with a stop as the manual describes"
+                    ));
+                }
+                if !handlers
+                    .iter()
+                    .filter(|handler| handler.name() == *name)
+                    .all(|handler| handler.replace(claim))
+                {
+                    return Err(format!("`{name}` has two claims in predecessors' tables: remove one"));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns a consumer's group, and the topics that it names without a pattern.

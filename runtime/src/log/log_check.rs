@@ -1,11 +1,13 @@
 //! Checks that a partition's log is still the one that its progress rows describe.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use sqlx::Pool;
 
 use super::start_error::StartError;
+use handstamp_core::message::Message;
 use handstamp_flow::truncation::{Anchor, Divergence, Hazard, LogRange, Recovery};
 use handstamp_flow::{Check, TopicPartition};
 use handstamp_inbox::api::Store;
@@ -112,6 +114,15 @@ impl LogCheck {
         }
         let record = self.sample(move |sampler| sampler.first_from(tp, next - 1)).await?;
         Ok(record.map(Anchor::from).or((next <= log.high).then(|| Anchor::after_marker(next, log))))
+    }
+
+    /// Returns the records at these offsets.
+    pub(super) async fn messages(
+        &self,
+        tp: TopicPartition,
+        offsets: Range<i64>,
+    ) -> Result<Vec<Message>, StartError> {
+        self.sample(move |sampler| sampler.messages(tp, offsets)).await
     }
 
     async fn sample<T: Send + 'static, E: ToString>(

@@ -16,6 +16,7 @@ mod running;
 mod start;
 mod start_error;
 mod supervisor;
+mod switch;
 mod topics;
 
 pub(crate) use config::{LogConfig, Subscription};

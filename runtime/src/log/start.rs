@@ -11,6 +11,7 @@ use super::handlers::{Handler, Handlers};
 use super::log_check::{FreshRanges, LogCheck, RowStatus};
 use super::ownership::Ticket;
 use super::start_error::StartError;
+use super::switch::GroupOffsets;
 use handstamp_flow::OutOfRange;
 use handstamp_flow::start::{self, Identity, Place, Refusal};
 use handstamp_flow::truncation::LogRange;
@@ -38,15 +39,19 @@ pub(super) struct StartResolver<DB: Store> {
 }
 
 /// The state read from Kafka and the database for one attempt.
-struct StartState {
+pub(super) struct StartState {
     cluster: Arc<str>,
     /// Topic ids, indexed by topic.
     ids: Vec<Result<Uuid, StartError>>,
     committed: BTreeMap<TopicPartition, Committed>,
     /// Indexed by topic, then by handler.
-    rows: BTreeMap<(u16, usize), Vec<Progress>>,
+    pub(super) rows: BTreeMap<(u16, usize), Vec<Progress>>,
     /// Partitions whose new records would overtake messages that this consumer stored while it had `mode = stored`.
     draining: BTreeMap<TopicPartition, &'static str>,
+    /// The offsets of each predecessor that a handler follows, indexed as `rows`.
+    pub(super) followed: BTreeMap<(u16, usize), GroupOffsets>,
+    /// Why a topic's handlers cannot take over from another consumer.
+    pub(super) halted: BTreeMap<u16, String>,
 }
 
 impl<DB: Store> StartResolver<DB> {
@@ -143,7 +148,10 @@ impl<DB: Store> StartResolver<DB> {
                 }
             }
         }
-        self.adopt_topic_ids(StartState { cluster, ids, committed, rows, draining }).await
+        let (followed, halted) = Default::default();
+        let read = StartState { cluster, ids, committed, rows, draining, followed, halted };
+        let mut read = self.adopt_topic_ids(read).await?;
+        self.take_over(tps, &mut read).await.map(|()| read)
     }
 
     /// Stores the ids that topics have gained through a broker upgrade.
@@ -174,7 +182,8 @@ impl<DB: Store> StartResolver<DB> {
         tps: &[TopicPartition],
         mut read: StartState,
     ) -> Result<StartState, StartError> {
-        let topics: BTreeSet<u16> = tps.iter().map(|tp| tp.topic).collect();
+        let topics: BTreeSet<u16> =
+            tps.iter().map(|tp| tp.topic).filter(|topic| !read.halted.contains_key(topic)).collect();
         for topic in topics {
             let handlers = self.handlers.of_topic(topic);
             let is_new = |index: usize| read.rows.get(&(topic, index)).is_none_or(Vec::is_empty);
@@ -253,7 +262,7 @@ impl<DB: Store> StartResolver<DB> {
         Place { topic: self.topics.name(tp).to_string(), partition: tp.partition }
     }
 
-    fn tracked(&self, tp: TopicPartition, read: &StartState, topic_id: Uuid) -> TrackedPartition {
+    pub(super) fn tracked(&self, tp: TopicPartition, read: &StartState, topic_id: Uuid) -> TrackedPartition {
         TrackedPartition {
             topic: Arc::clone(self.topics.name(tp)),
             partition: tp.partition,
@@ -279,6 +288,9 @@ impl<DB: Store> StartResolver<DB> {
         if let Some(&consumer) = read.draining.get(&tp) {
             return Err(StartError::HasStoredMessages { consumer });
         }
+        if let Some(reason) = read.halted.get(&tp.topic) {
+            return Ok(StartOutcome::Halted(reason.clone()));
+        }
         let actual = read.identity(tp)?;
         let committed =
             read.committed.get(&tp).ok_or(StartError::NoCommittedOffset)?.clone()?.map(NextOffset);
@@ -290,7 +302,7 @@ impl<DB: Store> StartResolver<DB> {
             Err(refusal) => return Ok(StartOutcome::Halted(refusal.to_string())),
         };
         let log = logs.of(tp)?;
-        let mut halted = Vec::new();
+        let (mut halted, earlier_rewinds) = (Vec::new(), rewound.len());
         for (index, (consumer, id)) in self.handlers.of_topic(tp.topic).iter().enumerate() {
             let Some(row) = read.row(tp, index) else { continue };
             match check.row(&self.pool, &**consumer, tp, row, log).await? {
@@ -304,6 +316,10 @@ impl<DB: Store> StartResolver<DB> {
                     start = resolve(None, read)?;
                 }
             }
+        }
+        let is_truncated = !halted.is_empty() || rewound.len() > earlier_rewinds;
+        if self.follow_predecessors(tp, committed, is_truncated, log, read).await? {
+            start = resolve(None, read)?;
         }
         if !halted.is_empty() {
             return Ok(StartOutcome::Halted(halted.join("; ")));
@@ -433,17 +449,17 @@ impl<DB: Store> StartResolver<DB> {
 
 impl StartState {
     /// Returns the current topic id and cluster id.
-    fn identity(&self, tp: TopicPartition) -> Result<Identity, StartError> {
+    pub(super) fn identity(&self, tp: TopicPartition) -> Result<Identity, StartError> {
         let topic_id = self.ids.get(usize::from(tp.topic)).cloned().unwrap_or_else(|| Ok(Uuid::nil()))?;
         Ok(Identity { cluster: self.cluster.to_string(), topic_id })
     }
 
-    fn row(&self, tp: TopicPartition, handler: usize) -> Option<&Progress> {
+    pub(super) fn row(&self, tp: TopicPartition, handler: usize) -> Option<&Progress> {
         self.rows_of(tp, handler).iter().find(|row| row.partition.partition == tp.partition)
     }
 
     /// Returns a handler's progress rows for the whole topic of `tp`.
-    fn rows_of(&self, tp: TopicPartition, handler: usize) -> &[Progress] {
+    pub(super) fn rows_of(&self, tp: TopicPartition, handler: usize) -> &[Progress] {
         self.rows.get(&(tp.topic, handler)).map_or(&[], Vec::as_slice)
     }
 }

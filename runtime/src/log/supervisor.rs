@@ -16,10 +16,10 @@ use super::retention::{self, ExcludedTopic};
 use super::topics::{Matching, Patterns, unusable};
 use crate::context::{StopSignal, WorkerContext, seed, stopped, unix_time};
 use crate::error::WorkerError;
-use crate::startup::register;
+use crate::startup::{register, retry_locked};
 use handstamp_flow::{Config, LogScheduler};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::apply::banner;
+use handstamp_inbox::apply::{banner, predecessor};
 use handstamp_kafka::{self as kafka, Broker, DlqForwarder, Kafka, NotReady, Topics};
 use handstamp_ops::tasks::{self, ConsumerScope};
 
@@ -178,6 +178,14 @@ impl<DB: Store> LogSupervisor<DB> {
                 "{}{copies}",
                 banner::line(&registration, &consumer.spec().options, &DB::qualify("handstamp"))
             );
+        }
+        for topic in topics(&self.reading) {
+            let of_topic = self.reading.iter().filter(|subscription| subscription.topic == topic);
+            let handlers: Vec<_> = of_topic.map(|subscription| &*subscription.consumer).collect();
+            if handlers.iter().any(|handler| handler.predecessor().is_some()) {
+                let check = || predecessor::check_claims(&self.context.pool, &handlers);
+                retry_locked(check).await.map_err(WorkerError::startup)?;
+            }
         }
         Ok(())
     }

@@ -94,6 +94,8 @@ impl<DB: Store> WorkerConfig<DB> {
         let sources = self.queues.len();
         #[cfg(feature = "kafka")]
         let sources = sources + self.log.check()?;
+        #[cfg(feature = "kafka")]
+        self.log.bind_claims(&self.consumers).map_err(WorkerError::Configuration)?;
         for (index, consumer) in self.consumers.iter().enumerate() {
             let name = consumer.name();
             let options = consumer.options();

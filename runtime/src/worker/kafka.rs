@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::builder::{Serves, WorkerBuilder};
 use crate::log::Subscription;
+use crate::predecessor::Predecessor;
 use handstamp_core::message::{Arguments, Provides};
 use handstamp_inbox::api::handler::Handler;
 use handstamp_inbox::api::{DatabaseOf, NeedsOf, Store};
@@ -24,6 +25,15 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
     /// an offset is committed once all of them have processed it.
     pub fn group(mut self, group: impl Into<Arc<str>>) -> Self {
         self.config.log.group = Some(group.into());
+        self
+    }
+
+    /// Takes over from a Kafka consumer that runs without handstamp, while it still runs.
+    ///
+    /// It applies to the handlers that have a [`claim`](Predecessor::claim), whether they are added before or after this
+    /// call. They need a group other than the predecessor's. See [`docs::adopting`](crate::docs::adopting).
+    pub fn replaces(mut self, predecessor: Predecessor) -> Self {
+        self.config.log.predecessors.push(predecessor);
         self
     }
 

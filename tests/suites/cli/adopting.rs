@@ -1,13 +1,20 @@
-//! Follows the manual's steps for a service that already has an inbox table.
+//! The steps that earlier manuals gave for a service with its own inbox table. Users' scripts still run them.
 
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp::{Kafka, Notice, Worker};
 use handstamp_tests::{Record, Running, TestTopic, kafka_brokers, unique};
-use sqlx::AssertSqlSafe;
 
 use crate::runner::{CliRunner, migrated};
 
-const PAGE: &str = include_str!("../../../docs/operations/adopting.md");
+const COPY: &str = r"
+INSERT INTO handstamp.inbox (consumer, key, at)
+SELECT c.id,
+       CASE WHEN octet_length(k.key) <= 65 THEN k.key ELSE '\x05'::bytea || sha256(k.key) END,
+       (extract(epoch FROM k.processed_at) - extract(epoch FROM timestamptz '2020-01-01 00:00:00+00'))::int4
+FROM (SELECT '\x02'::bytea || convert_to(event_id, 'UTF8') AS key, processed_at FROM processed_messages) AS k,
+     handstamp.consumers c
+WHERE c.name = 'wallet-credits'
+ON CONFLICT DO NOTHING";
 
 mod service {
     use handstamp::idempotent;
@@ -46,9 +53,7 @@ async fn adopting_a_legacy_table_applies_nothing_twice() {
     let refused = worker.next(limit, |notice| matches!(notice, Notice::PartitionRefused { .. })).await;
     let Notice::PartitionRefused { reason, .. } = refused else { panic!("{refused:?}") };
 
-    let sql =
-        PAGE.split("```sql").nth(1).and_then(|rest| rest.split("```").next()).expect("the page has SQL");
-    let copied = sqlx::query(AssertSqlSafe(sql)).execute(pool).await.expect("it runs as written");
+    let copied = sqlx::query(COPY).execute(pool).await.expect("it runs as written");
     assert_eq!(copied.rows_affected(), 4);
     let cli = CliRunner::on(&database.url()).and_kafka();
     cli.paste(&reason, "handstamp progress adopt", "").await.done();

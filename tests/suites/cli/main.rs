@@ -41,5 +41,6 @@ mod sequences;
 mod shared_database;
 mod sinks;
 mod stats;
+mod switching;
 mod truncation;
 mod window;

@@ -9,10 +9,12 @@ use crate::script::Behaviour::{Reject, Succeed};
 use crate::service::{Entry, Letter, Service};
 use crate::variant::{endpoint, variant};
 
-/// Commands that only read, or that act on the schema, the outbox or one timer, whichever path wrote an event.
-const INDEPENDENT: [&str; 23] = [
+/// Commands that only read, or that act on the schema, the outbox, a predecessor or one timer, whichever path wrote an event.
+const INDEPENDENT: [&str; 25] = [
     "completions",
     "console",
+    "consumers end-switch",
+    "consumers import",
     "consumers list",
     "dlq list",
     "dlq show",

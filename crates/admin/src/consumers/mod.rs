@@ -1,4 +1,7 @@
 mod accept_key;
+#[cfg(feature = "kafka")]
+mod end_switch;
+mod import;
 mod list;
 mod move_keys;
 pub(crate) mod pause;
@@ -20,6 +23,9 @@ pub(super) enum Consumers {
     Rename(rename::Rename),
     Move(move_keys::Move),
     Release(release::Release),
+    Import(import::Import),
+    #[cfg(feature = "kafka")]
+    EndSwitch(end_switch::EndSwitch),
 }
 
 impl Consumers {
@@ -32,6 +38,9 @@ impl Consumers {
             Self::Rename(rename) => database.run(rename).await,
             Self::Move(moving) => database.run(moving).await,
             Self::Release(release) => database.run(release).await,
+            Self::Import(import) => database.run(import).await,
+            #[cfg(feature = "kafka")]
+            Self::EndSwitch(end_switch) => database.run(end_switch).await,
         }
     }
 }

@@ -9,6 +9,9 @@ use crate::output::OutputFormat;
 use handstamp_inbox::api::Store;
 
 /// Copy a consumer group's committed offsets from Kafka to the database
+///
+/// Where no consumer of the group has an offset yet, all of them get it. If the offsets come from a consumer that ran
+/// without handstamp, run `consumers import` first.
 #[derive(Debug, Args)]
 pub(crate) struct Adopt {
     /// Consumer name
@@ -39,7 +42,7 @@ impl database::Command for Adopt {
                 name = consumer.name
             )));
         }
-        let plan = Plan::new(pool, &consumer, &topic, &log, committed).await?;
+        let plan = Plan::new(pool, &consumer, &topic, &log, committed).await?.including_waiting();
         let otherwise = "no changes made: the stored offsets differ; add --yes to overwrite them";
         plan.execute(pool, yes || !plan.overwrites(), otherwise, format).await
     }

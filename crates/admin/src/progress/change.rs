@@ -1,3 +1,4 @@
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -7,7 +8,7 @@ use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
-use handstamp_inbox::consumers::progress::{self, Progress, TrackedPartition};
+use handstamp_inbox::consumers::progress::{self, Progress, TrackedPartition, moves};
 use handstamp_inbox::db::Consumer;
 use handstamp_kafka::{Admin, Kafka, TopicLog};
 
@@ -17,6 +18,8 @@ pub(super) struct Change {
     before: Option<Progress>,
     partition: TrackedPartition,
     next: i64,
+    /// The group's other consumers, if none of its consumers has an offset here. The first offset releases them all.
+    waiting: Vec<String>,
 }
 
 /// The planned changes to a consumer's progress on one topic.
@@ -24,6 +27,8 @@ pub(super) struct Change {
 pub(super) struct Plan<'a> {
     consumer: &'a Consumer,
     changes: Vec<Change>,
+    /// Whether the waiting consumers get the same offsets, instead of starting at their `start_at`.
+    includes_waiting: bool,
 }
 
 impl<'a> Plan<'a> {
@@ -36,6 +41,18 @@ impl<'a> Plan<'a> {
         offsets: impl IntoIterator<Item = (i32, i64)>,
     ) -> Result<Self, CliError> {
         let rows = progress::read(pool, consumer.id, topic).await?;
+        let mut others = consumers::list(pool).await?;
+        others.retain(|other| {
+            other.id != consumer.id
+                && other.group == consumer.group
+                && other.topics.iter().any(|known| known == topic)
+        });
+        let mut started: BTreeSet<_> = rows.iter().map(|row| row.partition.partition).collect();
+        for other in &others {
+            started.extend(
+                progress::read(pool, other.id, topic).await?.iter().map(|row| row.partition.partition),
+            );
+        }
         let (topic, cluster) = (Arc::from(topic), Arc::from(log.cluster.as_str()));
         let changes = offsets.into_iter().map(|(partition, next)| Change {
             before: rows.iter().find(|row| row.partition.partition == partition).cloned(),
@@ -47,8 +64,22 @@ impl<'a> Plan<'a> {
                 incarnation: 1,
             },
             next,
+            waiting: others
+                .iter()
+                .filter(|_| !started.contains(&partition))
+                .map(|other| other.name.clone())
+                .collect(),
         });
-        Ok(Self { consumer, changes: changes.collect() })
+        Ok(Self { consumer, changes: changes.collect(), includes_waiting: false })
+    }
+
+    /// Gives the offsets to the group's other consumers too, where none of them has one.
+    pub(super) fn including_waiting(self) -> Self {
+        Self { includes_waiting: true, ..self }
+    }
+
+    fn waiting(&self) -> BTreeSet<&str> {
+        self.changes.iter().flat_map(|change| &change.waiting).map(String::as_str).collect()
     }
 
     /// Returns whether the plan would overwrite a row that has a different offset, topic id or cluster id.
@@ -95,7 +126,7 @@ impl<'a> Plan<'a> {
             })
         });
         let partitions: Vec<_> = partitions.collect();
-        json!({ "consumer": self.consumer.name, "changed": changed, "partitions": partitions })
+        json!({ "consumer": self.consumer.name, "changed": changed, "partitions": partitions, "other_consumers": self.waiting() })
     }
 
     fn show(&self) -> Result<(), CliError> {
@@ -110,13 +141,31 @@ impl<'a> Plan<'a> {
                 change.effect(),
             ]);
         }
-        output::text(table.trim_fmt())
+        output::text(table.trim_fmt())?;
+        let Some(Change { partition: TrackedPartition { topic, .. }, .. }) = self.changes.first() else {
+            return Ok(());
+        };
+        for other in self.waiting() {
+            let effect = if self.includes_waiting {
+                format!(
+                    "gets the same offsets; if its handler is new and must read the whole topic, then run \
+                     `handstamp progress reset {other} --topic {topic} --to-start`"
+                )
+            } else {
+                "then starts at its `start_at`, unless you set its offsets while its workers are stopped"
+                    .to_owned()
+            };
+            output::text(format_args!("`{other}` shares the group and has no offsets, so it {effect}"))?;
+        }
+        Ok(())
     }
 
     async fn apply<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), CliError> {
         let name = &self.consumer.name;
-        for Change { partition, next, .. } in &self.changes {
-            progress::reset(pool, name, partition, *next).await.map_err(|failure| {
+        for Change { partition, next, waiting, .. } in &self.changes {
+            let names = std::iter::once(name).chain(waiting.iter().filter(|_| self.includes_waiting));
+            let rows: Vec<_> = names.map(|name| (name.as_str(), partition.clone(), *next)).collect();
+            moves::reset_all(pool, &rows).await.map_err(|failure| {
                 CliError::failed(format!(
                     "failed at partition {} after updating earlier partitions: {failure}; run the command \
                      again",

@@ -33,6 +33,17 @@ impl Key {
         }
     }
 
+    /// Returns the id as its producer wrote it, unless the key is binary or has several parts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn plain_id(&self) -> Option<String> {
+        match &self.0 {
+            Value::Uuid(_) | Value::Text(_) => Some(self.to_string()),
+            Value::Bytes(bytes) => String::from_utf8(bytes.to_vec()).ok(),
+            Value::ContentHash(_) | Value::Composite(_) => None,
+        }
+    }
+
     fn write_to(&self, out: &mut dyn Write) -> fmt::Result {
         match &self.0 {
             Value::Uuid(uuid) => write!(out, "{uuid}"),

@@ -27,6 +27,17 @@ impl KeyShape {
         (rest.is_empty() || rest.starts_with(FORMAT_SEPARATOR)).then_some(shape)
     }
 
+    /// Returns every key that a handler could read from an id in another consumer's table.
+    pub fn imported_keys(&self, id: &str) -> Result<Vec<Key>, KeyError> {
+        match self {
+            _ if id.starts_with(r"\x") => Err(KeyError::new("it is binary; convert it to text in the query")),
+            Self::Function => {
+                Ok([Key::text(id)?, Key::bytes(id.as_bytes())?].into_iter().chain(uuid(id)).collect())
+            }
+            _ => Ok(vec![self.key(id)?]),
+        }
+    }
+
     /// Parses a key that an operator typed.
     pub fn key(&self, input: &str) -> Result<Key, KeyError> {
         match self {

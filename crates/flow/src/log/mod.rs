@@ -23,6 +23,7 @@ pub(crate) mod snapshot;
 pub(crate) mod stall;
 pub mod start;
 mod sub_lane;
+pub mod switch;
 pub mod truncation;
 pub(crate) mod truncation_gate;
 mod watermark;

@@ -162,7 +162,9 @@ pub enum Refusal {
     #[error(
         "the group has committed offset {committed}, but the database has no progress for `{consumer}` on \
          this topic: this is the wrong database, it was restored, or the consumer ran without handstamp; \
-         if a service with another database uses the group, give this one its own `.group(…)`; otherwise \
+         if a service with another database uses the group, give this one its own `.group(…)`; if the \
+         consumer ran without handstamp, first import its ids with `handstamp consumers import`, or events \
+         apply twice; then \
          run `handstamp progress adopt {consumer} --topic {topic}` to resume at {committed}, or \
          `handstamp progress reset {consumer} --topic {topic} --to-start` to read everything again"
     )]

@@ -10,7 +10,8 @@ use super::instance::HandlerInstance;
 use super::learned::HAD_RETENTION;
 use super::read::DecodedMessage;
 use super::{
-    Batch, BatchDone, BatchFailure, CallSupervisor, Origin, RateGate, Task, format, leased, slot, startup,
+    Batch, BatchDone, BatchFailure, CallSupervisor, Origin, PredecessorClaim, RateGate, Task, format, leased,
+    slot, startup,
 };
 use crate::api::handler::{BULK, Handler, Options};
 use crate::api::spec::Bound;
@@ -172,6 +173,16 @@ impl<DB: Store> Consumer<DB> {
     /// Gives its external calls a supervisor, unless they have one.
     pub fn supervise_calls(&self, supervisor: impl FnOnce() -> Arc<dyn CallSupervisor>) {
         self.0.supervisor.get_or_init(supervisor);
+    }
+
+    /// Makes it claim in a predecessor's table. Returns `false` if it has another claim.
+    pub fn replace(&self, claim: &Arc<PredecessorClaim>) -> bool {
+        Arc::ptr_eq(self.0.predecessor.get_or_init(|| Arc::clone(claim)), claim)
+    }
+
+    /// Returns its claim in a predecessor's table, unless that switch is known to have ended.
+    pub fn predecessor(&self) -> Option<&PredecessorClaim> {
+        self.0.open_predecessor()
     }
 
     pub fn rate_gate(&self) -> Option<&RateGate> {

@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
-use super::RateGate;
 use super::ingest::IngestGate;
 use super::leased::{CallGroups, CallSupervisor, Renewals};
 use super::sharing::COUNT_INTERVAL;
+use super::{PredecessorClaim, RateGate};
 use crate::api::handler::Options;
 use crate::api::spec::Invoke;
 use crate::api::{HandlerSpec, Store};
@@ -36,6 +36,7 @@ pub(super) struct HandlerInstance<DB: Store> {
     pub(super) call_groups: CallGroups<DB>,
     pub(super) supervisor: OnceLock<Arc<dyn CallSupervisor>>,
     pub(super) rate_gate: Option<RateGate>,
+    pub(super) predecessor: OnceLock<Arc<PredecessorClaim>>,
     /// How many batched calls were checked for transaction-scoped state. `None` if the handler may leave such state.
     pub(super) checked_calls: Option<AtomicU32>,
     /// How many messages were batched since a count found no subtransactions.
@@ -64,6 +65,7 @@ impl<DB: Store> HandlerInstance<DB> {
             call_groups: CallGroups::new(&spec.options),
             supervisor: OnceLock::new(),
             rate_gate: spec.options.rate_limit.map(RateGate::new),
+            predecessor: OnceLock::new(),
             footprint: FootprintRecorder::default(),
             checked_calls: (spec.span != Span::Many).then(AtomicU32::default),
             leaves_savepoints: AtomicBool::new(false),
@@ -76,6 +78,11 @@ impl<DB: Store> HandlerInstance<DB> {
     /// Returns the gate that the current task's calls must pass.
     pub(super) fn enforced_gate(&self) -> Option<&RateGate> {
         self.rate_gate.as_ref().filter(|_| RateGate::is_enforced())
+    }
+
+    /// Returns the claim that precedes each call, during a switch.
+    pub(super) fn open_predecessor(&self) -> Option<&PredecessorClaim> {
+        self.predecessor.get().map(Arc::as_ref).filter(|claim| claim.is_open())
     }
 
     pub(super) fn with_recalls<T>(&self, act: impl FnOnce(&mut RecallBudget, Millis) -> T) -> T {

@@ -8,7 +8,7 @@ use tracing::{info, warn};
 
 use super::{CallPath, Consumer, caveats};
 use crate::api::{HandlerSpec, Store};
-use crate::consumers::{self, RegistrationStatus, pending, pruning};
+use crate::consumers::{self, RegistrationStatus, pending, pruning, switches};
 use crate::db::ConsumerId;
 use crate::failure::Failure;
 use crate::retention::Window;
@@ -61,6 +61,7 @@ async fn refresh<DB: Store>(
     if consumer.spec().options.lease.is_none() {
         pending::require_no_calls::<DB>(connection, consumer.name(), id).await?;
     }
+    switches::require_none_open::<DB>(connection, consumer.name(), id).await?;
     let record = pruning::sweep_record::<DB>(connection, id).await?;
     consumer.learn_retention(record.as_ref());
     let stored = record.and_then(|record| record.window);

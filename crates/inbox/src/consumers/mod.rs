@@ -1,6 +1,7 @@
 //! The consumer registry. It rejects deploys that would make processed messages look new.
 
 mod bookmarks;
+pub mod import;
 pub mod pauses;
 pub mod pending;
 pub mod progress;
@@ -8,6 +9,7 @@ pub mod pruning;
 pub mod queues;
 pub mod readers;
 mod registration;
+pub mod switches;
 
 use sqlx::Pool;
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use sqlx::Database;
 use sqlx::error::BoxDynError;
+use sqlx::{Database, SqlStr};
 
 use super::{Column, List, Parameter, Rendered, Syntax};
 
@@ -59,6 +59,9 @@ pub trait Dialect: Database {
         connection: &mut Self::Connection,
         statement: Rendered<Self::Arguments>,
     ) -> impl Future<Output = sqlx::Result<Vec<Self::Row>>> + Send;
+
+    /// Runs a query without parameters, and returns its rows as they arrive.
+    fn fetch(connection: &mut Self::Connection, query: SqlStr) -> BoxStream<'_, sqlx::Result<Self::Row>>;
 
     /// Runs a statement and returns its first row.
     fn fetch_optional(

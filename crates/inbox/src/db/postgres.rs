@@ -57,6 +57,10 @@ impl Dialect for Postgres {
         query(statement).fetch_all(connection).await
     }
 
+    fn fetch(connection: &mut PgConnection, query: sqlx::SqlStr) -> BoxStream<'_, sqlx::Result<PgRow>> {
+        sqlx::query(query).persistent(false).fetch(connection)
+    }
+
     async fn fetch_optional(
         connection: &mut PgConnection,
         statement: Rendered<PgArguments>,

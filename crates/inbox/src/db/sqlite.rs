@@ -60,6 +60,13 @@ impl Dialect for Sqlite {
         query(statement).fetch_all(connection).await
     }
 
+    fn fetch(
+        connection: &mut SqliteConnection,
+        query: sqlx::SqlStr,
+    ) -> BoxStream<'_, sqlx::Result<SqliteRow>> {
+        sqlx::query(query).persistent(false).fetch(connection)
+    }
+
     async fn fetch_optional(
         connection: &mut SqliteConnection,
         statement: Rendered<SqliteArguments>,

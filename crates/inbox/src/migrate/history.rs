@@ -72,6 +72,7 @@ macro_rules! include_migrations {
             "0052_qualified_types"
             "0053_guard_functions"
             "0054_long_topics"
+            "0055_predecessors"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

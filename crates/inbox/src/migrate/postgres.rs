@@ -152,7 +152,7 @@ GRANT SELECT, INSERT, UPDATE, DELETE
        handstamp.versions, handstamp.outbox, handstamp.outbox_shards,
        handstamp.leases, handstamp.results, handstamp.heartbeats, handstamp.activity, handstamp.queues,
        handstamp.crashes, handstamp.sink_outbox, handstamp.relay_leases, handstamp.timers, handstamp.rate_limits,
-       handstamp.failure_handlers, handstamp.job_options
+       handstamp.failure_handlers, handstamp.job_options, handstamp.predecessors
     TO "{role}";
 GRANT SELECT, INSERT ON handstamp.audit TO "{role}";
 GRANT SELECT, INSERT, UPDATE, DELETE ON handstamp.sweeps, handstamp.caught_up, handstamp.inbox_by_day TO "{role}";

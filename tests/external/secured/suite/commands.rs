@@ -111,6 +111,8 @@ async fn every_command_works() {
         let json = cli.run(command).await.replace(' ', "");
         assert!(json.contains(r#""lag":1"#), "{json}");
     }
+    cli.run("consumers end-switch forward --without-ids --yes").await;
+    cli.run("consumers import forward --query VALUES('imported',now())").await;
     cli.console().await;
     fill_outbox(&fixture, "relayed", output).await;
     cli.run("relay --once").await;

@@ -17,7 +17,7 @@ use crate::transaction::guard::{Guard, GuardedPartition};
 use crate::transaction::role::Role;
 use crate::waiting::versions::Reached;
 use handstamp_core::version::VersionGuard;
-use handstamp_flow::{StepResult, TransactionMachine};
+use handstamp_flow::{Cause, StepResult, TransactionMachine};
 
 impl<DB: Store> Executor<'_, DB> {
     pub(super) async fn guard(
@@ -64,8 +64,7 @@ impl<DB: Store> Executor<'_, DB> {
         let mut guarded = inbox.guard(&Guard { consumer, partitions: &partitions, checks_state }).await;
         self.times.commit += begun.elapsed();
         if let (Ok(()), Some(waiting)) = (&guarded, self.context.batch.waiting()) {
-            guarded =
-                waiting.close::<DB>(inbox.transaction().connection(), machine.dispositions().collect()).await;
+            guarded = waiting.close::<DB>(inbox.transaction().connection(), self.dispositions(machine)).await;
         }
         self.answer(guarded)
     }
@@ -116,8 +115,19 @@ impl<DB: Store> Executor<'_, DB> {
 
     /// Builds the result of a successful batch.
     pub(super) fn into_done(self, machine: &TransactionMachine) -> BatchDone {
-        let Self { handler, members, parked, crowded, ages, times, monitor, reply, .. } = self;
-        let dispositions: Vec<_> = machine.dispositions().collect();
+        let dispositions = self.dispositions(machine);
+        let Self {
+            handler,
+            members,
+            parked,
+            applied_by_predecessor,
+            crowded,
+            ages,
+            times,
+            monitor,
+            reply,
+            ..
+        } = self;
         // Postponed messages have no disposition. The batch that processes them counts them.
         let processed = &members[..dispositions.len()];
         let keys = processed.iter().filter_map(|decoded| decoded.key.as_ref());
@@ -127,8 +137,12 @@ impl<DB: Store> Executor<'_, DB> {
                 problem: "an entity's versions arrive in different forms; such events are parked".to_owned(),
             });
         let unusable = processed.iter().flat_map(DecodedMessage::unusable).chain(mixed);
+        // A predecessor reads the same records.
+        let cause = |index| {
+            machine.cause(index).or(applied_by_predecessor.contains(&index).then_some(Cause::Redelivery))
+        };
         let duplicates =
-            (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: machine.cause(index)?, age }));
+            (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: cause(index)?, age }));
         let has_schedule = handler.spec.options.retry_schedule().is_some();
         BatchDone {
             dispositions,

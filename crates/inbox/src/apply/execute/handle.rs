@@ -96,8 +96,11 @@ impl<DB: Store> Executor<'_, DB> {
             Some((decoded.key.clone()?, arguments))
         });
         let Some((key, arguments)) = arguments else { return self.failed(out_of_order()) };
-        inbox.select_message(key);
-        let called = self.call_handler(arguments, inbox).await;
+        inbox.select_message(key.clone());
+        let called = match self.claim_from_predecessor(&key, inbox).await {
+            Ok(true) => self.call_handler(arguments, inbox).await,
+            skipped => skipped.map(drop),
+        };
         if let Err(failure) = &called {
             inbox.discard_call();
             self.note_rejection(failure);

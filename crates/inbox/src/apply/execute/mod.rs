@@ -21,6 +21,7 @@ mod finish;
 mod handle;
 mod order;
 mod parking;
+mod predecessor;
 mod prepare;
 mod rerun;
 mod savepoint;
@@ -64,6 +65,8 @@ struct Executor<'a, DB: Store> {
     in_handler: bool,
     /// The messages parked in the current transaction.
     parked: Vec<ParkedMessage>,
+    /// The indexes of its messages that a predecessor has applied.
+    applied_by_predecessor: Vec<usize>,
     /// Whether too many early messages are waiting. Queried at most once per transaction.
     crowded: Option<bool>,
     /// The age of each message's key, if it was already in the inbox.
@@ -114,6 +117,7 @@ impl<DB: Store> Executor<'_, DB> {
     /// Runs the steps from the claim to the end of the transaction. This task ends it even if the handler fails.
     async fn run_transaction(&mut self, machine: &mut TransactionMachine, mut inbox: Inbox<DB>) {
         self.parked.clear();
+        self.applied_by_predecessor.clear();
         self.crowded = None;
         self.in_handler = false;
         let begun = Instant::now();
@@ -152,7 +156,11 @@ impl<DB: Store> Executor<'_, DB> {
                     self.times.commit += begun.elapsed();
                     return machine.advance(self.answer(committed));
                 }
-                Step::RollBack(_) => return machine.advance(self.roll_back(inbox).await),
+                Step::RollBack(_) => {
+                    let answer = self.roll_back(inbox).await;
+                    self.notice_end_of_switch(consumer).await;
+                    return machine.advance(answer);
+                }
                 Step::ParkInDoubt => {
                     drop(inbox);
                     self.park_in_doubt(machine, consumer).await;

@@ -109,6 +109,7 @@ pub(super) async fn execute_once<DB: Store>(
         at: 0,
         in_handler: false,
         parked: Vec::new(),
+        applied_by_predecessor: Vec::new(),
         crowded: None,
         ages: Vec::new(),
         times: Times::default(),

@@ -58,6 +58,7 @@ impl<DB: Store> Executor<'_, DB> {
     pub(super) fn shares_savepoint(&self, index: usize, machine: &TransactionMachine) -> bool {
         self.handler.spec.shares_savepoint
             && self.savepoints == Savepoints::Refused
+            && self.handler.open_predecessor().is_none()
             && !self.monitor.is_check_due()
             && machine.call_after(index).is_some()
     }

@@ -1,6 +1,7 @@
 //! Each consumer's progress in each partition: the database's own copy of the offsets.
 
 mod confirm;
+pub mod moves;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 #[cfg(feature = "sqlite")]

@@ -1,0 +1,23 @@
+-- Records that a consumer takes over from one that ran without handstamp.
+CREATE TABLE handstamp.predecessors (
+    consumer        int2 PRIMARY KEY,
+    "group"         text,
+    is_open         boolean NOT NULL,
+    follows_offsets boolean NOT NULL DEFAULT true
+);
+
+-- Every role that runs a handler reads it.
+DO $$
+DECLARE
+    acl record;
+BEGIN
+    FOR acl IN
+        SELECT a.privilege_type, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS grantee
+        FROM pg_catalog.pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+        WHERE c.oid = 'handstamp.consumers'::regclass AND a.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
+    LOOP
+        EXECUTE format('GRANT %s ON handstamp.predecessors TO %s', acl.privilege_type, acl.grantee);
+    END LOOP;
+END $$;
+
+INSERT INTO handstamp.migrations (version, name) VALUES (55, 'predecessors');

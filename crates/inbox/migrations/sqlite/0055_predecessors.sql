@@ -1,0 +1,9 @@
+-- Records that a consumer takes over from one that ran without handstamp.
+CREATE TABLE handstamp_predecessors (
+    consumer        INTEGER PRIMARY KEY,
+    "group"         TEXT,
+    is_open         INTEGER NOT NULL,
+    follows_offsets INTEGER NOT NULL DEFAULT 1
+) STRICT;
+
+INSERT INTO handstamp_migrations (version, name) VALUES (55, 'predecessors');

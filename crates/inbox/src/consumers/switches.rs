@@ -1,0 +1,140 @@
+//! Records that a consumer takes over from a predecessor that ran without handstamp.
+//!
+//! While a switch is open, the predecessor may apply events too. Every process must then claim in its table, so one
+//! without that claim is refused.
+
+use serde_json::json;
+use sqlx::Pool;
+
+use crate::db::{Consumer, ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, audit, sql, within};
+use crate::failure::{Failure, FailureKind};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, setup_failed};
+
+const READING: &str = "reading the predecessors";
+const WRITING: &str = "recording the predecessor";
+
+/// A row of `predecessors`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Switch {
+    pub consumer: ConsumerId,
+    /// The predecessor's Kafka group. `None` if the consumer has only imported its ids.
+    pub group: Option<String>,
+    /// Whether an operator has yet to end it.
+    pub is_open: bool,
+    /// Whether the predecessor's offsets prove that its writes are in this database.
+    pub follows_offsets: bool,
+}
+
+impl Switch {
+    /// Returns the predecessor's group while the switch is open.
+    pub fn open_group(&self) -> Option<&str> {
+        self.group.as_deref().filter(|_| self.is_open)
+    }
+}
+
+impl FromRow for Switch {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self {
+            consumer: ConsumerId(row.get("consumer")?),
+            group: row.get("group")?,
+            is_open: row.get("is_open")?,
+            follows_offsets: row.get("follows_offsets")?,
+        })
+    }
+}
+
+/// Lists the switches of all consumers.
+pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<Switch>, Failure> {
+    read::<DB>(&mut *acquire(pool).await?).await
+}
+
+/// Returns a consumer's switch, if it has had one.
+pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Result<Option<Switch>, Failure> {
+    Ok(list(pool).await?.into_iter().find(|switch| switch.consumer == id))
+}
+
+async fn read<DB: TransactionStore>(connection: &mut DB::Connection) -> Result<Vec<Switch>, Failure> {
+    let all = sql(r#"SELECT consumer, "group", is_open, follows_offsets FROM handstamp.predecessors"#);
+    within(DB::STATEMENT_TIMEOUT, all.fetch_all(connection))
+        .await
+        .map_err(|error| setup_failed(READING, error))
+}
+
+/// Opens a switch from `group`, unless the consumer has had one from it. Returns whether it is open.
+pub async fn open<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: ConsumerId,
+    group: &str,
+) -> Result<bool, Failure> {
+    if let Some(known) = find(pool, id).await?.filter(|known| known.group.as_deref() == Some(group)) {
+        return Ok(known.is_open);
+    }
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    sql(r#"
+        INSERT INTO handstamp.predecessors (consumer, "group", is_open) VALUES ($1, $2, true)
+        ON CONFLICT (consumer) DO UPDATE SET "group" = $2, is_open = true"#)
+    .bind(id.0)
+    .bind(group)
+    .execute(transaction.connection())
+    .timed::<DB>(WRITING)
+    .await?;
+    transaction.commit().await.map(|()| true)
+}
+
+/// Refuses to run a consumer without the predecessor's claim while its switch is open.
+pub async fn require_none_open<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    name: &str,
+    id: ConsumerId,
+) -> Result<(), Failure> {
+    let switches = read::<DB>(connection).await?;
+    let Some(group) = switches.iter().filter(|switch| switch.consumer == id).find_map(Switch::open_group)
+    else {
+        return Ok(());
+    };
+    let text = format!(
+        "consumer `{name}` is switching from group `{group}`, so only a worker that claims in that consumer's table may \
+         run it, or events would be applied twice. Restore its `Predecessor`, or end the switch first with \
+         `handstamp consumers end-switch`"
+    );
+    Err(Failure::new(FailureKind::Configuration, text))
+}
+
+/// Records that the consumer no longer skips to its predecessor's offsets.
+pub async fn distrust_offsets<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let update = sql("UPDATE handstamp.predecessors SET follows_offsets = false WHERE consumer = $1");
+    update.bind(id.0).execute(transaction.connection()).timed::<DB>(WRITING).await?;
+    transaction.commit().await
+}
+
+/// Records that an import has begun, so that a start without offsets halts even if the import does not finish.
+pub(super) async fn note_import<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    query: &str,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let insert =
+        "INSERT INTO handstamp.predecessors (consumer, is_open) VALUES ($1, false) ON CONFLICT DO NOTHING";
+    sql(insert).bind(consumer.id.0).execute(connection).timed::<DB>(WRITING).await?;
+    audit::record::<DB>(connection, "consumers import", Some(&consumer.name), &json!({ "query": query }))
+        .await?;
+    transaction.commit().await
+}
+
+/// Ends a switch.
+pub async fn end<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    group: &str,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let connection = transaction.connection();
+    let update = sql("UPDATE handstamp.predecessors SET is_open = false WHERE consumer = $1");
+    update.bind(consumer.id.0).execute(connection).timed::<DB>(WRITING).await?;
+    let details = json!({ "group": group });
+    audit::record::<DB>(connection, "consumers end-switch", Some(&consumer.name), &details).await?;
+    transaction.commit().await
+}
