@@ -1,4 +1,5 @@
 use std::collections::BTreeMap;
+use std::ops::Add;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -25,14 +26,14 @@ use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::outbox;
 use handstamp_inbox::outbox::admin::OutboxCounts;
 use handstamp_inbox::retention::{self, Window};
-use handstamp_inbox::status::heartbeats;
+use handstamp_inbox::status::heartbeats::{self, MessageCounts};
 use handstamp_inbox::status::inbox_stats::{ConsumerStats, inbox_stats};
 use handstamp_inbox::waiting::backlog::{self, WaitingMessages};
 
 /// The number of pages to sample from a large inbox: 16 MB, which takes less than a second to read from disk.
 const SAMPLE_PAGES: u32 = 2_000;
 
-/// Show each consumer's queues and counts of event keys, jobs, dead letters and outbox events, and lag with --brokers
+/// Show each consumer's queues and counts of event keys, jobs, dead letters, outbox events and filtered messages, and lag with --brokers
 #[derive(Debug, Args)]
 pub(super) struct Stats {
     /// Only this consumer
@@ -147,10 +148,16 @@ impl database::Command for Stats {
         let Self { consumer, brokers, json } = self;
         let (reports, error) = collect(pool, brokers.kafka()?, consumer.as_deref()).await?;
         let outbox = outbox::admin::counts(pool).await?;
-        let rows =
-            reports.iter().map(|report| (report, outbox.get(&report.consumer).copied().unwrap_or_default()));
+        // The same 24 hours as the console's longest range.
+        let activity = heartbeats::activity(pool, 1_800, 48).await?;
+        let rows = reports.iter().map(|report| {
+            let day = activity.get(&report.id).into_iter().flatten().copied().reduce(Add::add);
+            (report, outbox.get(&report.consumer).copied().unwrap_or_default(), day.unwrap_or_default())
+        });
         if json {
-            output::json(&rows.map(|(report, outbox)| report.document(outbox)).collect::<Vec<_>>())?;
+            output::json(
+                &rows.map(|(report, outbox, day)| report.document(outbox, day)).collect::<Vec<_>>(),
+            )?;
         } else {
             let mut table = output::table([
                 "consumer",
@@ -163,9 +170,11 @@ impl database::Command for Stats {
                 "open dead letters",
                 "blocked",
                 "outbox",
+                "filtered, 24 h",
+                "tombstones, 24 h",
                 "lag",
             ]);
-            table.add_rows(rows.map(|(report, outbox)| report.cells(outbox)));
+            table.add_rows(rows.map(|(report, outbox, day)| report.cells(outbox, day)));
             output::table_or(
                 &table,
                 "no consumer is registered; a worker registers its consumers at startup",
@@ -235,7 +244,7 @@ impl StatsReport {
         (self.counts.blocked_messages > 0).then(|| self.format_waiting(self.counts.blocked_messages))
     }
 
-    fn cells(&self, outbox: OutboxCounts) -> [String; 11] {
+    fn cells(&self, outbox: OutboxCounts, day: MessageCounts) -> [String; 13] {
         let none = || "-".to_owned();
         let time = |at: Option<ProcessedAt>| at.map_or_else(none, |at| utc(at.unix()));
         let ConsumerStats { keys, letters, retrying, stored, stored_jobs, jobs, .. } = &self.counts;
@@ -255,11 +264,13 @@ impl StatsReport {
                 0 => outbox.pending.to_string(),
                 refused => format!("{} ({refused} refused)", outbox.pending),
             },
+            day.filtered.to_string(),
+            day.tombstones.to_string(),
             self.total_lag(self.lag()).map_or_else(none, |lag| lag.to_string()),
         ]
     }
 
-    fn document(&self, outbox: OutboxCounts) -> Value {
+    fn document(&self, outbox: OutboxCounts, day: MessageCounts) -> Value {
         let time = |at: ProcessedAt| utc(at.unix());
         let progress = self.progress.iter().map(|(row, view)| {
             json!({
@@ -286,6 +297,8 @@ impl StatsReport {
             "retrying_dead_letters": self.counts.retrying,
             "blocked_order_keys": self.counts.blocked,
             "blocked_messages": self.counts.blocked_messages,
+            "filtered_24h": day.filtered,
+            "skipped_tombstones_24h": day.tombstones,
             "abandoned_calls": self.calls.iter().map(|call| &call.idempotency_key).collect::<Vec<_>>(),
             "outbox": {
                 "pending": outbox.pending,

@@ -36,6 +36,10 @@ CREATE TABLE handstamp.activity (
     -- Failed attempts.
     failed bigint NOT NULL DEFAULT 0,
     parked bigint NOT NULL DEFAULT 0,
+    -- Messages that `when` excluded.
+    filtered bigint NOT NULL DEFAULT 0,
+    -- Tombstones that the handler skipped.
+    tombstones bigint NOT NULL DEFAULT 0,
     PRIMARY KEY (consumer, at)
 );
 
@@ -318,6 +322,10 @@ CREATE TABLE handstamp.heartbeats (
     -- Failed attempts.
     failed bigint NOT NULL DEFAULT 0,
     parked bigint NOT NULL DEFAULT 0,
+    -- Messages that `when` excluded.
+    filtered bigint NOT NULL DEFAULT 0,
+    -- Tombstones that the handler skipped.
+    tombstones bigint NOT NULL DEFAULT 0,
     PRIMARY KEY (consumer, worker)
 ) WITH (fillfactor=50);
 

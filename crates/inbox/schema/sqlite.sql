@@ -30,6 +30,10 @@ CREATE TABLE handstamp_activity (
     -- Failed attempts.
     failed INTEGER NOT NULL DEFAULT 0,
     parked INTEGER NOT NULL DEFAULT 0,
+    -- Messages that `when` excluded.
+    filtered INTEGER NOT NULL DEFAULT 0,
+    -- Tombstones that the handler skipped.
+    tombstones INTEGER NOT NULL DEFAULT 0,
     PRIMARY KEY (consumer, at)
 ) STRICT, WITHOUT ROWID;
 
@@ -277,6 +281,10 @@ CREATE TABLE handstamp_heartbeats (
     -- Failed attempts.
     failed INTEGER NOT NULL DEFAULT 0,
     parked INTEGER NOT NULL DEFAULT 0,
+    -- Messages that `when` excluded.
+    filtered INTEGER NOT NULL DEFAULT 0,
+    -- Tombstones that the handler skipped.
+    tombstones INTEGER NOT NULL DEFAULT 0,
     PRIMARY KEY (consumer, worker)
 ) STRICT;
 

@@ -65,7 +65,7 @@ async fn the_overview_follows_a_worker_that_runs_stops_halts_and_recovers() {
             &[
                 "has no running worker",
                 "shut down",
-                " s 4 2 1 0 0",
+                " s 4 2 1 0 0 0",
                 "4 now, oldest",
                 "[0] – 3 4",
                 "[1] – 0 0",

@@ -49,6 +49,8 @@ async fn key_and_dead_letter_counts_are_shown_per_consumer() {
         "retrying_dead_letters": 0,
         "blocked_order_keys": 1,
         "blocked_messages": 0,
+        "filtered_24h": 0,
+        "skipped_tombstones_24h": 0,
         "abandoned_calls": ["cli-credits:a"],
         "outbox": { "pending": 0, "refused": 0, "blocked": 0, "oldest": null },
         "progress": [],

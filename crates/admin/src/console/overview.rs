@@ -78,7 +78,7 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
             thead { tr {
                 th { "Consumer" } th { "State" } th.number { "Lag age" } th.number { "Lag" }
                 th.number { "Applied, " (range.label) } th.number { "Duplicates, " (range.label) }
-                th.number { "Dead letters" } th.number { "Outbox" }
+                th.number { "Filtered, " (range.label) } th.number { "Dead letters" } th.number { "Outbox" }
             } }
             tbody { @for snapshot in snapshots { tr {
                 @let name = &snapshot.consumer.name;
@@ -91,6 +91,12 @@ fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
                 (cell("Lag", snapshot.stats.total_lag(snapshot.lag.total())))
                 (cell("Applied", snapshot.totals().map(|totals| totals.applied)))
                 (cell("Duplicates", snapshot.totals().map(|totals| totals.duplicates)))
+                td.number data-label="Filtered" {
+                    @if let Some(totals) = snapshot.totals() {
+                        (number(totals.filtered))
+                        @if totals.tombstones > 0 { " " span.muted { "+ " (count(totals.tombstones, "tombstone")) } }
+                    } @else { "–" }
+                }
                 @for (label, path, total) in [("Dead letters", "/letters", snapshot.dead_letters()), ("Outbox", "/outbox", snapshot.unpublished())] {
                     td.number data-label=(label) {
                         @if total == 0 { "0" } @else { a href=(url(path, &[("consumer", name)])) { (number(total)) } }

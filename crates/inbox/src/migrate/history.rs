@@ -73,6 +73,8 @@ macro_rules! include_migrations {
             "0053_guard_functions"
             "0054_long_topics"
             "0055_predecessors"
+            "0056_filtered_totals"
+            "0057_filtered_activity"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -76,6 +76,10 @@ pub struct MessageCounts {
     pub failed: i64,
     /// Messages that were parked.
     pub parked: i64,
+    /// Messages that did not match `when`.
+    pub filtered: i64,
+    /// Tombstones that were skipped, because the handler or its key needs a payload.
+    pub tombstones: i64,
 }
 
 impl Add for MessageCounts {
@@ -87,13 +91,22 @@ impl Add for MessageCounts {
             duplicates: self.duplicates + other.duplicates,
             failed: self.failed + other.failed,
             parked: self.parked + other.parked,
+            filtered: self.filtered + other.filtered,
+            tombstones: self.tombstones + other.tombstones,
         }
     }
 }
 
 impl FromRow for MessageCounts {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
-        Ok(Self { applied: row.at(0)?, duplicates: row.at(1)?, failed: row.at(2)?, parked: row.at(3)? })
+        Ok(Self {
+            applied: row.at(0)?,
+            duplicates: row.at(1)?,
+            failed: row.at(2)?,
+            parked: row.at(3)?,
+            filtered: row.at(4)?,
+            tombstones: row.at(5)?,
+        })
     }
 }
 
@@ -364,7 +377,7 @@ pub async fn activity<DB: TransactionStore>(
 ) -> Result<BTreeMap<ConsumerId, Vec<MessageCounts>>, Failure> {
     let buckets: Vec<Bucket> = sql("
         SELECT consumer, (at - since) / $1, sum(applied)::int8, sum(duplicates)::int8, sum(failed)::int8,
-               sum(parked)::int8
+               sum(parked)::int8, sum(filtered)::int8, sum(tombstones)::int8
         FROM handstamp.activity, (SELECT ({unix_now} / $1 + 1 - $2) * $1 AS since) AS bounds
         WHERE at >= since GROUP BY 1, 2")
     .bind(i64::from(step))
@@ -400,6 +413,8 @@ impl FromRow for Bucket {
                 duplicates: row.at(3)?,
                 failed: row.at(4)?,
                 parked: row.at(5)?,
+                filtered: row.at(6)?,
+                tombstones: row.at(7)?,
             },
         })
     }

@@ -17,7 +17,8 @@ const ACTIVITY: Fragments = &[(
     "on_conflict_add",
     "ON CONFLICT (consumer, at) DO UPDATE
      SET applied = a.applied + excluded.applied, duplicates = a.duplicates + excluded.duplicates,
-         failed = a.failed + excluded.failed, parked = a.parked + excluded.parked",
+         failed = a.failed + excluded.failed, parked = a.parked + excluded.parked,
+         filtered = a.filtered + excluded.filtered, tombstones = a.tombstones + excluded.tombstones",
 )];
 
 impl StatusStore for Postgres {
@@ -32,21 +33,25 @@ impl StatusStore for Postgres {
         // one order. A write that timed out can arrive after a later one, so the sequence must not fall.
         let write = expand!(
             "WITH written AS (
-                 INSERT INTO handstamp.heartbeats AS h (worker, seen_at, consumer, applied, duplicates, failed, parked, status)
-                 SELECT $1, floor(extract(epoch FROM now())), * FROM unnest($2, $3, $4, $5, $6, $7)
+                 INSERT INTO handstamp.heartbeats AS h
+                     (worker, seen_at, consumer, applied, duplicates, failed, parked, status, filtered, tombstones)
+                 SELECT $1, floor(extract(epoch FROM now())), * FROM unnest($2, $3, $4, $5, $6, $7, $9, $10)
                  ON CONFLICT (consumer, worker) DO UPDATE
                  SET seen_at = excluded.seen_at, applied = excluded.applied, duplicates = excluded.duplicates,
-                     failed = excluded.failed, parked = excluded.parked, status = excluded.status
+                     failed = excluded.failed, parked = excluded.parked, status = excluded.status,
+                     filtered = excluded.filtered, tombstones = excluded.tombstones
                  WHERE (substring(excluded.status, $8)::int8 < substring(h.status, $8)::int8) IS NOT TRUE
                  RETURNING *
              ), bucket AS (
-                 INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked)
+                 INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked, filtered, tombstones)
                  SELECT consumer, w.seen_at / 10 * 10, w.applied - coalesce(previous.applied, 0),
                         w.duplicates - coalesce(previous.duplicates, 0), w.failed - coalesce(previous.failed, 0),
-                        w.parked - coalesce(previous.parked, 0)
+                        w.parked - coalesce(previous.parked, 0), w.filtered - coalesce(previous.filtered, 0),
+                        w.tombstones - coalesce(previous.tombstones, 0)
                  FROM written w LEFT JOIN handstamp.heartbeats previous USING (consumer, worker)
-                 WHERE w.applied + w.duplicates + w.failed + w.parked
-                       > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked, 0)
+                 WHERE w.applied + w.duplicates + w.failed + w.parked + w.filtered + w.tombstones
+                       > coalesce(previous.applied + previous.duplicates + previous.failed + previous.parked
+                                  + previous.filtered + previous.tombstones, 0)
                  ORDER BY consumer {on_conflict_add}
              ) SELECT set_config('synchronous_commit', CASE WHEN $7[1] ~ $8 THEN 'local' ELSE 'off' END, true)",
             ACTIVITY
@@ -60,6 +65,8 @@ impl StatusStore for Postgres {
             .bind(counts(|totals| totals.parked))
             .bind(rows.iter().map(|(.., status)| status.as_str()).collect::<Vec<_>>())
             .bind(SEQUENCE_PATTERN)
+            .bind(counts(|totals| totals.filtered))
+            .bind(counts(|totals| totals.tombstones))
             .execute(connection)
             .await
             .map(drop)
@@ -71,17 +78,19 @@ impl StatusStore for Postgres {
         counts: MessageCounts,
     ) -> sqlx::Result<()> {
         let add = query(expand!(
-            "INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked)
-             VALUES ($1, floor(extract(epoch FROM now()))::int8 / 10 * 10, $2, $3, $4, $5) {on_conflict_add}
+            "INSERT INTO handstamp.activity AS a (consumer, at, applied, duplicates, failed, parked, filtered, tombstones)
+             VALUES ($1, floor(extract(epoch FROM now()))::int8 / 10 * 10, $2, $3, $4, $5, $6, $7) {on_conflict_add}
              RETURNING set_config('synchronous_commit', 'off', true)",
             ACTIVITY
         ));
-        let MessageCounts { applied, duplicates, failed, parked } = counts;
+        let MessageCounts { applied, duplicates, failed, parked, filtered, tombstones } = counts;
         add.bind(consumer.0)
             .bind(applied)
             .bind(duplicates)
             .bind(failed)
             .bind(parked)
+            .bind(filtered)
+            .bind(tombstones)
             .execute(connection)
             .await
             .map(drop)

@@ -16,20 +16,21 @@ async fn write_heartbeat(
 ) -> sqlx::Result<()> {
     let mut transaction = connection.begin_with("BEGIN IMMEDIATE").await?;
     let previous: Option<MessageCounts> = sql("
-        SELECT -applied, -duplicates, -failed, -parked FROM handstamp.heartbeats
+        SELECT -applied, -duplicates, -failed, -parked, -filtered, -tombstones FROM handstamp.heartbeats
         WHERE consumer = $1 AND worker = $2")
     .bind(consumer.0)
     .bind(worker)
     .fetch_optional(&mut *transaction)
     .await?;
     let growth = totals + previous.unwrap_or_default();
-    if growth.applied + growth.duplicates + growth.failed + growth.parked > 0 {
+    let MessageCounts { applied, duplicates, failed, parked, filtered, tombstones } = growth;
+    if applied + duplicates + failed + parked + filtered + tombstones > 0 {
         Sqlite::add_activity(&mut transaction, consumer, growth).await?;
     }
     query(
         "INSERT OR REPLACE INTO handstamp_heartbeats
-             (consumer, worker, seen_at, applied, duplicates, failed, parked, status)
-         VALUES (?1, ?2, unixepoch(), ?3, ?4, ?5, ?6, ?7)",
+             (consumer, worker, seen_at, applied, duplicates, failed, parked, status, filtered, tombstones)
+         VALUES (?1, ?2, unixepoch(), ?3, ?4, ?5, ?6, ?7, ?8, ?9)",
     )
     .bind(consumer.0)
     .bind(worker)
@@ -38,6 +39,8 @@ async fn write_heartbeat(
     .bind(totals.failed)
     .bind(totals.parked)
     .bind(status)
+    .bind(totals.filtered)
+    .bind(totals.tombstones)
     .execute(&mut *transaction)
     .await?;
     transaction.commit().await
@@ -61,16 +64,19 @@ impl StatusStore for Sqlite {
         counts: MessageCounts,
     ) -> sqlx::Result<()> {
         let add = query(
-            "INSERT INTO handstamp_activity (consumer, at, applied, duplicates, failed, parked)
-             VALUES (?1, unixepoch() / 10 * 10, ?2, ?3, ?4, ?5) ON CONFLICT (consumer, at) DO UPDATE
-             SET applied = applied + ?2, duplicates = duplicates + ?3, failed = failed + ?4, parked = parked + ?5",
+            "INSERT INTO handstamp_activity (consumer, at, applied, duplicates, failed, parked, filtered, tombstones)
+             VALUES (?1, unixepoch() / 10 * 10, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (consumer, at) DO UPDATE
+             SET applied = applied + ?2, duplicates = duplicates + ?3, failed = failed + ?4, parked = parked + ?5,
+                 filtered = filtered + ?6, tombstones = tombstones + ?7",
         );
-        let MessageCounts { applied, duplicates, failed, parked } = counts;
+        let MessageCounts { applied, duplicates, failed, parked, filtered, tombstones } = counts;
         add.bind(consumer.0)
             .bind(applied)
             .bind(duplicates)
             .bind(failed)
             .bind(parked)
+            .bind(filtered)
+            .bind(tombstones)
             .execute(connection)
             .await
             .map(drop)

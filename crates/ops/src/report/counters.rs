@@ -17,6 +17,8 @@ pub(super) fn count(counts: &mut MessageCounts, attempt: Attempt) {
         Ok(Disposition::Applied) => counts.applied += 1,
         Ok(Disposition::Duplicate | Disposition::LateDuplicate) => counts.duplicates += 1,
         Ok(Disposition::Parked) => counts.parked += 1,
+        Ok(Disposition::Filtered) => counts.filtered += 1,
+        Ok(Disposition::Skipped) => counts.tombstones += 1,
         Ok(_) | Err(FailureKind::Cancelled | FailureKind::Superseded) => {}
         Err(_) => counts.failed += 1,
     }

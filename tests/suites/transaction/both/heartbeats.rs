@@ -34,6 +34,20 @@ async fn counts_add_up_across_workers_and_repeated_writes_until_they_expire() {
 }
 
 #[tokio::test]
+async fn filtered_messages_and_tombstones_count_without_other_activity() {
+    let database = new_database().await;
+    let pool = &database.pool;
+    let id = Assigned::new(pool, &Consumer::of::<Credits>(&())).await.id;
+    let counts = |filtered, tombstones| MessageCounts { filtered, tombstones, ..MessageCounts::default() };
+    for totals in [counts(5, 0), counts(5, 0), counts(5, 2), counts(7, 2)] {
+        heartbeats::write(pool, id, Uuid::nil(), totals, &WorkerStatus::default()).await.unwrap();
+    }
+    heartbeats::add_activity(pool, id, counts(10, 1)).await.unwrap();
+    let series = heartbeats::activity(pool, 3_600, 2).await.unwrap().remove(&id).unwrap();
+    assert_eq!(series[0] + series[1], counts(17, 3));
+}
+
+#[tokio::test]
 async fn a_halt_comes_from_the_newest_live_report_or_a_recorded_truncation() {
     let database = new_database().await;
     let pool = &database.pool;
