@@ -11,6 +11,7 @@ pub mod readers;
 mod registration;
 pub mod switches;
 
+use serde_json::json;
 use sqlx::Pool;
 
 pub(crate) use self::registration::RegistrationStatus;
@@ -18,7 +19,7 @@ use self::registration::next_id;
 pub use self::registration::{Registration, in_shell};
 use crate::calls;
 use crate::db::consumer::{all, find};
-use crate::db::{Consumer, ConsumerId, Dialect, Syntax, Timed as _, acquire, sql, within};
+use crate::db::{Consumer, ConsumerId, Dialect, Syntax, Timed as _, acquire, audit, sql, within};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::layout;
 use crate::server::ServerStore;
@@ -227,6 +228,17 @@ async fn edit<DB: TransactionStore>(pool: &Pool<DB>, name: &str, change: Edit<'_
              lists calls, replay or drop their dead letters, or run the old version until they finish"
         );
         return Err(Failure::new(FailureKind::Configuration, text));
+    }
+    match change {
+        Edit::KeyDefinition(definition) if definition != consumer.key_definition => {
+            let details = json!({ "from": consumer.key_definition, "to": definition });
+            audit::record::<DB>(connection, "consumers accept-key", Some(name), &details).await?;
+        }
+        // Under the new name, because that is where a reader looks for the consumer's history.
+        Edit::Name(new) => {
+            audit::record::<DB>(connection, "consumers rename", Some(new), &json!({ "from": name })).await?;
+        }
+        Edit::KeyDefinition(_) | Edit::Owner => {}
     }
     transaction.commit().await
 }
