@@ -258,6 +258,10 @@ impl<DB: Store> Startup<'_, DB> {
         heartbeat.probes_database = !consumers.iter().any(WorkerConsumer::reads_broker);
         heartbeat.caveats =
             consumers.iter().map(|consumer| (consumer.handler.name(), consumer.caveats())).collect();
+        heartbeat.filters = consumers
+            .iter()
+            .map(|consumer| (consumer.handler.name(), format!("{:?}", consumer.handler.spec().filter)))
+            .collect();
         for scope in &registered {
             if consumers
                 .iter()

@@ -41,6 +41,8 @@ pub struct Heartbeat<DB: Store> {
     pub probes_database: bool,
     /// The caveats of each consumer's options, by its name.
     pub caveats: BTreeMap<&'static str, Vec<Caveat>>,
+    /// The `when` filter of each consumer, by its name.
+    pub filters: BTreeMap<&'static str, String>,
     pub lost_commits: LostCommitCheck,
 }
 
@@ -63,6 +65,7 @@ impl<DB: Store> Heartbeat<DB> {
             prune_at: Instant::now(),
             probes_database: false,
             caveats: BTreeMap::new(),
+            filters: BTreeMap::new(),
             lost_commits: LostCommitCheck::default(),
         }
     }
@@ -80,6 +83,7 @@ impl<DB: Store> Heartbeat<DB> {
                     WorkerStatus {
                         host: self.host.clone(),
                         caveats: self.caveats.get(scope.name).cloned().unwrap_or_default(),
+                        filter: self.filters.get(scope.name).map(truncate),
                         sequence,
                         caught_up: self.lost_commits.caught_up(scope.id),
                         ..status(scope)
