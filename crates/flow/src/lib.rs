@@ -58,7 +58,7 @@ pub use self::log::scheduler::LogScheduler;
 pub use self::log::snapshot::{LaneSnapshot, PartitionSnapshot, Snapshot, SubLaneSnapshot};
 pub use self::log::stall::{Idle, IdleCause, StallDetector};
 pub use self::log::truncation_gate::{Arriving, Check, Cleared, TruncationGate};
-pub use self::log::{start, switch, truncation};
+pub use self::log::{reread, start, switch, truncation};
 pub use self::offsets::{Offsets, OutOfOrderOffsets};
 pub use self::order::Order;
 pub use self::time::Millis;

@@ -16,6 +16,7 @@ mod doctor;
 mod documented_commands;
 mod erasure;
 mod failing_topics;
+mod filtered;
 mod incidents;
 mod jobs_and_timers;
 mod jobs_page;

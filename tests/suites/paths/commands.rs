@@ -43,7 +43,7 @@ const PROBED: [&str; 4] = ["consumers pause", "consumers resume", "forget", "con
 
 /// A command, its arguments, the rows that it must leave none of, and what it says if it succeeds and does less.
 /// They run in this order, on a stopped service.
-const STORED: [(&str, &str, &str, Option<&str>); 16] = [
+const STORED: [(&str, &str, &str, Option<&str>); 17] = [
     (
         "jobs cancel",
         "--consumer accounts --yes",
@@ -73,6 +73,7 @@ const STORED: [(&str, &str, &str, Option<&str>); 16] = [
         "versions WHERE version < 9",
         Some("no effect unless"),
     ),
+    ("progress apply-filtered", "accounts --topic TOPIC --yes", "progress WHERE next > 0", None),
     ("progress adopt", "accounts --topic TOPIC --yes", "progress WHERE next < END - 1", None),
     ("progress reset", "accounts --topic TOPIC --to-end --yes", "progress WHERE next < END", None),
     ("progress drop", "accounts --topic TOPIC --yes", "progress", None),

@@ -1,6 +1,8 @@
 #[cfg(feature = "kafka")]
 mod adopt;
 #[cfg(feature = "kafka")]
+mod apply_filtered;
+#[cfg(feature = "kafka")]
 mod change;
 mod drop;
 mod kafka_view;
@@ -22,6 +24,8 @@ pub(super) enum Progress {
     Adopt(adopt::Adopt),
     #[cfg(feature = "kafka")]
     Reset(reset::Reset),
+    #[cfg(feature = "kafka")]
+    ApplyFiltered(apply_filtered::ApplyFiltered),
     Drop(drop::Drop),
 }
 
@@ -33,6 +37,8 @@ impl Progress {
             Self::Adopt(adopt) => database.run(adopt).await,
             #[cfg(feature = "kafka")]
             Self::Reset(reset) => database.run(reset).await,
+            #[cfg(feature = "kafka")]
+            Self::ApplyFiltered(apply_filtered) => database.run(apply_filtered).await,
             Self::Drop(drop) => database.run(drop).await,
         }
     }

@@ -17,6 +17,7 @@ mod partition;
 pub(crate) mod processed;
 pub(crate) mod pruning;
 pub(crate) mod range;
+pub mod reread;
 mod routing;
 pub(crate) mod scheduler;
 pub(crate) mod snapshot;

@@ -2,6 +2,7 @@
 
 mod bookmarks;
 pub mod import;
+mod key_history;
 pub mod pauses;
 pub mod pending;
 pub mod progress;
@@ -10,6 +11,7 @@ pub mod queues;
 pub mod readers;
 mod registration;
 pub mod switches;
+pub mod upserts;
 
 use serde_json::json;
 use sqlx::Pool;

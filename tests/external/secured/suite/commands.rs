@@ -111,6 +111,10 @@ async fn every_command_works() {
         let json = cli.run(command).await.replace(' ', "");
         assert!(json.contains(r#""lag":1"#), "{json}");
     }
+    // It refuses only after it has read the log's range and every table that it needs.
+    let apply_filtered = format!("progress apply-filtered forward --topic {input} --yes");
+    fixture.cli.fails(&apply_filtered, "open dead letters").await;
+    cli.commands.push(apply_filtered);
     cli.run("consumers end-switch forward --without-ids --yes").await;
     cli.run("consumers import forward --query VALUES('imported',now())").await;
     cli.console().await;

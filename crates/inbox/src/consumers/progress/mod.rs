@@ -4,6 +4,7 @@ mod confirm;
 pub mod moves;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
+pub mod reread;
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite;
 pub mod truncation;
