@@ -177,6 +177,30 @@ async fn a_reread_with_the_old_filter_can_be_repeated_with_the_new_one() {
 }
 
 #[tokio::test]
+async fn a_reset_says_what_it_does_not_apply() {
+    let calls = Calls::after_filtering().await;
+    let help = calls.progress("reset", &["--help"]).await;
+    assert!(help.done().contains("Rebuild a projection"), "{help:?}");
+    let preview = calls.progress("reset", &["--to-start"]).await;
+    let result = calls.progress("reset", &["--to-start", "--yes"]).await;
+    for run in [&help, &preview, &result] {
+        for phrase in ["filtered stay skipped", "progress apply-filtered", "never read"] {
+            assert!(run.done().contains(phrase), "no `{phrase}` in {run:?}");
+        }
+    }
+    let worker = start!(calls, wide);
+    calls.until_read(2).await;
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(calls.billed().await, 1);
+
+    calls.cli.paste(result.done(), "handstamp progress apply-filtered", "--yes").await.done();
+    let worker = start!(calls, wide);
+    calls.until_read(2).await;
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(calls.billed().await, 2);
+}
+
+#[tokio::test]
 async fn pruning_waits_for_the_reread() {
     let calls = Calls::after_filtering().await;
     let sweeping = "

@@ -3,15 +3,21 @@ use sqlx::Pool;
 
 use super::change::{Plan, consumer_and_admin};
 use crate::brokers::Brokers;
-use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
+use crate::{database, output};
 use handstamp_core::key::KeySource;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::progress::{self, UNKNOWN_END};
 use handstamp_kafka::{PartitionLog, TopicLog};
 
 /// Set a consumer's start offsets, overriding Kafka and the database
+///
+/// Records that were applied or filtered stay skipped. To apply filtered ones, use `progress apply-filtered`. To apply
+/// everything again, see "Rebuild a projection" in the manual.
+///
+/// Records at offsets that this consumer never read, because it started or was reset past them, are applied unless their
+/// event keys are in the inbox.
 #[derive(Debug, Args)]
 pub(crate) struct Reset {
     /// Consumer name
@@ -36,7 +42,7 @@ pub(crate) struct Reset {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Target {
-    /// Start at the earliest offset; messages that were already applied are skipped
+    /// Start at the earliest offset; records that were already applied or filtered are skipped
     #[arg(long)]
     to_start: bool,
     /// Start at the latest offset; unread messages are never applied
@@ -79,7 +85,16 @@ impl database::Command for Reset {
             offsets.push((log.partition, target.offset(&topic, log)?));
         }
         let plan = Plan::new(pool, &consumer, &topic, &log, offsets).await?;
-        plan.execute(pool, yes, "no changes made; add --yes to confirm", format).await
+        plan.execute(pool, yes, "no changes made; add --yes to confirm", format).await?;
+        if format.json {
+            return Ok(());
+        }
+        output::text(format_args!(
+            "records that were applied or filtered stay skipped; to apply filtered ones, run \
+             `handstamp progress apply-filtered {} --topic {topic}`\n\
+             records at offsets that this consumer never read are applied, unless their event keys are in the inbox",
+            consumer.name
+        ))
     }
 }
 
