@@ -205,6 +205,11 @@ impl Failure {
             && !self.describes_data()
     }
 
+    /// Returns whether a statement failed as it does when it binds a type that has lost its name to another.
+    pub(crate) fn is_type_mismatch(&self) -> bool {
+        matches!(self.sqlstate().as_deref(), Some("42804" | "42846" | "42883"))
+    }
+
     /// Returns whether this is a serialization failure, a deadlock or a lock wait.
     pub(crate) fn is_conflict(&self) -> bool {
         self.kind == FailureKind::Environment

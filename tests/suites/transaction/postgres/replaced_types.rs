@@ -79,6 +79,20 @@ async fn a_renamed_type_or_a_hidden_error_fails_once_on_a_connection() {
     assert_eq!(apply::<hide_error>(&pool, &message("c")).await.unwrap(), Disposition::Applied);
 }
 
+#[idempotent(consumer = "called", key = header("event_id"), effect = lease("1 minute"), on_unknown = park)]
+async fn call_provider(effects: &mut Effects) -> Result<(), BoxError> {
+    tokio::task::yield_now().await;
+    pay_later(effects)
+}
+
+#[tokio::test]
+async fn a_renamed_type_does_not_lose_the_result_of_an_external_call() {
+    let (database, pool) = shop().await;
+    apply::<call_provider>(&pool, &message("a")).await.unwrap();
+    execute(&database, REPLACE).await;
+    assert_eq!(apply::<call_provider>(&pool, &message("b")).await.unwrap(), Disposition::Applied);
+}
+
 /// Extensions such as `PostGIS` use this code for bad data, which must end as a dead letter.
 #[tokio::test]
 async fn any_other_internal_error_is_the_handlers() {

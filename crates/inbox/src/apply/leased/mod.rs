@@ -209,6 +209,7 @@ impl<DB: Store> CallBatch<'_, DB> {
         let made = Arc::new(MadeCall { lease, effects, output, span: tracing::Span::current() });
         let (mut failures, seed) = (1_u32, uuid::Uuid::now_v7().as_u64_pair().1);
         let (since, mut delayed) = (Instant::now(), None);
+        let mut stale_connections = 0..connections.pool().size();
         loop {
             let result = self.execute_renewing(Arc::clone(&made), cancel.as_mut()).await;
             let failure = match &result {
@@ -218,6 +219,10 @@ impl<DB: Store> CallBatch<'_, DB> {
                 }
                 Err(failed) => &failed.failure,
             };
+            // Such a failure clears its connection's cached types, so each connection causes at most one.
+            if failure.is_type_mismatch() && stale_connections.next().is_some() {
+                continue;
+            }
             let is_transient =
                 matches!(failure.kind(), FailureKind::Environment | FailureKind::CommitUnknown);
             if is_transient && let Some(supervisor) = self.handler.supervisor.get() {
