@@ -28,7 +28,7 @@ pub(super) struct Block<'a> {
     which: Vec<usize>,
 }
 
-/// A group of recorded statements with the same text, argument types and expected row count.
+/// A group of recorded statements with the same text and argument types, which all have an expected row count or none.
 struct Distinct<'a> {
     first: &'a Effect,
     statement: Statement<'a>,
@@ -74,6 +74,9 @@ impl<'a> Block<'a> {
         let mut arguments = PgArguments::default();
         let which: Vec<_> = self.which.iter().map(|&index| i32::try_from(index).unwrap_or(-1)).collect();
         arguments.add(which).map_err(unbound)?;
+        let expected =
+            self.recorded.iter().map(|effect| effect.rows.map(|rows| i64::try_from(rows).unwrap_or(-1)));
+        arguments.add(expected.collect::<Vec<_>>()).map_err(unbound)?;
         for (index, distinct) in self.distinct.iter().enumerate() {
             let rows: Vec<Option<&dyn Recorded>> = self
                 .recorded
@@ -91,7 +94,7 @@ impl<'a> Block<'a> {
         let columns = self.distinct.iter().enumerate().flat_map(|(statement, distinct)| {
             (1..=distinct.first.arguments.count()).map(move |argument| column(statement, argument))
         });
-        let columns = std::iter::once("statement".to_owned()).chain(columns);
+        let columns = ["statement", "expected"].map(str::to_owned).into_iter().chain(columns);
         // In FROM, `unnest` would expand a composite value into one column per field and shift all later arguments.
         let columns: Vec<_> =
             (1..).zip(columns).map(|(array, name)| format!("unnest(${array}) AS {name}")).collect();
@@ -119,11 +122,10 @@ impl<'a> Block<'a> {
             }
             // The semicolon gets its own line in case the statement ends in a comment.
             text.push_str("\n;\n");
-            if let Some(rows) = first.rows {
-                let _ = writeln!(
-                    text,
-                    "GET DIAGNOSTICS handstamp_rows = ROW_COUNT; IF handstamp_rows <> {rows} THEN \
-                     RAISE EXCEPTION 'affected % rows instead of {rows}', handstamp_rows; END IF;"
+            if first.rows.is_some() {
+                text.push_str(
+                    "GET DIAGNOSTICS handstamp_rows = ROW_COUNT; IF handstamp_rows <> handstamp_effect.expected THEN \
+                     RAISE EXCEPTION 'affected % rows instead of %', handstamp_rows, handstamp_effect.expected; END IF;\n",
                 );
             }
         }
@@ -136,8 +138,8 @@ impl<'a> Block<'a> {
     }
 }
 
-fn identity(effect: &Effect) -> (&str, TypeId, Option<u64>) {
-    (effect.sql(), effect.arguments.as_any().type_id(), effect.rows)
+fn identity(effect: &Effect) -> (&str, TypeId, bool) {
+    (effect.sql(), effect.arguments.as_any().type_id(), effect.rows.is_some())
 }
 
 fn column(statement: usize, argument: usize) -> String {
@@ -156,11 +158,11 @@ mod tests {
         let mut effects = Effects::new();
         effects.execute("UPDATE a SET b = b + $1 WHERE id = $2 -- no $3", (1_i64, 2_i64)).expect_rows(1);
         effects.execute("SELECT credit($1)", ("$handstamp$".to_owned(),));
-        effects.execute("UPDATE a SET b = b + $1 WHERE id = $2 -- no $3", (3_i64, 4_i64)).expect_rows(1);
+        effects.execute("UPDATE a SET b = b + $1 WHERE id = $2 -- no $3", (3_i64, 4_i64)).expect_rows(2);
         let block = Block::of(effects.recorded().iter().collect()).expect("they go together");
         assert_eq!(block.which, [1, 0, 1]);
         expect![[r"
-            DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT unnest($1) AS statement, unnest($2) AS s0_1, unnest($3) AS s1_1, unnest($4) AS s1_2
+            DECLARE handstamp_effects NO SCROLL CURSOR FOR SELECT unnest($1) AS statement, unnest($2) AS expected, unnest($3) AS s0_1, unnest($4) AS s1_1, unnest($5) AS s1_2
             DO $handstamp$
             #variable_conflict use_column
             DECLARE handstamp_effects refcursor := 'handstamp_effects'; handstamp_effect record; handstamp_rows int8;
@@ -172,7 +174,7 @@ mod tests {
             ELSIF handstamp_effect.statement = 1 THEN
             UPDATE a SET b = b + (handstamp_effect.s1_1) WHERE id = (handstamp_effect.s1_2) -- no $3
             ;
-            GET DIAGNOSTICS handstamp_rows = ROW_COUNT; IF handstamp_rows <> 1 THEN RAISE EXCEPTION 'affected % rows instead of 1', handstamp_rows; END IF;
+            GET DIAGNOSTICS handstamp_rows = ROW_COUNT; IF handstamp_rows <> handstamp_effect.expected THEN RAISE EXCEPTION 'affected % rows instead of %', handstamp_rows, handstamp_effect.expected; END IF;
             END IF; END LOOP; CLOSE handstamp_effects; END $handstamp$
         "]]
         .assert_eq(&format!("{}\n{}\n", block.cursor(), block.block()));
