@@ -67,5 +67,5 @@ async fn a_filter_that_stops_finding_its_value_says_so_and_keeps_skipping() {
     assert_eq!(count(&worker.until_done(30).await, Filtered), 30);
     worker.stop().await.expect("a clean stop");
     let warnings = logs.with(r#"`when` skipped a message that has no header("type")"#);
-    assert_eq!(warnings.len(), 2, "the first and the tenth: {:#?}", logs.with("WARN"));
+    assert_eq!(warnings.len(), 1, "{:#?}", logs.with("WARN"));
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tracing::{debug, error, info, warn};
 
@@ -14,6 +14,8 @@ use handstamp_inbox::failure::{Failure, FailureKind};
 
 /// How many messages a consumer may filter out before its first match without a warning.
 const MAX_UNMATCHED: u64 = 20;
+/// Some topics have messages without a filter's value by design, so that warning is rare.
+const MISSING_INTERVAL: Duration = Duration::from_hours(1);
 /// The limiter's key for database errors.
 const OUTAGE: &str = "outage";
 
@@ -31,8 +33,6 @@ pub(super) struct LogState {
     has_matched: bool,
     /// How many messages `when` filtered out before its first match.
     unmatched: u64,
-    /// How many it filtered out because they lack its value.
-    unreadable: u64,
 }
 
 impl BatchLog {
@@ -76,12 +76,11 @@ impl BatchLog {
         }
         let mut state = lock(&self.state);
         for (index, value) in &done.missing_values {
-            state.unreadable += 1;
-            // Some topics have such messages by design, so the warning becomes rarer instead of repeating on a timer.
-            let total = state.unreadable;
-            if total == 10_u64.pow(total.ilog10()) {
+            if let Some(repeats) =
+                state.limiter.should_log_every(MISSING_INTERVAL, &value.to_string(), Instant::now())
+            {
                 warn!(
-                    group, consumer, position = %(batch.position)(*index), total,
+                    group, consumer, position = %(batch.position)(*index), repeats,
                     "`when` skipped a message that has no {value}; if that is unexpected, check whether its producer \
                      has renamed or moved that value"
                 );
