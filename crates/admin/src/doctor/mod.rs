@@ -72,6 +72,12 @@ impl database::Command for Doctor {
                 Ok(facts) => checks::kafka::evaluate(&facts),
                 Err(error) => vec![checks::kafka::lookup_failed("Kafka", &error)],
             });
+            // The brokers may come from a flag or a file instead of that variable.
+            #[cfg(feature = "kafka")]
+            for remedy in findings.iter_mut().filter_map(|finding| finding.remedy.as_mut()) {
+                *remedy = remedy
+                    .replace(r#""$KAFKA_BROKERS""#, &handstamp_inbox::consumers::in_shell(kafka.brokers()));
+            }
         }
         // Sort by descending severity, keeping the order of the checks within each level.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

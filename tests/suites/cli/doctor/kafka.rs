@@ -95,7 +95,7 @@ async fn a_deleted_topic_is_a_danger() {
     Findings::of(&cli, []).await.assert(
         "topic",
         "danger",
-        &[&topic, r#"kafka-topics.sh --bootstrap-server \"$KAFKA_BROKERS\" --create"#],
+        &[&topic, &format!("kafka-topics.sh --bootstrap-server '{}' --create", kafka_brokers())],
     );
     // And was not made by asking for it.
     Findings::of(&cli, []).await.assert("topic", "danger", &[]);
