@@ -8,7 +8,7 @@
 -- Tables are in alphabetical order, each with its indexes. The views and the routines follow. Privileges are omitted.
 --
 --     Deduplication                 consumers, inbox, inbox_by_day, results, versions
---     Sources                       progress, queues, crashes
+--     Sources                       progress, queues, crashes, predecessors
 --     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers, job_options
 --     Outbox                        outbox, outbox_shards, sink_outbox, relay_leases
 --     External calls                leases, rate_limits
@@ -444,6 +444,20 @@ CREATE INDEX outbox_refused ON handstamp.outbox
 CREATE TABLE handstamp.outbox_shards (
     shard smallint NOT NULL,
     PRIMARY KEY (shard)
+);
+
+-- The consumers that have taken over from one that ran without handstamp, or are doing so.
+CREATE TABLE handstamp.predecessors (
+    consumer smallint NOT NULL,
+    -- The predecessor's Kafka group. NULL if the consumer has only imported its ids.
+    "group" text,
+    -- The statement that inserts an id into the predecessor's table.
+    claim text,
+    -- Whether every process must run that statement, as it must until `consumers end-switch`.
+    is_open boolean NOT NULL,
+    -- Whether a partition halts if that table lacks the id of a record that the predecessor has committed.
+    checks_gaps boolean NOT NULL DEFAULT true,
+    PRIMARY KEY (consumer)
 );
 
 -- Each consumer's position in each Kafka partition. The guard advances it in the handler's transaction.

@@ -8,7 +8,7 @@
 -- Tables are in alphabetical order, each with its indexes. The view follows. Comments omit the prefix `handstamp_`.
 --
 --     Deduplication                 consumers, inbox, results, versions
---     Sources                       progress, queues, crashes
+--     Sources                       progress, queues, crashes, predecessors
 --     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers, job_options
 --     Outbox                        outbox, sink_outbox, relay_leases
 --     External calls                leases, rate_limits
@@ -369,6 +369,19 @@ CREATE TABLE handstamp_outbox (
 CREATE INDEX handstamp_outbox_keys ON handstamp_outbox
     (topic, coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)), (id + 0))
     WHERE length(topic) >= 0;
+
+-- The consumers that have taken over from one that ran without handstamp, or are doing so.
+CREATE TABLE handstamp_predecessors (
+    consumer INTEGER PRIMARY KEY,
+    -- The predecessor's Kafka group. NULL if the consumer has only imported its ids.
+    "group" TEXT,
+    -- The statement that inserts an id into the predecessor's table.
+    claim TEXT,
+    -- Whether every process must run that statement, as it must until `consumers end-switch`.
+    is_open INTEGER NOT NULL,
+    -- Whether a partition halts if that table lacks the id of a record that the predecessor has committed.
+    checks_gaps INTEGER NOT NULL DEFAULT 1
+) STRICT;
 
 -- Each consumer's position in each Kafka partition. The guard advances it in the handler's transaction.
 CREATE TABLE handstamp_progress (

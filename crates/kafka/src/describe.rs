@@ -64,6 +64,16 @@ impl MetadataClient {
             Err(code) => Err(code.to_string()),
         }
     }
+
+    /// Returns whether a group's members have a partition of one of these topics, or are rebalancing and may get one.
+    pub fn may_read(&self, group: &str, topics: &[String]) -> Result<bool, String> {
+        match ffi::group_assignment(&self.client, group, REQUEST_TIMEOUT) {
+            Ok(Some(partitions)) => Ok(partitions.iter().any(|(topic, _)| topics.contains(topic))),
+            Ok(None) => Ok(true),
+            Err(RDKafkaErrorCode::GroupIdNotFound) => Ok(false),
+            Err(code) => Err(code.to_string()),
+        }
+    }
 }
 
 /// The features built into librdkafka, separated by commas.

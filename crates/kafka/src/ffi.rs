@@ -341,6 +341,25 @@ pub(super) fn describe_group<C: ConsumerContext>(
     })
 }
 
+/// Returns the partitions that a group's members have, or `None` while it rebalances.
+pub(super) fn group_assignment<C: ConsumerContext>(
+    consumer: &BaseConsumer<C>,
+    group: &str,
+    timeout: Duration,
+) -> Result<Option<BTreeSet<(String, i32)>>, RDKafkaErrorCode> {
+    // SAFETY: members and their assignments live as long as the description, and every index is in bounds.
+    read_group(consumer, group, timeout, |description| unsafe {
+        let count = sys::rd_kafka_ConsumerGroupDescription_member_count(description);
+        let is_stable = sys::rd_kafka_ConsumerGroupDescription_state(description)
+            == sys::rd_kafka_consumer_group_state_t::RD_KAFKA_CONSUMER_GROUP_STATE_STABLE;
+        let members =
+            (0..count).map(|index| sys::rd_kafka_ConsumerGroupDescription_member(description, index));
+        let assigned =
+            members.filter_map(|member| partitions(sys::rd_kafka_MemberDescription_assignment(member)));
+        (is_stable || count == 0).then(|| assigned.flatten().collect())
+    })
+}
+
 /// Returns the partitions that the broker expects a member to read, or `None` if it is not in this KIP-848 group.
 pub(super) fn member_assignment<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,

@@ -48,7 +48,7 @@ pub(super) struct StartState {
     pub(super) rows: BTreeMap<(u16, usize), Vec<Progress>>,
     /// Partitions whose new records would overtake messages that this consumer stored while it had `mode = stored`.
     draining: BTreeMap<TopicPartition, &'static str>,
-    /// The offsets of each predecessor that a handler follows, indexed as `rows`.
+    /// The offsets of each predecessor whose gaps a handler checks, indexed as `rows`.
     pub(super) followed: BTreeMap<(u16, usize), GroupOffsets>,
     /// Why a topic's handlers cannot take over from another consumer.
     pub(super) halted: BTreeMap<u16, String>,
@@ -302,7 +302,7 @@ impl<DB: Store> StartResolver<DB> {
             Err(refusal) => return Ok(StartOutcome::Halted(refusal.to_string())),
         };
         let log = logs.of(tp)?;
-        let (mut halted, earlier_rewinds) = (Vec::new(), rewound.len());
+        let mut halted = Vec::new();
         for (index, (consumer, id)) in self.handlers.of_topic(tp.topic).iter().enumerate() {
             let Some(row) = read.row(tp, index) else { continue };
             match check.row(&self.pool, &**consumer, tp, row, log).await? {
@@ -317,9 +317,8 @@ impl<DB: Store> StartResolver<DB> {
                 }
             }
         }
-        let is_truncated = !halted.is_empty() || rewound.len() > earlier_rewinds;
-        if self.follow_predecessors(tp, committed, is_truncated, log, read).await? {
-            start = resolve(None, read)?;
+        if halted.is_empty() {
+            halted.extend(self.check_gaps(tp, committed, log, check, read).await?);
         }
         if !halted.is_empty() {
             return Ok(StartOutcome::Halted(halted.join("; ")));

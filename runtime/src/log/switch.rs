@@ -1,23 +1,25 @@
 //! Starts a consumer at its predecessor's offsets, by the rules of [`handstamp_flow::switch`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
+use super::log_check::LogCheck;
 use super::start::{StartResolver, StartState};
 use super::start_error::StartError;
 use handstamp_flow::start::Refusal;
-use handstamp_flow::switch::{Follow, SwitchRefusal, follow};
+use handstamp_flow::switch::{Gap, SwitchRefusal, gap};
 use handstamp_flow::truncation::LogRange;
 use handstamp_flow::{NextOffset, TopicPartition};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::api::handler::StartAt;
 use handstamp_inbox::apply::{Consumer, predecessor};
+use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::{self, moves};
 use handstamp_inbox::consumers::switches::{self, Switch};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_kafka::{Admin, spawn_detached};
 
-/// How many of a partition's last processed records are looked up in the predecessor's table.
+/// How many records are fetched at once, to look up their ids in the predecessor's table.
 const SAMPLE: i64 = 100;
 
 /// A group's committed offsets on one topic, by partition.
@@ -80,10 +82,15 @@ impl<DB: Store> StartResolver<DB> {
                 return Ok(Some(Refusal::UnknownProgress { topic, consumer, committed }.to_string()));
             }
             let offsets = self.offsets_of(group, &partitions).await?;
-            if is_new(read, index)
-                && let Some(refusal) = self.check_predecessor(handler, group, first, &offsets).await?
-            {
-                return Ok(Some(refusal));
+            if is_new(read, index) {
+                if let Some(other) = &self.rival(*id, name, switches).await? {
+                    return Ok(Some(
+                        SwitchRefusal::SharedClaim { consumer: handler.name(), other }.to_string(),
+                    ));
+                }
+                if let Some(refusal) = self.check_predecessor(handler, group, first, &offsets).await? {
+                    return Ok(Some(refusal));
+                }
             }
             let topic_id = read.identity(first)?.topic_id;
             for (&partition, &offset) in &offsets {
@@ -92,12 +99,12 @@ impl<DB: Store> StartResolver<DB> {
                     rows.push((handler.name(), self.tracked(tp, read, topic_id), offset));
                 }
             }
-            if switch.is_some_and(|switch| switch.follows_offsets) {
+            if switch.is_some_and(|switch| switch.checks_gaps) {
                 read.followed.insert((topic, index), offsets);
             }
         }
         if !rows.is_empty() {
-            moves::skip_to(&self.pool, &rows).await?;
+            moves::take_over(&self.pool, &rows).await?;
             for (index, (_, id)) in handlers.iter().enumerate() {
                 read.rows.insert((topic, index), progress::read(&self.pool, *id, name).await?);
             }
@@ -120,10 +127,25 @@ impl<DB: Store> StartResolver<DB> {
                 return Ok(Some(SwitchRefusal::NoClaim { consumer, topic, group }.to_string()));
             }
         }
-        let has_only_imported = handler.options().start_at == StartAt::Earliest
-            && switches.iter().any(|switch| switch.consumer == id && switch.group.is_none())
+        let has_only_imported = switches.iter().any(|switch| switch.consumer == id && switch.group.is_none())
             && progress::list(&self.pool).await?.iter().all(|row| row.consumer != consumer);
         Ok(has_only_imported.then(|| SwitchRefusal::OnlyImported { consumer, topic }.to_string()))
+    }
+
+    /// Returns another consumer of the topic that has the same claim, as in another deployment.
+    async fn rival(
+        &self,
+        id: ConsumerId,
+        topic: &str,
+        switches: &[Switch],
+    ) -> Result<Option<String>, StartError> {
+        let claim_of =
+            |id| switches.iter().find(|switch| switch.consumer == id && switch.is_open)?.claim.as_ref();
+        let mut others = consumers::list(&self.pool).await?.into_iter().filter(|other| other.id != id);
+        let rival = others.find(|other| {
+            claim_of(other.id) == claim_of(id) && other.topics.iter().any(|known| known == topic)
+        });
+        Ok(rival.map(|rival| rival.name))
     }
 
     /// Returns why the handler cannot take over from `group`, if the group or its table is not the one that it expects.
@@ -142,54 +164,80 @@ impl<DB: Store> StartResolver<DB> {
         for (tp, &offset) in tps.into_iter().zip(offsets.values()) {
             let LogRange { low, high, .. } = logs.of(tp)?;
             let messages = check.messages(tp, (offset - SAMPLE).max(low)..offset.min(high)).await?;
-            match predecessor::find_any(&self.pool, handler, &messages).await? {
-                Ok(()) => return Ok(None),
-                Err(Some(key)) if refusal.is_none() => {
-                    let (example, partition) = (&key.readable(), tp.partition);
-                    let unknown =
-                        SwitchRefusal::UnknownIds { consumer, topic, group, example, partition, offset };
-                    refusal = Some(unknown.to_string());
+            for message in messages.iter().rev() {
+                match predecessor::look_up(&self.pool, handler, message).await? {
+                    Some((_, true)) => return Ok(None),
+                    Some((ref example, false)) if refusal.is_none() => {
+                        refusal =
+                            Some(SwitchRefusal::UnknownIds { consumer, topic, group, example }.to_string());
+                    }
+                    _ => {}
                 }
-                Err(_) => {}
             }
         }
         Ok(refusal)
     }
 
-    /// Moves a partition's rows past the records that a predecessor has processed, and returns whether one moved. After a
-    /// truncation, its offsets may belong to other records.
-    pub(super) async fn follow_predecessors(
+    /// Returns why a partition halts, if a handler would read records that its predecessor may have applied without a
+    /// trace in its table.
+    pub(super) async fn check_gaps(
         &self,
         tp: TopicPartition,
         committed: Option<NextOffset>,
-        is_truncated: bool,
         log: LogRange,
-        read: &mut StartState,
-    ) -> Result<bool, StartError> {
-        let mut has_moved = false;
+        check: &LogCheck,
+        read: &StartState,
+    ) -> Result<Option<String>, StartError> {
+        let (topic, partition) = (&**self.topics.name(tp), tp.partition);
         for (index, (handler, id)) in self.handlers.of_topic(tp.topic).iter().enumerate() {
-            let (Some(offsets), Some(row)) = (read.followed.get(&(tp.topic, index)), read.row(tp, index))
+            let (Some(offsets), Some(claim)) = (read.followed.get(&(tp.topic, index)), handler.predecessor())
             else {
                 continue;
             };
-            let theirs = offsets.get(&tp.partition).copied().map(NextOffset);
-            match follow(NextOffset(row.next), committed, theirs, NextOffset(log.high)) {
-                Follow::Stay if !is_truncated => {}
-                Follow::SkipTo(NextOffset(next)) if !is_truncated => {
-                    moves::skip_to(&self.pool, &[(handler.name(), row.partition.clone(), next)]).await?;
-                    read.rows.insert(
-                        (tp.topic, index),
-                        progress::read(&self.pool, *id, self.topics.name(tp)).await?,
-                    );
-                    has_moved = true;
+            let (consumer, group) = (handler.name(), &*claim.group);
+            let Some(next) = read.row(tp, index).map(|row| row.next) else {
+                if log.low < log.high {
+                    return Ok(Some(
+                        SwitchRefusal::NoOffset { consumer, topic, group, partition }.to_string(),
+                    ));
                 }
-                _ => {
-                    switches::distrust_offsets(&self.pool, *id).await?;
-                    read.followed.remove(&(tp.topic, index));
+                continue;
+            };
+            let theirs = offsets.get(&partition).copied().map(NextOffset);
+            match gap(NextOffset(next), committed, theirs, NextOffset(log.high)) {
+                Gap::None => {}
+                Gap::Accept => switches::accept_gaps(&self.pool, *id).await?,
+                Gap::Check(Range { start, end }) => {
+                    if let Some((ref example, false)) =
+                        self.first_id(handler, tp, start.max(log.low)..end, check).await?
+                    {
+                        let refusal =
+                            SwitchRefusal::MissingId { consumer, topic, group, example, partition, next };
+                        return Ok(Some(refusal.to_string()));
+                    }
                 }
             }
         }
-        Ok(has_moved)
+        Ok(None)
+    }
+
+    /// Returns the handler's first id at these offsets, and whether the predecessor's table has it.
+    async fn first_id(
+        &self,
+        handler: &Consumer<DB>,
+        tp: TopicPartition,
+        Range { mut start, end }: Range<i64>,
+        check: &LogCheck,
+    ) -> Result<Option<(String, bool)>, StartError> {
+        while start < end {
+            for message in check.messages(tp, start..end.min(start + SAMPLE)).await? {
+                if let Some(found) = predecessor::look_up(&self.pool, handler, &message).await? {
+                    return Ok(Some(found));
+                }
+            }
+            start += SAMPLE;
+        }
+        Ok(None)
     }
 
     async fn offsets_of(

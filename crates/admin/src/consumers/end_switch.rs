@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use clap::Args;
 use serde_json::json;
 use sqlx::Pool;
@@ -52,7 +54,7 @@ impl database::Command for EndSwitch {
         let Some(group) = switch.as_ref().and_then(Switch::open_group) else {
             return format.print(format!("no changes made: `{name}` has no open switch"), &document(false));
         };
-        require_handed_over(pool, &kafka, &consumer, group).await?;
+        let offsets = require_handed_over(pool, &kafka, &consumer, group).await?;
         if !yes {
             let preview = format!(
                 "group `{group}` has stopped, and `{name}` has caught up with it. Once the switch has ended, that \
@@ -64,8 +66,13 @@ impl database::Command for EndSwitch {
             Some(query) => import::run(pool, &consumer, query).await?.0 + ". ",
             None => String::new(),
         };
-        // The predecessor may have been started during a long import.
-        require_handed_over(pool, &kafka, &consumer, group).await?;
+        // The predecessor may have been started during a long import, or assign its partitions without joining the group.
+        if require_handed_over(pool, &kafka, &consumer, group).await? != offsets {
+            let text = format!(
+                "group `{group}` is still committing offsets; stop its consumer, and run the command again"
+            );
+            return Err(CliError::failed(text));
+        }
         switches::end(pool, &consumer, group).await?;
         let sentence = format!(
             "{imported}The switch of `{name}` has ended. Once it has for every handler, drop the table of group `{group}`, \
@@ -75,39 +82,47 @@ impl database::Command for EndSwitch {
     }
 }
 
-/// Checks that the predecessor has stopped, and that the consumer will read no record that it processed.
+/// Checks that the predecessor has stopped, and that the consumer will read no record that it processed. Returns the
+/// predecessor's offsets, by topic and partition.
 async fn require_handed_over<DB: Store>(
     pool: &Pool<DB>,
     kafka: &Kafka,
     consumer: &Consumer,
     group: &str,
-) -> Result<(), CliError> {
+) -> Result<BTreeMap<String, BTreeMap<i32, i64>>, CliError> {
     let name = &consumer.name;
-    let described = MetadataClient::new(kafka).and_then(|client| client.group(group));
-    let described =
-        described.map_err(|error| CliError::failed(format!("cannot describe group `{group}`: {error}")))?;
-    if let Some((_, members @ 1..)) = described {
+    let may_read = MetadataClient::new(kafka).and_then(|client| client.may_read(group, &consumer.topics));
+    if may_read.map_err(|error| CliError::failed(format!("cannot describe group `{group}`: {error}")))? {
         return Err(CliError::failed(format!(
-            "group `{group}` still has {members} member(s), which would apply the same events as `{name}`; stop them, \
-             and run the command again once their sessions have expired"
+            "group `{group}` still has members that may read the topics of `{name}`, and would apply the same events; stop \
+             them, and run the command again once their sessions have expired"
         )));
     }
     let admin = Admin::new(kafka, group).map_err(CliError::failed)?;
+    let mut offsets = BTreeMap::new();
     for topic in &consumer.topics {
         let Some(log) = admin.find_topic(topic).map_err(CliError::failed)? else { continue };
-        let (theirs, rows) = (
-            admin.committed(topic, &log).map_err(CliError::failed)?,
-            progress::read(pool, consumer.id, topic).await?,
-        );
+        let rows = progress::read(pool, consumer.id, topic).await?;
+        if !rows.is_empty() && !rows.iter().any(|row| log.has_identity_of(&row.partition)) {
+            continue;
+        }
+        let theirs = admin.committed(topic, &log).map_err(CliError::failed)?;
         let is_reached = |(partition, offset): (&i32, &i64)| {
             rows.iter().any(|row| row.partition.partition == *partition && row.next >= *offset)
         };
         if rows.is_empty() || !theirs.iter().all(is_reached) {
             return Err(CliError::failed(format!(
                 "`{name}` has not caught up with group `{group}` on topic `{topic}`; start its workers with their \
-                 `Predecessor`, check `handstamp doctor` for halted partitions, and run the command again"
+                 `Predecessor`, check `handstamp doctor` for halted partitions, and run the command again. To switch \
+                 with a stop instead, run `handstamp progress adopt {name} --topic {topic} --group {group} --yes` first"
             )));
         }
+        offsets.insert(topic.clone(), theirs);
     }
-    Ok(())
+    if offsets.is_empty() {
+        let text =
+            format!("these brokers have none of the topics that `{name}` has read; use those of its workers");
+        return Err(CliError::failed(text));
+    }
+    Ok(offsets)
 }

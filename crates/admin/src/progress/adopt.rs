@@ -7,6 +7,7 @@ use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_inbox::api::Store;
+use handstamp_kafka::Admin;
 
 /// Copy a consumer group's committed offsets from Kafka to the database
 ///
@@ -19,6 +20,9 @@ pub(crate) struct Adopt {
     /// Topic name
     #[arg(long)]
     topic: String,
+    /// Copy the offsets of this group, such as a predecessor's, instead of the consumer's own
+    #[arg(long)]
+    group: Option<String>,
     #[command(flatten)]
     brokers: Brokers,
     /// Overwrite stored offsets that differ
@@ -30,11 +34,17 @@ pub(crate) struct Adopt {
 
 impl database::Command for Adopt {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { consumer, topic, brokers, yes, format } = self;
+        let Self { consumer, topic, group, brokers, yes, format } = self;
         let kafka = brokers.required()?;
         let (consumer, admin) = consumer_and_admin(pool, &consumer, &topic, &kafka).await?;
+        let other = group.as_deref().map(|group| Admin::new(&kafka, group)).transpose();
+        let admin = other.map_err(CliError::failed)?.unwrap_or(admin);
         let log = admin.topic(&topic).map_err(CliError::failed)?;
         let committed = admin.committed(&topic, &log).map_err(CliError::failed)?;
+        if let Some(group) = group.filter(|_| committed.is_empty()) {
+            let text = format!("group `{group}` has no committed offsets on topic `{topic}`; check its name");
+            return Err(CliError::failed(text));
+        }
         if committed.is_empty() {
             return Err(CliError::failed(format!(
                 "the group of `{name}` has no committed offsets on topic `{topic}`; set start offsets with \

@@ -92,6 +92,14 @@ impl<'a> Plan<'a> {
         })
     }
 
+    /// Returns each row of the current log that would not move forward, with its new offset.
+    pub(super) fn rewinds(&self) -> impl Iterator<Item = (&Progress, i64)> {
+        self.changes.iter().filter_map(|change| {
+            let before = change.before.as_ref().filter(|before| change.is_same_log(before))?;
+            (change.next <= before.next).then_some((before, change.next))
+        })
+    }
+
     /// Prints the plan and applies it if `is_confirmed` is set. If not, prints the message `otherwise`.
     pub(super) async fn execute<DB: Store>(
         &self,

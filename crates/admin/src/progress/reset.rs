@@ -8,7 +8,9 @@ use crate::output::OutputFormat;
 use crate::{database, output};
 use handstamp_core::key::KeySource;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::consumers::progress::{self, UNKNOWN_END};
+use handstamp_inbox::consumers::progress::{self, UNKNOWN_END, moves};
+use handstamp_inbox::consumers::switches;
+use handstamp_inbox::db::Consumer;
 use handstamp_kafka::{PartitionLog, TopicLog};
 
 /// Set a consumer's start offsets, overriding Kafka and the database
@@ -32,6 +34,9 @@ pub(crate) struct Reset {
     target: Target,
     #[command(flatten)]
     brokers: Brokers,
+    /// Read records that a predecessor processed, although those whose ids it had pruned are applied again
+    #[arg(long)]
+    despite_predecessor: bool,
     /// Apply the change instead of previewing it
     #[arg(long)]
     yes: bool,
@@ -55,7 +60,7 @@ struct Target {
 
 impl database::Command for Reset {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { consumer, topic, partition, target, brokers, yes, format } = self;
+        let Self { consumer, topic, partition, target, brokers, despite_predecessor, yes, format } = self;
         let kafka = brokers.required()?;
         let (consumer, admin) = consumer_and_admin(pool, &consumer, &topic, &kafka).await?;
         let log = admin.topic(&topic).map_err(CliError::failed)?;
@@ -85,7 +90,14 @@ impl database::Command for Reset {
             offsets.push((log.partition, target.offset(&topic, log)?));
         }
         let plan = Plan::new(pool, &consumer, &topic, &log, offsets).await?;
+        let has_predecessor = switches::find(pool, consumer.id).await?.is_some();
+        if has_predecessor && !despite_predecessor {
+            require_read_before(pool, &consumer, &plan).await?;
+        }
         plan.execute(pool, yes, "no changes made; add --yes to confirm", format).await?;
+        if has_predecessor && yes && plan.rewinds().next().is_some() {
+            switches::accept_gaps(pool, consumer.id).await?;
+        }
         if format.json {
             return Ok(());
         }
@@ -96,6 +108,24 @@ impl database::Command for Reset {
             consumer.name
         ))
     }
+}
+
+/// Refuses to move a consumer back to records that only its predecessor has read.
+async fn require_read_before<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    plan: &Plan<'_>,
+) -> Result<(), CliError> {
+    for (before, next) in plan.rewinds() {
+        if moves::enters_skipped(pool, consumer.id, before, next).await? {
+            return Err(CliError::failed(format!(
+                "`{}` took over from another consumer, and has not read all of {}[{}] from offset {next}. It would apply \
+                 again each event whose id that consumer had pruned; choose a later offset, or add --despite-predecessor",
+                consumer.name, before.partition.topic, before.partition.partition
+            )));
+        }
+    }
+    Ok(())
 }
 
 impl Target {

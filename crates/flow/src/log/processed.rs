@@ -1,3 +1,5 @@
+use std::ops::Range;
+
 use crate::{NextOffset, Offsets};
 
 /// The offsets that a progress row records as processed: those below `passed` except `skipped`, plus `ahead`.
@@ -25,6 +27,12 @@ impl ProcessedOffsets {
     #[must_use]
     pub fn end(&self) -> NextOffset {
         self.ahead.ranges().last().map_or(self.passed, |(_, end)| end.max(self.passed))
+    }
+
+    /// Returns whether the consumer started or was moved past any of these offsets.
+    #[must_use]
+    pub fn has_skipped(&self, Range { start, end }: Range<NextOffset>) -> bool {
+        self.skipped.ranges().any(|(first, after)| first.0.max(start.0) < after.min(end).0)
     }
 
     /// Returns the state after moving the consumer to `next`.

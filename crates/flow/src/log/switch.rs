@@ -1,38 +1,36 @@
 //! Decides where a consumer reads while it takes over from a predecessor, which has another group.
 //!
-//! Both claim each id in the predecessor's table, so they may read the same records. But that table may have pruned the
-//! ids of old records, so the consumer never reads below the predecessor's committed offset while it can trust it.
+//! Both claim each id in the predecessor's table, so they may read the same records. The consumer starts at the
+//! predecessor's offsets. If it later falls behind them, it reads on only if the table has the next record's id: a missing
+//! id was either pruned or never applied, and only an operator can tell which.
+
+use std::ops::Range;
 
 use crate::NextOffset;
 
-/// What to do with a progress row when its partition opens.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Follow {
-    Stay,
-    /// The predecessor has processed every record below this offset.
-    SkipTo(NextOffset),
-    /// The row went back, in a restore or a reset. The predecessor's offsets may cover writes that were lost with it, so
-    /// from now on only its table counts.
-    Distrust,
+/// What a progress row needs before its partition opens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Gap {
+    None,
+    /// The predecessor has committed these records, so its table must have the first id among them.
+    Check(Range<i64>),
+    /// The row went back, as in a restore. The ids that are missing were lost with their writes, so from now on only the
+    /// table counts.
+    Accept,
 }
 
 /// Compares a row's `next` with the committed offsets of its `own` group and of the predecessor's, in a log that ends
 /// at `end`.
 #[must_use]
-pub fn follow(
-    next: NextOffset,
-    own: Option<NextOffset>,
-    theirs: Option<NextOffset>,
-    end: NextOffset,
-) -> Follow {
-    match theirs {
-        _ if own > Some(next) => Follow::Distrust,
-        Some(theirs) if next < theirs && theirs <= end => Follow::SkipTo(theirs),
-        _ => Follow::Stay,
+pub fn gap(next: NextOffset, own: Option<NextOffset>, theirs: Option<NextOffset>, end: NextOffset) -> Gap {
+    match theirs.map(|theirs| theirs.min(end)) {
+        _ if own > Some(next) => Gap::Accept,
+        Some(theirs) if next < theirs => Gap::Check(next.0..theirs.0),
+        _ => Gap::None,
     }
 }
 
-/// Why a consumer without progress on a topic does not start it.
+/// Why a consumer does not start a topic or a partition.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SwitchRefusal<'a> {
     /// The group's name is wrong, or Kafka has expired its offsets.
@@ -47,16 +45,38 @@ pub enum SwitchRefusal<'a> {
         "the claim of `{consumer}` finds none of the ids that group `{group}` processed last, such as {example}, so \
          both would apply each event: check that the statement and the handler's `key` give the row that the \
          predecessor writes. Only if its table has pruned those ids, run \
-         `handstamp progress reset {consumer} --topic {topic} --partition {partition} --to {offset}`"
+         `handstamp progress adopt {consumer} --topic {topic} --group {group}`"
     )]
-    UnknownIds {
+    UnknownIds { consumer: &'a str, topic: &'a str, group: &'a str, example: &'a str },
+    /// The predecessor may have started past this partition's records, or pruned their ids.
+    #[error(
+        "the predecessor's group `{group}` has no committed offset on this partition, so `{consumer}` cannot tell which \
+         records it applied: wait until it commits one, or choose with \
+         `handstamp progress reset {consumer} --topic {topic} --partition {partition} --to-start` or `--to-end`"
+    )]
+    NoOffset { consumer: &'a str, topic: &'a str, group: &'a str, partition: i32 },
+    /// Reading on could repeat events, and skipping could lose them.
+    #[error(
+        "group `{group}` has committed offsets past `{consumer}`, but its table lacks {example}, the first id in \
+         between. If it applied those records and has pruned their ids, skip them with \
+         `handstamp progress adopt {consumer} --topic {topic} --group {group} --yes`. If it did not apply that record, \
+         apply every id that the table lacks with \
+         `handstamp progress reset {consumer} --topic {topic} --partition {partition} --to {next}`"
+    )]
+    MissingId {
         consumer: &'a str,
         topic: &'a str,
         group: &'a str,
         example: &'a str,
         partition: i32,
-        offset: i64,
+        next: i64,
     },
+    /// Each event would reach only one of the two.
+    #[error(
+        "`{consumer}` and `{other}` have the same claim in their predecessor's table, so each would miss the events that \
+         the other applies: give each handler a row of its own"
+    )]
+    SharedClaim { consumer: &'a str, other: &'a str },
     /// It would apply again what the predecessor has applied.
     #[error(
         "a switch from group `{group}`, which has read this topic, is under way, but `{consumer}` has no claim in its \
@@ -64,11 +84,11 @@ pub enum SwitchRefusal<'a> {
          `handstamp progress reset {consumer} --topic {topic} --to-start` or `--to-end`"
     )]
     NoClaim { consumer: &'a str, topic: &'a str, group: &'a str },
-    /// Its imported ids need not cover the whole topic.
+    /// It would repeat the events whose ids were pruned, or miss those of the downtime.
     #[error(
-        "`{consumer}` has imported another consumer's ids, but its group has no committed offsets, so it would apply \
-         every older event whose id was not imported: give it that consumer's group with `.group(…)` or, if the ids \
-         cover the whole topic, run `handstamp progress reset {consumer} --topic {topic} --to-start`"
+        "`{consumer}` has imported another consumer's ids, but its group has no committed offsets, so it cannot start \
+         where that consumer stopped: give it that consumer's group with `.group(…)` or, if the ids cover the whole \
+         topic, run `handstamp progress reset {consumer} --topic {topic} --to-start`"
     )]
     OnlyImported { consumer: &'a str, topic: &'a str },
 }
@@ -77,25 +97,25 @@ pub enum SwitchRefusal<'a> {
 mod tests {
     use super::*;
 
-    fn decide(next: i64, own: Option<i64>, theirs: Option<i64>) -> Follow {
-        follow(NextOffset(next), own.map(NextOffset), theirs.map(NextOffset), NextOffset(100))
+    fn decide(next: i64, own: Option<i64>, theirs: Option<i64>) -> Gap {
+        gap(NextOffset(next), own.map(NextOffset), theirs.map(NextOffset), NextOffset(100))
     }
 
     #[test]
-    fn a_row_skips_what_the_predecessor_processed_during_a_rollback() {
-        assert_eq!(decide(10, Some(8), Some(50)), Follow::SkipTo(NextOffset(50)));
-        assert_eq!(decide(10, None, Some(100)), Follow::SkipTo(NextOffset(100)));
+    fn the_records_that_only_the_predecessor_has_committed_are_checked() {
+        assert_eq!(decide(10, Some(8), Some(50)), Gap::Check(10..50));
+        assert_eq!(decide(10, None, Some(101)), Gap::Check(10..100));
     }
 
     #[test]
-    fn a_row_never_moves_back_or_out_of_the_log() {
-        for theirs in [None, Some(5), Some(10), Some(101)] {
-            assert_eq!(decide(10, Some(10), theirs), Follow::Stay, "{theirs:?}");
+    fn a_row_that_is_not_behind_needs_no_check() {
+        for theirs in [None, Some(5), Some(10)] {
+            assert_eq!(decide(10, Some(10), theirs), Gap::None, "{theirs:?}");
         }
     }
 
     #[test]
-    fn a_row_that_went_back_skips_nothing() {
-        assert_eq!(decide(10, Some(90), Some(50)), Follow::Distrust);
+    fn a_row_that_went_back_applies_what_the_table_lacks() {
+        assert_eq!(decide(10, Some(90), Some(50)), Gap::Accept);
     }
 }

@@ -1,9 +1,10 @@
 -- Records that a consumer takes over from one that ran without handstamp.
 CREATE TABLE handstamp.predecessors (
-    consumer        int2 PRIMARY KEY,
-    "group"         text,
-    is_open         boolean NOT NULL,
-    follows_offsets boolean NOT NULL DEFAULT true
+    consumer    int2 PRIMARY KEY,
+    "group"     text,
+    claim       text,
+    is_open     boolean NOT NULL,
+    checks_gaps boolean NOT NULL DEFAULT true
 );
 
 -- Every role that runs a handler reads it.

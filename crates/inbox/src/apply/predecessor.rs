@@ -56,7 +56,8 @@ impl PredecessorClaim {
 
     /// Opens the switch in the database, or learns that it has ended.
     pub async fn register<DB: Store>(&self, pool: &Pool<DB>, id: ConsumerId) -> Result<(), Failure> {
-        self.has_ended.store(!switches::open(pool, id, &self.group).await?, Ordering::Relaxed);
+        let is_open = switches::open(pool, id, &self.group, self.statement.as_str()).await?;
+        self.has_ended.store(!is_open, Ordering::Relaxed);
         Ok(())
     }
 
@@ -152,32 +153,26 @@ const SKIPS: &str = "inserts no row for a new id, so the handler would miss even
 const FAILS: &str = "It must insert the text `$1`, and end with `ON CONFLICT DO NOTHING`. If the table was dropped, run \
                      `handstamp consumers end-switch`";
 
-/// Looks up the ids of messages that the predecessor has processed. Writes nothing.
-///
-/// Returns `Ok` if the table has one of them. Otherwise returns a key that it lacks, unless no message has one.
-pub async fn find_any<DB: Store>(
+/// Returns a message's id, quoted, and whether the predecessor's table has it, or `None` if the handler would not claim it. Writes
+/// nothing.
+pub async fn look_up<DB: Store>(
     pool: &Pool<DB>,
     handler: &Consumer<DB>,
-    messages: &[Message],
-) -> Result<Result<(), Option<Key>>, Failure> {
-    let (spec, Some(claim)) = (handler.spec(), handler.predecessor()) else { return Ok(Err(None)) };
-    let mut missing = None;
-    for message in messages.iter().rev() {
-        let message = format::decode(spec.format, message).await?;
-        let key = caught(|| spec.key.read(&message)).ok();
-        let Some(key) = key.filter(|_| caught(|| spec.filter.matches(&message)) == Ok(true)) else {
-            continue;
-        };
-        // An id that was resent would find this check's own row in a shared transaction.
-        let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-        let is_new = claim.take::<DB>(transaction.connection(), &key).await;
-        // A rollback that fails closes the connection, which rolls back as well.
-        let _ = transaction.rollback().await;
-        match is_new {
-            Ok(false) => return Ok(Ok(())),
-            Err(failure) if failure.kind() != FailureKind::Handler => return Err(failure),
-            _ => missing.get_or_insert(key),
-        };
+    message: &Message,
+) -> Result<Option<(String, bool)>, Failure> {
+    let (spec, Some(claim)) = (handler.spec(), handler.predecessor()) else { return Ok(None) };
+    let message = format::decode(spec.format, message).await?;
+    let key = caught(|| spec.key.read(&message)).ok();
+    let Some(key) = key.filter(|_| caught(|| spec.filter.matches(&message)) == Ok(true)) else {
+        return Ok(None);
+    };
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let is_new = claim.take::<DB>(transaction.connection(), &key).await;
+    // A rollback that fails closes the connection, which rolls back as well.
+    let _ = transaction.rollback().await;
+    let id = key.plain_id().map_or_else(|| key.readable(), |id| format!("{id:?}"));
+    match is_new {
+        Err(failure) if failure.kind() != FailureKind::Handler => Err(failure),
+        is_new => Ok(Some((id, matches!(is_new, Ok(false))))),
     }
-    Ok(Err(missing))
 }

@@ -19,10 +19,12 @@ pub struct Switch {
     pub consumer: ConsumerId,
     /// The predecessor's Kafka group. `None` if the consumer has only imported its ids.
     pub group: Option<String>,
+    /// The statement that claims an id in the predecessor's table.
+    pub claim: Option<String>,
     /// Whether an operator has yet to end it.
     pub is_open: bool,
-    /// Whether the predecessor's offsets prove that its writes are in this database.
-    pub follows_offsets: bool,
+    /// Whether a partition halts if that table lacks the id of a record that the predecessor has committed.
+    pub checks_gaps: bool,
 }
 
 impl Switch {
@@ -37,8 +39,9 @@ impl FromRow for Switch {
         Ok(Self {
             consumer: ConsumerId(row.get("consumer")?),
             group: row.get("group")?,
+            claim: row.get("claim")?,
             is_open: row.get("is_open")?,
-            follows_offsets: row.get("follows_offsets")?,
+            checks_gaps: row.get("checks_gaps")?,
         })
     }
 }
@@ -54,7 +57,7 @@ pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Resu
 }
 
 async fn read<DB: TransactionStore>(connection: &mut DB::Connection) -> Result<Vec<Switch>, Failure> {
-    let all = sql(r#"SELECT consumer, "group", is_open, follows_offsets FROM handstamp.predecessors"#);
+    let all = sql(r#"SELECT consumer, "group", claim, is_open, checks_gaps FROM handstamp.predecessors"#);
     within(DB::STATEMENT_TIMEOUT, all.fetch_all(connection))
         .await
         .map_err(|error| setup_failed(READING, error))
@@ -65,16 +68,20 @@ pub async fn open<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,
     group: &str,
+    claim: &str,
 ) -> Result<bool, Failure> {
-    if let Some(known) = find(pool, id).await?.filter(|known| known.group.as_deref() == Some(group)) {
+    if let Some(known) = find(pool, id).await?.filter(|known| known.group.as_deref() == Some(group))
+        && (!known.is_open || known.claim.as_deref() == Some(claim))
+    {
         return Ok(known.is_open);
     }
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     sql(r#"
-        INSERT INTO handstamp.predecessors (consumer, "group", is_open) VALUES ($1, $2, true)
-        ON CONFLICT (consumer) DO UPDATE SET "group" = $2, is_open = true"#)
+        INSERT INTO handstamp.predecessors AS p (consumer, "group", claim, is_open) VALUES ($1, $2, $3, true)
+        ON CONFLICT (consumer) DO UPDATE SET "group" = $2, claim = $3, is_open = p.is_open OR p."group" IS DISTINCT FROM $2"#)
     .bind(id.0)
     .bind(group)
+    .bind(claim)
     .execute(transaction.connection())
     .timed::<DB>(WRITING)
     .await?;
@@ -100,10 +107,10 @@ pub async fn require_none_open<DB: TransactionStore>(
     Err(Failure::new(FailureKind::Configuration, text))
 }
 
-/// Records that the consumer no longer skips to its predecessor's offsets.
-pub async fn distrust_offsets<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Result<(), Failure> {
+/// Records that the consumer applies every record whose id the predecessor's table lacks.
+pub async fn accept_gaps<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let update = sql("UPDATE handstamp.predecessors SET follows_offsets = false WHERE consumer = $1");
+    let update = sql("UPDATE handstamp.predecessors SET checks_gaps = false WHERE consumer = $1");
     update.bind(id.0).execute(transaction.connection()).timed::<DB>(WRITING).await?;
     transaction.commit().await
 }

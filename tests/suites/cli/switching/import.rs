@@ -1,8 +1,8 @@
 //! A switch with a stop: the ids are imported, and the group's offsets adopted.
 
 use handstamp::Disposition::{Applied, Duplicate};
-use handstamp::{EventId, Message, apply, idempotent};
-use handstamp_tests::Running;
+use handstamp::{EventId, Kafka, Message, Worker, apply, idempotent};
+use handstamp_tests::{Running, kafka_brokers};
 use sqlx::{PgConnection, SqliteConnection, SqlitePool};
 
 use super::{Shop, halt, service};
@@ -51,6 +51,16 @@ async fn a_consumer_with_imported_ids_halts_without_the_old_group() {
     assert!(halt(&mut worker).await.contains("`.group(…)`"));
     worker.stop().await.expect("a clean stop");
     shop.assert_exact(20).await;
+
+    let worker = Worker::builder(shop.database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
+    let mut worker = Running::start(worker.group(shop.own_group()).consume::<bill_latest>(shop.topic.name()));
+    assert!(halt(&mut worker).await.contains("`.group(…)`"));
+    worker.stop().await.expect("a clean stop");
+}
+
+#[idempotent(consumer = "billing", key = header("event_id"), start_at = latest)]
+async fn bill_latest(EventId(id): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
+    service::write("billing", &id, conn).await
 }
 
 #[idempotent(consumer = "orders", key = uuid(header("event_id")))]

@@ -66,15 +66,11 @@ async fn a_service_switches_rolls_back_and_switches_again_with_exact_totals() {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    // The predecessor prunes what it has committed and nobody will resend.
-    let prune = async || {
-        let old = sent.load(Ordering::Relaxed) - RESEND_WINDOW;
-        shop.until_committed(OLD).await;
-        shop.prune(0..old).await;
-    };
     let steps = async {
+        // Until the switch, the predecessor prunes what it has committed and nobody will resend.
         let mut old = shop.spawn("old");
-        prune().await;
+        shop.until_committed(OLD).await;
+        shop.prune(0..300 - RESEND_WINDOW).await;
 
         let mut new = [shop.spawn("switching"), shop.spawn("switching")];
         shop.crash(&mut new[0], "switching").await;
@@ -86,7 +82,7 @@ async fn a_service_switches_rolls_back_and_switches_again_with_exact_totals() {
         old.kill().await;
         shop.until_committed(NEW).await;
 
-        // The rollback lasts until the predecessor has pruned ids that handstamp has never seen.
+        // The rollback lasts until the predecessor has committed events that handstamp has never seen.
         old = shop.spawn("old");
         shop.crash(&mut new[0], "switching").await;
         for process in &mut new {
@@ -95,7 +91,7 @@ async fn a_service_switches_rolls_back_and_switches_again_with_exact_totals() {
         let stopped_at = sent.load(Ordering::Relaxed);
         shop.crash(&mut old, "old").await;
         eventually(SOON, async || reached((sent.load(Ordering::Relaxed) - stopped_at).min(100), 100)).await;
-        prune().await;
+        shop.until_committed(OLD).await;
 
         new = [shop.spawn("switching"), shop.spawn("switching")];
         shop.until_committed(NEW).await;

@@ -5,7 +5,9 @@ use handstamp::{
     BoxError, Effects, EventId, FailureKind, Kafka, Message, Predecessor, Worker, WorkerBuilder, apply,
     idempotent, reject,
 };
-use handstamp_tests::{Running, eventually, kafka_brokers};
+use handstamp_tests::{Running, TestTopic, eventually, kafka_brokers};
+use rdkafka::ClientConfig;
+use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use sqlx::{PgConnection, Postgres};
 
 use super::service::{self, BILLING_CLAIM, COUNTERS_CLAIM, bill, count};
@@ -91,12 +93,127 @@ async fn a_table_that_has_pruned_every_committed_id_needs_an_operator() {
     let shop = Shop::with_history().await;
     shop.prune(0..15).await;
     let mut worker = shop.start_switching();
-    for consumer in ["billing", "counters"] {
-        let reason = halt(&mut worker).await;
-        shop.cli.paste(&reason, &format!("handstamp progress reset {consumer}"), "--yes").await.done();
-    }
+    shop.cli.paste(&halt(&mut worker).await, "handstamp progress adopt billing", "").await.done();
     shop.assert_exact(30).await;
     worker.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
+async fn ids_that_are_missing_after_a_rollback_need_an_operator() {
+    for (was_applied, command) in [(true, "adopt"), (false, "reset")] {
+        let shop = switched().await;
+        shop.topic.produce_all((30..50).map(event)).await;
+        shop.apply_as_predecessor(if was_applied { 30..45 } else { 40..45 }).await;
+        shop.topic.commit_offset(&shop.group, 0, 45).await;
+        shop.prune(0..40).await;
+        let mut worker = shop.start_switching();
+        for consumer in ["billing", "counters"] {
+            let reason = halt(&mut worker).await;
+            assert!(reason.contains("its table lacks") && reason.contains("evt-30"), "{reason}");
+            let (command, extra) = (format!("handstamp progress {command} {consumer}"), ["--yes", ""]);
+            shop.cli.paste(&reason, &command, extra[usize::from(was_applied)]).await.done();
+        }
+        shop.assert_exact(50).await;
+        worker.stop().await.expect("a clean stop");
+    }
+}
+
+#[tokio::test]
+async fn records_that_a_broken_predecessor_gave_up_on_are_applied() {
+    let shop = switched().await;
+    shop.topic.produce_all((30..40).map(event)).await;
+    shop.apply_as_predecessor(30..32).await;
+    shop.topic.commit_offset(&shop.group, 0, 40).await;
+    let worker = shop.start_switching();
+    shop.assert_exact(40).await;
+    worker.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
+async fn a_partition_with_records_and_no_old_offset_halts() {
+    let shop = Shop::new(2).await;
+    shop.topic.produce_all((0..10).map(|number| event(number).partition(i32::from(number >= 5)))).await;
+    shop.apply_as_predecessor(0..10).await;
+    shop.prune(5..10).await;
+    shop.topic.commit_offset(&shop.group, 0, 5).await;
+    let mut worker = shop.start_switching();
+    assert!(halt(&mut worker).await.contains("no committed offset on this partition"));
+
+    shop.topic.commit_offset(&shop.group, 1, 5).await;
+    shop.topic.produce(event(10).partition(1)).await;
+    shop.assert_exact(11).await;
+    worker.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
+async fn a_second_deployment_with_a_copied_claim_halts() {
+    let shop = Shop::with_history().await;
+    let worker = |group: String| {
+        Worker::builder(shop.database.pool().clone()).kafka(Kafka::new(kafka_brokers())).group(group)
+    };
+    let (topic, old) = (shop.topic.name(), || Predecessor::new(&*shop.group));
+    let mut first = Running::start(
+        worker(shop.own_group()).consume::<bill>(topic).replaces(old().claim::<bill>(BILLING_CLAIM)),
+    );
+    first.until_committed(0, 30).await;
+    let second = |claim| {
+        worker(format!("{}-2", shop.group)).consume::<count>(topic).replaces(old().claim::<count>(claim))
+    };
+    let mut copied = Running::start(second(BILLING_CLAIM));
+    assert!(halt(&mut copied).await.contains("`counters` and `billing` have the same claim"));
+    copied.stop().await.expect("a clean stop");
+
+    let corrected = Running::start(second(COUNTERS_CLAIM));
+    shop.assert_exact(30).await;
+    for worker in [first, corrected] {
+        worker.stop().await.expect("a clean stop");
+    }
+}
+
+#[tokio::test]
+async fn a_reset_does_not_enter_the_records_from_before_the_switch() {
+    let shop = switched().await;
+    end_switch(&shop).await;
+    let reset = format!("handstamp progress reset billing --topic {} --yes --to", shop.topic.name());
+    let to = async |rest: &str| shop.cli.shell(&format!("{reset} {rest}")).await;
+    assert!(to("14").await.refused().contains("--despite-predecessor"));
+    to("15").await.done();
+    to("14 --despite-predecessor").await.done();
+}
+
+#[tokio::test]
+async fn a_refused_claim_can_be_given_up_for_a_switch_with_a_stop() {
+    let shop = Shop::with_history().await;
+    let broken = Predecessor::new(&*shop.group).claim::<bill>(BILLING_CLAIM).claim::<count>(BILLING_CLAIM);
+    refusal(shop.worker().replaces(broken)).await;
+    let refused = shop.follow_page("end-switch", "billing").await.refused().to_owned();
+    shop.cli.paste(&refused, "handstamp progress adopt", "").await.done();
+    end_switch(&shop).await;
+    let worker = Running::start(shop.worker());
+    shop.assert_exact(30).await;
+    worker.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
+async fn a_switch_ends_although_the_old_group_still_reads_another_topic() {
+    let (shop, other) = (switched().await, TestTopic::create(1).await);
+    let listener: StreamConsumer = ClientConfig::new()
+        .set("bootstrap.servers", kafka_brokers())
+        .set("group.id", &shop.group)
+        .set("auto.offset.reset", "earliest")
+        .create()
+        .unwrap();
+    listener.subscribe(&[other.name()]).unwrap();
+    other.produce(event(0)).await;
+    listener.recv().await.unwrap();
+    end_switch(&shop).await;
+}
+
+#[tokio::test]
+async fn a_switch_does_not_end_on_the_word_of_another_cluster() {
+    let shop = switched().await;
+    shop.execute("UPDATE handstamp.progress SET cluster = 'production'").await;
+    assert!(shop.follow_page("end-switch", "billing").await.refused().contains("use those of its workers"));
 }
 
 #[idempotent(consumer = "recorded", key = header("event_id"))]
@@ -224,8 +341,8 @@ async fn the_predecessor_can_apply_a_dead_letter_whose_replay_is_then_a_duplicat
     assert_eq!(shop.count("processed_messages WHERE consumer = 'billing'").await, 19);
 
     shop.apply_as_predecessor(25..26).await;
-    shop.cli.run(["dlq", "replay", "--consumer", "billing"]).await;
+    shop.cli.run(["dlq", "replay", "billing"]).await.done();
     worker.stop().await.expect("a clean stop");
-    assert_eq!(shop.count("handstamp.dead_letters WHERE outcome = 'duplicate'").await, 1);
+    assert_eq!(shop.count("handstamp.dead_letters WHERE outcome = 'applied_elsewhere'").await, 1);
     assert_eq!(shop.count("effects WHERE handler = 'billing'").await, 30);
 }

@@ -2,17 +2,30 @@
 
 use sqlx::Pool;
 
-use super::{TrackedPartition, lock_offsets, rows, write_reset};
+use super::{Progress, TrackedPartition, lock_offsets, write_reset};
 use crate::db::consumer::find;
+use crate::db::{ConsumerId, acquire};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
+use handstamp_flow::NextOffset;
 
 /// A consumer's name, a partition, and the offset at which it resumes there.
 pub type Move<'a> = (&'a str, TrackedPartition, i64);
 
-/// Moves rows to a predecessor's offsets, and creates those that are missing. A row that has come as far stays.
-pub async fn skip_to<DB: TransactionStore>(pool: &Pool<DB>, moves: &[Move<'_>]) -> Result<(), Failure> {
+/// Creates the rows that are missing, at a predecessor's offsets.
+pub async fn take_over<DB: TransactionStore>(pool: &Pool<DB>, moves: &[Move<'_>]) -> Result<(), Failure> {
     write(pool, "follow predecessor", moves, true).await
+}
+
+/// Returns whether a move would make its consumer read records that it started or was moved past.
+pub async fn enters_skipped<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: ConsumerId,
+    before: &Progress,
+    next: i64,
+) -> Result<bool, Failure> {
+    let processed = lock_offsets::<DB>(&mut *acquire(pool).await?, consumer, &before.partition).await?;
+    Ok(processed.is_some_and(|processed| processed.has_skipped(NextOffset(next)..NextOffset(before.next))))
 }
 
 /// Like [`reset`](super::reset), for rows of which a worker must see all or none.
@@ -24,18 +37,15 @@ async fn write<DB: TransactionStore>(
     pool: &Pool<DB>,
     action: &str,
     moves: &[Move<'_>],
-    only_forward: bool,
+    only_missing: bool,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     for (name, partition, next) in moves {
         let consumer = find::<DB>(connection, name).await?;
         let processed = lock_offsets::<DB>(connection, consumer.id, partition).await?;
-        if only_forward && processed.is_some() {
-            let stored = rows::<DB>(connection, consumer.id, &partition.topic).await?;
-            if stored.iter().any(|row| row.partition.partition == partition.partition && row.next >= *next) {
-                continue;
-            }
+        if only_missing && processed.is_some() {
+            continue;
         }
         write_reset::<DB>(connection, action, &consumer, partition, *next, &processed.unwrap_or_default())
             .await?;
