@@ -11,6 +11,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::TrackedPartition;
 use handstamp_inbox::consumers::progress::reread::{self, RereadRequest};
+use handstamp_inbox::status::heartbeats;
 
 /// Reread a topic, and apply the records that a widened `when` filter now matches
 ///
@@ -51,9 +52,13 @@ impl database::Command for ApplyFiltered {
         });
         let others: Vec<_> = others.into_iter().map(|other| other.name).collect();
 
+        let reports = heartbeats::latest(pool).await?.into_iter();
+        let workers = reports.filter(|heartbeat| heartbeat.consumer == consumer.id && heartbeat.is_live());
+        let filters: Vec<_> = workers.map(|heartbeat| heartbeat.status.filter).collect();
         let request = RereadRequest {
             consumer: &consumer,
             topic: &topic,
+            filters: &filters,
             assumes_complete: assume_keys_complete,
             is_confirmed: yes,
         };

@@ -57,8 +57,8 @@ impl Dialect for Postgres {
         query(statement).fetch_all(connection).await
     }
 
-    fn fetch(connection: &mut PgConnection, query: sqlx::SqlStr) -> BoxStream<'_, sqlx::Result<PgRow>> {
-        sqlx::query(query).persistent(false).fetch(connection)
+    fn fetch(connection: &mut PgConnection, text: sqlx::SqlStr) -> BoxStream<'_, sqlx::Result<PgRow>> {
+        query(Rendered { text, arguments: PgArguments::default(), is_persistent: false }).fetch(connection)
     }
 
     async fn fetch_optional(

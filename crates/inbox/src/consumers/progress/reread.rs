@@ -7,7 +7,6 @@ use crate::consumers::key_history;
 use crate::consumers::pruning::{self, SweepRecord};
 use crate::db::{Consumer, ConsumerId, Timed as _, sql};
 use crate::failure::{Failure, FailureKind};
-use crate::status::heartbeats;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::NextOffset;
@@ -18,6 +17,8 @@ use handstamp_flow::reread::{Reread, RereadPartition};
 pub struct RereadRequest<'a> {
     pub consumer: &'a Consumer,
     pub topic: &'a str,
+    /// The `when` filter of each of its running workers.
+    pub filters: &'a [Option<String>],
     /// Whether the operator rules out what the database cannot.
     pub assumes_complete: bool,
     /// Whether to write the change, and not only plan it.
@@ -34,11 +35,7 @@ pub async fn rewind<DB: TransactionStore>(
     request: RereadRequest<'_>,
     log_start: impl Fn(&TrackedPartition) -> Option<i64>,
 ) -> Result<Vec<(Progress, i64)>, Failure> {
-    let RereadRequest { consumer, topic, assumes_complete, is_confirmed } = request;
-    let reports = heartbeats::latest(pool).await?.into_iter();
-    let workers = reports.filter(|heartbeat| heartbeat.consumer == consumer.id && heartbeat.is_live());
-    let filters = workers.map(|heartbeat| heartbeat.status.filter).collect();
-
+    let RereadRequest { consumer, topic, filters, assumes_complete, is_confirmed } = request;
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     // The locks come before the checks, so that nothing is pruned or parked in between.
@@ -55,7 +52,7 @@ pub async fn rewind<DB: TransactionStore>(
     }
     let history = key_history::read::<DB>(connection, consumer, sweep.as_ref()).await?;
     let has_waiting = has_waiting::<DB>(connection, consumer.id).await?;
-    let reread = Reread { history, partitions, has_waiting, filters, assumes_complete };
+    let reread = Reread { history, partitions, has_waiting, filters: filters.to_vec(), assumes_complete };
     let rewound = reread.decide().map_err(|refusal| {
         let text = format!("`{}` cannot reread topic `{topic}`: {refusal}", consumer.name);
         Failure::new(FailureKind::Configuration, text)
