@@ -62,6 +62,7 @@ pub async fn commands(build: Build) -> Surface {
 }
 
 /// Runs every command that has `--json` on the PostgreSQL fixture and lists the key paths of its output.
+#[expect(clippy::too_many_lines, reason = "one line for each command of each release")]
 pub async fn json_keys(release: Release, build: Build) -> Surface {
     let database = Database::from_fixture(release, Dialect::Postgres, build).await;
     let (input, output) = (TestTopic::create(1).await, TestTopic::create(1).await);

@@ -27,7 +27,9 @@ async fn invoice(_: Json<()>, conn: &mut PgConnection) -> sqlx::Result<()> {
 #[tokio::test]
 async fn records_and_jobs_continue_without_a_dead_letter() {
     let fixture = WorkerFixture::new(4).await;
-    let run = async |sql| drop(sqlx::raw_sql(sql).execute(&mut fixture.connect().await).await.unwrap());
+    let run = async |sql| {
+        sqlx::raw_sql(sql).execute(&mut fixture.connect().await).await.unwrap();
+    };
     let until_rows = async |wanted: i64| {
         eventually(SOON, async || {
             let count = sqlx::query_scalar("SELECT count(*) FROM orders");

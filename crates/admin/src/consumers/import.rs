@@ -27,7 +27,7 @@ pub(crate) struct Import {
     /// A SELECT of each id, as text or a UUID, and the time it was processed
     #[arg(long, value_name = "SQL")]
     query: String,
-    /// The handler's key, such as 'header("event_id")'; needed before the consumer's first start
+    /// The handler's key, such as `header("event_id")`; needed before the consumer's first start
     #[arg(long, value_name = "DEFINITION")]
     key: Option<String>,
     #[command(flatten)]

@@ -15,7 +15,7 @@ use sqlx::{AssertSqlSafe, Postgres};
 use crate::runner::{CliRunner, Run, migrated};
 
 const PAGE: &str = include_str!("../../../../docs/operations/adopting.md");
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = Duration::from_mins(1);
 
 /// The service's database and topic, and the predecessor's group.
 struct Shop {
