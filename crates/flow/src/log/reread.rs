@@ -65,8 +65,8 @@ pub enum Doubt {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error(
-        "{0}. A reread could repeat or revive events; publish the filtered events again, or apply them with a new \
-         consumer whose `when` matches only them"
+        "{0}. A reread could repeat or revive events; publish the filtered events again, with their original \
+         ids"
     )]
     KeyGap(KeyGap),
     #[error("it has not read this topic, so it has filtered nothing; start its worker")]
