@@ -31,7 +31,7 @@ pub(crate) struct Forget {
 impl database::Command for Forget {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { args, reason, yes, format } = self;
-        let resolved = args.resolve(pool).await?;
+        let resolved = args.resolve(pool, true).await?;
         let ResolvedKey { consumer, name, stored, .. } = &resolved;
         let consumer_name = &consumer.name;
         let document =

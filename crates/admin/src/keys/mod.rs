@@ -62,14 +62,16 @@ impl ResolvedKey {
 }
 
 impl KeyArgs {
-    async fn resolve<DB: Store>(self, pool: &Pool<DB>) -> Result<ResolvedKey, CliError> {
+    /// Finds the stored key. An import stores several forms of one id for a key function, so only a command that changes a key
+    /// `needs_unique`.
+    async fn resolve<DB: Store>(self, pool: &Pool<DB>, needs_unique: bool) -> Result<ResolvedKey, CliError> {
         let Self { consumer, key, kind } = self;
         let consumer = consumers::get(pool, &consumer).await?;
         let name = printable(key.as_bytes());
         let mut candidates =
             search::candidates(&consumer, &key, kind).map_err(|error| invalid(&consumer, &key, &error))?;
-        let mut found = search::find(pool, consumer.id, &candidates).await?;
-        if found.len() > 1 {
+        let found = search::find(pool, consumer.id, &candidates).await?;
+        if needs_unique && found.len() > 1 {
             let forms: Vec<_> = found.iter().map(|(stored, _)| hex::encode(stored)).collect();
             return Err(CliError::usage(format!(
                 "`{name}` matches {} keys of consumer `{}`; repeat the command with --as stored and one of {}",
@@ -78,7 +80,7 @@ impl KeyArgs {
                 forms.join(", ")
             )));
         }
-        let stored = found.pop().map_or_else(|| candidates.swap_remove(0), |(stored, _)| stored);
+        let stored = found.into_iter().next().map_or_else(|| candidates.swap_remove(0), |(stored, _)| stored);
         let hex = hex::encode(&stored);
         Ok(ResolvedKey { consumer, stored, name, hex })
     }

@@ -28,7 +28,7 @@ pub(crate) struct Seen {
 
 impl database::Command for Seen {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let resolved = self.args.resolve(pool).await?;
+        let resolved = self.args.resolve(pool, false).await?;
         let status = look_up(pool, resolved.consumer.id, &resolved.stored).await?;
         let record = retention::record(pool, resolved.consumer.id).await?;
         let pruned_before = record.and_then(|record| record.forgotten_before);
