@@ -8,7 +8,7 @@
 -- Tables are in alphabetical order, each with its indexes. The views and the routines follow. Privileges are omitted.
 --
 --     Deduplication                 consumers, inbox, inbox_by_day, results, versions
---     Sources                       progress, queues, crashes, predecessors
+--     Sources                       progress, queues, crashes, predecessors, predecessor_gaps
 --     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers, job_options
 --     Outbox                        outbox, outbox_shards, sink_outbox, relay_leases
 --     External calls                leases, rate_limits
@@ -446,6 +446,16 @@ CREATE TABLE handstamp.outbox_shards (
     PRIMARY KEY (shard)
 );
 
+-- Where a consumer applies each record whose id its predecessor's table lacks, after a restore or an operator's reset.
+CREATE TABLE handstamp.predecessor_gaps (
+    consumer smallint NOT NULL,
+    topic text NOT NULL,
+    partition integer NOT NULL,
+    -- The predecessor's committed offset at that time. From there on, a missing id halts the partition again.
+    accepted_to bigint NOT NULL,
+    PRIMARY KEY (consumer, topic, partition)
+);
+
 -- The consumers that have taken over from one that ran without handstamp, or are doing so.
 CREATE TABLE handstamp.predecessors (
     consumer smallint NOT NULL,
@@ -455,8 +465,6 @@ CREATE TABLE handstamp.predecessors (
     claim text,
     -- Whether every process must run that statement, as it must until `consumers end-switch`.
     is_open boolean NOT NULL,
-    -- Whether a partition halts if that table lacks the id of a record that the predecessor has committed.
-    checks_gaps boolean NOT NULL DEFAULT true,
     PRIMARY KEY (consumer)
 );
 

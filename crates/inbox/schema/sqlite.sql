@@ -8,7 +8,7 @@
 -- Tables are in alphabetical order, each with its indexes. The view follows. Comments omit the prefix `handstamp_`.
 --
 --     Deduplication                 consumers, inbox, results, versions
---     Sources                       progress, queues, crashes, predecessors
+--     Sources                       progress, queues, crashes, predecessors, predecessor_gaps
 --     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers, job_options
 --     Outbox                        outbox, sink_outbox, relay_leases
 --     External calls                leases, rate_limits
@@ -370,6 +370,16 @@ CREATE INDEX handstamp_outbox_keys ON handstamp_outbox
     (topic, coalesce(message_key, CAST(printf('no key %019d', id) AS BLOB)), (id + 0))
     WHERE length(topic) >= 0;
 
+-- Where a consumer applies each record whose id its predecessor's table lacks, after a restore or an operator's reset.
+CREATE TABLE handstamp_predecessor_gaps (
+    consumer INTEGER NOT NULL,
+    topic TEXT NOT NULL,
+    partition INTEGER NOT NULL,
+    -- The predecessor's committed offset at that time. From there on, a missing id halts the partition again.
+    accepted_to INTEGER NOT NULL,
+    PRIMARY KEY (consumer, topic, partition)
+) STRICT;
+
 -- The consumers that have taken over from one that ran without handstamp, or are doing so.
 CREATE TABLE handstamp_predecessors (
     consumer INTEGER PRIMARY KEY,
@@ -378,9 +388,7 @@ CREATE TABLE handstamp_predecessors (
     -- The statement that inserts an id into the predecessor's table.
     claim TEXT,
     -- Whether every process must run that statement, as it must until `consumers end-switch`.
-    is_open INTEGER NOT NULL,
-    -- Whether a partition halts if that table lacks the id of a record that the predecessor has committed.
-    checks_gaps INTEGER NOT NULL DEFAULT 1
+    is_open INTEGER NOT NULL
 ) STRICT;
 
 -- Each consumer's position in each Kafka partition. The guard advances it in the handler's transaction.

@@ -48,7 +48,7 @@ pub(super) struct StartState {
     pub(super) rows: BTreeMap<(u16, usize), Vec<Progress>>,
     /// Partitions whose new records would overtake messages that this consumer stored while it had `mode = stored`.
     draining: BTreeMap<TopicPartition, &'static str>,
-    /// The offsets of each predecessor whose gaps a handler checks, indexed as `rows`.
+    /// The offsets of each handler's predecessor, indexed as `rows`.
     pub(super) followed: BTreeMap<(u16, usize), GroupOffsets>,
     /// Why a topic's handlers cannot take over from another consumer.
     pub(super) halted: BTreeMap<u16, String>,

@@ -19,8 +19,10 @@ use handstamp_inbox::consumers::switches::{self, Switch};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_kafka::{Admin, spawn_detached};
 
-/// How many records are fetched at once, to look up their ids in the predecessor's table.
+/// How many of a partition's last processed records are looked up in the predecessor's table.
 const SAMPLE: i64 = 100;
+/// How many records are fetched at once, in search of one for the handler.
+const CHUNK: i64 = 1_000;
 
 /// A group's committed offsets on one topic, by partition.
 pub(super) type GroupOffsets = BTreeMap<i32, i64>;
@@ -99,9 +101,7 @@ impl<DB: Store> StartResolver<DB> {
                     rows.push((handler.name(), self.tracked(tp, read, topic_id), offset));
                 }
             }
-            if switch.is_some_and(|switch| switch.checks_gaps) {
-                read.followed.insert((topic, index), offsets);
-            }
+            read.followed.insert((topic, index), offsets);
         }
         if !rows.is_empty() {
             moves::take_over(&self.pool, &rows).await?;
@@ -195,7 +195,7 @@ impl<DB: Store> StartResolver<DB> {
                 continue;
             };
             let (consumer, group) = (handler.name(), &*claim.group);
-            let Some(next) = read.row(tp, index).map(|row| row.next) else {
+            let Some(row) = read.row(tp, index) else {
                 if log.low < log.high {
                     return Ok(Some(
                         SwitchRefusal::NoOffset { consumer, topic, group, partition }.to_string(),
@@ -203,10 +203,13 @@ impl<DB: Store> StartResolver<DB> {
                 }
                 continue;
             };
-            let theirs = offsets.get(&partition).copied().map(NextOffset);
-            match gap(NextOffset(next), committed, theirs, NextOffset(log.high)) {
+            let Some(theirs) = offsets.get(&partition).map(|&offset| NextOffset(offset.min(log.high))) else {
+                continue;
+            };
+            let (next, accepted) = (row.next, switches::accepted_to(&self.pool, *id, &row.partition).await?);
+            match gap(NextOffset(row.passed.max(next)), committed, theirs, NextOffset(accepted)) {
                 Gap::None => {}
-                Gap::Accept => switches::accept_gaps(&self.pool, *id).await?,
+                Gap::Accept(to) => switches::accept_gap(&self.pool, *id, &row.partition, to.0).await?,
                 Gap::Check(Range { start, end }) => {
                     if let Some((ref example, false)) =
                         self.first_id(handler, tp, start.max(log.low)..end, check).await?
@@ -230,12 +233,12 @@ impl<DB: Store> StartResolver<DB> {
         check: &LogCheck,
     ) -> Result<Option<(String, bool)>, StartError> {
         while start < end {
-            for message in check.messages(tp, start..end.min(start + SAMPLE)).await? {
+            for message in check.messages(tp, start..end.min(start + CHUNK)).await? {
                 if let Some(found) = predecessor::look_up(&self.pool, handler, &message).await? {
                     return Ok(Some(found));
                 }
             }
-            start += SAMPLE;
+            start += CHUNK;
         }
         Ok(None)
     }

@@ -13,7 +13,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::switches::{self, Switch};
 use handstamp_inbox::consumers::{self, progress};
 use handstamp_inbox::db::Consumer;
-use handstamp_kafka::{Admin, MetadataClient};
+use handstamp_kafka::{Admin, MetadataClient, PartitionLog};
 
 /// Import a predecessor's ids and stop sharing its table, which rules out a rollback
 ///
@@ -107,10 +107,13 @@ async fn require_handed_over<DB: Store>(
             continue;
         }
         let theirs = admin.committed(topic, &log).map_err(CliError::failed)?;
-        let is_reached = |(partition, offset): (&i32, &i64)| {
-            rows.iter().any(|row| row.partition.partition == *partition && row.next >= *offset)
-        };
-        if rows.is_empty() || !theirs.iter().all(is_reached) {
+        // A partition with records and no row is halted, and would be read from its start.
+        let is_reached =
+            |log: &PartitionLog| match rows.iter().find(|row| row.partition.partition == log.partition) {
+                Some(row) => theirs.get(&log.partition).is_none_or(|offset| row.next >= *offset),
+                None => log.low == log.high,
+            };
+        if rows.is_empty() || !log.partitions.iter().all(is_reached) {
             return Err(CliError::failed(format!(
                 "`{name}` has not caught up with group `{group}` on topic `{topic}`; start its workers with their \
                  `Predecessor`, check `handstamp doctor` for halted partitions, and run the command again. To switch \

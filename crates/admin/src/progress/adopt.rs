@@ -7,6 +7,7 @@ use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::consumers::{self, switches};
 use handstamp_kafka::Admin;
 
 /// Copy a consumer group's committed offsets from Kafka to the database
@@ -38,6 +39,7 @@ impl database::Command for Adopt {
         let kafka = brokers.required()?;
         let (consumer, admin) = consumer_and_admin(pool, &consumer, &topic, &kafka).await?;
         let other = group.as_deref().map(|group| Admin::new(&kafka, group)).transpose();
+        let is_foreign = group.is_some();
         let admin = other.map_err(CliError::failed)?.unwrap_or(admin);
         let log = admin.topic(&topic).map_err(CliError::failed)?;
         let committed = admin.committed(&topic, &log).map_err(CliError::failed)?;
@@ -52,7 +54,14 @@ impl database::Command for Adopt {
                 name = consumer.name
             )));
         }
-        let plan = Plan::new(pool, &consumer, &topic, &log, committed).await?.including_waiting();
+        // A worker checks the claim of a consumer in a switch only while that has no offsets.
+        let (open, mut switching) = (switches::list(pool).await?, consumers::list(pool).await?);
+        switching.retain(|other| {
+            is_foreign && open.iter().any(|switch| switch.is_open && switch.consumer == other.id)
+        });
+        let switching: Vec<_> = switching.into_iter().map(|other| other.name).collect();
+        let plan = Plan::new(pool, &consumer, &topic, &log, committed).await?.including_waiting(&switching);
+        plan.require_own_records(pool).await?;
         let otherwise = "no changes made: the stored offsets differ; add --yes to overwrite them";
         plan.execute(pool, yes || !plan.overwrites(), otherwise, format).await
     }

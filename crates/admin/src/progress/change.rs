@@ -7,8 +7,8 @@ use sqlx::Pool;
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::{self, Progress, TrackedPartition, moves};
+use handstamp_inbox::consumers::{self, switches};
 use handstamp_inbox::db::Consumer;
 use handstamp_kafka::{Admin, Kafka, TopicLog};
 
@@ -73,8 +73,11 @@ impl<'a> Plan<'a> {
         Ok(Self { consumer, changes: changes.collect(), includes_waiting: false })
     }
 
-    /// Gives the offsets to the group's other consumers too, where none of them has one.
-    pub(super) fn including_waiting(self) -> Self {
+    /// Gives the offsets to the group's other consumers too, where none of them has one. Those in `except` stay as they are.
+    pub(super) fn including_waiting(mut self, except: &[String]) -> Self {
+        for change in &mut self.changes {
+            change.waiting.retain(|name| !except.contains(name));
+        }
         Self { includes_waiting: true, ..self }
     }
 
@@ -98,6 +101,25 @@ impl<'a> Plan<'a> {
             let before = change.before.as_ref().filter(|before| change.is_same_log(before))?;
             (change.next <= before.next).then_some((before, change.next))
         })
+    }
+
+    /// Refuses to move the consumer back to records that only a predecessor has read.
+    pub(super) async fn require_own_records<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), CliError> {
+        let Consumer { id, name, .. } = self.consumer;
+        if switches::find(pool, *id).await?.is_none() {
+            return Ok(());
+        }
+        for (before, next) in self.rewinds() {
+            if moves::enters_skipped(pool, *id, before, next).await? {
+                return Err(CliError::failed(format!(
+                    "`{name}` took over from another consumer, and has not read all of {}[{}] from offset {next}. It would \
+                     apply again each event whose id that consumer had pruned; choose a later offset, or use \
+                     `progress reset` with --despite-predecessor",
+                    before.partition.topic, before.partition.partition
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Prints the plan and applies it if `is_confirmed` is set. If not, prints the message `otherwise`.

@@ -8,10 +8,9 @@ use crate::output::OutputFormat;
 use crate::{database, output};
 use handstamp_core::key::KeySource;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::consumers::progress::{self, UNKNOWN_END, moves};
+use handstamp_inbox::consumers::progress::{self, UNKNOWN_END};
 use handstamp_inbox::consumers::switches;
-use handstamp_inbox::db::Consumer;
-use handstamp_kafka::{PartitionLog, TopicLog};
+use handstamp_kafka::{Admin, PartitionLog, TopicLog};
 
 /// Set a consumer's start offsets, overriding Kafka and the database
 ///
@@ -90,13 +89,18 @@ impl database::Command for Reset {
             offsets.push((log.partition, target.offset(&topic, log)?));
         }
         let plan = Plan::new(pool, &consumer, &topic, &log, offsets).await?;
-        let has_predecessor = switches::find(pool, consumer.id).await?.is_some();
-        if has_predecessor && !despite_predecessor {
-            require_read_before(pool, &consumer, &plan).await?;
+        if !despite_predecessor {
+            plan.require_own_records(pool).await?;
         }
         plan.execute(pool, yes, "no changes made; add --yes to confirm", format).await?;
-        if has_predecessor && yes && plan.rewinds().next().is_some() {
-            switches::accept_gaps(pool, consumer.id).await?;
+        // An exact offset is the operator's answer to a partition that halted at an id which a predecessor's table lacks.
+        if let Some((row, _)) = plan.rewinds().find(|_| yes && target.to.is_some())
+            && let Some(switch) = switches::find(pool, consumer.id).await?
+            && let Some(group) = switch.open_group()
+        {
+            let theirs = Admin::new(&kafka, group).and_then(|admin| admin.committed(&topic, &log));
+            let offset = theirs.map_err(CliError::failed)?.remove(&row.partition.partition).unwrap_or(0);
+            switches::accept_gap(pool, consumer.id, &row.partition, offset).await?;
         }
         if format.json {
             return Ok(());
@@ -108,24 +112,6 @@ impl database::Command for Reset {
             consumer.name
         ))
     }
-}
-
-/// Refuses to move a consumer back to records that only its predecessor has read.
-async fn require_read_before<DB: Store>(
-    pool: &Pool<DB>,
-    consumer: &Consumer,
-    plan: &Plan<'_>,
-) -> Result<(), CliError> {
-    for (before, next) in plan.rewinds() {
-        if moves::enters_skipped(pool, consumer.id, before, next).await? {
-            return Err(CliError::failed(format!(
-                "`{}` took over from another consumer, and has not read all of {}[{}] from offset {next}. It would apply \
-                 again each event whose id that consumer had pruned; choose a later offset, or add --despite-predecessor",
-                consumer.name, before.partition.topic, before.partition.partition
-            )));
-        }
-    }
-    Ok(())
 }
 
 impl Target {

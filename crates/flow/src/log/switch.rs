@@ -14,19 +14,21 @@ pub enum Gap {
     None,
     /// The predecessor has committed these records, so its table must have the first id among them.
     Check(Range<i64>),
-    /// The row went back, as in a restore. The ids that are missing were lost with their writes, so from now on only the
-    /// table counts.
-    Accept,
+    /// The row went back, as in a restore. The ids that are missing below this offset were lost with their writes.
+    Accept(NextOffset),
 }
 
-/// Compares a row's `next` with the committed offsets of its `own` group and of the predecessor's, in a log that ends
-/// at `end`.
+/// Compares the highest offset that a row has `passed` with the committed offsets of its `own` group and of the
+/// predecessor's. Missing ids below `accepted` are known to be unapplied.
 #[must_use]
-pub fn gap(next: NextOffset, own: Option<NextOffset>, theirs: Option<NextOffset>, end: NextOffset) -> Gap {
-    match theirs.map(|theirs| theirs.min(end)) {
-        _ if own > Some(next) => Gap::Accept,
-        Some(theirs) if next < theirs => Gap::Check(next.0..theirs.0),
-        _ => Gap::None,
+pub fn gap(passed: NextOffset, own: Option<NextOffset>, theirs: NextOffset, accepted: NextOffset) -> Gap {
+    let start = passed.max(accepted);
+    if theirs <= start {
+        Gap::None
+    } else if own > Some(start) {
+        Gap::Accept(theirs)
+    } else {
+        Gap::Check(start.0..theirs.0)
     }
 }
 
@@ -60,7 +62,7 @@ pub enum SwitchRefusal<'a> {
         "group `{group}` has committed offsets past `{consumer}`, but its table lacks {example}, the first id in \
          between. If it applied those records and has pruned their ids, skip them with \
          `handstamp progress adopt {consumer} --topic {topic} --group {group} --yes`. If it did not apply that record, \
-         apply every id that the table lacks with \
+         apply each of this partition's missing ids with \
          `handstamp progress reset {consumer} --topic {topic} --partition {partition} --to {next}`"
     )]
     MissingId {
@@ -97,25 +99,24 @@ pub enum SwitchRefusal<'a> {
 mod tests {
     use super::*;
 
-    fn decide(next: i64, own: Option<i64>, theirs: Option<i64>) -> Gap {
-        gap(NextOffset(next), own.map(NextOffset), theirs.map(NextOffset), NextOffset(100))
+    fn decide(passed: i64, own: Option<i64>, theirs: i64, accepted: i64) -> Gap {
+        gap(NextOffset(passed), own.map(NextOffset), NextOffset(theirs), NextOffset(accepted))
     }
 
     #[test]
     fn the_records_that_only_the_predecessor_has_committed_are_checked() {
-        assert_eq!(decide(10, Some(8), Some(50)), Gap::Check(10..50));
-        assert_eq!(decide(10, None, Some(101)), Gap::Check(10..100));
+        assert_eq!(decide(10, Some(10), 50, 0), Gap::Check(10..50));
+        assert_eq!(decide(10, None, 50, 30), Gap::Check(30..50));
     }
 
     #[test]
     fn a_row_that_is_not_behind_needs_no_check() {
-        for theirs in [None, Some(5), Some(10)] {
-            assert_eq!(decide(10, Some(10), theirs), Gap::None, "{theirs:?}");
-        }
+        assert_eq!(decide(10, Some(10), 10, 0), Gap::None);
+        assert_eq!(decide(10, Some(90), 50, 50), Gap::None);
     }
 
     #[test]
     fn a_row_that_went_back_applies_what_the_table_lacks() {
-        assert_eq!(decide(10, Some(90), Some(50)), Gap::Accept);
+        assert_eq!(decide(10, Some(90), 50, 0), Gap::Accept(NextOffset(50)));
     }
 }

@@ -9,6 +9,7 @@ use sqlx::Pool;
 use crate::db::{Consumer, ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, audit, sql, within};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, setup_failed};
+use handstamp_core::partition::TrackedPartition;
 
 const READING: &str = "reading the predecessors";
 const WRITING: &str = "recording the predecessor";
@@ -23,8 +24,6 @@ pub struct Switch {
     pub claim: Option<String>,
     /// Whether an operator has yet to end it.
     pub is_open: bool,
-    /// Whether a partition halts if that table lacks the id of a record that the predecessor has committed.
-    pub checks_gaps: bool,
 }
 
 impl Switch {
@@ -41,7 +40,6 @@ impl FromRow for Switch {
             group: row.get("group")?,
             claim: row.get("claim")?,
             is_open: row.get("is_open")?,
-            checks_gaps: row.get("checks_gaps")?,
         })
     }
 }
@@ -57,7 +55,7 @@ pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Resu
 }
 
 async fn read<DB: TransactionStore>(connection: &mut DB::Connection) -> Result<Vec<Switch>, Failure> {
-    let all = sql(r#"SELECT consumer, "group", claim, is_open, checks_gaps FROM handstamp.predecessors"#);
+    let all = sql(r#"SELECT consumer, "group", claim, is_open FROM handstamp.predecessors"#);
     within(DB::STATEMENT_TIMEOUT, all.fetch_all(connection))
         .await
         .map_err(|error| setup_failed(READING, error))
@@ -107,12 +105,41 @@ pub async fn require_none_open<DB: TransactionStore>(
     Err(Failure::new(FailureKind::Configuration, text))
 }
 
-/// Records that the consumer applies every record whose id the predecessor's table lacks.
-pub async fn accept_gaps<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Result<(), Failure> {
+/// Records that the consumer applies each record below `offset` whose id the predecessor's table lacks.
+pub async fn accept_gap<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: ConsumerId,
+    partition: &TrackedPartition,
+    offset: i64,
+) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let update = sql("UPDATE handstamp.predecessors SET checks_gaps = false WHERE consumer = $1");
-    update.bind(id.0).execute(transaction.connection()).timed::<DB>(WRITING).await?;
+    sql("
+        INSERT INTO handstamp.predecessor_gaps (consumer, topic, partition, accepted_to) VALUES ($1, $2, $3, $4)
+        ON CONFLICT (consumer, topic, partition) DO UPDATE SET accepted_to = $4")
+    .bind(id.0)
+    .bind(&*partition.topic)
+    .bind(partition.partition)
+    .bind(offset)
+    .execute(transaction.connection())
+    .timed::<DB>(WRITING)
+    .await?;
     transaction.commit().await
+}
+
+/// Returns the offset that [`accept_gap`] has recorded, or 0.
+pub async fn accepted_to<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: ConsumerId,
+    partition: &TrackedPartition,
+) -> Result<i64, Failure> {
+    sql("SELECT accepted_to FROM handstamp.predecessor_gaps WHERE consumer = $1 AND topic = $2 AND partition = $3")
+        .bind(id.0)
+        .bind(&*partition.topic)
+        .bind(partition.partition)
+        .fetch_optional(&mut *acquire(pool).await?)
+        .timed::<DB>(READING)
+        .await
+        .map(Option::unwrap_or_default)
 }
 
 /// Records that an import has begun, so that a start without offsets halts even if the import does not finish.

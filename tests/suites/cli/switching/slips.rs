@@ -93,7 +93,10 @@ async fn a_table_that_has_pruned_every_committed_id_needs_an_operator() {
     let shop = Shop::with_history().await;
     shop.prune(0..15).await;
     let mut worker = shop.start_switching();
-    shop.cli.paste(&halt(&mut worker).await, "handstamp progress adopt billing", "").await.done();
+    for consumer in ["billing", "counters"] {
+        let reason = halt(&mut worker).await;
+        shop.cli.paste(&reason, &format!("handstamp progress adopt {consumer}"), "").await.done();
+    }
     shop.assert_exact(30).await;
     worker.stop().await.expect("a clean stop");
 }
@@ -119,6 +122,26 @@ async fn ids_that_are_missing_after_a_rollback_need_an_operator() {
 }
 
 #[tokio::test]
+async fn an_operators_decision_about_missing_ids_does_not_cover_a_later_rollback() {
+    let shop = switched().await;
+    shop.topic.produce_all((30..35).map(event)).await;
+    shop.topic.commit_offset(&shop.group, 0, 35).await;
+    for consumer in ["billing", "counters"] {
+        shop.cli
+            .run(["progress", "reset", consumer, "--topic", shop.topic.name(), "--to", "30", "--yes"])
+            .await
+            .done();
+    }
+    shop.topic.produce_all((35..40).map(event)).await;
+    shop.apply_as_predecessor(35..40).await;
+    shop.topic.commit_offset(&shop.group, 0, 40).await;
+    shop.prune(0..40).await;
+    let mut worker = shop.start_switching();
+    assert!(halt(&mut worker).await.contains("evt-35"));
+    worker.stop().await.expect("a clean stop");
+}
+
+#[tokio::test]
 async fn records_that_a_broken_predecessor_gave_up_on_are_applied() {
     let shop = switched().await;
     shop.topic.produce_all((30..40).map(event)).await;
@@ -138,6 +161,7 @@ async fn a_partition_with_records_and_no_old_offset_halts() {
     shop.topic.commit_offset(&shop.group, 0, 5).await;
     let mut worker = shop.start_switching();
     assert!(halt(&mut worker).await.contains("no committed offset on this partition"));
+    assert!(shop.follow_page("end-switch", "billing").await.refused().contains("has not caught up"));
 
     shop.topic.commit_offset(&shop.group, 1, 5).await;
     shop.topic.produce(event(10).partition(1)).await;
@@ -177,6 +201,8 @@ async fn a_reset_does_not_enter_the_records_from_before_the_switch() {
     let reset = format!("handstamp progress reset billing --topic {} --yes --to", shop.topic.name());
     let to = async |rest: &str| shop.cli.shell(&format!("{reset} {rest}")).await;
     assert!(to("14").await.refused().contains("--despite-predecessor"));
+    shop.topic.commit_offset(&shop.own_group(), 0, 14).await;
+    assert!(shop.follow_page("progress adopt", "billing").await.refused().contains("--despite-predecessor"));
     to("15").await.done();
     to("14 --despite-predecessor").await.done();
 }
@@ -186,8 +212,10 @@ async fn a_refused_claim_can_be_given_up_for_a_switch_with_a_stop() {
     let shop = Shop::with_history().await;
     let broken = Predecessor::new(&*shop.group).claim::<bill>(BILLING_CLAIM).claim::<count>(BILLING_CLAIM);
     refusal(shop.worker().replaces(broken)).await;
-    let refused = shop.follow_page("end-switch", "billing").await.refused().to_owned();
-    shop.cli.paste(&refused, "handstamp progress adopt", "").await.done();
+    for consumer in ["billing", "counters"] {
+        let refused = shop.follow_page("end-switch", consumer).await;
+        shop.cli.paste(refused.refused(), "handstamp progress adopt", "").await.done();
+    }
     end_switch(&shop).await;
     let worker = Running::start(shop.worker());
     shop.assert_exact(30).await;
@@ -255,6 +283,7 @@ async fn no_process_runs_a_handler_without_its_claim_until_the_switch_has_ended(
     assert_eq!(apply::<bill>(pool, &message).await.unwrap_err().kind(), FailureKind::Configuration);
 
     end_switch(&shop).await;
+    shop.cli.run(["seen", "counters", "evt-12"]).await.done();
     assert_eq!(apply::<bill>(pool, &message).await.unwrap(), Duplicate);
 }
 
