@@ -135,13 +135,14 @@ async fn c20_missing_daily_table_privileges_are_reported_early() {
 }
 
 #[tokio::test]
-async fn an_existing_role_can_use_the_heartbeat_tables_without_a_new_grant() {
+async fn an_existing_role_can_use_later_tables_without_a_new_grant() {
     let service = Service::new().await;
     let owner = &service.database().pool;
     sqlx::raw_sql(AssertSqlSafe(migration_sql::<Postgres>(&service.role, 0))).execute(owner).await.unwrap();
     execute(
         service.database(),
-        "DROP TABLE {heartbeats}, {activity}; DELETE FROM {migrations} WHERE version IN (18, 27)",
+        "DROP TABLE {heartbeats}, {activity}, {predecessors}, {predecessor_gaps};
+         DELETE FROM {migrations} WHERE version IN (18, 27, 55, 56, 57)",
     )
     .await;
     migrate(owner).await.unwrap();
@@ -149,6 +150,7 @@ async fn an_existing_role_can_use_the_heartbeat_tables_without_a_new_grant() {
     let (id, totals) = (db::ConsumerId(1), MessageCounts { applied: 1, ..MessageCounts::default() });
     heartbeats::write(&service.pool, id, Uuid::nil(), totals, &WorkerStatus::default()).await.unwrap();
     heartbeats::prune(&service.pool, id).await.unwrap();
+    assert!(consumers::switches::open(&service.pool, id, "old", "claim").await.unwrap());
 }
 
 const CALLS: [&str; 4] = [
