@@ -82,10 +82,12 @@ async fn the_number_of_entries_stops_growing() {
         (WorkerFixture::on(server.url(), &kafka_brokers(), 3).await, TestTopic::create(1).await);
     let (pool, topic) = (fixture.database.pool(), fixture.topic.name());
     sqlx::raw_sql("CREATE EXTENSION pg_stat_statements").execute(pool).await.unwrap();
-    let worker = fixture.worker().state(Arc::<str>::from(output.name())).consume_enqueued::<job>().consumers(consumers![
+    let handlers = consumers![
         plain => topic, alone => topic, by_key => topic, stored => topic, recorded => topic, called => topic,
         planner => topic,
-    ]);
+    ];
+    let worker = fixture.worker().state(Arc::<str>::from(output.name()));
+    let worker = worker.consume_enqueued::<job>().consumers(handlers);
     let worker = Running::start(worker);
 
     let mut sent = 0;
