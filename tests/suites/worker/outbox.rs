@@ -144,6 +144,7 @@ async fn a_key_stays_blocked_while_its_refused_event_exists() {
     let mut running = Running::start(worker(&fixture, &topic));
     fixture.topic.produce(event("first")).await;
     running.until_done(1).await;
+    read(&topic, 2).await;
     // Larger than the client sends.
     let write = "INSERT INTO handstamp.outbox (shard, consumer, event_id, topic, message_key, payload, headers)
                  SELECT 7, c.id, e.name, $1, e.key::bytea, e.payload::bytea, ''
