@@ -284,14 +284,14 @@ async fn end_payouts(release: Release, database: &Database) {
     database.wait_for_count("applied WHERE idempotency_key = 'payouts:paid'", 1).await;
     database.wait_for_count("handstamp.dead_letters WHERE failure_job IS NOT NULL", 1).await;
     worker.stop().await;
-    for id in ["withdrawn", "dropped", "waiting"] {
+    for id in ["withdrawn", "abandoned", "waiting"] {
         assert_eq!(payout("submit", id).await, "accepted");
     }
     payout("delay", "delayed").await;
     for id in ["withdrawn", "delayed"] {
         assert_eq!(payout("cancel", id).await, "Cancelled");
     }
-    run(build.cli_on(database, "jobs cancel --consumer payouts --id dropped --yes")).await;
+    run(build.cli_on(database, "jobs cancel --consumer payouts --id abandoned --yes")).await;
     assert_eq!(database.count("handstamp.dead_letters WHERE failure_job IS NOT NULL").await, 2);
 }
 

@@ -21,7 +21,7 @@ async fn jobs_keep_their_states(release: Release, dialect: Dialect) {
     for (id, state, has_failure_job) in [
         ("paid", "applied", false),
         ("rejected", "failed", true),
-        ("dropped", "cancelled", true),
+        ("abandoned", "cancelled", true),
         ("withdrawn", "cancelled", false),
         ("delayed", "cancelled", false),
         ("waiting", "waiting", false),
@@ -34,7 +34,7 @@ async fn jobs_keep_their_states(release: Release, dialect: Dialect) {
 
 async fn failure_jobs_run_once_and_ended_jobs_never(release: Release, dialect: Dialect) {
     let database = Database::from_fixture(release, dialect, Current).await;
-    for (id, answer) in [("rejected", "refused"), ("dropped", "refused"), ("paid", "accepted")] {
+    for (id, answer) in [("rejected", "refused"), ("abandoned", "refused"), ("paid", "accepted")] {
         assert_eq!(payout(&database, "submit", id).await, answer, "{id}");
     }
     let worker = Server::start(Current.service(&database, &["payout-worker"])).await;
@@ -46,5 +46,5 @@ async fn failure_jobs_run_once_and_ended_jobs_never(release: Release, dialect: D
     assert_eq!(database.applied(Current, "payouts").await, ["payouts:waiting"]);
     let mut reversals = database.applied(Current, "reversals").await;
     reversals.sort();
-    assert_eq!(reversals, ["reversals:dropped cancelled", "reversals:rejected rejected"]);
+    assert_eq!(reversals, ["reversals:abandoned cancelled", "reversals:rejected rejected"]);
 }
