@@ -301,6 +301,7 @@ fn document(job: &JobRow, states: &LetterStates) -> Value {
         "job_id": job.job_id(),
         "failure_job": job.failure_job,
         "state": job_state(job),
+        "job_status": job.job_state,
         "may_have_acted": states.may_have_acted(job),
         "blocks": states.blocking(job).blocks,
         "blocked_by": states.blocking(job).blocked_by,

@@ -39,7 +39,7 @@ pub(super) async fn load<DB: Store>(pool: &Pool<DB>, locations: &[JobLocation]) 
                 @for job in &delayed { tr {
                     td { a href={ "/timers/" (job.timer) } { (excerpt(job.id.as_bytes())) } div.muted { "delayed" } }
                     (contents(&job.consumer, job.key.as_deref(), job.payload.as_deref()))
-                    td data-label="State" { (job.state) ", due " (RelativeTime(job.due_ms.div_euclid(1000))) }
+                    td data-label="State" { (job.state.as_str()) ", due " (RelativeTime(job.due_ms.div_euclid(1000))) }
                     (failures(job.attempts, ""))
                 } }
             }

@@ -13,21 +13,17 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::calls;
 use handstamp_inbox::consumers;
 use handstamp_inbox::failure::{Failure, Reason};
+use handstamp_inbox::jobs::JobState;
 use handstamp_inbox::status::heartbeats;
 use handstamp_inbox::waiting::blockers::{self, Blocking};
-use handstamp_inbox::waiting::{DROPPED, WaitingRow, WaitingState};
+use handstamp_inbox::waiting::{WaitingRow, WaitingState};
 
 /// Returns a job's state in one word, which is also its value in JSON.
 pub(crate) fn job_state(job: &WaitingRow) -> &'static str {
-    match job.state {
-        // A job that finishes is deleted, unless it had been parked.
-        WaitingState::Closed if job.is_job() || job.outcome.as_deref() == Some(DROPPED) => "cancelled",
-        WaitingState::Closed => "finished",
-        WaitingState::Leased => "running",
-        _ if job.needs_operator() && job.has_failed() => "failed",
-        _ if job.needs_operator() => "stopped",
-        _ if job.was_tried() || job.has_failed() => "retrying",
-        _ => "waiting",
+    match job.listed_state() {
+        // Only a job that was once parked keeps its row after it has applied.
+        Some(JobState::Applied) => "finished",
+        state => state.map_or("", JobState::as_str),
     }
 }
 
@@ -138,7 +134,10 @@ impl LetterStates {
 
     /// Returns a job's state for display, in the same words before and after it was parked.
     pub(crate) fn describe_job(&self, job: &WaitingRow) -> StateText {
-        let state = job_state(job);
+        let state = match (job.job_state, job_state(job)) {
+            (Some(JobState::Stopped), "failed") => "failed, retries stopped by an operator",
+            (_, state) => state,
+        };
         let at = job.replay_at.filter(|_| is_delayed(job));
         match (self.endless_wait(job), at) {
             (Some(cause), _) => self.state_text(job, format!("needs you: {cause}"), None),

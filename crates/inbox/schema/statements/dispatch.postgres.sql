@@ -146,13 +146,19 @@ LATERAL (SELECT d.id, d.replay_at, coalesce(length(d.payload), 0)::int8 AS bytes
 -- LEASE
 -- :consumer, :seconds, :floor, :ids
 WITH due AS (
-    SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-    d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+    SELECT d.payload, d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+    d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.headers, d.timestamp_ms,
     extract(epoch FROM d.parked_at)::int8 AS parked_at,
     extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
     extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
     extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-    coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
+    coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+    CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
+        AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
+    WHEN d.taken > 0 AND d.replay_at > statement_timestamp() THEN 'running'
+    WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+    WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
+    WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
     FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (:ids) AND (d.replay_at <= now() AND d.closed_at IS NULL AND (d.order_key IS NULL OR d.id = coalesce(
                 (SELECT b.id FROM handstamp.dead_letters b
                     WHERE b.consumer = :consumer AND b.order_key <= d.order_key AND b.closed_at IS NULL
@@ -179,13 +185,19 @@ SELECT *, set_config('synchronous_commit', 'off', true) FROM due ORDER BY id;
 
 -- NEXT_OF_KEY
 -- :heads, :rows_each, :bytes, :floor
-SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+SELECT d.payload, d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.headers, d.timestamp_ms,
 extract(epoch FROM d.parked_at)::int8 AS parked_at,
 extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
 extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
 extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
+    AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
+WHEN d.taken > 0 AND d.replay_at > statement_timestamp() THEN 'running'
+WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
+WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (ARRAY(SELECT id FROM (
             SELECT next.id, sum(size) OVER (ORDER BY next.id) AS total FROM handstamp.dead_letters h, LATERAL (
                 SELECT id, version, coalesce(length(payload), 0) AS size FROM handstamp.dead_letters
@@ -201,13 +213,19 @@ FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WH
 
 -- NEXT_VERSIONS
 -- :heads, :rows_each, :bytes, :floor
-SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+SELECT d.payload, d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.headers, d.timestamp_ms,
 extract(epoch FROM d.parked_at)::int8 AS parked_at,
 extract(epoch FROM d.closed_at)::int8 AS closed_at, d.outcome, extract(epoch FROM d.erased_at)::int8 AS erased_at,
 extract(epoch FROM d.replay_at)::int8 AS replay_at, d.replays, d.replay_error, d.relay_error,
 extract(epoch FROM now() - d.retrying_since)::int8 AS retried_for, coalesce(d.replay_at <= now(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
+    AND (pg_catalog.position(d.headers, decode('000000086576656e745f6964', 'hex')) > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
+WHEN d.taken > 0 AND d.replay_at > statement_timestamp() THEN 'running'
+WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
+WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE d.id = ANY (ARRAY(SELECT id FROM (
             SELECT next.id, sum(size) OVER (ORDER BY next.version) AS total FROM handstamp.dead_letters h, LATERAL (
                 SELECT id, version, coalesce(length(payload), 0) AS size FROM handstamp.dead_letters

@@ -169,13 +169,19 @@ FROM t CROSS JOIN handstamp_dead_letters next ON next.id IN (SELECT d.id
 
 -- LEASE
 -- :consumer, :seconds, :floor, :ids
-SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+SELECT d.payload, d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.headers, d.timestamp_ms,
 d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
+    AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
+WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'
+WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
+WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT value FROM json_each(:ids)) AND (d.replay_at <= unixepoch() AND d.closed_at IS NULL AND (d.order_key IS NULL OR d.id = coalesce(
             (SELECT b.id FROM handstamp_dead_letters b INDEXED BY handstamp_dead_letters_taken
                 WHERE b.consumer = :consumer AND b.order_key <= d.order_key AND b.closed_at IS NULL
@@ -203,13 +209,19 @@ FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WH
 
 -- NEXT_OF_KEY
 -- :heads, :rows_each, :bytes, :floor
-SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+SELECT d.payload, d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.headers, d.timestamp_ms,
 d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
+    AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
+WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'
+WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
+WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT id FROM (
         SELECT next.id, total(length(next.payload)) OVER (ORDER BY next.id) AS total
         FROM handstamp_dead_letters h CROSS JOIN handstamp_dead_letters next ON next.id IN (
@@ -228,13 +240,19 @@ FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WH
 
 -- NEXT_VERSIONS
 -- :heads, :rows_each, :bytes, :floor
-SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+SELECT d.payload, d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.headers, d.timestamp_ms,
 d.parked_at AS parked_at,
 d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
-coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
+coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
+    AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
+WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'
+WHEN (d.replay_at IS NULL AND d.replay_error = 'stopped by an operator') THEN 'stopped'
+WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
+WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END END AS job_state
 FROM handstamp_dead_letters d JOIN handstamp_consumers c ON c.id = d.consumer WHERE d.id IN (SELECT id FROM (
         SELECT next.id, total(length(next.payload)) OVER (ORDER BY next.version) AS total
         FROM handstamp_dead_letters h CROSS JOIN handstamp_dead_letters next ON next.id IN (

@@ -15,6 +15,8 @@
 //! | `x {in $N}` | Whether `x` is in a list. |
 //! | `{empty}` | The empty list. |
 //! | `{greatest A, B}`, `{least A, B}` | The greater or lesser value, ignoring nulls. |
+//! | `{bytes HEX}` | A constant byte string. |
+//! | `{position A, B}` | Where the bytes `B` start in `A`, counted from 1, or 0. |
 //! | `{indexed NAME}` | The index that SQLite must use for the table before it. |
 //! | `{FOR …}` | A row lock. SQLite needs none, because it has one writer. |
 //!
@@ -80,6 +82,8 @@ fn expand(marker: &str, syntax: Syntax) -> Option<String> {
             (format!("GREATEST({argument})"), format!("coalesce(max({argument}), {argument})"))
         }
         ("least", _) => (format!("LEAST({argument})"), format!("coalesce(min({argument}), {argument})")),
+        ("bytes", _) => (format!("decode('{argument}', 'hex')"), format!("x'{argument}'")),
+        ("position", _) => (format!("pg_catalog.position({argument})"), format!("instr({argument})")),
         ("FOR", _) => (marker.into(), String::new()),
         _ => return None,
     };

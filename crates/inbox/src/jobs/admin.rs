@@ -7,7 +7,7 @@ use crate::db::{Timed as _, acquire, expand, prepare_search, sql};
 use crate::dead_letters;
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
-use crate::waiting::{DIRECT_SOURCE, ROW, WaitingRow};
+use crate::waiting::{ROW, WaitingRow};
 
 /// Selects the jobs that match every field that is set.
 #[derive(Clone, Copy, Debug, Default)]
@@ -20,39 +20,25 @@ pub struct JobFilter<'a> {
 pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
     filter: JobFilter<'_>,
-    mut after: i64,
+    after: i64,
     limit: u32,
 ) -> Result<Vec<JobRow>, Failure> {
-    let mut jobs = Vec::new();
-    // Only the decoded headers tell a job from another stored message.
-    while jobs.len() < limit as usize {
-        let statement = sql(expand!(
-            "-- :source, :consumer, :key, :after, :limit
-             {select_rows} WHERE d.id > :after
-               AND ((d.reason = 'stored' OR d.was_stored) AND d.source = :source AND d.closed_at IS NULL
-                    AND (:consumer::text IS NULL OR c.name = :consumer) AND (:key::bytea IS NULL OR d.message_key = :key)) IS TRUE
-             ORDER BY d.id LIMIT :limit",
-            ROW
-        ));
-        let statement = statement
-            .bind(DIRECT_SOURCE)
-            .bind(filter.consumer)
-            .bind(filter.key)
-            .bind(after)
-            .bind(i64::from(limit));
-        let read = async {
-            let mut transaction = begin_reading(pool).await?;
-            prepare_search::<DB>(&mut transaction).await?;
-            let page: Vec<WaitingRow> = statement.fetch_all(&mut *transaction).await?;
-            transaction.commit().await.map(|()| page)
-        };
-        let page = read.timed_by(HOUSEKEEPING, "reading jobs").await?;
-        let Some(last) = page.last() else { break };
-        after = last.id;
-        jobs.extend(page.into_iter().filter_map(JobRow::of));
-    }
-    jobs.truncate(limit as usize);
-    Ok(jobs)
+    let statement = sql(expand!(
+        "-- :consumer, :key, :after, :limit
+         {select_rows} WHERE d.id > :after
+           AND ({is_job} AND d.closed_at IS NULL AND (:consumer::text IS NULL OR c.name = :consumer)
+                AND (:key::bytea IS NULL OR d.message_key = :key)) IS TRUE
+         ORDER BY d.id LIMIT :limit",
+        ROW
+    ));
+    let statement = statement.bind(filter.consumer).bind(filter.key).bind(after).bind(i64::from(limit));
+    let read = async {
+        let mut transaction = begin_reading(pool).await?;
+        prepare_search::<DB>(&mut transaction).await?;
+        let rows: Vec<WaitingRow> = statement.fetch_all(&mut *transaction).await?;
+        transaction.commit().await.map(|()| rows)
+    };
+    Ok(read.timed_by(HOUSEKEEPING, "reading jobs").await?.into_iter().filter_map(JobRow::of).collect())
 }
 
 /// Looks up a job. Fails with `Configuration` if there is none.

@@ -21,5 +21,6 @@ pub use self::refusal::{ResubmissionRefused, Submitter};
 pub use self::row::JobRow;
 pub use self::wakeups::listen;
 pub use crate::waiting::job_copies::FoundJob;
-pub use crate::waiting::job_status::{JobState, JobStatus};
+pub use crate::waiting::job_state::JobState;
+pub use crate::waiting::job_status::JobStatus;
 pub use crate::waiting::transitions::JobFailure;

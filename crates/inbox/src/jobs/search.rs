@@ -6,6 +6,7 @@ use super::{JobRow, JobState};
 use crate::db::{Dialect, Fragments, FromRow, Row, Statement, Timed as _, expand, sql};
 use crate::failure::{Condition, Failure};
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
+use crate::waiting::job_state::JOB_STATE;
 use crate::waiting::{ROW, WaitingRow};
 use handstamp_core::message::Message;
 use handstamp_core::record::EVENT_ID;
@@ -14,40 +15,32 @@ use handstamp_core::record::EVENT_ID;
 pub const STATES: [JobState; 5] =
     [JobState::Waiting, JobState::Running, JobState::Retrying, JobState::Stopped, JobState::Failed];
 
-/// How the encoded headers of every job's row begin.
-const ID_HEADER_NAME: &[u8] = b"\0\0\0\x08event_id";
-
-/// A row has the state that `jobs list` prints for it.
+/// The statements select and count by the two arguments of [`JobState::as_listed`].
 const JOBS: Fragments = &[
-    ("parameters", "-- :consumer, :key, :id, :id_header, :states, :limit, :after_timer, :after_row"),
+    ("parameters", "-- :consumer, :key, :id, :id_header, :states, :failed_states, :limit, :after_timer, :after_row"),
     (
         "rows",
-        "SELECT '' AS timer_id, id AS row_id, consumer, message_key,
-                CASE WHEN taken > 0 AND replay_at > {now} THEN 'running'
-                     WHEN reason NOT IN ('stored', 'blocked', 'early')
-                         THEN CASE WHEN replay_at IS NULL THEN 'failed' ELSE 'retrying' END
-                     WHEN replay_at IS NULL AND (reason = 'stored' OR replay_error = 'stopped by an operator') THEN 'stopped'
-                     WHEN attempts + replays > 0 THEN 'retrying' ELSE 'waiting' END AS state
-         FROM handstamp.dead_letters
-         WHERE closed_at IS NULL AND source = 'apply' AND (reason = 'stored' OR was_stored)
-           AND substr(headers, 1, length(:id_header)) = :id_header",
+        "SELECT '' AS timer_id, id AS row_id, consumer, message_key, {row_state} AS state,
+                reason NOT IN ('stored', 'blocked', 'early') AS has_failed
+         FROM handstamp.dead_letters d
+         WHERE closed_at IS NULL AND {is_job} AND (:id::text IS NULL OR {position headers, :id_header} > 0)",
     ),
-    ("timer_state", "CASE WHEN attempts > 0 THEN 'retrying' ELSE 'waiting' END"),
     (
         "rows_and_timers",
-        "{rows} UNION ALL SELECT id, 0::int8, consumer, message_key, {timer_state} FROM handstamp.timers
+        "{rows} UNION ALL SELECT id, 0::int8, consumer, message_key, {timer_state}, false FROM handstamp.timers t
          WHERE consumer <> 0 AND schedule IS NULL AND (:id::text IS NULL OR event_id = :id)",
     ),
     (
         "matches",
         "(:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
-         AND (:key::bytea IS NULL OR message_key = :key) AND state {in :states}",
+         AND (:key::bytea IS NULL OR message_key = :key)
+         AND CASE WHEN has_failed THEN state {in :failed_states} ELSE state {in :states} END",
     ),
 ];
 const COUNT: &str = "{parameters}
-    SELECT state, count(*) FROM ({rows_and_timers}) AS jobs WHERE {matches} GROUP BY state";
+    SELECT state, has_failed, count(*) FROM ({rows_and_timers}) AS jobs WHERE {matches} GROUP BY state, has_failed";
 const COUNT_ROWS: &str = "{parameters}
-    SELECT state, count(*) FROM ({rows}) AS jobs WHERE {matches} GROUP BY state";
+    SELECT state, has_failed, count(*) FROM ({rows}) AS jobs WHERE {matches} GROUP BY state, has_failed";
 const PAGE: &str = "{parameters}
     SELECT timer_id, row_id FROM ({rows_and_timers}) AS jobs
     WHERE {matches} AND (timer_id, row_id) > (:after_timer, :after_row) ORDER BY timer_id, row_id LIMIT :limit";
@@ -81,7 +74,13 @@ pub enum JobLocation {
 
 /// The number of jobs in each state.
 #[derive(Debug)]
-pub struct JobCounts(Vec<(String, i64)>);
+pub struct JobCounts(Vec<StateCount>);
+
+#[derive(Debug)]
+struct StateCount {
+    state: JobState,
+    jobs: i64,
+}
 
 /// A job that waits in a timer, because it was delayed or postponed.
 #[derive(Debug)]
@@ -91,7 +90,7 @@ pub struct DelayedJob {
     pub id: String,
     pub key: Option<Vec<u8>>,
     pub payload: Option<Vec<u8>>,
-    pub state: String,
+    pub state: JobState,
     pub attempts: i32,
     /// Unix milliseconds.
     pub due_ms: i64,
@@ -99,7 +98,11 @@ pub struct DelayedJob {
 
 impl JobSearch<'_> {
     pub async fn count<DB: TransactionStore>(self, pool: &Pool<DB>) -> Result<JobCounts, Failure> {
-        let text = if self.rows_only { expand!(COUNT_ROWS, JOBS) } else { expand!(COUNT, JOBS) };
+        let text = if self.rows_only {
+            expand!(COUNT_ROWS, JOBS, JOB_STATE)
+        } else {
+            expand!(COUNT, JOBS, JOB_STATE)
+        };
         fetch(pool, self.statement(text, &STATES)).await.map(JobCounts)
     }
 
@@ -115,7 +118,8 @@ impl JobSearch<'_> {
             JobLocation::Row(row) => ("", *row),
             JobLocation::Timer(timer) => (timer.as_str(), 0),
         };
-        let text = if self.rows_only { expand!(PAGE_ROWS, JOBS) } else { expand!(PAGE, JOBS) };
+        let text =
+            if self.rows_only { expand!(PAGE_ROWS, JOBS, JOB_STATE) } else { expand!(PAGE, JOBS, JOB_STATE) };
         let statement = self.statement::<DB>(text, states);
         fetch(pool, statement.bind(i64::from(limit)).bind(timer).bind(row)).await
     }
@@ -127,21 +131,22 @@ impl JobSearch<'_> {
         states: &[JobState],
         limit: u16,
     ) -> Result<Vec<JobLocation>, Failure> {
-        fetch(pool, self.statement::<DB>(expand!(LAST, JOBS), states).bind(i64::from(limit))).await
+        fetch(pool, self.statement::<DB>(expand!(LAST, JOBS, JOB_STATE), states).bind(i64::from(limit))).await
     }
 
     fn statement<DB: Dialect>(self, text: &'static str, states: &[JobState]) -> Statement<DB> {
-        let id_header = match self.id {
-            Some(id) => Message::builder().header(EVENT_ID, id).build().headers().as_encoded().to_vec(),
-            None => ID_HEADER_NAME.to_vec(),
+        let id_header = Message::builder().header(EVENT_ID, self.id.unwrap_or_default()).build().headers();
+        let names = |has_failed| {
+            let listed = STATES.into_iter().filter(|state| states.contains(&state.as_listed(has_failed)));
+            listed.map(|state| state.as_str().to_owned()).collect::<Vec<_>>()
         };
-        let states: Vec<_> = states.iter().map(|state| state.as_str().to_owned()).collect();
         sql(text)
             .bind(self.consumer)
             .bind(self.key.map(str::as_bytes))
             .bind(self.id)
-            .bind(id_header)
-            .bind_list(states)
+            .bind(id_header.as_encoded().to_vec())
+            .bind_list(names(false))
+            .bind_list(names(true))
     }
 }
 
@@ -162,9 +167,7 @@ impl JobLocation {
 impl JobCounts {
     /// Returns how many jobs are in any of these states.
     pub fn of(&self, states: &[JobState]) -> i64 {
-        let counted =
-            self.0.iter().filter(|(name, _)| states.iter().any(|state| state.as_str() == name.as_str()));
-        counted.map(|(_, count)| count).sum()
+        self.0.iter().filter(|count| states.contains(&count.state)).map(|count| count.jobs).sum()
     }
 }
 
@@ -179,7 +182,7 @@ pub async fn read<DB: TransactionStore>(
     let delayed: Vec<DelayedJob> = if timers.is_empty() {
         Vec::new()
     } else {
-        fetch(pool, sql(expand!(READ_TIMERS, JOBS)).bind_list(timers)).await?
+        fetch(pool, sql(expand!(READ_TIMERS, JOB_STATE)).bind_list(timers)).await?
     };
     Ok((rows.into_iter().filter_map(JobRow::of).collect(), delayed))
 }
@@ -204,6 +207,13 @@ async fn fetch<DB: TransactionStore, T: FromRow + Send>(
     read.timed_by(HOUSEKEEPING, "searching jobs").await
 }
 
+impl FromRow for StateCount {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        let state = JobState::decode(&row.at::<String>(0)?)?;
+        Ok(Self { state: state.as_listed(row.at(1)?), jobs: row.at(2)? })
+    }
+}
+
 impl FromRow for JobLocation {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         let timer: String = row.get("timer_id")?;
@@ -219,7 +229,7 @@ impl FromRow for DelayedJob {
             id: row.get("event_id")?,
             key: row.get("message_key")?,
             payload: row.get("payload")?,
-            state: row.get("state")?,
+            state: JobState::decode(&row.get::<String>("state")?)?,
             attempts: row.get("attempts")?,
             due_ms: row.get("due_ms")?,
         })

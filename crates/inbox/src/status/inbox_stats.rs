@@ -9,11 +9,8 @@ use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, expand, 
 use crate::failure::{Failure, Reason};
 use crate::keys::ProcessedAt;
 use crate::transaction::HOUSEKEEPING;
-use crate::waiting::DIRECT_SOURCE;
 use crate::waiting::blockers::BLOCKS;
-
-/// The encoded name of a job's first header.
-const JOB_HEADER: &[u8] = b"\0\0\0\x08event_id";
+use crate::waiting::job_state::JOB_STATE;
 
 /// Row counts of the inbox tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,16 +91,16 @@ pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result
     let step = "reading inbox statistics";
     let mut connection = acquire(pool).await?;
     let (counted, keys) = DB::key_counts(&mut connection, pages).timed_by(HOUSEKEEPING, step).await?;
-    let letters: Vec<LetterCount> = sql("
+    let letters: Vec<LetterCount> = sql(expand!(
+        "
         SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL
                                                               AND replay_at IS NOT NULL),
                count(*) FILTER (WHERE replay_at IS NOT NULL OR reason = 'blocked'),
-               count(*) FILTER (WHERE (reason = 'stored' OR was_stored) AND source = $1
-                                  AND substr(headers, 1, length($2::bytea)) = $2)
-        FROM handstamp.dead_letters WHERE closed_at IS NULL
-        GROUP BY consumer, reason")
-    .bind(DIRECT_SOURCE)
-    .bind(JOB_HEADER)
+               count(*) FILTER (WHERE {is_job})
+        FROM handstamp.dead_letters d WHERE closed_at IS NULL
+        GROUP BY consumer, reason",
+        JOB_STATE
+    ))
     .fetch_all(&mut *connection)
     .timed::<DB>(step)
     .await?;

@@ -3,7 +3,8 @@
 //! A job usually has one row or one timer. It has several *copies* if it was submitted again with other payload bytes, or
 //! while it was a timer. The inbox applies only one of them.
 
-use super::job_status::{JobState, JobStatus};
+use super::job_state::{JOB_STATE, JobState};
+use super::job_status::JobStatus;
 use crate::db::{Fragments, Session, Syntax, Value, expand};
 use crate::failure::Reason;
 use crate::keys::layout;
@@ -35,23 +36,17 @@ const COPIES_ON_POSTGRES: Fragments = &[
     ("array", "json_build_array"),
 ];
 
-/// One snapshot covers both tables, because a job moves between them. The view `unfinished_jobs` has the same states.
+/// One snapshot covers both tables, because a job moves between them.
 const READ: &str = "
     -- :owner, :event_key, :inbox_key, :id
     SELECT CAST({array}(state, row_id, timer_id, attempts, reason, error, failure_job,
                         (SELECT count(*) FROM handstamp.leases
                          WHERE consumer = :owner AND event_key = :inbox_key AND (open_calls > 0 OR confirmed))) AS TEXT)
-    FROM (SELECT CASE WHEN outcome = 'dropped' THEN 'cancelled' WHEN closed_at IS NOT NULL THEN 'applied'
-                      WHEN taken > 0 AND replay_at > {statement_time} THEN 'running'
-                      WHEN replay_at IS NULL AND replay_error = 'stopped by an operator' THEN 'stopped'
-                      WHEN replay_at IS NULL AND reason NOT IN ('blocked', 'early') THEN 'failed'
-                      WHEN attempts + replays > 0 THEN 'retrying' ELSE 'waiting' END AS state,
-                 id AS row_id, NULL AS timer_id, attempts + replays AS attempts, reason, failure_job,
+    FROM (SELECT {row_state} AS state, id AS row_id, NULL AS timer_id, attempts + replays AS attempts, reason, failure_job,
                  nullif(coalesce(nullif(replay_error, 'stopped by an operator'), error), '') AS error
           FROM {job_rows :owner} AS d
           UNION ALL
-          SELECT CASE WHEN attempts > 0 THEN 'retrying' ELSE 'waiting' END, NULL, id, attempts, 'stored', NULL, NULL
-          FROM {job_timers} AS t) AS copies";
+          SELECT {timer_state}, NULL, id, attempts, 'stored', NULL, NULL FROM {job_timers} AS t) AS copies";
 
 /// The columns of [`READ`].
 type Columns = (String, Option<i64>, Option<String>, u32, String, Option<String>, Option<String>, u32);
@@ -102,16 +97,15 @@ impl JobKeys {
 
     pub(crate) async fn find(&self, session: &mut dyn Session) -> sqlx::Result<Option<FoundJob>> {
         let read = match session.syntax() {
-            Syntax::Postgres => expand!(READ, COPIES_ON_POSTGRES),
-            Syntax::Sqlite => expand!(READ, COPIES_ON_SQLITE),
+            Syntax::Postgres => expand!(READ, COPIES_ON_POSTGRES, JOB_STATE),
+            Syntax::Sqlite => expand!(READ, COPIES_ON_SQLITE, JOB_STATE),
         };
         let (mut copies, mut has_ended_transaction) = (Vec::new(), false);
         let texts = session.fetch(read, &self.values()).await?;
         for text in texts {
             let (name, row, timer, attempts, reason, last_error, failure_job, calls): Columns =
                 serde_json::from_str(&text).map_err(|error| sqlx::Error::Decode(error.into()))?;
-            let state = JobState::PRECEDENCE.into_iter().find(|state| state.as_str() == name);
-            let state = state.ok_or_else(|| sqlx::Error::Decode(name.into()))?;
+            let state = JobState::decode(&name)?;
             let is_ended = reason == Reason::TransactionEnded.as_str();
             has_ended_transaction |= is_ended && state != JobState::Applied;
             let may_have_acted = calls > 0 || is_ended || reason == Reason::Unknown.as_str();

@@ -7,6 +7,7 @@ pub mod backlog;
 pub mod blockers;
 pub mod dispatch;
 pub(crate) mod job_copies;
+pub(crate) mod job_state;
 pub(crate) mod job_status;
 pub(crate) mod order_keys;
 pub(crate) mod park;

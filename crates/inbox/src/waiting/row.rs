@@ -5,24 +5,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::{DIRECT_SOURCE, STOPPED};
+use super::STOPPED;
+use super::job_state::{IS_JOB, IS_STOPPED, JobState, ROW_STATE};
 use crate::db::{Dialect, Fragments, FromRow, Row};
 use crate::failure::Reason;
 use handstamp_core::message::{Headers, Message, Position};
 use handstamp_flow::waiting::{LeasedRow, Rank, WaitingColumns, WaitingState};
 
 /// Selects the columns of a [`WaitingRow`] from the rows `d`, with their consumers `c`.
-pub(crate) const ROW: Fragments = &[(
-    "select_rows",
-    r#"SELECT d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
-              d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.payload, d.headers, d.timestamp_ms,
+pub(crate) const ROW: Fragments = &[
+    ("select_rows", "SELECT d.payload, {other_columns}"),
+    (
+        "other_columns",
+        r#"d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
+              d.event_key, d.order_key, d.taken, d.message_id, d.message_key, d.headers, d.timestamp_ms,
               {unix d.parked_at} AS parked_at,
               {unix d.closed_at} AS closed_at, d.outcome, {unix d.erased_at} AS erased_at,
               {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
               {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
-              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.was_stored, d.failure_job
+              coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+              CASE WHEN {is_job} THEN {row_state} END AS job_state
        FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer"#,
-)];
+    ),
+    IS_JOB,
+    ROW_STATE,
+    IS_STOPPED,
+];
 
 /// A row of `dead_letters`: a job, a stored message, or a dead letter. A closed one is kept for operators.
 #[derive(Clone, Debug)]
@@ -90,8 +98,8 @@ pub struct WaitingRow {
     pub relay_error: Option<String>,
     /// The id of the job that `on_dead` submitted for it.
     pub failure_job: Option<String>,
-    /// Whether its reason was once [`Reason::Stored`]. Version 0.1.3 does not record that.
-    was_stored: bool,
+    /// Its state, if it was submitted as a job.
+    pub job_state: Option<JobState>,
 }
 
 impl WaitingRow {
@@ -109,9 +117,13 @@ impl WaitingRow {
     /// Returns whether it was enqueued, even if it has since been parked.
     #[must_use]
     pub fn began_as_job(&self) -> bool {
-        (self.has_reason(Reason::Stored) || self.was_stored)
-            && self.source.as_deref() == Some(DIRECT_SOURCE)
-            && (self.has_job_headers() || self.erased_at.is_some())
+        self.job_state.is_some()
+    }
+
+    /// Returns the state under which the CLI and the console list it, if it is a job.
+    #[must_use]
+    pub fn listed_state(&self) -> Option<JobState> {
+        self.job_state.map(|state| state.as_listed(self.has_failed()))
     }
 
     /// Returns the id that `submit` returned, unless it is no job or was erased.
@@ -119,12 +131,6 @@ impl WaitingRow {
     pub fn job_id(&self) -> Option<&str> {
         let id = self.headers.get_all(handstamp_core::record::EVENT_ID).flatten().next()?;
         str::from_utf8(id).ok().filter(|_| self.began_as_job())
-    }
-
-    /// No column marks a job. `submit` writes exactly one `event_id` header, which tells it from other messages that were
-    /// stored without a broker.
-    fn has_job_headers(&self) -> bool {
-        self.headers.get_all(handstamp_core::record::EVENT_ID).count() == 1
     }
 
     /// Returns whether it was parked for a failure of its own, and not merely to wait.
@@ -253,7 +259,11 @@ impl FromRow for WaitingRow {
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,
             failure_job: row.get("failure_job")?,
-            was_stored: row.get("was_stored")?,
+            job_state: row
+                .get::<Option<String>>("job_state")?
+                .as_deref()
+                .map(JobState::decode)
+                .transpose()?,
         })
     }
 }

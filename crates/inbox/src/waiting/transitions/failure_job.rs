@@ -10,7 +10,7 @@ use crate::db::{ConsumerId, SqlxSession, Syntax, Timed as _, expand, sql};
 use crate::failure::{Failure, Reason};
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_copies::JobKeys;
-use crate::waiting::job_status::JobState;
+use crate::waiting::job_state::JobState;
 use crate::waiting::{DIRECT_SOURCE, NO_UNIT, NewRow, ROW, WaitingRow, park};
 use handstamp_core::error::BoxError;
 use handstamp_core::key::Key;

@@ -1,0 +1,98 @@
+//! The one definition of which rows are jobs, and of a job's state.
+//!
+//! The API, the CLI, the console and `stats` all read these fragments. The view `unfinished_jobs` is in a migration, so it has
+//! a copy. `tests/suites/cli/job_states.rs` compares every reader.
+
+use serde::Serialize;
+
+/// Whether the row `d` was submitted as a job, even if it has since been parked or erased. No column says so, but only a job is
+/// stored without a broker, and has the header `event_id`.
+pub(crate) const IS_JOB: (&str, &str) = (
+    "is_job",
+    "(d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
+      AND ({position d.headers, {bytes 000000086576656e745f6964}} > 0 OR d.erased_at IS NOT NULL))",
+);
+
+/// The name of the [`JobState`] of the row `d`. An applied job has a row only if it was once parked.
+pub(crate) const ROW_STATE: (&str, &str) = (
+    "row_state",
+    "CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
+          WHEN d.taken > 0 AND d.replay_at > {statement_time} THEN 'running'
+          WHEN {is_stopped} THEN 'stopped'
+          WHEN d.replay_at IS NULL AND d.reason NOT IN ('blocked', 'early') THEN 'failed'
+          WHEN d.attempts + d.replays > 0 THEN 'retrying' ELSE 'waiting' END",
+);
+
+/// Whether an operator has stopped the row `d`. The text is [`STOPPED`](super::STOPPED).
+pub(crate) const IS_STOPPED: (&str, &str) =
+    ("is_stopped", "(d.replay_at IS NULL AND d.replay_error = 'stopped by an operator')");
+
+/// The name of the [`JobState`] of the timer `t`.
+pub(crate) const TIMER_STATE: (&str, &str) =
+    ("timer_state", "CASE WHEN t.attempts > 0 THEN 'retrying' ELSE 'waiting' END");
+
+pub(crate) const JOB_STATE: crate::db::Fragments = &[IS_JOB, ROW_STATE, IS_STOPPED, TIMER_STATE];
+
+/// How far a job has come. It serializes as its name in lower case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum JobState {
+    /// It waits for a worker, for its time, or for an earlier job with its key.
+    Waiting,
+    /// A worker has leased it. After a crash, the state remains until the lease expires.
+    Running,
+    /// An attempt failed, and another is scheduled.
+    Retrying,
+    /// An operator stopped its retries, and must replay or drop it.
+    Stopped,
+    /// It was rejected, or has no retry left.
+    Failed,
+    /// The application or an operator cancelled it, or an operator dropped it.
+    Cancelled,
+    /// Its handler's transaction has committed.
+    Applied,
+}
+
+impl JobState {
+    /// Of a job's copies, the one whose state comes first here speaks for the job.
+    pub(super) const PRECEDENCE: [Self; 7] = [
+        Self::Running,
+        Self::Retrying,
+        Self::Stopped,
+        Self::Failed,
+        Self::Waiting,
+        Self::Applied,
+        Self::Cancelled,
+    ];
+
+    /// Decodes the result of a fragment.
+    pub(crate) fn decode(name: &str) -> sqlx::Result<Self> {
+        let state = Self::PRECEDENCE.into_iter().find(|state| state.as_str() == name);
+        state.ok_or_else(|| sqlx::Error::Decode(name.into()))
+    }
+
+    /// Returns the state under which the CLI and the console list a job. Scripts rely on a job that `has_failed`, and so is a
+    /// dead letter, being listed as either `failed` or `retrying` while it waits.
+    pub(crate) fn as_listed(self, has_failed: bool) -> Self {
+        match self {
+            Self::Stopped if has_failed => Self::Failed,
+            Self::Waiting if has_failed => Self::Retrying,
+            _ => self,
+        }
+    }
+
+    /// Returns its name in lower case, as in the view `unfinished_jobs`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Running => "running",
+            Self::Retrying => "retrying",
+            Self::Stopped => "stopped",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+            Self::Applied => "applied",
+        }
+    }
+}
