@@ -5,9 +5,10 @@ use std::time::Duration;
 use sqlx::Pool;
 
 use super::submit_failure_jobs;
-use crate::db::{ConsumerId, Timed as _, seconds, sql};
+use crate::db::{ConsumerId, Timed as _, expand, seconds, sql};
 use crate::failure::{Failure, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
+use crate::waiting::job_state::JOB_STATE;
 use crate::waiting::order_keys;
 use handstamp_core::error::storable;
 use handstamp_flow::waiting::Rank;
@@ -97,7 +98,7 @@ pub async fn mark_dead<DB: TransactionStore>(
 
 /// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
 /// changes only if it was `early` or `blocked`, or if its effects may now exist. It is retried after `retry_in`, unless
-/// an operator has cancelled that.
+/// an operator has stopped it meanwhile. It then stays stopped, and gets no failure job.
 pub async fn replay_failed<DB: TransactionStore>(
     pool: &Pool<DB>,
     row: FailedRow,
@@ -129,16 +130,20 @@ async fn record_replay<DB: TransactionStore>(
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let failed: Option<(i16, Option<Vec<u8>>)> = sql("
-        UPDATE handstamp.dead_letters SET taken = 0, replays = replays + 1, replay_error = $2,
+    let failed: Option<(i16, Option<Vec<u8>>)> = sql(expand!(
+        "
+        UPDATE handstamp.dead_letters AS d SET taken = 0, replays = replays + 1,
+            replay_error = CASE WHEN {is_stopped} THEN replay_error ELSE $2 END,
             replay_at = CASE WHEN replay_at IS NOT NULL THEN {now + $4::int4} END,
             retrying_since = CASE WHEN $5 AND replay_at IS NOT NULL
                                   THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN {now} END) END,
-            error = CASE WHEN reason IN ('early', 'blocked') THEN $2 ELSE error END,
+            error = CASE WHEN reason IN ('early', 'blocked') OR {is_stopped} THEN $2 ELSE error END,
             reason = CASE WHEN reason IN ('early', 'blocked')
               OR $3 IN ('unknown', 'transaction_ended_by_handler')
                           THEN $3 ELSE reason END
-        WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key")
+        WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key",
+        JOB_STATE
+    ))
     .persistent(false)
     .bind(id)
     .bind(storable(error))

@@ -10,7 +10,7 @@ use crate::db::{ConsumerId, SqlxSession, Syntax, Timed as _, expand, sql};
 use crate::failure::{Failure, Reason};
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_copies::JobKeys;
-use crate::waiting::job_state::JobState;
+use crate::waiting::job_state::{JOB_STATE, JobState};
 use crate::waiting::{DIRECT_SOURCE, NO_UNIT, NewRow, ROW, WaitingRow, park};
 use handstamp_core::error::BoxError;
 use handstamp_core::key::Key;
@@ -78,17 +78,17 @@ impl JobFailure {
     }
 }
 
-/// Submits the failure jobs of those rows that have no attempt left. The transaction has just parked or dropped them.
+/// Submits the failure jobs of those rows that are `Failed` or `Cancelled`. The transaction has just parked or dropped them.
 /// `on_dead` overrides the handler that the database has recorded.
 pub(crate) async fn submit_failure_jobs<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
     on_dead: Option<ConsumerId>,
 ) -> Result<(), Failure> {
-    let ended: Vec<(i64, Option<i16>)> = sql("
+    let ended: Vec<(i64, Option<i16>)> = sql(expand!("
         SELECT d.id, f.handler FROM handstamp.dead_letters d LEFT JOIN handstamp.failure_handlers f ON f.consumer = d.consumer
-        WHERE d.id {in $1} AND (d.replay_at IS NULL AND d.failure_job IS NULL AND d.reason <> 'collision') IS TRUE
-        ORDER BY d.id")
+        WHERE d.id {in $1} AND ({row_state} IN ('failed', 'cancelled') AND d.failure_job IS NULL AND d.reason <> 'collision') IS TRUE
+        ORDER BY d.id", JOB_STATE))
     .persistent(false)
     .bind_list(ids)
     .fetch_all(connection)
