@@ -3,12 +3,14 @@
 use serde_json::json;
 use sqlx::Pool;
 
+use crate::dlq::Submission;
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::printable;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
 use handstamp_inbox::jobs::{FoundJob, JobRef, JobState, by_id};
+use handstamp_inbox::{calls, consumers};
 
 fn name(consumer: &str, id: &str) -> String {
     format!("job `{}` of `{consumer}`", printable(id.as_bytes()))
@@ -60,19 +62,23 @@ pub(crate) async fn cancel<DB: Store>(
     yes: bool,
     format: OutputFormat,
 ) -> Result<(), CliError> {
-    let (name, mut found, mut rows) = (name(consumer, id), find(pool, consumer, id).await?, Vec::new());
+    let (name, job) = (name(consumer, id), JobRef::untyped(consumer, id));
+    let (mut found, mut rows) = (find(pool, consumer, id).await?, Vec::new());
+    let mut submitted = Some(FailureJobCounts::default());
     let is_pending = |state| matches!(state, JobState::Waiting | JobState::Running | JobState::Retrying);
     if yes && is_pending(found.status.state) {
-        rows = by_id::cancel_as_operator(pool, &JobRef::untyped(consumer, id)).await?;
+        let dropped = by_id::cancel_as_operator(pool, &job).await?;
+        (rows, submitted) = (dropped.ids, Some(dropped.failure_jobs));
         found = find(pool, consumer, id).await?;
     }
     let text = match (found.status.state, found.row) {
         (JobState::Cancelled, _) if rows.is_empty() => format!("{name} was already cancelled"),
         (JobState::Cancelled, _) => format!("cancelled {name}"),
         (JobState::Applied, _) => return Err(CliError::failed(format!("{name} has already applied"))),
-        (JobState::Failed | JobState::Stopped, Some(row)) => {
+        (state @ (JobState::Failed | JobState::Stopped), Some(row)) => {
             return Err(CliError::failed(format!(
-                "{name} has failed, and is a dead letter; see `handstamp dlq show {row}`, then replay or drop it"
+                "{name} has {}, and is a dead letter; see `handstamp dlq show {row}`, then replay or drop it",
+                state.as_str()
             )));
         }
         _ if yes => {
@@ -80,12 +86,25 @@ pub(crate) async fn cancel<DB: Store>(
                 "{name} is making an external call; repeat the command when that has ended"
             )));
         }
+        (_, Some(row)) if !calls::rows_calling(pool, &[row]).await?.is_empty() => {
+            format!("would not cancel {name} until its external call has ended")
+        }
         (_, row) => {
+            by_id::check_cancellable(pool, &job).await?;
             rows.extend(row);
+            submitted = failure_jobs::handlers(pool).await?.map(|mut handlers| {
+                let handler = handlers.remove(consumer).filter(|_| found.status.failure_job.is_none());
+                handler.map(|handler| (handler, 1)).into_iter().collect()
+            });
             format!("would cancel {name}. This cannot be undone; add --yes to confirm")
         }
     };
-    let in_doubt = Vec::from_iter(found.row.filter(|_| found.status.may_have_acted));
-    let document = json!({ "cancelled": yes, "job_id": id, "jobs": rows, "may_have_acted": in_doubt });
-    format.print(text + warning(&found), &document)
+    let document = json!({
+        "cancelled": yes,
+        "job_id": id,
+        "jobs": rows,
+        "may_have_acted": Vec::from_iter(found.row.filter(|_| found.status.may_have_acted)),
+        "failure_jobs": submitted,
+    });
+    format.print(text + &Submission::of(yes).line(submitted.as_ref()) + warning(&found), &document)
 }

@@ -7,7 +7,8 @@ use sqlx::Pool;
 use crate::amounts::{count, number};
 use crate::database::{self, Database};
 use crate::dlq::{
-    LetterStates, attempts, doubt_warning, event_key, ids_in_doubt, job_page, job_state, last_error,
+    LetterStates, Submission, attempts, doubt_warning, event_key, ids_in_doubt, job_page, job_state,
+    last_error,
 };
 use crate::error::CliError;
 use crate::job_by_id;
@@ -15,10 +16,11 @@ use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, one_line, short_error};
 use crate::utc::utc;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
 use handstamp_inbox::jobs::search::{JobCounts, JobSearch, STATES};
 use handstamp_inbox::jobs::{self, CancelledJobs, JobFilter, JobRow};
 use handstamp_inbox::waiting::WaitingState;
+use handstamp_inbox::{calls, consumers};
 
 /// How many jobs `cancel` reads at a time.
 const PAGE_SIZE: u32 = 500;
@@ -140,11 +142,12 @@ impl database::Command for ShowJob {
             None => self.id.unwrap_or_default(),
         };
         let job = jobs::show(pool, row).await?;
-        let states = LetterStates::load(pool, vec![job.id]).await?;
+        let states = LetterStates::load_one(pool, &job).await?;
         if !self.json {
             return output::text(job_page(&job, &states, self.full));
         }
         let mut document = document(&job, &states);
+        document["failure_job_status"] = json!(states.failure_job_state());
         document["headers"] = lossless_headers(&job.headers);
         document["payload"] = json!(job.payload.as_deref().map(lossless));
         output::json(&document)
@@ -213,26 +216,32 @@ impl database::Command for CancelJobs {
         if let (Some(consumer), Some(id)) = (&self.consumer, &self.job_id) {
             return job_by_id::cancel(pool, consumer, id, self.yes, self.format).await;
         }
-        let ids = self.resolve(pool).await?;
-        let CancelledJobs { ids, may_have_acted, running } = if self.yes {
-            cancel(pool, ids).await?
+        let mut ids = self.resolve(pool).await?;
+        let (running, in_doubt, failure_jobs) = if self.yes {
+            let cancelled = cancel(pool, ids).await?;
+            ids = cancelled.ids;
+            (cancelled.running, Some(cancelled.may_have_acted), Some(cancelled.failure_jobs))
         } else {
-            CancelledJobs { ids, ..CancelledJobs::default() }
+            let calling = calls::rows_calling(pool, &ids).await?;
+            ids.retain(|id| calling.binary_search(id).is_err());
+            (calling, ids_in_doubt(pool, &ids).await?, failure_jobs::expected(pool, &ids).await?)
         };
-        let in_doubt = if self.yes { Some(may_have_acted) } else { ids_in_doubt(pool, &ids).await? };
-        let warning = doubt_warning("jobs", in_doubt.as_deref());
+        let warning = Submission::of(self.yes).line(failure_jobs.as_ref())
+            + &doubt_warning("jobs", in_doubt.as_deref());
         let selected = format!("{}: {}", count(ids.len(), "job"), output::ids(&ids));
         let names = name_jobs(pool, &ids).await;
         let text = match ids.len() {
             0 if running.is_empty() => "no jobs to cancel".to_owned(),
-            0 => "cancelled no jobs".to_owned(),
+            0 if self.yes => "cancelled no jobs".to_owned(),
+            0 => "would cancel no jobs".to_owned(),
             _ if self.yes => format!("cancelled {selected}{names}{warning}"),
             _ => format!(
                 "would cancel {selected}. This cannot be undone; add --yes to confirm{names}{warning}"
             ),
         };
         let skipped = format!(
-            "skipped {}: {}; repeat the command when they have ended, or those that fail are retried",
+            "{} {}: {}; repeat the command when they have ended, or those that fail are retried",
+            if self.yes { "skipped" } else { "would skip" },
             count(running.len(), "running job"),
             output::ids(&running)
         );
@@ -240,9 +249,10 @@ impl database::Command for CancelJobs {
             "cancelled": self.yes,
             "jobs": ids,
             "may_have_acted": in_doubt,
-            "running": self.yes.then_some(&running),
+            "running": (self.yes || !running.is_empty()).then_some(&running),
+            "failure_jobs": failure_jobs,
         });
-        match (running.is_empty(), self.ids.is_empty()) {
+        match (running.is_empty(), self.ids.is_empty() || !self.yes) {
             (true, _) => self.format.print(text, &document),
             (false, true) => self.format.print(format!("{text}\n{skipped}"), &document),
             // A script that names a job must learn that it still runs.
@@ -253,7 +263,9 @@ impl database::Command for CancelJobs {
 
 async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJobs, CliError> {
     let (bar, mut in_doubt) = (output::progress_bar("cancelling", ids.len() as u64), Vec::<i64>::new());
+    let mut submitted = FailureJobCounts::default();
     let observe = |batch: &CancelledJobs| {
+        submitted.extend(batch.failure_jobs.0.clone());
         bar.inc(batch.ids.len() as u64);
         in_doubt.extend(&batch.may_have_acted);
     };
@@ -262,7 +274,8 @@ async fn cancel<DB: Store>(pool: &Pool<DB>, ids: Vec<i64>) -> Result<CancelledJo
     result.map_err(|failure| match done {
         0 => failure.into(),
         _ => CliError::failed(format!(
-            "{failure}\n{done} jobs were cancelled, of which these may have taken effect: {in_doubt:?}; repeat the command for the rest"
+            "{failure}\n{done} jobs were cancelled, of which these may have taken effect: {in_doubt:?}; repeat the command for the rest{}",
+            Submission::Done.line(Some(&submitted))
         )),
     })
 }

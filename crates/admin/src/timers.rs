@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::amounts::count;
 use crate::database::{self, Database};
 use crate::details::Details;
-use crate::dlq::doubt_warning;
+use crate::dlq::{Submission, doubt_warning};
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::{lossless, lossless_headers, one_line};
@@ -18,6 +18,7 @@ use handstamp_core::record::NewEvent;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::failure::Failure;
+use handstamp_inbox::jobs::{JobRef, by_id};
 use handstamp_inbox::timers;
 use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
 
@@ -155,6 +156,7 @@ impl database::Command for RunTimer {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { id, yes, format } = self;
         let (timer, _) = find(pool, &id).await?.ok_or_else(|| gone(&id, ""))?;
+        let refusal = refusal(pool, &timer).await?;
         if yes && !timers::run_now(pool, &id, Uuid::now_v7()).await? {
             return Err(gone(&id, ""));
         }
@@ -164,13 +166,26 @@ impl database::Command for RunTimer {
         } else {
             format!("would run timer {id} {how}: {}; add --yes to confirm", target(&timer))
         };
-        format.print(text, &json!({ "run": yes, "timer": id }))
+        let warning = refusal.map(|refusal| format!("\n{refusal}")).unwrap_or_default();
+        format.print(text + &warning, &json!({ "run": yes, "timer": id, "refused": refusal.is_some() }))
     }
+}
+
+/// Returns a sentence if a worker will refuse the timer's job, because of an earlier job with its id.
+pub(super) async fn refusal<DB: Store>(
+    pool: &Pool<DB>,
+    timer: &TimerEntry,
+) -> Result<Option<&'static str>, Failure> {
+    let (Some(consumer), None) = (&timer.consumer, &timer.schedule) else { return Ok(None) };
+    Ok(by_id::is_refused(pool, &JobRef::untyped(consumer, &timer.event_id)).await?.then_some(
+        "Its job is refused when it fires, because a job with that id has a failure job, was stopped, or may have taken effect.",
+    ))
 }
 
 /// Delete timers, so that their jobs never run and their events are never published
 ///
-/// This cannot be undone, and ends a repeating timer. The schedule in a running worker's attribute stays.
+/// This cannot be undone, and ends a repeating timer. The schedule in a running worker's attribute stays. A delayed job whose
+/// handler has `on_dead` gets its failure job.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("timers").args(["ids", "name", "consumer", "topic", "overdue"]).required(true).multiple(true)))]
 pub(super) struct CancelTimers {
@@ -198,7 +213,14 @@ impl database::Command for CancelTimers {
         } else {
             text
         };
-        let document = json!({ "cancelled": self.yes, "count": done.count, "timers": done.ids, "declared": done.declared });
+        let document = json!({
+            "cancelled": self.yes,
+            "count": done.count,
+            "timers": done.ids,
+            "declared": done.declared,
+            "failure_jobs": done.failure_jobs,
+        });
+        let text = text + &Submission::of(self.yes).line(done.failure_jobs.as_ref());
         self.format.print(text + &doubt_warning("jobs", done.in_doubt.as_deref()), &document)
     }
 }

@@ -174,10 +174,10 @@ on_both! {
             SELECT event_key, consumer, 1, {later}, event_key, 'k' FROM handstamp.dead_letters WHERE id = 3")).await;
         let cancel = ["jobs", "cancel", "--consumer=charges", "--yes", "--json"];
         assert_eq!(cli.run(["jobs", "cancel", "3", "--yes"]).await.code, 1);
-        assert_eq!(cli.json(cancel).await, json!({ "cancelled": true, "jobs": [2, 4], "may_have_acted": [], "running": [3] }));
+        assert_eq!(cli.json(cancel).await, json!({ "cancelled": true, "jobs": [2, 4], "may_have_acted": [], "running": [3], "failure_jobs": {} }));
 
         fixture.execute("UPDATE handstamp.leases SET locked_until = NULL").await;
-        assert_eq!(cli.json(cancel).await, json!({ "cancelled": true, "jobs": [3], "may_have_acted": [3], "running": [] }));
+        assert_eq!(cli.json(cancel).await, json!({ "cancelled": true, "jobs": [3], "may_have_acted": [3], "running": [], "failure_jobs": {} }));
     }
 
     #[tokio::test]

@@ -126,7 +126,7 @@ async fn dropping_a_stored_message_skips_its_version() {
     let worker = Running::start(fixture.worker().consume_from::<sequenced>(fixture.queue.source()));
     until(async || fixture.dead_letters().await.iter().any(|letter| letter.reason == "early")).await;
     let rejected = Selection { reason: Some("rejected".into()), ..Selection::default() };
-    assert_eq!(replays::drop_letters(fixture.pool(), &rejected).await.unwrap().len(), 1);
+    assert_eq!(replays::drop_letters(fixture.pool(), &rejected).await.unwrap().ids.len(), 1);
     assert_eq!(fixture.effects(1).await, ["good"]);
     worker.stop().await.unwrap();
 }

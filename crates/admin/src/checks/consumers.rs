@@ -182,22 +182,26 @@ fn dead_letters(stats: &StatsReport) -> Option<Finding> {
         };
         format!("; dead letter {id} blocks {}{others}", stats.format_waiting(rows))
     });
+    let total = counts.letters.values().sum::<u64>();
+    let replay = format!("fix the cause, then run `handstamp dlq replay {consumer}`");
+    let decide =
+        "may have taken effect or have a failure job, so check each, then drop it or replay it by ID";
+    let remedy = match counts.undecided {
+        0 => replay,
+        all if all == total => format!("and decide: they {decide}"),
+        some => format!("{replay} for {} of them. The other {} {decide}", number(total - some), number(some)),
+    };
     (!reasons.is_empty()).then(|| {
         Finding::warning(
             "dead_letters",
-            format!(
-                "consumer `{consumer}` has {}",
-                count(counts.letters.values().sum::<u64>(), "dead letter")
-            ),
+            format!("consumer `{consumer}` has {}", count(total, "dead letter")),
             format!(
                 "these are not applied ({}); {} will be retried automatically{}",
                 reasons.join(", "),
                 counts.retrying,
                 blocked.unwrap_or_default()
             ),
-            format!(
-                "Read the errors with `handstamp dlq list {consumer}`, fix the cause, then run `handstamp dlq replay {consumer}`"
-            ),
+            format!("Read the errors with `handstamp dlq list {consumer}`, {remedy}"),
         )
         .with_evidence(Evidence::DeadLetters { consumer: consumer.clone() })
     })

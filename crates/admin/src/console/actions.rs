@@ -9,13 +9,15 @@ use serde::Deserialize;
 
 use super::access::Permission;
 use super::context::{ConsoleContext, SharedContext};
-use super::format::count;
+use super::format::failure_job_notice;
 use super::layout::Page;
 use super::letter;
 use super::timers::GONE;
+use crate::dlq::Submission;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::pauses;
-use handstamp_inbox::dead_letters::{Selection, bulk_replay, erasure, replays};
+use handstamp_inbox::dead_letters::replay_plan::ReplayLimits;
+use handstamp_inbox::dead_letters::{Selection, erasure, replays};
 use handstamp_inbox::failure::FailureKind;
 use handstamp_inbox::jobs;
 use handstamp_inbox::timers;
@@ -51,12 +53,6 @@ pub(super) struct TimerForm {
 #[derive(Deserialize)]
 pub(super) struct ConsumerForm {
     consumer: String,
-}
-
-#[derive(Deserialize)]
-pub(super) struct ReplayForm {
-    /// Dead letter IDs, separated by commas.
-    ids: String,
 }
 
 /// Tells a visitor without write access how to get it. `field` is the [`UnlockForm`] field that leads back to the page.
@@ -112,12 +108,17 @@ pub(super) async fn cancel_timer<DB: Store>(
         return Err(Page::error(StatusCode::CONFLICT, GONE));
     }
     let list = list_url("/timers", &form.search);
-    let Some(key) = done.in_doubt.unwrap_or_default().pop() else {
+    let (in_doubt, submitted) =
+        (done.in_doubt.unwrap_or_default().pop(), done.failure_jobs.unwrap_or_default());
+    if in_doubt.is_none() && submitted.0.is_empty() {
         return Ok(Redirect::to(&list).into_response());
-    };
+    }
     let body = html! {
         h1 { "Timer cancelled" }
-        p.error { "Its job's external call may have taken effect. Check this idempotency key with the provider: " code { (key) } }
+        (failure_job_notice(Submission::Done, Some(&submitted)))
+        @if let Some(key) = in_doubt {
+            p.error { "Its job's external call may have taken effect. Check this idempotency key with the provider: " code { (key) } }
+        }
         p { a href=(list) { "Back to timers" } }
     };
     Ok(Page::new("/timers", "Timer cancelled", body).into_response())
@@ -130,12 +131,17 @@ pub(super) async fn run_timer<DB: Store>(
 ) -> Result<Page, Page> {
     authorize(&context, &headers)?;
     let run = form.run.parse().map_err(|_| Page::error(StatusCode::BAD_REQUEST, "`run` must be a UUID."))?;
+    let Some((timer, _)) = crate::timers::find(&context.pool, &form.id).await? else {
+        return Err(Page::error(StatusCode::CONFLICT, GONE));
+    };
+    let refusal = crate::timers::refusal(&context.pool, &timer).await?;
     if !timers::run_now(&context.pool, &form.id, run).await? {
         return Err(Page::error(StatusCode::CONFLICT, GONE));
     }
     // A schedule's row does not change, so a redirect would look as if nothing had happened.
     let body = html! {
         h1 { "The timer runs now" }
+        @if let Some(refusal) = refusal { p.error { (refusal) } }
         p {
             "A running worker picks it up. A repeating timer also keeps its schedule. "
             a href=(list_url("/timers", &form.search)) { "Back to timers" }
@@ -168,6 +174,7 @@ pub(super) async fn cancel_job<DB: Store>(
     }
     let body = html! {
         h1 { "The job is cancelled" }
+        (failure_job_notice(Submission::Done, Some(&cancelled.failure_jobs)))
         p { "Its external call may have taken effect. Check with the provider. " a href=(url) { "Back to the job" } }
     };
     Ok(Page::new("/jobs", "The job is cancelled", body).into_response())
@@ -186,12 +193,9 @@ pub(super) async fn change_letter<DB: Store>(
         "replay" => {
             let is_confirmed = form_urlencoded::parse(&form)
                 .any(|(name, value)| name == "despite_failure_job" && value == "1");
-            if !is_confirmed && !jobs::with_failure_job(&context.pool, &[id]).await?.is_empty() {
-                let message = "The job was not replayed, because its failure job was submitted. Undo what that did, such as a \
-                               refund, then reload the job's page and confirm the replay.";
-                return Err(Page::error(StatusCode::CONFLICT, message));
-            }
-            if let Some((_, earlier)) = replays::request(&context.pool, &selection).await?.waiting.first() {
+            let limits = ReplayLimits { despite_failure_job: is_confirmed, ..ReplayLimits::default() };
+            let plan = replays::request_limited(&context.pool, &selection, limits).await?;
+            if let Some((_, earlier)) = plan.waiting.first() {
                 let message = format!(
                     "Dead letter {earlier} has the same message key and is older. Replay or drop it first."
                 );
@@ -215,41 +219,6 @@ pub(super) async fn change_letter<DB: Store>(
         }
     }
     Ok(Redirect::to(&format!("/letters/{id}")))
-}
-
-pub(super) async fn replay_many<DB: Store>(
-    State(context): SharedContext<DB>,
-    headers: HeaderMap,
-    Form(form): Form<ReplayForm>,
-) -> Result<Page, Page> {
-    authorize(&context, &headers)?;
-    let ids: Result<Vec<i64>, _> = form.ids.split(',').map(str::parse).collect();
-    let ids = ids.map_err(|_| {
-        Page::error(StatusCode::BAD_REQUEST, "`ids` must be dead letter IDs, separated by commas.")
-    })?;
-    let plan = bulk_replay::request(&context.pool, &ids).await?;
-    let title = format!("{} queued for replay", count(plan.letters.len(), "dead letter"));
-    let link = |id: &i64| html! { a href={ "/letters/" (id) } { (id) } };
-    let body = html! {
-        h1 { (title) }
-        p {
-            "A running worker replays queued dead letters. Any that fail again stay open with the new error. "
-            a href="/letters" { "Back to dead letters" }
-        }
-        @if !plan.undecided.is_empty() {
-            section.card {
-                h2 { (plan.undecided.len()) " skipped: the effect may already have happened, or a failure job was submitted" }
-                p { "Check each one, then replay or drop it on its own page:" @for id in &plan.undecided { " " (link(id)) } }
-            }
-        }
-        @if !plan.waiting.is_empty() {
-            section.card {
-                h2 { (plan.waiting.len()) " skipped: an older dead letter has the same message key" }
-                ul { @for (id, earlier) in &plan.waiting { li { (link(id)) " waits for " (link(earlier)) } } }
-            }
-        }
-    };
-    Ok(Page::new("/letters", title, body))
 }
 
 pub(super) async fn pause_or_resume<DB: Store>(

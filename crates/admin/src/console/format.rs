@@ -3,9 +3,10 @@
 use maud::{Markup, html};
 
 pub(super) use crate::amounts::{count, number};
-use crate::dlq::event_key;
+use crate::dlq::{Submission, event_key};
 use crate::printable::{one_line, printable};
 pub(super) use crate::utc::{RelativeTime, now};
+use handstamp_inbox::dead_letters::failure_jobs::FailureJobCounts;
 
 /// The most characters of a key in a table.
 const KEY_WIDTH: usize = 48;
@@ -17,6 +18,11 @@ pub(super) fn prose(text: &str) -> Markup {
             @if index % 2 == 0 { (part) } @else { code { (part) } }
         }
     }
+}
+
+/// Renders a paragraph about an action's failure jobs, if it has any.
+pub(super) fn failure_job_notice(submission: Submission, counts: Option<&FailureJobCounts>) -> Markup {
+    html! { @if let Some(sentence) = submission.sentence(counts) { p.warning { (prose(&sentence)) } } }
 }
 
 /// Shortens a stored idempotency key for a table.

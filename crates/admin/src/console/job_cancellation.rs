@@ -12,13 +12,14 @@ use super::access::Permission;
 use super::actions::{authorize, unlock_form};
 use super::contents::excerpt;
 use super::context::SharedContext;
-use super::format::{count, number};
+use super::format::{count, failure_job_notice, number};
 use super::job_query::JobQuery;
 use super::job_table;
 use super::jobs::PAGE_SIZE;
 use super::layout::Page;
-use crate::dlq::ids_in_doubt;
+use crate::dlq::{Submission, ids_in_doubt};
 use handstamp_inbox::api::Store;
+use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::jobs::search::{self, JobLocation};
 use handstamp_inbox::jobs::{self, CancelledJobs, JobRef, JobState, by_id};
@@ -43,6 +44,7 @@ struct CancellationProgress {
     running: Vec<i64>,
     /// The number of delayed jobs that were skipped, by the text of their refusal.
     refused: BTreeMap<String, usize>,
+    failure_jobs: FailureJobCounts,
 }
 
 pub(super) async fn preview<DB: Store>(
@@ -59,6 +61,12 @@ pub(super) async fn preview<DB: Store>(
     let table = job_table::load(pool, shown).await?;
     let (rows, timers) = JobLocation::split(&selected);
     let in_doubt = ids_in_doubt(pool, &rows).await?;
+    let mut expected = failure_jobs::expected(pool, &rows).await?;
+    // A filter without ids selects every timer.
+    if let Some(expected) = expected.as_mut().filter(|_| !timers.is_empty()) {
+        let filter = TimerFilter { ids: timers.clone(), ..TimerFilter::default() };
+        expected.extend(timers::admin::cancel(pool, &filter, true).await?.failure_jobs.unwrap_or_default().0);
+    }
     let rows: Vec<_> = rows.iter().map(ToString::to_string).collect();
     let title = format!("Cancel {}?", count(selected.len(), "job"));
     let body = html! {
@@ -68,10 +76,8 @@ pub(super) async fn preview<DB: Store>(
                 @if query.consumer.is_empty() { dt { "consumer" } dd.warning { "all consumers" } }
                 @for (name, value) in query.fields() { dt { (name) } dd { (excerpt(value.as_bytes())) } }
             }
-            p {
-                "This cannot be undone. A job whose handler has " code { "on_dead" } " gets its failure job. "
-                "Failed and stopped jobs stay, as do those that are making an external call."
-            }
+            p { "This cannot be undone. Failed and stopped jobs stay, as do those that are making an external call." }
+            (failure_job_notice(Submission::Previewed, expected.as_ref()))
             p { "A cancelled job can still run if the application submits its id again." }
             p {
                 "If a handler has " code { "sequence" } " and " code { "key = job_id" } ", its delayed jobs stay too. "
@@ -127,11 +133,12 @@ pub(super) async fn confirm<DB: Store>(
         Err(failure) if progress.cancelled == 0 => return Err(failure.into()),
         result => result.err(),
     };
-    let CancellationProgress { cancelled, may_have_acted, running, refused } = progress;
+    let CancellationProgress { cancelled, may_have_acted, running, refused, failure_jobs } = progress;
     let missed = selected.saturating_sub(cancelled + running.len() + refused.values().sum::<usize>());
     let title = format!("{} cancelled", count(cancelled, "job"));
     let body = html! {
         h1 { (title) }
+        (failure_job_notice(Submission::Done, Some(&failure_jobs)))
         (row_links(IN_DOUBT, &may_have_acted))
         (row_links("These jobs were running, and were skipped. Cancel them again, or those that fail are retried:", &running))
         @for (refusal, skipped) in &refused {
@@ -160,6 +167,7 @@ impl CancellationProgress {
     ) -> Result<(), Failure> {
         let observe = |batch: &CancelledJobs| {
             self.cancelled += batch.ids.len();
+            self.failure_jobs.extend(batch.failure_jobs.0.clone());
             self.may_have_acted.extend(&batch.may_have_acted);
         };
         let skipped = jobs::cancel_observed(pool, rows, observe).await?.running;
@@ -196,9 +204,10 @@ impl CancellationProgress {
                 }
                 result => result?,
             };
-            self.cancelled += usize::from(!closed.is_empty());
+            self.cancelled += usize::from(!closed.ids.is_empty());
+            self.failure_jobs.extend(closed.failure_jobs.0);
             if current.status.may_have_acted {
-                self.may_have_acted.extend(closed);
+                self.may_have_acted.extend(closed.ids);
             }
         }
         // A filter without ids selects every timer.

@@ -9,12 +9,13 @@ use super::access::Permission;
 use super::actions::unlock_form;
 use super::contents::{excerpt, header_rows, payload_view};
 use super::context::SharedContext;
-use super::format::url;
+use super::format::{failure_job_notice, prose, url};
 use super::layout::Page;
-use crate::dlq::{LetterStates, attempts, event_key, origin};
+use crate::dlq::{LetterStates, Submission, attempts, event_key, origin};
 use crate::printable::printable;
 use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::dead_letters::failure_jobs;
 use handstamp_inbox::failure::{Failure, FailureKind};
 use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::{dead_letters, jobs};
@@ -25,8 +26,7 @@ pub(super) async fn show<DB: Store>(
     headers: HeaderMap,
 ) -> Result<Page, Page> {
     let letter = find(&context.pool, id).await?;
-    let states = LetterStates::load(&context.pool, vec![id]).await?;
-    Ok(page(&letter, &states, context.permission(&headers)))
+    page(&context.pool, &letter, context.permission(&headers)).await
 }
 
 pub(super) async fn show_job<DB: Store>(
@@ -35,12 +35,14 @@ pub(super) async fn show_job<DB: Store>(
     headers: HeaderMap,
 ) -> Result<Page, Page> {
     let job = jobs::show(&context.pool, id).await.map_err(lookup_error)?;
-    let states = LetterStates::load(&context.pool, vec![id]).await?;
-    Ok(page(&job, &states, context.permission(&headers)))
+    page(&context.pool, &job, context.permission(&headers)).await
 }
 
-fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> Page {
+async fn page<DB: Store>(pool: &Pool<DB>, letter: &WaitingRow, permission: Permission) -> Result<Page, Page> {
     let (id, is_job) = (letter.id, letter.is_job());
+    let states = LetterStates::load_one(pool, letter).await?;
+    let expected = failure_jobs::expected(pool, &[id]).await?;
+    let awaits_failure_job = states.failure_job.as_ref().is_some_and(|job| job.cancel_command().is_some());
     let (section, name) = match letter.job_id() {
         Some(job_id) => ("/jobs", format!("Job {}", printable(job_id.as_bytes()))),
         None if letter.began_as_job() => ("/jobs", "Erased job".to_owned()),
@@ -57,21 +59,29 @@ fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> P
                 } @else if permission == Permission::Write && is_job {
                     form method="post" action={ "/jobs/" (id) "/cancel" } { button.error { "Cancel job" } }
                 } @else if permission == Permission::Write {
-                    form method="post" action={ "/letters/" (id) "/replay" } {
-                        @if letter.failure_job.is_some() {
-                            label { input type="checkbox" name="despite_failure_job" value="1" required; " Despite its failure job" }
+                    @if !awaits_failure_job {
+                        form method="post" action={ "/letters/" (id) "/replay" } {
+                            @if letter.failure_job.is_some() {
+                                label { input type="checkbox" name="despite_failure_job" value="1" required; " Despite its failure job" }
+                            }
+                            button.primary { "Replay" }
                         }
-                        button.primary { "Replay" }
                     }
                     form method="post" action={ "/letters/" (id) "/drop" } { button.error { "Drop permanently" } }
                 }
             }
         }
-        @if let Some(id) = &letter.failure_job {
+        @if let Some(failure_job) = states.describe_failure_job(letter) {
             p.card.error {
-                "Its failure job " a href=(url("/jobs", &[("id", id.as_str())])) { (id) }
-                " was submitted. Undo what that did, such as a refund, before a replay."
+                "Its failure job " (prose(&failure_job)) ". "
+                @if letter.closed_at.is_none() {
+                    @if awaits_failure_job { "Until then, this job cannot be replayed. " }
+                    @else { "Undo anything that it did, such as a refund, before a replay. There is no second failure job. " }
+                }
+                a href=(url("/jobs", &[("id", letter.failure_job.as_deref().unwrap_or_default())])) { "Show the failure job" }
             }
+        } @else if letter.began_as_job() && letter.closed_at.is_none() {
+            (failure_job_notice(Submission::OnEnd, expected.as_ref()))
         }
         @if let Some(call) = states.open_call(letter) {
             p.card.error { "Its external call " (printable(call.as_bytes())) "." }
@@ -109,7 +119,7 @@ fn page(letter: &WaitingRow, states: &LetterStates, permission: Permission) -> P
             } @else { "No payload (a tombstone)." }
         }
     };
-    Page::new(section, title, body)
+    Ok(Page::new(section, title, body))
 }
 
 /// Looks up a dead letter, or returns an error page.

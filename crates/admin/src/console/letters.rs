@@ -7,6 +7,7 @@ use serde::Deserialize;
 
 use super::access::Permission;
 use super::actions::unlock_form;
+use super::bulk_actions::buttons;
 use super::contents::excerpt;
 use super::context::SharedContext;
 use super::format::{count, number, short_event_key, short_key};
@@ -17,6 +18,7 @@ use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::db::Consumer;
+use handstamp_inbox::dead_letters::bulk_replay::BulkPreview;
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::outbox::admin::APPLICATION;
 use handstamp_inbox::waiting::WaitingRow;
@@ -72,8 +74,12 @@ pub(super) async fn show<DB: Store>(
     let is_truncated = letters.len() == usize::from(MAX_LETTERS);
     letters.retain(|letter| query.matches(letter));
     let (groups, permission) = (group(&letters), context.permission(&headers));
-    let states = LetterStates::load(&context.pool, letters.iter().map(|letter| letter.id).collect()).await?;
-    let can_write = permission == Permission::Write;
+    let ids: Vec<_> = letters.iter().map(|letter| letter.id).collect();
+    let replays = match permission {
+        Permission::Write => Some(BulkPreview::load(&context.pool, &ids).await?),
+        _ => None,
+    };
+    let states = LetterStates::load(&context.pool, ids).await?;
     let body = html! {
         h1 { "Dead letters" }
         form.card {
@@ -85,9 +91,11 @@ pub(super) async fn show<DB: Store>(
         }
         div.heading {
             h2 { (number(letters.len())) " found" }
-            div.end {
+            div.heading.end {
                 @if !letters.is_empty() { (unlock_form(permission, "search", &raw_query.unwrap_or_default())) }
-                @if can_write && groups.len() > 1 { (replay_form("Replay all", letters.iter())) }
+                @if let Some(replays) = replays.as_ref().filter(|_| groups.len() > 1) {
+                    (buttons(" all", &Vec::from_iter(&letters), replays))
+                }
             }
         }
         @if is_truncated {
@@ -104,7 +112,7 @@ pub(super) async fn show<DB: Store>(
                         h3 { (group.error) }
                         span.muted { (count(group.letters.len(), "dead letter")) " · " (group.consumer) " · " (group.reason) }
                     }
-                    @if can_write { (replay_form("Replay", group.letters.iter().copied())) }
+                    @if let Some(replays) = &replays { (buttons("", &group.letters, replays)) }
                 }
                 (table(preview, &states))
                 @if !rest.is_empty() { details { summary { (rest.len()) " more" } (table(rest, &states)) } }
@@ -123,21 +131,6 @@ pub(super) fn consumer_select(consumers: &[Consumer], selected: &str) -> Markup 
                 option value="" { "All" }
                 @for consumer in consumers { option selected[consumer.name == selected] { (consumer.name) } }
                 @if selected == APPLICATION { option selected { (APPLICATION) } }
-            }
-        }
-    }
-}
-
-/// The form carries IDs, so that it never replays a dead letter that arrived after the page was loaded.
-fn replay_form<'a>(label: &str, letters: impl Iterator<Item = &'a WaitingRow>) -> Markup {
-    let open = letters.filter(|letter| {
-        letter.closed_at.is_none() && (letter.replay_at.is_none() || letter.retry_at().is_some())
-    });
-    let ids: Vec<_> = open.map(|letter| letter.id.to_string()).collect();
-    html! {
-        @if !ids.is_empty() {
-            form method="post" action="/letters/replay" {
-                button.primary name="ids" value=(ids.join(",")) { (label) " " (number(ids.len())) }
             }
         }
     }

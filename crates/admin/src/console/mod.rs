@@ -3,6 +3,7 @@
 mod access;
 mod actions;
 mod alerts;
+mod bulk_actions;
 mod chart;
 mod consumer_card;
 mod contents;
@@ -95,7 +96,8 @@ fn router<DB: Store>(context: Arc<ConsoleContext<DB>>, address: SocketAddr) -> R
     let routes = Router::new()
         .route("/", get(overview::show::<DB>))
         .route("/letters", get(letters::show::<DB>))
-        .route("/letters/replay", post(actions::replay_many::<DB>))
+        .route("/letters/replay", post(bulk_actions::replay::<DB>))
+        .route("/letters/drop", post(bulk_actions::discard::<DB>))
         .route("/letters/{id}", get(letter::show::<DB>))
         .route("/letters/{id}/{action}", post(actions::change_letter::<DB>))
         .route("/consumers/{action}", post(actions::pause_or_resume::<DB>))

@@ -1,5 +1,7 @@
 //! The list of waiting timers, and the page of one.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Path, Query, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use maud::{Markup, html};
@@ -17,6 +19,7 @@ use super::letters::consumer_select;
 use crate::timers;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::failure_jobs;
 use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
 
 const MAX_TIMERS: u16 = 200;
@@ -56,6 +59,7 @@ pub(super) async fn show<DB: Store>(
     let found =
         handstamp_inbox::timers::admin::list(&context.pool, &query.filter(), MAX_TIMERS.into()).await?;
     let (permission, search) = (context.permission(&headers), search.unwrap_or_default());
+    let handlers = failure_jobs::handlers(&context.pool).await?.unwrap_or_default();
     let body = html! {
         h1 { "Timers" }
         form.card {
@@ -80,7 +84,7 @@ pub(super) async fn show<DB: Store>(
                     td.wrap data-label="Sends" { (timers::target(timer)) }
                     td.wrap data-label="Job id" { @if is_delayed_job(timer) { (excerpt(timer.event_id.as_bytes())) } }
                     td data-label="State" { (state(timer)) }
-                    @if permission == Permission::Write { td { (action_form(timer, &search)) } }
+                    @if permission == Permission::Write { td { (action_form(timer, &search, &handlers)) } }
                 } } }
             } }
         }
@@ -95,11 +99,12 @@ pub(super) async fn show_one<DB: Store>(
 ) -> Result<Page, Page> {
     let (timer, details) = find(&context.pool, &id).await?;
     let permission = context.permission(&headers);
+    let handlers = failure_jobs::handlers(&context.pool).await?.unwrap_or_default();
     let body = html! {
         div.heading {
             h1.grow { "Timer " @if timer.name.is_some() { (timers::name(&timer)) } @else { (timer.id) } }
             (unlock_form(permission, "timers", ""))
-            @if permission == Permission::Write { (action_form(&timer, "")) }
+            @if permission == Permission::Write { (action_form(&timer, "", &handlers)) }
         }
         (details)
     };
@@ -146,7 +151,9 @@ pub(super) async fn preview_run<DB: Store>(
 async fn find<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<(TimerEntry, Markup), Page> {
     let found = timers::find(pool, id).await?;
     let (timer, contents) = found.ok_or_else(|| Page::error(StatusCode::NOT_FOUND, GONE))?;
+    let refusal = timers::refusal(pool, &timer).await?;
     let details = html! {
+        @if let Some(refusal) = refusal { p.card.error { (refusal) } }
         dl.card {
             dt { "State" } dd { (state(&timer)) }
             dt { "Sends" } dd { (timers::target(&timer)) }
@@ -169,7 +176,7 @@ fn state(timer: &TimerEntry) -> Markup {
 }
 
 /// `search` is the query string of the list to return to.
-fn action_form(timer: &TimerEntry, search: &str) -> Markup {
+fn action_form(timer: &TimerEntry, search: &str, failure_handlers: &BTreeMap<String, String>) -> Markup {
     html! {
         form method="post" action="/timers/cancel" {
             input type="hidden" name="search" value=(search);
@@ -177,7 +184,10 @@ fn action_form(timer: &TimerEntry, search: &str) -> Markup {
             @if timer.is_declared {
                 span.muted title=(timers::DECLARED) { "Declared in code" }
             } @else {
-                button.error name="id" value=(timer.id) { "Cancel timer" }
+                button.error name="id" value=(timer.id) {
+                    "Cancel timer"
+                    @if let Some(handler) = timer.failure_handler(failure_handlers) { " and submit a failure job to " (handler) }
+                }
             }
         }
     }

@@ -3,11 +3,14 @@ use serde_json::json;
 use sqlx::Pool;
 
 use super::selection::SelectionArgs;
-use super::{doubt_warning, ids_in_doubt};
+use super::{Submission, doubt_warning, ids_in_doubt};
 use crate::error::CliError;
 use crate::{database, output};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::dead_letters::replays;
+use handstamp_inbox::calls;
+use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
+use handstamp_inbox::dead_letters::{Selection, replays};
+use handstamp_inbox::failure::Failure;
 
 /// Close dead letters permanently, without applying their messages
 ///
@@ -24,34 +27,68 @@ pub(crate) struct Discard {
     json: bool,
 }
 
+/// What a drop has done, or would do.
+pub(crate) struct DropReport {
+    pub(crate) letters: Vec<i64>,
+    /// Those whose call in progress would make the drop fail.
+    pub(crate) calling: Vec<i64>,
+    pub(crate) in_doubt: Option<Vec<i64>>,
+    pub(crate) failure_jobs: Option<FailureJobCounts>,
+}
+
+impl DropReport {
+    /// Drops the selection if that `is_confirmed`.
+    pub(crate) async fn of<DB: Store>(
+        pool: &Pool<DB>,
+        selection: &Selection,
+        is_confirmed: bool,
+    ) -> Result<Self, Failure> {
+        let (letters, calling, failure_jobs) = if is_confirmed {
+            let dropped = replays::drop_letters(pool, selection).await?;
+            (dropped.ids, Vec::new(), Some(dropped.failure_jobs))
+        } else {
+            let letters = replays::selected(pool, selection).await?;
+            let calling = calls::rows_calling(pool, &letters).await?;
+            let expected = failure_jobs::expected(pool, &letters).await?;
+            (letters, calling, expected)
+        };
+        Ok(Self { in_doubt: ids_in_doubt(pool, &letters).await?, letters, calling, failure_jobs })
+    }
+}
+
 impl database::Command for Discard {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let selection = self.args.resolve(pool).await?;
-        let letters = if self.yes {
-            replays::drop_letters(pool, &selection).await?
-        } else {
-            replays::selected(pool, &selection).await?
-        };
-        let in_doubt = ids_in_doubt(pool, &letters).await?;
+        let DropReport { letters, calling, in_doubt, failure_jobs } =
+            DropReport::of(pool, &selection, self.yes).await?;
         if self.json {
-            return output::json(
-                &json!({ "dropped": self.yes, "letters": letters, "may_have_acted": in_doubt }),
-            );
+            return output::json(&json!({
+                "dropped": self.yes,
+                "letters": letters,
+                "may_have_acted": in_doubt,
+                "calling": calling,
+                "failure_jobs": failure_jobs,
+            }));
         }
-        let warning = doubt_warning("dead letters", in_doubt.as_deref());
-        let count = letters.len();
+        let warning = Submission::of(self.yes).line(failure_jobs.as_ref())
+            + &doubt_warning("dead letters", in_doubt.as_deref());
+        let (count, ids) = (letters.len(), output::ids(&letters));
         if letters.is_empty() {
             output::text("no open dead letters match")
         } else if self.yes {
             output::text(format_args!(
-                "dropped {count} dead letter(s): {}. Any that were blocked behind them run next{warning}",
-                output::ids(&letters)
+                "dropped {count} dead letter(s): {ids}. Any that were blocked behind them run next{warning}"
+            ))
+        } else if calling.is_empty() {
+            output::text(format_args!(
+                "would drop {count} dead letter(s): {ids}. Their messages would never be applied, and any \
+                 blocked behind them would run; add --yes to confirm{warning}"
             ))
         } else {
             output::text(format_args!(
-                "would drop {count} dead letter(s): {}. Their messages would never be applied, and any \
-                 blocked behind them would run; add --yes to confirm{warning}",
-                output::ids(&letters)
+                "would drop nothing until the external calls of {} have ended, and then {count} dead letter(s): \
+                 {ids}{warning}",
+                output::ids(&calling)
             ))
         }
     }

@@ -3,6 +3,7 @@ mod discard;
 mod doubt;
 mod erase;
 mod expire;
+mod failure_jobs;
 mod format;
 mod list;
 mod replay;
@@ -12,7 +13,9 @@ mod state;
 
 use clap::Subcommand;
 
+pub(super) use self::discard::DropReport;
 pub(super) use self::doubt::{doubt_warning, ids_in_doubt};
+pub(super) use self::failure_jobs::Submission;
 pub(super) use self::format::{attempts, document, event_key, last_error, origin};
 pub(super) use self::show::job_page;
 pub(super) use self::state::{LetterStates, job_state};

@@ -8,15 +8,16 @@ use serde_json::json;
 use sqlx::Pool;
 use tokio::time::{Instant, sleep};
 
+use super::Submission;
 use super::selection::SelectionArgs;
 use crate::error::CliError;
 use crate::{database, output};
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
 use handstamp_inbox::dead_letters::replay_plan::{ReplayLimits, ReplayPlan};
 use handstamp_inbox::dead_letters::replays::{self, ReplayProgress};
 use handstamp_inbox::dead_letters::{self, Selection};
-use handstamp_inbox::jobs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// --consumer skips dead letters that may already have taken effect (`late`, `unknown`,
 /// `transaction_ended_by_handler`). Check those first, then select them by ID or --reason. A job whose
-/// failure job (`on_dead`) was submitted needs its ID and --despite-failure-job.
+/// failure job (`on_dead`) was submitted needs its ID and --despite-failure-job, and is refused until that job has ended.
 ///
 /// Ctrl-C cancels the replays that have not started, as does `handstamp dlq cancel`.
 #[derive(Debug, Args)]
@@ -41,7 +42,7 @@ pub(crate) struct Replay {
     /// Spread the replays over time at this rate, such as 50 or 0.5
     #[arg(long, value_name = "PER_SECOND", value_parser = rate)]
     rate: Option<f64>,
-    /// Run jobs although their failure jobs, such as refunds, were submitted
+    /// Run jobs whose failure jobs, such as refunds, have applied or were cancelled. They get no second one
     #[arg(long)]
     despite_failure_job: bool,
     /// Show what would be replayed, without scheduling it
@@ -61,11 +62,8 @@ pub(crate) struct Replay {
 impl database::Command for Replay {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let Self { args, limit, rate, despite_failure_job, dry_run, no_wait, patience, json } = self;
-        let limits = ReplayLimits { count: limit.map(NonZeroUsize::get), rate };
+        let limits = ReplayLimits { count: limit.map(NonZeroUsize::get), rate, despite_failure_job };
         let selection = args.resolve(pool).await?;
-        if !despite_failure_job {
-            require_no_failure_job(pool, &selection.letters).await?;
-        }
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         // The first poll installs the handler, so no replay is scheduled that Ctrl-C would leave behind.
         if !dry_run
@@ -76,17 +74,16 @@ impl database::Command for Replay {
             return Err(CliError::failed("interrupted; nothing was scheduled"));
         }
         let plan = if dry_run {
-            let mut plan = replays::plan(pool, &selection).await?;
-            plan.limit(limits.count);
-            plan
+            replays::plan(pool, &selection, limits).await?
         } else {
             replays::request_limited(pool, &selection, limits).await?
         };
+        let expected = failure_jobs::expected(pool, &plan.letters).await?;
         if dry_run || no_wait || plan.letters.is_empty() {
             if json {
-                output::json(&document(&plan, None))?;
+                output::json(&document(&plan, None, expected.as_ref()))?;
             } else {
-                output::text(describe_plan(&plan, dry_run))?;
+                output::text(describe_plan(&plan, dry_run) + &Submission::OnFailure.line(expected.as_ref()))?;
             }
             return if dry_run { Ok(()) } else { fail_if_skipped(&plan) };
         }
@@ -95,10 +92,11 @@ impl database::Command for Replay {
             progress = wait(pool, &plan, timeout) => (progress?, false),
             _ = interrupt => (cancel(pool, &plan, selection.consumer).await?, true),
         };
+        let submitted = failure_jobs::submitted(pool, &plan.without_failure_job()).await?;
         if json {
-            output::json(&document(&plan, Some(&progress)))?;
+            output::json(&document(&plan, Some(&progress), submitted.as_ref()))?;
         } else {
-            output::text(describe_result(&plan, &progress))?;
+            output::text(describe_result(&plan, &progress) + &Submission::Done.line(submitted.as_ref()))?;
         }
         if interrupted || progress.cancelled > 0 {
             return Err(CliError::failed(format!(
@@ -130,18 +128,6 @@ impl database::Command for Replay {
         }
         fail_if_skipped(&plan)
     }
-}
-
-async fn require_no_failure_job<DB: Store>(pool: &Pool<DB>, ids: &[i64]) -> Result<(), CliError> {
-    let followed = jobs::with_failure_job(pool, ids).await?;
-    if followed.is_empty() {
-        return Ok(());
-    }
-    Err(CliError::failed(format!(
-        "nothing was scheduled, because a failure job was submitted for {}; undo what that did, such as a refund, then \
-         add --despite-failure-job",
-        output::ids(&followed)
-    )))
 }
 
 fn rate(text: &str) -> Result<f64, &'static str> {
@@ -215,7 +201,7 @@ fn describe_plan(plan: &ReplayPlan, dry_run: bool) -> String {
             format!("scheduled {count} dead letter(s) for replay: {}", output::ids(&plan.letters))
         }
     };
-    text.extend(describe_skipped(plan));
+    text.extend(describe_exceptions(plan));
     text
 }
 
@@ -230,12 +216,12 @@ fn describe_result(plan: &ReplayPlan, progress: &ReplayProgress) -> String {
         progress.stale,
         progress.early
     );
-    text.extend(describe_skipped(plan));
+    text.extend(describe_exceptions(plan));
     text
 }
 
-/// Describes the requested dead letters that the plan skips.
-fn describe_skipped(plan: &ReplayPlan) -> impl Iterator<Item = String> {
+/// Describes the requested dead letters that the plan skips, or replays despite a failure job.
+fn describe_exceptions(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     let undecided = (!plan.undecided.is_empty()).then(|| {
         format!(
             "\nskipped {} that may already have taken effect, or have a failure job: {}. Check them with `handstamp dlq show`, \
@@ -251,13 +237,23 @@ fn describe_skipped(plan: &ReplayPlan) -> impl Iterator<Item = String> {
             plan.waiting.len()
         )
     });
+    let followed = (!plan.followed.is_empty()).then(|| {
+        format!(
+            "\nthese already had a failure job, and get no other if they fail: {}",
+            output::ids(&plan.followed)
+        )
+    });
     let over_limit = (!plan.over_limit.is_empty()).then(|| {
         format!("\nskipped {} over the limit: {}", plan.over_limit.len(), output::ids(&plan.over_limit))
     });
-    undecided.into_iter().chain(waiting).chain(over_limit)
+    undecided.into_iter().chain(waiting).chain(over_limit).chain(followed)
 }
 
-fn document(plan: &ReplayPlan, progress: Option<&ReplayProgress>) -> serde_json::Value {
+fn document(
+    plan: &ReplayPlan,
+    progress: Option<&ReplayProgress>,
+    failure_jobs: Option<&FailureJobCounts>,
+) -> serde_json::Value {
     let waiting: Vec<_> =
         plan.waiting.iter().map(|(letter, before)| json!({ "letter": letter, "behind": before })).collect();
     let result = progress.map(|progress| {
@@ -278,5 +274,6 @@ fn document(plan: &ReplayPlan, progress: Option<&ReplayProgress>) -> serde_json:
         "undecided": plan.undecided,
         "over_limit": plan.over_limit,
         "result": result,
+        "failure_jobs": failure_jobs,
     })
 }

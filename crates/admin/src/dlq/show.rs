@@ -29,7 +29,7 @@ pub(crate) struct Show {
 impl database::Command for Show {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let letter = dead_letters::show(pool, self.id).await?;
-        let states = LetterStates::load(pool, vec![letter.id]).await?;
+        let states = LetterStates::load_one(pool, &letter).await?;
         if self.json {
             output::json(&full_document(&letter, &states))
         } else if letter.is_job() {
@@ -46,8 +46,8 @@ pub(crate) fn job_page(job: &WaitingRow, states: &LetterStates, full: bool) -> S
     if let Some(id) = job.job_id() {
         details.field("job id", id);
     }
-    if let Some(id) = &job.failure_job {
-        details.field("failure job", id);
+    if let Some(failure_job) = states.describe_failure_job(job) {
+        details.field("failure job", failure_job);
     }
     details.field(if job.is_job() { "submitted" } else { "parked" }, utc(job.parked_at));
     if let Some(call) = states.open_call(job) {
@@ -70,8 +70,8 @@ fn page(letter: &WaitingRow, states: &LetterStates, full: bool) -> String {
     if let Some(id) = &letter.message_id {
         details.field("message id", id);
     }
-    if let Some(id) = &letter.failure_job {
-        details.field("failure job", id);
+    if let Some(failure_job) = states.describe_failure_job(letter) {
+        details.field("failure job", failure_job);
     }
     details.field("reason", &letter.reason);
     if let Some(call) = states.open_call(letter) {
@@ -112,6 +112,8 @@ fn full_document(letter: &WaitingRow, states: &LetterStates) -> Value {
     document["message_key"] = json!(letter.message_key.as_deref().map(lossless));
     document["headers"] = lossless_headers(&letter.headers);
     document["payload"] = json!(letter.payload.as_deref().map(lossless));
+    document["failure_job"] = json!(letter.failure_job);
+    document["failure_job_status"] = json!(states.failure_job_state());
     document["timestamp_ms"] = json!(letter.timestamp);
     document
 }

@@ -12,6 +12,7 @@ use handstamp_flow::health::{is_long_gap, is_overdue};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::calls;
 use handstamp_inbox::consumers;
+use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJob};
 use handstamp_inbox::failure::{Failure, Reason};
 use handstamp_inbox::jobs::JobState;
 use handstamp_inbox::status::heartbeats;
@@ -72,6 +73,8 @@ pub(crate) struct LetterStates {
     blocking: BTreeMap<i64, Blocking>,
     /// The idempotency key of each row whose call may have taken effect, if the role can read them.
     in_doubt: Option<BTreeMap<i64, String>>,
+    /// The failure job of the one row that is shown in full, if the role can look it up.
+    pub(crate) failure_job: Option<FailureJob>,
 }
 
 impl LetterStates {
@@ -92,7 +95,30 @@ impl LetterStates {
             unattended: consumers.into_iter().map(|consumer| consumer.name).collect(),
             blocking,
             in_doubt,
+            failure_job: None,
         })
+    }
+
+    /// Loads the facts for a row's own page.
+    pub(crate) async fn load_one<DB: Store>(pool: &Pool<DB>, row: &WaitingRow) -> Result<Self, Failure> {
+        let mut states = Self::load(pool, vec![row.id]).await?;
+        if let Some(id) = &row.failure_job {
+            states.failure_job = failure_jobs::find(pool, id).await?;
+        }
+        Ok(states)
+    }
+
+    /// Returns the id of the row's failure job, with its state and the way to end it.
+    pub(crate) fn describe_failure_job(&self, row: &WaitingRow) -> Option<String> {
+        let Some(job) = &self.failure_job else { return row.failure_job.clone() };
+        Some(match job.cancel_command() {
+            Some(command) => format!("{job}; `{command}` ends it"),
+            None => job.to_string(),
+        })
+    }
+
+    pub(crate) fn failure_job_state(&self) -> Option<JobState> {
+        self.failure_job.as_ref().map(|job| job.state)
     }
 
     pub(crate) fn blocking(&self, row: &WaitingRow) -> Blocking {

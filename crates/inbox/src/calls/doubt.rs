@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use sqlx::Pool;
 
 use super::begin::provider_key;
+use super::{OpenCalls, with_calls};
 use crate::db::{Timed as _, acquire, sql};
-use crate::failure::{Condition, Failure, Reason};
+use crate::failure::{Failure, Reason, unless_denied};
 use crate::transaction::TransactionStore;
 use crate::waiting::NewRow;
 use handstamp_core::key::Key;
@@ -61,11 +62,13 @@ pub async fn rows_in_doubt<DB: TransactionStore>(
     pool: &Pool<DB>,
     ids: &[i64],
 ) -> Result<Option<BTreeMap<i64, String>>, Failure> {
-    match idempotency_keys(pool, ids).await {
-        Ok(keys) => Ok(Some(keys.into_iter().collect())),
-        Err(failure) if failure.condition() == Some(Condition::InsufficientPrivilege) => Ok(None),
-        Err(failure) => Err(failure),
-    }
+    Ok(unless_denied(idempotency_keys(pool, ids).await)?.map(BTreeMap::from_iter))
+}
+
+/// Returns those of these rows that are making a call, and so cannot be closed. A role that may not read `leases` finds none.
+pub async fn rows_calling<DB: TransactionStore>(pool: &Pool<DB>, ids: &[i64]) -> Result<Vec<i64>, Failure> {
+    let calling = with_calls::<DB>(&mut *acquire(pool).await?, ids, OpenCalls::InProgress).await;
+    Ok(unless_denied(calling)?.unwrap_or_default())
 }
 
 /// Returns the idempotency keys of these jobs' calls that may have taken effect. Each job is a consumer's name and an id, so
@@ -88,10 +91,7 @@ pub(crate) async fn jobs_in_doubt<DB: TransactionStore>(
     .fetch_all(&mut *acquire(pool).await?)
     .timed::<DB>(STEP)
     .await;
-    match found {
-        Err(failure) if failure.condition() == Some(Condition::InsufficientPrivilege) => Ok(None),
-        found => found.map(Some),
-    }
+    unless_denied(found)
 }
 
 async fn idempotency_keys<DB: TransactionStore>(

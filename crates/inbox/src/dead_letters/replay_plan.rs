@@ -9,7 +9,7 @@ use crate::failure::Reason;
 
 /// Returns whether a dead letter's effects may already exist, so that a replay could apply or charge twice. An operator
 /// must select such dead letters by id or reason.
-fn may_be_done(reason: &str) -> bool {
+pub fn may_be_done(reason: &str) -> bool {
     [Reason::Late, Reason::Unknown, Reason::TransactionEnded].map(Reason::as_str).contains(&reason)
 }
 
@@ -38,6 +38,8 @@ pub struct ReplayPlan {
     pub waiting: Vec<(i64, i64)>,
     /// Matching dead letters whose effects may already exist, or that have a failure job. They need an explicit request.
     pub undecided: Vec<i64>,
+    /// Those of `letters` that already have a failure job.
+    pub followed: Vec<i64>,
     /// Dead letters that exceed [`ReplayLimits::count`].
     pub over_limit: Vec<i64>,
 }
@@ -49,6 +51,8 @@ pub struct ReplayLimits {
     pub count: Option<usize>,
     /// How many dead letters become due per second.
     pub rate: Option<f64>,
+    /// Whether the operator has confirmed the replay of jobs whose failure jobs have ended.
+    pub despite_failure_job: bool,
 }
 
 impl ReplayLimits {
@@ -106,13 +110,22 @@ impl ReplayPlan {
             }
         }
         plan.letters.sort_unstable();
+        let followed = open.iter().filter(|letter| letter.has_failure_job).map(|letter| letter.id);
+        plan.followed = followed.filter(|id| plan.letters.binary_search(id).is_ok()).collect();
         plan
+    }
+
+    /// Returns the dead letters to replay that have no failure job yet.
+    #[must_use]
+    pub fn without_failure_job(&self) -> Vec<i64> {
+        self.letters.iter().copied().filter(|id| !self.followed.contains(id)).collect()
     }
 
     /// Moves all but the first `count` dead letters to `over_limit`.
     pub fn limit(&mut self, count: Option<usize>) {
         if let Some(count) = count.filter(|count| *count < self.letters.len()) {
             self.over_limit = self.letters.split_off(count);
+            self.followed.retain(|id| self.letters.binary_search(id).is_ok());
         }
     }
 }

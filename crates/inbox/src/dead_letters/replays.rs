@@ -10,6 +10,7 @@
 use serde_json::{Value, json};
 use sqlx::Pool;
 
+use super::failure_jobs::{FailureJobCounts, check_replay};
 use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
 use super::{SELECTION, Selection};
 use crate::calls;
@@ -155,9 +156,13 @@ async fn cancellable<DB: TransactionStore>(
 pub async fn plan<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
+    limits: ReplayLimits,
 ) -> Result<ReplayPlan, Failure> {
     let mut connection = acquire(pool).await?;
-    planned::<DB>(&mut connection, selection).await
+    check_replay::<DB>(&mut connection, &selection.letters, limits.despite_failure_job).await?;
+    let mut plan = planned::<DB>(&mut connection, selection).await?;
+    plan.limit(limits.count);
+    Ok(plan)
 }
 
 async fn planned<DB: TransactionStore>(
@@ -184,7 +189,8 @@ pub async fn request<DB: TransactionStore>(
     request_limited(pool, selection, ReplayLimits::default()).await
 }
 
-/// Schedules replays within `limits`.
+/// Schedules replays within `limits`. Fails with `Configuration` if a job that is selected by id has a failure job, unless
+/// that has ended and `limits` confirms the replay.
 pub async fn request_limited<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
@@ -194,12 +200,14 @@ pub async fn request_limited<DB: TransactionStore>(
     let connection = transaction.connection();
     let mut plan = planned::<DB>(connection, selection).await?;
     plan.limit(limits.count);
+    let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
+    transitions::schedule::<DB>(connection, &plan.letters, &delays, !selection.letters.is_empty()).await?;
+    // The rows are locked now, so none gets a failure job after this check.
+    check_replay::<DB>(connection, &selection.letters, limits.despite_failure_job).await?;
     if plan.letters.is_empty() {
         transaction.commit().await?;
         return Ok(plan);
     }
-    let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
-    transitions::schedule::<DB>(connection, &plan.letters, &delays, !selection.letters.is_empty()).await?;
     transitions::end_backoffs::<DB>(connection, &plan.letters).await?;
     if !plan.over_limit.is_empty() {
         // Workers would otherwise continue past the limit with the blocked messages of the same keys.
@@ -345,6 +353,13 @@ async fn count<DB: TransactionStore>(pool: &Pool<DB>, statement: Statement<DB>) 
     count.timed_by(HOUSEKEEPING, "reading the dead letters").await
 }
 
+/// The rows that an operator has closed, and the failure jobs that this submitted.
+#[derive(Debug, Default)]
+pub struct DroppedRows {
+    pub ids: Vec<i64>,
+    pub failure_jobs: FailureJobCounts,
+}
+
 /// Closes dead letters permanently without applying them. The messages that they blocked run next.
 ///
 /// # Errors
@@ -353,10 +368,10 @@ async fn count<DB: TransactionStore>(pool: &Pool<DB>, statement: Statement<DB>) 
 pub async fn drop_letters<DB: VersionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
-) -> Result<Vec<i64>, Failure> {
+) -> Result<DroppedRows, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let mut dropped = Vec::new();
+    let mut dropped = DroppedRows::default();
     for ids in open_ids::<DB>(connection, selection).await?.chunks(DROP_BATCH) {
         transitions::lock_for_closing::<DB>(connection, ids).await?;
         // The rows are locked now, so no further call can begin.
@@ -368,9 +383,11 @@ pub async fn drop_letters<DB: VersionStore>(
             );
             return Err(Failure::new(FailureKind::Configuration, text));
         }
-        dropped.extend(drop_locked::<DB>(connection, ids).await?);
+        let DroppedRows { ids, failure_jobs } = drop_locked::<DB>(connection, ids).await?;
+        dropped.ids.extend(ids);
+        dropped.failure_jobs.extend(failure_jobs.0);
     }
-    record::<DB>(connection, "dlq drop", selection, &dropped).await?;
+    record::<DB>(connection, "dlq drop", selection, &dropped.ids).await?;
     transaction.commit().await.map(|()| dropped)
 }
 
@@ -381,19 +398,20 @@ pub(crate) const DROP_BATCH: usize = 500;
 pub(crate) async fn drop_locked<DB: VersionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
-) -> Result<Vec<i64>, Failure> {
+) -> Result<DroppedRows, Failure> {
     let dropped = transitions::drop_rows::<DB>(connection, ids).await?;
-    finish_drop::<DB>(connection, &dropped).await.map(|()| dropped)
+    finish_drop::<DB>(connection, dropped).await
 }
 
 /// Does what follows when an operator has closed these rows.
 pub(crate) async fn finish_drop<DB: VersionStore>(
     connection: &mut DB::Connection,
-    ids: &[i64],
-) -> Result<(), Failure> {
-    versions::skip_dropped::<DB>(connection, ids).await?;
-    transitions::submit_failure_jobs::<DB>(connection, ids, None).await?;
-    calls::drop_calls::<DB>(connection, ids).await
+    ids: Vec<i64>,
+) -> Result<DroppedRows, Failure> {
+    versions::skip_dropped::<DB>(connection, &ids).await?;
+    let failure_jobs = transitions::submit_failure_jobs::<DB>(connection, &ids, None).await?;
+    calls::drop_calls::<DB>(connection, &ids).await?;
+    Ok(DroppedRows { ids, failure_jobs })
 }
 
 pub(crate) async fn record<DB: TransactionStore>(

@@ -80,3 +80,11 @@ impl Failure {
         Condition::of_code(&self.sqlstate()?)
     }
 }
+
+/// Returns `None` if the role may not read a table, so that a report can leave out what it cannot check.
+pub(crate) fn unless_denied<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(failure) if failure.condition() == Some(Condition::InsufficientPrivilege) => Ok(None),
+        result => result.map(Some),
+    }
+}

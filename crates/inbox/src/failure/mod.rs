@@ -17,7 +17,7 @@ pub use self::cancel_cause::CancelCause;
 #[cfg(feature = "postgres")]
 pub(crate) use self::class::sqlstate;
 pub(crate) use self::class::{Class, outcome_is_open};
-pub(crate) use self::condition::Condition;
+pub(crate) use self::condition::{Condition, unless_denied};
 pub use self::marker::{
     MayHaveActed, Postponed, Rejection, RetryAfter, may_have_acted, postpone, reject, retry_after,
 };

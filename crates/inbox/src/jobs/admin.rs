@@ -3,7 +3,7 @@
 use sqlx::Pool;
 
 use super::JobRow;
-use crate::db::{Timed as _, acquire, expand, prepare_search, sql};
+use crate::db::{Timed as _, expand, prepare_search, sql};
 use crate::dead_letters;
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
@@ -55,16 +55,4 @@ pub async fn show<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<JobR
         Err(failure) => return Err(failure),
     };
     Err(Failure::new(FailureKind::Configuration, text))
-}
-
-/// Returns those of these rows whose failure job was submitted.
-pub async fn with_failure_job<DB: TransactionStore>(
-    pool: &Pool<DB>,
-    ids: &[i64],
-) -> Result<Vec<i64>, Failure> {
-    sql("SELECT id FROM handstamp.dead_letters WHERE id {in $1} AND failure_job IS NOT NULL ORDER BY id")
-        .bind_list(ids)
-        .fetch_all(&mut *acquire(pool).await?)
-        .timed::<DB>("reading jobs")
-        .await
 }

@@ -5,8 +5,9 @@ use sqlx::Pool;
 use super::submit::require_consumer;
 use super::{FoundJob, JobState, JobStatus};
 use crate::db::{Session, SqlxSession, Syntax, Timed as _, acquire};
-use crate::dead_letters::{Selection, replays};
-use crate::failure::{Failure, FailureKind};
+use crate::dead_letters::Selection;
+use crate::dead_letters::replays::{self, DroppedRows};
+use crate::failure::{Failure, FailureKind, unless_denied};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_copies::JobKeys;
 use crate::waiting::transitions::{Closer, close_job};
@@ -113,31 +114,47 @@ pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, job: &JobRef) -> Result
     keys.find(session).timed::<DB>(STEP).await
 }
 
+/// Returns whether a submission of this id would be refused, as far as the role can tell.
+pub async fn is_refused<DB: TransactionStore>(pool: &Pool<DB>, job: &JobRef) -> Result<bool, Failure> {
+    let found = match find(pool, job).await {
+        Err(other_key) if other_key.kind() == FailureKind::Configuration => None,
+        found => unless_denied(found)?.flatten(),
+    };
+    Ok(found.is_some_and(|FoundJob { status, .. }| match status.state {
+        JobState::Stopped => true,
+        JobState::Failed if status.may_have_acted => true,
+        _ => status.failure_job.is_some(),
+    }))
+}
+
+/// Fails with `Configuration` if the job's handler has `sequence`.
+pub async fn check_cancellable<DB: TransactionStore>(pool: &Pool<DB>, job: &JobRef) -> Result<(), Failure> {
+    let mut connection = acquire(pool).await?;
+    job.sequence_refusal(&mut SqlxSession::<DB>(&mut connection)).timed::<DB>(STEP).await?.map_or(Ok(()), Err)
+}
+
 /// Cancels a job for an operator, and submits its failure job. Returns the rows that it has closed, which are none if the job
 /// has ended or is making an external call. Fails with `Configuration` if its handler has `sequence`.
 pub async fn cancel_as_operator<DB: VersionStore>(
     pool: &Pool<DB>,
     job: &JobRef,
-) -> Result<Vec<i64>, Failure> {
+) -> Result<DroppedRows, Failure> {
+    check_cancellable(pool, job).await?;
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let refusal = job.sequence_refusal(&mut SqlxSession::<DB>(&mut *connection)).timed::<DB>(STEP).await?;
-    if let Some(refusal) = refusal {
-        return transaction.commit().await.and(Err(refusal));
+    let dropped = drop_job::<DB>(connection, job).await?;
+    if !dropped.ids.is_empty() {
+        replays::record::<DB>(connection, "dlq drop", &Selection::default(), &dropped.ids).await?;
     }
-    let ids = drop_job::<DB>(connection, job).await?;
-    if !ids.is_empty() {
-        replays::record::<DB>(connection, "dlq drop", &Selection::default(), &ids).await?;
-    }
-    transaction.commit().await.map(|()| ids)
+    transaction.commit().await.map(|()| dropped)
 }
 
 pub(crate) async fn drop_job<DB: VersionStore>(
     connection: &mut DB::Connection,
     job: &JobRef,
-) -> Result<Vec<i64>, Failure> {
+) -> Result<DroppedRows, Failure> {
     let session = &mut SqlxSession::<DB>(&mut *connection);
     let keys = job.keys(session).timed::<DB>(STEP).await?;
     let ids = close_job(session, &keys, Closer::Operator).timed::<DB>("cancelling a job").await?;
-    replays::finish_drop::<DB>(connection, &ids).await.map(|()| ids)
+    replays::finish_drop::<DB>(connection, ids).await
 }

@@ -11,7 +11,8 @@ use super::JobRow;
 use crate::calls::{self, OpenCalls};
 use crate::db::{Timed as _, expand, prepare_search, sql};
 use crate::dead_letters::Selection;
-use crate::dead_letters::replays::{self, DROP_BATCH};
+use crate::dead_letters::failure_jobs::FailureJobCounts;
+use crate::dead_letters::replays::{self, DROP_BATCH, DroppedRows};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction};
 use crate::waiting::versions::VersionStore;
@@ -29,6 +30,7 @@ pub struct CancelledJobs {
     pub may_have_acted: Vec<i64>,
     /// The jobs that were skipped, because they are making an external call or another transaction has locked them.
     pub running: Vec<i64>,
+    pub failure_jobs: FailureJobCounts,
 }
 
 /// Drops those of these jobs that pass [`JobRow::can_cancel`].
@@ -55,6 +57,7 @@ pub async fn cancel_observed<DB: VersionStore>(
             all.ids.extend(batch.ids);
             all.may_have_acted.extend(batch.may_have_acted);
             all.running.extend(batch.running);
+            all.failure_jobs.extend(batch.failure_jobs.0);
         }
         for list in [&mut all.ids, &mut all.may_have_acted, &mut all.running] {
             list.sort_unstable();
@@ -76,10 +79,10 @@ async fn cancel_batch<DB: VersionStore>(pool: &Pool<DB>, ids: &[i64]) -> Result<
     let rows: Vec<WaitingRow> = read.fetch_all(connection).timed::<DB>(STEP).await?;
     let wanted = rows.into_iter().filter_map(JobRow::of).filter(JobRow::can_cancel).map(|job| job.id);
     let (free, running): (Vec<_>, _) = wanted.partition(|id| locked.contains(id) && !calling.contains(id));
-    let ids = replays::drop_locked::<DB>(connection, &free).await?;
+    let DroppedRows { ids, failure_jobs } = replays::drop_locked::<DB>(connection, &free).await?;
     let may_have_acted = calls::with_calls::<DB>(connection, &ids, OpenCalls::All).await?;
     if !ids.is_empty() {
         replays::record::<DB>(connection, "dlq drop", &Selection::default(), &ids).await?;
     }
-    transaction.commit().await.map(|()| CancelledJobs { ids, may_have_acted, running })
+    transaction.commit().await.map(|()| CancelledJobs { ids, may_have_acted, running, failure_jobs })
 }

@@ -14,7 +14,7 @@ pub(crate) mod submit;
 pub mod unattended;
 mod wakeups;
 
-pub use self::admin::{JobFilter, list, show, with_failure_job};
+pub use self::admin::{JobFilter, list, show};
 pub use self::by_id::{JobCancellation, JobRef};
 pub use self::cancellation::{CancelledJobs, cancel, cancel_observed};
 pub use self::refusal::{ResubmissionRefused, Submitter};

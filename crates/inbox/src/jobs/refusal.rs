@@ -7,6 +7,8 @@ pub enum Submitter {
     Application,
     /// A handler. It may already have made its external call, so another job's state must not fail it.
     Handler,
+    /// A timer that fires. The code that set it has long returned.
+    Timer,
 }
 
 /// `Outbox` did not submit a job again, because its earlier run may have taken effect, an operator stopped it, or
@@ -47,7 +49,7 @@ impl Submitter {
         for refusal in row_ids.into_iter().rev().map(|row_id| ResubmissionRefused { row_id }) {
             match self {
                 Self::Application => return Err(sqlx::Error::Encode(refusal.into())),
-                Self::Handler => tracing::warn!(letter = %refusal.row_id, "{refusal}"),
+                Self::Handler | Self::Timer => tracing::warn!(letter = %refusal.row_id, "{refusal}"),
             }
         }
         Ok(())

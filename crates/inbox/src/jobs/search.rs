@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use super::{JobRow, JobState};
 use crate::db::{Dialect, Fragments, FromRow, Row, Statement, Timed as _, expand, sql};
-use crate::failure::{Condition, Failure};
+use crate::failure::{Failure, unless_denied};
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
 use crate::waiting::job_state::JOB_STATE;
 use crate::waiting::{ROW, WaitingRow};
@@ -189,10 +189,8 @@ pub async fn read<DB: TransactionStore>(
 
 /// A role that submits jobs may read their rows, but only insert timers.
 pub async fn can_read_timers<DB: TransactionStore>(pool: &Pool<DB>) -> Result<bool, Failure> {
-    match fetch::<DB, i64>(pool, sql("SELECT due_ms FROM handstamp.timers LIMIT 0")).await {
-        Err(failure) if failure.condition() == Some(Condition::InsufficientPrivilege) => Ok(false),
-        result => result.map(|_| true),
-    }
+    let read = fetch::<DB, i64>(pool, sql("SELECT due_ms FROM handstamp.timers LIMIT 0")).await;
+    Ok(unless_denied(read)?.is_some())
 }
 
 async fn fetch<DB: TransactionStore, T: FromRow + Send>(

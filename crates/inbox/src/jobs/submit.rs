@@ -94,7 +94,7 @@ impl NewJobs {
                         // Replacing the locked row would wait for it.
                         job.has_fresh_id = true;
                     }
-                    one.insert(&mut SqlxSession::<DB>(connection)).await?;
+                    one.submit(&mut SqlxSession::<DB>(connection), Submitter::Timer).await?;
                 }
             }
         }
@@ -106,22 +106,17 @@ impl NewJobs {
         if let Syntax::Postgres = DB::SYNTAX {
             DB::run_script(connection, "SAVEPOINT jobs; SET LOCAL lock_timeout = '10ms'").await?;
         }
-        match self.insert(&mut SqlxSession::<DB>(connection)).await {
+        match self.submit(&mut SqlxSession::<DB>(connection), Submitter::Timer).await {
             Err(error) if Condition::of(&error) == Some(Condition::LockTimeout) => {
                 DB::run_script(connection, "ROLLBACK TO jobs").await.map(|()| false)
             }
-            inserted => inserted.map(|_| true),
+            inserted => inserted.map(|()| true),
         }
     }
 
-    /// Like [`Self::insert`], but reports the jobs that cannot run again.
+    /// Stores the jobs. One that has a row already keeps it, and runs again if it has failed or was postponed. Reports those
+    /// that only an operator may run again.
     pub(crate) async fn submit(&self, session: &mut dyn Session, submitter: Submitter) -> sqlx::Result<()> {
-        submitter.report_refusals(self.insert(session).await?)
-    }
-
-    /// Stores the jobs. One that has a row already keeps it, and runs again if it has failed or was postponed. Returns the ids
-    /// of those that only an operator may run again.
-    pub(crate) async fn insert(&self, session: &mut dyn Session) -> sqlx::Result<Vec<String>> {
         let mut in_doubt = Vec::new();
         for (consumer, jobs) in &self.0 {
             for jobs in db::chunks(jobs, NewJob::size) {
@@ -143,7 +138,7 @@ impl NewJobs {
             }
             unattended::check(session, consumer).await?;
         }
-        Ok(in_doubt)
+        submitter.report_refusals(in_doubt)
     }
 }
 

@@ -6,6 +6,7 @@ use sqlx::Pool;
 
 use super::StatusStore;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, expand, sql};
+use crate::dead_letters::replay_plan::may_be_done;
 use crate::failure::{Failure, Reason};
 use crate::keys::ProcessedAt;
 use crate::transaction::HOUSEKEEPING;
@@ -32,6 +33,8 @@ pub struct ConsumerStats {
     pub letters: BTreeMap<String, u64>,
     /// How many of those will be retried automatically.
     pub retrying: u64,
+    /// How many of them a bulk replay skips, because they may have taken effect or have a failure job.
+    pub undecided: u64,
     /// The number of jobs, and of messages stored for background processing (`mode = stored`).
     pub stored: u64,
     /// How many of those are jobs.
@@ -70,6 +73,7 @@ struct LetterCount {
     waiting: u64,
     /// How many of them began as jobs.
     jobs: u64,
+    with_failure_job: u64,
 }
 
 impl FromRow for LetterCount {
@@ -82,6 +86,7 @@ impl FromRow for LetterCount {
             retrying: count(3)?,
             waiting: count(4)?,
             jobs: count(5)?,
+            with_failure_job: count(6)?,
         })
     }
 }
@@ -96,7 +101,7 @@ pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result
         SELECT consumer, reason, count(*), count(*) FILTER (WHERE retrying_since IS NOT NULL
                                                               AND replay_at IS NOT NULL),
                count(*) FILTER (WHERE replay_at IS NOT NULL OR reason = 'blocked'),
-               count(*) FILTER (WHERE {is_job})
+               count(*) FILTER (WHERE {is_job}), count(failure_job)
         FROM handstamp.dead_letters d WHERE closed_at IS NULL
         GROUP BY consumer, reason",
         JOB_STATE
@@ -123,11 +128,12 @@ pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result
         let stats = consumers.entry(consumer).or_default();
         (stats.keys, stats.oldest) = (keys, oldest.filter(|_| counted));
     }
-    for LetterCount { consumer, reason, open: count, retrying, waiting, jobs } in letters {
+    for LetterCount { consumer, reason, open: count, retrying, waiting, jobs, with_failure_job } in letters {
         let stats = consumers.entry(consumer).or_default();
         stats.jobs += jobs;
         stats.waiting += waiting;
         stats.retrying += retrying;
+        stats.undecided += if may_be_done(&reason) { count } else { with_failure_job };
         if reason == Reason::Stored.as_str() {
             (stats.stored, stats.stored_jobs) = (count, jobs);
         } else {

@@ -1,5 +1,6 @@
 //! Lists and cancels timers for operators.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::json;
@@ -7,6 +8,7 @@ use sqlx::Pool;
 
 use crate::calls::jobs_in_doubt;
 use crate::db::{Dialect, Fragments, FromRow, Row, Timed as _, audit, expand, sql};
+use crate::dead_letters::failure_jobs::{self, FailureJobCounts};
 use crate::failure::Failure;
 use crate::jobs::{JobRef, by_id};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
@@ -69,6 +71,12 @@ impl TimerEntry {
     pub fn is_overdue(&self) -> bool {
         self.remaining_ms <= -OVERDUE_MS
     }
+
+    /// Returns the consumer that gets a failure job if an operator cancels the timer. See [`failure_jobs::handlers`].
+    #[must_use]
+    pub fn failure_handler<'a>(&self, handlers: &'a BTreeMap<String, String>) -> Option<&'a String> {
+        handlers.get(self.consumer.as_ref()?).filter(|_| self.schedule.is_none())
+    }
 }
 
 impl FromRow for TimerEntry {
@@ -100,6 +108,8 @@ pub struct Cancellation {
     pub declared: usize,
     /// The idempotency keys of the matching jobs' calls that may have taken effect, if the role can read them.
     pub in_doubt: Option<Vec<String>>,
+    /// `None` in a preview for a role that may not read the failure handlers.
+    pub failure_jobs: Option<FailureJobCounts>,
 }
 
 /// Returns the matching timers that are due first.
@@ -121,7 +131,8 @@ pub async fn cancel<DB: VersionStore>(
     // A schedule is overdue whenever its consumer is paused or down, which is no reason to end it.
     let ends_schedules = !filter.ids.is_empty() || filter.name.is_some() || filter.consumer.is_some();
     let mut done = Cancellation { in_doubt: Some(Vec::new()), ..Cancellation::default() };
-    let mut batch = Vec::new();
+    let handlers = failure_jobs::handlers(pool).await?;
+    let (mut batch, mut submitted) = (Vec::new(), FailureJobCounts::default());
     loop {
         batch = page(pool, filter, batch.last(), BATCH_SIZE).await?;
         let cancelled =
@@ -137,14 +148,17 @@ pub async fn cancel<DB: VersionStore>(
             all.extend(new);
             all
         });
-        if !is_preview && !ids.is_empty() {
-            ids = delete(pool, ids, filter).await?;
+        if is_preview {
+            let expected = batch.iter().filter_map(|timer| timer.failure_handler(handlers.as_ref()?));
+            submitted.extend(expected.map(|handler| (handler.clone(), 1)));
+        } else if !ids.is_empty() {
+            ids = delete(pool, ids, filter, &mut submitted).await?;
         }
         done.count += ids.len();
         done.ids.append(&mut ids);
         done.ids.truncate(BATCH_SIZE as usize);
         if batch.len() < BATCH_SIZE as usize {
-            return Ok(done);
+            return Ok(Cancellation { failure_jobs: handlers.and(Some(submitted)), ..done });
         }
         if !is_preview && DB::WRITERS == 1 {
             tokio::time::sleep(WRITER_PAUSE).await;
@@ -213,10 +227,11 @@ async fn delete<DB: VersionStore>(
     pool: &Pool<DB>,
     ids: Vec<String>,
     filter: &TimerFilter,
+    submitted: &mut FailureJobCounts,
 ) -> Result<Vec<String>, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let mut dropped = drop_followed_jobs::<DB>(connection, &ids).await?;
+    let mut dropped = drop_followed_jobs::<DB>(connection, &ids, submitted).await?;
     let mut deleted: Vec<(i64, String, String)> =
         sql("DELETE FROM handstamp.timers WHERE id {in $1} RETURNING due_ms, id, event_id")
             .persistent(false)
@@ -241,6 +256,7 @@ async fn delete<DB: VersionStore>(
 async fn drop_followed_jobs<DB: VersionStore>(
     connection: &mut DB::Connection,
     ids: &[String],
+    submitted: &mut FailureJobCounts,
 ) -> Result<Vec<(i64, String, String)>, Failure> {
     let followed: Vec<(i64, String, String, String)> = sql("
         SELECT t.due_ms, t.id, t.event_id, c.name FROM handstamp.timers t JOIN handstamp.consumers c ON c.id = t.consumer
@@ -252,7 +268,9 @@ async fn drop_followed_jobs<DB: VersionStore>(
     .await?;
     let mut dropped = Vec::new();
     for (due_ms, id, event_id, consumer) in followed {
-        if !by_id::drop_job::<DB>(connection, &JobRef::untyped(&consumer, &event_id)).await?.is_empty() {
+        let rows = by_id::drop_job::<DB>(connection, &JobRef::untyped(&consumer, &event_id)).await?;
+        submitted.extend(rows.failure_jobs.0);
+        if !rows.ids.is_empty() {
             dropped.push((due_ms, id, event_id));
         }
     }

@@ -8,6 +8,7 @@ use super::fire;
 use super::schedules::with_period;
 use crate::db::{Dialect, FromRow, REPEATS, Row, SqlxSession, Timed as _, audit, expand, sql};
 use crate::failure::Failure;
+use crate::jobs::Submitter;
 use crate::jobs::submit::{NewJob, NewJobs};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_core::record::NewEvent;
@@ -66,7 +67,7 @@ pub async fn run_now<DB: TransactionStore>(pool: &Pool<DB>, id: &str, run: Uuid)
             consumer.clone(),
             NewJob::new(event, 0).map_err(|error| Failure::environment(STEP, error))?,
         );
-        jobs.insert(&mut SqlxSession::<DB>(connection)).timed::<DB>(STEP).await?;
+        jobs.submit(&mut SqlxSession::<DB>(connection), Submitter::Timer).timed::<DB>(STEP).await?;
         event_id
     } else {
         sql("UPDATE handstamp.timers SET due_ms = {unix_ms} WHERE id = $1 AND due_ms > {unix_ms} AND due_ms < {repeats}")

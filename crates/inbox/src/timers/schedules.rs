@@ -10,6 +10,7 @@ use super::overlap;
 use super::write::period_id;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, prepare_search, sql};
 use crate::failure::Failure;
+use crate::jobs::Submitter;
 use crate::jobs::submit::{NewJob, NewJobs};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use handstamp_core::message::{Headers, Message, Period};
@@ -105,7 +106,7 @@ async fn fire_on<DB: TransactionStore>(
             NewJob::new(NewEvent { event_id, topic: String::new(), key, payload, headers }, 0)?,
         );
     }
-    jobs.insert(&mut SqlxSession::<DB>(connection)).await.map(|_| fired)
+    jobs.submit(&mut SqlxSession::<DB>(connection), Submitter::Timer).await.map(|()| fired)
 }
 
 /// Returns the period of each timer that fits the batch, by its schedule's clock.

@@ -114,9 +114,7 @@ impl JobKeys {
         }
         let failure_job = copies.iter().find_map(|copy| copy.status.failure_job.clone());
         let may_have_acted = copies.iter().any(|copy| copy.status.may_have_acted);
-        let first = copies
-            .into_iter()
-            .min_by_key(|copy| JobState::PRECEDENCE.iter().position(|state| *state == copy.status.state));
+        let first = copies.into_iter().min_by_key(|copy| copy.status.state.precedence());
         // The inbox is read last, so a job that applies meanwhile is not missed. A handler that ended its transaction may have
         // committed the key without all of its writes.
         if first.as_ref().is_some_and(|copy| copy.status.state == JobState::Applied)

@@ -56,7 +56,7 @@ pub enum JobState {
 
 impl JobState {
     /// Of a job's copies, the one whose state comes first here speaks for the job.
-    pub(super) const PRECEDENCE: [Self; 7] = [
+    const PRECEDENCE: [Self; 7] = [
         Self::Running,
         Self::Retrying,
         Self::Stopped,
@@ -65,6 +65,10 @@ impl JobState {
         Self::Applied,
         Self::Cancelled,
     ];
+
+    pub(crate) fn precedence(self) -> Option<usize> {
+        Self::PRECEDENCE.iter().position(|state| *state == self)
+    }
 
     /// Decodes the result of a fragment.
     pub(crate) fn decode(name: &str) -> sqlx::Result<Self> {

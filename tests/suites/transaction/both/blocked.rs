@@ -108,14 +108,17 @@ async fn a_key_resumes_when_its_last_dead_letter_closes() {
     execute(&database, "INSERT INTO effect (event) VALUES ('account')").await;
     assigned.run(&by_key, &event("a2", "a", 1)).await.unwrap();
     let letters = letters(&database).await;
-    assert_eq!(replays::drop_letters(&database.pool, &only(letters[0].id)).await.unwrap(), [letters[0].id]);
+    assert_eq!(
+        replays::drop_letters(&database.pool, &only(letters[0].id)).await.unwrap().ids,
+        [letters[0].id]
+    );
     assert_eq!(
         assigned.run(&by_key, &event("a3", "a", 2)).await.unwrap(),
         Parked,
         "the second is still open"
     );
     let rest = Selection { consumer: Some("ByKey".into()), ..Selection::default() };
-    assert_eq!(replays::drop_letters(&database.pool, &rest).await.unwrap().len(), 2);
+    assert_eq!(replays::drop_letters(&database.pool, &rest).await.unwrap().ids.len(), 2);
     assert_eq!(assigned.run(&by_key, &event("a4", "a", 3)).await.unwrap(), Applied);
     assert_eq!(assigned.run(&by_key, &event("a1", "a", 0)).await.unwrap(), AlreadyParked, "dropped for good");
     assert_eq!(effects(&database).await, ["account", "a4"]);

@@ -287,7 +287,7 @@ async fn a_dropped_message_can_be_parked_again() {
             run_alone(&by_key, &Connections::of(&database.pool), &message, &give_up, pending()).await;
         assert_eq!(parked.unwrap(), Parked);
         let dropped = replays::drop_letters(&database.pool, &Selection::default()).await.unwrap();
-        assert_eq!(dropped.len(), 1);
+        assert_eq!(dropped.ids.len(), 1);
     }
 }
 
@@ -398,7 +398,7 @@ async fn replay_due(database: &Database<Store>, by_key: &Consumer<Store>) -> Vec
 #[tokio::test]
 async fn a_limit_stops_within_a_blocked_key() {
     let (database, by_key) = blocked_key().await;
-    let limits = ReplayLimits { count: Some(2), rate: None };
+    let limits = ReplayLimits { count: Some(2), ..ReplayLimits::default() };
     for expected in [[1, 2], [3, 4]] {
         replays::request_limited(&database.pool, &Selection::default(), limits).await.unwrap();
         assert_eq!(replay_due(&database, &by_key).await, expected);
@@ -409,7 +409,7 @@ async fn a_limit_stops_within_a_blocked_key() {
 async fn a_rate_spaces_out_the_replays_of_a_blocked_key() {
     let (database, by_key) = blocked_key().await;
     for (rate, expected) in [(3.0, [0, 0, 0, 1]), (0.001, [0, 1_000, 2_000, 3_000])] {
-        let limits = ReplayLimits { count: None, rate: Some(rate) };
+        let limits = ReplayLimits { rate: Some(rate), ..ReplayLimits::default() };
         replays::request_limited(&database.pool, &Selection::default(), limits).await.unwrap();
         let due: Vec<_> = letters(&database).await.iter().map(|letter| letter.replay_at.unwrap()).collect();
         assert_eq!(due.iter().map(|at| at - due[0]).collect::<Vec<_>>(), expected);

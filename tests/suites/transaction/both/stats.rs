@@ -52,7 +52,7 @@ async fn dead_letters_are_counted_by_reason_while_they_are_open() {
         execute(&database, &in_dialect(&letter, "evt")).await;
     }
     let closed = Selection { letters: vec![4, 5], ..Selection::default() };
-    assert_eq!(drop_letters(&database.pool, &closed).await.unwrap(), [4, 5]);
+    assert_eq!(drop_letters(&database.pool, &closed).await.unwrap().ids, [4, 5]);
     let blocked = "INSERT INTO {blocked} (consumer, order_key) VALUES (2, <key>), (2, <bytes>)";
     execute(&database, &in_dialect(blocked, "evt")).await;
 

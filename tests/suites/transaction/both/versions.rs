@@ -183,7 +183,7 @@ async fn a_sequence_waits_for_failed_and_skips_dropped_versions() {
     replay_due(&database, &counted, assigned.id).await;
     assert_eq!(effects(&database).await, [] as [&str; 0]);
     let failed = Selection { reason: Some(Reason::Failed.as_str().to_owned()), ..Selection::default() };
-    assert_eq!(replays::drop_letters(&database.pool, &failed).await.unwrap().len(), 1);
+    assert_eq!(replays::drop_letters(&database.pool, &failed).await.unwrap().ids.len(), 1);
     replay_due(&database, &counted, assigned.id).await;
     assert_eq!(effects(&database).await, ["2", "3"]);
 }
@@ -199,11 +199,11 @@ async fn dropping_a_keyless_event_resumes_its_sequence() {
     };
     let unkeyed = Selection { reason: Some(Reason::Key.as_str().to_owned()), ..Selection::default() };
     assert_eq!(assigned.run(&counted, &keyless(1, 0)).await.unwrap(), Parked);
-    assert_eq!(replays::drop_letters(&database.pool, &unkeyed).await.unwrap().len(), 1);
+    assert_eq!(replays::drop_letters(&database.pool, &unkeyed).await.unwrap().ids.len(), 1);
     assert_eq!(assigned.run(&counted, &event_at("2", 2, 1)).await.unwrap(), Applied);
     let batch = [keyless(3, 2), event_at("4", 4, 3)];
     assert_eq!(assigned.run_batch(&counted, batch, 4).await.unwrap(), [Parked, Parked]);
-    assert_eq!(replays::drop_letters(&database.pool, &unkeyed).await.unwrap().len(), 1);
+    assert_eq!(replays::drop_letters(&database.pool, &unkeyed).await.unwrap().ids.len(), 1);
     replay_due(&database, &counted, assigned.id).await;
     assert_eq!(effects(&database).await, ["2", "4"]);
     assert_eq!(open_dead_letters(&database).await, []);

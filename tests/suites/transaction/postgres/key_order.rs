@@ -59,6 +59,6 @@ async fn a_concurrently_parked_message_blocks_its_key() {
     };
     let first = Selection { letters: vec![1], ..Selection::default() };
     let (dropped, ()) = tokio::join!(replays::drop_letters(&database.pool, &first), commit);
-    assert_eq!(dropped.unwrap(), [1]);
+    assert_eq!(dropped.unwrap().ids, [1]);
     assert_eq!(assigned.run(&by_key, &event("a3", 1)).await.unwrap(), Parked);
 }

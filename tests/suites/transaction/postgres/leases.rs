@@ -321,7 +321,7 @@ async fn a_dropped_call_is_not_repeated_for_a_resend() {
     assert_eq!(again().await.unwrap(), Parked);
     let abandoned = || async { abandoned(&database.pool).await.unwrap().len() };
     assert_eq!(abandoned().await, 1);
-    assert_eq!(replays::drop_letters(&database.pool, &Selection::default()).await.unwrap().len(), 1);
+    assert_eq!(replays::drop_letters(&database.pool, &Selection::default()).await.unwrap().ids.len(), 1);
     assert_eq!(abandoned().await, 0);
     assert_eq!((again().await.unwrap(), payments.charged("a")), (Parked, (1, 1)));
 }

@@ -3,6 +3,9 @@
 //! The database knows each consumer's failure handler, so the CLI submits it too. The row records the submission. That keeps
 //! a job from getting a second failure job, and from running again without an operator's decision.
 
+use std::collections::BTreeMap;
+
+use serde::Serialize;
 use uuid::Uuid;
 
 use super::{Closer, close_job, drop_rows};
@@ -78,38 +81,65 @@ impl JobFailure {
     }
 }
 
+/// How many failure jobs each consumer gets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct FailureJobCounts(pub BTreeMap<String, u64>);
+
+impl Extend<(String, u64)> for FailureJobCounts {
+    fn extend<I: IntoIterator<Item = (String, u64)>>(&mut self, counts: I) {
+        for (consumer, jobs) in counts {
+            *self.0.entry(consumer).or_default() += jobs;
+        }
+    }
+}
+
+impl FromIterator<(String, u64)> for FailureJobCounts {
+    fn from_iter<I: IntoIterator<Item = (String, u64)>>(counts: I) -> Self {
+        let mut all = Self::default();
+        all.extend(counts);
+        all
+    }
+}
+
 /// Submits the failure jobs of those rows that are `Failed` or `Cancelled`. The transaction has just parked or dropped them.
 /// `on_dead` overrides the handler that the database has recorded.
 pub(crate) async fn submit_failure_jobs<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
     on_dead: Option<ConsumerId>,
-) -> Result<(), Failure> {
-    let ended: Vec<(i64, Option<i16>)> = sql(expand!("
-        SELECT d.id, f.handler FROM handstamp.dead_letters d LEFT JOIN handstamp.failure_handlers f ON f.consumer = d.consumer
-        WHERE d.id {in $1} AND ({row_state} IN ('failed', 'cancelled') AND d.failure_job IS NULL AND d.reason <> 'collision') IS TRUE
-        ORDER BY d.id", JOB_STATE))
+) -> Result<FailureJobCounts, Failure> {
+    let ended: Vec<(i64, Option<i16>, Option<String>)> = sql(expand!(
+        "SELECT d.id, f.handler, (SELECT name FROM handstamp.consumers c WHERE c.id = f.handler)
+         FROM handstamp.dead_letters d LEFT JOIN handstamp.failure_handlers f ON f.consumer = d.consumer
+         WHERE d.id {in $1} AND ({row_state} IN ('failed', 'cancelled') AND d.failure_job IS NULL AND d.reason <> 'collision') IS TRUE
+         ORDER BY d.id",
+        JOB_STATE
+    ))
     .persistent(false)
     .bind_list(ids)
     .fetch_all(connection)
     .timed::<DB>(STEP)
     .await?;
-    for (id, handler) in ended {
-        if let Some(handler) = on_dead.or(handler.map(ConsumerId)) {
-            Box::pin(submit::<DB>(connection, id, handler)).timed::<DB>(STEP).await?;
+    let mut submitted = FailureJobCounts::default();
+    for (id, handler, name) in ended {
+        if let Some(handler) = on_dead.or(handler.map(ConsumerId))
+            && Box::pin(submit::<DB>(connection, id, handler)).timed::<DB>(STEP).await?
+        {
+            submitted.extend(name.map(|name| (name, 1)));
         }
     }
-    Ok(())
+    Ok(submitted)
 }
 
+/// Returns whether the job needed a failure job.
 async fn submit<DB: TransactionStore>(
     connection: &mut DB::Connection,
     row_id: i64,
     handler: ConsumerId,
-) -> sqlx::Result<()> {
+) -> sqlx::Result<bool> {
     let read = sql(expand!("{select_rows} WHERE d.id = $1", ROW)).persistent(false).bind(row_id);
     let row: WaitingRow = read.fetch_one(connection).await?;
-    let Some(failure) = end_job::<DB>(connection, &row).await? else { return Ok(()) };
+    let Some(failure) = end_job::<DB>(connection, &row).await? else { return Ok(false) };
     let id = Uuid::now_v7().to_string();
     let key = Key::text(&id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
     let message = failure.message(&id, &row);
@@ -135,7 +165,7 @@ async fn submit<DB: TransactionStore>(
         .bind(id.as_str())
         .execute(connection)
         .await
-        .map(drop)
+        .map(|_| true)
 }
 
 /// Closes the job's other copies, which could otherwise apply after its failure job. Returns `None` if it needs no such job.
@@ -181,8 +211,15 @@ pub(crate) async fn drop_late_copies<DB: TransactionStore>(
         }
         Ok(late) => {
             let mut transaction = Transaction::begin_on(connection, connections, HOUSEKEEPING).await?;
-            drop_rows::<DB>(transaction.connection(), &late).await?;
-            transaction.commit().await
+            let dropped = drop_rows::<DB>(transaction.connection(), &late).await?;
+            transaction.commit().await?;
+            for letter in dropped {
+                tracing::warn!(
+                    letter,
+                    "refused a job, because its id already has a failure job; submit it with a new id"
+                );
+            }
+            Ok(())
         }
         Err(failure) => {
             connections.uncached().give_back(connection);

@@ -1,0 +1,133 @@
+//! Replays or drops the dead letters of a list. The forms carry IDs, so they never act on one that arrived later.
+
+use axum::extract::{Form, State};
+use axum::http::{HeaderMap, StatusCode};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::actions::authorize;
+use super::context::SharedContext;
+use super::format::{count, failure_job_notice, number};
+use super::layout::Page;
+use crate::dlq::{DropReport, Submission};
+use handstamp_inbox::api::Store;
+use handstamp_inbox::dead_letters::bulk_replay::{self, BulkPreview};
+use handstamp_inbox::dead_letters::{Selection, failure_jobs};
+use handstamp_inbox::waiting::WaitingRow;
+
+#[derive(Deserialize)]
+pub(super) struct LettersForm {
+    /// Dead letter IDs, separated by commas.
+    ids: String,
+    /// Unless this is set, a drop is only previewed.
+    confirm: Option<String>,
+}
+
+impl LettersForm {
+    /// Never returns an empty list, which would select every dead letter.
+    fn ids(&self) -> Result<Vec<i64>, Page> {
+        let ids: Result<Vec<i64>, _> = self.ids.split(',').map(str::parse).collect();
+        ids.map_err(|_| {
+            Page::error(StatusCode::BAD_REQUEST, "`ids` must be dead letter IDs, separated by commas.")
+        })
+    }
+}
+
+/// Renders the buttons for some dead letters. Each counts only those that it would change.
+pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], preview: &BulkPreview) -> Markup {
+    let open = letters.iter().filter(|letter| letter.closed_at.is_none());
+    let idle = open.clone().filter(|letter| letter.replay_at.is_none() || letter.retry_at().is_some());
+    let replayed = preview.plan(&idle.map(|letter| letter.id).collect::<Vec<_>>()).letters;
+    let dropped: Vec<_> = open.map(|letter| letter.id).collect();
+    html! {
+        @if !replayed.is_empty() {
+            form method="post" action="/letters/replay" {
+                button.primary name="ids" value=(join(&replayed)) { "Replay" (suffix) " " (number(replayed.len())) }
+            }
+        }
+        @if !dropped.is_empty() {
+            form method="post" action="/letters/drop" {
+                button.error name="ids" value=(join(&dropped)) { "Drop" (suffix) " " (number(dropped.len())) "…" }
+            }
+        }
+    }
+}
+
+pub(super) async fn replay<DB: Store>(
+    State(context): SharedContext<DB>,
+    headers: HeaderMap,
+    Form(form): Form<LettersForm>,
+) -> Result<Page, Page> {
+    authorize(&context, &headers)?;
+    let plan = bulk_replay::request(&context.pool, &form.ids()?).await?;
+    let expected = failure_jobs::expected(&context.pool, &plan.letters).await?;
+    let title = format!("{} queued for replay", count(plan.letters.len(), "dead letter"));
+    let body = html! {
+        h1 { (title) }
+        p {
+            "A running worker replays queued dead letters. Any that fail again stay open with the new error. "
+            a href="/letters" { "Back to dead letters" }
+        }
+        (failure_job_notice(Submission::OnFailure, expected.as_ref()))
+        @if !plan.undecided.is_empty() {
+            section.card {
+                h2 { (plan.undecided.len()) " skipped: the effect may already have happened, or a failure job was submitted" }
+                p { "Check each one, then replay or drop it on its own page:" @for id in &plan.undecided { " " (link(*id)) } }
+            }
+        }
+        @if !plan.waiting.is_empty() {
+            section.card {
+                h2 { (plan.waiting.len()) " skipped: an older dead letter has the same message key" }
+                ul { @for (id, earlier) in &plan.waiting { li { (link(*id)) " waits for " (link(*earlier)) } } }
+            }
+        }
+    };
+    Ok(Page::new("/letters", title, body))
+}
+
+pub(super) async fn discard<DB: Store>(
+    State(context): SharedContext<DB>,
+    headers: HeaderMap,
+    Form(form): Form<LettersForm>,
+) -> Result<Page, Page> {
+    authorize(&context, &headers)?;
+    let (selection, is_confirmed) =
+        (Selection { letters: form.ids()?, ..Selection::default() }, form.confirm.is_some());
+    let report = DropReport::of(&context.pool, &selection, is_confirmed).await?;
+    let letters = count(report.letters.len(), "dead letter");
+    let title = if is_confirmed { format!("{letters} dropped") } else { format!("Drop {letters}?") };
+    let warning = |text: &str, ids: &[i64]| {
+        html! { @if !ids.is_empty() { p.error { (text) @for id in ids { " " (link(*id)) } } } }
+    };
+    let body = html! {
+        h1 { (title) }
+        section.card {
+            p { "A dropped message is never applied, and any that are blocked behind it run next. This cannot be undone." }
+            (failure_job_notice(Submission::of(is_confirmed), report.failure_jobs.as_ref()))
+            @if let Some(in_doubt) = &report.in_doubt {
+                (warning("The external calls of these may have taken effect. Check with the provider:", in_doubt))
+            } @else {
+                p.warning { "This role cannot read " code { "leases" } ", so external calls were not checked." }
+            }
+            (warning("Nothing is dropped until the external calls of these have ended:", &report.calling))
+            div.heading {
+                @if !is_confirmed && !report.letters.is_empty() {
+                    form method="post" action="/letters/drop" {
+                        input type="hidden" name="ids" value=(join(&report.letters));
+                        button.error name="confirm" value="1" { "Drop " (letters) " permanently" }
+                    }
+                }
+                a href="/letters" { "Back to dead letters" }
+            }
+        }
+    };
+    Ok(Page::new("/letters", title, body))
+}
+
+fn link(id: i64) -> Markup {
+    html! { a href={ "/letters/" (id) } { (id) } }
+}
+
+fn join(ids: &[i64]) -> String {
+    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
