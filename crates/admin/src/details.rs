@@ -2,6 +2,7 @@
 
 use super::printable::printable;
 use handstamp_core::message::Headers;
+use handstamp_inbox::waiting::key_names;
 
 const MAX_FIELD_BYTES: usize = 1_024;
 const MAX_PAYLOAD_BYTES: usize = 4_096;
@@ -28,7 +29,7 @@ impl Details {
 
     /// Adds the record itself and returns the text.
     pub(super) fn finish(mut self, key: Option<&[u8]>, headers: &Headers, payload: Option<&[u8]>) -> String {
-        self.field("message key", key.unwrap_or(b"none"));
+        self.field("message key", key_names::name(key.unwrap_or(b"none")));
         let mut headers = headers.iter();
         for (name, value) in headers.by_ref().take(if self.full { usize::MAX } else { MAX_HEADERS }) {
             self.field("header", [name, b": ", value.unwrap_or(b"null")].concat());

@@ -13,13 +13,13 @@ use crate::dlq::{
 use crate::error::CliError;
 use crate::job_by_id;
 use crate::output::{self, OutputFormat};
-use crate::printable::{lossless, lossless_headers, one_line, short_error};
+use crate::printable::{lossless, lossless_headers, short_error, whole_line};
 use crate::utc::utc;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
 use handstamp_inbox::jobs::search::{JobCounts, JobSearch, STATES};
 use handstamp_inbox::jobs::{self, CancelledJobs, JobFilter, JobRow};
-use handstamp_inbox::waiting::WaitingState;
+use handstamp_inbox::waiting::{WaitingState, key_names};
 use handstamp_inbox::{calls, consumers};
 
 /// How many jobs `cancel` reads at a time.
@@ -52,7 +52,7 @@ impl Jobs {
 pub(super) struct ListJobs {
     /// Only this consumer
     consumer: Option<String>,
-    /// Only the jobs with this job key
+    /// Only the jobs with this job key, as the list prints it
     #[arg(long)]
     key: Option<String>,
     #[command(flatten)]
@@ -64,8 +64,7 @@ impl database::Command for ListJobs {
         if let Some(consumer) = &self.consumer {
             consumers::get(pool, consumer).await?;
         }
-        let filter =
-            JobFilter { consumer: self.consumer.as_deref(), key: self.key.as_deref().map(str::as_bytes) };
+        let filter = JobFilter { consumer: self.consumer.as_deref(), key: self.key.as_deref() };
         let found = jobs::list(pool, filter, 0, self.listing.to_fetch()).await?;
         let states = LetterStates::load(pool, found.iter().map(|job| job.id).collect()).await?;
         let columns = ["row", "consumer", "job id", "key", "since", "attempts", "state", "last error"];
@@ -167,7 +166,7 @@ pub(super) struct CancelJobs {
     /// Select all jobs of this consumer, except the failed ones
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
-    /// Select only its jobs with this job key
+    /// Select only its jobs with this job key, as `jobs list` prints it
     #[arg(long, requires = "consumer", conflicts_with = "ids")]
     key: Option<String>,
     /// Select only its job with the id that `submit` returned, even if that is delayed or postponed
@@ -198,7 +197,7 @@ impl CancelJobs {
             return Ok(ids);
         };
         consumers::get(pool, consumer).await?;
-        let filter = JobFilter { consumer: Some(consumer), key: self.key.as_deref().map(str::as_bytes) };
+        let filter = JobFilter { consumer: Some(consumer), key: self.key.as_deref() };
         let mut after = 0;
         loop {
             let page = jobs::list(pool, filter, after, PAGE_SIZE).await?;
@@ -298,11 +297,11 @@ async fn name_jobs<DB: Store>(pool: &Pool<DB>, rows: &[i64]) -> String {
 }
 
 pub(crate) fn job_id(job: &JobRow) -> String {
-    one_line(job.job_id().unwrap_or_default(), 80)
+    whole_line(job.job_id().unwrap_or_default())
 }
 
 fn job_key(job: &JobRow) -> String {
-    one_line(&String::from_utf8_lossy(job.message_key.as_deref().unwrap_or_default()), 60)
+    job.message_key.as_deref().map(key_names::name).unwrap_or_default()
 }
 
 fn document(job: &JobRow, states: &LetterStates) -> Value {

@@ -1,6 +1,9 @@
 use handstamp_core::escape::needs_escape;
 use handstamp_core::message::Headers;
 
+/// The longest name of a Kafka topic, so that a list prints any of those whole.
+pub(super) const TOPIC_WIDTH: usize = 249;
+
 /// Escapes invalid UTF-8 and characters that are unsafe in a terminal. Keeps newlines and tabs.
 pub(super) fn printable(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
@@ -24,6 +27,11 @@ pub(super) fn one_line(text: &str, limit: usize) -> String {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }
+}
+
+/// Escapes text to one line without shortening it, so that an operator can paste it into a filter.
+pub(super) fn whole_line(text: &str) -> String {
+    printable(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
 }
 
 /// Shortens an error for a table. It cuts out the middle, because a chain of errors ends with its cause.

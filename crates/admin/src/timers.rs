@@ -11,7 +11,7 @@ use crate::details::Details;
 use crate::dlq::{Submission, doubt_warning};
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
-use crate::printable::{lossless, lossless_headers, one_line};
+use crate::printable::{TOPIC_WIDTH, lossless, lossless_headers, one_line, whole_line};
 use crate::utc::utc;
 use handstamp_core::duration;
 use handstamp_core::record::NewEvent;
@@ -57,7 +57,7 @@ struct TimerSelection {
     /// Only jobs for this consumer
     #[arg(long, value_name = "NAME", conflicts_with = "topic")]
     consumer: Option<String>,
-    /// Only its jobs with this job key
+    /// Only its jobs with this job key, as `jobs list` or `timers show` prints it
     #[arg(long, requires = "consumer", conflicts_with = "topic")]
     key: Option<String>,
     /// Only events for this topic
@@ -241,14 +241,14 @@ fn gone(id: &str, advice: &str) -> CliError {
 }
 
 pub(super) fn name(timer: &TimerEntry) -> String {
-    one_line(timer.name.as_deref().unwrap_or("-"), CELL_WIDTH)
+    whole_line(timer.name.as_deref().unwrap_or("-"))
 }
 
 pub(super) fn target(timer: &TimerEntry) -> String {
     let consumer = timer.consumer.as_deref().unwrap_or("a deleted consumer");
     match (&timer.route, &timer.schedule) {
         (Some((destination, topic)), _) => {
-            format!("event to {} via {destination}", one_line(topic, CELL_WIDTH))
+            format!("event to {} via {destination}", one_line(topic, TOPIC_WIDTH))
         }
         (None, Some(schedule)) => format!("job for {consumer}, {}", one_line(schedule, CELL_WIDTH)),
         (None, None) => format!("job for {consumer}"),

@@ -35,7 +35,7 @@ async fn a_dead_letter_is_shown_in_full() {
         assert!(line.contains(word), "no {word} in {line}");
     }
     let shown = cli.run(["dlq", "show", "1"]).await;
-    for word in ["rejected", "evt-7", r"\xff", r"trace: \u{1b}\xfe", "{\"é\": 1}\\u{1b}[2J"] {
+    for word in ["rejected", "evt-7", "message key  0xff", r"trace: \u{1b}\xfe", "{\"é\": 1}\\u{1b}[2J"] {
         assert!(shown.done().contains(word), "no {word} in {shown:?}");
     }
 }

@@ -7,6 +7,7 @@ use crate::dlq::{Submission, event_key};
 use crate::printable::{one_line, printable};
 pub(super) use crate::utc::{RelativeTime, now};
 use handstamp_inbox::dead_letters::failure_jobs::FailureJobCounts;
+use handstamp_inbox::waiting::key_names;
 
 /// The most characters of a key in a table.
 const KEY_WIDTH: usize = 48;
@@ -32,7 +33,7 @@ pub(super) fn short_event_key(stored: Option<&[u8]>) -> String {
 
 /// Shortens a Kafka message key for a table.
 pub(super) fn short_key(key: Option<&[u8]>) -> String {
-    key.map_or_else(|| "–".to_owned(), |key| one_line(&printable(key), KEY_WIDTH))
+    key.map_or_else(|| "–".to_owned(), |key| one_line(&key_names::name(key), KEY_WIDTH))
 }
 
 /// Builds a URL with an encoded query.

@@ -4,12 +4,13 @@ use maud::{Markup, html};
 use sqlx::Pool;
 
 use super::contents::excerpt;
-use super::format::{RelativeTime, count, short_key};
+use super::format::{RelativeTime, count};
 use crate::dlq::{LetterStates, attempts, last_error};
 use crate::printable::{one_line, printable, short_error};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::jobs::search::{self, JobLocation};
+use handstamp_inbox::waiting::key_names;
 
 /// The most characters of a payload.
 const PAYLOAD_WIDTH: usize = 80;
@@ -50,7 +51,7 @@ pub(super) async fn load<DB: Store>(pool: &Pool<DB>, locations: &[JobLocation]) 
 fn contents(consumer: &str, key: Option<&[u8]>, payload: Option<&[u8]>) -> Markup {
     html! {
         td data-label="Consumer" { (consumer) }
-        td data-label="Key" { @if key.is_some() { (short_key(key)) } }
+        td data-label="Key" { @if let Some(key) = key { (excerpt(key_names::name(key).as_bytes())) } }
         td data-label="Payload" { @if let Some(payload) = payload { code { (one_line(&printable(payload), PAYLOAD_WIDTH)) } } }
     }
 }

@@ -17,7 +17,7 @@ use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::dead_letters::failure_jobs;
 use handstamp_inbox::failure::{Failure, FailureKind};
-use handstamp_inbox::waiting::WaitingRow;
+use handstamp_inbox::waiting::{WaitingRow, key_names};
 use handstamp_inbox::{dead_letters, jobs};
 
 pub(super) async fn show<DB: Store>(
@@ -107,7 +107,7 @@ async fn page<DB: Store>(pool: &Pool<DB>, letter: &WaitingRow, permission: Permi
             }
             @if letter.erased_at.is_none() {
                 dt { @if letter.began_as_job() { "Job key" } @else { "Message key" } }
-                dd { (excerpt(letter.message_key.as_deref().unwrap_or(b"none"))) }
+                dd { (excerpt(key_names::name(letter.message_key.as_deref().unwrap_or(b"none")).as_bytes())) }
             }
             (header_rows(&letter.headers))
         }

@@ -21,7 +21,7 @@ use handstamp_inbox::db::Consumer;
 use handstamp_inbox::dead_letters::bulk_replay::BulkPreview;
 use handstamp_inbox::dead_letters::{self, Selection};
 use handstamp_inbox::outbox::admin::APPLICATION;
-use handstamp_inbox::waiting::WaitingRow;
+use handstamp_inbox::waiting::{WaitingRow, key_names};
 
 /// How many of the newest dead letters are searched.
 const MAX_LETTERS: u16 = 1_000;
@@ -52,12 +52,16 @@ impl LetterQuery {
     }
 
     fn matches(&self, letter: &WaitingRow) -> bool {
-        let text = self.text.trim();
+        // The table shortens a long key.
+        let text = self.text.trim().trim_end_matches('…');
         let has = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains(text);
         letter.error.contains(text)
             || letter.replay_error.as_ref().is_some_and(|error| error.contains(text))
             || letter.event_key.as_deref().is_some_and(|key| event_key(key).contains(text))
-            || letter.message_key.as_deref().is_some_and(has)
+            || letter
+                .message_key
+                .as_deref()
+                .is_some_and(|key| has(key) || key_names::name(key).contains(text))
             || letter.payload.as_deref().is_some_and(has)
             || letter.headers.iter().any(|(name, value)| has(name) || value.is_some_and(has))
     }

@@ -21,6 +21,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::dead_letters::failure_jobs;
 use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
+use handstamp_inbox::waiting::key_names;
 
 const MAX_TIMERS: u16 = 200;
 pub(super) const GONE: &str = "This timer has already fired, or was replaced or cancelled.";
@@ -158,7 +159,7 @@ async fn find<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<(TimerEntry, Marku
             dt { "State" } dd { (state(&timer)) }
             dt { "Sends" } dd { (timers::target(&timer)) }
             dt { @if is_delayed_job(&timer) { "Job id" } @else { "Event id" } } dd { (excerpt(timer.event_id.as_bytes())) }
-            @if let Some(key) = &contents.key { dt { "Message key" } dd { (excerpt(key)) } }
+            @if let Some(key) = &contents.key { dt { "Message key" } dd { (excerpt(key_names::name(key).as_bytes())) } }
             (header_rows(&contents.headers))
         }
         section.card { @if let Some(payload) = &contents.payload { (payload_view(payload)) } @else { "No payload (a tombstone)." } }

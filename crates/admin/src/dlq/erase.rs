@@ -13,6 +13,7 @@ use handstamp_core::duration;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::dead_letters::erasure::{self, ErasureFilter, Unerased};
+use handstamp_inbox::waiting::key_names;
 
 /// Erase the payload, headers, message key and errors of closed dead letters
 ///
@@ -27,7 +28,7 @@ pub(crate) struct Erase {
     /// Type of --event-key, overriding the consumer's key definition
     #[arg(long = "as", value_enum, value_name = "KIND", requires = "event_key")]
     kind: Option<KeyEncoding>,
-    /// Only this message key. Searches all consumers unless one is named
+    /// Only this message key, as `dlq show` prints it. Searches all consumers unless one is named
     #[arg(long, value_name = "KEY")]
     message_key: Option<String>,
     /// Read --message-key as hexadecimal
@@ -58,13 +59,14 @@ impl database::Command for Erase {
             }
             (None, _) => None,
         };
+        let named_key = self.message_key.as_deref().filter(|_| !self.hex).and_then(key_names::named_by);
         let message_key = match self.message_key {
             Some(key) if self.hex => Some(hex::decode(key).map_err(|_| {
                 CliError::usage("with --hex, --message-key must be an even number of hexadecimal digits")
             })?),
             key => key.map(String::into_bytes),
         };
-        let filter = ErasureFilter { event_key, message_key, closed_for: self.older_than };
+        let filter = ErasureFilter { event_key, message_key, named_key, closed_for: self.older_than };
         let Unerased { closed, open } = erasure::find(pool, &selection, &filter).await?;
         let letters = if self.yes { erasure::erase(pool, consumer, &closed).await? } else { closed };
         let document = json!({ "erased": self.yes, "letters": letters, "open": open });

@@ -3,11 +3,12 @@ use sqlx::Pool;
 
 use super::format::document;
 use crate::error::CliError;
-use crate::printable::{one_line, printable};
+use crate::printable::{TOPIC_WIDTH, one_line};
 use crate::utc::utc;
 use crate::{database, output};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::outbox::admin::{OutboxEntry, OutboxFilter};
+use handstamp_inbox::waiting::key_names;
 use handstamp_inbox::{consumers, outbox};
 
 const CELL_WIDTH: usize = 60;
@@ -46,8 +47,8 @@ impl database::Command for ListEvents {
                 entry.id.to_string(),
                 entry.consumer.clone(),
                 entry.destination.clone(),
-                one_line(&entry.topic, CELL_WIDTH),
-                one_line(&printable(entry.key.as_deref().unwrap_or(b"-")), CELL_WIDTH),
+                one_line(&entry.topic, TOPIC_WIDTH),
+                one_line(&key_names::name(entry.key.as_deref().unwrap_or(b"-")), CELL_WIDTH),
                 utc(entry.written_at),
                 entry.state().to_owned(),
                 one_line(&cause.unwrap_or_default(), CELL_WIDTH),

@@ -23,6 +23,8 @@ pub struct ErasureFilter {
     /// The stored form of the idempotency key.
     pub event_key: Option<Vec<u8>>,
     pub message_key: Option<Vec<u8>>,
+    /// Another message key that matches too.
+    pub named_key: Option<Vec<u8>>,
     /// The minimum time since it was closed.
     pub closed_for: Option<Duration>,
 }
@@ -42,13 +44,14 @@ pub async fn find<DB: TransactionStore>(
     filter: &ErasureFilter,
 ) -> Result<Unerased, Failure> {
     let rows: Vec<(i64, bool)> = sql("
-        -- :ids, :consumer, :reason, :topic, :event_key, :message_key, :closed_for
+        -- :ids, :consumer, :reason, :topic, :event_key, :message_key, :named_key, :closed_for
         SELECT d.id, d.closed_at IS NOT NULL
         FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
         WHERE d.erased_at IS NULL AND (:ids::int8[] = {empty} OR d.id {in :ids})
           AND (:consumer::text IS NULL OR c.name = :consumer) AND (:reason::text IS NULL OR d.reason = :reason)
           AND (:topic::text IS NULL OR coalesce(d.topic, d.source) = :topic)
-          AND (:event_key::bytea IS NULL OR d.event_key = :event_key) AND (:message_key::bytea IS NULL OR d.message_key = :message_key)
+          AND (:event_key::bytea IS NULL OR d.event_key = :event_key)
+          AND (:message_key::bytea IS NULL OR d.message_key IN (:message_key, :named_key))
           AND (:closed_for::int4 IS NULL OR d.closed_at <= {now + -:closed_for})
         ORDER BY d.id")
     .bind_list(&selection.letters)
@@ -57,6 +60,7 @@ pub async fn find<DB: TransactionStore>(
     .bind(&selection.topic)
     .bind(filter.event_key.as_deref())
     .bind(filter.message_key.as_deref())
+    .bind(filter.named_key.as_deref())
     .bind(filter.closed_for.map(seconds))
     .fetch_all(&mut *acquire(pool).await?)
     .timed_by(HOUSEKEEPING, "reading the dead letters")

@@ -7,13 +7,14 @@ use crate::db::{Timed as _, expand, prepare_search, sql};
 use crate::dead_letters;
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
-use crate::waiting::{ROW, WaitingRow};
+use crate::waiting::{ROW, WaitingRow, key_names};
 
 /// Selects the jobs that match every field that is set.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct JobFilter<'a> {
     pub consumer: Option<&'a str>,
-    pub key: Option<&'a [u8]>,
+    /// See [`key_names`].
+    pub key: Option<&'a str>,
 }
 
 /// Returns the oldest jobs, including failed ones, with ids above `after`.
@@ -24,14 +25,19 @@ pub async fn list<DB: TransactionStore>(
     limit: u32,
 ) -> Result<Vec<JobRow>, Failure> {
     let statement = sql(expand!(
-        "-- :consumer, :key, :after, :limit
+        "-- :consumer, :key, :named_key, :after, :limit
          {select_rows} WHERE d.id > :after
            AND ({is_job} AND d.closed_at IS NULL AND (:consumer::text IS NULL OR c.name = :consumer)
-                AND (:key::bytea IS NULL OR d.message_key = :key)) IS TRUE
+                AND (:key::bytea IS NULL OR d.message_key IN (:key, :named_key))) IS TRUE
          ORDER BY d.id LIMIT :limit",
         ROW
     ));
-    let statement = statement.bind(filter.consumer).bind(filter.key).bind(after).bind(i64::from(limit));
+    let statement = statement
+        .bind(filter.consumer)
+        .bind(filter.key.map(str::as_bytes))
+        .bind(filter.key.and_then(key_names::named_by))
+        .bind(after)
+        .bind(i64::from(limit));
     let read = async {
         let mut transaction = begin_reading(pool).await?;
         prepare_search::<DB>(&mut transaction).await?;

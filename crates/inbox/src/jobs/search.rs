@@ -7,7 +7,7 @@ use crate::db::{Dialect, Fragments, FromRow, Row, Statement, Timed as _, expand,
 use crate::failure::{Failure, unless_denied};
 use crate::transaction::{HOUSEKEEPING, TransactionStore, begin_reading};
 use crate::waiting::job_state::JOB_STATE;
-use crate::waiting::{ROW, WaitingRow};
+use crate::waiting::{ROW, WaitingRow, key_names};
 use handstamp_core::message::Message;
 use handstamp_core::record::EVENT_ID;
 
@@ -17,7 +17,7 @@ pub const STATES: [JobState; 5] =
 
 /// The statements select and count by the two arguments of [`JobState::as_listed`].
 const JOBS: Fragments = &[
-    ("parameters", "-- :consumer, :key, :id, :id_header, :states, :failed_states, :limit, :after_timer, :after_row"),
+    ("parameters", "-- :consumer, :key, :named_key, :id, :id_header, :states, :failed_states, :limit, :after_timer, :after_row"),
     (
         "rows",
         "SELECT '' AS timer_id, id AS row_id, consumer, message_key, {row_state} AS state,
@@ -33,7 +33,7 @@ const JOBS: Fragments = &[
     (
         "matches",
         "(:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
-         AND (:key::bytea IS NULL OR message_key = :key)
+         AND (:key::bytea IS NULL OR message_key IN (:key, :named_key))
          AND CASE WHEN has_failed THEN state {in :failed_states} ELSE state {in :states} END",
     ),
 ];
@@ -143,6 +143,7 @@ impl JobSearch<'_> {
         sql(text)
             .bind(self.consumer)
             .bind(self.key.map(str::as_bytes))
+            .bind(self.key.and_then(key_names::named_by))
             .bind(self.id)
             .bind(id_header.as_encoded().to_vec())
             .bind_list(names(false))

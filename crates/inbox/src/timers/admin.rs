@@ -12,6 +12,7 @@ use crate::dead_letters::failure_jobs::{self, FailureJobCounts};
 use crate::failure::Failure;
 use crate::jobs::{JobRef, by_id};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
+use crate::waiting::key_names;
 use crate::waiting::versions::VersionStore;
 use handstamp_core::duration;
 use handstamp_schedule::Schedule;
@@ -168,7 +169,7 @@ pub async fn cancel<DB: VersionStore>(
 
 /// Selects a page of the timers that fire once, and of those that repeat.
 const PAGE: &str = "
-    -- :ids, :name, :consumer, :key, :topic, :within_ms, :after_ms, :after_id, :limit
+    -- :ids, :name, :consumer, :key, :named_key, :topic, :within_ms, :after_ms, :after_id, :limit
     SELECT * FROM ({select due_ms, <, NULL::text AS schedule, 0::int8 AS missed}) AS page
     UNION ALL SELECT * FROM ({select next_ms, =, schedule, missed}) AS page
     ORDER BY fires_ms, id LIMIT :limit";
@@ -180,7 +181,7 @@ const SELECT: Fragments = &[(
             (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
      FROM handstamp.timers t WHERE {is_named} AND due_ms {compared} {repeats}
        AND (:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
-       AND (:key::bytea IS NULL OR message_key = :key)
+       AND (:key::bytea IS NULL OR message_key IN (:key, :named_key))
        AND (:topic::text IS NULL OR (topic = :topic AND consumer = 0))
        AND {fires} <= {unix_ms} + :within_ms AND ({fires}, id) > (:after_ms, :after_id)
      ORDER BY {fires}, id LIMIT :limit",
@@ -211,6 +212,7 @@ async fn page<DB: TransactionStore>(
             .bind(&filter.name)
             .bind(&filter.consumer)
             .bind(filter.key.as_deref().map(str::as_bytes))
+            .bind(filter.key.as_deref().and_then(key_names::named_by))
             .bind(&filter.topic)
             .bind(if filter.overdue_only { -OVERDUE_MS } else { i64::MAX / 2 })
             .bind(due_ms)
