@@ -4,6 +4,7 @@ use axum::extract::{Query, RawQuery, State};
 use axum::http::HeaderMap;
 use maud::{Markup, html};
 use serde::Deserialize;
+use sqlx::Pool;
 
 use super::access::Permission;
 use super::actions::unlock_form;
@@ -20,8 +21,9 @@ use handstamp_inbox::consumers;
 use handstamp_inbox::db::Consumer;
 use handstamp_inbox::dead_letters::bulk_replay::BulkPreview;
 use handstamp_inbox::dead_letters::{self, Selection};
+use handstamp_inbox::failure::Failure;
 use handstamp_inbox::outbox::admin::APPLICATION;
-use handstamp_inbox::waiting::{WaitingRow, key_names};
+use handstamp_inbox::waiting::{SUMMARY_BYTES, WaitingRow, key_names};
 
 /// How many of the newest dead letters are searched.
 const MAX_LETTERS: u16 = 1_000;
@@ -65,6 +67,19 @@ impl LetterQuery {
             || letter.payload.as_deref().is_some_and(has)
             || letter.headers.iter().any(|(name, value)| has(name) || value.is_some_and(has))
     }
+
+    /// Searches the rest of a summary's payload, so that only one is in memory at a time.
+    async fn matches_long_payload<DB: Store>(
+        &self,
+        pool: &Pool<DB>,
+        summary: &WaitingRow,
+    ) -> Result<bool, Failure> {
+        if summary.payload.as_ref().is_none_or(|start| start.len() < SUMMARY_BYTES) {
+            return Ok(false);
+        }
+        let selection = Selection { letters: vec![summary.id], closed: true, ..Selection::default() };
+        Ok(dead_letters::select(pool, &selection, 1).await?.iter().any(|letter| self.matches(letter)))
+    }
 }
 
 pub(super) async fn show<DB: Store>(
@@ -74,9 +89,13 @@ pub(super) async fn show<DB: Store>(
     headers: HeaderMap,
 ) -> Result<Page, Page> {
     let consumers = consumers::list(&context.pool).await?;
-    let mut letters = dead_letters::select(&context.pool, &query.selection(), MAX_LETTERS.into()).await?;
-    let is_truncated = letters.len() == usize::from(MAX_LETTERS);
-    letters.retain(|letter| query.matches(letter));
+    let newest = dead_letters::summaries(&context.pool, &query.selection(), MAX_LETTERS.into()).await?;
+    let (is_truncated, mut letters) = (newest.len() == usize::from(MAX_LETTERS), Vec::new());
+    for letter in newest {
+        if query.matches(&letter) || query.matches_long_payload(&context.pool, &letter).await? {
+            letters.push(letter);
+        }
+    }
     let (groups, permission) = (group(&letters), context.permission(&headers));
     let ids: Vec<_> = letters.iter().map(|letter| letter.id).collect();
     let replays = match permission {

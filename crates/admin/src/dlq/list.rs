@@ -42,7 +42,7 @@ impl database::Command for List {
             topic: self.topic,
             closed: self.all,
         };
-        let letters = dead_letters::select(pool, &selection, self.listing.to_fetch()).await?;
+        let letters = dead_letters::summaries(pool, &selection, self.listing.to_fetch()).await?;
         let states = LetterStates::load(pool, letters.iter().map(|letter| letter.id).collect()).await?;
         let columns = ["id", "consumer", "reason", "from", "attempts", "parked", "state", "error"];
         let cells = |letter: &WaitingRow| {

@@ -57,21 +57,38 @@ pub async fn select<DB: TransactionStore>(
     selection: &Selection,
     limit: u32,
 ) -> Result<Vec<WaitingRow>, Failure> {
-    sql(expand!(
-        "-- :ids, :consumer, :reason, :topic, :closed, :limit
-         {select_rows} WHERE {is_selected} AND (:closed OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT :limit",
-        ROW,
-        SELECTION
-    ))
-    .bind_list(&selection.letters)
-    .bind(&selection.consumer)
-    .bind(&selection.reason)
-    .bind(&selection.topic)
-    .bind(selection.closed)
-    .bind(i64::from(limit))
-    .fetch_all(&mut *acquire(pool).await?)
-    .timed::<DB>("reading the dead letters")
-    .await
+    fetch(pool, expand!(SELECT, ROW, SELECTION, &[("select", "{select_rows}")]), selection, limit).await
+}
+
+/// Like [`select`], but reads only the first [`SUMMARY_BYTES`](crate::waiting::SUMMARY_BYTES) of each payload.
+pub async fn summaries<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    limit: u32,
+) -> Result<Vec<WaitingRow>, Failure> {
+    fetch(pool, expand!(SELECT, ROW, SELECTION, &[("select", "{select_summaries}")]), selection, limit).await
+}
+
+const SELECT: &str = "
+    -- :ids, :consumer, :reason, :topic, :closed, :limit
+    {select} WHERE {is_selected} AND (:closed OR d.closed_at IS NULL) ORDER BY d.id DESC LIMIT :limit";
+
+async fn fetch<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    text: &'static str,
+    selection: &Selection,
+    limit: u32,
+) -> Result<Vec<WaitingRow>, Failure> {
+    sql(text)
+        .bind_list(&selection.letters)
+        .bind(&selection.consumer)
+        .bind(&selection.reason)
+        .bind(&selection.topic)
+        .bind(selection.closed)
+        .bind(i64::from(limit))
+        .fetch_all(&mut *acquire(pool).await?)
+        .timed::<DB>("reading the dead letters")
+        .await
 }
 
 /// Looks up a dead letter by id.

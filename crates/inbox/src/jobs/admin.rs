@@ -17,7 +17,7 @@ pub struct JobFilter<'a> {
     pub key: Option<&'a str>,
 }
 
-/// Returns the oldest jobs, including failed ones, with ids above `after`.
+/// Returns the oldest jobs, including failed ones, with ids above `after`. Each has only the start of its payload.
 pub async fn list<DB: TransactionStore>(
     pool: &Pool<DB>,
     filter: JobFilter<'_>,
@@ -26,7 +26,7 @@ pub async fn list<DB: TransactionStore>(
 ) -> Result<Vec<JobRow>, Failure> {
     let statement = sql(expand!(
         "-- :consumer, :key, :named_key, :after, :limit
-         {select_rows} WHERE d.id > :after
+         {select_summaries} WHERE d.id > :after
            AND ({is_job} AND d.closed_at IS NULL AND (:consumer::text IS NULL OR c.name = :consumer)
                 AND (:key::bytea IS NULL OR d.message_key IN (:key, :named_key))) IS TRUE
          ORDER BY d.id LIMIT :limit",

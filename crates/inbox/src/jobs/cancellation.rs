@@ -75,7 +75,7 @@ async fn cancel_batch<DB: VersionStore>(pool: &Pool<DB>, ids: &[i64]) -> Result<
     let lock = sql("SELECT id FROM handstamp.dead_letters WHERE id {in $1} {FOR UPDATE SKIP LOCKED}");
     let locked: Vec<i64> = lock.bind_list(ids).fetch_all(connection).timed::<DB>(STEP).await?;
     let calling = calls::with_calls::<DB>(connection, &locked, OpenCalls::InProgress).await?;
-    let read = sql(expand!("{select_rows} WHERE d.id {in $1}", ROW)).bind_list(ids);
+    let read = sql(expand!("{select_summaries} WHERE d.id {in $1}", ROW)).bind_list(ids);
     let rows: Vec<WaitingRow> = read.fetch_all(connection).timed::<DB>(STEP).await?;
     let wanted = rows.into_iter().filter_map(JobRow::of).filter(JobRow::can_cancel).map(|job| job.id);
     let (free, running): (Vec<_>, _) = wanted.partition(|id| locked.contains(id) && !calling.contains(id));

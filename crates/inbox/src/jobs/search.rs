@@ -51,7 +51,8 @@ const LAST: &str = "{parameters}
     SELECT timer_id, row_id FROM ({rows_and_timers}) AS jobs
     WHERE {matches} ORDER BY timer_id DESC, row_id DESC LIMIT :limit";
 const READ_TIMERS: &str = "
-    SELECT t.id, c.name, event_id, message_key, payload, attempts, due_ms, {timer_state} AS state
+    SELECT t.id, c.name, event_id, message_key, substr(payload, 1, 512) AS payload, attempts, due_ms,
+           {timer_state} AS state
     FROM handstamp.timers t JOIN handstamp.consumers c ON c.id = t.consumer WHERE t.id {in $1} ORDER BY t.id";
 
 /// Selects the jobs that match every field that is set.
@@ -172,13 +173,13 @@ impl JobCounts {
     }
 }
 
-/// Reads the jobs that are still at these locations.
+/// Reads the jobs that are still at these locations, each with the start of its payload.
 pub async fn read<DB: TransactionStore>(
     pool: &Pool<DB>,
     locations: &[JobLocation],
 ) -> Result<(Vec<JobRow>, Vec<DelayedJob>), Failure> {
     let (rows, timers) = JobLocation::split(locations);
-    let select = sql(expand!("{select_rows} WHERE d.id {in $1} ORDER BY d.id", ROW));
+    let select = sql(expand!("{select_summaries} WHERE d.id {in $1} ORDER BY d.id", ROW));
     let rows: Vec<WaitingRow> = fetch(pool, select.bind_list(rows)).await?;
     let delayed: Vec<DelayedJob> = if timers.is_empty() {
         Vec::new()

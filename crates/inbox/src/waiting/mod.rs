@@ -20,7 +20,7 @@ pub mod versions;
 pub(crate) use self::park::key_hash;
 pub use self::park::{NewRow, digest, park};
 pub(crate) use self::row::ROW;
-pub use self::row::WaitingRow;
+pub use self::row::{SUMMARY_BYTES, WaitingRow};
 pub use handstamp_flow::waiting::WaitingState;
 
 /// The `source` of a message that has no tracked position.

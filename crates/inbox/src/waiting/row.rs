@@ -12,9 +12,14 @@ use crate::failure::Reason;
 use handstamp_core::message::{Headers, Message, Position};
 use handstamp_flow::waiting::{LeasedRow, Rank, WaitingColumns, WaitingState};
 
+/// How much of a payload a list reads.
+pub const SUMMARY_BYTES: usize = 512;
+
 /// Selects the columns of a [`WaitingRow`] from the rows `d`, with their consumers `c`.
 pub(crate) const ROW: Fragments = &[
     ("select_rows", "SELECT d.payload, {other_columns}"),
+    // For lists, whose memory must not depend on the payloads. The length is `SUMMARY_BYTES`.
+    ("select_summaries", "SELECT substr(d.payload, 1, 512) AS payload, {other_columns}"),
     (
         "other_columns",
         r#"d.id, c.name, d.reason, d.error, d.attempts, d.topic, d.topic_id, d.partition, d."offset", d.source,
