@@ -1,5 +1,6 @@
 use handstamp_core::escape::needs_escape;
 use handstamp_core::message::Headers;
+use handstamp_inbox::calls::without_doubt;
 
 /// The longest name of a Kafka topic, so that a list prints any of those whole.
 pub(super) const TOPIC_WIDTH: usize = 249;
@@ -36,12 +37,16 @@ pub(super) fn whole_line(text: &str) -> String {
 
 /// Shortens an error for a table. It cuts out the middle, because a chain of errors ends with its cause.
 pub(super) fn short_error(error: &str) -> String {
-    const HEAD: usize = 30;
-    const TAIL: usize = 70;
-    let mut chars: Vec<_> = one_line(error, usize::MAX).chars().collect();
-    if chars.len() > HEAD + TAIL {
-        let end = chars.len() - TAIL;
-        chars.splice(HEAD..end, ['…']);
+    error_within(error, 100)
+}
+
+/// Like [`short_error`], for a column of `width` characters.
+pub(super) fn error_within(error: &str, width: usize) -> String {
+    let (head, tail) = (width * 3 / 10, width * 7 / 10);
+    let mut chars: Vec<_> = one_line(without_doubt(error), usize::MAX).chars().collect();
+    if chars.len() > head + tail {
+        let end = chars.len() - tail;
+        chars.splice(head..end, ['…']);
     }
     chars.into_iter().collect()
 }
@@ -87,6 +92,10 @@ mod tests {
         let short = short_error(&format!("charging {}: connection refused", "é".repeat(200)));
         assert!(short.starts_with("charging") && short.ends_with("connection refused"), "{short}");
         assert_eq!(short.chars().count(), 101);
+        assert_eq!(
+            short_error("no `x` (42703) (`failed` after a call that may have taken effect)"),
+            "no `x` (42703)"
+        );
     }
 
     #[test]

@@ -12,8 +12,7 @@ use crate::dlq::{Submission, doubt_warning};
 use crate::error::CliError;
 use crate::output::{self, OutputFormat};
 use crate::printable::{TOPIC_WIDTH, lossless, lossless_headers, one_line, whole_line};
-use crate::utc::utc;
-use handstamp_core::duration;
+use crate::utc::{span, utc};
 use handstamp_core::record::NewEvent;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
@@ -260,7 +259,7 @@ pub(super) fn due_at(timer: &TimerEntry) -> String {
 }
 
 pub(super) fn state(timer: &TimerEntry) -> String {
-    let time = duration::approximate(timer.remaining_ms.abs() / 1000);
+    let time = span(timer.remaining_ms.abs() / 1000);
     let state = match timer.remaining_ms {
         1.. => format!("fires in {time}"),
         _ if timer.is_overdue() => format!("overdue by {time}"),

@@ -21,11 +21,20 @@ impl Render for RelativeTime {
 }
 
 fn relative(seconds: i64) -> String {
-    match (seconds, duration::approximate(seconds.saturating_abs())) {
+    match (seconds, span(seconds.saturating_abs())) {
         // PostgreSQL rounds to the nearest second, so a time that has just passed can be one ahead.
         (0 | 1, _) => "now".to_owned(),
         (2.., time) => format!("in {time}"),
         (_, time) => format!("{time} ago"),
+    }
+}
+
+/// Formats a duration. Up to a day it keeps the minutes, so that a list of due times visibly ascends.
+pub(super) fn span(seconds: i64) -> String {
+    match (seconds / 3_600, seconds % 3_600 / 60) {
+        (hours @ 1..24, 0) => format!("{hours} h"),
+        (hours @ 1..24, minutes) => format!("{hours} h {minutes} min"),
+        _ => duration::approximate(seconds),
     }
 }
 
@@ -36,5 +45,9 @@ mod tests {
     #[test]
     fn a_relative_time_has_a_direction() {
         assert_eq!([40, 1, 0, -40].map(relative), ["in 40 s", "now", "now", "40 s ago"]);
+        assert_eq!(
+            [118, 120, 178].map(|minutes| relative(minutes * 60)),
+            ["in 1 h 58 min", "in 2 h", "in 2 h 58 min"]
+        );
     }
 }

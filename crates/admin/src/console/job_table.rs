@@ -4,9 +4,9 @@ use maud::{Markup, html};
 use sqlx::Pool;
 
 use super::contents::excerpt;
-use super::format::{RelativeTime, count};
-use crate::dlq::{LetterStates, attempts, last_error};
-use crate::printable::{one_line, printable, short_error};
+use super::format::{RelativeTime, count, prose};
+use crate::dlq::{LetterStates, attempts, last_error, state_badge};
+use crate::printable::{error_within, one_line, printable};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::jobs::search::{self, JobLocation};
@@ -14,6 +14,8 @@ use handstamp_inbox::waiting::key_names;
 
 /// The most characters of a payload.
 const PAYLOAD_WIDTH: usize = 80;
+/// The most characters of an error.
+const ERROR_WIDTH: usize = 200;
 
 pub(super) async fn load<DB: Store>(pool: &Pool<DB>, locations: &[JobLocation]) -> Result<Markup, Failure> {
     if locations.is_empty() {
@@ -32,7 +34,7 @@ pub(super) async fn load<DB: Store>(pool: &Pool<DB>, locations: &[JobLocation]) 
                     }
                     (contents(&job.consumer, job.message_key.as_deref(), job.payload.as_deref()))
                     td data-label="State" {
-                        span.error[job.needs_operator()] { (states.describe_job(job)) }
+                        (states.describe_job(job))
                         @if job.failure_job.is_some() { ", has a failure job" }
                     }
                     (failures(attempts(job), last_error(job)))
@@ -40,7 +42,7 @@ pub(super) async fn load<DB: Store>(pool: &Pool<DB>, locations: &[JobLocation]) 
                 @for job in &delayed { tr {
                     td { a href={ "/timers/" (job.timer) } { (excerpt(job.id.as_bytes())) } div.muted { "delayed" } }
                     (contents(&job.consumer, job.key.as_deref(), job.payload.as_deref()))
-                    td data-label="State" { (job.state.as_str()) ", due " (RelativeTime(job.due_ms.div_euclid(1000))) }
+                    td data-label="State" { (state_badge(job.state.as_str())) " due " (RelativeTime(job.due_ms.div_euclid(1000))) }
                     (failures(job.attempts, ""))
                 } }
             }
@@ -58,6 +60,6 @@ fn contents(consumer: &str, key: Option<&[u8]>, payload: Option<&[u8]>) -> Marku
 
 fn failures(attempts: i32, error: &str) -> Markup {
     html! {
-        td data-label="Failures" { (short_error(error)) @if attempts > 0 { div.muted { (count(attempts, "attempt")) } } }
+        td data-label="Failures" { (prose(&error_within(error, ERROR_WIDTH))) @if attempts > 0 { div.muted { (count(attempts, "attempt")) } } }
     }
 }

@@ -9,7 +9,7 @@ use super::access::Permission;
 use super::actions::unlock_form;
 use super::contents::excerpt;
 use super::context::SharedContext;
-use super::format::{count, number};
+use super::format::{RelativeTime, count, number};
 use super::job_query::JobQuery;
 use super::job_table;
 use super::layout::Page;
@@ -43,7 +43,7 @@ pub(super) async fn list<DB: Store>(
     let next = found.last().filter(|_| has_more);
     let body = html! {
         h1 { "Jobs" }
-        form.card {
+        form.card.compact {
             (consumer_select(&consumers, &query.consumer))
             label { "Job id " input name="id" type="search" value=(query.id) placeholder="exact id"; }
             label { "Key " input name="key" type="search" value=(query.key) placeholder="exact job key"; }
@@ -53,9 +53,11 @@ pub(super) async fn list<DB: Store>(
             p.warning { "This role cannot read " code { "timers" } ", so delayed and finished jobs are left out." }
         }
         @for notice in &finished { (notice) }
-        (state_links(&query, &counts))
+        // "0 jobs" would contradict such a notice.
+        @let is_answered = !finished.is_empty() && counts.of(&STATES) == 0;
+        @if !is_answered { (state_links(&query, &counts)) }
         div.heading {
-            h2 { (count(counts.of(&states), "job")) }
+            @if !is_answered { h2 { (count(counts.of(&states), "job")) } }
             @if cancellable > 0 && !rows_only {
                 div.end {
                     (unlock_form(permission, "jobs", &raw_query.unwrap_or_default()))
@@ -109,7 +111,8 @@ async fn finished_jobs<DB: Store>(
         let Some(found) = found.filter(|found| !STATES.contains(&found.status.state)) else { continue };
         notices.push(html! {
             p.card {
-                "Job " code { (excerpt(query.id.as_bytes())) } " of " (consumer.name) " was " (found.status.state.as_str()) "."
+                "Job " code { (excerpt(query.id.as_bytes())) } " of " (consumer.name) " was " (found.status.state.as_str())
+                @if let Some(at) = found.applied_at { " " (RelativeTime(at.unix())) } "."
                 @if found.status.may_have_acted { " " span.error { "Its external call may have taken effect." } }
                 @if found.status.failure_job.is_some() { " It has a failure job." }
                 @if let Some(row) = found.row { " " a href={ "/jobs/" (row) } { "Show row " (row) } }

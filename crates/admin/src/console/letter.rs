@@ -84,7 +84,7 @@ async fn page<DB: Store>(pool: &Pool<DB>, letter: &WaitingRow, permission: Permi
             (failure_job_notice(Submission::OnEnd, expected.as_ref()))
         }
         @if let Some(call) = states.open_call(letter) {
-            p.card.error { "Its external call " (printable(call.as_bytes())) "." }
+            p.card.error { "Its external call " (prose(&call)) "." }
         }
         dl.card {
             @if letter.began_as_job() { dt { "Row" } dd { (id) } }
@@ -95,8 +95,8 @@ async fn page<DB: Store>(pool: &Pool<DB>, letter: &WaitingRow, permission: Permi
             }
             dt { @if is_job { "Submitted" } @else { "Parked" } } dd { (RelativeTime(letter.parked_at)) }
             dt { "Attempts" } dd { (attempts(letter)) }
-            @if !letter.error.is_empty() { dt { "Error" } dd { (excerpt(letter.error.as_bytes())) } }
-            @if let Some(error) = &letter.replay_error { dt { "Last replay" } dd { (excerpt(error.as_bytes())) } }
+            @if !letter.error.is_empty() { dt { @if letter.replay_error.is_some() { "Error when parked" } @else { "Error" } } dd { (prose(&letter.error)) } }
+            @if let Some(error) = &letter.replay_error { dt { "Last error" } dd { (prose(error)) } }
             dt { "Event key" }
             dd {
                 @if let Some(key) = &letter.event_key {

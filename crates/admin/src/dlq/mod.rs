@@ -18,7 +18,7 @@ pub(super) use self::doubt::{doubt_warning, ids_in_doubt};
 pub(super) use self::failure_jobs::Submission;
 pub(super) use self::format::{attempts, document, event_key, last_error, origin};
 pub(super) use self::show::job_page;
-pub(super) use self::state::{LetterStates, job_state};
+pub(super) use self::state::{LetterStates, job_state, state_badge};
 
 use super::database::Database;
 use super::error::CliError;

@@ -28,12 +28,25 @@ pub(crate) fn job_state(job: &WaitingRow) -> &'static str {
     }
 }
 
+/// Renders that word in the colour of its urgency.
+pub(crate) fn state_badge(state: &str) -> Markup {
+    let colour = match state {
+        "failed" | "stopped" => "error",
+        "retrying" => "warning",
+        "running" | "finished" => "ok",
+        _ => "muted",
+    };
+    html! { span class={ "badge " (colour) } { (state) } }
+}
+
 fn is_delayed(job: &WaitingRow) -> bool {
     !job.is_due && !matches!(job.state, WaitingState::Leased | WaitingState::Closed)
 }
 
 /// A state for people, which may end with a time and with its place in a blocked key.
 pub(crate) struct StateText {
+    /// A job's state in one word, which precedes the text.
+    job_state: Option<&'static str>,
     text: String,
     at: Option<i64>,
     /// The rows that wait for it, such as "2 jobs".
@@ -44,7 +57,7 @@ pub(crate) struct StateText {
 
 impl Display for StateText {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)?;
+        write!(f, "{}{}", self.job_state.unwrap_or_default(), self.text)?;
         self.at.map_or(Ok(()), |at| write!(f, " at {}", utc(at)))?;
         if self.may_have_acted {
             f.write_str(", may have acted")?;
@@ -57,7 +70,9 @@ impl Display for StateText {
 impl Render for StateText {
     fn render(&self) -> Markup {
         html! {
-            (self.text)
+            @if let Some(state) = self.job_state { (state_badge(state)) }
+            // The badge sets the word off, so it needs no comma.
+            (self.text.trim_start_matches(','))
             @if let Some(at) = self.at { " " (RelativeTime(at)) }
             @if self.may_have_acted { ", " span.error { "may have acted" } }
             @if let Some(rows) = &self.blocks { ", blocks " (rows) }
@@ -160,23 +175,30 @@ impl LetterStates {
 
     /// Returns a job's state for display, in the same words before and after it was parked.
     pub(crate) fn describe_job(&self, job: &WaitingRow) -> StateText {
-        let state = match (job.job_state, job_state(job)) {
-            (Some(JobState::Stopped), "failed") => "failed, retries stopped by an operator",
-            (_, state) => state,
-        };
-        let at = job.replay_at.filter(|_| is_delayed(job));
-        match (self.endless_wait(job), at) {
-            (Some(cause), _) => self.state_text(job, format!("needs you: {cause}"), None),
-            (None, Some(_)) => self.state_text(job, format!("{state}, runs"), at),
-            (None, None) => self.state_text(job, state.to_owned(), at),
+        if let Some(cause) = self.endless_wait(job) {
+            return self.state_text(job, format!("needs you: {cause}"), None);
         }
+        let at = job.replay_at.filter(|_| is_delayed(job));
+        let text = match job.job_state {
+            Some(JobState::Stopped) if job.has_failed() => ", retries stopped by an operator",
+            _ if at.is_some() => ", runs",
+            _ => "",
+        };
+        StateText { job_state: Some(job_state(job)), ..self.state_text(job, text.to_owned(), at) }
     }
 
     fn state_text(&self, row: &WaitingRow, text: String, at: Option<i64>) -> StateText {
         let Blocking { blocks, blocked_by } = self.blocking(row);
         let noun = if row.began_as_job() { "job" } else { "message" };
         let may_have_acted = self.may_have_acted(row) == Some(true);
-        StateText { text, at, blocks: (blocks > 0).then(|| count(blocks, noun)), blocked_by, may_have_acted }
+        StateText {
+            job_state: None,
+            text,
+            at,
+            blocks: (blocks > 0).then(|| count(blocks, noun)),
+            blocked_by,
+            may_have_acted,
+        }
     }
 
     fn endless_wait(&self, letter: &WaitingRow) -> Option<&'static str> {

@@ -22,8 +22,15 @@ fn implies_no_effect(reason: Reason) -> bool {
     !waits && !matches!(reason, Reason::Unknown | Reason::TransactionEnded | Reason::Late | Reason::Collision)
 }
 
+const AFTER_CALL: &str = "` after a call that may have taken effect)";
+
 fn with_doubt(reason: Reason, error: &str) -> String {
-    format!("{error} (`{}` after a call that may have taken effect)", reason.as_str())
+    format!("{error} (`{}{AFTER_CALL}", reason.as_str())
+}
+
+/// Returns an error without that suffix, for a list whose other columns say the same.
+pub fn without_doubt(error: &str) -> &str {
+    error.strip_suffix(AFTER_CALL).and_then(|rest| rest.rsplit_once(" (`")).map_or(error, |(cause, _)| cause)
 }
 
 /// Returns a new row's error text if it must be parked as [`Reason::Unknown`] instead.

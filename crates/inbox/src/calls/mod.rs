@@ -30,7 +30,7 @@ use sqlx::Pool;
 
 pub use self::begin::{CallLeaseRequest, CallLeaseResult, CallTerms, retract, take};
 pub(crate) use self::doubt::{doubt_of_new_row, jobs_in_doubt};
-pub use self::doubt::{doubt_of_row, rows_calling, rows_in_doubt};
+pub use self::doubt::{doubt_of_row, rows_calling, rows_in_doubt, without_doubt};
 pub use self::open::{AbandonedCall, abandoned, confirm_call};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
 use crate::db::{Timed as _, acquire, sql};

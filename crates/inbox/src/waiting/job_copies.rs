@@ -7,7 +7,7 @@ use super::job_state::{JOB_STATE, JobState};
 use super::job_status::JobStatus;
 use crate::db::{Fragments, Session, Syntax, Value, expand};
 use crate::failure::Reason;
-use crate::keys::layout;
+use crate::keys::{ProcessedAt, layout};
 use handstamp_core::key::{Key, KeyShape};
 
 /// Whether a consumer's key is its jobs' id. With another key, jobs that share an id may all apply.
@@ -59,6 +59,8 @@ pub struct FoundJob {
     pub row: Option<i64>,
     /// Its timer's id, while it is delayed or postponed.
     pub timer: Option<String>,
+    /// When it applied, if the inbox has its key.
+    pub applied_at: Option<ProcessedAt>,
 }
 
 /// The keys under which a job is stored.
@@ -110,16 +112,15 @@ impl JobKeys {
             has_ended_transaction |= is_ended && state != JobState::Applied;
             let may_have_acted = calls > 0 || is_ended || reason == Reason::Unknown.as_str();
             let status = JobStatus { state, attempts, last_error, may_have_acted, failure_job };
-            copies.push(FoundJob { status, row, timer });
+            copies.push(FoundJob { status, row, timer, applied_at: None });
         }
         let failure_job = copies.iter().find_map(|copy| copy.status.failure_job.clone());
         let may_have_acted = copies.iter().any(|copy| copy.status.may_have_acted);
         let first = copies.into_iter().min_by_key(|copy| copy.status.state.precedence());
         // The inbox is read last, so a job that applies meanwhile is not missed. A handler that ended its transaction may have
         // committed the key without all of its writes.
-        if first.as_ref().is_some_and(|copy| copy.status.state == JobState::Applied)
-            || (!has_ended_transaction && self.is_in_inbox(session).await?)
-        {
+        let applied_at = if has_ended_transaction { None } else { self.applied_at(session).await? };
+        if applied_at.is_some() || first.as_ref().is_some_and(|copy| copy.status.state == JobState::Applied) {
             let status = JobStatus {
                 state: JobState::Applied,
                 attempts: 0,
@@ -127,7 +128,7 @@ impl JobKeys {
                 may_have_acted: false,
                 failure_job,
             };
-            return Ok(Some(FoundJob { status, row: None, timer: None }));
+            return Ok(Some(FoundJob { status, row: None, timer: None, applied_at }));
         }
         Ok(first.map(|mut copy| {
             (copy.status.may_have_acted, copy.status.failure_job) = (may_have_acted, failure_job);
@@ -136,14 +137,17 @@ impl JobKeys {
     }
 
     /// Citus cannot join a distributed inbox with the other tables.
-    async fn is_in_inbox(&self, session: &mut dyn Session) -> sqlx::Result<bool> {
+    async fn applied_at(&self, session: &mut dyn Session) -> sqlx::Result<Option<ProcessedAt>> {
         let select = match session.syntax() {
             Syntax::Postgres => {
                 "SELECT at::text FROM handstamp.inbox WHERE consumer = $1 AND key = $2
                  UNION ALL SELECT at::text FROM handstamp.inbox_by_day WHERE consumer = $1 AND key = $2"
             }
-            Syntax::Sqlite => "SELECT '' FROM handstamp.inbox WHERE consumer = $1 AND key = $2",
+            Syntax::Sqlite => "SELECT CAST(at AS TEXT) FROM handstamp.inbox WHERE consumer = $1 AND key = $2",
         };
-        session.has_rows(select, &[Value::Integer(self.owner), self.inbox_key[..].into()]).await
+        let at = session.fetch(select, &[Value::Integer(self.owner), self.inbox_key[..].into()]).await?.pop();
+        at.map(|at| at.parse().map(ProcessedAt))
+            .transpose()
+            .map_err(|error| sqlx::Error::Decode(error.into()))
     }
 }
