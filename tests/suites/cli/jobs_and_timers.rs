@@ -147,7 +147,7 @@ on_both! {
         assert_eq!([&counts[0]["jobs"], &counts[0]["stored_messages"]], [3, 1]);
 
         let console = ConsoleServer::start(&fixture.url, &[]).await;
-        console.wait_for("/jobs", &["4 jobs", "failed declined", "retrying, runs in "]).await;
+        console.wait_for("/jobs", &["4 jobs", "failed declined", "retrying runs in "]).await;
         assert!(console.send("GET /letters", "", "").await.contains("will be retried <time datetime="));
         console.stop().await;
 
@@ -232,7 +232,7 @@ on_both! {
         let cancelled = fixture.cli.json(["jobs", "cancel", "--consumer=charges", "--key=spring", "--yes", "--json"]).await;
         assert_eq!(cancelled["jobs"], json!([listed[0]["id"], listed[1]["id"]]));
         let left = fixture.cli.run(["jobs", "list"]).await.stdout;
-        assert!(left.matches("spring").count() == 1 && !left.contains('\x1b'), "{left}");
+        assert!(left.contains("0x737072696e671b5b324a") && !left.contains('\x1b'), "{left}");
     }
 
     #[tokio::test]
@@ -249,15 +249,6 @@ on_both! {
         let cancelled = cli.json(show).await;
         assert_eq!([&cancelled["job_id"], &cancelled["state"]], ["3", "cancelled"]);
         assert_eq!(cli.json(["jobs", "show", "3", "--json"]).await, row);
-    }
-
-    #[tokio::test]
-    async fn a_replay_after_a_failure_job_needs_its_flag() {
-        let fixture = populated().await.unwrap();
-        fixture.execute("INSERT INTO handstamp.failure_handlers SELECT id, id FROM handstamp.consumers").await;
-        mark_dead(&fixture.pool, 2.into(), Reason::Rejected, "declined", 1, None, false).await.unwrap();
-        assert!(fixture.cli.run(["dlq", "replay", "2", "--no-wait"]).await.refused().contains("--despite-failure-job"));
-        fixture.cli.run(["dlq", "replay", "2", "--no-wait", "--despite-failure-job"]).await.done();
     }
 
     #[tokio::test]

@@ -19,19 +19,19 @@ fn attribute(html: &str, prefix: &str) -> Option<String> {
 }
 
 /// Returns the ids in the table of jobs.
-fn listed(html: &str) -> Vec<&str> {
+pub fn listed(html: &str) -> Vec<&str> {
     html.split("<tr><td><a ").skip(1).filter_map(|row| row.split(['<', '>']).nth(1)).collect()
 }
 
 /// Returns what a browser would send for these hidden fields.
-fn form(html: &str, names: [&str; 2]) -> String {
+pub fn form(html: &str, names: [&str; 2]) -> String {
     let field =
         |name: &str| format!("{name}={}", attribute(html, &format!("name=\"{name}\" value=")).expect(html));
     names.map(field).join("&")
 }
 
 #[track_caller]
-fn assert_has(response: &str, text: &str) {
+pub fn assert_has(response: &str, text: &str) {
     assert!(response.contains(text), "no `{text}` in: {response}");
 }
 
@@ -129,7 +129,8 @@ on_both! {
         }
         let counts = "all 3 waiting 2 running 0 retrying 0 stopped 0 failed 1 2 jobs";
         console.wait_for("/jobs?key=a&state=waiting", &[counts, "&lt;b&gt;xxx", "xxx…"]).await;
-        console.wait_for("/jobs?id=paid", &["Job paid of payouts was applied"]).await;
+        let applied = console.wait_for("/jobs?id=paid", &["Job paid of payouts was applied"]).await;
+        assert!(applied.contains("was applied <time") && !applied.contains("0 jobs"), "{applied}");
         console.wait_for("/jobs/1", &["Job declined of payouts", "Row 1"]).await;
         assert_has(&console.send("GET /jobs?state=wating", "", "").await, "HTTP/1.1 400");
         console.stop().await;

@@ -60,7 +60,7 @@ pub(super) async fn replay<DB: Store>(
 ) -> Result<Page, Page> {
     authorize(&context, &headers)?;
     let plan = bulk_replay::request(&context.pool, &form.ids()?).await?;
-    let expected = failure_jobs::expected(&context.pool, &plan.letters).await?;
+    let expected = failure_jobs::expected_of_replay(&context.pool, &plan).await?;
     let title = format!("{} queued for replay", count(plan.letters.len(), "dead letter"));
     let body = html! {
         h1 { (title) }

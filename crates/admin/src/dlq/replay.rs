@@ -78,8 +78,8 @@ impl database::Command for Replay {
         } else {
             replays::request_limited(pool, &selection, limits).await?
         };
-        let expected = failure_jobs::expected(pool, &plan.letters).await?;
         if dry_run || no_wait || plan.letters.is_empty() {
+            let expected = failure_jobs::expected_of_replay(pool, &plan).await?;
             if json {
                 output::json(&document(&plan, None, expected.as_ref()))?;
             } else {
@@ -92,7 +92,7 @@ impl database::Command for Replay {
             progress = wait(pool, &plan, timeout) => (progress?, false),
             _ = interrupt => (cancel(pool, &plan, selection.consumer).await?, true),
         };
-        let submitted = failure_jobs::submitted(pool, &plan.without_failure_job()).await?;
+        let submitted = failure_jobs::submitted_by_replay(pool, &plan).await?;
         if json {
             output::json(&document(&plan, Some(&progress), submitted.as_ref()))?;
         } else {

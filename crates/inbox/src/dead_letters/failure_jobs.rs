@@ -5,6 +5,7 @@ use std::fmt::{self, Display, Formatter};
 
 use sqlx::Pool;
 
+use super::replay_plan::ReplayPlan;
 use crate::db::{Dialect, FromRow, Row, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, FailureKind, unless_denied};
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
@@ -78,12 +79,22 @@ pub async fn expected<DB: TransactionStore>(
     count(pool, expand!(COUNT, JOB_STATE, &[("is_counted", LACKS_ONE)]), rows).await
 }
 
-/// Counts the failure jobs that these rows have.
-pub async fn submitted<DB: TransactionStore>(
+/// Like [`expected`], for a replay that workers may already have run.
+pub async fn expected_of_replay<DB: TransactionStore>(
     pool: &Pool<DB>,
-    rows: &[i64],
+    plan: &ReplayPlan,
 ) -> Result<Option<FailureJobCounts>, Failure> {
-    count(pool, expand!(COUNT, &[("is_counted", "failure_job IS NOT NULL")]), rows).await
+    let text = expand!(COUNT, JOB_STATE, &[("is_counted", "{is_job} AND reason <> 'collision'")]);
+    count(pool, text, &plan.without_failure_job()).await
+}
+
+/// Counts the failure jobs that a replay has caused.
+pub async fn submitted_by_replay<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    plan: &ReplayPlan,
+) -> Result<Option<FailureJobCounts>, Failure> {
+    count(pool, expand!(COUNT, &[("is_counted", "failure_job IS NOT NULL")]), &plan.without_failure_job())
+        .await
 }
 
 const COUNT: &str = "

@@ -116,8 +116,7 @@ impl ReplayPlan {
     }
 
     /// Returns the dead letters to replay that have no failure job yet.
-    #[must_use]
-    pub fn without_failure_job(&self) -> Vec<i64> {
+    pub(super) fn without_failure_job(&self) -> Vec<i64> {
         self.letters.iter().copied().filter(|id| !self.followed.contains(id)).collect()
     }
 

@@ -5,6 +5,7 @@ use handstamp::{
     BoxError, Inbox, Job, JobCancellation, JobFailure, JobRef, JobState, JobStatus, Json,
     ResubmissionRefused, Timer, Worker, apply, idempotent, reject,
 };
+use handstamp_inbox::dead_letters::replay_plan::ReplayLimits;
 use handstamp_inbox::dead_letters::{Selection, bulk_replay, replays};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::timers::admin::TimerFilter;
@@ -175,8 +176,32 @@ async fn only_a_replay_by_id_runs_a_job_after_its_failure_job() {
     assert_eq!(run(&database).await, ["a 5 failed false"]);
     assert_eq!(number(&database, "SELECT count(replay_at) FROM {dead_letters}").await, 0);
 
-    replays::request(pool, &Selection { letters: vec![1], ..Selection::default() }).await.unwrap();
+    let by_id = Selection { letters: vec![1], ..Selection::default() };
+    assert!(replays::request(pool, &by_id).await.unwrap_err().to_string().contains("has applied"));
+    let confirmed = ReplayLimits { despite_failure_job: true, ..ReplayLimits::default() };
+    replays::request_limited(pool, &by_id, confirmed).await.unwrap();
     assert_eq!(number(&database, "SELECT count(replay_at) FROM {dead_letters}").await, 1);
+}
+
+#[tokio::test]
+async fn a_stopped_job_stays_stopped_however_its_running_retry_fails() {
+    let database = with_payouts(&[("a", 5)]).await;
+    let pool = &database.pool;
+    mark_dead(pool, 1.into(), Reason::Failed, "down", 1, Some(HOUR), true).await.unwrap();
+    replays::cancel(pool, &Selection::default()).await.unwrap();
+    for (reason, retry_in) in
+        [(Reason::Failed, Some(HOUR)), (Reason::Rejected, None), (Reason::Unknown, None)]
+    {
+        replay_failed(pool, 1.into(), reason, reason.as_str(), retry_in).await.unwrap();
+        let mut connection = pool.acquire().await.unwrap();
+        let status = OUTBOX.job_status(&mut *connection, JobRef::new::<pay>("a")).await.unwrap().unwrap();
+        assert_eq!(
+            (status.state, status.last_error.as_deref(), status.failure_job),
+            (JobState::Stopped, Some(reason.as_str()), None)
+        );
+    }
+    replays::drop_letters(pool, &Selection::default()).await.unwrap();
+    assert_eq!(run(&database).await, ["a 5 cancelled true"]);
 }
 
 #[tokio::test]
