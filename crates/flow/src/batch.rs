@@ -62,6 +62,9 @@ pub struct BatchReport {
     pub in_handler: bool,
     /// Whether the error describes the data, such as a constraint violation. It is no sign of an outage.
     pub is_data_error: bool,
+    /// Whether the circuit breaker covers the failure even if the handler's options disable it. See
+    /// [`CallEnd::needs_breaker`](crate::CallEnd::needs_breaker).
+    pub needs_breaker: bool,
     /// The index of the record whose handler call failed, if the failure belongs to one call. For a committed batch, the
     /// index of its last parked record.
     pub culprit: Option<usize>,

@@ -124,10 +124,12 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         {
             return Verdict::Split;
         }
-        let may_be_outage =
-            options.circuit_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
+        let has_breaker = options.circuit_breaker || report.needs_breaker;
+        let may_be_outage = has_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
+        // A disabled breaker has seen none of the message's earlier failures.
+        let attempt = if options.circuit_breaker { batch.attempt } else { 1 };
         let decision = if may_be_outage
-            && self.breaker.failed(now, batch.first, batch.key, batch.attempt, options.retry.attempts)
+            && self.breaker.failed(now, batch.first, batch.key, attempt, options.retry.attempts)
         {
             // Leases are spaced out instead, so that no message waits in a worker.
             if !options.is_leased {
@@ -169,7 +171,8 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         }
         let ends_outage = report.applied > 0 && self.breaker.succeeded(now, report.applied, attempt > 1);
         // The few messages that an open breaker releases must not end the worker in a long outage.
-        let limit = options.park_limit.filter(|_| attempt <= 1 || !self.breaker.is_open());
+        let is_released = options.circuit_breaker && attempt > 1 && self.breaker.is_open();
+        let limit = options.park_limit.filter(|_| !is_released);
         let tried = messages.saturating_sub(report.blocked);
         let parked = report.towards_park_limit(options.pauses_at_limit);
         let trips = limit.is_some_and(|limit| self.park_limiter.trips(tried, parked, limit));

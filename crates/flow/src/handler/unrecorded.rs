@@ -73,6 +73,18 @@ impl UnrecordedCalls {
     }
 }
 
+impl CallEnd {
+    /// Returns whether the circuit breaker must cover this call even if the handler's options disable it, because
+    /// [`UnrecordedCalls`] leaves it out. A pause would need an operator after each outage, and the park limit comes too
+    /// late, because new messages outrun the retries.
+    ///
+    /// A repeat cannot act again, so it follows the handler's options.
+    #[must_use]
+    pub fn needs_breaker(self, is_repeat: bool, on_unknown: OnUnknown, park_limit: Option<u32>) -> bool {
+        self == Self::Unanswered && !is_repeat && on_unknown != OnUnknown::Park && park_limit.is_some()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::CallEnd::{Other, Recorded, Unanswered, Unrecorded};

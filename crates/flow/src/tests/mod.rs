@@ -4,6 +4,7 @@ mod any_order;
 mod batches;
 mod blocked;
 mod both;
+mod call_guards;
 mod catch_up;
 mod collisions;
 mod contention;

@@ -351,6 +351,7 @@ pub fn summarise(ended: &Result<BatchDone, BatchFailure>, messages: usize) -> (O
                     is_behind_failed: failure.cancel_cause() == Some(CancelCause::BehindFailed),
                     left_state: matches!(failure.cancel_cause(), Some(CancelCause::LeftState(_))),
                     is_data_error: failure.describes_data(),
+                    needs_breaker: failure.needs_breaker,
                     ..report
                 },
             )

@@ -259,6 +259,7 @@ impl Failure {
             uncertain: class.is_none(),
             retry_after,
             may_have_acted,
+            needs_breaker: false,
             reason: None,
             key: None,
         }

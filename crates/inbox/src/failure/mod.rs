@@ -30,6 +30,7 @@ use handstamp_flow::Interruption;
 
 /// An error processing a message. Nothing was committed, unless the kind is `CommitUnknown` or `TransactionEnded`.
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
 pub struct Failure {
     kind: FailureKind,
     /// Set if the kind is `Cancelled`.
@@ -39,6 +40,8 @@ pub struct Failure {
     uncertain: bool,
     retry_after: Option<Duration>,
     may_have_acted: bool,
+    /// See [`handstamp_flow::CallEnd::needs_breaker`].
+    pub(crate) needs_breaker: bool,
     /// The reason for a dead letter, where the kind does not imply it.
     reason: Option<Reason>,
     /// The key of the message that was being processed, for the log.
@@ -133,6 +136,7 @@ impl Failure {
             uncertain: false,
             retry_after: None,
             may_have_acted: false,
+            needs_breaker: false,
             reason: None,
             key: None,
         }
@@ -162,6 +166,7 @@ impl Failure {
             uncertain,
             retry_after: None,
             may_have_acted: false,
+            needs_breaker: false,
             reason: None,
             key: None,
         }

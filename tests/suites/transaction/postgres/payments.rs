@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -58,6 +59,17 @@ async fn was_charged(
     Ok(charged.lock().unwrap().contains(&payment))
 }
 
+/// Only one test uses it.
+static ARE_ANSWERS_READABLE: AtomicBool = AtomicBool::new(false);
+
+fn read_answer() -> Result<(), BoxError> {
+    if ARE_ANSWERS_READABLE.load(Ordering::Relaxed) {
+        Ok(())
+    } else {
+        Err(may_have_acted("unreadable").into())
+    }
+}
+
 payment!(parks, [on_unknown = park, workers = 16, order = none]);
 payment!(retries, [on_unknown = retry, workers = 16]);
 payment!(checks, [check = was_charged, workers = 16, batch = 16]);
@@ -68,6 +80,12 @@ payment!(writes_itself, [on_unknown = park, workers = 16], |_| Err(
 payment!(times_out, [on_unknown = retry, workers = 16], |_| Err(may_have_acted("no answer").into()));
 payment!(loses_answers, [on_unknown = park, workers = 16], |_| Err(may_have_acted("no answer").into()));
 payment!(stops, [on_unknown = retry, workers = 16, park_limit = 10, attempts = 50]);
+payment!(tries_thrice, [on_unknown = retry, workers = 16, attempts = 3], |_| read_answer());
+payment!(
+    tries_once,
+    [on_unknown = retry, workers = 16, attempts = 1, retry_for = "1 hour"],
+    |_| read_answer()
+);
 payment!(crowded, [on_unknown = park, workers = 500]);
 payment!(live_parks, [on_unknown = park]);
 payment!(live_retries, [on_unknown = retry, order = key]);
@@ -273,6 +291,38 @@ async fn unanswered_calls_that_are_retried_pause_nothing() {
     eventually(WAIT_TIMEOUT, async || reached(shop.charges(), 125)).await;
     worker.stop().await.unwrap();
     assert!(pauses::list(&shop.database.pool).await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn unanswered_calls_open_the_breaker_despite_attempts_and_recover_unaided() {
+    // Without `retry_for`, the few payments that use up their attempts meanwhile need an operator.
+    for (path, most_unknown) in [
+        (Path::Jobs(Builder::consume_enqueued::<tries_thrice>), 16),
+        (Path::Jobs(Builder::consume_enqueued::<tries_once>), 0),
+    ] {
+        ARE_ANSWERS_READABLE.store(false, Ordering::Relaxed);
+        let shop = Shop::new(path).await;
+        shop.send(BACKLOG).await;
+        let (worker, health) = shop.start();
+        // A count of these calls would have paused the consumer by then.
+        eventually(WAIT_TIMEOUT, async || reached(shop.charges().min(BOUND), BOUND)).await;
+        eventually(WAIT_TIMEOUT, async || {
+            assert!(shop.charges() < BACKLOG.count(), "every payment was charged, and none was recorded");
+            let problems = format!("{:?}", health.report().problems);
+            ensure!(problems.contains("CircuitOpen"), "{problems}");
+            Ok(())
+        })
+        .await;
+        ARE_ANSWERS_READABLE.store(true, Ordering::Relaxed);
+        until_count(&shop.database, "{dead_letters} WHERE closed_at IS NULL AND reason <> 'unknown'", 0)
+            .await;
+        worker.stop().await.unwrap();
+        assert!(pauses::list(&shop.database.pool).await.unwrap().is_empty());
+        let unknown =
+            number(&shop.database, "SELECT count(*) FROM {dead_letters} WHERE closed_at IS NULL").await;
+        assert!(unknown <= most_unknown, "{unknown} payments need an operator");
+        assert_eq!(number(&shop.database, "SELECT count(*) FROM effect").await, BACKLOG.end - unknown);
+    }
 }
 
 #[tokio::test]

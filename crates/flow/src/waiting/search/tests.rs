@@ -208,6 +208,23 @@ fn a_failing_key_gets_few_retries_and_another_all_of_its_own() {
 }
 
 #[test]
+fn a_failing_key_stays_slow_if_each_trial_is_parked_at_once() {
+    let mut search = WaitingSearch::default();
+    let failed = || WaitingEvent::Failed { key: Some(1), was_retry: false };
+    (0..5).for_each(|_| search.record(Millis(0), failed()));
+    let mut trials = 0;
+    for now in (0..200).map(Millis) {
+        search.add(ShareKey::Unordered(1), false, DuePosition::default());
+        if !search.shares(now, 8, 0, false).is_empty() {
+            trials += 1;
+            search.record(now, failed());
+            search.record(now, WaitingEvent::Settled(Some(1)));
+        }
+    }
+    assert!((2..=10).contains(&trials), "{trials}");
+}
+
+#[test]
 fn a_failing_key_also_tries_its_newest_messages() {
     let mut search = WaitingSearch::default();
     (0..5).for_each(|_| search.record(Millis(0), WaitingEvent::Failed { key: Some(1), was_retry: false }));

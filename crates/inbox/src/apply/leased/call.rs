@@ -75,12 +75,14 @@ impl<DB: Store> Leased<'_, DB> {
             is_running = false;
             result
         };
-        let Err(failure) = self.waiting(handler, cancel).await else { return Ok(effects) };
+        let Err(mut failure) = self.waiting(handler, cancel).await else { return Ok(effects) };
         // A returned error means no effect unless it is marked `may_have_acted`. An interrupted call's
         // outcome is unknown.
         let may_have_acted = is_running || failure.may_have_acted();
         if let Some(supervisor) = self.handler.supervisor.get().filter(|_| may_have_acted) {
-            supervisor.ended(end_of_handler(&failure), is_repeat, Some(&failure));
+            let (end, options) = (end_of_handler(&failure), &self.handler.spec.options);
+            supervisor.ended(end, is_repeat, Some(&failure));
+            failure.needs_breaker = end.needs_breaker(is_repeat, options.on_unknown, options.park_limit);
         }
         if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
             // Let the lease expire first: an immediate check could miss a request that the provider is
