@@ -91,4 +91,7 @@ jobs:
           key: ${{ matrix.command }}-${{ hashFiles('tests/scripts/tool', 'tests/scripts/provision/**') }}
           cache-directories: /var/cache/handstamp
           save-if: ${{ github.ref == 'refs/heads/main' }}
+      - if: matrix.command == '.ci/run mutants'
+        name: Ignore the recorded result of the mutants
+        run: rm -f tests/mutants.sum
       - run: ${{ matrix.command }}
