@@ -66,7 +66,7 @@ pub(super) async fn check_once<DB: Dialect>(
 async fn check<DB: Database>(
     connection: &mut DB::Connection,
     is_joined: bool,
-    counted: fn(usize) -> usize,
+    mut counted: impl FnMut(usize) -> usize,
 ) -> sqlx::Result<()> {
     // The application may have savepoints of its own.
     let outer = if is_joined { counted(depth::<DB>(connection)).max(1) } else { 1 };
@@ -123,6 +123,19 @@ mod tests {
                 assert_eq!(failure.kind(), FailureKind::Configuration);
                 assert!(failure.to_string().contains("cargo update sqlx --precise"), "{failure}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_wrong_count_after_any_one_step_is_refused() {
+        let begin = "a nested begin";
+        let steps =
+            ["BEGIN", begin, begin, begin, "a queued rollback", "a nested rollback", "a nested commit"];
+        for (wrong, step) in steps.into_iter().enumerate() {
+            let mut readings = 0..steps.len();
+            let counted = |depth: usize| depth + usize::from(readings.next() == Some(wrong));
+            let error = check::<Sqlite>(&mut at_depth(1).await, false, counted).await.unwrap_err();
+            assert!(error.to_string().contains(&format!("after {step},")), "{error}");
         }
     }
 
