@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
 use handstamp::testing::{MockBroker, register};
 use handstamp::{Job, Json, Worker, idempotent};
 use handstamp_ops::Intervals;
@@ -22,31 +21,30 @@ async fn slow(Json(name): Json<String>, conn: &mut Connection) -> sqlx::Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_job_does_not_wait_for_other_keys_retries() {
     const RETRIES: usize = 16;
+    const PLACES: usize = 5;
     let database = new_database().await;
     register::<slow>(&database.pool).await.unwrap();
     let submit = async |name: &str, key: usize| {
         let job = Job::new::<slow>(&name.to_owned()).key(key.to_string());
         OUTBOX.submit(&mut *database.pool.acquire().await.unwrap(), job).await.unwrap();
     };
-    let until_applied = async |name: &str| {
-        eventually(WAIT_TIMEOUT, async || {
-            ensure!(effects(&database).await.iter().any(|applied| applied == name), "{name} waits");
-            Ok(())
-        })
-        .await;
-    };
     for key in 0..RETRIES {
         submit("retry", key).await;
     }
     execute(&database, "UPDATE {dead_letters} SET attempts = 1").await;
+    // A running worker would find the job at some later poll, so its place would depend on the machine's speed.
+    submit("new", RETRIES).await;
     let worker = Worker::builder(database.pool.clone()).consume_enqueued::<slow>();
     let worker = Running::with_intervals(worker, Intervals::default());
-    until_applied("retry").await;
-    submit("new", RETRIES).await;
-    until_applied("new").await;
+    let has_new = |applied: &[String]| applied.iter().take(PLACES).any(|name| name == "new");
+    eventually(WAIT_TIMEOUT, async || {
+        let applied = effects(&database).await;
+        reached(if has_new(&applied) { PLACES } else { applied.len().min(PLACES) }, PLACES)
+    })
+    .await;
     worker.stop().await.unwrap();
     let applied = effects(&database).await;
-    assert!(applied.len() <= RETRIES, "{applied:?}");
+    assert!(has_new(&applied), "{applied:?}");
 }
 
 /// Such a handler leases several jobs, runs one at a time, and gives the others back.
