@@ -273,14 +273,32 @@ async fn a_group_stays_within_the_cache_of_subtransactions() {
 }
 
 #[tokio::test]
-async fn calls_share_transactions_if_batch_is_above_1() {
+async fn with_a_batch_of_1_each_call_has_its_own_transactions() {
     assert_eq!(transactions(Setup::consume_enqueued::<alone>).await, [JOBS; 2]);
-    for _ in 0..TRIES {
-        if transactions(Setup::consume_enqueued::<call>).await.iter().all(|count| *count <= JOBS / 2) {
-            return;
-        }
-    }
-    panic!("most calls had transactions of their own");
+}
+
+/// A sequence counts the calls that join another's write, because a group that runs out of time rolls back.
+/// `a_kill_leaves_only_recorded_calls_unknown` checks that groups commit.
+#[tokio::test]
+async fn calls_share_transactions_if_batch_is_above_1() {
+    let scene = Scene::new().await;
+    let count_followers = "
+        CREATE SEQUENCE followers;
+        CREATE FUNCTION follow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF current_setting('test.has_row', true) = 'on' THEN PERFORM nextval('followers'); END IF;
+            SET LOCAL test.has_row = 'on';
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER follow AFTER DELETE ON {leases} FOR EACH ROW EXECUTE FUNCTION follow()";
+    execute(&scene.database, count_followers).await;
+    let worker = scene.start();
+    scene.until_calls(JOBS).await;
+    let begins = scene.transactions("{leases}").await;
+    assert!(begins <= JOBS / 2, "the calls began in {begins} transactions");
+    scene.answer_together().await;
+    assert!(scene.parked(worker).await.is_empty());
+    let followers = number(&scene.database, "SELECT last_value FROM followers").await;
+    assert!(followers >= JOBS / 2, "only {followers} calls joined another's write");
 }
 
 #[tokio::test]
