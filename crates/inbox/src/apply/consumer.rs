@@ -298,7 +298,7 @@ impl<DB: Store> Consumer<DB> {
         };
         let decoded: Option<Vec<_>> = decoded.as_ref().map(|decoded| decoded.iter().collect());
         let messages = decoded.as_deref().unwrap_or(messages);
-        let running = pin!(self.execute(connections, messages, batch, cancel));
+        let running = pin!(self.run_decoded(connections, messages, batch, cancel));
         let stores_batch =
             self.spec().options.workers.is_some() && batch.origin.is_broker() && messages.len() > 1;
         let mut ended = if stores_batch { self.0.ingest.run(running).await } else { running.await };
@@ -329,11 +329,13 @@ impl<DB: Store> Consumer<DB> {
         startup::check(self, connections).await.map_err(BatchFailure::elsewhere)?;
         let messages: [&Message; 1] = [&message];
         let batch = Batch::direct();
-        if let Some(done) = self.execute(connections, &messages, &batch, Box::pin(cancel.as_mut())).await? {
+        if let Some(done) =
+            self.run_decoded(connections, &messages, &batch, Box::pin(cancel.as_mut())).await?
+        {
             return Ok(done);
         }
         self.register(connections).await.map_err(BatchFailure::elsewhere)?;
-        self.execute(connections, &messages, &batch, cancel)
+        self.run_decoded(connections, &messages, &batch, cancel)
             .await?
             .ok_or_else(|| BatchFailure::elsewhere(self.unregistered()))
     }
@@ -356,7 +358,7 @@ impl<DB: Store> Consumer<DB> {
 
     /// Runs messages in one transaction, after the handler's external call if it has one. Returns `None` if the
     /// consumer is not registered.
-    async fn execute(
+    async fn run_decoded(
         &self,
         connections: &Connections<DB>,
         messages: &[&Message],
@@ -368,8 +370,15 @@ impl<DB: Store> Consumer<DB> {
                 Box::pin(leased::run(&self.0, connections, message, batch, span, cancel.as_mut())).await
             }
             _ => {
-                slot::execute(&self.0, connections, messages, batch, cancel.as_mut(), &mut CallPhase::None)
-                    .await
+                slot::admit_and_execute(
+                    &self.0,
+                    connections,
+                    messages,
+                    batch,
+                    cancel.as_mut(),
+                    &mut CallPhase::None,
+                )
+                .await
             }
         }
     }

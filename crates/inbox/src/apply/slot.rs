@@ -13,7 +13,7 @@ use crate::waiting::transitions::drop_late_copies;
 use handstamp_core::message::Message;
 
 /// Waits for one of the pool's slots, and runs a batch's messages. Returns `None` if the consumer is not registered.
-pub(super) async fn execute<DB: Store>(
+pub(super) async fn admit_and_execute<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
     messages: &[&Message],
@@ -36,7 +36,8 @@ pub(super) async fn execute<DB: Store>(
     let is_direct = matches!(batch.origin, Origin::Direct);
     // Storing must not wait for handlers, and a worker's external calls wait for connections of its own.
     if !is_direct && (matches!(batch.task, Task::Store { .. }) || handler.spec.options.lease.is_some()) {
-        let running = pin!(execute::execute(handler, connections, messages, batch, cancel, phase));
+        let running =
+            pin!(execute::execute_with_reruns(handler, connections, messages, batch, cancel, phase));
         return SharedPool::of(connections.pool()).scope(running).await;
     }
     let slot = tokio::select! {
@@ -45,5 +46,5 @@ pub(super) async fn execute<DB: Store>(
         () = cancel.as_mut() => Err(cancelled()),
     };
     let slot = slot.map_err(BatchFailure::elsewhere)?;
-    slot.scope(pin!(execute::execute(handler, connections, messages, batch, cancel, phase))).await
+    slot.scope(pin!(execute::execute_with_reruns(handler, connections, messages, batch, cancel, phase))).await
 }

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub(super) use self::rerun::execute;
+pub(super) use self::rerun::execute_with_reruns;
 use self::savepoint::Savepoints;
 use super::call::Cancel;
 use super::context::{BatchContext, CallPhase};
@@ -83,7 +83,10 @@ struct Executor<'a, DB: Store> {
 
 impl<DB: Store> Executor<'_, DB> {
     /// Runs the machine to completion. Returns `None` if the consumer is not registered.
-    async fn execute(mut self, mut machine: TransactionMachine) -> Result<Option<BatchDone>, BatchFailure> {
+    async fn run_machine(
+        mut self,
+        mut machine: TransactionMachine,
+    ) -> Result<Option<BatchDone>, BatchFailure> {
         loop {
             match machine.step() {
                 Step::Begin(task) => match self.begin(task).await {

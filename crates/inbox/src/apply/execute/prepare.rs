@@ -120,7 +120,7 @@ pub(super) async fn execute_once<DB: Store>(
         restores_role: CHANGES_ROLE.contains(spec.type_id),
         monitor: BatchMonitor::new(batch, messages.len(), handler, is_unobserved),
     };
-    executor.execute(machine).await
+    executor.run_machine(machine).await
 }
 
 fn entries<DB: Store>(

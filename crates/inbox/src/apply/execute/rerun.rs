@@ -26,7 +26,7 @@ pub(super) struct Precautions {
 }
 
 /// Runs a batch's messages. Returns `None` if the consumer is not registered.
-pub(in crate::apply) async fn execute<DB: Store>(
+pub(in crate::apply) async fn execute_with_reruns<DB: Store>(
     handler: &HandlerInstance<DB>,
     connections: &Connections<DB>,
     messages: &[&Message],

@@ -301,7 +301,7 @@ async fn park<DB: Store>(
     }
     let batch = Batch { task: Task::Park { reason, error, attempts: batch.attempt }, ..batch.clone() };
     let never = pin!(std::future::pending());
-    slot::execute(handler, connections, &[message], &batch, never, &mut CallPhase::None).await
+    slot::admit_and_execute(handler, connections, &[message], &batch, never, &mut CallPhase::None).await
 }
 
 /// Logs a failed lease update. No retry is needed, because the lease expires.

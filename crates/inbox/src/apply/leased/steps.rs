@@ -122,7 +122,8 @@ impl<DB: Store> CallBatch<'_, DB> {
         let made: Option<_> = members.iter().map(|member| member.made.clone()).collect();
         let connections = if made.is_some() { self.connections } else { &self.starting() };
         let mut phase = made.map_or(CallPhase::Before { due: Vec::new() }, CallPhase::Made);
-        let ended = slot::execute(self.handler, connections, &messages, &batch, cancel, &mut phase).await;
+        let ended =
+            slot::admit_and_execute(self.handler, connections, &messages, &batch, cancel, &mut phase).await;
 
         let is_due = |index| matches!(&phase, CallPhase::Before { due } if due.get(index) == Some(&true));
         let executed = |index, ended| TransactionResult { ended, is_due: is_due(index) };
