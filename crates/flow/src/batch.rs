@@ -6,7 +6,7 @@ use crate::Millis;
 
 /// What to do with a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Task {
+pub enum TransactionTask {
     /// Call the handler.
     Apply,
     /// Write a dead letter.

@@ -30,7 +30,7 @@ mod time;
 mod transaction;
 pub mod waiting;
 
-pub use self::batch::{BatchReport, Outcome, Task};
+pub use self::batch::{BatchReport, Outcome, TransactionTask};
 pub use self::declaration::{DeclarationStep, DeclarationWatch, StoredDeclaration};
 pub use self::handler::call_groups::{CallGroupSizer, CallStep, GroupCandidate, RecordedStatements};
 pub use self::handler::circuit::CircuitBreaker;
@@ -47,7 +47,7 @@ pub use self::handler::unrecorded::{CallEnd, UnrecordedCalls};
 pub use self::handler::writer_gap::WriterGap;
 use self::ids::SubLaneId;
 pub use self::ids::{BatchId, Epoch, LaneId, NextOffset, Offset, OrderKey, TopicPartition};
-pub use self::log::action::{Action, Batch, BatchPart, BatchRecord, ReassignReason, Save, StopReason};
+pub use self::log::action::{Action, BatchPart, BatchRecord, LogBatch, ReassignReason, Save, StopReason};
 pub use self::log::assignment::{AssignmentComparison, AssignmentStatus};
 pub use self::log::config::Config;
 pub use self::log::event::{Event, LaneStart, Saved, SavedResult};

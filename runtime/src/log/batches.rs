@@ -12,7 +12,8 @@ use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::Message;
 use handstamp_core::source::async_trait;
 use handstamp_flow::{
-    Batch, CrashMarker, LaneId, Offset, Offsets, OutOfOrderOffsets, Restarts, Save, Saved, SavedResult, Task,
+    CrashMarker, LaneId, LogBatch, Offset, Offsets, OutOfOrderOffsets, Restarts, Save, Saved, SavedResult,
+    TransactionTask,
 };
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{self, BatchFailure};
@@ -72,7 +73,7 @@ pub(super) async fn run<DB: Store>(
     group: Arc<str>,
     runner: BatchRunner<DB>,
     own_slot: Arc<Semaphore>,
-    batch: Batch<Arc<Message>>,
+    batch: LogBatch<Arc<Message>>,
     rows: Option<Vec<ProgressRow>>,
     task: apply::Task,
     cancel: watch::Sender<bool>,
@@ -92,7 +93,7 @@ pub(super) async fn run<DB: Store>(
     });
     let messages: Vec<_> = batch.records().map(|(_, record)| &*record.handle).collect();
     // A batch with a crash marker has one record.
-    let marker = batch.crash_marker.filter(|_| batch.task == Task::Apply);
+    let marker = batch.crash_marker.filter(|_| batch.task == TransactionTask::Apply);
     let crashes = marker.map(|marker| RowCrashes { pool: &runner.context.pool, row: &rows[0], marker });
     let request = BatchRequest {
         messages: &messages,

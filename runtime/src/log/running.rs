@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use handstamp_core::message::Message;
-use handstamp_flow::{Batch, BatchPart, LaneId, Offset};
+use handstamp_flow::{BatchPart, LaneId, LogBatch, Offset};
 
 pub(super) struct RunningBatch {
     /// The lane and sub-lane of its first record. The other lanes have the same topic and handler.
@@ -23,7 +23,7 @@ pub(super) struct RunningBatch {
 
 impl RunningBatch {
     /// Also returns the signal that [`Self::cancel`] sends.
-    pub(super) fn new(batch: &Batch<Arc<Message>>) -> (Self, watch::Sender<bool>) {
+    pub(super) fn new(batch: &LogBatch<Arc<Message>>) -> (Self, watch::Sender<bool>) {
         let cancel = watch::Sender::new(false);
         let BatchPart { lane, sub_lane, ref records, .. } = batch.parts[0];
         let positions =

@@ -1,6 +1,6 @@
 use handstamp_flow::{
     AbortReason, BatchId, BatchRecord, BatchReport, Coordination, Disposition, Intent, Millis, Outcome,
-    Restarts, Step, StepResult, Task,
+    Restarts, Step, StepResult, TransactionTask,
 };
 
 use super::database::{ClaimItem, Guard, Tracking, Transaction, TransactionId};
@@ -31,8 +31,10 @@ impl World {
     fn run_step(&mut self, index: usize, id: BatchId, step: Step) -> Result<Option<StepResult>, Breach> {
         let Some(run) = self.processes[index].batches.get(&id) else { return Ok(None) };
         let open = run.transaction.filter(|&open| self.database.is_open(open));
-        if let Some(crash_marker) =
-            run.batch.crash_marker.filter(|_| run.batch.task == Task::Apply && !run.has_crash_marker)
+        if let Some(crash_marker) = run
+            .batch
+            .crash_marker
+            .filter(|_| run.batch.task == TransactionTask::Apply && !run.has_crash_marker)
         {
             return Ok(self.write_crash_marker(index, id, crash_marker.before));
         }
@@ -190,13 +192,13 @@ impl World {
         Some(StepResult::Done)
     }
 
-    fn begin(&mut self, index: usize, id: BatchId, task: Task) -> StepResult {
+    fn begin(&mut self, index: usize, id: BatchId, task: TransactionTask) -> StepResult {
         if self.is_down() || self.fails(self.knobs.failure_rates.environment) {
             self.report.environment_errors += 1;
             return StepResult::Failed(AbortReason::Environment);
         }
         let cancelled = self.processes[index].batches[&id].cancelled;
-        if cancelled && task == Task::Apply && self.random.chance(500) {
+        if cancelled && task == TransactionTask::Apply && self.random.chance(500) {
             return StepResult::Failed(AbortReason::Cancelled);
         }
         let open = self.database.begin();

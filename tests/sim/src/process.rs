@@ -1,9 +1,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use handstamp_flow::{
-    Action, Batch, BatchEntry, BatchId, BatchPart, BatchRecord, BatchReport, Epoch, Event, Fingerprint,
-    Intent, LaneId, LogScheduler, Millis, NextOffset, Offset, Order, Outcome, Place, Save, Task,
-    TopicPartition, TransactionMachine,
+    Action, BatchEntry, BatchId, BatchPart, BatchRecord, BatchReport, Epoch, Event, Fingerprint, Intent,
+    LaneId, LogBatch, LogScheduler, Millis, NextOffset, Offset, Order, Outcome, Place, Save, TopicPartition,
+    TransactionMachine, TransactionTask,
 };
 
 use super::database::TransactionId;
@@ -66,7 +66,7 @@ pub(super) enum Stage {
 /// A running batch and its transaction.
 #[derive(Debug)]
 pub(super) struct Run {
-    pub(super) batch: Batch<Record>,
+    pub(super) batch: LogBatch<Record>,
     /// The batch's records, each with the index of its part.
     pub(super) records: Vec<(usize, BatchRecord<Record>)>,
     pub(super) machine: TransactionMachine,
@@ -87,7 +87,7 @@ impl Run {
         (self.batch.parts[0].lane, self.records[0].1.offset)
     }
 
-    fn new(batch: Batch<Record>, knobs: &Knobs, begun: Millis) -> Self {
+    fn new(batch: LogBatch<Record>, knobs: &Knobs, begun: Millis) -> Self {
         let records: Vec<_> = batch.records().map(|(part, record)| (part, *record)).collect();
         let first =
             |is_like: &dyn Fn(&Record) -> bool| records.iter().position(|(_, other)| is_like(&other.handle));
@@ -125,11 +125,11 @@ pub(super) fn ordered(order: Order, key: Option<u64>) -> Option<u64> {
 }
 
 /// Simulates decoding a record.
-pub(super) fn intent(kind: Kind, task: Task) -> Intent {
+pub(super) fn intent(kind: Kind, task: TransactionTask) -> Intent {
     match (kind, task) {
         (Kind::Tombstone, _) => Intent::Skip,
-        (Kind::KeptTombstone | Kind::Keyless | Kind::Garbled, _) | (_, Task::Park) => Intent::Park,
-        (_, Task::Apply) => Intent::Apply,
+        (Kind::KeptTombstone | Kind::Keyless | Kind::Garbled, _) | (_, TransactionTask::Park) => Intent::Park,
+        (_, TransactionTask::Apply) => Intent::Apply,
     }
 }
 

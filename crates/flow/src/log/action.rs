@@ -1,13 +1,13 @@
 use crate::{
     BatchId, BatchMode, Coordination, CrashMarker, Epoch, LaneId, MAX_CRASHES, NextOffset, Offset, Offsets,
-    OutOfOrderOffsets, Task, TopicPartition,
+    OutOfOrderOffsets, TopicPartition, TransactionTask,
 };
 
 /// An instruction from the scheduler to the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action<R> {
     /// Run a batch, and report its result with [`crate::Event::Finished`].
-    Start(Batch<R>),
+    Start(LogBatch<R>),
     /// Cancel a batch's handler. The task that owns the connection continues until the transaction ends.
     Cancel {
         /// The batch.
@@ -76,15 +76,15 @@ pub enum Action<R> {
 
 /// One attempt to process records of one handler and topic in a single transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Batch<R> {
+pub struct LogBatch<R> {
     /// The batch's id.
     pub id: BatchId,
     /// One part per partition, never empty. The batch runs their records in this order.
     pub parts: Vec<BatchPart<R>>,
-    /// The attempt number, starting at 1. For [`Task::Park`], the number of attempts already made.
+    /// The attempt number, starting at 1. For [`TransactionTask::Park`], the number of attempts already made.
     pub attempt: u32,
     /// What to do with the records.
-    pub task: Task,
+    pub task: TransactionTask,
     /// Set if the batch's only record is suspected of crashing the process.
     pub crash_marker: Option<CrashMarker>,
     /// How it coordinates with the handler's other batches.
@@ -112,7 +112,7 @@ pub struct BatchPart<R> {
     pub ahead: OutOfOrderOffsets,
 }
 
-impl<R> Batch<R> {
+impl<R> LogBatch<R> {
     /// Returns the records in the order in which they run, each with the index of its part.
     pub fn records(&self) -> impl Iterator<Item = (usize, &BatchRecord<R>)> {
         let parts = self.parts.iter().enumerate();
@@ -124,7 +124,8 @@ impl<R> Batch<R> {
     pub fn crashes(&self) -> Option<u32> {
         let crashed = self.crash_marker?.after.crashed?;
         let is_first = self.records().next().is_some_and(|(_, record)| record.offset == crashed.offset);
-        (self.task == Task::Park && is_first && crashed.times >= MAX_CRASHES).then_some(crashed.times)
+        (self.task == TransactionTask::Park && is_first && crashed.times >= MAX_CRASHES)
+            .then_some(crashed.times)
     }
 }
 

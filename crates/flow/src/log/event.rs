@@ -29,7 +29,7 @@ pub enum Event<R> {
         key: Option<OrderKey>,
         /// How much memory it holds.
         bytes: usize,
-        /// The driver's handle to the record, returned in [`crate::Batch::records`].
+        /// The driver's handle to the record, returned in [`crate::LogBatch::records`].
         handle: R,
     },
     /// A batch ended. The driver reports this exactly once per batch, even a cancelled one.

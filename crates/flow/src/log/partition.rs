@@ -4,7 +4,7 @@ use super::lane::{Lane, LaneBatch};
 use super::sub_lane::BatchLimits;
 use crate::handler::verdict::CommittedBatch;
 use crate::{
-    Action, Batch, BatchId, BatchPart, BatchRecord, Config, Coordination, Epoch, LaneId, LaneStart,
+    Action, BatchId, BatchPart, BatchRecord, Config, Coordination, Epoch, LaneId, LaneStart, LogBatch,
     NextOffset, Offset, OrderKey, PartitionSnapshot, SubLaneId, TopicPartition,
 };
 
@@ -125,7 +125,7 @@ impl<R> Partition<R> {
         id: BatchId,
         limits: &mut BatchLimits,
         coordination: Coordination,
-    ) -> Option<Batch<R>>
+    ) -> Option<LogBatch<R>>
     where
         R: Clone,
     {
@@ -152,7 +152,7 @@ impl<R> Partition<R> {
             acknowledged,
             ahead,
         };
-        Some(Batch {
+        Some(LogBatch {
             id,
             parts: vec![part],
             attempt: next.attempt,

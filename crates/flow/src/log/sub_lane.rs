@@ -5,7 +5,7 @@ use crate::handler::retry::RetryState;
 use crate::handler::verdict::CommittedBatch;
 use crate::{
     BatchId, BatchReport, CrashMarker, LaneStart, MAX_CRASHES, Millis, Offset, OnFailure, Outcome, Restarts,
-    SubLaneSnapshot, Task,
+    SubLaneSnapshot, TransactionTask,
 };
 
 /// How long a record may keep the unrelated records of its sub-lane waiting. Quick retries stay in place, so that a
@@ -69,7 +69,7 @@ pub(crate) struct NextRecords {
     /// Sorted and never empty.
     pub(crate) offsets: Vec<Offset>,
     pub(crate) attempt: u32,
-    pub(crate) task: Task,
+    pub(crate) task: TransactionTask,
     pub(crate) crash_marker: Option<CrashMarker>,
 }
 
@@ -185,7 +185,7 @@ impl SubLane {
         Some(NextRecords {
             offsets,
             attempt: if park { failures } else { failures.saturating_add(1) },
-            task: if park { Task::Park } else { Task::Apply },
+            task: if park { TransactionTask::Park } else { TransactionTask::Apply },
             crash_marker: (alone || crashes > 0).then(|| restarts.crash_marker(first)),
         })
     }

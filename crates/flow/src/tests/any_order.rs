@@ -58,7 +58,7 @@ struct Model {
 struct World {
     driver: TestDriver,
     models: BTreeMap<TopicPartition, Model>,
-    running: BTreeMap<BatchId, Batch<i64>>,
+    running: BTreeMap<BatchId, LogBatch<i64>>,
     saves: Vec<Save>,
     commit: Vec<(TopicPartition, Epoch, NextOffset)>,
     epochs: u64,
@@ -162,7 +162,7 @@ impl World {
                 Action::Start(batch) => {
                     assert!(self.running.len() < 2, "more batches than permits");
                     assert!(
-                        batch.task == Task::Apply || batch.records().count() == 1,
+                        batch.task == TransactionTask::Apply || batch.records().count() == 1,
                         "{batch:?} parks several"
                     );
                     assert!(

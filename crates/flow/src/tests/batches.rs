@@ -13,7 +13,7 @@ fn with_backlog(records: std::ops::Range<i64>) -> TestDriver {
 }
 
 /// Like `with_backlog`, but the first record is done and the next batch is running.
-fn with_running_batch(records: i64) -> (TestDriver, Batch<i64>) {
+fn with_running_batch(records: i64) -> (TestDriver, LogBatch<i64>) {
     let mut driver = with_backlog(0..records);
     let first = driver.start();
     driver.finish(first.id, Outcome::Done);
@@ -25,7 +25,7 @@ fn with_running_batch(records: i64) -> (TestDriver, Batch<i64>) {
 fn a_backlog_is_batched_in_order() {
     let (mut driver, batch) = with_running_batch(10);
     assert_eq!(batch.offsets(), (1..10).collect::<Vec<_>>());
-    assert_eq!((batch.watermark, batch.attempt, batch.task), (NextOffset(10), 1, Task::Apply));
+    assert_eq!((batch.watermark, batch.attempt, batch.task), (NextOffset(10), 1, TransactionTask::Apply));
     driver.finish(batch.id, Outcome::Done);
     driver.after(100);
     assert_eq!(driver.complete_commit(true), 10);
@@ -74,7 +74,7 @@ fn a_failed_batch_costs_only_the_failing_record_an_attempt() {
         let (mut driver, batch) = with_running_batch(4);
         driver.finish(batch.id, outcome);
         let alone = driver.start();
-        assert_eq!((alone.offsets(), alone.attempt, alone.task), (vec![1], 1, Task::Apply));
+        assert_eq!((alone.offsets(), alone.attempt, alone.task), (vec![1], 1, TransactionTask::Apply));
         driver.finish(alone.id, Outcome::Done);
         let failing = driver.start();
         assert_eq!((failing.offsets(), failing.attempt), (vec![2], 1));
@@ -82,11 +82,11 @@ fn a_failed_batch_costs_only_the_failing_record_an_attempt() {
         if outcome == Outcome::Failed {
             driver.sleep();
             let again = driver.start();
-            assert_eq!((again.offsets(), again.attempt, again.task), (vec![2], 2, Task::Apply));
+            assert_eq!((again.offsets(), again.attempt, again.task), (vec![2], 2, TransactionTask::Apply));
             driver.finish(again.id, outcome);
         }
         let parked = driver.start();
-        assert_eq!((parked.offsets(), parked.task), (vec![2], Task::Park));
+        assert_eq!((parked.offsets(), parked.task), (vec![2], TransactionTask::Park));
         driver.finish(parked.id, Outcome::Done);
         assert_eq!(driver.start().offsets(), [3]);
     }
@@ -119,7 +119,7 @@ fn halve(records: i64, poison: &[i64]) -> (u32, u32, Vec<i64>) {
         batches += 1;
         let offsets = batch.offsets();
         assert_eq!(offsets[0], next, "in order");
-        if batch.task == Task::Apply && offsets.iter().any(|offset| poison.contains(offset)) {
+        if batch.task == TransactionTask::Apply && offsets.iter().any(|offset| poison.contains(offset)) {
             failed += u32::from(offsets.len() > 1);
             driver.finish(batch.id, Outcome::Failed);
             if offsets.len() == 1 {
@@ -127,7 +127,7 @@ fn halve(records: i64, poison: &[i64]) -> (u32, u32, Vec<i64>) {
             }
             continue;
         }
-        if batch.task == Task::Park {
+        if batch.task == TransactionTask::Park {
             parked.extend(&offsets);
         }
         next += i64::try_from(offsets.len()).expect("few");
@@ -167,7 +167,7 @@ fn database_failures_shrink_batches_and_park_nothing() {
     driver.finish(again.id, Outcome::Environment);
     driver.sleep();
     let batch = driver.start();
-    assert_eq!((batch.task, batch.attempt), (Task::Apply, 1));
+    assert_eq!((batch.task, batch.attempt), (TransactionTask::Apply, 1));
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn a_batch_with_an_unknown_commit_is_rerun_whole() {
     driver.finish(batch.id, Outcome::Unknown);
     driver.sleep();
     let again = driver.start();
-    assert_eq!((again.offsets(), again.attempt, again.task), (batch.offsets(), 1, Task::Apply));
+    assert_eq!((again.offsets(), again.attempt, again.task), (batch.offsets(), 1, TransactionTask::Apply));
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn messages_are_handled_in_order_between_one_claim_and_one_guard() {
     let (taken, machine) = steps(entries, &[NEW; 2], None);
     assert_eq!(machine.ceiling(0), Some(Offset(4)));
     let guard = Step::Guard;
-    let (begin, claim) = (Step::Begin(Task::Apply), Step::Claim);
+    let (begin, claim) = (Step::Begin(TransactionTask::Apply), Step::Claim);
     assert_eq!(taken, [begin, claim, Step::Call(0), Step::Call(1), guard, Step::Commit]);
     assert_eq!(dispositions(&machine), [Disposition::Applied; 2]);
 }
@@ -350,7 +350,7 @@ fn a_batch_handler_is_called_once_before_dead_letters_are_written() {
         });
     }
     let guard = Step::Guard;
-    let (begin, claim) = (Step::Begin(Task::Apply), Step::Claim);
+    let (begin, claim) = (Step::Begin(TransactionTask::Apply), Step::Claim);
     assert_eq!(
         taken,
         [begin, claim, Step::ReleaseClaims, Step::CallTogether, Step::Park(1), guard, Step::Commit]
@@ -374,7 +374,7 @@ fn recorded_effects_are_written_once_after_all_calls() {
         }
         taken
     };
-    let (begin, guard) = (Step::Begin(Task::Apply), Step::Guard);
+    let (begin, guard) = (Step::Begin(TransactionTask::Apply), Step::Guard);
     assert_eq!(
         run_to_end(NEW),
         [

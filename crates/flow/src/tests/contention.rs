@@ -17,7 +17,7 @@ const COMMIT_MS: u64 = 12;
 
 struct RunningBatch {
     ends_at: u64,
-    batch: Batch<i64>,
+    batch: LogBatch<i64>,
     outcome: Outcome,
     report: BatchReport,
 }
@@ -75,7 +75,7 @@ impl Bench {
         100 * done * (self.call_ms + COMMIT_MS) / (6 * (end - start))
     }
 
-    fn begin(&mut self, batch: Batch<i64>) {
+    fn begin(&mut self, batch: LogBatch<i64>) {
         let (has_several, handlers) = (batch.records.len() > 1, batch.records.len() as u64 * self.call_ms);
         let conflict = self.shares_rows && has_several && !self.running.is_empty();
         let (took, outcome) =
@@ -144,7 +144,7 @@ fn a_serial_batch_that_hangs_does_not_stall_other_partitions() {
 const OTHER_TOPIC: TopicPartition = TopicPartition { topic: 1, partition: 0 };
 
 /// Returns a worker with two connections, and the first serial batch of key 0's backlog.
-fn in_serial_mode() -> (TestDriver, Batch<i64>) {
+fn in_serial_mode() -> (TestDriver, LogBatch<i64>) {
     let mut driver = TestDriver::new(Config { max_running: 2, ..Config::default() });
     (driver.order, driver.on_failure) = (Order::Key, OnFailure::Block);
     for tp in [TP, OTHER_TOPIC] {
@@ -169,7 +169,7 @@ fn in_serial_mode() -> (TestDriver, Batch<i64>) {
 /// 2,000.
 fn serial_batches_ahead(
     mut driver: TestDriver,
-    mut serial_batch: Batch<i64>,
+    mut serial_batch: LogBatch<i64>,
     other: Outcome,
     report: BatchReport,
 ) -> Option<usize> {

@@ -108,7 +108,11 @@ fn a_record_is_parked_after_three_crashes() {
         started.extend(driver.started());
     }
     let of_first: Vec<_> = ran.into_iter().filter(|(partition, ..)| *partition == 0).collect();
-    let expected = [(0, 0, Task::Apply, None), (0, 1, Task::Park, Some(3)), (0, 2, Task::Apply, None)];
+    let expected = [
+        (0, 0, TransactionTask::Apply, None),
+        (0, 1, TransactionTask::Park, Some(3)),
+        (0, 2, TransactionTask::Apply, None),
+    ];
     assert_eq!(of_first, expected);
 }
 
@@ -124,7 +128,7 @@ fn a_blocking_handler_retries_a_crashing_record() {
     let batch = driver.start();
     assert_eq!(
         (batch.task, batch.crash_marker.and_then(|crash_marker| crash_marker.before.crashed)),
-        (Task::Apply, Some(Crashed { offset: Offset(0), times: 7 }))
+        (TransactionTask::Apply, Some(Crashed { offset: Offset(0), times: 7 }))
     );
 }
 
@@ -163,7 +167,7 @@ fn crashes_until_parked(order: Order, batch_size: usize, lethal: i64) -> usize {
             for batch in driver.started() {
                 if batch.offsets().contains(&lethal) {
                     row = batch.crash_marker.map_or(row, |crash_marker| crash_marker.before);
-                    return batch.task == Task::Park;
+                    return batch.task == TransactionTask::Park;
                 }
                 next = next.max(batch.watermark);
                 driver.finish(batch.id, Outcome::Done);

@@ -57,7 +57,7 @@ struct TestDriver {
 }
 
 /// Most tests have one part per batch.
-impl std::ops::Deref for Batch<i64> {
+impl std::ops::Deref for LogBatch<i64> {
     type Target = BatchPart<i64>;
 
     fn deref(&self) -> &BatchPart<i64> {
@@ -176,14 +176,14 @@ impl TestDriver {
         found
     }
 
-    fn started(&mut self) -> Vec<Batch<i64>> {
+    fn started(&mut self) -> Vec<LogBatch<i64>> {
         self.taken(|action| match action {
             Action::Start(batch) => Some(batch.clone()),
             _ => None,
         })
     }
 
-    fn start(&mut self) -> Batch<i64> {
+    fn start(&mut self) -> LogBatch<i64> {
         self.started().pop().expect("a batch was started")
     }
 

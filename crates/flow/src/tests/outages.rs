@@ -34,7 +34,7 @@ fn run(partitions: i32, order: Order, fails: impl Fn(u64, i64) -> bool) -> Summa
         }
         summary.seconds = driver.now.0 / 1_000;
         for batch in batches {
-            if batch.task == Task::Park {
+            if batch.task == TransactionTask::Park {
                 summary.parked.push((batch.lane, batch.records[0].offset));
                 driver.finish_as(
                     batch.id,

@@ -10,13 +10,13 @@ fn failing_record_keeps_its_place_and_is_parked_after_its_attempts() {
     assert!(driver.started().is_empty(), "nothing overtakes it");
     driver.sleep();
     let second = driver.start();
-    assert_eq!((second.offsets(), second.attempt, second.task), (vec![0], 2, Task::Apply));
+    assert_eq!((second.offsets(), second.attempt, second.task), (vec![0], 2, TransactionTask::Apply));
     driver.finish(second.id, Outcome::Failed);
     let parked = driver.start();
-    assert_eq!((parked.offsets(), parked.attempt, parked.task), (vec![0], 2, Task::Park));
+    assert_eq!((parked.offsets(), parked.attempt, parked.task), (vec![0], 2, TransactionTask::Park));
     driver.finish(parked.id, Outcome::Done);
     let next = driver.start();
-    assert_eq!((next.offsets(), next.attempt, next.task), (vec![1], 1, Task::Apply));
+    assert_eq!((next.offsets(), next.attempt, next.task), (vec![1], 1, TransactionTask::Apply));
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn rejected_record_is_parked_at_once() {
     driver.record(0);
     let batch = driver.start();
     driver.finish(batch.id, Outcome::Rejected);
-    assert_eq!(driver.start().task, Task::Park);
+    assert_eq!(driver.start().task, TransactionTask::Park);
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn neither_the_environment_nor_an_unknown_commit_is_an_attempt() {
     driver.record(0);
     for outcome in [Outcome::Environment, Outcome::Unknown, Outcome::Cancelled].repeat(10) {
         let batch = driver.start();
-        assert_eq!((batch.attempt, batch.task), (1, Task::Apply));
+        assert_eq!((batch.attempt, batch.task), (1, TransactionTask::Apply));
         driver.finish(batch.id, outcome);
         while driver.scheduler.snapshot().running == 0 {
             driver.sleep();
@@ -50,7 +50,7 @@ fn failed_parking_is_retried_indefinitely() {
     driver.finish(batch.id, Outcome::Rejected);
     for outcome in [Outcome::Failed, Outcome::Rejected, Outcome::Environment, Outcome::Unknown].repeat(3) {
         let batch = driver.start();
-        assert_eq!((batch.attempt, batch.task), (1, Task::Park));
+        assert_eq!((batch.attempt, batch.task), (1, TransactionTask::Park));
         driver.finish(batch.id, outcome);
         while driver.scheduler.snapshot().running == 0 {
             driver.sleep();
@@ -98,7 +98,7 @@ fn a_blocking_record_is_retried_indefinitely_and_never_overtaken() {
     let mut last = Millis(0);
     for attempt in 1..30 {
         let batch = driver.start();
-        assert_eq!((batch.offsets(), batch.attempt, batch.task), (vec![0], attempt, Task::Apply));
+        assert_eq!((batch.offsets(), batch.attempt, batch.task), (vec![0], attempt, TransactionTask::Apply));
         let outcome = if attempt % 2 == 0 { Outcome::Failed } else { Outcome::Rejected };
         driver.finish(batch.id, outcome);
         assert!(driver.started().is_empty(), "back-off comes first");
@@ -145,7 +145,7 @@ fn a_requested_retry_delay_is_used() {
     }
     assert_eq!(waited, 3_600_000);
     let batch = driver.start();
-    assert_eq!((batch.attempt, batch.task), (2, Task::Apply), "it counts as an attempt");
+    assert_eq!((batch.attempt, batch.task), (2, TransactionTask::Apply), "it counts as an attempt");
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn blocked_records_do_not_affect_the_park_limit() {
 }
 
 /// Advances the clock until a batch starts, and returns it.
-fn next_start(driver: &mut TestDriver) -> Batch<i64> {
+fn next_start(driver: &mut TestDriver) -> LogBatch<i64> {
     loop {
         if let Some(batch) = driver.started().pop() {
             return batch;
@@ -213,7 +213,7 @@ fn a_stuck_record_is_reported_and_retried() {
     driver.record(0);
     assert_eq!((fails_alone(&mut driver), stuck(&driver)), (20, Some(Offset(0))));
     let batch = next_start(&mut driver);
-    assert_eq!((batch.task, batch.attempt), (Task::Apply, 1));
+    assert_eq!((batch.task, batch.attempt), (TransactionTask::Apply, 1));
     driver.finish(batch.id, Outcome::Done);
     assert_eq!(stuck(&driver), None);
 }
@@ -224,7 +224,7 @@ fn a_stuck_record_is_parked_if_configured() {
     driver.assign(TP, EPOCH, Some(0), 0);
     driver.record(0);
     assert_eq!(fails_alone(&mut driver), 20);
-    assert_eq!(driver.start().task, Task::Park);
+    assert_eq!(driver.start().task, TransactionTask::Park);
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn an_outage_before_the_handler_makes_no_record_stuck() {
     driver.record(0);
     for _ in 0..100 {
         let batch = next_start(&mut driver);
-        assert_eq!(batch.task, Task::Apply);
+        assert_eq!(batch.task, TransactionTask::Apply);
         driver.finish(batch.id, Outcome::Environment);
     }
 }

@@ -34,7 +34,7 @@ fn fetch(driver: &mut TestDriver, partitions: i32, offsets: &[i64]) {
     driver.scheduler.step_all(driver.now, events, &mut driver.actions);
 }
 
-fn shape(batch: &Batch<i64>) -> Vec<(i32, Vec<i64>)> {
+fn shape(batch: &LogBatch<i64>) -> Vec<(i32, Vec<i64>)> {
     batch.parts.iter().map(|part| (part.lane.tp.partition, part.offsets())).collect()
 }
 
@@ -125,7 +125,7 @@ fn after_any_failure_each_partition_reruns_by_itself_at_no_cost() {
             let batch = driver.start();
             assert_eq!(
                 (shape(&batch), batch.attempt, batch.task),
-                (vec![(partition, vec![1])], 1, Task::Apply)
+                (vec![(partition, vec![1])], 1, TransactionTask::Apply)
             );
             driver.finish(batch.id, Outcome::Done);
         }
@@ -224,11 +224,11 @@ fn each_partition_is_checked_against_its_own_progress_row() {
 
 /// Sets up 40 partitions and 8 connections, after calls of 1 ms and round trips that rose from 100 µs to `usual`.
 /// One batch is running.
-fn after_round_trips(usual: u64, batch_size: usize) -> (TestDriver, Batch<i64>) {
+fn after_round_trips(usual: u64, batch_size: usize) -> (TestDriver, LogBatch<i64>) {
     after_calls(Millis(1), usual, batch_size)
 }
 
-fn after_calls(call: Millis, usual: u64, batch_size: usize) -> (TestDriver, Batch<i64>) {
+fn after_calls(call: Millis, usual: u64, batch_size: usize) -> (TestDriver, LogBatch<i64>) {
     let mut driver = wide(8, 40, batch_size);
     driver.handlers = call;
     for offset in 1..=60 {

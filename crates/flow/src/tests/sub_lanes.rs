@@ -16,7 +16,7 @@ fn by_key(keys: &[u64]) -> TestDriver {
     driver(Order::Key, &keys.iter().copied().map(Some).collect::<Vec<_>>())
 }
 
-fn offsets(batches: &[Batch<i64>]) -> Vec<i64> {
+fn offsets(batches: &[LogBatch<i64>]) -> Vec<i64> {
     batches.iter().flat_map(|batch| batch.offsets()).collect()
 }
 
@@ -56,7 +56,7 @@ fn a_record_that_is_parked_lets_those_of_its_key_pass() {
     let rejected = driver.start();
     driver.finish(rejected.id, Outcome::Rejected);
     let parked = driver.start();
-    assert_eq!((parked.offsets(), parked.task), (vec![0], Task::Park));
+    assert_eq!((parked.offsets(), parked.task), (vec![0], TransactionTask::Park));
     driver.finish(parked.id, Outcome::Done);
     assert_eq!(driver.start().offsets(), [1]);
 }

@@ -119,7 +119,7 @@ fn skipped_tombstones_need_no_transaction() {
 #[test]
 fn message_without_a_key_is_parked_after_the_claim() {
     let keyless = TransactionMachine::new(vec![entry(7, Intent::Park, None)]);
-    assert_eq!(after(keyless.clone(), &[]), Step::Begin(Task::Park));
+    assert_eq!(after(keyless.clone(), &[]), Step::Begin(TransactionTask::Park));
     assert_eq!(after(keyless.clone(), &[DONE]), Step::Claim);
     assert_eq!(after(keyless, &[DONE, claimed(&[KNOWN], 0)]), Step::Park(0));
 }
@@ -141,7 +141,7 @@ fn late_duplicate_releases_its_claim() {
 #[test]
 fn rejected_message_is_parked_in_a_second_transaction() {
     assert_eq!(after_call(&[REJECTED]), Step::RollBack(AbortReason::Rejected));
-    assert_eq!(after_call(&[REJECTED, REJECTED]), Step::Begin(Task::Park));
+    assert_eq!(after_call(&[REJECTED, REJECTED]), Step::Begin(TransactionTask::Park));
     let parked = [DONE, claimed(&[NEW], 0), DONE, DONE, DONE, DONE];
     let results = [&[DONE, claimed(&[NEW], 0), REJECTED, REJECTED][..], &parked].concat();
     assert_eq!(end(machine(Intent::Apply), &results), [Disposition::Parked]);
@@ -256,7 +256,7 @@ fn stored_messages_are_new_and_block_nothing() {
     let of_one_order = |offset| BatchEntry { order: Some(0), ..entry(offset, Intent::Store, None) };
     let mut machine =
         TransactionMachine::new(vec![of_one_order(7), of_one_order(8), entry(9, Intent::Store, Some(2))]);
-    assert_eq!(machine.step(), Step::Begin(Task::Park));
+    assert_eq!(machine.step(), Step::Begin(TransactionTask::Park));
     machine.advance(DONE);
     machine.advance(claimed(&[NEW, NEW, KNOWN], 0));
     assert_eq!(machine.step(), Step::Park(0));

@@ -1,4 +1,4 @@
-use crate::{AbortReason, Fingerprint, NextOffset, Offset, Outcome, Task};
+use crate::{AbortReason, Fingerprint, NextOffset, Offset, Outcome, TransactionTask};
 
 /// The database's result for one message's claim.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -183,12 +183,11 @@ impl Claim {
 
 impl ClaimDecision {
     /// Returns the message's outcome once the transaction for `task` commits.
-    pub(crate) fn disposition(self, task: Task) -> Disposition {
+    pub(crate) fn disposition(self, task: TransactionTask) -> Disposition {
         match (self, task) {
-            (Self::Fresh, Task::Apply) => Disposition::Applied,
-            (Self::Fresh, Task::Park) | (Self::Blocked | Self::VersionConflict | Self::Early, _) => {
-                Disposition::Parked
-            }
+            (Self::Fresh, TransactionTask::Apply) => Disposition::Applied,
+            (Self::Fresh, TransactionTask::Park)
+            | (Self::Blocked | Self::VersionConflict | Self::Early, _) => Disposition::Parked,
             (Self::Stale, _) => Disposition::Stale,
             (Self::Duplicate(_), _) => Disposition::Duplicate,
             (Self::Collision, _) => Disposition::Collision,

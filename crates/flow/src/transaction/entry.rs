@@ -1,4 +1,4 @@
-use crate::{Fingerprint, Place, Task, Version};
+use crate::{Fingerprint, Place, TransactionTask, Version};
 
 /// The properties of one decoded message in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,10 +33,10 @@ pub enum Intent {
 }
 
 impl Intent {
-    pub(crate) fn task(self) -> Option<Task> {
+    pub(crate) fn task(self) -> Option<TransactionTask> {
         match self {
-            Self::Apply => Some(Task::Apply),
-            Self::Park | Self::Store => Some(Task::Park),
+            Self::Apply => Some(TransactionTask::Apply),
+            Self::Park | Self::Store => Some(TransactionTask::Park),
             Self::Skip | Self::FilterOut => None,
         }
     }

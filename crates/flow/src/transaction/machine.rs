@@ -3,8 +3,8 @@ use std::ops::Range;
 use super::version_form::LastVersions;
 use crate::{
     AbortReason, BatchEntry, Cause, Claim, ClaimDecision, ClaimStatus, ClaimedRow, Disposition, Intent,
-    NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Step, StepResult, Task, Version, VersionForm,
-    Versions, WrittenVersion,
+    NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Step, StepResult, TransactionTask, Version,
+    VersionForm, Versions, WrittenVersion,
 };
 
 /// The most rejections per transaction. `park_limit` is checked only between transactions.
@@ -118,8 +118,8 @@ impl TransactionMachine {
     fn of(entries: Vec<BatchEntry>, together: bool) -> Self {
         let any = |intent| entries.iter().any(|entry| entry.intent == intent);
         let step = match (any(Intent::Apply), any(Intent::Park) || any(Intent::Store)) {
-            (true, _) => Step::Begin(Task::Apply),
-            (false, true) => Step::Begin(Task::Park),
+            (true, _) => Step::Begin(TransactionTask::Apply),
+            (false, true) => Step::Begin(TransactionTask::Park),
             (false, false) => Step::End(Ok(())),
         };
         Self {
@@ -564,7 +564,7 @@ impl TransactionMachine {
         for entry in self.entries.iter_mut().filter(|entry| entry.intent == Intent::Apply) {
             entry.intent = Intent::Park;
         }
-        Step::Begin(Task::Park)
+        Step::Begin(TransactionTask::Park)
     }
 }
 

@@ -1,11 +1,11 @@
-use crate::{AbortReason, ClaimStatus, ClaimedRow, Task};
+use crate::{AbortReason, ClaimStatus, ClaimedRow, TransactionTask};
 
 /// An instruction from the transaction machine to the executor. Messages are identified by their index in the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// Open a transaction. For `Task::Apply` the handler runs in it, and opening it is cancellable. For `Task::Park` it
-    /// is a short transaction that only writes.
-    Begin(Task),
+    /// Open a transaction. For `TransactionTask::Apply` the handler runs in it, and opening it is cancellable. For
+    /// `TransactionTask::Park` it is a short transaction that only writes.
+    Begin(TransactionTask),
     /// Claim all keys, in the same order as every other transaction. Messages without a key are only checked.
     Claim,
     /// Release unused claims ([`crate::TransactionMachine::is_released`]), because a stored key marks its message as

@@ -12,7 +12,7 @@ use crate::log::completion::Completion;
 use crate::log::running::RunningBatch;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::message::{Message, Position};
-use handstamp_flow::{Action, Batch, LaneId, StopReason, Task, TopicPartition};
+use handstamp_flow::{Action, LaneId, LogBatch, StopReason, TopicPartition, TransactionTask};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply;
 use handstamp_kafka::Command;
@@ -110,13 +110,13 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
-    fn start(&mut self, batch: Batch<Arc<Message>>) {
+    fn start(&mut self, batch: LogBatch<Arc<Message>>) {
         let (running, cancelled) = RunningBatch::new(&batch);
         let (lane, sub_lane, first) = (running.lane, running.sub_lane, running.records[0].1);
         self.running.insert(batch.id, running);
         let task = match batch.task {
-            Task::Apply => apply::Task::Apply,
-            Task::Park => match batch.crashes() {
+            TransactionTask::Apply => apply::Task::Apply,
+            TransactionTask::Park => match batch.crashes() {
                 Some(times) => apply::Task::park_crashed(times),
                 None => self.failures.park((lane, sub_lane), first, batch.attempt),
             },

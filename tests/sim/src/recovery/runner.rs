@@ -5,7 +5,7 @@ use handstamp_flow::waiting::{
     CatchUp, CatchUpBatch, CatchUpStep, MessageResult, Rank, RecallBudget, RetryCost, RetryResult, RunMode,
     unit_backoff,
 };
-use handstamp_flow::{BatchId, BatchReport, Millis, Outcome, Task};
+use handstamp_flow::{BatchId, BatchReport, Millis, Outcome, TransactionTask};
 
 use super::database::{Cursor, Database, Letter};
 use super::order::{BatchHistory, RecallLimit};
@@ -30,7 +30,7 @@ pub(super) struct Request {
     pub(super) worker: u32,
     pub(super) id: BatchId,
     pub(super) is_waiting: bool,
-    pub(super) task: Task,
+    pub(super) task: TransactionTask,
     pub(super) attempt: u32,
     pub(super) messages: Vec<MessageId>,
 }
@@ -70,8 +70,8 @@ impl Run {
             is_suspect: false,
         };
         let transaction = match request.task {
-            Task::Park => Transaction::statement(env.now),
-            Task::Apply => Transaction::new(env, RunMode::Apply, request.is_waiting, rows.clone()),
+            TransactionTask::Park => Transaction::statement(env.now),
+            TransactionTask::Apply => Transaction::new(env, RunMode::Apply, request.is_waiting, rows.clone()),
         };
         let (step, history) = (CatchUpStep::Run(RunMode::Apply), BatchHistory::new(batch));
         Self { request, batch, rows, catch_up: None, step, transaction, result: waiting(0), history }
@@ -87,7 +87,7 @@ impl Run {
 
     /// Ends the current step. Returns the batch's result, or begins its next step.
     pub(super) fn end(&mut self, env: &mut Environment) -> Checked<Option<BatchResult>> {
-        if self.request.task == Task::Park {
+        if self.request.task == TransactionTask::Park {
             env.database.park(env.now, self.request.messages[0]);
             return Ok(Some((
                 Outcome::Done,

@@ -8,8 +8,8 @@ use handstamp_flow::queue::{
 use handstamp_flow::waiting::{DispatchOptions, Dispatcher, LeaseEnd, LeaseStep, LeasedRow, ShareKey};
 use handstamp_flow::{
     Action, BatchReport, Config, Epoch, Event, LaneStart, LogScheduler, Millis, NextOffset, Offset,
-    OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, Task,
-    TopicPartition,
+    OnFailure, Order, OrderKey, Outcome, Restarts, RetryPolicy, Save, Saved, SavedResult, TopicPartition,
+    TransactionTask,
 };
 
 use super::database::share_key;
@@ -274,7 +274,7 @@ impl Worker {
                 }
                 QueueAction::Start(batch) => {
                     let messages = batch.tickets.iter().map(|ticket| self.leased[ticket].0).collect();
-                    let task = batch.park.map_or(Task::Apply, |_| Task::Park);
+                    let task = batch.park.map_or(TransactionTask::Apply, |_| TransactionTask::Park);
                     self.started.push(Request {
                         worker: self.number,
                         id: batch.id,

@@ -1,6 +1,6 @@
 //! What the log scheduler keeps about a batch until it ends.
 
-use crate::{Batch, Epoch, LaneId, Millis, NextOffset, Offset, SubLaneId};
+use crate::{Epoch, LaneId, LogBatch, Millis, NextOffset, Offset, SubLaneId};
 
 #[derive(Debug)]
 pub(crate) struct Running {
@@ -29,7 +29,7 @@ impl RunningPart {
 }
 
 impl Running {
-    pub(crate) fn new<R>(batch: &Batch<R>, shared_deadline: Millis) -> Self {
+    pub(crate) fn new<R>(batch: &LogBatch<R>, shared_deadline: Millis) -> Self {
         let parts = batch.parts.iter().map(|part| RunningPart {
             sub_lane: SubLaneId { lane: part.lane, number: part.sub_lane },
             joined: part.joined.clone(),

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use super::LogScheduler;
 use super::running::Running;
 use crate::log::sub_lane::{BatchLimits, SharedLimit};
-use crate::{Action, Batch, Millis, SubLaneId};
+use crate::{Action, LogBatch, Millis, SubLaneId};
 
 /// How long one sub-lane's handler call may delay others.
 pub(crate) const SHARED_TIMEOUT: Millis = Millis(1_000);
@@ -73,7 +73,7 @@ impl<R: Clone> LogScheduler<R> {
     /// the batch stays brief.
     pub(crate) fn add_parts(
         &mut self,
-        batch: &mut Batch<R>,
+        batch: &mut LogBatch<R>,
         mut limit: SharedLimit,
         mut limits: BatchLimits,
         free: usize,

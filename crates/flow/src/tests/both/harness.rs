@@ -7,7 +7,9 @@ use crate::queue::{
     first_prefetch,
 };
 use crate::tests::{EPOCH, TestDriver, queues, tp};
-use crate::{BatchId, BatchReport, Config, Event, Millis, Order, OrderKey, Outcome, RetryPolicy, Task};
+use crate::{
+    BatchId, BatchReport, Config, Event, Millis, Order, OrderKey, Outcome, RetryPolicy, TransactionTask,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
@@ -180,7 +182,7 @@ impl Run {
                             self.store(batch.id, &batch.tickets);
                         }
                         QueueAction::Start(batch) => {
-                            let task = batch.park.map_or(Task::Apply, |_| Task::Park);
+                            let task = batch.park.map_or(TransactionTask::Apply, |_| TransactionTask::Park);
                             self.start(
                                 batch.id,
                                 task,
@@ -224,8 +226,8 @@ impl Run {
         self.running.insert((self.now + 2, batch), (Outcome::Done, BatchReport::default()));
     }
 
-    fn start(&mut self, batch: BatchId, task: Task, number: u32, messages: Vec<u64>) {
-        if task == Task::Park {
+    fn start(&mut self, batch: BatchId, task: TransactionTask, number: u32, messages: Vec<u64>) {
+        if task == TransactionTask::Park {
             self.history.parked += 1;
             self.running.insert(
                 (self.now + 2, batch),

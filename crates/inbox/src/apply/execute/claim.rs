@@ -11,10 +11,10 @@ use crate::apply::context::BatchContext;
 use crate::db::{ConsumerId, Timed as _};
 use crate::failure::{CancelCause, Condition, Failure};
 use crate::transaction::claim::Begin;
-use handstamp_flow::{self as flow, AbortReason, Coordination, Step, StepResult, TransactionMachine};
+use handstamp_flow::{AbortReason, Coordination, Step, StepResult, TransactionMachine, TransactionTask};
 
 impl<DB: Store> Executor<'_, DB> {
-    pub(super) async fn begin(&mut self, task: flow::Task) -> Result<Inbox<DB>, Failure> {
+    pub(super) async fn begin(&mut self, task: TransactionTask) -> Result<Inbox<DB>, Failure> {
         let BatchContext { connections, consumer, batch, .. } = self.context;
         let signals_fallback =
             (batch.coordination == Some(Coordination::SignalFallback)).then_some(*consumer);
@@ -25,12 +25,12 @@ impl<DB: Store> Executor<'_, DB> {
             claims: true,
         };
         let (mut connection, options) = match task {
-            flow::Task::Apply => tokio::select! {
+            TransactionTask::Apply => tokio::select! {
                 biased;
                 () = self.abandoned.as_mut().unwrap_or(&mut self.cancel) => return Err(cancelled()),
                 connection = connections.link() => (connection?, for_handler),
             },
-            flow::Task::Park => (connections.link().await?, connections.housekeeping()),
+            TransactionTask::Park => (connections.link().await?, connections.housekeeping()),
         };
         if self.clears_statements {
             DB::clear_statements(&mut connection).timed::<DB>("discarding prepared statements").await?;
