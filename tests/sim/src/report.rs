@@ -181,7 +181,7 @@ pub enum Invariant {
     NoneStale,
     /// A process stops making external calls once more than the park limit were not recorded.
     UnrecordedBounded,
-    /// No external call starts after the stop signal.
+    /// After the stop signal, no batch of jobs starts, and a waiting one makes no external call.
     NoCallAfterStop,
     /// No state machine panics or fails one of its debug assertions.
     Assertion,

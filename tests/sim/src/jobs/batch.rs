@@ -2,16 +2,13 @@
 
 use handstamp_flow::queue::{QueueBatch, QueueEvent};
 use handstamp_flow::waiting::ParkCause;
-use handstamp_flow::{
-    BatchReport, CallDecision, CallEnd, CallHistory, Millis, OnUnknown, Outcome, ShutdownPhase,
-};
+use handstamp_flow::{BatchReport, CallDecision, CallEnd, CallHistory, Millis, OnUnknown, Outcome};
 
 use super::process::{Job, Process, ROUND_TRIP};
 use super::scenario::Fault;
 use super::table::Row;
 use super::world::Environment;
-use crate::check::{Checked, ensure};
-use crate::report::Invariant;
+use crate::check::Checked;
 
 /// The delay of a dead letter's scheduled retry.
 const RETRY_DELAY: u64 = 10_000;
@@ -54,8 +51,9 @@ impl Process {
         } else if history.evaluate(env.scenario.on_unknown, false) == CallDecision::Park {
             self.fail(&batch, &row, Some(ParkCause::Unknown), false);
         } else {
-            let is_allowed = !options.is_external || self.phase == ShutdownPhase::Running;
-            ensure(is_allowed, Invariant::NoCallAfterStop, || format!("{row:?} started at {}", env.now))?;
+            if options.is_external {
+                self.harm.may_start(env.now, &row)?;
+            }
             env.calls.started(env.now, &env.scenario, &env.table, &row)?;
             env.table.row(row.id).open_calls += u32::from(options.is_external);
             let took = if fault == Fault::Outage { ROUND_TRIP } else { env.scenario.call_time };
@@ -76,7 +74,7 @@ impl Process {
             if env.scenario.config.pauses_at_limit {
                 self.events.push_back(QueueEvent::Paused(true));
             } else {
-                self.stop();
+                self.stop(env.now);
             }
         }
         if end == CallEnd::Other {

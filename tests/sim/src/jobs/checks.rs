@@ -1,6 +1,7 @@
 //! What users rely on. These checks see only calls and dead letters, and nothing of the dispatcher's state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 
 use handstamp_flow::waiting::ShareKey;
 
@@ -39,8 +40,9 @@ impl Calls {
         let waited = now.saturating_sub(since);
         self.started.insert(row.is_retry(), now);
         let is_shared = self.started.get(&!row.is_retry()).is_some_and(|at| *at >= since);
-        let pass = u64::from(TENANTS) * if is_shared { SHARING } else { 1 };
-        let calls = 2 + pass.div_ceil(scenario.options.workers as u64);
+        let pass = u64::from(TENANTS + scenario.partitions) * if is_shared { SHARING } else { 1 };
+        let slots = if scenario.group(row).is_some() { 1 } else { scenario.slots() };
+        let calls = 2 + pass.div_ceil(slots as u64);
         ensure(waited <= HANDOVER + calls * scenario.call_time, Invariant::BoundedWait, || {
             format!("{row:?} had waited {waited} ms at {now}")
         })
@@ -67,27 +69,42 @@ pub(super) struct Harm {
     opened: Option<(u64, u64)>,
     trials: u64,
     probes: u64,
+    /// When it got the stop signal.
+    stopped: Option<u64>,
 }
 
 impl Harm {
+    pub(super) fn stop_signalled(&mut self, now: u64) {
+        self.stopped.get_or_insert(now);
+    }
+
+    /// Checks that the process has had no stop signal. `work` is a batch that calls the handler, or an external call.
+    pub(super) fn may_start(&self, now: u64, work: &impl Debug) -> Checked {
+        ensure(self.stopped.is_none(), Invariant::NoCallAfterStop, || {
+            format!("{work:?} started at {now}, after the stop signal at {:?}", self.stopped)
+        })
+    }
+
     /// The call that exceeds the park limit stops all but those that are running.
     pub(super) fn unrecorded(&mut self, scenario: &Scenario, row: &Row) -> Checked {
         // A repeat has the idempotency key of the first call.
         self.unrecorded += usize::from(row.open_calls == 0);
         let jobs = self.unrecorded;
-        ensure(jobs <= PARK_LIMIT as usize + scenario.options.workers, Invariant::UnrecordedBounded, || {
+        ensure(jobs <= PARK_LIMIT as usize + scenario.slots(), Invariant::UnrecordedBounded, || {
             format!("the calls of {jobs} jobs were not recorded")
         })
     }
 
     /// A bad deploy can begin late in the park limit's window. One key's dead letters do not pause the others.
     pub(super) fn rejected(&mut self, scenario: &Scenario) -> Checked {
+        // Only live messages count towards the park limit of such a consumer.
+        if scenario.options.workers == 0 {
+            return Ok(());
+        }
         self.rejected += usize::from(scenario.keys == Keys::None || !scenario.config.pauses_at_limit);
-        ensure(
-            self.rejected <= 2 * (PARK_LIMIT as usize + scenario.options.workers),
-            Invariant::Bounded,
-            || format!("{} jobs were parked", self.rejected),
-        )
+        ensure(self.rejected <= 2 * (PARK_LIMIT as usize + scenario.slots()), Invariant::Bounded, || {
+            format!("{} jobs were parked", self.rejected)
+        })
     }
 
     pub(super) fn breaker_opened(&mut self, now: u64, leased: usize) {

@@ -1,4 +1,4 @@
-//! Simulates jobs through outages, bad deploys, kills and shutdowns, with 1 to 200 workers in each process.
+//! Simulates jobs through outages, bad deploys, kills and shutdowns, with up to 200 workers in each process.
 //!
 //! It drives the dispatcher and the queue scheduler as the runtime does. [`checks`] has what users rely on.
 

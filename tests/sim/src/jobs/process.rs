@@ -39,6 +39,13 @@ enum Receive {
     },
 }
 
+/// A write that gives jobs back.
+struct GiveBack {
+    until: u64,
+    jobs: Vec<Job>,
+    closes: bool,
+}
+
 pub(super) struct Process {
     pub(super) dispatcher: Dispatcher,
     scheduler: QueueScheduler,
@@ -47,6 +54,7 @@ pub(super) struct Process {
     is_receive_cancelled: bool,
     pub(super) jobs: BTreeMap<Ticket, Job>,
     next_ticket: u64,
+    giving_back: VecDeque<GiveBack>,
     /// The running batches, by the end of their stage.
     pub(super) batches: BTreeMap<(u64, BatchId), (QueueBatch, Stage)>,
     pub(super) phase: ShutdownPhase,
@@ -67,6 +75,7 @@ impl Process {
             is_receive_cancelled: false,
             jobs: BTreeMap::new(),
             next_ticket: 0,
+            giving_back: VecDeque::new(),
             batches: BTreeMap::new(),
             phase: ShutdownPhase::Running,
             unrecorded: UnrecordedCalls::new(PARK_LIMIT, env.scenario.on_unknown),
@@ -75,7 +84,8 @@ impl Process {
         }
     }
 
-    pub(super) fn stop(&mut self) {
+    pub(super) fn stop(&mut self, now: u64) {
+        self.harm.stop_signalled(now);
         self.phase = ShutdownPhase::Draining;
         self.events.push_back(QueueEvent::Drain);
     }
@@ -84,7 +94,8 @@ impl Process {
     pub(super) fn kill(self, env: &mut Environment) {
         let leasing =
             if let Receive::Leasing { chains: Some(chains), .. } = &self.receive { &chains[..] } else { &[] };
-        let held = self.jobs.values().filter(|job| job.is_leased).map(|job| &job.row);
+        let returning = self.giving_back.iter().flat_map(|write| &write.jobs);
+        let held = self.jobs.values().chain(returning).filter(|job| job.is_leased).map(|job| &job.row);
         for row in held.chain(leasing.iter().map(|chain| &chain[0])) {
             env.calls.ended(env.now, row);
             let row = env.table.row(row.id);
@@ -107,7 +118,8 @@ impl Process {
     pub(super) fn next_wakeup(&mut self, env: &Environment) -> Option<u64> {
         let (batch, event) =
             (self.batches.keys().next().map(|(at, _)| *at), self.events.front().map(|_| env.now));
-        [event, batch, self.receive_due(env), self.wakeup.map(|at| at.0)].into_iter().flatten().min()
+        let write = self.giving_back.front().map(|write| write.until);
+        [event, batch, write, self.receive_due(env), self.wakeup.map(|at| at.0)].into_iter().flatten().min()
     }
 
     /// Does what is due.
@@ -115,6 +127,8 @@ impl Process {
         if let Some(entry) = self.batches.first_entry().filter(|entry| entry.key().0 <= env.now) {
             let (batch, stage) = entry.remove();
             self.advance(env, batch, stage)?;
+        } else if self.giving_back.front().is_some_and(|write| write.until <= env.now) {
+            self.end_give_back(env);
         } else if self.receive_due(env).is_some_and(|at| at <= env.now) {
             self.lease(env);
         } else {
@@ -122,7 +136,7 @@ impl Process {
         }
         while let Some(event) = self.events.pop_front() {
             for action in self.scheduler.step(Millis(env.now), event) {
-                self.perform(env, action);
+                self.perform(env, action)?;
             }
             if self.events.is_empty() {
                 self.wakeup = self.scheduler.next_wakeup();
@@ -138,7 +152,7 @@ impl Process {
                 let end = if chains.is_some() { LeaseEnd::Committed } else { LeaseEnd::Failed };
                 self.dispatcher.end(now, *lease, end);
                 let arrivals: Vec<_> =
-                    chains.into_iter().flatten().flat_map(|chain| self.acquire(chain)).collect();
+                    chains.into_iter().flatten().flat_map(|chain| self.acquire(env, chain)).collect();
                 if arrivals.is_empty() {
                     self.receive = Receive::Waiting;
                 } else {
@@ -155,7 +169,7 @@ impl Process {
         }
     }
 
-    fn acquire(&mut self, chain: Vec<Row>) -> Vec<(Ticket, Arrival)> {
+    fn acquire(&mut self, env: &Environment, chain: Vec<Row>) -> Vec<(Ticket, Arrival)> {
         let (length, mut arrivals) = (chain.len(), Vec::new());
         let unit = (length > 1).then_some(OrderKey(self.next_ticket));
         for (index, row) in chain.into_iter().enumerate() {
@@ -163,7 +177,8 @@ impl Process {
             self.next_ticket += 1;
             let tenant = leased.key_hash.or(leased.order_key.map(|key| key[0].into()));
             let key = tenant.map(|tenant| OrderKey(tenant.unsigned_abs().into()));
-            arrivals.push((ticket, Arrival { unit, key, ..self.dispatcher.arrival(leased) }));
+            let group = env.scenario.group(&row);
+            arrivals.push((ticket, Arrival { unit, group, key, ..self.dispatcher.arrival(leased) }));
             self.dispatcher.acquired(row.is_retry());
             let successor = (index + 1 < length).then_some(Ticket(self.next_ticket));
             self.jobs.insert(ticket, Job { row, is_leased: index == 0, successor, rejection: None });
@@ -183,9 +198,19 @@ impl Process {
         self.dispatcher.returned(Millis(env.now), row.as_leased());
     }
 
-    fn perform(&mut self, env: &mut Environment, action: QueueAction) {
-        let now = Millis(env.now);
-        self.events.extend(matches!(action, QueueAction::Close(_)).then_some(QueueEvent::Closed));
+    fn end_give_back(&mut self, env: &mut Environment) {
+        let Some(GiveBack { jobs, closes, .. }) = self.giving_back.pop_front() else { return };
+        for job in jobs.into_iter().rev() {
+            self.dispatcher.released(job.row.is_retry());
+            if job.is_leased {
+                self.give_back(env, &job.row);
+            }
+        }
+        self.events.extend(closes.then_some(QueueEvent::Closed));
+    }
+
+    fn perform(&mut self, env: &mut Environment, action: QueueAction) -> Checked {
+        let (now, closes) = (Millis(env.now), matches!(action, QueueAction::Close(_)));
         match action {
             QueueAction::Receive(room) => {
                 self.dispatcher.request(if env.scenario.options.has_rate_limit { 1 } else { room });
@@ -193,6 +218,9 @@ impl Process {
             }
             QueueAction::CancelReceive => self.is_receive_cancelled = true,
             QueueAction::Start(batch) => {
+                if batch.park.is_none() {
+                    self.harm.may_start(env.now, &batch)?;
+                }
                 self.batches.insert((env.now + ROUND_TRIP, batch.id), (batch, Stage::Beginning));
             }
             QueueAction::Ack(tickets) => {
@@ -214,12 +242,13 @@ impl Process {
                 self.dispatcher.deferred(now, id, delay);
             }
             QueueAction::GiveBack(tickets) | QueueAction::Close(tickets) => {
-                for ticket in tickets.into_iter().rev() {
-                    let job = self.release(ticket);
-                    if job.is_leased {
-                        self.give_back(env, &job.row);
-                    }
-                }
+                let jobs =
+                    tickets.iter().map(|ticket| self.jobs.remove(ticket).expect("it is in flight")).collect();
+                self.giving_back.push_back(GiveBack {
+                    until: env.now + env.scenario.give_back_time,
+                    jobs,
+                    closes,
+                });
             }
             QueueAction::Circuit { is_open } => {
                 self.dispatcher.set_circuit(now, is_open);
@@ -231,10 +260,11 @@ impl Process {
             }
             QueueAction::Probe => self.events.push_back(QueueEvent::Probed(true)),
             QueueAction::Open => self.events.push_back(QueueEvent::Opened(Some(HoldLimits::default()))),
-            QueueAction::Stop(..) => self.stop(),
+            QueueAction::Stop(..) => self.stop(env.now),
             QueueAction::CancelBatches => self.phase = ShutdownPhase::Cancelled,
             QueueAction::ParkLimitReached | QueueAction::RetryParked => {}
             other => unreachable!("nothing here causes {other:?}"),
         }
+        Ok(())
     }
 }

@@ -4,8 +4,9 @@ use std::ops::Range;
 
 use handstamp_flow::queue::QueueConfig;
 use handstamp_flow::waiting::{DispatchOptions, ShareKey};
-use handstamp_flow::{Millis, OnFailure, OnUnknown, Order, RetryPolicy};
+use handstamp_flow::{Millis, OnFailure, OnUnknown, Order, OrderKey, RetryPolicy};
 
+use super::table::Row;
 use crate::random::Random;
 
 pub(super) const PARK_LIMIT: u32 = 10;
@@ -40,7 +41,13 @@ pub(super) struct Scenario {
     pub(super) options: DispatchOptions,
     pub(super) on_unknown: OnUnknown,
     pub(super) keys: Keys,
+    /// Whether the jobs are one group, and so run one at a time in each process.
+    pub(super) is_serial: bool,
+    /// How many Kafka partitions have dead letters to retry. Each is a group.
+    pub(super) partitions: u8,
     pub(super) call_time: u64,
+    /// How long rows take to return to the table. A lease can overtake them.
+    pub(super) give_back_time: u64,
     pub(super) fault: Fault,
     /// At its end, an operator resumes the consumer, and restarts the processes that its park limit has stopped.
     pub(super) fault_time: Range<u64>,
@@ -90,10 +97,39 @@ impl Scenario {
             },
             on_unknown: random.pick(&[OnUnknown::Park, OnUnknown::Retry]),
             keys: random.pick(&[Keys::None, Keys::Unordered, Keys::Ordered]),
+            is_serial: false,
+            partitions: 0,
             call_time,
             fault,
             fault_time: start..start + random.between(2_000, 8_000),
+            give_back_time: 0,
         }
+    }
+
+    /// Decides how the consumer is deployed.
+    pub(super) fn deploy(&mut self, random: &mut Random) {
+        self.give_back_time = random.pick(&[2, 10, 50]);
+        if random.chance(250) {
+            self.share_slots(random);
+        }
+    }
+
+    /// Makes it a Kafka handler without `workers`, whose jobs and dead letters use the slots of its records.
+    fn share_slots(&mut self, random: &mut Random) {
+        (self.options.workers, self.options.has_rate_limit) = (0, false);
+        self.config.max_running = random.pick(&[1, 3, 8]);
+        // Only `order = none` lets such jobs overlap.
+        self.is_serial = self.keys != Keys::Unordered;
+        self.partitions = random.pick(&[0, 2]);
+    }
+
+    /// Returns how many calls a process may run at once.
+    pub(super) fn slots(&self) -> usize {
+        self.options.workers.max(self.config.max_running)
+    }
+
+    pub(super) fn group(&self, row: &Row) -> Option<OrderKey> {
+        row.partition.map(u64::from).or(self.is_serial.then_some(u64::MAX)).map(OrderKey)
     }
 
     /// Returns when each job is submitted, and its key. One tenant has a backlog, and the others submit now and then.
@@ -103,7 +139,7 @@ impl Scenario {
             Keys::Unordered => ShareKey::Unordered(tenant.into()),
             Keys::Ordered => ShareKey::Ordered(vec![tenant]),
         };
-        let backlog = if self.keys == Keys::Ordered { 20 } else { 60 + 2 * self.options.workers };
+        let backlog = if self.keys == Keys::Ordered { 20 } else { 60 + 2 * self.slots() };
         let mut jobs = vec![(0, key(0)); backlog];
         let mut now = 0;
         for tenant in (1..TENANTS).cycle().take(16) {
@@ -111,6 +147,11 @@ impl Scenario {
             jobs.push((now, key(tenant)));
         }
         jobs
+    }
+
+    /// Returns when each dead letter's retry is due, and its partition.
+    pub(super) fn dead_letters(&self, random: &mut Random) -> Vec<(u64, u8)> {
+        (0..self.partitions).cycle().take(12).map(|partition| (random.below(4_000), partition)).collect()
     }
 
     pub(super) fn fault_at(&self, now: u64) -> Fault {

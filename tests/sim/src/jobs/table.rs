@@ -19,6 +19,8 @@ fn micros(time: u64) -> i64 {
 pub(super) struct Row {
     pub(super) id: i64,
     pub(super) key: ShareKey,
+    /// Set if it is the dead letter of a Kafka record.
+    pub(super) partition: Option<u8>,
     pub(super) due: u64,
     /// Since when it has waited for a call. A lease that is given back does not change this.
     pub(super) waits_since: u64,
@@ -30,6 +32,26 @@ pub(super) struct Row {
 }
 
 impl Row {
+    fn job(id: i64, due: u64, key: ShareKey) -> Self {
+        Self {
+            id,
+            key,
+            partition: None,
+            due,
+            waits_since: due,
+            attempts: 0,
+            is_taken: false,
+            was_parked: false,
+            open_calls: 0,
+        }
+    }
+
+    /// It uses the share of its partition.
+    fn dead_letter(id: i64, due: u64, partition: u8) -> Self {
+        let key = ShareKey::Unordered(1_000 + i32::from(partition));
+        Self { partition: Some(partition), attempts: 1, was_parked: true, ..Self::job(id, due, key) }
+    }
+
     pub(super) fn as_leased(&self) -> LeasedRow<'_> {
         let (order_key, key_hash) = match &self.key {
             ShareKey::Ordered(key) => (Some(key.as_slice()), None),
@@ -62,25 +84,14 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(jobs: Vec<(u64, ShareKey)>) -> Self {
-        let mut table = Self::default();
-        for (id, (due, key)) in (1..).zip(jobs) {
-            table.by_due.insert((due, id));
-            table.rows.insert(
-                id,
-                Row {
-                    id,
-                    key,
-                    due,
-                    waits_since: due,
-                    attempts: 0,
-                    is_taken: false,
-                    was_parked: false,
-                    open_calls: 0,
-                },
-            );
+    pub(super) fn new(jobs: Vec<(u64, ShareKey)>, dead_letters: Vec<(u64, u8)>) -> Self {
+        let mut ids = 1..;
+        let mut rows: BTreeMap<_, _> =
+            jobs.into_iter().zip(&mut ids).map(|((due, key), id)| (id, Row::job(id, due, key))).collect();
+        for (id, (due, partition)) in ids.zip(dead_letters) {
+            rows.insert(id, Row::dead_letter(id, due, partition));
         }
-        table
+        Self { by_due: rows.values().map(|row| (row.due, row.id)).collect(), rows }
     }
 
     pub(super) fn row(&mut self, id: i64) -> &mut Row {

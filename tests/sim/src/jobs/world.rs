@@ -44,7 +44,8 @@ pub(crate) struct JobWorld {
 impl JobWorld {
     pub(crate) fn new(seed: u64, trace: bool) -> Self {
         let mut random = Random::new(seed ^ STREAM);
-        let scenario = Scenario::draw(&mut random);
+        let mut scenario = Scenario::draw(&mut random);
+        scenario.deploy(&mut Random::new(scenario.config.seed));
         // The fault's last dead letters are written just after it.
         let mut operations = vec![(scenario.fault_time.end + 100, Operation::Resume)];
         for _ in 0..random.below(3) {
@@ -54,7 +55,7 @@ impl JobWorld {
         if trace {
             println!("{scenario:?} {operations:?}");
         }
-        let table = Table::new(scenario.jobs(&mut random));
+        let table = Table::new(scenario.jobs(&mut random), scenario.dead_letters(&mut random));
         let env = Environment { now: 0, scenario, random, table, calls: Calls::default() };
         Self { env, processes: Vec::new(), operations, trace, steps: 0 }
     }
@@ -98,7 +99,7 @@ impl JobWorld {
         let index = self.env.random.index(self.processes.len());
         match operation {
             Operation::Kill => self.processes.remove(index).kill(&mut self.env),
-            Operation::Shutdown => self.processes[index].stop(),
+            Operation::Shutdown => self.processes[index].stop(self.env.now),
             Operation::Resume => {
                 for process in &mut self.processes {
                     process.events.push_back(QueueEvent::Paused(false));
