@@ -1,5 +1,8 @@
 //! The consumer loop for Kafka: one driver per consumer group, and a supervisor that restarts them when the topics that
 //! match a pattern change.
+//!
+//! A driver commits only the offsets that its scheduler requests. The offset rule in `crates/flow/src/log/mod.rs` lists the
+//! code that keeps them behind the database's commit, and its tests.
 
 mod batches;
 mod completion;

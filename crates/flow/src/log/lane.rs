@@ -327,6 +327,7 @@ impl Lane {
     }
 
     /// Returns the offset that is safe to commit to Kafka: both processed and persisted in the progress row.
+    /// This is invariant 3 of the offset rule in `log/mod.rs`.
     pub(crate) fn durable(&self) -> Option<NextOffset> {
         self.watermark.next().map(|next| next.min(self.acknowledged))
     }

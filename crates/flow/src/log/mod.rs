@@ -5,8 +5,22 @@
 //! order, and each batch takes an adaptive number of records from the front of the backlog. One batch can serve
 //! sub-lanes of several partitions. A record is complete once all its handlers have processed it.
 //!
-//! Each lane has one progress row, which never advances past an unfinished record of any sub-lane. Partition state is
-//! keyed by [`crate::Epoch`], so results from an earlier assignment cannot move the offsets of a later one.
+//! # The offset rule
+//!
+//! Kafka does not redeliver a record below the committed offset, so that offset must stay behind the database's commit.
+//! Each lane has one progress row, which a batch's transaction advances. `scheduler/commit.rs` only decides when to commit.
+//!
+//! | What must hold | Otherwise | Code | Tests |
+//! |---|---|---|---|
+//! | 1. A record is finished only if its batch committed or skipped it | A rollback loses it | `succeeded` in `scheduler/finish.rs` | `a_batch_with_an_unknown_commit_is_rerun_whole`, `an_in_flight_record_is_not_committed` |
+//! | 2. A lane's watermark passes no unfinished record of any sub-lane | A crash loses that record | `Watermark::next` and `next_without` in `watermark.rs` | `the_watermark_stays_below_records_of_other_sub_lanes`, `progress_and_committed_offset_never_pass_an_unfinished_record` |
+//! | 3. **The offset passes neither the watermark nor the committed progress row** | A crash loses records, or looks like a restored database | `Lane::durable` in `lane.rs` | `skipped_record_is_in_the_row_before_its_offset_is_committed`, `committed_offset_is_never_ahead_of_the_progress_in_the_database` |
+//! | 4. A partition commits the offset of its slowest lane | One handler misses records | `Partition::durable` in `partition.rs` | `record_is_done_when_all_its_handlers_are`, `committed_offset_waits_for_the_slowest_handler_of_the_group` |
+//! | 5. A result counts only in the [`crate::Epoch`] that started its batch | An earlier assignment moves a later one's offset | `current` in `scheduler/finish.rs` | `late_events_of_an_earlier_epoch_move_nothing` |
+//! | 6. The Kafka client commits no offset by itself | Records are committed once they are fetched | `crates/kafka/src/config/mod.rs` | `the_workers_settings_override_the_users` |
+//!
+//! The first test of 1 to 5 is in this crate's `src/tests`, and the second in `tests/suites/offsets/watermark.rs`. The
+//! simulation checks the rule as `OffsetsBehind`.
 
 pub(crate) mod action;
 pub(crate) mod assignment;

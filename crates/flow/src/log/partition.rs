@@ -273,6 +273,7 @@ impl<R> Partition<R> {
     }
 
     /// Returns the offset that is safe to commit to Kafka: the minimum over all lanes.
+    /// This is invariant 4 of the offset rule in `log/mod.rs`.
     pub(crate) fn durable(&self) -> Option<NextOffset> {
         self.lanes.iter().map(Lane::durable).min().flatten()
     }

@@ -5,7 +5,8 @@ use crate::{NextOffset, Offset};
 /// Tracks the offset below which a lane has processed every record.
 ///
 /// Compaction and transaction markers leave gaps, so offsets are never assumed to be contiguous. The watermark is the
-/// lowest fetched but unfinished offset, or the fetch position if there is none.
+/// lowest fetched but unfinished offset, or the fetch position if there is none. This is invariant 2 of the offset rule in
+/// `log/mod.rs`.
 #[derive(Clone, Debug)]
 pub(crate) struct Watermark {
     /// Maps each unfinished record to the start of the gap before it.

@@ -102,6 +102,7 @@ impl<R: Clone> LogScheduler<R> {
     }
 
     /// Returns a part's lane, unless its epoch has ended.
+    /// This is invariant 5 of the offset rule in `log/mod.rs`.
     fn current(&mut self, part: &RunningPart) -> Option<&mut Lane> {
         let lane = part.sub_lane.lane;
         self.partitions.get_mut(&lane.tp).filter(|partition| partition.epoch == part.epoch)?.lane(lane)
@@ -114,6 +115,7 @@ impl<R: Clone> LogScheduler<R> {
         Some(policy.finished(self.now, state.options, batch, &mut state.sub_lane(number)?.first))
     }
 
+    /// Finishes the records of a committed or skipped batch. This is invariant 1 of the offset rule in `log/mod.rs`.
     fn succeeded(
         &mut self,
         batch: &Running,
