@@ -12,8 +12,11 @@ const MAX_REJECTIONS: u32 = 16;
 
 /// The state machine of one batch's transaction: claim all messages, handle them in order, and commit.
 ///
-/// The executor performs [`Self::step`] and reports the result to [`Self::advance`] until the machine ends. It makes no
-/// decisions itself. A failure rolls back the whole batch, and [`Self::culprit`] names the message to rerun alone.
+/// The executor performs [`Self::step`] and reports the result to [`Self::advance`] until the machine ends. A failure
+/// rolls back the whole batch, and [`Self::culprit`] names the message to rerun alone.
+///
+/// After some failures, the executor itself reruns the batch at once with a new machine. Those rules are in
+/// `crates/inbox/src/apply/execute/rerun.rs`, which the simulation does not run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct TransactionMachine {

@@ -20,8 +20,9 @@ pub enum Step {
     /// Write a dead letter, or persist a message for background processing.
     Park(usize),
     /// Verify the transaction and the progress rows ([`crate::TransactionMachine::ceiling`]), then advance the rows.
+    /// If there are any, the executor sends COMMIT to PostgreSQL in the same round trip. No step may write after this one.
     Guard,
-    /// Commit.
+    /// Commit, or report the result of the COMMIT that was sent with the guard.
     Commit,
     /// Roll back, or close the connection. The result may replace the reason, for example if the connection turns out
     /// to be lost.

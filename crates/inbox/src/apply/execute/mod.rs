@@ -46,7 +46,7 @@ use crate::waiting::retries::EarlierRetries;
 use handstamp_core::message::Span;
 use handstamp_flow::{AbortReason, Step, StepResult, TransactionMachine};
 
-/// Executes the transaction machine's steps and reports their results. The machine makes the decisions.
+/// Executes the transaction machine's steps and reports their results. `rerun` decides whether to start another machine.
 struct Executor<'a, DB: Store> {
     context: &'a BatchContext<'a, DB>,
     handler: &'a HandlerInstance<DB>,
