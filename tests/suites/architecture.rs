@@ -186,6 +186,24 @@ fn cases_and_numbered_tests_match() {
     assert_eq!(numbers.collect::<BTreeSet<_>>(), cases);
 }
 
+/// Invariants name their tests. No other identifier in a module's documentation has five words.
+#[test]
+fn the_tests_that_modules_name_exist() {
+    let files = ["crates", "runtime/src", "macros/src", "tests"].map(sources).concat();
+    let texts: Vec<_> =
+        files.iter().map(|file| fs::read_to_string(root().join(file)).expect("a source is text")).collect();
+    let signatures = texts.iter().flat_map(|text| text.split("fn ").skip(1));
+    let functions: BTreeSet<_> = signatures.filter_map(|rest| rest.split(['(', '<']).next()).collect();
+    let lines = texts.iter().flat_map(|text| text.lines()).filter(|line| line.starts_with("//!"));
+    let named: BTreeSet<_> = lines
+        .flat_map(|line| line.split('`').skip(1).step_by(2))
+        .filter(|name| name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_')))
+        .filter(|name| name.split('_').count() >= 5)
+        .collect();
+    assert!(!named.is_empty(), "no module names a test");
+    assert_eq!(named.difference(&functions).copied().collect::<Vec<_>>(), [] as [&str; 0]);
+}
+
 /// If a crate appears in two versions, another dependency also uses ours.
 #[test]
 fn handstamp_causes_no_duplicate_dependency() {
