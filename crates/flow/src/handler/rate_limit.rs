@@ -3,10 +3,14 @@
 //! Each call takes a permit, one gap after the last. A call may be late for its permit by a fortieth of the period, up to a second, without
 //! delaying the next. The gaps are a twentieth too long, which covers that and as much again on the way to the provider.
 
+use std::time::Duration;
+
 use crate::Millis;
 
 /// How much work a process leases ahead of its permits. A new key waits behind that.
 const LOOKAHEAD: Millis = Millis(250);
+/// The longest random delay of a request for a permit. It is within every limit's slack.
+const MAX_JITTER_MICROS: u64 = 15_000;
 
 /// At most `calls` starts in any `period`. Times are microseconds on the database's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +27,18 @@ pub struct RateDecision {
     pub permit: Option<i64>,
     /// The time until the next call may.
     pub wait_micros: u64,
+}
+
+impl RateDecision {
+    /// Returns how long to wait before the next request, after this one took `took`. `random` is any random number.
+    ///
+    /// The first request to arrive gets the permit. The next takes about as long as this one, so it leaves that much
+    /// earlier, or a process that is nearer to the database would always win. A random delay then picks the winner.
+    #[must_use]
+    pub fn next_request_in(self, took: Duration, random: u64) -> Duration {
+        let jitter = if self.wait_micros == 0 { 0 } else { random % MAX_JITTER_MICROS };
+        Duration::from_micros(self.wait_micros + jitter).saturating_sub(took)
+    }
 }
 
 impl RateLimit {

@@ -8,14 +8,12 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::calls::CallLeaseResult;
 use crate::failure::{CancelCause, Failure};
-use handstamp_flow::{RateDecision, RateLimit};
+use handstamp_flow::RateLimit;
 
 /// A message that would wait longer goes back to the table, or to the caller of `apply`.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// How long before the next permit a worker leases a message for it.
 const LEAD: Duration = Duration::from_millis(250);
-/// The longest random delay, which gives each process the same chance of a permit. It is within every limit's slack.
-const MAX_JITTER_MICROS: u64 = 15_000;
 
 tokio::task_local! {
     static UNLIMITED: ();
@@ -31,7 +29,7 @@ pub struct RateGate {
     limit: RateLimit,
     /// Held by the call that asks for the next permit. The others wait in order.
     asking: tokio::sync::Mutex<()>,
-    /// No permit comes before this.
+    /// A request that leaves before this would get no permit.
     next: Mutex<Instant>,
     /// Has a receiver for each leased message that has not had its permit.
     places: watch::Sender<()>,
@@ -97,16 +95,14 @@ impl RateGate {
         let _asking = timeout_at(deadline, self.asking.lock()).await.map_err(|_| self.refusal())?;
         while self.next() <= deadline && Instant::now() <= deadline {
             sleep_until(self.next()).await;
+            let asked = Instant::now();
             let result = begin().await?;
-            let Some(RateDecision { permit, wait_micros }) = result.as_ref().and_then(|result| result.rate)
-            else {
+            let Some(decision) = result.as_ref().and_then(|result| result.rate) else {
                 return Ok(result);
             };
-            let jitter = uuid::Uuid::now_v7().as_u64_pair().1 % MAX_JITTER_MICROS;
-            let wait = if wait_micros == 0 { 0 } else { wait_micros + jitter };
-            *self.next.lock().unwrap_or_else(PoisonError::into_inner) =
-                Instant::now() + Duration::from_micros(wait);
-            if permit.is_some() {
+            let wait = decision.next_request_in(asked.elapsed(), uuid::Uuid::now_v7().as_u64_pair().1);
+            *self.next.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + wait;
+            if decision.permit.is_some() {
                 return Ok(result);
             }
         }

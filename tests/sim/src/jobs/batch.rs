@@ -4,6 +4,7 @@ use handstamp_flow::queue::{QueueBatch, QueueEvent};
 use handstamp_flow::waiting::ParkCause;
 use handstamp_flow::{BatchReport, CallDecision, CallEnd, CallHistory, Millis, OnUnknown, Outcome};
 
+use super::permits::{PermitRequest, PermitStep};
 use super::process::{Job, Process, ROUND_TRIP};
 use super::scenario::Fault;
 use super::table::Row;
@@ -16,6 +17,7 @@ const RETRY_DELAY: u64 = 10_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     Beginning,
+    Asking(PermitRequest),
     Calling,
 }
 
@@ -35,6 +37,9 @@ impl Process {
         let history = CallHistory { open: row.open_calls, ..CallHistory::default() };
         if stage == Stage::Calling {
             self.call_ended(env, &batch, &row)?;
+        } else if let Stage::Asking(request) = stage {
+            let step = self.continue_request(env, request);
+            self.follow_request(env, batch, &row, step);
         } else if !self.job(&batch).is_leased {
             self.finish(&batch, Outcome::Skipped, BatchReport::default());
         } else if batch.park.is_some() {
@@ -43,11 +48,17 @@ impl Process {
             self.batches.insert((env.scenario.fault_time.end, batch.id), (batch, stage));
         } else if options.is_external && !self.phase.allows_new_calls() {
             self.finish(&batch, Outcome::Cancelled, BatchReport::default());
-        } else if options.has_rate_limit && fault == Fault::None && env.random.chance(30) {
-            // Another process has taken its permit.
+        } else if env.scenario.is_paced && !self.job(&batch).has_permit {
+            env.calls.asked(&row);
+            let step = self.request_permit(env);
+            self.follow_request(env, batch, &row, step);
+        } else if options.has_rate_limit
+            && !env.scenario.is_paced
+            && fault == Fault::None
+            && env.random.chance(30)
+        {
             env.calls.ended(env.now, &row);
-            self.give_back(env, &row);
-            self.finish(&batch, Outcome::Skipped, BatchReport::default());
+            self.follow_request(env, batch, &row, PermitStep::Missed);
         } else if history.evaluate(env.scenario.on_unknown, false) == CallDecision::Park {
             self.fail(&batch, &row, Some(ParkCause::Unknown), false);
         } else {
@@ -60,6 +71,22 @@ impl Process {
             self.batches.insert((env.now + took, batch.id), (batch, Stage::Calling));
         }
         Ok(())
+    }
+
+    fn follow_request(&mut self, env: &mut Environment, batch: QueueBatch, row: &Row, step: PermitStep) {
+        match step {
+            PermitStep::Until(at, request) => {
+                self.batches.insert((at, batch.id), (batch, Stage::Asking(request)));
+            }
+            PermitStep::Granted => {
+                self.job(&batch).has_permit = true;
+                self.batches.insert((env.now, batch.id), (batch, Stage::Beginning));
+            }
+            PermitStep::Missed => {
+                self.give_back(env, row);
+                self.finish(&batch, Outcome::Skipped, BatchReport::default());
+            }
+        }
     }
 
     fn call_ended(&mut self, env: &mut Environment, batch: &QueueBatch, row: &Row) -> Checked {

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use handstamp_flow::waiting::ShareKey;
 
+use super::permits::LIMIT;
 use super::scenario::{Fault, Keys, PARK_LIMIT, Scenario, TENANTS};
 use super::table::{Row, Table};
 use crate::check::{Checked, ensure};
@@ -16,6 +17,8 @@ const RECOVERY: u64 = 5_000;
 const HANDOVER: u64 = 3_000;
 /// How many times longer a pass over the tenants takes while untried jobs and retries alternate.
 const SHARING: u64 = 2;
+/// How many permits may go to other jobs after one has asked. Each race is a coin toss, so this leaves room for bad luck.
+const MAX_LOST_PERMITS: u64 = 25;
 
 /// The calls of all processes.
 #[derive(Default)]
@@ -25,15 +28,27 @@ pub(super) struct Calls {
     served: BTreeMap<(ShareKey, bool), u64>,
     /// When a call last started, by whether it was a retry.
     started: BTreeMap<bool, u64>,
+    /// How many calls have started since each job first asked for a permit.
+    lost_permits: BTreeMap<i64, u64>,
 }
 
 impl Calls {
+    /// Records a request for a permit.
+    pub(super) fn asked(&mut self, row: &Row) {
+        self.lost_permits.entry(row.id).or_default();
+    }
+
     /// Checks that a job is first of its order key, and that its key has not waited longer than a handover, one call of
     /// each tenant, and the two that a slot may have ahead of it.
     pub(super) fn started(&mut self, now: u64, scenario: &Scenario, table: &Table, row: &Row) -> Checked {
         ensure(table.is_first(row) && self.running.insert(row.id), Invariant::Order, || {
             format!("{row:?} started at {now}")
         })?;
+        let lost = self.lost_permits.remove(&row.id).unwrap_or(0);
+        ensure(lost <= MAX_LOST_PERMITS, Invariant::BoundedWait, || {
+            format!("{row:?} had lost {lost} permits at {now}")
+        })?;
+        self.lost_permits.values_mut().for_each(|lost| *lost += 1);
         let recovered = if scenario.fault == Fault::None { 0 } else { scenario.fault_time.end + RECOVERY };
         let served = self.served.insert(share(row), now).unwrap_or(0);
         let since = row.waits_since.max(served).max(recovered);
@@ -43,7 +58,12 @@ impl Calls {
         let pass = u64::from(TENANTS + scenario.partitions) * if is_shared { SHARING } else { 1 };
         let slots = if scenario.group(row).is_some() { 1 } else { scenario.slots() };
         let calls = 2 + pass.div_ceil(slots as u64);
-        ensure(waited <= HANDOVER + calls * scenario.call_time, Invariant::BoundedWait, || {
+        let allowed = if scenario.is_paced {
+            (2 + pass + MAX_LOST_PERMITS) * LIMIT.gap_micros() / 1_000
+        } else {
+            calls * scenario.call_time
+        };
+        ensure(waited <= HANDOVER + allowed, Invariant::BoundedWait, || {
             format!("{row:?} had waited {waited} ms at {now}")
         })
     }
@@ -51,6 +71,7 @@ impl Calls {
     /// Records the end of a call, or of a job's turn without one.
     pub(super) fn ended(&mut self, now: u64, row: &Row) {
         self.running.remove(&row.id);
+        self.lost_permits.remove(&row.id);
         self.served.insert(share(row), now);
     }
 }

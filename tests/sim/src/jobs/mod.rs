@@ -4,6 +4,7 @@
 
 mod batch;
 mod checks;
+mod permits;
 mod process;
 mod scenario;
 mod table;

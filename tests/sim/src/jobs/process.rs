@@ -15,7 +15,7 @@ use super::table::Row;
 use super::world::Environment;
 use crate::check::Checked;
 
-/// How long a transaction takes.
+/// How long a transaction takes next to the database.
 pub(super) const ROUND_TRIP: u64 = 2;
 
 /// A job in flight.
@@ -24,6 +24,7 @@ pub(super) struct Job {
     /// Whether it has its row's lease. A successor gets that when its predecessor applies.
     pub(super) is_leased: bool,
     pub(super) successor: Option<Ticket>,
+    pub(super) has_permit: bool,
     /// Set if its last failure was permanent.
     pub(super) rejection: Option<ParkCause>,
 }
@@ -47,6 +48,9 @@ struct GiveBack {
 }
 
 pub(super) struct Process {
+    pub(super) transaction_time: u64,
+    /// When it may next ask for a permit.
+    pub(super) next_request: u64,
     pub(super) dispatcher: Dispatcher,
     scheduler: QueueScheduler,
     pub(super) events: VecDeque<QueueEvent>,
@@ -65,9 +69,11 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(env: &Environment) -> Self {
+    pub(super) fn new(env: &Environment, distance: u64) -> Self {
         let dispatcher = Dispatcher::new(env.scenario.config, env.scenario.options);
         Self {
+            transaction_time: ROUND_TRIP + distance,
+            next_request: 0,
             scheduler: QueueScheduler::new(dispatcher.scheduler_config(), HoldLimits::default()),
             dispatcher,
             events: [QueueEvent::Tick].into(),
@@ -108,6 +114,9 @@ impl Process {
             Receive::None => None,
             Receive::Leasing { until, .. } => Some(until),
             Receive::Waiting if self.is_receive_cancelled => Some(env.now),
+            Receive::Waiting if env.scenario.is_paced && self.jobs.values().any(|job| !job.has_permit) => {
+                None
+            }
             Receive::Waiting => {
                 let NextLease { at, is_idle } = self.dispatcher.next_lease(Millis(env.now));
                 Some(if is_idle { at.0.max(env.table.first_due()?) } else { at.0 })
@@ -164,7 +173,7 @@ impl Process {
                 let mut lease = Box::new(self.dispatcher.begin(now));
                 let works = env.scenario.fault_at(env.now) != Fault::Leases;
                 let chains = works.then(|| env.table.lease(env.now, &mut lease));
-                self.receive = Receive::Leasing { until: env.now + ROUND_TRIP, lease, chains };
+                self.receive = Receive::Leasing { until: env.now + self.transaction_time, lease, chains };
             }
         }
     }
@@ -181,7 +190,10 @@ impl Process {
             arrivals.push((ticket, Arrival { unit, group, key, ..self.dispatcher.arrival(leased) }));
             self.dispatcher.acquired(row.is_retry());
             let successor = (index + 1 < length).then_some(Ticket(self.next_ticket));
-            self.jobs.insert(ticket, Job { row, is_leased: index == 0, successor, rejection: None });
+            self.jobs.insert(
+                ticket,
+                Job { row, is_leased: index == 0, successor, has_permit: false, rejection: None },
+            );
         }
         arrivals
     }
@@ -221,7 +233,7 @@ impl Process {
                 if batch.park.is_none() {
                     self.harm.may_start(env.now, &batch)?;
                 }
-                self.batches.insert((env.now + ROUND_TRIP, batch.id), (batch, Stage::Beginning));
+                self.batches.insert((env.now + self.transaction_time, batch.id), (batch, Stage::Beginning));
             }
             QueueAction::Ack(tickets) => {
                 for &ticket in &tickets {

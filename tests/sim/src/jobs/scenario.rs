@@ -48,6 +48,10 @@ pub(super) struct Scenario {
     pub(super) call_time: u64,
     /// How long rows take to return to the table. A lease can overtake them.
     pub(super) give_back_time: u64,
+    /// How much longer a transaction takes in a process that is distant from the database.
+    pub(super) distance: u64,
+    /// Whether the processes race for each permit. Otherwise a rate limit only makes a few jobs miss theirs.
+    pub(super) is_paced: bool,
     pub(super) fault: Fault,
     /// At its end, an operator resumes the consumer, and restarts the processes that its park limit has stopped.
     pub(super) fault_time: Range<u64>,
@@ -103,15 +107,31 @@ impl Scenario {
             fault,
             fault_time: start..start + random.between(2_000, 8_000),
             give_back_time: 0,
+            distance: 0,
+            is_paced: false,
         }
     }
 
     /// Decides how the consumer is deployed.
     pub(super) fn deploy(&mut self, random: &mut Random) {
         self.give_back_time = random.pick(&[2, 10, 50]);
+        // A transaction has about six round trips, each 1 or 5 ms longer.
+        self.distance = random.pick(&[0, 0, 6, 30]);
         if random.chance(250) {
             self.share_slots(random);
+        } else if random.chance(100) {
+            self.pace(random);
         }
+    }
+
+    /// Makes it two processes that could each use every permit of a rate limit.
+    fn pace(&mut self, random: &mut Random) {
+        (self.options.is_external, self.options.has_rate_limit, self.is_paced) = (true, true, true);
+        self.options.workers = random.pick(&[1, 4, 4]);
+        // A job whose key orders nothing goes last in that key if it misses its permit.
+        self.keys = random.pick(&[Keys::None, Keys::None, Keys::Ordered]);
+        (self.processes, self.call_time, self.fault) = (2, 50, Fault::None);
+        self.distance = random.pick(&[6, 30, 30]);
     }
 
     /// Makes it a Kafka handler without `workers`, whose jobs and dead letters use the slots of its records.

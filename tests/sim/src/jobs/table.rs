@@ -11,7 +11,7 @@ use handstamp_flow::waiting::{
 const LEASE: u64 = 30_000;
 
 /// Converts a time to the database's clock, which is well above zero.
-fn micros(time: u64) -> i64 {
+pub(super) fn micros(time: u64) -> i64 {
     (time.cast_signed() + 1_000_000) * 1_000
 }
 

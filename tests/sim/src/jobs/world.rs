@@ -4,7 +4,8 @@ use handstamp_flow::ShutdownPhase;
 use handstamp_flow::queue::QueueEvent;
 
 use super::checks::Calls;
-use super::process::Process;
+use super::permits::LastPermit;
+use super::process::{Process, ROUND_TRIP};
 use super::scenario::Scenario;
 use super::table::Table;
 use crate::check::{Checked, ensure};
@@ -22,6 +23,7 @@ pub(super) struct Environment {
     pub(super) scenario: Scenario,
     pub(super) random: Random,
     pub(super) table: Table,
+    pub(super) last_permit: LastPermit,
     pub(super) calls: Calls,
 }
 
@@ -56,7 +58,14 @@ impl JobWorld {
             println!("{scenario:?} {operations:?}");
         }
         let table = Table::new(scenario.jobs(&mut random), scenario.dead_letters(&mut random));
-        let env = Environment { now: 0, scenario, random, table, calls: Calls::default() };
+        let env = Environment {
+            now: 0,
+            scenario,
+            random,
+            table,
+            last_permit: LastPermit::default(),
+            calls: Calls::default(),
+        };
         Self { env, processes: Vec::new(), operations, trace, steps: 0 }
     }
 
@@ -109,8 +118,14 @@ impl JobWorld {
         self.start_processes();
     }
 
+    /// Of two running processes, one is distant.
     fn start_processes(&mut self) {
-        let running = self.processes.iter().filter(|process| process.phase == ShutdownPhase::Running).count();
-        self.processes.extend((running..self.env.scenario.processes).map(|_| Process::new(&self.env)));
+        let Self { env, processes, .. } = self;
+        let is_running = |process: &&Process| process.phase == ShutdownPhase::Running;
+        while processes.iter().filter(is_running).count() < env.scenario.processes {
+            let has_near =
+                processes.iter().filter(is_running).any(|other| other.transaction_time == ROUND_TRIP);
+            processes.push(Process::new(env, if has_near { env.scenario.distance } else { 0 }));
+        }
     }
 }
