@@ -2,6 +2,9 @@
 //!
 //! Each lease brings them in the same order, so one class could take every slot while the others are given back. When a
 //! worker gives messages back, the classes that wait for a slot therefore line up. A class leaves the line when it starts.
+//!
+//! The line spans all groups, because they compete for slots too. If each group only alternated between its own two
+//! classes, a backlog of jobs would keep a single slot from the dead letters of every partition.
 
 use super::backlog::{Backlog, Entry};
 use super::{QueueScheduler, Ticket};
