@@ -136,12 +136,13 @@ async fn show_payout(
 
 async fn cancel_payout(app: extract::State<App>, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
     let mut tx = app.pool.begin().await?;
+    // Lock the payout before the job, as the handler does. An early return rolls this back.
+    sqlx::query(END_PAYOUT).bind(&id).bind("cancelled").execute(&mut *tx).await?;
     match app.outbox.cancel_job(&mut tx, JobRef::new::<pay>(&id)).await? {
         JobCancellation::Cancelled => {}
         JobCancellation::TooLate(_) => return Ok(StatusCode::CONFLICT),
         JobCancellation::NotFound => return Ok(StatusCode::NOT_FOUND),
     }
-    sqlx::query(END_PAYOUT).bind(id).bind("cancelled").execute(&mut *tx).await?;
     tx.commit().await?;
     Ok(StatusCode::NO_CONTENT)
 }

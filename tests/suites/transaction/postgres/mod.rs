@@ -11,6 +11,7 @@ mod bulk_events;
 mod call_groups;
 mod calls;
 mod campaigns;
+mod cancellation_race;
 mod classification;
 mod connection_reuse;
 mod days;
