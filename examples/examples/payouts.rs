@@ -5,7 +5,7 @@
 //! ```sh
 //! curl -X PUT localhost:8080/runs/may --json '[{"id": "a", "cents": 500}, {"id": "b", "cents": 0},
 //!                                             {"id": "c", "cents": 700, "delay_seconds": 3600}]'
-//! curl localhost:8080/payouts/b             # failed, with the provider's error
+//! curl localhost:8080/payouts/b             # failed
 //! curl -X DELETE localhost:8080/payouts/c
 //! curl localhost:8080/runs/may              # soon "1 cancelled, 1 failed, 1 paid"
 //! ```
@@ -130,7 +130,8 @@ async fn show_payout(
     let select = "SELECT state FROM payouts WHERE id = $1";
     let state: String = sqlx::query_scalar(select).bind(&id).fetch_one(&mut *conn).await?;
     let job = app.outbox.job_status(&mut *conn, JobRef::new::<pay>(id)).await?;
-    let job = job.map(|job| json!({ "state": job.state, "attempts": job.attempts, "error": job.last_error }));
+    // `last_error` can contain SQL or the provider's response, so it is not for clients.
+    let job = job.map(|job| json!({ "state": job.state, "attempts": job.attempts }));
     Ok(axum::Json(json!({ "state": state, "job": job })))
 }
 

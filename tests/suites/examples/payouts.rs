@@ -212,6 +212,7 @@ async fn force_each_ending(service: &Service) {
         })
         .await;
         assert_eq!(payout["state"], ending, "{id} is {payout}");
+        assert!(!payout.to_string().contains("the provider"), "{id} shows its error: {payout}");
         assert!(!service.cancel(id).await, "{id} was cancelled after its end");
     }
 }
