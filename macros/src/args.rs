@@ -65,9 +65,10 @@ const SYNONYMS: [(&str, &[&str]); 9] = [
     ("key", &["id"]),
 ];
 
-/// Returns the advice for another library's option that is set on each job here.
-fn job_advice(name: &str) -> Option<&'static str> {
+/// Returns the advice for another library's option that is set on the worker or on each job here.
+fn advice(name: &str) -> Option<&'static str> {
     name.split('_').find_map(|word| match word {
+        "topic" | "topics" => Some("pass the topic to the worker, as in `.consume::<handler>(\"orders\")`"),
         "unique" => Some("to run a job only once, submit it with `Job::id`"),
         "priority" => Some(
             "jobs have no priorities: give bulk jobs one `Job::key` and `order = none`, so that others do not wait behind them, \
@@ -130,7 +131,7 @@ impl Args {
         let name = arg.name.to_string();
         if !OPTIONS.contains(&name.as_str()) {
             let meant = similar_options(&name);
-            let hint = if let Some(advice) = job_advice(&name) {
+            let hint = if let Some(advice) = advice(&name) {
                 advice.to_owned()
             } else if meant.is_empty() {
                 "the documentation of `#[idempotent]` lists the options".to_owned()

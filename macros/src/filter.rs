@@ -95,6 +95,11 @@ fn comparison(input: ParseStream) -> Result<Filter> {
         return with(input);
     }
     let field: Key = input.parse()?;
+    if input.peek(Token![in]) {
+        let message =
+            format!("`when` has no `in`; compare with each value, as in `{field} == … || {field} == …`");
+        return Err(input.error(message));
+    }
     let is_equal = input.parse::<Option<Token![==]>>()?.is_some();
     if !is_equal && input.parse::<Option<Token![!=]>>()?.is_none() {
         return Err(input.error(format!("expected `==` or `!=` and a value, as in {EXAMPLE}")));

@@ -98,7 +98,7 @@ impl Options {
         };
         let options = Self {
             consumer: args.read("consumer", consumer, identity),
-            key: args.read("key", Key::parse, identity),
+            key: args.read("key", key, identity),
             format: args.read("format", Format::parse, identity),
             when: args.read("when", Filter::parse, selectors),
             event_time: args.read("event_time", event_time, selectors),
@@ -113,7 +113,7 @@ impl Options {
             timeout: args.read("timeout", timeout, settings),
             batch: args.read("batch", batch, settings),
             isolation: keyword("isolation", &[ReadCommitted, RepeatableRead, Serializable], settings),
-            on_failure: keyword("on_failure", &[Park, Block, Stop], settings),
+            on_failure: args.read("on_failure", on_failure, settings),
             park_limit: args.read("park_limit", park_limit, settings),
             start_at: keyword("start_at", &[Earliest, Latest], settings),
             on_tombstone: keyword("on_tombstone", &[Skip, Park], settings),
@@ -159,6 +159,26 @@ fn consumer(input: ParseStream) -> Result<LitStr> {
                            `_` and `-`"
     );
     Err(Error::new(literal.span(), message))
+}
+
+fn key(input: ParseStream) -> Result<Key> {
+    let key = input.parse()?;
+    let message =
+        "a key cannot have alternatives; choose between them in a function, and write `key = with(function)`";
+    match input.parse::<Option<syn::Token![||]>>()? {
+        Some(or) => Err(Error::new_spanned(or, message)),
+        None => Ok(key),
+    }
+}
+
+fn on_failure(input: ParseStream) -> Result<Keyword> {
+    let tokens: TokenStream = input.fork().parse()?;
+    Keyword::parse(input, "on_failure", &[Park, Block, Stop]).map_err(|error| {
+        let message = format!(
+            "{error}; to run another handler when a job has failed permanently, use `on_dead = path`"
+        );
+        Error::new_spanned(tokens, message)
+    })
 }
 
 /// Parses the source of the event time, which must be a single header or JSON field.
