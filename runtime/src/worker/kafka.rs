@@ -37,7 +37,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         self
     }
 
-    /// Subscribes the handler `H` to `topic`.
+    /// Subscribes the handler `H` to `topic`. To keep a `String`, pass `topic.as_str()`.
     ///
     /// A name that begins with `^` is a regular expression, such as `r"^orders\..*"`. It never matches dead-letter
     /// topics (`….dlq`) or Kafka's internal topics (`__…`). When a matching topic is created later, the worker drains
