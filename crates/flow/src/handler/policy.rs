@@ -124,17 +124,21 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
         {
             return Verdict::Split;
         }
-        let has_breaker = options.circuit_breaker || report.needs_breaker;
-        let may_be_outage = has_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
-        // A disabled breaker has seen none of the message's earlier failures.
-        let attempt = if options.circuit_breaker { batch.attempt } else { 1 };
-        let decision = if may_be_outage
-            && self.breaker.failed(now, batch.first, batch.key, attempt, options.retry.attempts)
-        {
-            // Leases are spaced out instead, so that no message waits in a worker.
-            if !options.is_leased {
-                self.throttle(*retry).charge(now, 1);
-            }
+        let may_be_outage =
+            options.circuit_breaker && outcome == Outcome::Failed && !retry.park && !report.is_data_error;
+        // A breaker that covers only this call has seen none of the message's earlier failures.
+        let attempt = if may_be_outage { batch.attempt } else { 1 };
+        let is_open = (may_be_outage || report.needs_breaker)
+            && self.breaker.failed(now, batch.first, batch.key, attempt, options.retry.attempts);
+        // Leases are spaced out instead, so that no message waits in a worker.
+        if is_open && !options.is_leased {
+            self.throttle(*retry).charge(now, 1);
+        }
+        if is_open && !may_be_outage {
+            // It slows the other messages, and leaves this one to the handler's options.
+            self.breaker.blocked(now);
+        }
+        let decision = if is_open && may_be_outage {
             retry.hold(report)
         } else {
             let report = BatchReport { in_handler: report.in_handler && batch.messages == 1, ..report };

@@ -150,9 +150,15 @@ fn only_park_limit_off_leaves_calls_without_a_guard() {
                 }
                 (Some(limit), _, _) => Some((Guard::UnrecordedCount, limit + 1)),
             };
-            // Another guard may come before the count. None may join the breaker, because it would need an operator.
+            // Another guard may come before the count.
             if matches!(expected, Some((Guard::UnrecordedCount, _))) {
                 guards.retain(|guard, _| *guard == Guard::UnrecordedCount);
+            }
+            // Only a handler that parks each failure at once also reaches the park limit, which needs an operator.
+            let parks = cell.attempts == Some(1) && cell.options().retry.on_failure == OnFailure::Park;
+            if parks && matches!(expected, Some((Guard::Breaker, _))) {
+                let is_counted = !cell.has_schedule || cell.park_limit == Limit::Set;
+                assert_eq!(guards.remove(&Guard::ParkLimit).is_some(), is_counted, "{cell:?}");
             }
             assert_eq!(guards, expected.into_iter().collect::<BTreeMap<_, _>>(), "{cell:?}, {end:?}");
         }
@@ -169,29 +175,34 @@ fn calls_that_first_go_unanswered_on_a_retry_open_the_breaker() {
 }
 
 #[test]
-fn repeats_follow_attempts_and_the_park_limit_while_the_breaker_is_open() {
-    let cell = Cell { park_limit: Limit::Set, ..THREE_ATTEMPTS };
-    let mut policy = HandlerPolicy::new(0, Millis(0));
-    for _ in 0..10 {
-        cell.fail(&mut policy, CallEnd::Unanswered, 1, false);
-    }
-    assert!(policy.is_circuit_open());
-    for parked in 1..=10 {
-        assert_eq!(cell.fail(&mut policy, CallEnd::Unanswered, 3, true), Verdict::Park);
-        assert_eq!(cell.park(&mut policy, 3), parked == 10);
+fn messages_follow_attempts_and_the_park_limit_while_the_breaker_is_open() {
+    for is_job in [false, true] {
+        let cell = Cell { park_limit: Limit::Set, is_job, ..THREE_ATTEMPTS };
+        let mut policy = HandlerPolicy::new(0, Millis(0));
+        for _ in 0..10 {
+            let verdict = cell.fail(&mut policy, CallEnd::Unanswered, 1, false);
+            assert!(matches!(verdict, Verdict::RetryAt(_) | Verdict::Defer(_)), "{verdict:?}");
+        }
+        assert!(policy.is_circuit_open());
+        assert_eq!(policy.admit(Millis(0), RetryState::default()), is_job, "the dispatcher slows jobs");
+        for parked in 1..=10 {
+            assert_eq!(cell.fail(&mut policy, CallEnd::Unanswered, 3, parked % 2 == 0), Verdict::Park);
+            assert_eq!(cell.park(&mut policy, 3), parked == 10);
+        }
     }
 }
 
 #[test]
-fn an_unanswered_call_slows_the_leases_unless_it_replays_a_dead_letter() {
+fn an_unanswered_call_slows_the_leases_even_if_it_retries_a_dead_letter() {
     let mut config = leasing();
     config.circuit_breaker = false;
-    let mut dispatcher =
-        Dispatcher::new(config, DispatchOptions { workers: 4, ..DispatchOptions::default() });
-    for was_parked in [false, true] {
+    for (workers, was_parked) in [(4, false), (4, true), (0, true)] {
+        let mut dispatcher =
+            Dispatcher::new(config, DispatchOptions { workers, ..DispatchOptions::default() });
         let row = LeasedRow { was_parked, is_stored: !was_parked, ..LeasedRow::default() };
-        let mut report = BatchReport { needs_breaker: true, ..BatchReport::default() };
-        assert_eq!(dispatcher.failed(row, Outcome::Failed, &mut report), !was_parked);
-        assert_eq!(report.needs_breaker, !was_parked);
+        for needs_breaker in [false, true] {
+            let mut report = BatchReport { needs_breaker, ..BatchReport::default() };
+            assert_eq!(dispatcher.failed(row, Outcome::Failed, &mut report), needs_breaker);
+        }
     }
 }

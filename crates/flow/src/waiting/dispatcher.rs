@@ -263,9 +263,8 @@ impl Dispatcher {
         }
         // A message that was parked before says nothing about an outage.
         report.is_data_error |= self.options.workers == 0 && !row.is_stored;
-        report.needs_breaker &= !row.was_parked;
-        let has_breaker = self.config.circuit_breaker || report.needs_breaker;
-        let may_be_outage = has_breaker && outcome == Outcome::Failed && !report.is_data_error;
+        let may_be_outage = report.needs_breaker
+            || (self.config.circuit_breaker && outcome == Outcome::Failed && !report.is_data_error);
         if may_be_outage {
             self.events.push(WaitingEvent::Failed { key: row.key_hash, was_retry: row.was_tried });
         }

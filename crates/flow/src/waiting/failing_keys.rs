@@ -17,8 +17,6 @@ struct FailingKey {
     failures: usize,
     untried: Option<Trials>,
     retries: Probes,
-    /// Whether its last trial failed. With one attempt, that message is also settled, which must refund nothing.
-    has_failed_trial: bool,
 }
 
 /// `a_failing_key_gets_few_calls` shows the calls that it saves.
@@ -30,17 +28,15 @@ impl FailingKeys {
         if self.0.len() >= MAX_KEYS && !self.0.contains_key(&key) {
             self.0.clear();
         }
-        let new =
-            FailingKey { failures: 0, untried: None, retries: Probes::new(now), has_failed_trial: false };
+        let new = FailingKey { failures: 0, untried: None, retries: Probes::new(now) };
         let key = self.0.entry(key).or_insert(new);
         // One bad message is no outage, however often it fails.
         key.failures += usize::from(!was_retry);
-        key.has_failed_trial |= !was_retry;
+        key.untried.iter_mut().for_each(|trials| trials.failed(was_retry));
     }
 
     pub(super) fn refund(&mut self, key: i32) {
-        let key = self.0.get_mut(&key).filter(|key| !key.has_failed_trial);
-        key.into_iter().flat_map(|key| &mut key.untried).for_each(Trials::refund);
+        self.0.get_mut(&key).into_iter().flat_map(|key| &mut key.untried).for_each(Trials::refund);
     }
 
     pub(super) fn succeeded(&mut self, key: i32) {
@@ -60,7 +56,6 @@ impl FailingKeys {
             (share.limit, share.is_reversed) = (1, trials.wants_newest);
             trials.wants_newest ^= true;
             trials.started(now);
-            key.has_failed_trial = false;
             return None;
         }
         if now < key.retries.next {

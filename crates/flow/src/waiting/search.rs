@@ -312,6 +312,7 @@ impl WaitingSearch {
             }
             WaitingEvent::Failed { key, was_retry } => {
                 self.has_failed = true;
+                self.outage.iter_mut().for_each(|trials| trials.failed(was_retry));
                 key.inspect(|key| self.failing.failed(now, *key, was_retry));
             }
             WaitingEvent::Settled(key) => {

@@ -16,20 +16,29 @@ pub(super) struct Trials {
     since: Millis,
     pub(super) next: Millis,
     pub(super) wants_newest: bool,
+    /// Whether the last has failed. With one attempt, its message is also settled.
+    has_failed: bool,
 }
 
 impl Trials {
     pub(super) fn new(now: Millis) -> Self {
-        Self { since: now, next: now, wants_newest: true }
+        Self { since: now, next: now, wants_newest: true, has_failed: false }
     }
 
     pub(super) fn started(&mut self, now: Millis) {
         let doublings = (now.0.saturating_sub(self.since.0) / DOUBLING).min(16);
         self.next = now + Millis((FIRST_GAP << doublings).min(MAX_GAP));
+        self.has_failed = false;
+    }
+
+    pub(super) fn failed(&mut self, was_retry: bool) {
+        self.has_failed |= !was_retry;
     }
 
     /// Lets the next start at once, because the last was a duplicate, or was rejected or postponed.
     pub(super) fn refund(&mut self) {
-        self.next = Millis(0);
+        if !self.has_failed {
+            self.next = Millis(0);
+        }
     }
 }

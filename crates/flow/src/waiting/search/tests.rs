@@ -208,20 +208,24 @@ fn a_failing_key_gets_few_retries_and_another_all_of_its_own() {
 }
 
 #[test]
-fn a_failing_key_stays_slow_if_each_trial_is_parked_at_once() {
-    let mut search = WaitingSearch::default();
-    let failed = || WaitingEvent::Failed { key: Some(1), was_retry: false };
-    (0..5).for_each(|_| search.record(Millis(0), failed()));
-    let mut trials = 0;
-    for now in (0..200).map(Millis) {
-        search.add(ShareKey::Unordered(1), false, DuePosition::default());
-        if !search.shares(now, 8, 0, false).is_empty() {
-            trials += 1;
-            search.record(now, failed());
-            search.record(now, WaitingEvent::Settled(Some(1)));
+fn trials_stay_slow_if_each_is_parked_at_once() {
+    // One key fails while the breaker is closed, or messages without a key have opened it.
+    for (key, share_key) in [(Some(1), ShareKey::Unordered(1)), (None, ShareKey::NONE)] {
+        let mut search = WaitingSearch::default();
+        let failed = || WaitingEvent::Failed { key, was_retry: false };
+        (0..5).for_each(|_| search.record(Millis(0), failed()));
+        let mut trials = 0;
+        for now in (0..200).map(Millis) {
+            search.add(share_key.clone(), false, DuePosition::default());
+            if !search.shares(now, 8, 0, key.is_none()).is_empty() {
+                trials += 1;
+                search.leased(now, true);
+                search.record(now, failed());
+                search.record(now, WaitingEvent::Settled(key));
+            }
         }
+        assert!((2..=10).contains(&trials), "{key:?}: {trials}");
     }
-    assert!((2..=10).contains(&trials), "{trials}");
 }
 
 #[test]

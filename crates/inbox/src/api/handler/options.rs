@@ -267,7 +267,7 @@ impl Options {
     }
 
     /// Returns whether the handler has a circuit breaker. One that states its own failure policy gets
-    /// exactly that policy.
+    /// exactly that policy, although unanswered calls still slow it down.
     #[doc(hidden)]
     pub fn has_circuit_breaker(&self) -> bool {
         !self.has_explicit_attempts && !self.has_explicit_park_limit && self.on_failure == OnFailure::Park
