@@ -170,7 +170,7 @@ impl Outbox {
     /// Cancels a job if and only if `transaction` commits, and returns whether that came in time. It submits no failure job.
     ///
     /// Write your own rows first, and roll back unless this returns `Cancelled`. A handler locks your rows and then its job,
-    /// so the opposite order can deadlock with it.
+    /// so the opposite order can deadlock with it. A handler above `READ COMMITTED` locks its job first, so call this first too.
     ///
     /// # Errors
     /// As [`job_status`](Self::job_status), and if the job's handler has `sequence`, whose later versions need the job.

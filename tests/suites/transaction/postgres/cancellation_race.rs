@@ -18,6 +18,10 @@ const TABLES: &str = "
     CREATE FUNCTION pass_gate() RETURNS trigger LANGUAGE plpgsql
         AS 'BEGIN WHILE EXISTS (SELECT FROM gate) LOOP PERFORM pg_sleep(0.05); END LOOP; RETURN NULL; END';
     CREATE TRIGGER pass_gate AFTER UPDATE ON payouts FOR EACH ROW EXECUTE FUNCTION pass_gate()";
+/// A gate that a snapshot sees open.
+const SEQUENCE_GATE: &str = "
+    CREATE SEQUENCE opened;
+    CREATE FUNCTION is_gate_closed() RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN NOT is_called FROM opened; END'";
 const SESSIONS: &str = "pg_stat_activity WHERE datname = current_database()";
 
 #[idempotent(consumer = "payouts", key = job_id)]
@@ -42,6 +46,39 @@ fn the_manual_has_the_functions_that_are_tested_here() {
         let body = |text: &'static str| text.split_once(start).unwrap().1.split_once("\n}\n").unwrap().0;
         assert_eq!(body(manual), body(include_str!("cancellation_race.rs")));
     }
+}
+
+/// It waits at the gate before it locks the payout.
+#[idempotent(consumer = "payouts", key = job_id, isolation = repeatable_read)]
+async fn pay_from_snapshot(Json(id): Json<String>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    sqlx::query("SELECT pg_sleep(0.05) FROM generate_series(1, 1200) WHERE is_gate_closed()")
+        .execute(&mut *conn)
+        .await?;
+    sqlx::query("UPDATE payouts SET state = 'paid' WHERE id = $1").bind(id).execute(conn).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_cancellation_locks_the_job_first_if_the_handler_reads_from_a_snapshot() {
+    let database = new_database().await;
+    let pool = &database.pool;
+    execute(&database, TABLES).await;
+    execute(&database, SEQUENCE_GATE).await;
+    register::<pay_from_snapshot>(pool).await.unwrap();
+    let job = Job::new::<pay_from_snapshot>(&"raced".to_owned()).id("raced");
+    OUTBOX.submit(&mut *pool.acquire().await.unwrap(), job).await.unwrap();
+    let own_pool = PgPool::connect_lazy_with((*pool.connect_options()).clone());
+    let worker = Running::start(Worker::builder(own_pool).consume_enqueued::<pay_from_snapshot>());
+    until_count(&database, &format!("{SESSIONS} AND wait_event = 'PgSleep'"), 1).await;
+    let release = async {
+        until_count(&database, &format!("{SESSIONS} AND wait_event = 'transactionid'"), 1).await;
+        execute(&database, "SELECT nextval('opened')").await;
+    };
+    let mut tx = pool.begin().await.unwrap();
+    let (answer, ()) =
+        tokio::join!(OUTBOX.cancel_job(&mut tx, JobRef::new::<pay_from_snapshot>("raced")), release);
+    assert!(matches!(answer.unwrap(), JobCancellation::TooLate(status) if status.state == JobState::Applied));
+    tx.rollback().await.unwrap();
+    worker.stop().await.unwrap();
 }
 
 #[tokio::test]

@@ -19,7 +19,8 @@ impl<DB: Store> Inbox<DB> {
     /// Cancels a job if and only if the transaction commits, and returns whether that came in time. It submits no failure job.
     ///
     /// Lock the rows that the job's handler writes first, for example with `SELECT … FOR UPDATE`. That handler locks them and
-    /// then its job, so the opposite order can deadlock with it.
+    /// then its job, so the opposite order can deadlock with it. Above `READ COMMITTED`, it locks its job first, so call this
+    /// first too.
     ///
     /// # Errors
     /// As [`job_status`](Self::job_status), and if the job's handler has `sequence`, whose later versions need the job.
