@@ -309,6 +309,7 @@ fn document(job: &JobRow, states: &LetterStates) -> Value {
         "id": job.id,
         "consumer": job.consumer,
         "key": job.message_key.as_deref().map(lossless),
+        "key_name": job.message_key.as_deref().map(key_names::name),
         "event_id": job.event_key.as_deref().map(event_key),
         "job_id": job.job_id(),
         "failure_job": job.failure_job,

@@ -66,6 +66,8 @@ on_both! {
             if state == "was stopped" {
                 cli.run(["dlq", "cancel", "2"]).await.done();
             }
+            // A deleted timer leaves no row.
+            let end = if state == "is postponed" { "nothing records whether it applied" } else { "was cancelled" };
             let state = state.replace("postponed", "waiting");
             let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
             let cookie = console.unlock("sesame").await;
@@ -82,10 +84,37 @@ on_both! {
             assert_eq!(cli.json(["jobs", "show", "1", "--json"]).await["state"], "failed");
 
             cli.paste(refusal.refused(), "handstamp ", "").await.done();
-            assert_has(cli.run(["dlq", "replay", "1", "--no-wait"]).await.refused(), "was cancelled");
+            cli.run(["dlq", "erase", "refunds", "--yes"]).await.done();
+            assert_has(cli.run(["dlq", "replay", "1", "--no-wait"]).await.refused(), end);
             assert_has(cli.run(DESPITE).await.done(), "get no other if they fail: 1");
             assert_eq!(cli.json(["jobs", "show", "1", "--json"]).await["state"], "retrying");
         }
+    }
+
+    #[tokio::test]
+    async fn a_failure_job_is_found_whatever_its_handlers_key() {
+        let fixture = with_refund().await.unwrap();
+        fixture.execute("UPDATE handstamp.consumers SET key_definition = 'json(\"/id\")' WHERE name = 'refunds'").await;
+        let refusal = fixture.cli.run(DESPITE).await;
+        fixture.cli.paste(refusal.refused(), "handstamp jobs cancel 2", "").await.done();
+        fixture.cli.run(DESPITE).await.done();
+    }
+
+    #[tokio::test]
+    async fn cancelling_the_delayed_copy_of_a_stopped_job_refunds_nothing() {
+        let fixture = with_refund().await.unwrap();
+        let cli = &fixture.cli;
+        submit(&fixture, "b").await.unwrap();
+        mark_dead(&fixture.pool, 3.into(), Reason::Failed, "down", 1, Some(HOUR), false).await.unwrap();
+        assert_has(cli.run(["dlq", "cancel", "3"]).await.done(), "only if you drop them");
+        let timer = delay(&fixture, "b").await.unwrap();
+        assert_eq!(cli.json(["timers", "cancel", &timer, "--yes", "--json"]).await["failure_jobs"], json!({}));
+        let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
+        let form = format!("rows=&timers={}", delay(&fixture, "b").await.unwrap());
+        assert_has(&console.send("POST /jobs/cancel", &console.unlock("sesame").await, &form).await, "1 job cancelled");
+        console.stop().await;
+        let job = cli.json(["jobs", "show", "3", "--json"]).await;
+        assert_eq!([&job["job_status"], &job["failure_job"]], [&json!("stopped"), &json!(null)]);
     }
 
     #[tokio::test]
@@ -100,11 +129,11 @@ on_both! {
 
         submit(&fixture, "b").await.unwrap();
         mark_dead(pool, 3.into(), Reason::Failed, "down", 1, Some(HOUR), false).await.unwrap();
-        assert_has(&cli.run(["doctor"]).await.stdout, "`handstamp dlq replay payouts` for 1 of them");
+        assert_has(&cli.run(["doctor"]).await.stdout, "`handstamp dlq replay payouts`. That skips the 1 that");
         let page = console.send("GET /letters", &cookie, "").await;
         assert!(page.contains("Replay all 1<") && page.contains("Drop all 2…"), "{page}");
         let queued = console.send("POST /letters/replay", &cookie, "ids=3").await;
-        assert_has(&queued, "If they fail with no retry left, <code>on_dead</code> submits 1 failure job");
+        assert_has(&queued, "On a final failure, <code>on_dead</code> submits 1 failure job");
 
         for (headers, form, expected) in [
             ("", "ids=1,3&confirm=1", "HTTP/1.1 403"),
@@ -130,7 +159,7 @@ on_both! {
         delay(&fixture, "e").await.unwrap();
         let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
         let cookie = console.unlock("sesame").await;
-        console.wait_for("/jobs/3", &["If you cancel or drop it", "submits 1 failure job to refunds"]).await;
+        console.wait_for("/jobs/3", &["On a cancellation", "submits 1 failure job to refunds"]).await;
         console.send("POST /jobs/3/cancel", &cookie, "").await;
         console.wait_for("/jobs/3", &["cancelled", "Its failure job", "is waiting"]).await;
 

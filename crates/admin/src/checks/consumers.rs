@@ -188,8 +188,11 @@ fn dead_letters(stats: &StatsReport) -> Option<Finding> {
         "may have taken effect or have a failure job, so check each, then drop it or replay it by ID";
     let remedy = match counts.undecided {
         0 => replay,
-        all if all == total => format!("and decide: they {decide}"),
-        some => format!("{replay} for {} of them. The other {} {decide}", number(total - some), number(some)),
+        // A blocked message follows its dead letter.
+        all if all + counts.letters.get("blocked").unwrap_or(&0) == total => {
+            format!("and decide: they {decide}")
+        }
+        some => format!("{replay}. That skips the {} that {decide}", number(some)),
     };
     (!reasons.is_empty()).then(|| {
         Finding::warning(

@@ -9,10 +9,10 @@ use super::actions::authorize;
 use super::context::SharedContext;
 use super::format::{count, failure_job_notice, number};
 use super::layout::Page;
-use crate::dlq::{DropReport, Submission};
+use crate::dlq::{DropReport, LetterStates, Submission};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::dead_letters::bulk_replay::{self, BulkPreview};
-use handstamp_inbox::dead_letters::{Selection, failure_jobs};
+use handstamp_inbox::dead_letters::replay_plan::may_be_done;
+use handstamp_inbox::dead_letters::{Selection, bulk_replay, failure_jobs};
 use handstamp_inbox::waiting::WaitingRow;
 
 #[derive(Deserialize)]
@@ -34,10 +34,18 @@ impl LettersForm {
 }
 
 /// Renders the buttons for some dead letters. Each counts only those that it would change.
-pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], preview: &BulkPreview) -> Markup {
-    let open = letters.iter().filter(|letter| letter.closed_at.is_none());
+pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], states: &LetterStates) -> Markup {
+    let open = letters.iter().copied().filter(|letter| letter.closed_at.is_none());
     let idle = open.clone().filter(|letter| letter.replay_at.is_none() || letter.retry_at().is_some());
-    let replayed = preview.plan(&idle.map(|letter| letter.id).collect::<Vec<_>>()).letters;
+    let decided: Vec<_> =
+        idle.filter(|letter| letter.failure_job.is_none() && !may_be_done(&letter.reason)).collect();
+    let follows = |letter: &&&WaitingRow| {
+        states
+            .blocking(letter)
+            .blocked_by
+            .is_none_or(|blocker| decided.iter().any(|other| other.id == blocker))
+    };
+    let replayed: Vec<_> = decided.iter().filter(follows).map(|letter| letter.id).collect();
     let dropped: Vec<_> = open.map(|letter| letter.id).collect();
     html! {
         @if !replayed.is_empty() {

@@ -27,6 +27,8 @@ use handstamp_inbox::timers::{self, admin::TimerFilter};
 
 /// Keeps the form well below axum's limit of 2 MB.
 const MAX_JOBS: u16 = 10_000;
+/// A job in one of these states loses only its delayed copy.
+const STAYING: [JobState; 3] = [JobState::Applied, JobState::Stopped, JobState::Failed];
 const IN_DOUBT: &str = "The external calls of these jobs may have taken effect. Check with the provider:";
 
 /// Lists the previewed jobs, separated by commas, so that it never cancels one that arrived later.
@@ -193,7 +195,7 @@ impl CancellationProgress {
                 Err(failure) if failure.kind() == FailureKind::Configuration => None,
                 result => result?,
             };
-            let Some(current) = current.filter(|it| it.status.state != JobState::Applied) else {
+            let Some(current) = current.filter(|it| !STAYING.contains(&it.status.state)) else {
                 others.ids.push(delayed.timer);
                 continue;
             };

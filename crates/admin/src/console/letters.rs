@@ -11,16 +11,15 @@ use super::actions::unlock_form;
 use super::bulk_actions::buttons;
 use super::contents::excerpt;
 use super::context::SharedContext;
-use super::format::{count, number, short_event_key, short_key};
+use super::format::{count, failure_job_notice, number, short_event_key, short_key};
 use super::grouping::group;
 use super::layout::Page;
-use crate::dlq::{LetterStates, event_key, origin};
+use crate::dlq::{LetterStates, Submission, event_key, origin};
 use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers;
 use handstamp_inbox::db::Consumer;
-use handstamp_inbox::dead_letters::bulk_replay::BulkPreview;
-use handstamp_inbox::dead_letters::{self, Selection};
+use handstamp_inbox::dead_letters::{self, Selection, failure_jobs};
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::outbox::admin::APPLICATION;
 use handstamp_inbox::waiting::{SUMMARY_BYTES, WaitingRow, key_names};
@@ -98,10 +97,8 @@ pub(super) async fn show<DB: Store>(
     }
     let (groups, permission) = (group(&letters), context.permission(&headers));
     let ids: Vec<_> = letters.iter().map(|letter| letter.id).collect();
-    let replays = match permission {
-        Permission::Write => Some(BulkPreview::load(&context.pool, &ids).await?),
-        _ => None,
-    };
+    let can_write = permission == Permission::Write;
+    let expected = failure_jobs::expected(&context.pool, &ids).await?;
     let states = LetterStates::load(&context.pool, ids).await?;
     let body = html! {
         h1 { "Dead letters" }
@@ -116,11 +113,12 @@ pub(super) async fn show<DB: Store>(
             h2 { (number(letters.len())) " found" }
             div.heading.end {
                 @if !letters.is_empty() { (unlock_form(permission, "search", &raw_query.unwrap_or_default())) }
-                @if let Some(replays) = replays.as_ref().filter(|_| groups.len() > 1) {
-                    (buttons(" all", &Vec::from_iter(&letters), replays))
+                @if can_write && groups.len() > 1 {
+                    (buttons(" all", &Vec::from_iter(&letters), &states))
                 }
             }
         }
+        @if can_write { (failure_job_notice(Submission::OnEnd, expected.as_ref())) }
         @if is_truncated {
             p.warning {
                 "Only the newest " (number(MAX_LETTERS)) " were searched. Filter by consumer or reason, or use "
@@ -135,7 +133,7 @@ pub(super) async fn show<DB: Store>(
                         h3 { (group.error) }
                         span.muted { (count(group.letters.len(), "dead letter")) " · " (group.consumer) " · " (group.reason) }
                     }
-                    @if let Some(replays) = &replays { (buttons("", &group.letters, replays)) }
+                    @if can_write { (buttons("", &group.letters, &states)) }
                 }
                 (table(preview, &states))
                 @if !rest.is_empty() { details { summary { (rest.len()) " more" } (table(rest, &states)) } }

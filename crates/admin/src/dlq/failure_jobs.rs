@@ -3,6 +3,8 @@
 use crate::amounts::count;
 use handstamp_inbox::dead_letters::failure_jobs::FailureJobCounts;
 
+const ONE_ATTEMPT: &str = "The replay of a failed or stopped job has only one attempt.";
+
 /// When the failure jobs are submitted.
 #[derive(Clone, Copy)]
 pub(crate) enum Submission {
@@ -12,7 +14,7 @@ pub(crate) enum Submission {
     Previewed,
     /// If the replayed jobs fail.
     OnFailure,
-    /// If the shown job ends without applying.
+    /// If the shown jobs end without applying.
     OnEnd,
     /// Only once an operator acts on the stopped jobs.
     Deferred,
@@ -40,12 +42,12 @@ impl Submission {
                     "`on_dead` would submit {jobs}, except for an id that has applied or already has one."
                 )
             }
-            Self::OnFailure => format!("If they fail with no retry left, `on_dead` submits {jobs}."),
-            Self::OnEnd => {
-                format!("If you cancel or drop it, or it fails with no retry left, `on_dead` submits {jobs}.")
-            }
+            Self::OnFailure => format!("On a final failure, `on_dead` submits {jobs}. {ONE_ATTEMPT}"),
+            Self::OnEnd => format!(
+                "On a cancellation, a drop or a final failure, `on_dead` submits {jobs}. {ONE_ATTEMPT}"
+            ),
             Self::Deferred => {
-                format!("`on_dead` submits {jobs} only if you drop them, or their replay fails.")
+                format!("`on_dead` submits {jobs} only if you drop them, or their replay fails once.")
             }
         })
     }

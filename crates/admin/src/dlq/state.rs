@@ -118,7 +118,8 @@ impl LetterStates {
     pub(crate) async fn load_one<DB: Store>(pool: &Pool<DB>, row: &WaitingRow) -> Result<Self, Failure> {
         let mut states = Self::load(pool, vec![row.id]).await?;
         if let Some(id) = &row.failure_job {
-            states.failure_job = failure_jobs::find(pool, id).await?;
+            // The page is useful without it, and a replay makes its own check.
+            states.failure_job = failure_jobs::find(pool, id).await.ok();
         }
         Ok(states)
     }
@@ -133,7 +134,7 @@ impl LetterStates {
     }
 
     pub(crate) fn failure_job_state(&self) -> Option<JobState> {
-        self.failure_job.as_ref().map(|job| job.state)
+        self.failure_job.as_ref()?.state
     }
 
     pub(crate) fn blocking(&self, row: &WaitingRow) -> Blocking {

@@ -6,11 +6,14 @@ use std::fmt::{self, Display, Formatter};
 use sqlx::Pool;
 
 use super::replay_plan::ReplayPlan;
-use crate::db::{Dialect, FromRow, Row, Timed as _, acquire, expand, sql};
+use crate::db::{SqlxSession, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, FailureKind, unless_denied};
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
+use crate::waiting::job_copies::{FoundJob, JobKeys, KEYED_BY_ID};
 use crate::waiting::job_state::{JOB_STATE, JobState};
 pub use crate::waiting::transitions::FailureJobCounts;
+use handstamp_core::message::Message;
+use handstamp_core::record::EVENT_ID;
 
 const STEP: &str = "reading failure jobs";
 
@@ -18,40 +21,37 @@ const STEP: &str = "reading failure jobs";
 #[derive(Clone, Debug)]
 pub struct FailureJob {
     pub id: String,
-    pub state: JobState,
-    /// Its row number, unless it is a timer or has applied.
-    pub row: Option<i64>,
-    consumer: String,
+    /// `None` if it has ended, and nothing records how.
+    pub state: Option<JobState>,
+    row: Option<i64>,
+    timer: Option<String>,
 }
 
 impl FailureJob {
     /// Returns the command that ends it without running it, or `None` if it has ended.
     pub fn cancel_command(&self) -> Option<String> {
-        let Self { id, consumer, .. } = self;
-        Some(match (self.state, self.row) {
+        Some(match (self.state?, self.row) {
             (JobState::Applied | JobState::Cancelled, _) => return None,
             (JobState::Failed | JobState::Stopped, Some(row)) => format!("handstamp dlq drop {row} --yes"),
             (_, Some(row)) => format!("handstamp jobs cancel {row} --yes"),
-            (_, None) => format!("handstamp jobs cancel --consumer {consumer} --id {id} --yes"),
+            (_, None) => {
+                format!("handstamp timers cancel {} --yes", self.timer.as_deref().unwrap_or_default())
+            }
         })
     }
 }
 
 impl Display for FailureJob {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let verb = match self.state {
+        let Some(state) = self.state else {
+            return write!(f, "{} has ended, and nothing records whether it applied", self.id);
+        };
+        let verb = match state {
             JobState::Applied | JobState::Failed => "has",
             JobState::Cancelled | JobState::Stopped => "was",
             _ => "is",
         };
-        write!(f, "{} {verb} {}", self.id, self.state.as_str())
-    }
-}
-
-impl FromRow for FailureJob {
-    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
-        let state = JobState::decode(&row.at::<String>(1)?)?;
-        Ok(Self { id: row.at(0)?, state, row: row.at(2)?, consumer: row.at(3)? })
+        write!(f, "{} {verb} {}", self.id, state.as_str())
     }
 }
 
@@ -114,43 +114,53 @@ async fn count<DB: TransactionStore>(
     Ok(unless_denied(counts)?.map(|counts| counts.into_iter().map(unsigned).collect()))
 }
 
-/// Looks up the failure job with this id. Returns `None` to a role that may not read timers.
-pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, id: &str) -> Result<Option<FailureJob>, Failure> {
-    let found = find_all::<DB>(&mut *acquire(pool).await?, vec![id.to_owned()]).await;
-    Ok(unless_denied(found)?.and_then(|mut found| found.pop()))
+/// Looks up the failure job with this id.
+pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, id: &str) -> Result<FailureJob, Failure> {
+    look_up::<DB>(&mut *acquire(pool).await?, id).timed_by(HOUSEKEEPING, STEP).await
 }
 
-/// Returns a job for each id. This scans the rows of all consumers, because the failure handler may have any key, and `on_dead`
-/// may have changed. One statement reads both tables, because a postponed job moves between them.
-async fn find_all<DB: TransactionStore>(
+/// Asks every consumer, because `on_dead` may have changed since.
+async fn look_up<DB: TransactionStore>(
     connection: &mut DB::Connection,
-    ids: Vec<String>,
-) -> Result<Vec<FailureJob>, Failure> {
-    const FIND: &str = "
-        SELECT {job_id}, {row_state}, d.id, c.name FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
-        WHERE {is_job} AND {job_id} {in $1}
-        UNION ALL
-        SELECT event_id, {timer_state}, NULL, c.name FROM handstamp.timers t JOIN handstamp.consumers c ON c.id = t.consumer
-        WHERE event_id {in $1} AND t.consumer <> 0 AND schedule IS NULL";
-    // A failure job's first header is its id, which is a UUID.
-    let copies: Vec<FailureJob> =
-        sql(expand!(FIND, JOB_STATE, &[("job_id", "encode(substr(d.headers, 17, 36), 'escape')")]))
-            .sqlite(expand!(FIND, JOB_STATE, &[("job_id", "CAST(substr(d.headers, 17, 36) AS TEXT)")]))
-            .bind_list(&ids)
-            .fetch_all(connection)
-            .timed_by(HOUSEKEEPING, STEP)
-            .await?;
-    let jobs = ids.into_iter().map(|id| {
-        let copy = copies.iter().filter(|copy| copy.id == id).min_by_key(|copy| copy.state.precedence());
-        // Applying a job deletes its row.
-        copy.cloned().unwrap_or(FailureJob {
-            id,
-            state: JobState::Applied,
-            row: None,
-            consumer: String::new(),
-        })
-    });
-    Ok(jobs.collect())
+    id: &str,
+) -> sqlx::Result<FailureJob> {
+    let consumers: Vec<String> = sql(expand!(
+        "SELECT name FROM handstamp.consumers WHERE {is_keyed_by_id}
+         ORDER BY id NOT IN (SELECT handler FROM handstamp.failure_handlers)",
+        KEYED_BY_ID
+    ))
+    .fetch_all(&mut *connection)
+    .await?;
+    let session = &mut SqlxSession::<DB>(&mut *connection);
+    for consumer in consumers {
+        if let Some(keys) = JobKeys::read(session, &consumer, id).await?
+            && let Some(FoundJob { status, row, timer, .. }) = keys.find(session).await?
+        {
+            return Ok(FailureJob { id: id.to_owned(), state: Some(status.state), row, timer });
+        }
+    }
+    // No index has the job's id if its handler has another key. One snapshot covers both tables, because a job moves between them.
+    let found: Option<(String, Option<i64>, Option<String>)> = sql(expand!(
+        "SELECT {row_state}, id, NULL FROM handstamp.dead_letters d
+         WHERE consumer IN ({others}) AND closed_at IS NULL AND {is_job} AND {position headers, $2} = 1
+         UNION ALL
+         SELECT {timer_state}, NULL, id FROM handstamp.timers t WHERE consumer IN ({others}) AND event_id = $1",
+        JOB_STATE,
+        KEYED_BY_ID,
+        &[("others", "SELECT id FROM handstamp.consumers WHERE NOT {is_keyed_by_id}")]
+    ))
+    .bind(id)
+    .bind(Message::builder().header(EVENT_ID, id).build().headers().as_encoded().to_vec())
+    .fetch_optional(connection)
+    .await?;
+    let (state, row, timer) =
+        found.map_or((None, None, None), |(state, row, timer)| (Some(state), row, timer));
+    Ok(FailureJob {
+        id: id.to_owned(),
+        state: state.as_deref().map(JobState::decode).transpose()?,
+        row,
+        timer,
+    })
 }
 
 /// Refuses the replay of a job whose failure job could still run, so that a payout and its refund never both happen
@@ -167,21 +177,26 @@ pub(super) async fn check_replay<DB: TransactionStore>(
     .fetch_all(&mut *connection)
     .timed::<DB>(STEP)
     .await?;
-    let Some((first_row, ..)) = followed.first() else { return Ok(()) };
-    let jobs = find_all::<DB>(connection, followed.iter().map(|(.., id)| id.clone()).collect()).await?;
-    let mut open = followed.iter().zip(&jobs).filter(|((_, is_open, _), _)| *is_open);
-    let unfinished = open.find_map(|((row, ..), job)| Some((row, job, job.cancel_command()?)));
-    let text = match (unfinished, jobs.first()) {
-        (Some((row, job, command)), _) => format!(
-            "nothing was scheduled, because job {row} would run beside its failure job: {job}. Let that finish, or end it \
-             with `{command}`, then replay with --despite-failure-job"
-        ),
-        (None, Some(job)) if !is_confirmed => format!(
-            "nothing was scheduled, because job {first_row} has a failure job: {job}. Undo anything that it did, such as a \
-             refund, then add --despite-failure-job{}",
-            if jobs.len() > 1 { ". Check the other jobs too" } else { "" }
-        ),
-        _ => return Ok(()),
-    };
-    Err(Failure::new(FailureKind::Configuration, text))
+    let mut unconfirmed = Vec::new();
+    for (row, is_open, id) in followed {
+        let job = look_up::<DB>(connection, &id).timed_by(HOUSEKEEPING, STEP).await?;
+        if let Some(command) = job.cancel_command().filter(|_| is_open) {
+            return Err(refusal(format_args!(
+                "job {row} would run beside its failure job: {job}. Let that finish, or end it with `{command}`, then \
+                 replay with --despite-failure-job"
+            )));
+        }
+        unconfirmed.extend((!is_confirmed).then(|| format!("job {row} has a failure job: {job}")));
+    }
+    if unconfirmed.is_empty() {
+        return Ok(());
+    }
+    let jobs = unconfirmed.join("; ");
+    Err(refusal(format_args!(
+        "{jobs}. Undo anything that it did, such as a refund, then add --despite-failure-job"
+    )))
+}
+
+fn refusal(cause: fmt::Arguments<'_>) -> Failure {
+    Failure::new(FailureKind::Configuration, format!("nothing was scheduled, because {cause}"))
 }

@@ -7,10 +7,10 @@ use serde_json::json;
 use sqlx::Pool;
 
 use crate::calls::jobs_in_doubt;
-use crate::db::{Dialect, Fragments, FromRow, Row, Timed as _, audit, expand, sql};
+use crate::db::{Dialect, Fragments, FromRow, Row, SqlxSession, Timed as _, audit, expand, sql};
 use crate::dead_letters::failure_jobs::{self, FailureJobCounts};
 use crate::failure::Failure;
-use crate::jobs::{JobRef, by_id};
+use crate::jobs::{JobRef, JobState, by_id};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
 use crate::waiting::key_names;
 use crate::waiting::versions::VersionStore;
@@ -270,7 +270,15 @@ async fn drop_followed_jobs<DB: VersionStore>(
     .await?;
     let mut dropped = Vec::new();
     for (due_ms, id, event_id, consumer) in followed {
-        let rows = by_id::drop_job::<DB>(connection, &JobRef::untyped(&consumer, &event_id)).await?;
+        let job = JobRef::untyped(&consumer, &event_id);
+        let session = &mut SqlxSession::<DB>(&mut *connection);
+        let status = by_id::status(session, &job);
+        // Only `dlq drop` ends a job that awaits an operator, so this copy of it is just deleted.
+        let state = status.timed::<DB>("cancelling timers").await?.map(|status| status.state);
+        if matches!(state, Some(JobState::Stopped | JobState::Failed)) {
+            continue;
+        }
+        let rows = by_id::drop_job::<DB>(connection, &job).await?;
         submitted.extend(rows.failure_jobs.0);
         if !rows.ids.is_empty() {
             dropped.push((due_ms, id, event_id));

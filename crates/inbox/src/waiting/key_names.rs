@@ -21,7 +21,7 @@ pub fn name(key: &[u8]) -> String {
 /// Returns the key that `text` names, other than its own bytes.
 pub fn named_by(text: &str) -> Option<Vec<u8>> {
     match text.strip_prefix("0x") {
-        Some(digits) => hex::decode(digits).ok().filter(|key| name(key) == text),
+        Some(digits) => hex::decode(digits).ok().filter(|key| name(key).as_bytes() != key),
         None => Uuid::try_parse(text).ok().map(Vec::from),
     }
 }

@@ -89,7 +89,8 @@ pub(crate) async fn confirm_calls<DB: TransactionStore>(
         .map(drop)
 }
 
-/// Unschedules open dead letters, marks them [`STOPPED`] and withdraws any decision to repeat a call. Returns their ids.
+/// Unschedules open dead letters, marks them [`STOPPED`] and withdraws any decision to repeat a call. Returns their ids,
+/// without those that have just failed permanently and got a failure job.
 pub(crate) async fn stop<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
@@ -98,7 +99,8 @@ pub(crate) async fn stop<DB: TransactionStore>(
         UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0,
             retrying_since = NULL
         WHERE id IN (SELECT id FROM handstamp.dead_letters
-                     WHERE id {in $1} AND closed_at IS NULL AND reason <> 'early' ORDER BY id {FOR UPDATE})
+                     WHERE id {in $1} AND closed_at IS NULL AND reason <> 'early'
+                       AND (failure_job IS NULL OR replay_at IS NOT NULL) ORDER BY id {FOR UPDATE})
         RETURNING id")
     .bind_list(letters)
     .bind(STOPPED)
