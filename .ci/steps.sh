@@ -18,7 +18,9 @@ select_toolchain() {
 without_librdkafka() { echo "--config=target.$(rustc --print host-tuple).rdkafka.rustc-link-lib=[]"; }
 
 # CI builds each target once, and neither debugs nor measures it.
-export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=0 CFLAGS="-O1 -g0"
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=0
+# The value of .cargo/config.toml, for the projects that checks build outside the checkout but in its target directory.
+export CFLAGS=${CFLAGS--g0}
 # anyhow would capture a backtrace each time that a test polls in vain. Panics keep theirs.
 export RUST_LIB_BACKTRACE=0
 # nextest would start a second process for each test, only to make Ctrl-Z safe.
