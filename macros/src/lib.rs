@@ -42,6 +42,8 @@ mod options;
 mod pointer;
 mod rate_limit;
 mod recipe;
+#[cfg(test)]
+mod recorded_errors;
 mod rules;
 mod schedule;
 mod setting;

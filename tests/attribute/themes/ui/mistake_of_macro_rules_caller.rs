@@ -1,10 +1,10 @@
-use handstamp::{Json, idempotent};
-use sqlx::PgConnection;
+use handstamp_macros::idempotent;
+struct PgConnection;
 
 macro_rules! handler {
     ($name:ident, $consumer:literal, $header:expr) => {
         #[idempotent(consumer = $consumer, key = header($header))]
-        async fn $name(_: Json<u32>, _: &mut PgConnection) -> sqlx::Result<()> {
+        async fn $name(_: &mut PgConnection) -> Result<(), ()> {
             Ok(())
         }
     };

@@ -1,0 +1,5 @@
+use handstamp_macros::consumers;
+
+fn main() {
+    drop(consumers!["deposits" => credit]);
+}

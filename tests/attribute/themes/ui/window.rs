@@ -1,0 +1,9 @@
+use handstamp_macros::idempotent;
+struct PgConnection;
+
+#[idempotent(consumer = "credits", key = message_key, retention = "1 hour")]
+async fn credit(_: &mut PgConnection) -> Result<(), ()> {
+    Ok(())
+}
+
+fn main() {}
