@@ -1,7 +1,9 @@
 # Cargo's arguments for the tests that use servers.
 # shellcheck shell=bash disable=SC2034
 
-# This gives handstamp the features that plain `cargo test` gives it, so the two share one build. It leaves `tls` to
-# tests/external/secured, because that feature rebuilds librdkafka, sqlx and every crate that uses them.
+# This adds `sqlx-macros` to the features of plain `cargo test`. The two share the C libraries, `flow` and most
+# dependencies. It leaves `tls` to tests/external/secured, because that feature rebuilds librdkafka.
 WORKSPACE=(--workspace --exclude handstamp-launcher --exclude handstamp-secured --no-default-features
     --features handstamp-compat/default)
+# Plain `cargo test` spends too little time in these packages to repay optimising them.
+WORKSPACE+=(--config profile.dev.package.sqlx-postgres.opt-level=1 --config profile.dev.package.handstamp-sim.opt-level=1)

@@ -62,7 +62,7 @@ async fn hold(
     }
     sqlx::query("INSERT INTO seats VALUES ($1)")
         .bind(&seat)
-        .execute(inbox)
+        .execute(&mut **inbox)
         .await
         .map_err(AppError::SeatTaken)?;
     Ok((StatusCode::CREATED, Json(json!({ "seat": seat }))))
