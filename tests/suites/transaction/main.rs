@@ -8,4 +8,6 @@ mod database;
 mod messages;
 #[cfg(feature = "full")]
 mod postgres;
+#[cfg(feature = "full")]
+mod query_macros;
 mod sqlite;
