@@ -7,6 +7,7 @@
 //!
 //! | Folder | Responsibility |
 //! |---|---|
+//! | [`compact`] | Keeps generic code from being compiled many times |
 //! | [`failure`] | Classifies errors |
 //! | [`db`] | Renders and runs statements |
 //! | [`keys`] | Looks up processed keys |
@@ -38,6 +39,7 @@
 pub mod api;
 pub mod apply;
 pub mod calls;
+pub mod compact;
 pub mod consumers;
 pub mod db;
 pub mod dead_letters;

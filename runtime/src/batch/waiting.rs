@@ -18,6 +18,7 @@ use handstamp_inbox::apply::{
     Batch, BatchFailure, BatchRow, Consumer, Disposition, Origin, ParkRequest, RecordedFailure, Task, Tenure,
     WaitingOrigin, declare_on_dead, record_failure,
 };
+use handstamp_inbox::compact::spawn_boxed;
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::waiting::{WaitingRow, transitions};
 use handstamp_ops::report::{BatchInfo, WaitingFailure};
@@ -127,7 +128,7 @@ impl<DB: Store> BatchRunner<DB> {
             && *not_before <= Instant::now()
         {
             *not_before = Instant::now() + RETRY_ALL_INTERVAL;
-            tokio::spawn(self.retry_parked());
+            spawn_boxed(self.retry_parked());
         }
     }
 

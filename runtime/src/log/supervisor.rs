@@ -3,6 +3,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
@@ -20,6 +21,7 @@ use crate::startup::{register, retry_locked};
 use handstamp_flow::{Config, LogScheduler};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{banner, predecessor};
+use handstamp_inbox::compact::spawn_boxed;
 use handstamp_kafka::{self as kafka, Broker, DlqForwarder, Kafka, NotReady, Topics};
 use handstamp_ops::tasks::{self, ConsumerScope};
 
@@ -192,7 +194,7 @@ impl<DB: Store> LogSupervisor<DB> {
 
     /// Runs until shutdown or a fatal error.
     pub(crate) async fn run(mut self, stopping: watch::Receiver<bool>) -> Result<(), WorkerError> {
-        tokio::spawn(retention::warn_of_offset_expiry(self.kafka.clone()));
+        spawn_boxed(retention::warn_of_offset_expiry(self.kafka.clone()));
         while let Some(matching) = self.read_until_change(&stopping).await? {
             self.matching = matching;
             let resubscribe = async {
@@ -226,18 +228,16 @@ impl<DB: Store> LogSupervisor<DB> {
         });
         let (stop, parked, mut drivers) = (StopSignal::default(), Arc::new(Notify::new()), JoinSet::new());
         for group in groups(&self.reading) {
-            drivers.spawn(self.driver(group, &parked, &stop)?.run(stop.subscribe()));
+            drivers.spawn(self.driver(group, &parked, &stop)?.run(stop.subscribe()).boxed());
         }
         let mut forwarding = JoinSet::new();
         if self.copies {
-            tokio::spawn(forwarding::check_topics(self.kafka.clone(), topics(&self.reading)));
+            spawn_boxed(forwarding::check_topics(self.kafka.clone(), topics(&self.reading)));
             let forwarder = DlqForwarder::new(&self.kafka)
                 .map_err(|error| WorkerError::Configuration(error.to_string()))?;
             let ids = self.scopes.borrow().iter().map(|scope| scope.id).collect();
-            forwarding.spawn(tasks::run(
-                Forwarding::new(self.context.pool.clone(), forwarder, ids, parked),
-                stop.subscribe(),
-            ));
+            let task = Forwarding::new(self.context.pool.clone(), forwarder, ids, parked);
+            forwarding.spawn(tasks::run(task, stop.subscribe()).boxed());
         }
         let patterns = Patterns::new(&self.subscriptions)?;
         let changed = pin!(patterns.changed(&self.kafka, &self.matching, &self.excluded));
@@ -303,7 +303,7 @@ impl<DB: Store> LogSupervisor<DB> {
             drain_limit,
             parked: Arc::clone(parked),
         };
-        tokio::spawn(tasks::run(CoverageMonitor::new(context, &parts), stop.subscribe()));
+        spawn_boxed(tasks::run(CoverageMonitor::new(context, &parts), stop.subscribe()));
         Ok(Driver::new(context, parts))
     }
 }

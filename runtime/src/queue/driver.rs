@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -19,6 +20,7 @@ use handstamp_flow::queue::{
     Arrival, ParkReason, QueueAction, QueueBatch, QueueEvent, QueueScheduler, QueueStop, Settlement, Ticket,
 };
 use handstamp_inbox::apply::Task;
+use handstamp_inbox::compact::spawn_boxed;
 use handstamp_inbox::failure::Reason;
 
 /// How long after the first messages the rest of what the broker has sent may take to arrive.
@@ -103,7 +105,7 @@ pub(crate) async fn run<F: Feed>(
         if is_starting && (is_safe || driver.scheduler.is_finished()) {
             let feed = Arc::clone(&driver.feed);
             is_starting = false;
-            driver.writes.spawn(async move { feed.first_messages_are_safe().await });
+            driver.spawn_write(async move { feed.first_messages_are_safe().await });
         }
     }
     drop(rescue);
@@ -205,13 +207,22 @@ impl<F: Feed> QueueDriver<F> {
             .unwrap_or_else(|| (Reason::Failed, "the cause is unknown".to_owned()))
     }
 
+    // Boxed, so that tokio's task code is compiled once for each set.
+    fn spawn_task(&mut self, task: impl Future<Output = Completion<F::Receipt>> + Send + 'static) {
+        self.tasks.spawn(task.boxed());
+    }
+
+    fn spawn_write(&mut self, write: impl Future<Output = ()> + Send + 'static) {
+        self.writes.spawn(write.boxed());
+    }
+
     fn spawn(&mut self, task: impl Future<Output = QueueEvent> + Send + 'static) {
-        self.tasks.spawn(async { Completion::Event(task.await) });
+        self.spawn_task(async { Completion::Event(task.await) });
     }
 
     fn settle(&mut self, tickets: Vec<Ticket>, how: Settle) {
         let (feed, items) = (Arc::clone(&self.feed), self.items(&tickets));
-        self.tasks.spawn(async move {
+        self.spawn_task(async move {
             let results = feed.settle(&items, how).await;
             Completion::Settled(how, tickets.into_iter().zip(items).collect(), results)
         });
@@ -226,7 +237,7 @@ impl<F: Feed> QueueDriver<F> {
             QueueAction::Probe => self.spawn(async move { QueueEvent::Probed(feed.probe().await) }),
             QueueAction::Receive(room) => {
                 let cancel = self.cancel_receive.subscribe();
-                self.tasks.spawn(async move {
+                self.spawn_task(async move {
                     feed.receive(room, cancel)
                         .await
                         .map_or(Completion::Event(QueueEvent::ReceiveFailed), Completion::Received)
@@ -234,13 +245,13 @@ impl<F: Feed> QueueDriver<F> {
             }
             QueueAction::Prefetch(messages) => {
                 let previous = self.prefetch.take();
-                self.prefetch = Some(tokio::spawn(async move {
+                self.prefetch = Some(spawn_boxed(async move {
                     // The latest change must be made last.
                     OptionFuture::from(previous).await;
                     feed.set_prefetch(messages).await;
                 }));
             }
-            QueueAction::Pause => drop(self.writes.spawn(async move { feed.pause().await })),
+            QueueAction::Pause => self.spawn_write(async move { feed.pause().await }),
             QueueAction::CancelReceive => std::mem::take(&mut self.cancel_receive).send(),
             QueueAction::Start(batch) => self.start(batch),
             QueueAction::CancelBatches => self.cancel_batches.send(),
@@ -255,12 +266,12 @@ impl<F: Feed> QueueDriver<F> {
             }
             QueueAction::Defer { ticket, failures, delay } => {
                 let (item, (_, error)) = (Arc::clone(&self.items[&ticket]), self.cause(ticket));
-                self.writes.spawn(async move { feed.defer(&item, failures, &error, delay.into()).await });
+                self.spawn_write(async move { feed.defer(&item, failures, &error, delay.into()).await });
                 self.forget(ticket);
             }
             QueueAction::GiveBack(tickets) => {
                 let items = self.items(&tickets);
-                self.writes.spawn(async move { drop(feed.settle(&items, Settle::Release).await) });
+                self.spawn_write(async move { drop(feed.settle(&items, Settle::Release).await) });
                 for ticket in tickets {
                     self.forget(ticket);
                 }
@@ -279,7 +290,7 @@ impl<F: Feed> QueueDriver<F> {
                 });
             }
             QueueAction::RetryParked => {
-                self.writes.spawn(feed.binding().runner.retry_parked());
+                self.spawn_write(feed.binding().runner.retry_parked());
             }
             QueueAction::ParkLimitReached => {
                 let Binding { context, consumer, config, .. } = feed.binding();
@@ -310,11 +321,12 @@ impl<F: Feed> QueueDriver<F> {
             RunningBatch { started: Instant::now(), messages: items.len(), first: Arc::clone(&items[0]) },
         );
         // The batch owns a connection, so it must outlive a dropped driver. That cancels only its handler.
-        let running = tokio::spawn(async move {
+        let running = async move {
             let result = batch::run(&*feed, &batch, &items, task, cancel).await;
             Completion::Batch(batch, result)
-        });
-        self.tasks.spawn(async {
+        };
+        let running = tokio::spawn(running.boxed());
+        self.spawn_task(async {
             running.await.unwrap_or_else(|error| std::panic::resume_unwind(Box::new(error.to_string())))
         });
     }

@@ -51,9 +51,9 @@ async fn supervise<DB: Store>(
     let gate = server.as_mut().and_then(|server| server.gate.take());
     let stopping = stopped(tasks.stop_drivers.subscribe());
     match server {
-        Some(server) => drivers.spawn(serve(server, stopping, grace)),
+        Some(server) => drivers.spawn(serve(server, stopping, grace).boxed()),
         // A worker that only relays has no other driver.
-        None => drivers.spawn(stopping.map(Ok)),
+        None => drivers.spawn(stopping.map(Ok).boxed()),
     };
     // The application's own signal lets startup finish, except beside a server, where that may wait for a broker indefinitely.
     let startup_patience =

@@ -1,6 +1,7 @@
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
@@ -12,6 +13,7 @@ use super::claim::Begin;
 use super::link::{InboxConnection, JoinedTransaction};
 use super::pools::ConnectionCache;
 use super::{HOUSEKEEPING, TransactionStore};
+use crate::compact::spawn_boxed;
 use crate::db::acquire;
 use crate::failure::{Failure, FailureKind};
 
@@ -231,10 +233,11 @@ impl<DB: TransactionStore> Connections<DB> {
 /// Returns a connection to the pool, with a timeout. The pool pings it first without one, so a half-open connection
 /// would leak its permit (launchbadge/sqlx#4349).
 fn return_to_pool<DB: TransactionStore>(mut connection: PoolConnection<DB>) {
-    tokio::spawn(timeout(RETURN_TIMEOUT, async move {
+    let returning = timeout(RETURN_TIMEOUT, async move {
         // If the release fails, dropping the connection closes it.
         if DB::release(&mut connection).await.is_ok() {
             connection.return_to_pool().await;
         }
-    }));
+    });
+    spawn_boxed(returning.map(drop));
 }

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use sqlx::{Connection as _, Pool};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::TransactionStore;
 use super::claim::ClaimStore;
+use crate::compact::spawn_boxed;
 use crate::db::within;
 use crate::failure::{Failure, FailureKind, LockConflict};
 use handstamp_flow::{Interruption, LockLimits, LockProbe, LockWatch, Millis};
@@ -210,7 +212,12 @@ impl<DB: TransactionStore> LockWatcher<DB> {
             let answer = statement(&mut connection, transaction).await?;
             connection.close().await.map(|()| answer)
         });
-        tokio::spawn(within(PROBE_TIMEOUT, asked)).await.ok()?.ok()
+        let (sender, answer) = oneshot::channel();
+        spawn_boxed(async move {
+            let result = within(PROBE_TIMEOUT, asked).await;
+            let _abandoned = sender.send(result);
+        });
+        answer.await.ok()?.ok()
     }
 
     fn now(&self) -> Millis {

@@ -17,6 +17,7 @@ use crate::{Intervals, names};
 use handstamp_core::message::Message;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{BatchDone, BatchFailure, Disposition};
+use handstamp_inbox::compact::spawn_boxed;
 use handstamp_inbox::db::audit;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::status::heartbeats::{self, MessageCounts, WorkerStatus};
@@ -106,7 +107,7 @@ impl DirectReporter {
             DB::WRITERS > 1 || &*self.reporter.source.name() != "apply" || self.reporter.is_suspect();
         // The task also ends with its runtime.
         if may_write && writer.task.as_ref().is_none_or(JoinHandle::is_finished) {
-            writer.task = Some(tokio::spawn(Arc::clone(self).write_until_idle(pool.clone())));
+            writer.task = Some(spawn_boxed(Arc::clone(self).write_until_idle(pool.clone())));
         }
         result.map(|done| done.dispositions[0]).map_err(|failed| failed.failure)
     }

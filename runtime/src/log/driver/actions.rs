@@ -15,6 +15,7 @@ use handstamp_core::message::{Message, Position};
 use handstamp_flow::{Action, LaneId, LogBatch, StopReason, TopicPartition, TransactionTask};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply;
+use handstamp_inbox::compact::spawn_boxed;
 use handstamp_kafka::Command;
 
 impl<DB: Store> Driver<DB> {
@@ -42,7 +43,7 @@ impl<DB: Store> Driver<DB> {
             }
             Action::SaveProgress(saves) => {
                 let rows = saves.iter().map(|save| self.rows.get(save.lane, save.epoch).cloned()).collect();
-                tokio::spawn(batches::save(
+                spawn_boxed(batches::save(
                     self.context.shared.clone(),
                     saves,
                     rows,
@@ -51,7 +52,7 @@ impl<DB: Store> Driver<DB> {
             }
             Action::Commit(offsets) => {
                 let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
-                tokio::spawn(async move {
+                spawn_boxed(async move {
                     let requested = offsets.iter().map(|(tp, _, next)| (*tp, next.0)).collect();
                     failpoint::reached(Point::BeforeOffsetCommit);
                     let result = broker.commit(requested).await;
@@ -68,7 +69,7 @@ impl<DB: Store> Driver<DB> {
                 }
             }
             Action::RetryParked { lane } => {
-                tokio::spawn(self.runner(lane).retry_parked());
+                spawn_boxed(self.runner(lane).retry_parked());
             }
             Action::ParkLimitReached { lane } => {
                 let consumer = self.handlers.consumer(lane);
@@ -133,7 +134,7 @@ impl<DB: Store> Driver<DB> {
             task,
             cancelled,
         );
-        tokio::spawn(running.map(move |result| drop(completion_sender.send(Completion::Batch(id, result)))));
+        spawn_boxed(running.map(move |result| drop(completion_sender.send(Completion::Batch(id, result)))));
     }
 
     fn runner(&self, lane: LaneId) -> BatchRunner<DB> {

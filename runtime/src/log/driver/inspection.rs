@@ -8,6 +8,7 @@ use crate::log::start;
 use handstamp_flow::truncation::LogRange;
 use handstamp_flow::{Event, Idle, IdleCause, LaneId, Snapshot};
 use handstamp_inbox::api::Store;
+use handstamp_inbox::compact::spawn_boxed;
 use handstamp_kafka::{Command, Denial, LookupError};
 
 impl<DB: Store> Driver<DB> {
@@ -40,7 +41,7 @@ impl<DB: Store> Driver<DB> {
 
     fn probe_topics(&self) {
         let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let ids = broker.topic_ids().await;
             let hidden = ids
                 .as_ref()
@@ -96,7 +97,7 @@ impl<DB: Store> Driver<DB> {
             return;
         }
         let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let logs = broker.log_ranges(due.iter().map(|idle| idle.tp).collect()).await;
             let probes = due.into_iter().map(|idle| (idle, logs.of(idle.tp))).collect();
             let _closed = completion_sender.send(Completion::Probed(probes));

@@ -9,6 +9,7 @@ use super::Driver;
 use crate::log::completion::{ResolvedStarts, StartOutcome};
 use handstamp_flow::{Epoch, Event, NextOffset, TopicPartition};
 use handstamp_inbox::api::Store;
+use handstamp_inbox::compact::spawn_boxed;
 use handstamp_inbox::consumers::progress;
 use handstamp_kafka::{Command, Start};
 
@@ -29,7 +30,7 @@ impl<DB: Store> Driver<DB> {
         self.reporter.opening(tps);
         let (resolver, tps) = (Arc::clone(&self.resolver), tps.to_vec());
         let completion_sender = self.completion_sender.clone();
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             tokio::time::sleep(delay).await;
             resolver.run(tps, ticket, completion_sender).await;
         });
@@ -90,7 +91,7 @@ impl<DB: Store> Driver<DB> {
     pub(super) async fn release(&mut self) {
         let tps = &std::mem::take(&mut self.drained);
         let (pool, rows) = (self.context.pool.clone(), self.rows.keys(tps));
-        let recorded = tokio::spawn(async move {
+        let recorded = spawn_boxed(async move {
             if let Err(error) = progress::clear_starts(&pool, &rows).await {
                 tracing::debug!(%error, "failed to record a clean handover");
             }

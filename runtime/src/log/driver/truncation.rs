@@ -7,6 +7,7 @@ use crate::log::completion::Completion;
 use crate::log::start_error::StartError;
 use handstamp_flow::{Arriving, Check, Epoch, TopicPartition};
 use handstamp_inbox::api::Store;
+use handstamp_inbox::compact::spawn_boxed;
 use handstamp_kafka::{Command, Fetched};
 
 /// The most rounds of checks that run at once. Each has a Kafka client of its own.
@@ -45,7 +46,7 @@ impl<DB: Store> Driver<DB> {
         }
         self.check_rounds += 1;
         let (resolver, completion_sender) = (Arc::clone(&self.resolver), self.completion_sender.clone());
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let report = |check, result| drop(completion_sender.send(Completion::Checked(check, result)));
             resolver.log_check().accepted(&resolver.broker, checks, report).await;
             let _closed = completion_sender.send(Completion::CheckRoundEnded);

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::api::Store;
 use crate::calls::{self, Lease};
+use crate::compact::spawn_boxed;
 
 #[derive(Default)]
 pub(in crate::apply) struct Renewals {
@@ -62,7 +63,7 @@ impl Renewals {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         // The statement has its own task, because the call that asked first may end meanwhile.
         if waiting.is_empty() {
-            tokio::spawn(Arc::clone(self).send(pool.clone(), duration));
+            spawn_boxed(Arc::clone(self).send(pool.clone(), duration));
         }
         waiting.push((lease, sender));
         result

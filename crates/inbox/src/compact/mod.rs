@@ -1,0 +1,6 @@
+//! Replacements for generic functions of tokio and std that instantiate much code at each call. A service optimises
+//! every copy in its first release build.
+
+mod task;
+
+pub use self::task::spawn_boxed;
