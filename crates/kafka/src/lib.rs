@@ -41,7 +41,7 @@ pub use broker::{Broker, Committed, LookupError};
 pub use channel::{ClientError, Command, Denial, Fetched, Input, Released, Start};
 pub use config::{Kafka, KafkaConfigError, Partitioner, split_property};
 pub use describe::{MetadataClient, features};
-pub use detached::spawn_detached;
+pub use detached::{Detached, spawn_detached};
 pub use dlq::{DlqForwarder, DlqRecord, RefusalScope, dlq_topic};
 pub use ends::ends;
 pub use metadata::{NotReady, check, check_login, is_denied, topic_names};

@@ -164,7 +164,8 @@ fn fetch_ends<DB: Store>(config: &WorkerConfig<DB>) -> Option<FetchEnds> {
     let kafka = config.log.kafka.clone()?;
     Some(Arc::new(move |partitions, topics| {
         let kafka = kafka.clone();
-        handstamp_kafka::spawn_detached(move || handstamp_kafka::ends(&kafka, &partitions, &topics))
+        let ends = move || handstamp_kafka::ends(&kafka, &partitions, &topics);
+        Box::pin(handstamp_kafka::spawn_detached(ends))
     }))
 }
 

@@ -131,7 +131,7 @@ async fn sweep(database: &TestDatabase, ends: fn(&TrackedPartition) -> EndOffset
         topics: vec![TOPIC.into()],
     };
     let config = SweeperConfig {
-        ends: Some(Arc::new(move |rows, _| tokio::spawn(async move { ends(&rows[0]) }))),
+        ends: Some(Arc::new(move |rows, _| Box::pin(tokio::spawn(async move { ends(&rows[0]) })))),
         interval: Some(Duration::ZERO),
         archive: None,
         observer: Box::new(|_, _| {}),

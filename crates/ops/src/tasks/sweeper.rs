@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sqlx::Pool;
-use tokio::task::JoinHandle;
+use tokio::task::JoinError;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 use uuid::Uuid;
@@ -32,7 +33,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches the end offsets of partitions, and finds the other partitions of topics. It may block.
-pub type FetchEnds = Arc<dyn Fn(Vec<TrackedPartition>, Vec<String>) -> JoinHandle<EndOffsets> + Send + Sync>;
+pub type FetchEnds = Arc<dyn Fn(Vec<TrackedPartition>, Vec<String>) -> FetchingEnds + Send + Sync>;
+pub type FetchingEnds = Pin<Box<dyn Future<Output = Result<EndOffsets, JoinError>> + Send>>;
 /// Receives the result of each sweep, with the consumer's name.
 pub type SweepObserver = Box<dyn Fn(&'static str, SweepEvent<'_>) + Send + Sync>;
 
