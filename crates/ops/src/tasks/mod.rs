@@ -13,6 +13,7 @@ pub mod sweeper;
 pub mod timers;
 pub mod unattended;
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -62,36 +63,69 @@ pub trait MaintenanceTask: Send {
     }
 }
 
+type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// A [`MaintenanceTask`] without its type, so that the loop is compiled once.
+trait AnyTask: Send {
+    fn boxed_pass(&mut self) -> BoxFuture<'_, Result<Duration, BoxError>>;
+    fn boxed_wait(&mut self, delay: Duration) -> BoxFuture<'_, ()>;
+    fn boxed_finish(&mut self) -> BoxFuture<'_, ()>;
+}
+
+impl<T: MaintenanceTask> AnyTask for T {
+    fn boxed_pass(&mut self) -> BoxFuture<'_, Result<Duration, BoxError>> {
+        Box::pin(self.pass())
+    }
+
+    fn boxed_wait(&mut self, delay: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(self.wait(delay))
+    }
+
+    fn boxed_finish(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.finish())
+    }
+}
+
 /// Runs a task until `stopping` is true or its sender is dropped.
-pub async fn run<T: MaintenanceTask>(mut task: T, mut stopping: watch::Receiver<bool>) {
+pub async fn run<T: MaintenanceTask>(mut task: T, stopping: watch::Receiver<bool>) {
+    repeat(&mut task, T::ACTIVITY, T::DRAIN, T::RETRY_DELAY, stopping).await;
+}
+
+async fn repeat(
+    task: &mut dyn AnyTask,
+    activity: &'static str,
+    drain: Option<Duration>,
+    retry_delay: Duration,
+    mut stopping: watch::Receiver<bool>,
+) {
     let mut log = Limiter::default();
     let mut drain_until = None;
     loop {
         let result = tokio::select! {
-            result = task.pass() => result,
-            _ = stopping.wait_for(|stop| *stop), if T::DRAIN.is_none() => break,
+            result = task.boxed_pass() => result,
+            _ = stopping.wait_for(|stop| *stop), if drain.is_none() => break,
         };
         match &result {
-            Ok(_) if log.reset(T::ACTIVITY) => info!("{} works again", T::ACTIVITY),
+            Ok(_) if log.reset(activity) => info!("{activity} works again"),
             Ok(_) => {}
             Err(error) => {
-                if let Some(repeats) = log.should_log(T::ACTIVITY, Instant::now()) {
-                    warn!(repeats, "{} failed; retrying: {}", T::ACTIVITY, Escaped(report(&**error)));
+                if let Some(repeats) = log.should_log(activity, Instant::now()) {
+                    warn!(repeats, "{activity} failed; retrying: {}", Escaped(report(&**error)));
                 }
             }
         }
-        let delay = result.unwrap_or(T::RETRY_DELAY);
+        let delay = result.unwrap_or(retry_delay);
         if drain_until.is_some_and(|deadline| !delay.is_zero() || Instant::now() >= deadline) {
             break;
         }
         tokio::select! {
             biased;
             _ = stopping.wait_for(|stop| *stop) => {
-                let Some(drain) = T::DRAIN else { break };
+                let Some(drain) = drain else { break };
                 drain_until.get_or_insert(Instant::now() + drain);
             }
-            () = task.wait(delay) => {}
+            () = task.boxed_wait(delay) => {}
         }
     }
-    task.finish().await;
+    task.boxed_finish().await;
 }
