@@ -120,12 +120,14 @@ pub(crate) async fn until_abandoned<T>(
     cancel: &watch::Receiver<bool>,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let abandoned = async {
-        stopped(cancel.clone()).await;
-        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
-    };
     tokio::select! {
         result = work => result,
-        () = abandoned => Err(Failure::cancelled(CancelCause::Interrupted, "the worker is shutting down")),
+        failure = abandoned(cancel) => Err(failure),
     }
+}
+
+async fn abandoned(cancel: &watch::Receiver<bool>) -> Failure {
+    stopped(cancel.clone()).await;
+    tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+    Failure::cancelled(CancelCause::Interrupted, "the worker is shutting down")
 }

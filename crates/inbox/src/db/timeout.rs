@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use sqlx::pool::PoolConnection;
 use sqlx::{Connection as _, Database, Pool};
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::Dialect;
@@ -16,10 +17,29 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a statement with a timeout. The caller must close the connection on an error of kind `TimedOut`.
 pub async fn within<T>(limit: Duration, statement: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
-    timeout(limit, statement).await.unwrap_or_else(|_| {
-        let text = format!("the database did not respond within {limit:?}");
-        Err(io::Error::new(io::ErrorKind::TimedOut, text).into())
-    })
+    flatten(timeout(limit, statement).await, limit)
+}
+
+async fn step_within<T>(
+    step: &'static str,
+    limit: Duration,
+    statement: impl Future<Output = sqlx::Result<T>>,
+) -> Result<T, Failure> {
+    of_step(flatten(timeout(limit, statement).await, limit), step)
+}
+
+// As closures, these would be compiled for each statement instead of each type of result.
+fn flatten<T>(result: Result<sqlx::Result<T>, Elapsed>, limit: Duration) -> sqlx::Result<T> {
+    let Ok(result) = result else { return Err(timed_out(limit)) };
+    result
+}
+
+fn of_step<T>(result: sqlx::Result<T>, step: &'static str) -> Result<T, Failure> {
+    result.map_err(|error| Failure::environment(step, error))
+}
+
+fn timed_out(limit: Duration) -> sqlx::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("the database did not respond within {limit:?}")).into()
 }
 
 /// Gives one or more statements a timeout, and reports their error as an `Environment` failure of `step`.
@@ -31,7 +51,7 @@ pub trait Timed<T>: Future<Output = sqlx::Result<T>> + Sized {
 
     /// Applies another timeout.
     fn timed_by(self, limit: Duration, step: &'static str) -> impl Future<Output = Result<T, Failure>> {
-        within(limit, self).map(move |result| result.map_err(|error| Failure::environment(step, error)))
+        step_within(step, limit, self)
     }
 }
 
