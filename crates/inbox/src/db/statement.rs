@@ -75,7 +75,12 @@ impl<DB: Dialect> Statement<DB> {
         DB: Dialect<Connection = C>,
     {
         let rows = DB::fetch_all(connection, self.rendered()?).await?;
-        rows.into_iter().map(|row| T::from_row(&Row::<DB>::new(row))).collect()
+        // Collecting into a `Result` would instantiate several iterator adapters for each type of row.
+        let mut decoded = Vec::with_capacity(rows.len());
+        for row in rows {
+            decoded.push(T::from_row(&Row::<DB>::new(row))?);
+        }
+        Ok(decoded)
     }
 
     /// Returns the first row, if there is one.
