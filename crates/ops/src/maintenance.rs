@@ -7,6 +7,7 @@ use metrics::{Counter, Gauge, Label};
 
 use super::names;
 use handstamp_inbox::calls::AbandonedCall;
+use handstamp_inbox::compact::CollectTree as _;
 
 /// A worker's sweep metrics, by consumer.
 pub struct SweepMetrics(BTreeMap<&'static str, Sweeps>);
@@ -37,7 +38,7 @@ impl SweepMetrics {
                 days_until: names::DAYS_UNTIL.gauge(&labels),
             }
         };
-        Self(consumers.into_iter().map(|consumer| (consumer, sweeps(consumer))).collect())
+        Self(consumers.into_iter().map(|consumer| (consumer, sweeps(consumer))).collect_map())
     }
 
     /// Records a completed sweep.
@@ -80,7 +81,7 @@ pub struct CallMetrics(BTreeMap<&'static str, Gauge>);
 impl CallMetrics {
     pub fn new(consumers: impl IntoIterator<Item = &'static str>) -> Self {
         let gauge = |consumer| (consumer, names::ABANDONED_CALLS.gauge(&consumer_labels(consumer)));
-        Self(consumers.into_iter().map(gauge).collect())
+        Self(consumers.into_iter().map(gauge).collect_map())
     }
 
     pub fn set_abandoned(&self, calls: &[AbandonedCall]) {

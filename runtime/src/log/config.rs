@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::predecessor::Predecessor;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Consumer, PredecessorClaim};
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_kafka::Kafka;
 
 pub(crate) struct LogConfig<DB: Store> {
@@ -71,7 +72,7 @@ impl<DB: Store> LogConfig<DB> {
 }
 
 pub(super) fn groups<DB: Store>(subscriptions: &[Subscription<DB>]) -> BTreeSet<Arc<str>> {
-    subscriptions.iter().map(|subscription| Arc::clone(&subscription.group)).collect()
+    subscriptions.iter().map(|subscription| Arc::clone(&subscription.group)).collect_set()
 }
 
 /// One handler on one topic, or on all that match a pattern.

@@ -13,6 +13,7 @@ use handstamp_core::error::BoxError;
 use handstamp_flow::health::Coverage;
 use handstamp_flow::{LaneId, TopicPartition};
 use handstamp_inbox::api::Store;
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::status::heartbeats;
 use handstamp_kafka::{Broker, Kafka, MetadataClient, Topics, spawn_detached};
@@ -131,7 +132,7 @@ impl<DB: Store> CoverageMonitor<DB> {
             }
             warnings.push(warning);
         }
-        let partitions: BTreeSet<_> = unread.iter().map(|lane| lane.tp).collect();
+        let partitions: BTreeSet<_> = unread.iter().map(|lane| lane.tp).collect_set();
         set_unread_partitions(&self.group, partitions.len());
         self.context.health.update(|health| health.set_unread(&self.group, warnings));
     }

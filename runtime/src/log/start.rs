@@ -19,6 +19,7 @@ use handstamp_flow::{Crashed, LaneStart, NextOffset, Order, Restarts, TopicParti
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::{OnOutOfRange, OnStuck, StartAt};
 use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::consumers::pending;
 use handstamp_inbox::consumers::progress::{self, Progress, RestartUpdate, TrackedPartition};
 use handstamp_kafka::{Broker, Committed, Kafka, LogRanges, Sampler, Topics};
@@ -130,7 +131,7 @@ impl<DB: Store> StartResolver<DB> {
                 id.map_err(|code| StartError::TopicId { topic: topic.to_owned(), cause: code.to_string() }),
             );
         }
-        let committed = self.broker.committed(tps.to_vec()).await?.into_iter().collect();
+        let committed = self.broker.committed(tps.to_vec()).await?.into_iter().collect_map();
         let (mut rows, mut draining) = (BTreeMap::new(), BTreeMap::new());
         for tp in tps {
             for (handler, (consumer, id)) in self.handlers.of_topic(tp.topic).iter().enumerate() {
@@ -183,7 +184,7 @@ impl<DB: Store> StartResolver<DB> {
         mut read: StartState,
     ) -> Result<StartState, StartError> {
         let topics: BTreeSet<u16> =
-            tps.iter().map(|tp| tp.topic).filter(|topic| !read.halted.contains_key(topic)).collect();
+            tps.iter().map(|tp| tp.topic).filter(|topic| !read.halted.contains_key(topic)).collect_set();
         for topic in topics {
             let handlers = self.handlers.of_topic(topic);
             let is_new = |index: usize| read.rows.get(&(topic, index)).is_none_or(Vec::is_empty);

@@ -21,6 +21,7 @@ use crate::startup::{register, retry_locked};
 use handstamp_flow::{Config, LogScheduler};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{banner, predecessor};
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::compact::spawn_boxed;
 use handstamp_kafka::{self as kafka, Broker, DlqForwarder, Kafka, NotReady, Topics};
 use handstamp_ops::tasks::{self, ConsumerScope};
@@ -311,5 +312,5 @@ impl<DB: Store> LogSupervisor<DB> {
 fn topics<'a, DB: Store>(
     subscriptions: impl IntoIterator<Item = &'a Subscription<DB>>,
 ) -> BTreeSet<Arc<str>> {
-    subscriptions.into_iter().map(|subscription| Arc::clone(&subscription.topic)).collect()
+    subscriptions.into_iter().map(|subscription| Arc::clone(&subscription.topic)).collect_set()
 }

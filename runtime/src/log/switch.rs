@@ -13,6 +13,7 @@ use handstamp_flow::truncation::LogRange;
 use handstamp_flow::{NextOffset, TopicPartition};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Consumer, predecessor};
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::{self, moves};
 use handstamp_inbox::consumers::switches::{self, Switch};
@@ -40,7 +41,8 @@ impl<DB: Store> StartResolver<DB> {
             return Ok(());
         }
         let switches = switches::list(&self.pool).await?;
-        let topics: BTreeSet<_> = tps.iter().map(|tp| tp.topic).filter(|_| !switches.is_empty()).collect();
+        let topics: BTreeSet<_> =
+            tps.iter().map(|tp| tp.topic).filter(|_| !switches.is_empty()).collect_set();
         for topic in topics {
             if let Some(reason) = self.take_over_topic(topic, &switches, read).await? {
                 read.halted.insert(topic, reason);
@@ -122,7 +124,7 @@ impl<DB: Store> StartResolver<DB> {
     ) -> Result<Option<String>, StartError> {
         let Some(&first) = partitions.first() else { return Ok(None) };
         let (consumer, topic) = (handler.name(), &**self.topics.name(first));
-        for group in switches.iter().filter_map(Switch::open_group).collect::<BTreeSet<_>>() {
+        for group in switches.iter().filter_map(Switch::open_group).collect_set() {
             if !self.offsets_of(group, partitions).await?.is_empty() {
                 return Ok(Some(SwitchRefusal::NoClaim { consumer, topic, group }.to_string()));
             }

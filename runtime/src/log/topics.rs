@@ -11,6 +11,7 @@ use super::retention::{self, ExcludedTopic};
 use crate::error::WorkerError;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::StartAt;
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_kafka::{self as kafka, Kafka, NotReady};
 
 /// Kafka's maximum length for a topic name.
@@ -90,7 +91,7 @@ impl<'a, DB: Store> Patterns<'a, DB> {
             NotReady::Unavailable(text) => WorkerError::Kafka(text),
         })?;
         let matching = names.into_iter().filter(|name| patterns.iter().any(|pattern| matches(pattern, name)));
-        Ok(matching.map(Arc::from).collect())
+        Ok(matching.map(Arc::from).collect_set())
     }
 
     /// Expands patterns into one subscription per handler and topic, even if several patterns match that topic.

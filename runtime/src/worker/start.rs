@@ -21,6 +21,7 @@ use crate::notice::{Notice, Observers};
 use crate::queue::{self, QueueMonitor, WaitingFeed};
 use crate::startup;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::transaction::SharedConnection;
 use handstamp_ops::outbox::OutboxRelay;
@@ -258,11 +259,11 @@ impl<DB: Store> Startup<'_, DB> {
             Heartbeat::new(shared, scopes.subscribe(), health, reporters.clone(), intervals.inspect);
         heartbeat.probes_database = !consumers.iter().any(WorkerConsumer::reads_broker);
         heartbeat.caveats =
-            consumers.iter().map(|consumer| (consumer.handler.name(), consumer.caveats())).collect();
+            consumers.iter().map(|consumer| (consumer.handler.name(), consumer.caveats())).collect_map();
         heartbeat.filters = consumers
             .iter()
             .map(|consumer| (consumer.handler.name(), format!("{:?}", consumer.handler.spec().filter)))
-            .collect();
+            .collect_map();
         for scope in &registered {
             if consumers
                 .iter()

@@ -5,6 +5,7 @@ use super::context::BatchContext;
 use super::read::DecodedMessage;
 use super::{Origin, Task};
 use crate::api::Store;
+use crate::compact::CollectTree as _;
 use crate::db::{ConsumerId, Timed as _, within};
 use crate::failure::{CancelCause, Failure, FailureKind, Reason};
 use crate::keys;
@@ -145,12 +146,12 @@ pub(super) async fn store<DB: Store>(
         rows.push(NewRow { retry_in: delay, ..row });
     }
     let keys: BTreeSet<_> =
-        rows.iter().filter_map(|row| row.order_key).filter(|_| context.stored_block).collect();
+        rows.iter().filter_map(|row| row.order_key).filter(|_| context.stored_block).collect_set();
     for key in &keys {
         order_keys::block::<DB>(transaction.connection(), consumer, key).await?;
     }
     // Dropping one of these later advances its entity, which must exist by then.
-    let entities: BTreeSet<_> = rows.iter().filter_map(|row| Some(row.sequence?.0)).collect();
+    let entities: BTreeSet<_> = rows.iter().filter_map(|row| Some(row.sequence?.0)).collect_set();
     let inserted = if entities.is_empty() {
         within(DB::STATEMENT_TIMEOUT, transitions::store_all::<DB>(transaction.connection(), &rows)).await
     } else {

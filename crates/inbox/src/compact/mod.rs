@@ -2,5 +2,7 @@
 //! every copy in its first release build.
 
 mod task;
+mod trees;
 
 pub use self::task::spawn_boxed;
+pub use self::trees::CollectTree;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 use sqlx::Pool;
 
+use crate::compact::CollectTree as _;
 use crate::db::{self, ConsumerId, Timed as _, acquire, audit, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
@@ -20,7 +21,7 @@ pub async fn list<DB: TransactionStore>(pool: &Pool<DB>) -> Result<BTreeMap<Cons
             .fetch_all(&mut *acquire(pool).await?)
             .timed::<DB>("reading which consumers are paused")
             .await?;
-    Ok(paused.into_iter().map(|(id, reason)| (ConsumerId(id), reason)).collect())
+    Ok(paused.into_iter().map(|(id, reason)| (ConsumerId(id), reason)).collect_map())
 }
 
 /// Pauses a consumer for a reason, or resumes it. Returns `false` if it already was in that state.

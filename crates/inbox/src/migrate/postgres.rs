@@ -1,10 +1,10 @@
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres};
 
 use super::MigrationStore;
 use super::history::{LOCK_DEADLINE, Migration, include_migrations};
+use crate::compact::CollectTree as _;
 use crate::db::schema::{self, here, query_scalar};
 
 /// The migration lock's key, "handstmp" in ASCII. The lock is advisory because there may be no table to lock yet.
@@ -70,7 +70,7 @@ fn changed_tables(sql: &str) -> Vec<&str> {
     });
     let tables = changes.filter_map(|line| line.split(' ').find(|word| word.starts_with("handstamp.")));
     let existing = tables.filter(|table| !sql.contains(&format!("CREATE TABLE {table} ")));
-    existing.collect::<BTreeSet<_>>().into_iter().collect()
+    existing.collect_set().into_iter().collect()
 }
 
 /// The statements around a migration, for both `migrate` and printed scripts.

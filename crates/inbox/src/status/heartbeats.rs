@@ -9,6 +9,7 @@ use sqlx::Pool;
 use uuid::Uuid;
 
 use super::{Caveat, StatusStore};
+use crate::compact::CollectTree as _;
 use crate::consumers;
 use crate::db::consumer::HEARTBEAT_TIMEOUT;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
@@ -198,7 +199,7 @@ pub async fn stored<DB: TransactionStore>(
     let (stored, queues) = guard.finish(read)?;
     let status = stored.first().and_then(|status| serde_json::from_str(status).ok());
     let caught_up = queues.into_iter().filter_map(|queue| Some((queue.source, queue.caught_up_at?.unix())));
-    Ok((status.unwrap_or_default(), caught_up.collect()))
+    Ok((status.unwrap_or_default(), caught_up.collect_map()))
 }
 
 /// Adds counts to a consumer's activity, for a process that writes no heartbeats.

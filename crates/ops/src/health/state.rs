@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::report::{
     HealthReport, OutboxHealth, PartitionHealth, PartitionState, Problem, QueueHealth, Warning,
 };
+use handstamp_inbox::compact::CollectTree as _;
 
 /// How long the database must fail before the worker is unready. A failover or restart is shorter and
 /// needs no operator.
@@ -108,7 +109,7 @@ impl State {
     #[doc(hidden)]
     pub fn running(&mut self, groups: impl IntoIterator<Item = Arc<str>>) {
         self.phase = Phase::Running;
-        self.groups = groups.into_iter().map(|group| (group, Group::default())).collect();
+        self.groups = groups.into_iter().map(|group| (group, Group::default())).collect_map();
     }
 
     /// Records the topics that match a pattern but are skipped.

@@ -11,6 +11,7 @@ use super::poller::{KnownWork, WorkKind};
 use handstamp_core::error::BoxError;
 use handstamp_flow::poll::Wakeups;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::compact::CollectTree as _;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
@@ -28,7 +29,7 @@ impl<DB: Store> JobListener<DB> {
         known: &KnownWork,
         consumers: impl Iterator<Item = &'static str>,
     ) -> Option<Self> {
-        let consumers: BTreeMap<_, _> = consumers.map(|name| (name, Wakeups::default())).collect();
+        let consumers: BTreeMap<_, _> = consumers.map(|name| (name, Wakeups::default())).collect_map();
         (!consumers.is_empty()).then(|| Self {
             pool: pool.clone(),
             known: known.clone(),

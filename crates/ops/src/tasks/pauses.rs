@@ -16,6 +16,7 @@ use crate::names;
 use handstamp_core::error::BoxError;
 use handstamp_core::escape::Escaped;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::consumers::pauses;
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
@@ -110,7 +111,7 @@ impl<DB: Store> PauseMonitor<DB> {
         let stored = |(name, id, _): &(&'static str, ConsumerId, Gauge)| {
             Some((*name, Pause { reason: stored.remove(id)?, is_stored: true }))
         };
-        let mut after: Paused = self.consumers.iter().filter_map(stored).collect();
+        let mut after: Paused = self.consumers.iter().filter_map(stored).collect_map();
         self.pauses.0.send_if_modified(|paused| {
             let newer = paused.iter().filter(|(name, _)| !before.contains_key(*name));
             after.extend(newer.map(|(name, pause)| (*name, pause.clone())));

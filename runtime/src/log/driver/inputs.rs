@@ -10,6 +10,7 @@ use super::Driver;
 use handstamp_flow::truncation::Anchor;
 use handstamp_flow::{Epoch, Event, NextOffset, Offset, OrderKey, TopicPartition};
 use handstamp_inbox::api::Store;
+use handstamp_inbox::compact::CollectTree as _;
 use handstamp_kafka::{Fetched, Input};
 
 /// The delay before reopening partitions that librdkafka failed to assign.
@@ -48,7 +49,7 @@ impl<DB: Store> Driver<DB> {
             Input::Revoking { tps, released } => {
                 self.reporter.revoking();
                 let open: BTreeSet<TopicPartition> =
-                    tps.iter().copied().filter(|tp| self.remove_partition(*tp)).collect();
+                    tps.iter().copied().filter(|tp| self.remove_partition(*tp)).collect_set();
                 self.owned.revoking(open.clone(), released, Instant::now() + self.drain_limit);
                 self.step(Event::Revoke { tps: open.into_iter().collect() });
             }

@@ -11,6 +11,7 @@ use crate::apply::call::cancelled;
 use crate::apply::learned::CHANGES_ROLE;
 use crate::apply::read::DecodedMessage;
 use crate::apply::{BatchDone, Duplicate, UnusableValue};
+use crate::compact::CollectTree as _;
 use crate::db::ConsumerId;
 use crate::failure::{Condition, FailureKind, Reason};
 use crate::transaction::guard::{Guard, GuardedPartition};
@@ -87,7 +88,7 @@ impl<DB: Store> Executor<'_, DB> {
         let applied = self.members.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
         let versions = applied.filter_map(|(_, decoded)| decoded.version.as_ref());
         // Versions were checked in batch order, so an entity's last version is its highest.
-        versions.map(|version| (version.entity.clone(), version.number)).collect()
+        versions.map(|version| (version.entity.clone(), version.number)).collect_map()
     }
 
     pub(super) async fn roll_back(&mut self, inbox: Inbox<DB>) -> StepResult {

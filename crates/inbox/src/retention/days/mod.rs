@@ -12,6 +12,7 @@ use serde_json::json;
 use sqlx::Pool;
 use time::OffsetDateTime;
 
+use crate::compact::CollectTree as _;
 use crate::consumers::{self, Edit};
 use crate::db::{self, ConsumerId, Timed as _, audit, within};
 use crate::failure::{Condition, Failure, FailureKind, describe};
@@ -95,7 +96,7 @@ impl KnownDays {
     /// Returns the days of these keys that are not in the cache.
     pub fn missing<'k>(&self, stored: impl IntoIterator<Item = &'k [u8]>) -> BTreeSet<Day> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        stored.into_iter().filter_map(Day::of_stored).filter(|day| !known.contains(day)).collect()
+        stored.into_iter().filter_map(Day::of_stored).filter(|day| !known.contains(day)).collect_set()
     }
 
     /// Creates the missing tables, if the consumer is registered.

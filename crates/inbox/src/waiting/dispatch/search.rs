@@ -1,11 +1,12 @@
 //! Runs the scans and shares of a `LeaseTransaction`, in a transaction that has called `prepare_search`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use super::statements::{
     FIRST_ROWS, FIRST_ROWS_ON_SQLITE, NEWEST, NEWEST_KEY, NEWEST_ON_SQLITE, OLDEST, OLDEST_ON_SQLITE,
     SCAN_RETRIES, SCAN_UNTRIED,
 };
+use crate::compact::CollectTree as _;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Statement, expand, sql};
 use crate::transaction::TransactionStore;
 use crate::waiting::may_run::MAY_RUN;
@@ -62,7 +63,7 @@ pub(super) async fn shares<DB: TransactionStore>(
     let mut found: Vec<_> = shares.iter().map(|_| ShareRows::default()).collect();
     ordered::<DB>(connection, consumer, shares, floor, &mut found).await?;
     let shape = |share: &KeyShare| (share.is_retry, share.is_reversed, share.limit);
-    for wanted @ (is_retry, ..) in shares.iter().map(shape).collect::<BTreeSet<_>>() {
+    for wanted @ (is_retry, ..) in shares.iter().map(shape).collect_set() {
         let alike = shares.iter().zip(&mut found).filter_map(|(share, found)| match share.key {
             ShareKey::Unordered(key) if shape(share) == wanted => Some((key, share, found)),
             _ => None,

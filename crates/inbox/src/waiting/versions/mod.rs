@@ -8,6 +8,7 @@ pub(crate) mod sqlite;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::transitions;
+use crate::compact::CollectTree as _;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
@@ -137,7 +138,7 @@ pub async fn raise<DB: VersionStore>(
 /// version.
 fn advance(reached: &mut Reached, letters: &[InSequence]) -> Vec<i64> {
     let open = letters.iter().filter(|letter| letter.state != LetterState::Dropped);
-    let open: BTreeSet<_> = open.map(|letter| (&letter.entity, letter.version)).collect();
+    let open: BTreeSet<_> = open.map(|letter| (&letter.entity, letter.version)).collect_set();
     let mut due = Vec::new();
     for letter in letters {
         let Some(last) = reached.get_mut(&letter.entity) else { continue };
