@@ -15,6 +15,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Lane {
     watermark: Watermark,
+    /// The last value of the progress row that the database has confirmed.
     acknowledged: NextOffset,
     /// The offsets above `acknowledged` that were committed out of order.
     ahead: Offsets,
