@@ -6,4 +6,5 @@
 WORKSPACE=(--workspace --exclude handstamp-launcher --exclude handstamp-secured --no-default-features
     --features handstamp-compat/default)
 # Plain `cargo test` spends too little time in these packages to repay optimising them.
-WORKSPACE+=(--config profile.dev.package.sqlx-postgres.opt-level=1 --config profile.dev.package.handstamp-sim.opt-level=1)
+OPTIMISED=(--config profile.dev.package.sqlx-postgres.opt-level=1 --config profile.dev.package.handstamp-sim.opt-level=1)
+WORKSPACE+=("${OPTIMISED[@]}")
