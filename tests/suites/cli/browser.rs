@@ -184,7 +184,9 @@ async fn add_jobs_and_timers(pool: &PgPool) -> anyhow::Result<()> {
         execute(pool, statement).await;
     }
     let retry = Some(Duration::from_secs(40));
-    mark_dead(pool, 8.into(), Reason::Failed, "charging the card: 502 Bad Gateway", 5, retry, false).await?;
+    let error = "`UPDATE accounts SET balance = balance - $1, updated = now() WHERE id = $2` failed: column \"updated\" of relation \
+                 \"accounts\" does not exist (SQLSTATE 42703) (`failed` after a call that may have taken effect)";
+    mark_dead(pool, 8.into(), Reason::Failed, error, 5, retry, false).await?;
     Ok(())
 }
 
@@ -196,6 +198,11 @@ async fn manage_jobs(browser: &Browser, root: &str, pool: &PgPool) -> anyhow::Re
     Outbox::without_relay().submit_all(&mut *pool.acquire().await?, jobs).await?;
     browser.open(&format!("{root}/jobs")).await;
     browser.check_page("jobs-unlocked").await;
+    browser.wait_for("does not exist (SQLSTATE 42703)").await;
+    let first_job =
+        browser.run("return document.querySelector('.jobs tbody tr').getBoundingClientRect()").await;
+    let is_below = |side: &str, pixels: f64| first_job[side].as_f64().is_some_and(|value| value < pixels);
+    assert!(is_below("top", 420.0) && is_below("height", 130.0), "a phone shows too few jobs: {first_job}");
     browser.submit("key", "spring", "Cancel 30 jobs").await;
     browser.click("[rel=next]", "First page").await;
     browser.check_page("jobs-last-page").await;
@@ -262,6 +269,10 @@ async fn the_console_fits_a_phone_works_by_keyboard_and_has_both_colour_schemes(
     // Unlocking keeps the search, so the bulk replay covers only its results.
     browser.open(&format!("{root}/letters?reason=rejected")).await;
     browser.submit("token", "sesame", "Replay all 3").await;
+    browser.check_page("letters-unlocked").await;
+    browser.click("button.error", "Drop 3 dead letters?").await;
+    browser.check_page("letters-drop").await;
+    browser.open(&format!("{root}/letters?reason=rejected")).await;
     browser.click("[name=ids]", "3 dead letters queued").await;
 
     browser.open(&format!("{root}/timers")).await;

@@ -86,7 +86,7 @@ pub(super) fn render(mut response: Response, database: &str) -> Response {
                             a href=(path) aria-current=[(path == page.section).then_some("page")] { (name) }
                         }
                     }
-                    span.muted { (database) }
+                    span.muted title=(database) { (database) }
                 }
                 main { (page.content) }
             }
