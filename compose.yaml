@@ -4,7 +4,7 @@ services:
     image: postgres:18
     environment:
       POSTGRES_HOST_AUTH_METHOD: trust
-    command: postgres -c max_connections=200 ${POSTGRES_FLAGS:-}
+    command: postgres -c max_connections=400 ${POSTGRES_FLAGS:-}
     ports: ["127.0.0.1:${POSTGRES_PORT:-25432}:5432"]
     healthcheck:
       # Over TCP: the server that initialises the data listens on its socket alone.

@@ -127,7 +127,7 @@ postgres_start() {
     [[ -z ${secured-} ]] || secured_postgres "$home/data" "$bin"
     read -ra launcher <<<"${POSTGRES_LAUNCHER-}"
     as_owner "${launcher[@]}" "$bin/pg_ctl" --pgdata "$home/data" --log "$home/server.log" --wait --timeout 60 --silent \
-        --options "-p $(port postgres) -c listen_addresses=127.0.0.1 -c unix_socket_directories= -c max_connections=200 ${POSTGRES_FLAGS-}" \
+        --options "-p $(port postgres) -c listen_addresses=127.0.0.1 -c unix_socket_directories= -c max_connections=400 ${POSTGRES_FLAGS-}" \
         start 8>&- || die_with "$home/server.log" "PostgreSQL does not start; its log is $home/server.log"
 }
 
