@@ -79,7 +79,10 @@ on_both! {
                 assert_has(cli.run([noun, "show", "1"]).await.done(), &state);
                 assert_eq!(cli.json([noun, "show", "1", "--json"]).await["failure_job_status"], state.split(' ').next_back().unwrap());
             }
-            assert_has(cli.run(["dlq", "replay", "1", "--dry-run", "--despite-failure-job"]).await.refused(), &state);
+            assert_has(cli.run(["dlq", "replay", "1", "--dry-run", "--despite-failure-job"]).await.done(), &state);
+            let preview = cli.json(["dlq", "replay", "1", "--dry-run", "--despite-failure-job", "--json"]).await;
+            assert_eq!(preview["letters"], json!([]));
+            assert_has(preview["refusal"].as_str().unwrap(), &state);
             let refusal = cli.run(DESPITE).await;
             assert_eq!(cli.json(["jobs", "show", "1", "--json"]).await["state"], "failed");
 

@@ -193,6 +193,9 @@ async fn first_failed<DB: Store>(pool: &Pool<DB>, plan: &ReplayPlan) -> Result<S
 }
 
 fn describe_plan(plan: &ReplayPlan, dry_run: bool) -> String {
+    if let Some(cause) = &plan.refusal {
+        return format!("would replay nothing, because {}", Escaped(cause));
+    }
     let count = plan.letters.len();
     let mut text = match (plan.letters.is_empty(), dry_run) {
         (true, _) => "no dead letters to replay".to_owned(),
@@ -273,6 +276,7 @@ fn document(
         "left_out": waiting,
         "undecided": plan.undecided,
         "over_limit": plan.over_limit,
+        "refusal": plan.refusal,
         "result": result,
         "failure_jobs": failure_jobs,
     })

@@ -7,7 +7,7 @@ use sqlx::Pool;
 
 use super::replay_plan::ReplayPlan;
 use crate::db::{SqlxSession, Timed as _, acquire, expand, sql};
-use crate::failure::{Failure, FailureKind, unless_denied};
+use crate::failure::{Failure, unless_denied};
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
 use crate::waiting::job_copies::{FoundJob, JobKeys, KEYED_BY_ID};
 use crate::waiting::job_state::{JOB_STATE, JobState};
@@ -163,13 +163,13 @@ async fn look_up<DB: TransactionStore>(
     })
 }
 
-/// Refuses the replay of a job whose failure job could still run, so that a payout and its refund never both happen
-/// unannounced. Once that job has ended, the replay needs the operator's confirmation.
-pub(super) async fn check_replay<DB: TransactionStore>(
+/// Returns why a replay of these rows is refused, if it is. A payout and its refund must not both happen unannounced, so a
+/// failure job must have ended, and the operator must confirm.
+pub(super) async fn replay_refusal<DB: TransactionStore>(
     connection: &mut DB::Connection,
     rows: &[i64],
     is_confirmed: bool,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     let followed: Vec<(i64, bool, String)> = sql("
         SELECT id, closed_at IS NULL, failure_job FROM handstamp.dead_letters
         WHERE id {in $1} AND failure_job IS NOT NULL ORDER BY id")
@@ -181,22 +181,15 @@ pub(super) async fn check_replay<DB: TransactionStore>(
     for (row, is_open, id) in followed {
         let job = look_up::<DB>(connection, &id).timed_by(HOUSEKEEPING, STEP).await?;
         if let Some(command) = job.cancel_command().filter(|_| is_open) {
-            return Err(refusal(format_args!(
+            return Ok(Some(format!(
                 "job {row} would run beside its failure job: {job}. Let that finish, or end it with `{command}`, then \
                  replay with --despite-failure-job"
             )));
         }
         unconfirmed.extend((!is_confirmed).then(|| format!("job {row} has a failure job: {job}")));
     }
-    if unconfirmed.is_empty() {
-        return Ok(());
-    }
-    let jobs = unconfirmed.join("; ");
-    Err(refusal(format_args!(
-        "{jobs}. Undo anything that it did, such as a refund, then add --despite-failure-job"
-    )))
-}
-
-fn refusal(cause: fmt::Arguments<'_>) -> Failure {
-    Failure::new(FailureKind::Configuration, format!("nothing was scheduled, because {cause}"))
+    Ok((!unconfirmed.is_empty()).then(|| {
+        let jobs = unconfirmed.join("; ");
+        format!("{jobs}. Undo anything that it did, such as a refund, then add --despite-failure-job")
+    }))
 }

@@ -42,6 +42,8 @@ pub struct ReplayPlan {
     pub followed: Vec<i64>,
     /// Dead letters that exceed [`ReplayLimits::count`].
     pub over_limit: Vec<i64>,
+    /// Why the request would be refused as a whole. Only a preview sets this.
+    pub refusal: Option<String>,
 }
 
 /// Bounds on one replay request.

@@ -10,7 +10,7 @@
 use serde_json::{Value, json};
 use sqlx::Pool;
 
-use super::failure_jobs::{FailureJobCounts, check_replay};
+use super::failure_jobs::{FailureJobCounts, replay_refusal};
 use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
 use super::{SELECTION, Selection};
 use crate::calls;
@@ -152,17 +152,25 @@ async fn cancellable<DB: TransactionStore>(
     .await
 }
 
-/// Plans a replay without scheduling it.
+/// Plans a replay without scheduling it. Fails like [`request_limited`] if the confirmation is missing.
 pub async fn plan<DB: TransactionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
     limits: ReplayLimits,
 ) -> Result<ReplayPlan, Failure> {
     let mut connection = acquire(pool).await?;
-    check_replay::<DB>(&mut connection, &selection.letters, limits.despite_failure_job).await?;
+    match replay_refusal::<DB>(&mut connection, &selection.letters, limits.despite_failure_job).await? {
+        Some(cause) if !limits.despite_failure_job => return Err(refused(&cause)),
+        refusal @ Some(_) => return Ok(ReplayPlan { refusal, ..ReplayPlan::default() }),
+        None => {}
+    }
     let mut plan = planned::<DB>(&mut connection, selection).await?;
     plan.limit(limits.count);
     Ok(plan)
+}
+
+fn refused(cause: &str) -> Failure {
+    Failure::new(FailureKind::Configuration, format!("nothing was scheduled, because {cause}"))
 }
 
 async fn planned<DB: TransactionStore>(
@@ -203,7 +211,11 @@ pub async fn request_limited<DB: TransactionStore>(
     let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
     transitions::schedule::<DB>(connection, &plan.letters, &delays, !selection.letters.is_empty()).await?;
     // The rows are locked now, so none gets a failure job after this check.
-    check_replay::<DB>(connection, &selection.letters, limits.despite_failure_job).await?;
+    if let Some(cause) =
+        replay_refusal::<DB>(connection, &selection.letters, limits.despite_failure_job).await?
+    {
+        return Err(refused(&cause));
+    }
     if plan.letters.is_empty() {
         transaction.commit().await?;
         return Ok(plan);
