@@ -23,7 +23,7 @@ fn a_small_throughput_run_reports_its_ratios() {
 #[test]
 fn a_small_chain_run_reports_its_ratios() {
     let output = Command::new(env!("CARGO_BIN_EXE_lab"))
-        .args(["chain", "--messages=400", "--rounds=1", "--samples=0", "--json"])
+        .args(["chain", "--messages=400", "--rounds=1", "--json"])
         .arg("--only=handwritten_bulk,vec,no_event,no_relay")
         .output()
         .expect("the laboratory starts");
@@ -31,4 +31,16 @@ fn a_small_chain_run_reports_its_ratios() {
     let report = String::from_utf8_lossy(&output.stdout);
     let variants = report.lines().map(|line| serde_json::from_str::<Value>(line).expect("a line is JSON"));
     assert_eq!(variants.filter(|variant| variant["ratio"].as_f64() > Some(0.0)).count(), 2, "{report}");
+}
+
+#[test]
+fn a_small_delay_run_reports_each_path_at_each_rate() {
+    let output = Command::new(env!("CARGO_BIN_EXE_lab"))
+        .args(["delay", "--rates=50,200", "--seconds=1", "--json"])
+        .output()
+        .expect("the laboratory starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report = String::from_utf8_lossy(&output.stdout);
+    let points = report.lines().map(|line| serde_json::from_str::<Value>(line).expect("a line is JSON"));
+    assert_eq!(points.filter(|point| point["p90_ms"].as_f64() > Some(0.0)).count(), 6, "{report}");
 }

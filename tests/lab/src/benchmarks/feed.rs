@@ -1,5 +1,7 @@
 //! Produces the consumers' input.
 
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
 use handstamp_tests::{Record, TestTopic};
 use shipped::Deposit;
@@ -52,6 +54,23 @@ impl Feed {
 
     /// Produces this many deposits, round-robin over the partitions.
     pub async fn produce(&mut self, deposits: u64) -> Result<()> {
+        let records = self.next_records(deposits)?;
+        self.topic.produce_all(records).await;
+        Ok(())
+    }
+
+    /// Produces one deposit at each of these times from now. Blocks the thread meanwhile.
+    pub async fn produce_at(&mut self, times: &[Duration]) -> Result<()> {
+        let (records, started) = (self.next_records(times.len() as u64)?, Instant::now());
+        let when_due = |(record, time): (Record, &Duration)| {
+            std::thread::sleep(time.saturating_sub(started.elapsed()));
+            record
+        };
+        self.topic.produce_all(records.into_iter().zip(times).map(when_due)).await;
+        Ok(())
+    }
+
+    fn next_records(&mut self, deposits: u64) -> Result<Vec<Record>> {
         let mut records = Vec::new();
         for number in self.produced..self.produced + deposits {
             let deposit = deposit(number, self.accounts)?;
@@ -65,8 +84,7 @@ impl Feed {
             self.ledger.push(event);
         }
         self.produced += deposits;
-        self.topic.produce_all(records).await;
-        Ok(())
+        Ok(records)
     }
 
     /// Drops the ledger: millions of ids take memory, and the database can count by itself.

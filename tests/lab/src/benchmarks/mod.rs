@@ -9,6 +9,7 @@ mod concurrent;
 mod consumers;
 mod costs;
 mod database;
+mod delay;
 mod drain;
 mod feed;
 mod group;
@@ -44,6 +45,8 @@ pub enum Experiment {
     Throughput(throughput::Arguments),
     /// Measure the chain from Kafka through a handler and the outbox to Kafka.
     Chain(chain::Arguments),
+    /// Measure the delay of that chain, and of jobs, at several rates.
+    Delay(delay::Arguments),
     /// Count the instructions and round trips of a small transaction, with Valgrind.
     Costs(costs::Arguments),
     /// Measure throughput and memory on RabbitMQ, Redis, NATS and share groups.
@@ -94,6 +97,7 @@ pub fn run(experiment: &Experiment) -> ExitCode {
             Experiment::Zombie(arguments) => zombie::run(arguments).await,
             Experiment::Throughput(arguments) => throughput::run(arguments).await,
             Experiment::Chain(arguments) => Box::pin(chain::run(arguments)).await,
+            Experiment::Delay(arguments) => Box::pin(delay::run(arguments)).await,
             Experiment::Costs(arguments) => Box::pin(costs::run(arguments)).await,
             Experiment::CostProgram(arguments) => {
                 Box::pin(costs::program::run(arguments)).await.map(|()| Vec::new())

@@ -1,14 +1,14 @@
 //! The chain from Kafka through a handler and the outbox to Kafka, against a hand-written inbox and outbox.
 
-mod trial;
-mod variant;
+pub mod trial;
+pub mod variant;
 
 use anyhow::{Context as _, Result};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, value_parser};
 use serde::Serialize;
 
-use self::variant::{Stage, VARIANTS, Variant};
+use self::variant::{VARIANTS, Variant};
 use super::feed::Feed;
 use super::output::{Output, Table};
 use super::statistics::median;
@@ -31,9 +31,6 @@ pub struct Arguments {
     /// Delay each request to the database by 1 ms.
     #[arg(long)]
     remote: bool,
-    /// The number of single messages whose delay is measured; 0 skips it.
-    #[arg(long, default_value_t = 40)]
-    samples: u64,
     #[command(flatten)]
     output: Output,
 }
@@ -47,7 +44,6 @@ struct Results {
     baseline: Option<&'static str>,
     /// The median rate against the baseline's, if that ran.
     ratio: Option<f64>,
-    delay_ms: Option<f64>,
     peak_mb: f64,
 }
 
@@ -59,7 +55,7 @@ impl Results {
 
 pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     services::require()?;
-    let Arguments { only, remote, samples, .. } = arguments;
+    let Arguments { only, .. } = arguments;
     let mut variants = VARIANTS.to_vec();
     variants.retain(|variant| only.is_empty() || only.iter().any(|name| name == variant.name));
     let mut all = backlogs(&variants, arguments).await?;
@@ -68,10 +64,6 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     for (&variant, results) in variants.iter().zip(&mut all) {
         let baseline = rates.iter().find(|(name, _)| Some(*name) == variant.baseline);
         results.ratio = baseline.map(|(_, rate)| results.rate() / rate);
-        if *samples > 0 && variant.last_stage == Stage::Relay {
-            results.delay_ms =
-                Some(Box::pin(trial::delay(variant, *remote, *samples)).await.context(variant.name)?);
-        }
         if variant.consumer.handling().is_some() && results.peak_mb > MAX_MB {
             failures.push(format!("{} used {:.0} MB, more than {MAX_MB}", variant.name, results.peak_mb));
         }
@@ -108,14 +100,13 @@ async fn backlogs(variants: &[Variant], arguments: &Arguments) -> Result<Vec<Res
 }
 
 fn table(all: &[Results]) -> Table {
-    let mut table = Table::with_head(["variant", "messages/s", "ratio", "delay ms", "peak MB"]);
+    let mut table = Table::with_head(["variant", "messages/s", "ratio", "peak MB"]);
     for results in all {
         let ratio = results.ratio.zip(results.baseline);
         table.add([
             results.variant.to_owned(),
             format!("{:.0}", results.rate()),
             ratio.map_or_else(String::new, |(ratio, baseline)| format!("{ratio:.2} of {baseline}")),
-            results.delay_ms.map_or_else(String::new, |delay| format!("{delay:.0}")),
             format!("{:.0}", results.peak_mb),
         ]);
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use handstamp_tests::{ChildProcess, TestTopic, unique};
 use shipped::Deposit;
-use tokio::time::sleep;
 
 use super::variant::{Stage, Variant};
 use crate::benchmarks::comparison::per_second;
@@ -13,15 +12,12 @@ use crate::benchmarks::consumers::{Measurements, table};
 use crate::benchmarks::database::BenchDatabase;
 use crate::benchmarks::feed::Feed;
 use crate::benchmarks::launch::{Launch, until_finished, until_relayed, until_working};
-use crate::benchmarks::statistics::median;
 use crate::benchmarks::throughput::{database_url, options};
 use crate::benchmarks::timestamps;
 
 /// A worker that publishes always has a relay. This makes it fail before it reads an event, and back off. Locking its
 /// shards instead would hold a transaction open, which keeps dead rows and so slows the handler.
 const DISABLE_RELAY: &str = "ALTER TABLE handstamp.outbox_shards RENAME shard TO disabled";
-/// Messages before the first sample, which open connections and prepare statements.
-const WARM_UP: u64 = 120;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that each message may add to that.
 const MESSAGE_TIMEOUT: Duration = Duration::from_millis(2);
@@ -42,41 +38,23 @@ pub async fn backlog(variant: Variant, is_remote: bool, feed: &Feed) -> Result<B
     Ok(Backlog { messages_per_second: per_second(feed.produced(), seconds), peak_mb })
 }
 
-/// Returns the median time in milliseconds from the send of a single message to the append of its event.
-pub async fn delay(variant: Variant, is_remote: bool, samples: u64) -> Result<f64> {
-    let mut feed = Feed::open().await;
-    feed.produce(WARM_UP).await?;
-    let mut trial = Trial::start(variant, is_remote, feed.topic(), WARM_UP + samples).await?;
-    until_relayed(&trial.process, &mut trial.bench_db).await?;
-    for sample in 0..samples {
-        // An irregular gap meets every phase of a poll.
-        sleep(Duration::from_millis(20 + sample * 7 % 20)).await;
-        feed.produce(1).await?;
-    }
-    let appended = trial.finish().await?.appended;
-    let sent = deposit_times(feed.topic(), feed.produced())?;
-    feed.close().await;
-    let delays = appended.into_iter().zip(sent).map(|(appended, sent)| appended.saturating_sub(sent));
-    Ok(median(delays.skip(usize::try_from(WARM_UP)?)).as_secs_f64() * 1_000.0)
-}
-
-struct Trial {
-    process: ChildProcess,
-    bench_db: BenchDatabase,
+pub struct Trial {
+    pub process: ChildProcess,
+    pub bench_db: BenchDatabase,
     output: TestTopic,
     last_stage: Stage,
     messages: u64,
 }
 
-struct Outcome {
+pub struct Outcome {
     handling: Measurements,
     /// When the broker appended each deposit's event. Empty without a relay.
-    appended: Vec<Duration>,
+    pub appended: Vec<Duration>,
     peak_mb: f64,
 }
 
 impl Trial {
-    async fn start(variant: Variant, is_remote: bool, topic: &str, messages: u64) -> Result<Self> {
+    pub async fn start(variant: Variant, is_remote: bool, topic: &str, messages: u64) -> Result<Self> {
         let Variant { consumer, last_stage, .. } = variant;
         let (mut bench_db, output) = (BenchDatabase::open().await?, timestamps::output_topic().await);
         bench_db.require_durability().await?;
@@ -97,7 +75,7 @@ impl Trial {
     }
 
     /// Waits for the last stage, and checks the writes and the events.
-    async fn finish(self) -> Result<Outcome> {
+    pub async fn finish(self) -> Result<Outcome> {
         let Self { mut process, mut bench_db, output, last_stage, messages } = self;
         let handling =
             until_finished(&process, START_TIMEOUT + MESSAGE_TIMEOUT * u32::try_from(messages)?).await?;
@@ -125,7 +103,7 @@ impl Trial {
 }
 
 /// Returns each deposit's timestamp, by number. Fails unless the topic has each deposit once.
-fn deposit_times(topic: &str, deposits: u64) -> Result<Vec<Duration>> {
+pub fn deposit_times(topic: &str, deposits: u64) -> Result<Vec<Duration>> {
     let mut times = Vec::new();
     for record in timestamps::read(topic)? {
         times.push((serde_json::from_slice::<Deposit>(&record.payload)?.number, record.at));
