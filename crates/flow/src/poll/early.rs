@@ -1,4 +1,7 @@
-//! Decides when to poll for a row that this process wrote. Its transaction may commit at once, late or never.
+//! Decides when to look for a row that this process wrote, before the regular poll.
+//!
+//! A worker looks at once if the row has committed. Otherwise it polls at growing gaps, because the row may commit at once,
+//! late or never. Frequent looks are delayed but never dropped, so that busy writers share them.
 
 use crate::Millis;
 
@@ -6,57 +9,82 @@ use crate::Millis;
 const FIRST_DELAY: Millis = Millis(2);
 /// After this, the regular poll comes about as soon.
 const MAX_AGE: Millis = Millis(100);
-/// Hints that keep coming closer than this are steady traffic, which the regular poll collects into batches.
-const STEADY_GAP: Millis = Millis(50);
-/// How far hints may run ahead of that rate, which allows a burst of about ten.
-const BURST: Millis = Millis(500);
+/// The least average time between looks. It bounds their cost for the database, whatever the rate of writes.
+const GAP: Millis = Millis(20);
+/// A slow poll counts as this many times its duration instead, so that polls leave their connection mostly free.
+const SLOW_POLL_FACTOR: u64 = 4;
+/// How far looks may run ahead of that rate, which lets the first polls after a pause keep their times.
+const BURST: Millis = Millis(60);
 /// After this many fruitless polls in a row, the writes probably go to another database.
 const MAX_MISSES: u32 = 20;
 
 /// The early polls for one consumer or destination.
 #[derive(Debug, Default)]
 pub struct EarlyPolls {
-    /// The time of the last accepted hint, until a poll finds work.
+    /// The time of the last hint, until a poll has answered it.
     hinted_at: Option<Millis>,
     due: Option<Millis>,
-    /// When the hints so far would have ended, at one per [`STEADY_GAP`].
+    /// Whether a write has committed since the last wake-up.
+    has_commit: bool,
+    /// When the looks so far would have ended, at one per [`GAP`].
     busy_until: Millis,
     misses: u32,
 }
 
 impl EarlyPolls {
-    /// Records a write. Returns whether it deserves an early poll.
-    pub fn hint(&mut self, now: Millis) -> bool {
-        let is_accepted = self.busy_until <= now + BURST && self.misses < MAX_MISSES;
-        self.busy_until = (self.busy_until.max(now) + STEADY_GAP).min(now + BURST + BURST);
-        if is_accepted {
+    /// Records a write that has yet to commit.
+    pub fn hint(&mut self, now: Millis) {
+        if self.misses < MAX_MISSES {
             let first = now + FIRST_DELAY;
             self.hinted_at = Some(now);
             self.due = Some(self.due.map_or(first, |due| due.min(first)));
         }
-        is_accepted
     }
 
-    /// Returns the time of the next early poll.
+    /// Records a write that has committed, and so needs no poll.
+    pub fn committed(&mut self) {
+        self.has_commit = true;
+    }
+
+    /// Returns the time of the next look: a [wake-up](Self::take_wakeup), or else a poll.
     #[must_use]
     pub fn due(&self) -> Option<Millis> {
-        self.due
+        let wanted = if self.has_commit { Millis(0) } else { self.due? };
+        Some(wanted.max(Millis(self.busy_until.0.saturating_sub(BURST.0))))
     }
 
-    /// Records any poll, early or regular. Returns whether it found work after a hint.
-    pub fn polled(&mut self, started: Millis, has_work: bool) -> bool {
-        if has_work {
-            self.misses = 0;
+    /// Returns whether to wake the relay or the consumer now, for a write that has committed.
+    pub fn take_wakeup(&mut self, now: Millis) -> bool {
+        let is_due = self.has_commit && self.due() <= Some(now);
+        if is_due {
+            self.has_commit = false;
+            self.count_look(now, GAP);
         }
-        let Some(hinted_at) = self.hinted_at.filter(|at| *at <= started) else { return false };
-        if has_work {
+        is_due
+    }
+
+    /// Records any poll, early or regular. Returns whether to wake the relay or the consumer.
+    ///
+    /// One poll serves all of a worker's consumers and destinations, so it counts as a look for each.
+    pub fn polled(&mut self, started: Millis, took: Millis, has_work: bool) -> bool {
+        self.count_look(started, GAP.max(Millis(took.0 * SLOW_POLL_FACTOR)));
+        let was_wanted = self.due.is_some_and(|due| due <= started);
+        self.misses = if has_work { 0 } else { self.misses + u32::from(was_wanted) };
+        let Some(hinted_at) = self.hinted_at else { return false };
+        if started < hinted_at + FIRST_DELAY {
+            // The last write has probably not committed yet, so any work is older.
+            self.due = Some(hinted_at + FIRST_DELAY);
+        } else if has_work {
             (self.hinted_at, self.due) = (None, None);
-        } else if self.due.is_some_and(|due| due <= started) {
-            self.misses += 1;
-            let age = Millis(started.0 - hinted_at.0).max(FIRST_DELAY);
+        } else if was_wanted {
+            let age = Millis(started.0 - hinted_at.0);
             self.due = (age < MAX_AGE).then_some(started + age);
         }
         has_work
+    }
+
+    fn count_look(&mut self, now: Millis, cost: Millis) {
+        self.busy_until = self.busy_until.clamp(now, now + BURST) + cost;
     }
 }
 
@@ -65,16 +93,27 @@ mod tests {
     use super::*;
 
     /// Returns the times of the early polls in ten seconds, with a hint every `gap` and work from `commit` on.
-    fn poll_times(polls: &mut EarlyPolls, gap: usize, commit: u64) -> Vec<u64> {
+    fn poll_times(polls: &mut EarlyPolls, gap: u64, commit: u64) -> Vec<u64> {
         let mut times = Vec::new();
-        for now in (0..10_000).step_by(gap) {
-            polls.hint(Millis(now));
-            while let Some(due) = polls.due().filter(|due| due.0 <= now + gap as u64) {
-                assert_eq!(polls.polled(due, due.0 >= commit), due.0 >= commit);
-                times.push(due.0);
+        for now in 0..10_000 {
+            if now % gap == 0 {
+                polls.hint(Millis(now));
+            }
+            if polls.due().is_some_and(|due| due.0 <= now) {
+                assert_eq!(polls.polled(Millis(now), Millis(1), now >= commit), now >= commit);
+                times.push(now);
             }
         }
         times
+    }
+
+    /// Checks that each write is followed soon by one of `looks`, and that those are few.
+    fn assert_prompt_and_few(gap: u64, looks: &[u64]) {
+        for write in (0..9_900).filter(|now| now % gap == 0) {
+            let look = looks.iter().find(|look| **look >= write).unwrap();
+            assert!(look - write <= GAP.0, "a write at {write} waited until {look}, with a gap of {gap}");
+        }
+        assert!(looks.len() as u64 <= 10_000 / gap.max(GAP.0) + BURST.0 / GAP.0 + 1, "{} looks", looks.len());
     }
 
     #[test]
@@ -85,26 +124,58 @@ mod tests {
     }
 
     #[test]
-    fn only_steady_traffic_is_left_to_the_regular_poll() {
-        assert_eq!(poll_times(&mut EarlyPolls::default(), 100, 0).len(), 100);
-        let mut polls = EarlyPolls::default();
-        assert_eq!(poll_times(&mut polls, 2, 0).len(), 11);
-        assert!(polls.hint(Millis(10_500)));
+    fn steady_traffic_is_polled_promptly_and_at_a_bounded_rate() {
+        for gap in [1, 3, 10, 20, 50, 200] {
+            assert_prompt_and_few(gap, &poll_times(&mut EarlyPolls::default(), gap, 0));
+        }
+    }
+
+    #[test]
+    fn commits_cause_prompt_wakeups_at_a_bounded_rate_and_no_poll() {
+        for gap in [1, 3, 10, 20, 50, 200] {
+            let (mut polls, mut wakeups) = (EarlyPolls::default(), Vec::new());
+            for now in 0..10_000 {
+                if now % gap == 0 {
+                    polls.committed();
+                }
+                wakeups.extend(polls.take_wakeup(Millis(now)).then_some(now));
+                assert!(polls.due().is_none_or(|due| due.0 > now));
+            }
+            assert_prompt_and_few(gap, &wakeups);
+        }
+    }
+
+    #[test]
+    fn slow_polls_leave_their_connection_mostly_free() {
+        for took in [10, 30, 150] {
+            let (mut polls, mut now, mut polling) = (EarlyPolls::default(), 0, 0);
+            while now < 10_000 {
+                polls.hint(Millis(now));
+                now = polls.due().unwrap().0.max(now);
+                polls.polled(Millis(now), Millis(took), true);
+                (now, polling) = (now + took, polling + took);
+            }
+            assert!((2_000..3_000).contains(&polling), "{polling} ms in polls of {took} ms");
+        }
     }
 
     #[test]
     fn fruitless_hints_are_ignored_until_a_poll_finds_work() {
-        let mut polls = EarlyPolls::default();
-        assert_eq!(poll_times(&mut polls, 200, u64::MAX).len(), 21);
-        polls.polled(Millis(10_000), true);
-        assert!(polls.hint(Millis(10_001)));
+        for gap in [1, 3, 200] {
+            let mut polls = EarlyPolls::default();
+            assert!(poll_times(&mut polls, gap, u64::MAX).len() < 30);
+            polls.polled(Millis(10_000), Millis(1), true);
+            polls.hint(Millis(10_001));
+            assert_eq!(polls.due(), Some(Millis(10_003)));
+        }
     }
 
     #[test]
-    fn a_poll_that_began_before_a_hint_does_not_answer_it() {
+    fn a_poll_that_may_have_preceded_the_commit_is_repeated() {
         let mut polls = EarlyPolls::default();
+        polls.hint(Millis(0));
         polls.hint(Millis(5));
-        assert!(!polls.polled(Millis(4), true));
+        assert!(polls.polled(Millis(4), Millis(1), true));
         assert_eq!(polls.due(), Some(Millis(7)));
     }
 }

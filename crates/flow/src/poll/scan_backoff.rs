@@ -8,7 +8,7 @@ const BACKOFF: u64 = 100;
 const ROWS_PER_MILLI: u64 = 1_000;
 /// Health reports a stall after 45 seconds, and needs samples before that.
 const MAX_BACKOFF: Millis = Millis(20_000);
-/// A shorter backoff would save no poll.
+/// A shorter backoff would save no regular poll.
 const MIN_BACKOFF: Millis = Millis(250);
 
 /// How many ids a transaction may fall behind while it is open, and still be seen before the next full scan.

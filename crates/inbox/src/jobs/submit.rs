@@ -134,7 +134,12 @@ impl NewJobs {
                 }
             }
             if let Some(last) = jobs.last() {
-                wakeups::announce_jobs(session.syntax(), consumer, last.digest);
+                wakeups::announce_jobs(
+                    session.syntax(),
+                    consumer,
+                    last.digest,
+                    matches!(submitter, Submitter::Handler),
+                );
             }
             unattended::check(session, consumer).await?;
         }

@@ -9,8 +9,8 @@ use crate::db::Syntax;
 use crate::db::hints::{self, WorkKind};
 
 /// Announces a consumer's new jobs, given the digest of one of them. It does no I/O.
-pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digest: [u8; 32]) {
-    hints::send(WorkKind::Due, consumer);
+pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digest: [u8; 32], by_handler: bool) {
+    hints::send(WorkKind::Due, consumer, by_handler);
     #[cfg(feature = "postgres")]
     if let Syntax::Postgres = syntax {
         super::postgres::announce(consumer, digest);

@@ -30,7 +30,7 @@ pub(crate) async fn publish_all(
             Syntax::Sqlite => false,
         };
         if is_bulk && bulk::insert(session, origin, destination, events).await? {
-            hints::send(WorkKind::Events, destination);
+            hints::send(WorkKind::Events, destination, origin.consumer != APPLICATION);
         } else {
             for event in events {
                 publish(session, origin, destination, event).await?;
@@ -77,7 +77,7 @@ pub(crate) async fn publish(
     let values = if destination == KAFKA { &values[..] } else { &values[..7] };
     for _ in 0..id_sequences::INSERT_ATTEMPTS {
         if session.has_rows(insert, values).await? {
-            hints::send(WorkKind::Events, destination);
+            hints::send(WorkKind::Events, destination, origin.consumer != APPLICATION);
             return Ok(());
         }
         id_sequences::repair_in(session).await?;

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::MaintenanceTask;
 use handstamp_core::error::BoxError;
@@ -14,6 +15,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::db::hints::HintListener;
 pub use handstamp_inbox::db::hints::WorkKind;
 use handstamp_inbox::db::id_sequences;
+use handstamp_inbox::server;
 use handstamp_inbox::status::poll;
 use handstamp_inbox::transaction::SharedConnection;
 
@@ -45,7 +47,7 @@ impl KnownWork {
         drop(self.findings.subscribe().wait_for(|found| may_have(found.as_ref(), kind, name)).await);
     }
 
-    /// Completes once a poll has found work that this process wrote, or another has announced some, even if that was before the call.
+    /// Completes once work that this process wrote has committed, or another has announced some, even if that was before the call.
     pub async fn until_hinted(&self, kind: WorkKind, name: &str) {
         self.waker((kind, name.to_owned())).notified().await;
     }
@@ -97,7 +99,7 @@ impl<DB: Store> Poller<DB> {
         Self {
             connection: connection.clone(),
             known: known.clone(),
-            hints: HintListener::register(consumers.clone(), has_outbox),
+            hints: HintListener::register(server::address(connection.pool()), consumers.clone(), has_outbox),
             consumers,
             has_outbox,
             period: period.min(RelayScheduler::POLL_INTERVAL.into()),
@@ -147,9 +149,10 @@ impl<DB: Store> MaintenanceTask for Poller<DB> {
 
     async fn wait(&mut self, delay: Duration) {
         let has_succeeded = self.known.findings.borrow().is_some();
+        let known = &self.known;
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
-            () = self.hints.until_due(), if has_succeeded => {}
+            () = self.hints.until_due(|subject| known.waker(subject.clone()).notify_one()), if has_succeeded => {}
         }
     }
 

@@ -1,9 +1,9 @@
-//! A commit wakes the workers of other processes.
+//! A commit wakes the workers of this process and of others.
 
 use std::time::Duration;
 
 use handstamp::testing::register;
-use handstamp::{Job, Outbox, Worker, idempotent};
+use handstamp::{BoxError, Inbox, Job, Message, Outbox, Worker, idempotent};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, eventually};
 use sqlx::postgres::{PgListener, PgPoolOptions};
@@ -28,6 +28,22 @@ async fn announced(conn: &mut PgConnection) -> sqlx::Result<()> {
 #[idempotent(consumer = "woken", key = header("event_id"))]
 async fn woken(conn: &mut PgConnection) -> sqlx::Result<()> {
     record("", conn).await
+}
+
+#[idempotent(consumer = "busy", key = header("event_id"))]
+async fn busy(conn: &mut PgConnection) -> sqlx::Result<()> {
+    record("", conn).await
+}
+
+#[idempotent(consumer = "follower", key = header("event_id"))]
+async fn follower(conn: &mut PgConnection) -> sqlx::Result<()> {
+    record("", conn).await
+}
+
+#[idempotent(consumer = "leader", key = header("event_id"))]
+async fn leader(inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    inbox.submit(Job::new::<follower>(&())).await?;
+    Ok(())
 }
 
 fn direct_pool(database: &Database<Postgres>) -> sqlx::PgPool {
@@ -117,4 +133,49 @@ async fn a_notification_wakes_a_worker_even_after_a_lost_connection() {
     until_count(&database, LISTENERS, 1).await;
     worker.stop().await.unwrap();
     until_count(&database, LISTENERS, 0).await;
+}
+
+#[tokio::test]
+async fn a_job_wakes_its_own_process_however_many_came_before() {
+    let database = new_database().await;
+    register::<busy>(&database.pool).await.unwrap();
+    let never = Intervals { stored_poll: Duration::from_hours(1), ..Intervals::default() };
+    let worker =
+        Running::with_intervals(Worker::builder(direct_pool(&database)).consume_enqueued::<busy>(), never);
+    for round in 1..=5 {
+        let mut transaction = database.pool.begin().await.unwrap();
+        for _ in 0..30 {
+            OUTBOX.submit(&mut transaction, Job::new::<busy>(&())).await.unwrap();
+        }
+        transaction.commit().await.unwrap();
+        until_count(&database, "effect", round * 30).await;
+        // A worker searches once more after its last job.
+        sleep(Duration::from_millis(100)).await;
+    }
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_handlers_job_wakes_its_own_process_from_either_kind_of_transaction() {
+    let database = new_database().await;
+    let pool = direct_pool(&database);
+    register::<follower>(&pool).await.unwrap();
+    register::<leader>(&pool).await.unwrap();
+    let never = Intervals { stored_poll: Duration::from_hours(1), ..Intervals::default() };
+    let worker = Running::with_intervals(Worker::builder(pool.clone()).consume_enqueued::<follower>(), never);
+    for round in 1..=4 {
+        let message = Message::builder().header("event_id", round.to_string()).build();
+        if round % 2 == 1 {
+            handstamp::apply::<leader>(&pool, &message).await.unwrap();
+        } else {
+            let transaction = pool.begin().await.unwrap();
+            let (transaction, _) = handstamp::apply_in::<leader>(&pool, transaction, &message).await.unwrap();
+            sleep(Duration::from_millis(100)).await;
+            transaction.commit().await.unwrap();
+        }
+        until_count(&database, "effect", round).await;
+        // A worker searches once more after its last job.
+        sleep(Duration::from_millis(100)).await;
+    }
+    worker.stop().await.unwrap();
 }

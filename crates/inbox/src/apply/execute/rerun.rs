@@ -9,7 +9,9 @@ use crate::apply::context::CallPhase;
 use crate::apply::instance::HandlerInstance;
 use crate::apply::learned::UNOBSERVED;
 use crate::apply::{Batch, BatchDone, BatchFailure, Origin};
+use crate::db::hints;
 use crate::failure::CancelCause;
+use crate::server;
 use crate::transaction::Connections;
 use handstamp_core::message::Message;
 
@@ -38,7 +40,7 @@ pub(in crate::apply) async fn execute_with_reruns<DB: Store>(
     let mut precautions =
         Precautions { is_unobserved: UNOBSERVED.contains(handler.spec.type_id), clears_statements: false };
     loop {
-        match Box::pin(execute_once(
+        let run = Box::pin(execute_once(
             handler,
             connections,
             messages,
@@ -46,9 +48,14 @@ pub(in crate::apply) async fn execute_with_reruns<DB: Store>(
             cancel.as_mut(),
             phase,
             precautions,
-        ))
-        .await
-        {
+        ));
+        // Only the application knows when its own transaction commits.
+        let result = if connections.is_joined() {
+            run.await
+        } else {
+            hints::after_commit(|| server::address(connections.pool()), run).await
+        };
+        match result {
             Err(failed) if failed.sharing.needs_precaution => {}
             // The live batches that waited behind this one are backing off, so its unit is probably free now.
             Err(failed)
