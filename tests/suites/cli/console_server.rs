@@ -44,6 +44,8 @@ impl ConsoleServer {
             let (_, body) = html.split_once("</head>").with_context(|| html.clone())?;
             let nodes = body.split('<').filter_map(|element| element.split_once('>'));
             let text = nodes.flat_map(|(_, text)| text.split_whitespace()).collect::<Vec<_>>().join(" ");
+            // A browser puts no space between an element and the comma after it.
+            let text = text.replace(" ,", ",");
             for phrase in phrases {
                 ensure!(text.contains(phrase), "no `{phrase}` in: {text}");
             }
