@@ -50,16 +50,20 @@ fn direct_pool(database: &Database<Postgres>) -> sqlx::PgPool {
     PgPoolOptions::new().max_connections(4).connect_lazy_with(direct().database(database.name()))
 }
 
+/// Makes each `NOTIFY` fail, as a full notification queue does.
+async fn refuse_notifications(database: &Database<Postgres>) {
+    let refuse =
+        "CREATE FUNCTION public.pg_notify(text, text) RETURNS text LANGUAGE sql AS 'SELECT (1 / 0)::text'";
+    execute(database, refuse).await;
+    execute(database, &format!("ALTER DATABASE {} SET search_path = public, pg_catalog", database.name()))
+        .await;
+}
+
 #[tokio::test]
 async fn a_submission_commits_although_the_server_refuses_notifications() {
     let database = new_database().await;
     register::<announced>(&database.pool).await.unwrap();
-    // That is how a full notification queue fails.
-    let refuse =
-        "CREATE FUNCTION public.pg_notify(text, text) RETURNS text LANGUAGE sql AS 'SELECT (1 / 0)::text'";
-    execute(&database, refuse).await;
-    execute(&database, &format!("ALTER DATABASE {} SET search_path = public, pg_catalog", database.name()))
-        .await;
+    refuse_notifications(&database).await;
     let pool = direct_pool(&database);
     let worker = Running::start(Worker::builder(pool.clone()).consume_enqueued::<announced>());
     let mut transaction = pool.begin().await.unwrap();
@@ -158,6 +162,8 @@ async fn a_job_wakes_its_own_process_however_many_came_before() {
 #[tokio::test]
 async fn a_handlers_job_wakes_its_own_process_from_either_kind_of_transaction() {
     let database = new_database().await;
+    // A process also receives its own notifications.
+    refuse_notifications(&database).await;
     let pool = direct_pool(&database);
     register::<follower>(&pool).await.unwrap();
     register::<leader>(&pool).await.unwrap();
