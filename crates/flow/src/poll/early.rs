@@ -11,7 +11,7 @@ const FIRST_DELAY: Millis = Millis(2);
 const MAX_AGE: Millis = Millis(100);
 /// The least average time between looks. It bounds their cost for the database, whatever the rate of writes.
 const GAP: Millis = Millis(20);
-/// A slow poll counts as this many times its duration instead, so that polls leave their connection mostly free.
+/// A poll also delays the next by this many times its duration, so that slow polls leave their connection mostly free.
 const SLOW_POLL_FACTOR: u64 = 4;
 /// How far looks may run ahead of that rate, which lets the first polls after a pause keep their times.
 const BURST: Millis = Millis(60);
@@ -28,6 +28,8 @@ pub struct EarlyPolls {
     has_commit: bool,
     /// When the looks so far would have ended, at one per [`GAP`].
     busy_until: Millis,
+    /// The same for the polls alone, by [`SLOW_POLL_FACTOR`]. It does not delay a wake-up, which needs no poll.
+    polling_until: Millis,
     misses: u32,
 }
 
@@ -49,8 +51,9 @@ impl EarlyPolls {
     /// Returns the time of the next look: a [wake-up](Self::take_wakeup), or else a poll.
     #[must_use]
     pub fn due(&self) -> Option<Millis> {
-        let wanted = if self.has_commit { Millis(0) } else { self.due? };
-        Some(wanted.max(Millis(self.busy_until.0.saturating_sub(BURST.0))))
+        let earliest = |until: Millis| Millis(until.0.saturating_sub(BURST.0));
+        let wanted = if self.has_commit { Millis(0) } else { self.due?.max(earliest(self.polling_until)) };
+        Some(wanted.max(earliest(self.busy_until)))
     }
 
     /// Returns whether to wake the relay or the consumer now, for a write that has committed.
@@ -58,7 +61,7 @@ impl EarlyPolls {
         let is_due = self.has_commit && self.due() <= Some(now);
         if is_due {
             self.has_commit = false;
-            self.count_look(now, GAP);
+            charge(&mut self.busy_until, now, GAP);
         }
         is_due
     }
@@ -67,7 +70,8 @@ impl EarlyPolls {
     ///
     /// One poll serves all of a worker's consumers and destinations, so it counts as a look for each.
     pub fn polled(&mut self, started: Millis, took: Millis, has_work: bool) -> bool {
-        self.count_look(started, GAP.max(Millis(took.0 * SLOW_POLL_FACTOR)));
+        charge(&mut self.busy_until, started, GAP);
+        charge(&mut self.polling_until, started, Millis(took.0 * SLOW_POLL_FACTOR));
         let was_wanted = self.due.is_some_and(|due| due <= started);
         self.misses = if has_work { 0 } else { self.misses + u32::from(was_wanted) };
         let Some(hinted_at) = self.hinted_at else { return false };
@@ -82,10 +86,10 @@ impl EarlyPolls {
         }
         has_work
     }
+}
 
-    fn count_look(&mut self, now: Millis, cost: Millis) {
-        self.busy_until = self.busy_until.clamp(now, now + BURST) + cost;
-    }
+fn charge(until: &mut Millis, now: Millis, cost: Millis) {
+    *until = (*until).clamp(now, now + BURST) + cost;
 }
 
 #[cfg(test)]
@@ -156,6 +160,16 @@ mod tests {
                 (now, polling) = (now + took, polling + took);
             }
             assert!((2_000..3_000).contains(&polling), "{polling} ms in polls of {took} ms");
+        }
+    }
+
+    #[test]
+    fn slow_polls_do_not_delay_a_wakeup() {
+        let mut polls = EarlyPolls::default();
+        for started in (0..10_000).step_by(300) {
+            polls.polled(Millis(started), Millis(100), false);
+            polls.committed();
+            assert!(polls.take_wakeup(Millis(started + 100)), "after the poll at {started}");
         }
     }
 
