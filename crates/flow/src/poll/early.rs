@@ -11,22 +11,25 @@ const FIRST_DELAY: Millis = Millis(2);
 const MAX_AGE: Millis = Millis(100);
 /// The least average time between looks. It bounds their cost for the database, whatever the rate of writes.
 const GAP: Millis = Millis(20);
+/// The gap in a database with one write lock, which each round of the relay or a consumer takes from the application.
+const SINGLE_WRITER_GAP: Millis = Millis(50);
 /// A poll also delays the next by this many times its duration, so that slow polls leave their connection mostly free.
 const SLOW_POLL_FACTOR: u64 = 4;
-/// How far looks may run ahead of that rate, which lets the first polls after a pause keep their times.
-const BURST: Millis = Millis(60);
+/// By how many gaps looks may run ahead of that rate, which lets the first polls after a pause keep their times.
+const BURST: u64 = 3;
 /// After this many fruitless polls in a row, the writes probably go to another database.
 const MAX_MISSES: u32 = 20;
 
 /// The early polls for one consumer or destination.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct EarlyPolls {
+    gap: Millis,
     /// The time of the last hint, until a poll has answered it.
     hinted_at: Option<Millis>,
     due: Option<Millis>,
     /// Whether a write has committed since the last wake-up.
     has_commit: bool,
-    /// When the looks so far would have ended, at one per [`GAP`].
+    /// When the looks so far would have ended, at one per `gap`.
     busy_until: Millis,
     /// The same for the polls alone, by [`SLOW_POLL_FACTOR`]. It does not delay a wake-up, which needs no poll.
     polling_until: Millis,
@@ -34,6 +37,20 @@ pub struct EarlyPolls {
 }
 
 impl EarlyPolls {
+    /// Creates them for a database in which this many transactions can write at once.
+    #[must_use]
+    pub fn new(writers: usize) -> Self {
+        Self {
+            gap: if writers > 1 { GAP } else { SINGLE_WRITER_GAP },
+            hinted_at: None,
+            due: None,
+            has_commit: false,
+            busy_until: Millis(0),
+            polling_until: Millis(0),
+            misses: 0,
+        }
+    }
+
     /// Records a write that has yet to commit.
     pub fn hint(&mut self, now: Millis) {
         if self.misses < MAX_MISSES {
@@ -51,7 +68,7 @@ impl EarlyPolls {
     /// Returns the time of the next look: a [wake-up](Self::take_wakeup), or else a poll.
     #[must_use]
     pub fn due(&self) -> Option<Millis> {
-        let earliest = |until: Millis| Millis(until.0.saturating_sub(BURST.0));
+        let earliest = |until: Millis| Millis(until.0.saturating_sub(self.gap.0 * BURST));
         let wanted = if self.has_commit { Millis(0) } else { self.due?.max(earliest(self.polling_until)) };
         Some(wanted.max(earliest(self.busy_until)))
     }
@@ -61,7 +78,7 @@ impl EarlyPolls {
         let is_due = self.has_commit && self.due() <= Some(now);
         if is_due {
             self.has_commit = false;
-            charge(&mut self.busy_until, now, GAP);
+            self.busy_until = self.limit(self.busy_until, now) + self.gap;
         }
         is_due
     }
@@ -70,8 +87,8 @@ impl EarlyPolls {
     ///
     /// One poll serves all of a worker's consumers and destinations, so it counts as a look for each.
     pub fn polled(&mut self, started: Millis, took: Millis, has_work: bool) -> bool {
-        charge(&mut self.busy_until, started, GAP);
-        charge(&mut self.polling_until, started, Millis(took.0 * SLOW_POLL_FACTOR));
+        self.busy_until = self.limit(self.busy_until, started) + self.gap;
+        self.polling_until = self.limit(self.polling_until, started) + Millis(took.0 * SLOW_POLL_FACTOR);
         let was_wanted = self.due.is_some_and(|due| due <= started);
         self.misses = if has_work { 0 } else { self.misses + u32::from(was_wanted) };
         let Some(hinted_at) = self.hinted_at else { return false };
@@ -86,10 +103,11 @@ impl EarlyPolls {
         }
         has_work
     }
-}
 
-fn charge(until: &mut Millis, now: Millis, cost: Millis) {
-    *until = (*until).clamp(now, now + BURST) + cost;
+    /// Saves no credit from a pause, and no more debt than a burst.
+    fn limit(&self, until: Millis, now: Millis) -> Millis {
+        until.clamp(now, now + Millis(self.gap.0 * BURST))
+    }
 }
 
 #[cfg(test)]
@@ -112,32 +130,36 @@ mod tests {
     }
 
     /// Checks that each write is followed soon by one of `looks`, and that those are few.
-    fn assert_prompt_and_few(gap: u64, looks: &[u64]) {
+    fn assert_prompt_and_few(gap: u64, looks: &[u64], spacing: u64) {
         for write in (0..9_900).filter(|now| now % gap == 0) {
             let look = looks.iter().find(|look| **look >= write).unwrap();
-            assert!(look - write <= GAP.0, "a write at {write} waited until {look}, with a gap of {gap}");
+            assert!(look - write <= spacing, "a write at {write} waited until {look}, with a gap of {gap}");
         }
-        assert!(looks.len() as u64 <= 10_000 / gap.max(GAP.0) + BURST.0 / GAP.0 + 1, "{} looks", looks.len());
+        assert!(looks.len() as u64 <= 10_000 / gap.max(spacing) + BURST + 1, "{} looks", looks.len());
     }
 
     #[test]
     fn polls_back_off_until_the_commit() {
-        assert_eq!(poll_times(&mut EarlyPolls::default(), 10_000, 1), [2]);
-        assert_eq!(poll_times(&mut EarlyPolls::default(), 10_000, 7), [2, 4, 8]);
-        assert_eq!(poll_times(&mut EarlyPolls::default(), 10_000, u64::MAX), [2, 4, 8, 16, 32, 64, 128]);
+        assert_eq!(poll_times(&mut EarlyPolls::new(usize::MAX), 10_000, 1), [2]);
+        assert_eq!(poll_times(&mut EarlyPolls::new(usize::MAX), 10_000, 7), [2, 4, 8]);
+        assert_eq!(
+            poll_times(&mut EarlyPolls::new(usize::MAX), 10_000, u64::MAX),
+            [2, 4, 8, 16, 32, 64, 128]
+        );
     }
 
     #[test]
     fn steady_traffic_is_polled_promptly_and_at_a_bounded_rate() {
         for gap in [1, 3, 10, 20, 50, 200] {
-            assert_prompt_and_few(gap, &poll_times(&mut EarlyPolls::default(), gap, 0));
+            assert_prompt_and_few(gap, &poll_times(&mut EarlyPolls::new(usize::MAX), gap, 0), 20);
+            assert_prompt_and_few(gap, &poll_times(&mut EarlyPolls::new(1), gap, 0), 50);
         }
     }
 
     #[test]
     fn commits_cause_prompt_wakeups_at_a_bounded_rate_and_no_poll() {
         for gap in [1, 3, 10, 20, 50, 200] {
-            let (mut polls, mut wakeups) = (EarlyPolls::default(), Vec::new());
+            let (mut polls, mut wakeups) = (EarlyPolls::new(usize::MAX), Vec::new());
             for now in 0..10_000 {
                 if now % gap == 0 {
                     polls.committed();
@@ -145,14 +167,14 @@ mod tests {
                 wakeups.extend(polls.take_wakeup(Millis(now)).then_some(now));
                 assert!(polls.due().is_none_or(|due| due.0 > now));
             }
-            assert_prompt_and_few(gap, &wakeups);
+            assert_prompt_and_few(gap, &wakeups, 20);
         }
     }
 
     #[test]
     fn slow_polls_leave_their_connection_mostly_free() {
         for took in [10, 30, 150] {
-            let (mut polls, mut now, mut polling) = (EarlyPolls::default(), 0, 0);
+            let (mut polls, mut now, mut polling) = (EarlyPolls::new(usize::MAX), 0, 0);
             while now < 10_000 {
                 polls.hint(Millis(now));
                 now = polls.due().unwrap().0.max(now);
@@ -165,7 +187,7 @@ mod tests {
 
     #[test]
     fn slow_polls_do_not_delay_a_wakeup() {
-        let mut polls = EarlyPolls::default();
+        let mut polls = EarlyPolls::new(usize::MAX);
         for started in (0..10_000).step_by(300) {
             polls.polled(Millis(started), Millis(100), false);
             polls.committed();
@@ -176,7 +198,7 @@ mod tests {
     #[test]
     fn fruitless_hints_are_ignored_until_a_poll_finds_work() {
         for gap in [1, 3, 200] {
-            let mut polls = EarlyPolls::default();
+            let mut polls = EarlyPolls::new(usize::MAX);
             assert!(poll_times(&mut polls, gap, u64::MAX).len() < 30);
             polls.polled(Millis(10_000), Millis(1), true);
             polls.hint(Millis(10_001));
@@ -186,7 +208,7 @@ mod tests {
 
     #[test]
     fn a_poll_that_may_have_preceded_the_commit_is_repeated() {
-        let mut polls = EarlyPolls::default();
+        let mut polls = EarlyPolls::new(usize::MAX);
         polls.hint(Millis(0));
         polls.hint(Millis(5));
         assert!(polls.polled(Millis(4), Millis(1), true));

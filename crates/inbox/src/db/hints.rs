@@ -60,6 +60,8 @@ pub(crate) fn is_polled_here(consumer: &str) -> bool {
 pub struct HintListener {
     /// Its database's address.
     database: String,
+    /// How many transactions can write there at once.
+    writers: usize,
     consumers: Vec<&'static str>,
     has_outbox: bool,
     polls: Mutex<BTreeMap<(WorkKind, String), EarlyPolls>>,
@@ -69,9 +71,15 @@ pub struct HintListener {
 
 impl HintListener {
     #[must_use]
-    pub fn register(database: String, consumers: Vec<&'static str>, has_outbox: bool) -> Arc<Self> {
+    pub fn register(
+        database: String,
+        writers: usize,
+        consumers: Vec<&'static str>,
+        has_outbox: bool,
+    ) -> Arc<Self> {
         let listener = Arc::new(Self {
             database,
+            writers,
             consumers,
             has_outbox,
             polls: Mutex::default(),
@@ -129,7 +137,7 @@ impl HintListener {
             return;
         }
         let mut all = lock(&self.polls);
-        let polls = all.entry((kind, name.to_owned())).or_default();
+        let polls = all.entry((kind, name.to_owned())).or_insert_with(|| EarlyPolls::new(self.writers));
         let before = polls.due();
         if committed_in == Some(&self.database) {
             polls.committed();
@@ -184,8 +192,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_commit_in_its_own_database_wakes_a_consumer_without_a_poll() {
         for result in [Ok(()), Err(())] {
-            let own = HintListener::register(here(), vec!["hinted"], false);
-            let other = HintListener::register("elsewhere".to_owned(), vec!["hinted"], false);
+            let own = HintListener::register(here(), 1, vec!["hinted"], false);
+            let other = HintListener::register("elsewhere".to_owned(), 1, vec!["hinted"], false);
             let work = pin!(async {
                 send(WorkKind::Due, "hinted", true);
                 assert_eq!([reaction(&own), reaction(&other)], [(false, false); 2]);
@@ -201,7 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_through_an_outbox_does_not_wait_for_the_handler_that_makes_it() {
-        let listener = HintListener::register(here(), vec!["progress"], false);
+        let listener = HintListener::register(here(), 1, vec!["progress"], false);
         let work = pin!(async {
             send(WorkKind::Due, "progress", false);
             Ok::<_, ()>(reaction(&listener))

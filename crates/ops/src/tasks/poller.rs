@@ -99,7 +99,12 @@ impl<DB: Store> Poller<DB> {
         Self {
             connection: connection.clone(),
             known: known.clone(),
-            hints: HintListener::register(server::address(connection.pool()), consumers.clone(), has_outbox),
+            hints: HintListener::register(
+                server::address(connection.pool()),
+                DB::WRITERS,
+                consumers.clone(),
+                has_outbox,
+            ),
             consumers,
             has_outbox,
             period: period.min(RelayScheduler::POLL_INTERVAL.into()),
