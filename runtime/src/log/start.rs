@@ -220,9 +220,9 @@ impl<DB: Store> StartResolver<DB> {
                     Err(_) if skips_unreachable => continue,
                     Err(error) => return Err(error.into()),
                 };
-                let offset = start.offset.within(low, high).max(low);
+                let offset = |index: usize| start.wanted[index].within(low, high).min(high).max(low);
                 let partition = self.tracked(tp, &read, actual.topic_id);
-                rows.extend(new.iter().map(|index| (handlers[*index].1, partition.clone(), offset)));
+                rows.extend(new.iter().map(|&index| (handlers[index].1, partition.clone(), offset(index))));
             }
             progress::begin(&self.pool, &rows).await?;
             for index in new {
@@ -364,8 +364,9 @@ impl<DB: Store> StartResolver<DB> {
                 Progress { next: row.next.max(low), ..row.clone() }
             } else {
                 let partition = self.tracked(tp, read, read.identity(tp)?.topic_id);
-                let row = progress::create(&self.pool, *id, &partition, offset).await?;
-                if row.next != offset {
+                let first = start.wanted[index].within(low, high).min(high).max(low);
+                let row = progress::create(&self.pool, *id, &partition, first).await?;
+                if row.next != first {
                     return Err(StartError::RowCreatedConcurrently);
                 }
                 row

@@ -58,3 +58,16 @@ async fn racing_members_start_at_the_first_saved_end_offset() {
     assert_eq!(fixture.applied_by("latecomer").await, ids("between", 0..2));
     assert_eq!(fixture.progress(0).await, Some(5));
 }
+
+#[tokio::test]
+async fn start_at_latest_holds_while_another_handler_reads_older_records() {
+    let fixture = OffsetsFixture::new(1).await;
+    fixture.produce(0, ids("e", 0..3)).await;
+    let mut running = Running::start(fixture.worker().consume::<latecomer>(fixture.topic.name()));
+    running.next(SOON, |notice| started(notice) == Some((0, 0))).await;
+    fixture.produce(0, ids("e", 3..4)).await;
+    running.until_committed(0, 4).await;
+    running.stop().await.expect("a clean stop");
+    assert_eq!(fixture.applied().await, ids("e", 0..4));
+    assert_eq!(fixture.applied_by("latecomer").await, ids("e", 3..4));
+}

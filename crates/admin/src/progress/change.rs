@@ -182,7 +182,8 @@ impl<'a> Plan<'a> {
                      `handstamp progress reset {other} --topic {topic} --to-start`"
                 )
             } else {
-                "then starts at its `start_at`, unless you set its offsets while its workers are stopped"
+                "then starts at its `start_at`, where `latest` means these offsets, unless you set its own while its \
+                 workers are stopped"
                     .to_owned()
             };
             output::text(format_args!("`{other}` shares the group and has no offsets, so it {effect}"))?;

@@ -63,6 +63,8 @@ pub enum First {
 pub struct Start {
     /// The lowest offset that any handler needs.
     pub offset: StartOffset,
+    /// The offset that each handler needs. One without a row gets its row there.
+    pub wanted: Vec<StartOffset>,
     /// The notes to log.
     pub notes: Vec<Note>,
 }
@@ -183,6 +185,9 @@ pub enum Refusal {
 /// Each handler needs the lower of Kafka's offset and its progress row, but no less than an offset that an operator
 /// set. The partition starts at the minimum over all handlers.
 ///
+/// A new handler with `start_at = latest` starts where its group already is, or else at the end. It does not go back with a
+/// handler that is new too.
+///
 /// # Errors
 /// Returns a [`Refusal`] if starting could skip records or apply them to the wrong state. The partition then waits for
 /// an operator.
@@ -195,15 +200,15 @@ pub fn decide(
     // One row is enough to explain Kafka's offset: a handler that has just joined the group is new.
     let explained = handlers.iter().any(|handler| handler.row.is_some());
     let unexplained = committed.filter(|_| !explained);
-    let mut offset = None;
+    let rows = || handlers.iter().filter_map(|handler| handler.row.as_ref());
+    let mut wanted = Vec::new();
     let mut notes = Vec::new();
     for handler in handlers {
-        let wanted = match &handler.row {
+        wanted.push(match &handler.row {
             Some(row) => {
                 check_identity(handler.consumer, place, &row.identity, actual)?;
                 notes.extend(disagreement(handler.consumer, place, committed, row));
-                let lower = committed.map_or(row.next, |committed| committed.min(row.next));
-                StartOffset::At(lower.max(row.floor))
+                resume(committed, row)
             }
             // A committed offset without a row comes from a consumer outside handstamp. The partition is then not new,
             // even if other partitions have rows.
@@ -220,12 +225,17 @@ pub fn decide(
                     });
                 }
                 (None, First::Beginning) => StartOffset::Beginning,
-                (None, First::End) => StartOffset::End,
+                (None, First::End) => {
+                    rows().map(|row| resume(committed, row)).min().unwrap_or(StartOffset::End)
+                }
             },
-        };
-        offset = Some(offset.map_or(wanted, |lowest: StartOffset| lowest.min(wanted)));
+        });
     }
-    Ok(Start { offset: offset.unwrap_or(StartOffset::Beginning), notes })
+    Ok(Start { offset: wanted.iter().copied().min().unwrap_or(StartOffset::Beginning), wanted, notes })
+}
+
+fn resume(committed: Option<NextOffset>, row: &Row) -> StartOffset {
+    StartOffset::At(committed.map_or(row.next, |committed| committed.min(row.next)).max(row.floor))
 }
 
 fn check_identity(
@@ -367,7 +377,10 @@ mod tests {
 
     #[test]
     fn row_without_an_offset_starts_at_the_row() {
-        assert_eq!(start(None, &[row(50)]).unwrap(), Start { offset: at(50), notes: vec![] });
+        assert_eq!(
+            start(None, &[row(50)]).unwrap(),
+            Start { offset: at(50), wanted: vec![at(50)], notes: vec![] }
+        );
     }
 
     #[test]
@@ -401,6 +414,18 @@ mod tests {
     fn handler_that_joins_a_group_with_progress_is_new() {
         assert_eq!(offset(Some(40), &[row(50), no_row(false, First::End)]), at(40));
         assert_eq!(offset(Some(40), &[row(50), no_row(false, First::Beginning)]), StartOffset::Beginning);
+    }
+
+    #[test]
+    fn latest_joins_its_group_but_follows_no_new_handler_back() {
+        let wanted = |committed, others: &[Progress<'_>]| {
+            start(committed, &[&[no_row(false, First::End)], others].concat()).unwrap().wanted[0]
+        };
+        let earliest = || no_row(false, First::Beginning);
+        assert_eq!(wanted(None, &[earliest()]), StartOffset::End);
+        assert_eq!(wanted(Some(40), &[row(50), earliest()]), at(40));
+        // A restore can have lost its row, with its writes.
+        assert_eq!(wanted(Some(40), &[row(10)]), at(10));
     }
 
     #[test]

@@ -246,12 +246,12 @@ async fn insert<DB: TransactionStore>(
     next: i64,
 ) -> Result<(), Failure> {
     sql("
-        INSERT INTO handstamp.progress (consumer, topic, partition, cluster, topic_id, next, skipped)
-        VALUES ($1, $2, $3, $4, $5, $6, int8multirange(int8range(0, $6)))
+        INSERT INTO handstamp.progress (consumer, topic, partition, cluster, topic_id, next, passed, skipped)
+        VALUES ($1, $2, $3, $4, $5, $6, $6, int8multirange(int8range(0, $6)))
         ON CONFLICT DO NOTHING")
     .sqlite(
-        "INSERT INTO handstamp.progress (consumer, topic, partition, cluster, topic_id, next, skipped)
-         VALUES ($1, $2, $3, $4, $5, $6, iif($6 > 0, '{[0,' || $6 || ')}', '{}'))
+        "INSERT INTO handstamp.progress (consumer, topic, partition, cluster, topic_id, next, passed, skipped)
+         VALUES ($1, $2, $3, $4, $5, $6, $6, iif($6 > 0, '{[0,' || $6 || ')}', '{}'))
          ON CONFLICT DO NOTHING",
     )
     .bind(consumer.0)
