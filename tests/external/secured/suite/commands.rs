@@ -155,6 +155,7 @@ async fn every_command_works() {
         // Text keys cannot be moved to daily tables.
         "forget forward refused --reason test --yes",
         "forget forward relayed --reason test --yes",
+        "forget forward imported --reason test --yes",
         "consumers move forward --by-day",
         "consumers accept-key forward position",
         "consumers rename forward renamed",
