@@ -116,7 +116,9 @@ pub(super) fn fetch(kafka: &Kafka, client: &LookupClient, topic: Option<&str>) -
 
 /// Infers the listener's protocol from the point at which the broker closed the connection.
 fn protocol_hint(kafka: &Kafka, cause: &str) -> &'static str {
-    let closed = |state| cause.contains("Disconnected") && cause.contains(state);
+    // The client notices the close in a read or in a write, whichever comes first.
+    let closed =
+        |state| (cause.contains("Disconnected") || cause.contains("Send failed")) && cause.contains(state);
     if closed("in state APIVERSION_QUERY") && !kafka.protocol().ends_with("SSL") {
         "; the listener may require TLS"
     } else if closed("in state UP") && kafka.mechanism().is_none() {
