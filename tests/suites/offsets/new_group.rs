@@ -71,3 +71,22 @@ async fn start_at_latest_holds_while_another_handler_reads_older_records() {
     assert_eq!(fixture.applied().await, ids("e", 0..4));
     assert_eq!(fixture.applied_by("latecomer").await, ids("e", 3..4));
 }
+
+/// Releases up to 0.1.6 left `passed` at 0 until the handler had processed a record.
+#[tokio::test]
+async fn start_at_latest_holds_on_a_quiet_partition_of_an_earlier_release() {
+    let fixture = OffsetsFixture::new(1).await;
+    fixture.produce(0, ids("e", 0..3)).await;
+    let mut running =
+        Running::start(fixture.builder(fixture.kafka()).consume::<latecomer>(fixture.topic.name()));
+    running.next(SOON, |notice| started(notice) == Some((0, 3))).await;
+    running.stop().await.expect("a clean stop");
+    fixture.execute("UPDATE handstamp.progress SET passed = 0").await;
+
+    fixture.produce(0, ids("e", 3..4)).await;
+    let mut running = Running::start(fixture.worker().consume::<latecomer>(fixture.topic.name()));
+    running.until_committed(0, 4).await;
+    running.stop().await.expect("a clean stop");
+    assert_eq!(fixture.applied().await, ids("e", 0..4));
+    assert_eq!(fixture.applied_by("latecomer").await, ids("e", 3..4));
+}
