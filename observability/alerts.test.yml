@@ -152,7 +152,8 @@ tests:
               summary: "c reread processed records of t whose event keys are missing from the inbox"
               description: >-
                 The records were skipped by offset, but republished copies could be applied twice. Check for an offset
-                reset past the retention window, or deletes from handstamp.inbox.
+                reset past the retention window, or deletes from handstamp.inbox. It is harmless if the group reads, for
+                another handler, records from before this one's start.
               runbook: docs/operations/runbook.md#handstamplateduplicate
       - eval_time: 25m
         alertname: HandstampLateDuplicate
