@@ -193,13 +193,20 @@ impl<'a> Plan<'a> {
 
     async fn apply<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), CliError> {
         let name = &self.consumer.name;
-        for Change { partition, next, waiting, .. } in &self.changes {
-            let names = std::iter::once(name).chain(waiting.iter().filter(|_| self.includes_waiting));
-            let rows: Vec<_> = names.map(|name| (name.as_str(), partition.clone(), *next)).collect();
+        // A worker that saw only some of a group's first rows would start the waiting consumers there, and take the other
+        // partitions for added ones. These rows are new, so their transaction waits for no worker.
+        let (first, others): (Vec<_>, Vec<_>) =
+            self.changes.iter().partition(|change| !change.waiting.is_empty());
+        for changes in std::iter::once(&first[..]).chain(others.chunks(1)) {
+            let [Change { partition, .. }, ..] = changes else { continue };
+            let mut rows = Vec::new();
+            for Change { partition, next, waiting, .. } in changes {
+                let names = std::iter::once(name).chain(waiting.iter().filter(|_| self.includes_waiting));
+                rows.extend(names.map(|name| (name.as_str(), partition.clone(), *next)));
+            }
             moves::reset_all(pool, &rows).await.map_err(|failure| {
                 CliError::failed(format!(
-                    "failed at partition {} after updating earlier partitions: {failure}; run the command \
-                     again",
+                    "failed at partition {}, and may have updated others: {failure}; run the command again",
                     partition.partition
                 ))
             })?;

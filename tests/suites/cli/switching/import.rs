@@ -5,7 +5,7 @@ use handstamp::{EventId, Kafka, Message, Worker, apply, idempotent};
 use handstamp_tests::{Running, kafka_brokers};
 use sqlx::{PgConnection, SqliteConnection, SqlitePool};
 
-use super::{Shop, halt, service};
+use super::{Shop, event, halt, service};
 use crate::runner::CliRunner;
 
 async fn import_both(shop: &Shop) {
@@ -61,6 +61,30 @@ async fn a_consumer_with_imported_ids_halts_without_the_old_group() {
 #[idempotent(consumer = "billing", key = header("event_id"), start_at = latest)]
 async fn bill_latest(EventId(id): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
     service::write("billing", &id, conn).await
+}
+
+/// Starts a worker in the old group, which has read 20 of 30 events. The events are in the first `used` of two partitions.
+async fn halted_with_latest(used: usize) -> (Shop, Running) {
+    let shop = Shop::new(2).await;
+    for (partition, first) in (0..).zip([0, 30]).take(used) {
+        shop.topic.produce_all((first..first + 30).map(|number| event(number).partition(partition))).await;
+        shop.topic.commit_offset(&shop.group, partition, 20).await;
+    }
+    let worker = Worker::builder(shop.database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
+    let worker = worker.group(&*shop.group).consume::<service::count>(shop.topic.name());
+    let mut worker = Running::start(worker.consume::<bill_latest>(shop.topic.name()));
+    halt(&mut worker).await;
+    (shop, worker)
+}
+
+#[tokio::test]
+async fn a_groups_first_offsets_are_written_all_or_none() {
+    let (shop, worker) = halted_with_latest(2).await;
+    shop.execute("ALTER TABLE handstamp.progress ADD CHECK (partition = 0)").await;
+    let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-end", "--yes"];
+    assert!(shop.cli.run(reset).await.refused().contains("run the command again"));
+    assert_eq!(shop.count("handstamp.progress").await, 0);
+    worker.stop().await.expect("a clean stop");
 }
 
 #[idempotent(consumer = "orders", key = uuid(header("event_id")))]
