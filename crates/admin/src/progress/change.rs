@@ -29,6 +29,8 @@ pub(super) struct Plan<'a> {
     changes: Vec<Change>,
     /// Whether the waiting consumers get the same offsets, instead of starting at their `start_at`.
     includes_waiting: bool,
+    /// The group's other consumers that have offsets on this topic. They take a partition without one for an added one.
+    known: BTreeSet<String>,
 }
 
 impl<'a> Plan<'a> {
@@ -48,10 +50,12 @@ impl<'a> Plan<'a> {
                 && other.topics.iter().any(|known| known == topic)
         });
         let mut started: BTreeSet<_> = rows.iter().map(|row| row.partition.partition).collect();
+        let mut known = BTreeSet::new();
         for other in &others {
-            started.extend(
-                progress::read(pool, other.id, topic).await?.iter().map(|row| row.partition.partition),
-            );
+            for row in progress::read(pool, other.id, topic).await? {
+                started.insert(row.partition.partition);
+                known.insert(other.name.clone());
+            }
         }
         let (topic, cluster) = (Arc::from(topic), Arc::from(log.cluster.as_str()));
         let changes = offsets.into_iter().map(|(partition, next)| Change {
@@ -70,7 +74,7 @@ impl<'a> Plan<'a> {
                 .map(|other| other.name.clone())
                 .collect(),
         });
-        Ok(Self { consumer, changes: changes.collect(), includes_waiting: false })
+        Ok(Self { consumer, changes: changes.collect(), includes_waiting: false, known })
     }
 
     /// Gives the offsets to the group's other consumers too, where none of them has one. Those in `except` stay as they are.
@@ -182,9 +186,15 @@ impl<'a> Plan<'a> {
                      `handstamp progress reset {other} --topic {topic} --to-start`"
                 )
             } else {
-                "then starts at its `start_at`, where `latest` means these offsets, unless you set its own while its \
-                 workers are stopped"
-                    .to_owned()
+                let start = if self.known.contains(other) {
+                    "reads those partitions from their start, whatever its `start_at`"
+                } else {
+                    "starts at its `start_at`, where `latest` means these offsets"
+                };
+                format!(
+                    "then {start}. If it replaces a consumer that committed the group's offsets, run \
+                     `handstamp progress adopt {other} --topic {topic}` first"
+                )
             };
             output::text(format_args!("`{other}` shares the group and has no offsets, so it {effect}"))?;
         }

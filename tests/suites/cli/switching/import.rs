@@ -2,10 +2,10 @@
 
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp::{EventId, Kafka, Message, Worker, apply, idempotent};
-use handstamp_tests::{Running, kafka_brokers};
+use handstamp_tests::{Running, eventually, kafka_brokers, reached};
 use sqlx::{PgConnection, SqliteConnection, SqlitePool};
 
-use super::{Shop, event, halt, service};
+use super::{SOON, Shop, event, halt, service};
 use crate::runner::CliRunner;
 
 async fn import_both(shop: &Shop) {
@@ -75,6 +75,30 @@ async fn halted_with_latest(used: usize) -> (Shop, Running) {
     let mut worker = Running::start(worker.consume::<bill_latest>(shop.topic.name()));
     halt(&mut worker).await;
     (shop, worker)
+}
+
+#[tokio::test]
+async fn a_reset_says_where_its_neighbour_would_start_and_how_to_prevent_that() {
+    // Both handlers get rows on a partition without an offset, even while the other is halted.
+    for (used, effect) in
+        [(1, "from their start, whatever its `start_at`"), (2, "`latest` means these offsets")]
+    {
+        let (shop, mut worker) = halted_with_latest(used).await;
+        let reset = format!("handstamp progress reset counters --topic {} --to-start", shop.topic.name());
+        let preview = shop.cli.shell(&reset).await;
+        assert!(preview.done().contains(effect), "{preview:?}");
+        let remedy = preview.done().split('`').find(|part| part.starts_with("handstamp progress adopt"));
+        shop.cli.shell(remedy.expect("a remedy")).await.done();
+        shop.cli.shell(&format!("{reset} --yes")).await.done();
+
+        let counted = "effects WHERE handler = 'counters'";
+        eventually(SOON, async || reached(shop.count(counted).await, 30 * used)).await;
+        let billed = "effects WHERE handler = 'billing'";
+        eventually(SOON, async || reached(shop.count(billed).await, 10 * used)).await;
+        worker.until_committed(0, 30).await;
+        worker.stop().await.expect("a clean stop");
+        assert_eq!(shop.count(billed).await, 10 * used);
+    }
 }
 
 #[tokio::test]
