@@ -164,6 +164,7 @@ impl<'a> Plan<'a> {
     }
 
     fn show(&self) -> Result<(), CliError> {
+        const PREVENT: &str = "To prevent that, stop the workers before this reset, and start them after";
         let mut table = output::table(["topic", "partition", "current offset", "new offset", "effect"]);
         for change in &self.changes {
             let partition = &change.partition;
@@ -182,42 +183,49 @@ impl<'a> Plan<'a> {
         for other in self.waiting() {
             let effect = if self.includes_waiting {
                 format!(
-                    "gets the same offsets; if its handler is new and must read the whole topic, then run \
-                     `handstamp progress reset {other} --topic {topic} --to-start`"
+                    "gets the same offsets; if its handler is new and must read the whole topic, run \
+                     `handstamp progress reset {other} --topic {topic} --to-start` before a worker resumes"
+                )
+            } else if self.known.contains(other) {
+                // `adopt` would also move its other partitions.
+                format!(
+                    "reads them from their start, whatever its `start_at`. {PREVENT} \
+                     `handstamp progress reset {other} --topic {topic} --partition N --to OFFSET --yes` for each"
                 )
             } else {
-                let start = if self.known.contains(other) {
-                    "reads those partitions from their start, whatever its `start_at`"
-                } else {
-                    "starts at its `start_at`, where `latest` means these offsets"
-                };
                 format!(
-                    "then {start}. If it replaces a consumer that committed the group's offsets, run \
-                     `handstamp progress adopt {other} --topic {topic}` first"
+                    "starts at its `start_at`, where `latest` means these offsets. {PREVENT} \
+                     `handstamp progress adopt {other} --topic {topic}`, which gives it Kafka's"
                 )
             };
-            output::text(format_args!("`{other}` shares the group and has no offsets, so it {effect}"))?;
+            let missing =
+                self.changes.iter().filter(|change| change.waiting.iter().any(|name| name == other));
+            let missing: Vec<_> = missing.map(|change| change.partition.partition).collect();
+            output::text(format_args!(
+                "`{other}` shares the group and has no offsets for partitions {missing:?}, so it {effect}"
+            ))?;
         }
         Ok(())
     }
 
     async fn apply<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), CliError> {
         let name = &self.consumer.name;
-        // A worker that saw only some of a group's first rows would start the waiting consumers there, and take the other
-        // partitions for added ones. These rows are new, so their transaction waits for no worker.
+        // A worker that saw only some of the first rows would take the other partitions for added ones. These rows are new,
+        // so their transaction waits for no worker.
         let (first, others): (Vec<_>, Vec<_>) =
-            self.changes.iter().partition(|change| !change.waiting.is_empty());
-        for changes in std::iter::once(&first[..]).chain(others.chunks(1)) {
-            let [Change { partition, .. }, ..] = changes else { continue };
+            self.changes.iter().partition(|change| change.before.is_none());
+        for changes in
+            std::iter::once(&first[..]).chain(others.chunks(1)).filter(|changes| !changes.is_empty())
+        {
             let mut rows = Vec::new();
             for Change { partition, next, waiting, .. } in changes {
                 let names = std::iter::once(name).chain(waiting.iter().filter(|_| self.includes_waiting));
                 rows.extend(names.map(|name| (name.as_str(), partition.clone(), *next)));
             }
             moves::reset_all(pool, &rows).await.map_err(|failure| {
+                let failed: Vec<_> = changes.iter().map(|change| change.partition.partition).collect();
                 CliError::failed(format!(
-                    "failed at partition {}, and may have updated others: {failure}; run the command again",
-                    partition.partition
+                    "failed at partitions {failed:?}, and may have updated others: {failure}; run the command again"
                 ))
             })?;
         }

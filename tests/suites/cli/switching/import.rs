@@ -63,6 +63,12 @@ async fn bill_latest(EventId(id): EventId, conn: &mut PgConnection) -> sqlx::Res
     service::write("billing", &id, conn).await
 }
 
+fn start_with_latest(shop: &Shop) -> Running {
+    let worker = Worker::builder(shop.database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
+    let worker = worker.group(&*shop.group).consume::<service::count>(shop.topic.name());
+    Running::start(worker.consume::<bill_latest>(shop.topic.name()))
+}
+
 /// Starts a worker in the old group, which has read 20 of 30 events. The events are in the first `used` of two partitions.
 async fn halted_with_latest(used: usize) -> (Shop, Running) {
     let shop = Shop::new(2).await;
@@ -70,9 +76,7 @@ async fn halted_with_latest(used: usize) -> (Shop, Running) {
         shop.topic.produce_all((first..first + 30).map(|number| event(number).partition(partition))).await;
         shop.topic.commit_offset(&shop.group, partition, 20).await;
     }
-    let worker = Worker::builder(shop.database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
-    let worker = worker.group(&*shop.group).consume::<service::count>(shop.topic.name());
-    let mut worker = Running::start(worker.consume::<bill_latest>(shop.topic.name()));
+    let mut worker = start_with_latest(&shop);
     halt(&mut worker).await;
     (shop, worker)
 }
@@ -83,21 +87,21 @@ async fn a_reset_says_where_its_neighbour_would_start_and_how_to_prevent_that() 
     for (used, effect) in
         [(1, "from their start, whatever its `start_at`"), (2, "`latest` means these offsets")]
     {
-        let (shop, mut worker) = halted_with_latest(used).await;
-        let reset = format!("handstamp progress reset counters --topic {} --to-start", shop.topic.name());
-        let preview = shop.cli.shell(&reset).await;
-        assert!(preview.done().contains(effect), "{preview:?}");
-        let remedy = preview.done().split('`').find(|part| part.starts_with("handstamp progress adopt"));
-        shop.cli.shell(remedy.expect("a remedy")).await.done();
-        shop.cli.shell(&format!("{reset} --yes")).await.done();
-
-        let counted = "effects WHERE handler = 'counters'";
-        eventually(SOON, async || reached(shop.count(counted).await, 30 * used)).await;
-        let billed = "effects WHERE handler = 'billing'";
-        eventually(SOON, async || reached(shop.count(billed).await, 10 * used)).await;
-        worker.until_committed(0, 30).await;
+        let (shop, worker) = halted_with_latest(used).await;
         worker.stop().await.expect("a clean stop");
-        assert_eq!(shop.count(billed).await, 10 * used);
+        let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-start", "--yes"];
+        let reset = shop.cli.run(reset).await;
+        assert!(reset.done().contains(effect), "{reset:?}");
+        let remedy =
+            reset.done().split('`').find(|part| part.starts_with("handstamp") && part.contains("billing"));
+        shop.cli.shell(&remedy.expect("a remedy").replace("N --to OFFSET", "0 --to 20")).await.done();
+
+        let worker = start_with_latest(&shop);
+        let ends = "handstamp.progress WHERE next = 30";
+        eventually(SOON, async || reached(shop.count(ends).await, 2 * used)).await;
+        worker.stop().await.expect("a clean stop");
+        assert_eq!(shop.count("effects WHERE handler = 'counters'").await, 30 * used);
+        assert_eq!(shop.count("effects WHERE handler = 'billing'").await, 10 * used);
     }
 }
 
