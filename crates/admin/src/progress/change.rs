@@ -190,7 +190,7 @@ impl<'a> Plan<'a> {
                 // `adopt` would also move its other partitions.
                 format!(
                     "reads them from their start, whatever its `start_at`. {PREVENT} \
-                     `handstamp progress reset {other} --topic {topic} --partition N --to OFFSET --yes` for each"
+                     you have reset `{other}` on each, with --partition and --to"
                 )
             } else {
                 format!(

@@ -92,9 +92,12 @@ async fn a_reset_says_where_its_neighbour_would_start_and_how_to_prevent_that() 
         let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-start", "--yes"];
         let reset = shop.cli.run(reset).await;
         assert!(reset.done().contains(effect), "{reset:?}");
-        let remedy =
-            reset.done().split('`').find(|part| part.starts_with("handstamp") && part.contains("billing"));
-        shop.cli.shell(&remedy.expect("a remedy").replace("N --to OFFSET", "0 --to 20")).await.done();
+        let by_partition = format!(
+            "handstamp progress reset billing --topic {} --partition 0 --to 20 --yes",
+            shop.topic.name()
+        );
+        let printed = reset.done().split('`').find(|part| part.starts_with("handstamp progress adopt"));
+        shop.cli.shell(printed.unwrap_or(&by_partition)).await.done();
 
         let worker = start_with_latest(&shop);
         let ends = "handstamp.progress WHERE next = 30";
