@@ -2,10 +2,11 @@
 
 use handstamp::Disposition::{Applied, Duplicate};
 use handstamp::{EventId, Kafka, Message, Worker, apply, idempotent};
-use handstamp_tests::{Running, eventually, kafka_brokers, reached};
+use handstamp_tests::{Running, kafka_brokers};
 use sqlx::{PgConnection, SqliteConnection, SqlitePool};
 
-use super::{SOON, Shop, event, halt, service};
+use super::first_offsets::bill_latest;
+use super::{Shop, halt, service};
 use crate::runner::CliRunner;
 
 async fn import_both(shop: &Shop) {
@@ -33,8 +34,9 @@ async fn adopting_one_handler_of_a_group_adopts_the_others() {
     // A handler that is added later starts at its `start_at`, even if the offsets are adopted again.
     let mut worker = Running::start(shop.worker_in(&shop.group).consume::<audit>(shop.topic.name()));
     worker.until_done(90).await;
-    assert!(!shop.follow_page("progress adopt", "billing").await.done().contains("shares the group"));
+    // The group's offset follows the new handler's catch-up, until the stop commits the end.
     worker.stop().await.expect("a clean stop");
+    assert!(!shop.follow_page("progress adopt", "billing").await.done().contains("shares the group"));
     assert_eq!(shop.count("effects WHERE handler = 'audits'").await, 30);
 }
 
@@ -55,66 +57,6 @@ async fn a_consumer_with_imported_ids_halts_without_the_old_group() {
     let worker = Worker::builder(shop.database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
     let mut worker = Running::start(worker.group(shop.own_group()).consume::<bill_latest>(shop.topic.name()));
     assert!(halt(&mut worker).await.contains("`.group(…)`"));
-    worker.stop().await.expect("a clean stop");
-}
-
-#[idempotent(consumer = "billing", key = header("event_id"), start_at = latest)]
-async fn bill_latest(EventId(id): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
-    service::write("billing", &id, conn).await
-}
-
-fn start_with_latest(shop: &Shop) -> Running {
-    let worker = Worker::builder(shop.database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
-    let worker = worker.group(&*shop.group).consume::<service::count>(shop.topic.name());
-    Running::start(worker.consume::<bill_latest>(shop.topic.name()))
-}
-
-/// Starts a worker in the old group, which has read 20 of 30 events. The events are in the first `used` of two partitions.
-async fn halted_with_latest(used: usize) -> (Shop, Running) {
-    let shop = Shop::new(2).await;
-    for (partition, first) in (0..).zip([0, 30]).take(used) {
-        shop.topic.produce_all((first..first + 30).map(|number| event(number).partition(partition))).await;
-        shop.topic.commit_offset(&shop.group, partition, 20).await;
-    }
-    let mut worker = start_with_latest(&shop);
-    halt(&mut worker).await;
-    (shop, worker)
-}
-
-#[tokio::test]
-async fn a_reset_says_where_its_neighbour_would_start_and_how_to_prevent_that() {
-    // Both handlers get rows on a partition without an offset, even while the other is halted.
-    for (used, effect) in
-        [(1, "from their start, whatever its `start_at`"), (2, "`latest` means these offsets")]
-    {
-        let (shop, worker) = halted_with_latest(used).await;
-        worker.stop().await.expect("a clean stop");
-        let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-start", "--yes"];
-        let reset = shop.cli.run(reset).await;
-        assert!(reset.done().contains(effect), "{reset:?}");
-        let by_partition = format!(
-            "handstamp progress reset billing --topic {} --partition 0 --to 20 --yes",
-            shop.topic.name()
-        );
-        let printed = reset.done().split('`').find(|part| part.starts_with("handstamp progress adopt"));
-        shop.cli.shell(printed.unwrap_or(&by_partition)).await.done();
-
-        let worker = start_with_latest(&shop);
-        let ends = "handstamp.progress WHERE next = 30";
-        eventually(SOON, async || reached(shop.count(ends).await, 2 * used)).await;
-        worker.stop().await.expect("a clean stop");
-        assert_eq!(shop.count("effects WHERE handler = 'counters'").await, 30 * used);
-        assert_eq!(shop.count("effects WHERE handler = 'billing'").await, 10 * used);
-    }
-}
-
-#[tokio::test]
-async fn a_groups_first_offsets_are_written_all_or_none() {
-    let (shop, worker) = halted_with_latest(2).await;
-    shop.execute("ALTER TABLE handstamp.progress ADD CHECK (partition = 0)").await;
-    let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-end", "--yes"];
-    assert!(shop.cli.run(reset).await.refused().contains("run the command again"));
-    assert_eq!(shop.count("handstamp.progress").await, 0);
     worker.stop().await.expect("a clean stop");
 }
 

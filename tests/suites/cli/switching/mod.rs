@@ -1,5 +1,6 @@
 //! A service switches from a hand-written consumer to handstamp, as the manual describes.
 
+mod first_offsets;
 mod import;
 mod rolling;
 mod service;

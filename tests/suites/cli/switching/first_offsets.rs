@@ -1,0 +1,96 @@
+//! An operator sets the first offsets of a group that has several handlers.
+
+use handstamp::{EventId, Kafka, Worker, WorkerBuilder, idempotent};
+use handstamp_tests::{Running, eventually, kafka_brokers, reached};
+use sqlx::{PgConnection, Postgres};
+
+use super::{SOON, Shop, event, halt, service};
+
+#[idempotent(consumer = "billing", key = header("event_id"), start_at = latest)]
+pub(super) async fn bill_latest(EventId(id): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
+    service::write("billing", &id, conn).await
+}
+
+fn counting_worker(shop: &Shop) -> WorkerBuilder<Postgres, ()> {
+    let worker = Worker::builder(shop.database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
+    worker.group(&*shop.group).consume::<service::count>(shop.topic.name())
+}
+
+fn start_with_latest(shop: &Shop) -> Running {
+    Running::start(counting_worker(shop).consume::<bill_latest>(shop.topic.name()))
+}
+
+/// Returns a shop whose old group has read 20 of 30 events in each of the first `used` of two partitions.
+async fn partly_read(used: usize) -> Shop {
+    let shop = Shop::new(2).await;
+    for (partition, first) in (0..).zip([0, 30]).take(used) {
+        shop.topic.produce_all((first..first + 30).map(|number| event(number).partition(partition))).await;
+        shop.topic.commit_offset(&shop.group, partition, 20).await;
+    }
+    shop
+}
+
+async fn halted_with_latest(used: usize) -> (Shop, Running) {
+    let shop = partly_read(used).await;
+    let mut worker = start_with_latest(&shop);
+    halt(&mut worker).await;
+    (shop, worker)
+}
+
+#[tokio::test]
+async fn a_reset_says_where_its_neighbour_would_start_and_how_to_prevent_that() {
+    // Both handlers get rows on a partition without an offset, even while the other is halted.
+    for (used, effect) in
+        [(1, "from their start, whatever its `start_at`"), (2, "`latest` means these offsets")]
+    {
+        let (shop, worker) = halted_with_latest(used).await;
+        worker.stop().await.expect("a clean stop");
+        let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-start", "--yes"];
+        let reset = shop.cli.run(reset).await;
+        assert!(reset.done().contains(effect), "{reset:?}");
+        let by_partition = format!(
+            "handstamp progress reset billing --topic {} --partition 0 --to 20 --yes",
+            shop.topic.name()
+        );
+        let printed = reset.done().split('`').find(|part| part.starts_with("handstamp progress adopt"));
+        shop.cli.shell(printed.unwrap_or(&by_partition)).await.done();
+        assert_only_counters_go_back(&shop, used).await;
+    }
+}
+
+#[tokio::test]
+async fn a_reset_after_adopting_moves_only_its_own_handler() {
+    for used in [1, 2] {
+        let (shop, worker) = halted_with_latest(used).await;
+        worker.stop().await.expect("a clean stop");
+        shop.follow_page("progress adopt", "counters").await.done();
+        let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-start", "--yes"];
+        let reset = shop.cli.run(reset).await;
+        assert!(!reset.done().contains("shares the group"), "{reset:?}");
+        assert_only_counters_go_back(&shop, used).await;
+    }
+}
+
+async fn assert_only_counters_go_back(shop: &Shop, used: usize) {
+    let worker = start_with_latest(shop);
+    let ends = "handstamp.progress WHERE next = 30";
+    eventually(SOON, async || reached(shop.count(ends).await, 2 * used)).await;
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(shop.count("effects WHERE handler = 'counters'").await, 30 * used);
+    assert_eq!(shop.count("effects WHERE handler = 'billing'").await, 10 * used);
+}
+
+#[tokio::test]
+async fn a_groups_first_offsets_are_written_all_or_none() {
+    for has_neighbour in [true, false] {
+        let shop = partly_read(2).await;
+        let mut worker =
+            if has_neighbour { start_with_latest(&shop) } else { Running::start(counting_worker(&shop)) };
+        halt(&mut worker).await;
+        shop.execute("ALTER TABLE handstamp.progress ADD CHECK (partition = 0)").await;
+        let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-end", "--yes"];
+        assert!(shop.cli.run(reset).await.refused().contains("run the command again"));
+        assert_eq!(shop.count("handstamp.progress").await, 0, "with a neighbour: {has_neighbour}");
+        worker.stop().await.expect("a clean stop");
+    }
+}
