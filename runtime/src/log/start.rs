@@ -224,6 +224,11 @@ impl<DB: Store> StartResolver<DB> {
                 let partition = self.tracked(tp, &read, actual.topic_id);
                 rows.extend(new.iter().map(|&index| (handlers[index].1, partition.clone(), offset(index))));
             }
+            // An operator may have set one handler's offsets since the read. The next attempt creates the others' rows
+            // together, whereas this one would create them only for this worker's partitions.
+            if rows.is_empty() {
+                continue;
+            }
             progress::begin(&self.pool, &rows).await?;
             for index in new {
                 let stored = progress::read(

@@ -94,3 +94,36 @@ async fn a_groups_first_offsets_are_written_all_or_none() {
         worker.stop().await.expect("a clean stop");
     }
 }
+
+#[tokio::test]
+async fn a_reset_during_a_start_leaves_its_neighbours_first_offsets_together() {
+    let (shop, worker) = halted_with_latest(2).await;
+    worker.stop().await.expect("a clean stop");
+    let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-end", "--yes"];
+    shop.cli.run(reset).await.done();
+    // The lock below would block the command too, so the test commits the command's rows itself.
+    shop.execute("CREATE TABLE reset AS TABLE handstamp.progress; DELETE FROM handstamp.progress").await;
+    let mut worker = start_with_latest(&shop);
+    halt(&mut worker).await;
+    // The neighbour's second row fails once. A handler that kept the first would take that partition for an added one.
+    shop.execute(
+        "CREATE SEQUENCE inserts;
+         CREATE FUNCTION fail_once() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN IF nextval('inserts') = 4 THEN RAISE 'injected'; END IF; RETURN NEW; END $$;
+         CREATE TRIGGER fail_once BEFORE INSERT ON handstamp.progress FOR EACH ROW EXECUTE FUNCTION fail_once()",
+    )
+    .await;
+    // The worker looks for stored messages after it has read the progress.
+    let mut pause = shop.database.pool().begin().await.expect("begin");
+    sqlx::query("LOCK handstamp.dead_letters").execute(&mut *pause).await.expect("lock");
+    let paused = "pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'
+                  AND query LIKE '%SELECT DISTINCT partition%'";
+    eventually(SOON, async || reached(shop.count(paused).await, 1)).await;
+    shop.execute("INSERT INTO handstamp.progress TABLE reset").await;
+    pause.rollback().await.expect("unlock");
+
+    eventually(SOON, async || reached(shop.count("handstamp.progress WHERE next = 30").await, 4)).await;
+    worker.stop().await.expect("a clean stop");
+    assert_eq!(shop.count("inserts WHERE last_value > 4").await, 1, "no write failed");
+    assert_eq!(shop.count("effects").await, 0);
+}
