@@ -127,3 +127,20 @@ async fn a_reset_during_a_start_leaves_its_neighbours_first_offsets_together() {
     assert_eq!(shop.count("inserts WHERE last_value > 4").await, 1, "no write failed");
     assert_eq!(shop.count("effects").await, 0);
 }
+
+#[tokio::test]
+async fn first_offsets_may_take_longer_than_the_servers_transaction_timeout() {
+    let (shop, worker) = halted_with_latest(2).await;
+    worker.stop().await.expect("a clean stop");
+    // Four slow rows stand for thousands. PostgreSQL has had the setting since version 17.
+    shop.execute(
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1); RETURN NEW; END';
+         CREATE TRIGGER slow BEFORE INSERT ON handstamp.progress FOR EACH ROW EXECUTE FUNCTION slow();
+         DO $$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN
+             EXECUTE format('ALTER DATABASE %I SET transaction_timeout = 3000', current_database());
+         END IF; END $$",
+    )
+    .await;
+    shop.follow_page("progress adopt", "billing").await.done();
+    assert_eq!(shop.count("handstamp.progress WHERE next = 20").await, 4);
+}

@@ -4,7 +4,7 @@ use sqlx::Pool;
 
 use super::{Progress, TrackedPartition, lock_offsets, write_reset};
 use crate::db::consumer::find;
-use crate::db::{ConsumerId, acquire};
+use crate::db::{ConsumerId, Syntax, Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_flow::NextOffset;
@@ -41,6 +41,7 @@ async fn write<DB: TransactionStore>(
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
+    lift_transaction_timeout::<DB>(connection).timed::<DB>("resetting the progress").await?;
     for (name, partition, next) in moves {
         let consumer = find::<DB>(connection, name).await?;
         let processed = lock_offsets::<DB>(connection, consumer.id, partition).await?;
@@ -51,4 +52,18 @@ async fn write<DB: TransactionStore>(
             .await?;
     }
     transaction.commit().await
+}
+
+/// Lets the transaction last as long as its rows take. Each statement, lock wait and pause keeps its timeout.
+async fn lift_transaction_timeout<DB: TransactionStore>(connection: &mut DB::Connection) -> sqlx::Result<()> {
+    match DB::SYNTAX {
+        // PostgreSQL has had the setting since version 17.
+        Syntax::Postgres => sql("
+            SELECT set_config('transaction_timeout', '0', true)
+            WHERE current_setting('transaction_timeout', true) IS NOT NULL")
+        .execute(connection)
+        .await
+        .map(drop),
+        Syntax::Sqlite => Ok(()),
+    }
 }
