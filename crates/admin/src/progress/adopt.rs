@@ -7,7 +7,6 @@ use crate::database;
 use crate::error::CliError;
 use crate::output::OutputFormat;
 use handstamp_inbox::api::Store;
-use handstamp_inbox::consumers::{self, switches};
 use handstamp_kafka::Admin;
 
 /// Copy a consumer group's committed offsets from Kafka to the database
@@ -54,13 +53,11 @@ impl database::Command for Adopt {
                 name = consumer.name
             )));
         }
-        // A worker checks the claim of a consumer in a switch only while that has no offsets.
-        let (open, mut switching) = (switches::list(pool).await?, consumers::list(pool).await?);
-        switching.retain(|other| {
-            is_foreign && open.iter().any(|switch| switch.is_open && switch.consumer == other.id)
-        });
-        let switching: Vec<_> = switching.into_iter().map(|other| other.name).collect();
-        let plan = Plan::new(pool, &consumer, &topic, &log, committed).await?.including_waiting(&switching);
+        let mut plan = Plan::new(pool, &consumer, &topic, &log, committed).await?.including_waiting();
+        if is_foreign {
+            // A worker checks the claim of a consumer in a switch only while that has no offsets.
+            plan = plan.without_switching(pool).await?;
+        }
         plan.require_own_records(pool).await?;
         let otherwise = "no changes made: the stored offsets differ; add --yes to overwrite them";
         plan.execute(pool, yes || !plan.overwrites(), otherwise, format).await

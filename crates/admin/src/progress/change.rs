@@ -77,11 +77,19 @@ impl<'a> Plan<'a> {
         Ok(Self { consumer, changes: changes.collect(), includes_waiting: false, known })
     }
 
-    /// Gives the offsets to the group's other consumers too, where none of them has one. Those in `except` stay as they are.
-    pub(super) fn including_waiting(mut self, except: &[String]) -> Self {
+    /// Leaves out the other consumers that are in a switch, because they start at their predecessor's offsets.
+    pub(super) async fn without_switching<DB: Store>(mut self, pool: &Pool<DB>) -> Result<Self, CliError> {
+        let switches = switches::list(pool).await?;
+        let mut switching = consumers::list(pool).await?;
+        switching.retain(|other| switches.iter().any(|switch| switch.is_open && switch.consumer == other.id));
         for change in &mut self.changes {
-            change.waiting.retain(|name| !except.contains(name));
+            change.waiting.retain(|name| switching.iter().all(|other| other.name != *name));
         }
+        Ok(self)
+    }
+
+    /// Gives the offsets to the group's other consumers too, where none of them has one.
+    pub(super) fn including_waiting(self) -> Self {
         Self { includes_waiting: true, ..self }
     }
 
@@ -164,7 +172,9 @@ impl<'a> Plan<'a> {
     }
 
     fn show(&self) -> Result<(), CliError> {
-        const PREVENT: &str = "To prevent that, stop the workers before this reset, and start them after";
+        // After a restore, or another database's worker, Kafka's offsets would skip records.
+        const REMEDY: &str = "If it replaces a consumer that applied the records before the group's committed offsets in this \
+                              database, stop the workers before this reset, and start them after";
         let mut table = output::table(["topic", "partition", "current offset", "new offset", "effect"]);
         for change in &self.changes {
             let partition = &change.partition;
@@ -183,18 +193,19 @@ impl<'a> Plan<'a> {
         for other in self.waiting() {
             let effect = if self.includes_waiting {
                 format!(
-                    "gets the same offsets; if its handler is new and must read the whole topic, run \
-                     `handstamp progress reset {other} --topic {topic} --to-start` before a worker resumes"
+                    "gets the same offsets. If its handler is new and must read the whole topic, run \
+                     `handstamp progress reset {other} --topic {topic} --to-start`; it applies newer records first \
+                     unless the workers were stopped for both commands"
                 )
             } else if self.known.contains(other) {
                 // `adopt` would also move its other partitions.
                 format!(
-                    "reads them from their start, whatever its `start_at`. {PREVENT} \
-                     you have reset `{other}` on each, with --partition and --to"
+                    "reads them from their start, whatever its `start_at`. {REMEDY} \
+                     you have reset `{other}` to the group's offset on each, with --partition and --to"
                 )
             } else {
                 format!(
-                    "starts at its `start_at`, where `latest` means these offsets. {PREVENT} \
+                    "starts at its `start_at`, where `latest` means these offsets. {REMEDY} \
                      `handstamp progress adopt {other} --topic {topic}`, which gives it Kafka's"
                 )
             };
@@ -211,7 +222,7 @@ impl<'a> Plan<'a> {
     async fn apply<DB: Store>(&self, pool: &Pool<DB>) -> Result<(), CliError> {
         let name = &self.consumer.name;
         // A worker that saw only some of the first rows would take the other partitions for added ones. These rows are new,
-        // so their transaction waits for no worker.
+        // so no handler's transaction holds them.
         let (first, others): (Vec<_>, Vec<_>) =
             self.changes.iter().partition(|change| change.before.is_none());
         for changes in

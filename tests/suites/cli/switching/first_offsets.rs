@@ -1,6 +1,6 @@
 //! An operator sets the first offsets of a group that has several handlers.
 
-use handstamp::{EventId, Kafka, Worker, WorkerBuilder, idempotent};
+use handstamp::{EventId, Kafka, Predecessor, Worker, WorkerBuilder, idempotent};
 use handstamp_tests::{Running, eventually, kafka_brokers, reached};
 use sqlx::{PgConnection, Postgres};
 
@@ -48,6 +48,8 @@ async fn a_reset_says_where_its_neighbour_would_start_and_how_to_prevent_that() 
         let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-start", "--yes"];
         let reset = shop.cli.run(reset).await;
         assert!(reset.done().contains(effect), "{reset:?}");
+        // After a restore, Kafka's offsets would skip records.
+        assert!(reset.done().contains("If it replaces a consumer"), "{reset:?}");
         let by_partition = format!(
             "handstamp progress reset billing --topic {} --partition 0 --to 20 --yes",
             shop.topic.name()
@@ -143,4 +145,18 @@ async fn first_offsets_may_take_longer_than_the_servers_transaction_timeout() {
     .await;
     shop.follow_page("progress adopt", "billing").await.done();
     assert_eq!(shop.count("handstamp.progress WHERE next = 20").await, 4);
+}
+
+#[tokio::test]
+async fn a_reset_leaves_a_neighbour_with_a_claim_to_its_predecessor() {
+    let shop = Shop::with_history().await;
+    let predecessor = Predecessor::new(&*shop.group).claim::<service::bill>(service::BILLING_CLAIM);
+    let mut worker = Running::start(shop.worker().replaces(predecessor));
+    assert!(halt(&mut worker).await.contains("`counters` has no claim"));
+    shop.execute("DELETE FROM effects WHERE handler = 'counters'").await;
+    let reset = ["progress", "reset", "counters", "--topic", shop.topic.name(), "--to-start", "--yes"];
+    let reset = shop.cli.run(reset).await;
+    shop.assert_exact(30).await;
+    worker.stop().await.expect("a clean stop");
+    assert!(!reset.done().contains("`billing`"), "{reset:?}");
 }
