@@ -1,8 +1,8 @@
-//! An operator sets the first offsets of a group that has several handlers.
+//! A group gets its first offsets, from an operator or a worker.
 
 use handstamp::{EventId, Kafka, Predecessor, Worker, WorkerBuilder, idempotent};
 use handstamp_tests::{Running, eventually, kafka_brokers, reached};
-use sqlx::{PgConnection, Postgres};
+use sqlx::{PgConnection, PgPool, Postgres};
 
 use super::{SOON, Shop, event, halt, service};
 
@@ -130,21 +130,33 @@ async fn a_reset_during_a_start_leaves_its_neighbours_first_offsets_together() {
     assert_eq!(shop.count("effects").await, 0);
 }
 
+/// Makes four rows take longer than `transaction_timeout`, as thousands would. PostgreSQL has had it since version 17.
+const SLOW_ROWS: &str = "
+    CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1); RETURN NEW; END';
+    CREATE TRIGGER slow BEFORE INSERT ON handstamp.progress FOR EACH ROW EXECUTE FUNCTION slow();
+    DO $$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN
+        EXECUTE format('ALTER DATABASE %I SET transaction_timeout = 3000', current_database());
+    END IF; END $$";
+
 #[tokio::test]
-async fn first_offsets_may_take_longer_than_the_servers_transaction_timeout() {
+async fn adopted_offsets_may_take_longer_than_the_servers_transaction_timeout() {
     let (shop, worker) = halted_with_latest(2).await;
     worker.stop().await.expect("a clean stop");
-    // Four slow rows stand for thousands. PostgreSQL has had the setting since version 17.
-    shop.execute(
-        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1); RETURN NEW; END';
-         CREATE TRIGGER slow BEFORE INSERT ON handstamp.progress FOR EACH ROW EXECUTE FUNCTION slow();
-         DO $$ BEGIN IF current_setting('server_version_num')::int >= 170000 THEN
-             EXECUTE format('ALTER DATABASE %I SET transaction_timeout = 3000', current_database());
-         END IF; END $$",
-    )
-    .await;
+    shop.execute(SLOW_ROWS).await;
     shop.follow_page("progress adopt", "billing").await.done();
     assert_eq!(shop.count("handstamp.progress WHERE next = 20").await, 4);
+}
+
+#[tokio::test]
+async fn a_workers_first_offsets_may_take_longer_than_the_servers_transaction_timeout() {
+    let shop = Shop::new(4).await;
+    shop.execute(SLOW_ROWS).await;
+    // Only new connections get the setting.
+    let pool = PgPool::connect(&shop.database.url()).await.expect("a pool");
+    let worker = Worker::builder(pool).kafka(Kafka::new(kafka_brokers())).group(&*shop.group);
+    let worker = Running::start(worker.consume::<service::count>(shop.topic.name()));
+    eventually(SOON, async || reached(shop.count("handstamp.progress").await, 4)).await;
+    worker.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]

@@ -290,7 +290,7 @@ pub async fn begin<DB: TransactionStore>(
     pool: &Pool<DB>,
     rows: &[(ConsumerId, TrackedPartition, i64)],
 ) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let mut transaction = moves::begin_long(pool).await?;
     for (consumer, partition, next) in rows {
         insert::<DB>(transaction.connection(), *consumer, partition, *next).await?;
     }

@@ -39,9 +39,8 @@ async fn write<DB: TransactionStore>(
     moves: &[Move<'_>],
     only_missing: bool,
 ) -> Result<(), Failure> {
-    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let mut transaction = begin_long(pool).await?;
     let connection = transaction.connection();
-    lift_transaction_timeout::<DB>(connection).timed::<DB>("resetting the progress").await?;
     for (name, partition, next) in moves {
         let consumer = find::<DB>(connection, name).await?;
         let processed = lock_offsets::<DB>(connection, consumer.id, partition).await?;
@@ -54,16 +53,20 @@ async fn write<DB: TransactionStore>(
     transaction.commit().await
 }
 
-/// Lets the transaction last as long as its rows take. Each statement, lock wait and pause keeps its timeout.
-async fn lift_transaction_timeout<DB: TransactionStore>(connection: &mut DB::Connection) -> sqlx::Result<()> {
+/// Begins a transaction that lasts as long as its rows take. Each statement, lock wait and pause keeps its timeout.
+pub(super) async fn begin_long<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Transaction<DB>, Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     match DB::SYNTAX {
         // PostgreSQL has had the setting since version 17.
-        Syntax::Postgres => sql("
-            SELECT set_config('transaction_timeout', '0', true)
-            WHERE current_setting('transaction_timeout', true) IS NOT NULL")
-        .execute(connection)
-        .await
-        .map(drop),
-        Syntax::Sqlite => Ok(()),
+        Syntax::Postgres => {
+            sql("
+                SELECT set_config('transaction_timeout', '0', true)
+                WHERE current_setting('transaction_timeout', true) IS NOT NULL")
+            .execute(transaction.connection())
+            .timed::<DB>("lifting the transaction timeout")
+            .await?;
+        }
+        Syntax::Sqlite => {}
     }
+    Ok(transaction)
 }
