@@ -173,8 +173,8 @@ impl<'a> Plan<'a> {
 
     fn show(&self) -> Result<(), CliError> {
         // After a restore, or another database's worker, Kafka's offsets would skip records.
-        const REMEDY: &str = "If it replaces a consumer that applied the records before the group's committed offsets in this \
-                              database, stop the workers before this reset, and start them after";
+        const REMEDY: &str = "If it replaces a consumer whose effects are in this database, up to the group's offsets in \
+                              Kafka, stop the workers before this reset, and start them after";
         let mut table = output::table(["topic", "partition", "current offset", "new offset", "effect"]);
         for change in &self.changes {
             let partition = &change.partition;
