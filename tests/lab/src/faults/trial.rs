@@ -47,6 +47,11 @@ impl Trial {
         count.observed < count.asked && count.injected < 2 * count.asked + 10
     }
 
+    /// Returns whether the oracle has observed enough faults of every kind.
+    pub fn has_observed_all(&self) -> bool {
+        self.report().faults.values().all(|count| count.observed >= count.asked)
+    }
+
     /// Returns how many faults the oracle must observe.
     pub fn asked(&self, fault: Fault) -> u64 {
         self.report().faults.get(&fault).map_or(0, |count| count.asked)

@@ -91,10 +91,12 @@ async fn misbehave(trial: &Trial, testbed: &Testbed) -> Result<()> {
             .filter(|(fault, fate)| trial.wants(*fault) && (may_stop || !matches!(fate, Fate::Listed(_))));
         let wanted: Vec<_> = wanted.copied().collect();
         if wanted.is_empty() {
-            if seen == stops {
+            // The last events may still be waiting for a retry. After the timeout, the report names any shortfall.
+            let is_late = idle_since.elapsed() > WAIT_TIMEOUT;
+            if seen == stops && (is_late || trial.has_observed_all()) {
                 return Ok(());
             }
-            if idle_since.elapsed() > WAIT_TIMEOUT {
+            if is_late {
                 bail!("only {seen} of {stops} transactions that handlers ended are listed");
             }
         } else {
