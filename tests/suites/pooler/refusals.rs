@@ -1,10 +1,13 @@
 //! Poolers that a worker rejects at startup, and its error messages.
 
 use std::future::pending;
+use std::time::Duration;
 
-use handstamp::{Notice, WorkerError};
-use handstamp_tests::Running;
-use tokio::time::timeout;
+use handstamp::{Kafka, Notice, Worker, WorkerError};
+use handstamp_tests::{Running, kafka_brokers};
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use sqlx::{Connection as _, Executor as _, PgConnection};
+use tokio::time::{sleep, timeout};
 
 use crate::fixture::{PoolerFixture, SOON, credit, event};
 
@@ -60,6 +63,43 @@ async fn c19_the_refusal_holds_with_one_server_connection() {
     let settings = ["pool_mode = transaction", "default_pool_size = 1", "max_prepared_statements = 0"];
     let text = refusal("1.24", &settings).await;
     assert_names_what_to_do(&text);
+}
+
+/// Occupies the pooler's next backend for a moment, if a statement is prepared on it.
+async fn occupy_prepared_backend(options: PgConnectOptions) -> sqlx::Result<()> {
+    let mut other = PgConnection::connect_with(&options).await?;
+    let prepared =
+        sqlx::raw_sql("BEGIN; SELECT name FROM pg_prepared_statements").fetch_all(&mut other).await?;
+    if prepared.is_empty() {
+        return other.execute("ROLLBACK").await.map(drop);
+    }
+    tokio::spawn(async move {
+        sleep(Duration::from_millis(300)).await;
+        other.execute("ROLLBACK").await
+    });
+    Ok(())
+}
+
+#[tokio::test]
+async fn c19_the_refusal_holds_when_another_client_separates_the_probes_connections() {
+    let settings = ["pool_mode = transaction", "default_pool_size = 2", "max_prepared_statements = 0"];
+    let fixture = PoolerFixture::behind("1.24", &settings).await;
+    fixture.migrate().await;
+    let (for_new, for_idle) = (fixture.database.options(), fixture.database.options());
+    let pool = PgPoolOptions::new()
+        .max_connections(3)
+        .after_connect(move |_, _| Box::pin(occupy_prepared_backend(for_new.clone())))
+        .before_acquire(move |_, _| {
+            let occupied = occupy_prepared_backend(for_idle.clone());
+            Box::pin(async { occupied.await.map(|()| true) })
+        })
+        .connect_lazy_with(fixture.database.options());
+    // A third connection would reuse a statement's name, which gives the pooler away.
+    let _third = pool.acquire().await.expect("a connection");
+    let worker = Worker::builder(pool).kafka(Kafka::new(kafka_brokers())).group(&*fixture.group);
+    let run = worker.consume::<credit>(fixture.topic.name()).with_graceful_shutdown(pending()).run();
+    let refused = timeout(SOON, run).await.expect("it does not start").expect_err("it does not start");
+    assert_names_what_to_do(&refused.to_string());
 }
 
 #[tokio::test]

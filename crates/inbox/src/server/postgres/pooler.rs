@@ -18,6 +18,10 @@ const ROUNDS: i64 = 4;
 /// one.
 const HELD: Duration = Duration::from_secs(1);
 
+/// Each connection's statement, and what it adds to its parameter. They differ, because sqlx can give them the same name.
+const FIRST: (&str, i64) = ("SELECT pg_backend_pid(), $1::int8", 0);
+const SECOND: (&str, i64) = ("SELECT pg_backend_pid(), $1::int8 + 1", 1);
+
 /// Detects the pooling mode. A pooler without support for prepared statements can run the wrong statement for a name.
 ///
 /// Each round prepares a statement on one connection, occupies a backend with a second, and runs the statement again.
@@ -50,11 +54,11 @@ enum Ran {
 }
 
 async fn try_once(home: &Connections<Postgres>, first: &mut PgConnection, number: i64) -> Result<Ran, Probe> {
-    let before = within(Postgres::STATEMENT_TIMEOUT, probe(first, number)).await?;
+    let before = within(Postgres::STATEMENT_TIMEOUT, probe(first, FIRST, number)).await?;
     let second = home.acquire().await.map_err(Probe::Begin)?;
     let mut second = Transaction::begin_on(second, home, HOUSEKEEPING).await.map_err(Probe::Begin)?;
-    let held = within(Postgres::STATEMENT_TIMEOUT, probe(second.connection(), number + 1)).await?;
-    let again = within(Postgres::STATEMENT_TIMEOUT, probe(first, number + 2));
+    let held = within(Postgres::STATEMENT_TIMEOUT, probe(second.connection(), SECOND, number + 1)).await?;
+    let again = within(Postgres::STATEMENT_TIMEOUT, probe(first, FIRST, number + 2));
     let mut again = pin!(again);
     let early = timeout(HELD, &mut again).await;
     second.rollback().await?;
@@ -83,10 +87,13 @@ pub(super) fn advice(refused: &sqlx::Error) -> Option<&'static str> {
 }
 
 /// Runs a named prepared statement and returns the backend's process id.
-async fn probe(connection: &mut PgConnection, number: i64) -> sqlx::Result<i32> {
-    let asked = query_as("SELECT pg_backend_pid(), $1::int8").bind(number);
-    let (backend, answered): (i32, i64) = asked.fetch_one(connection).await?;
-    if answered == number {
+async fn probe(
+    connection: &mut PgConnection,
+    (statement, added): (&'static str, i64),
+    number: i64,
+) -> sqlx::Result<i32> {
+    let (backend, answered): (i32, i64) = query_as(statement).bind(number).fetch_one(connection).await?;
+    if answered == number + added {
         Ok(backend)
     } else {
         Err(sqlx::Error::Decode("the server ran a different prepared statement".into()))
