@@ -44,19 +44,21 @@ async fn a_database_outage_under_load_loses_and_parks_nothing() {
     let mut worker = Running::start(fixture.worker().consume::<credit>(fixture.topic.name()));
     worker.until_done(LOAD / 10).await;
     postgres.stop().await;
+    // A fast worker may have applied the rest while the server stopped.
+    fixture.topic.produce(event(&event_id(LOAD))).await;
     let failed = |notice: &Notice| matches!(notice, Notice::Failed { .. });
     worker.next(SOON, failed).await;
     // The outage itself, not a wait for anything.
     sleep(Duration::from_secs(20)).await;
     postgres.start().await;
-    until_applied(&fixture, LOAD).await;
+    until_applied(&fixture, LOAD + 1).await;
     let blamed = worker
         .heard()
         .iter()
         .find(|notice| matches!(notice, Notice::Failed { kind: FailureKind::Handler, .. }));
     assert!(blamed.is_none(), "{blamed:?}");
     worker.stop().await.expect("a clean stop");
-    assert_applied_once(&fixture, LOAD).await;
+    assert_applied_once(&fixture, LOAD + 1).await;
 }
 
 #[tokio::test]
