@@ -75,6 +75,7 @@ async fn stored_messages_are_found_behind_many_blocked_ones() {
     until(async || fixture.queue.is_empty()).await;
     fixture.publish("other", "free");
     assert_eq!(fixture.effects(1).await, ["other"]);
+    until(async || fixture.dead_letters().await.len() == 1).await;
     fixture.fix_and_replay().await;
     let effects = fixture.effects(1_202).await;
     assert!(effects[1] == "bad" && effects[2..].is_sorted() && effects.len() == 1_202);
