@@ -1,109 +1,65 @@
-//! Writes a release's fixtures and lists with its binaries. Run it with `./record-release`.
+//! Writes a release's fixtures with its binaries. Run it with `./record-release`.
 
 mod harness;
 
-use std::fs;
 use std::time::Duration;
 
 use handstamp_tests::{Record, TestTopic};
 use tokio::process::Command;
-use tokio::sync::Semaphore;
-use tokio::task::LocalSet;
 
 use harness::broker::Broker;
 use harness::build::Build::Released;
 use harness::build::{Server, run};
 use harness::database::{Database, Dialect};
 use harness::events::{Event, garbled, key_samples, keyless, plan, undecodable};
-use harness::outcomes::case::Case;
-use harness::outcomes::troubles::observe;
 use harness::release::Release;
 use harness::requests::{Request, request_samples};
-use harness::surface::{self, Surface};
 use harness::{plain_sql, wait_until_consumed};
 
-fn release() -> Release {
-    Release::from_env().expect("COMPAT_RELEASE is not set: use record-release")
+#[tokio::test]
+async fn postgres() {
+    Box::pin(record(Dialect::Postgres)).await;
 }
 
 #[tokio::test]
-async fn outcomes() {
-    static RUNNING: Semaphore = Semaphore::const_new(8);
-    let (release, tasks) = (release(), LocalSet::new());
-    let start = |case| {
-        tasks.spawn_local(async move {
-            let _permit = RUNNING.acquire().await;
-            let outcomes = Box::pin(observe(case, Released(release))).await;
-            println!("{outcomes:?}");
-            outcomes
-        })
-    };
-    let cases: Vec<_> = Case::all().into_iter().map(start).collect();
-    tasks.await;
-    let mut lines = Surface::new();
-    for case in cases {
-        let outcomes = case.await.expect("run the case");
-        lines.extend(outcomes.iter().map(|(key, value)| format!("{key}: {value}")));
-    }
-    save(release, "outcomes.txt", lines);
+async fn sqlite() {
+    Box::pin(record(Dialect::Sqlite)).await;
 }
 
-#[tokio::test]
-async fn fixtures_and_interfaces() {
-    let release = release();
-    for dialect in [Dialect::Postgres, Dialect::Sqlite] {
-        let database = Database::new(dialect).await;
-        consume_events(release, &database).await;
-        if release >= Release::V0_1_1 {
-            consume_queues(release, &database).await;
-        }
-        if release >= Release::V0_1_2 {
-            hold_messages(release, &database).await;
-        }
-        if release >= Release::V0_1_3 {
-            read_in_groups(release, &database).await;
-            answer_requests(release, &database).await;
-            postpone_job(release, &database).await;
-        }
-        if release >= Release::V0_1_4 {
-            schedule_jobs(release, &database).await;
-        }
-        if release >= Release::V0_1_5 && dialect == Dialect::Postgres {
-            write_from_sql(release, &database).await;
-        }
-        if release >= Release::V0_1_6 {
-            end_payouts(release, &database).await;
-        }
-        if release >= Release::V0_1_2 {
-            run(Released(release).cli_on(&database, "consumers pause audits")).await;
-            run(Released(release).service(&database, &["announce"])).await;
-        }
-        // No worker runs from here on, so replay requests, outbox rows and enqueued messages stay pending.
-        operate_on_dead_letters(release, &database).await;
-        apply_events(release, &database, dialect).await;
-        if dialect == Dialect::Postgres {
-            interrupt_calls(release, &database).await;
-            if release >= Release::V0_1_4 {
-                take_permit(release, &database).await;
-            }
-        }
-        database.save_as_fixture(release).await;
+async fn record(dialect: Dialect) {
+    assert_eq!(Release::LATEST.version(), env!("CARGO_PKG_VERSION"), "check out the release to record");
+    let database = &Database::new(dialect).await;
+    consume_events(database).await;
+    consume_queues(database).await;
+    hold_messages(database).await;
+    read_in_groups(database).await;
+    answer_requests(database).await;
+    postpone_job(database).await;
+    schedule_jobs(database).await;
+    if dialect == Dialect::Postgres {
+        write_from_sql(database).await;
     }
-    let build = Released(release);
-    save(release, "commands.txt", surface::commands(build).await);
-    save(release, "json-keys.txt", surface::json_keys(release, build).await);
-    save(release, "routes.txt", surface::routes(release, build).await);
-    save(release, "metrics.txt", surface::metrics(release, build, &documented_metrics(release)).await);
+    end_payouts(database).await;
+    run(Released.cli_on(database, "consumers pause audits")).await;
+    run(Released.service(database, &["announce"])).await;
+    // No worker runs from here on, so replay requests, outbox rows and jobs stay pending.
+    operate_on_dead_letters(database).await;
+    apply_events(database, dialect).await;
+    if dialect == Dialect::Postgres {
+        interrupt_calls(database).await;
+        take_permit(database).await;
+    }
+    database.save_as_fixture(Release::LATEST).await;
 }
 
 /// The released service, set to fail on fragile events.
-fn during_outage(release: Release, database: &Database, arguments: &[&str]) -> Command {
-    let mut command = Released(release).service(database, arguments);
+fn during_outage(database: &Database, arguments: &[&str]) -> Command {
+    let mut command = Released.service(database, arguments);
     command.env("COMPAT_OUTAGE", "1");
     command
 }
 
-async fn consume_events(release: Release, database: &Database) {
+async fn consume_events(database: &Database) {
     let topic = TestTopic::create(1).await;
     let binary = Record::new([0xff, 0]).key([0xfe]).header("event_id", "binary").header("to", "orders");
     let records = [
@@ -119,14 +75,14 @@ async fn consume_events(release: Release, database: &Database) {
         Event::versioned("ledger", 3).record(),
     ];
     topic.produce_all(records).await;
-    let worker = Server::start(during_outage(release, database, &["worker", topic.name()])).await;
+    let worker = Server::start(during_outage(database, &["worker", topic.name()])).await;
     wait_until_consumed(&topic, 1).await;
     database.wait_for_count("handstamp.dead_letters WHERE reason = 'stored' AND attempts = 1", 1).await;
     worker.stop().await;
     topic.delete().await;
 }
 
-async fn consume_queues(release: Release, database: &Database) {
+async fn consume_queues(database: &Database) {
     let broker = Broker::new();
     for (event, key) in [
         (Event::new("payments", "paid-1"), "a"),
@@ -140,7 +96,7 @@ async fn consume_queues(release: Release, database: &Database) {
         broker.publish(event.consumer, &event.queued(key));
     }
     broker.publish("payments", &garbled());
-    let command = || during_outage(release, database, &["queue-worker", broker.path()]);
+    let command = || during_outage(database, &["queue-worker", broker.path()]);
     let worker = Server::start(command()).await;
     broker.wait_until_acknowledged().await;
     for (rows, count) in [
@@ -158,7 +114,7 @@ async fn consume_queues(release: Release, database: &Database) {
 }
 
 /// Leaves scheduled retries and rescued messages, from Kafka and from queues, with and without `order = key`.
-async fn hold_messages(release: Release, database: &Database) {
+async fn hold_messages(database: &Database) {
     let (topic, broker) = (TestTopic::create(1).await, Broker::new());
     // The third event overtakes the others by default. With `order = key`, the first one blocks them.
     let events = |consumer| {
@@ -179,7 +135,7 @@ async fn hold_messages(release: Release, database: &Database) {
         }
     }
     let arguments = ["held-worker", topic.name(), broker.path()];
-    let worker = Server::start(during_outage(release, database, &arguments)).await;
+    let worker = Server::start(during_outage(database, &arguments)).await;
     wait_until_consumed(&topic, 1).await;
     broker.wait_until_acknowledged().await;
     let held = format!("dead_letters WHERE (source LIKE 'stream:%' OR topic = '{}')", topic.name());
@@ -198,11 +154,11 @@ async fn hold_messages(release: Release, database: &Database) {
 }
 
 /// Leaves the bookmarks of two groups and of one that they replaced. Publishing claims the outbox's route.
-async fn read_in_groups(release: Release, database: &Database) {
+async fn read_in_groups(database: &Database) {
     let (topic, broker) = (TestTopic::create(1).await, Broker::new());
     broker.publish("readings", &Event::publishing(topic.name()).queued("a"));
     for group in ["retired", "east", "west"] {
-        let worker = Released(release).job_worker(database, &broker, group).await;
+        let worker = Released.job_worker(database, &broker, group).await;
         broker.wait_until_acknowledged().await;
         let caught_up = format!("bookmark LIKE '% in {group}\t%' AND bookmark NOT LIKE '%\t\t%'");
         database.wait_for_count(&format!("handstamp.queues WHERE {caught_up}"), 1).await;
@@ -218,8 +174,8 @@ async fn read_in_groups(release: Release, database: &Database) {
 }
 
 /// Also checks that the release itself gives the answers that the tests expect of later versions.
-async fn answer_requests(release: Release, database: &Database) {
-    let (build, broker) = (Released(release), Broker::new());
+async fn answer_requests(database: &Database) {
+    let (build, broker) = (Released, Broker::new());
     let worker = build.job_worker(database, &broker, "west").await;
     let erased = Request::with_key("erased");
     erased.assert_applied(&worker, build).await;
@@ -236,19 +192,18 @@ async fn answer_requests(release: Release, database: &Database) {
     worker.stop().await;
 }
 
-async fn postpone_job(release: Release, database: &Database) {
+async fn postpone_job(database: &Database) {
     let broker = Broker::new();
-    run(Released(release).service(database, &["remind", "early"])).await;
-    let worker =
-        Server::start(during_outage(release, database, &["job-worker", broker.path(), "west"])).await;
+    run(Released.service(database, &["remind", "early"])).await;
+    let worker = Server::start(during_outage(database, &["job-worker", broker.path(), "west"])).await;
     database.wait_for_count("handstamp.timers WHERE attempts = 1", 1).await;
     worker.stop().await;
 }
 
 /// Leaves an attribute's schedule, a repeating timer, and the jobs of two keys. The first job of `a` has failed once.
-async fn schedule_jobs(release: Release, database: &Database) {
-    let build = Released(release);
-    let worker = Server::start(during_outage(release, database, &["schedule-worker"])).await;
+async fn schedule_jobs(database: &Database) {
+    let build = Released;
+    let worker = Server::start(during_outage(database, &["schedule-worker"])).await;
     database.wait_for_count("handstamp.timers WHERE schedule IS NOT NULL", 1).await;
     run(build.service(database, &["submit", "a-1 a-2"])).await;
     let jobs = "consumer = (SELECT id FROM handstamp.consumers WHERE name = 'statements')";
@@ -262,9 +217,9 @@ async fn schedule_jobs(release: Release, database: &Database) {
     );
 }
 
-async fn write_from_sql(release: Release, database: &Database) {
+async fn write_from_sql(database: &Database) {
     let broker = Broker::new();
-    let worker = Released(release).note_worker(database, &broker).await;
+    let worker = Released.note_worker(database, &broker).await;
     database.wait_for_count("handstamp.consumers WHERE name = 'notes'", 1).await;
     worker.stop().await;
     for statements in [plain_sql::JOBS, plain_sql::TIMER, plain_sql::EVENTS] {
@@ -273,10 +228,10 @@ async fn write_from_sql(release: Release, database: &Database) {
 }
 
 /// Leaves a job that applied, one that failed, three cancelled ones, one that waits, and two failure jobs.
-async fn end_payouts(release: Release, database: &Database) {
-    let build = Released(release);
+async fn end_payouts(database: &Database) {
+    let build = Released;
     let payout = async |command, id| run(build.service(database, &["payout", command, id])).await;
-    let worker = Server::start(during_outage(release, database, &["payout-worker"])).await;
+    let worker = Server::start(during_outage(database, &["payout-worker"])).await;
     database.wait_for_count("handstamp.failure_handlers", 1).await;
     for id in ["paid", "rejected"] {
         assert_eq!(payout("submit", id).await, "accepted");
@@ -295,78 +250,45 @@ async fn end_payouts(release: Release, database: &Database) {
     assert_eq!(database.count("handstamp.dead_letters WHERE failure_job IS NOT NULL").await, 2);
 }
 
-async fn take_permit(release: Release, database: &Database) {
+async fn take_permit(database: &Database) {
     let message = Event::new("mails", "first").message();
-    assert_eq!(Released(release).apply(database, "mails", &message).await, "applied");
+    assert_eq!(Released.apply(database, "mails", &message).await, "applied");
     assert_eq!(database.count("handstamp.rate_limits").await, 1);
 }
 
-async fn operate_on_dead_letters(release: Release, database: &Database) {
+async fn operate_on_dead_letters(database: &Database) {
     for (command, event) in [("dlq replay --no-wait", "requested"), ("dlq drop --yes", "dropped")] {
-        run(Released(release).cli_on(database, &format!("{command} {}", database.dead_letter(event).await)))
-            .await;
+        run(Released.cli_on(database, &format!("{command} {}", database.dead_letter(event).await))).await;
     }
-    if release >= Release::V0_1_3 {
-        let erase = format!("dlq erase {} --yes", database.dead_letter("dropped").await);
-        for command in [&erase, "dlq expire orders --after 30d --yes"] {
-            run(Released(release).cli_on(database, command)).await;
-        }
+    let erase = format!("dlq erase {} --yes", database.dead_letter("dropped").await);
+    for command in [&erase, "dlq expire orders --after 30d --yes"] {
+        run(Released.cli_on(database, command)).await;
     }
     // Keep the local user and host name out of the committed dump.
     database.execute("UPDATE handstamp.audit SET operator = 'operator@host'").await;
 }
 
-async fn apply_events(release: Release, database: &Database, dialect: Dialect) {
+async fn apply_events(database: &Database, dialect: Dialect) {
     let events = [Event::invoiced(), Event::versioned("profiles", 5), Event::dated(12)];
     let events = events.map(|event| (event.consumer, event.message()));
-    for (consumer, message) in key_samples(release, dialect).into_iter().chain(events) {
-        assert_eq!(
-            Released(release).apply(database, consumer, &message).await,
-            "applied",
-            "{consumer}: {message}"
-        );
+    for (consumer, message) in key_samples(Release::LATEST, dialect).into_iter().chain(events) {
+        assert_eq!(Released.apply(database, consumer, &message).await, "applied", "{consumer}: {message}");
     }
-    assert_eq!(Released(release).apply(database, "orders", &undecodable()).await, "parked");
-    if release >= Release::V0_1_1 {
-        assert_eq!(Released(release).apply(database, "orders", &keyless()).await, "parked");
-    }
-    if release >= Release::V0_1_3 {
-        assert_eq!(Released(release).apply(database, "plans", &plan("first")).await, "applied");
-        run(Released(release).service(database, &["remind", "later"])).await;
-    }
+    assert_eq!(Released.apply(database, "orders", &undecodable()).await, "parked");
+    assert_eq!(Released.apply(database, "orders", &keyless()).await, "parked");
+    assert_eq!(Released.apply(database, "plans", &plan("first")).await, "applied");
+    run(Released.service(database, &["remind", "later"])).await;
 }
 
-async fn interrupt_calls(release: Release, database: &Database) {
+async fn interrupt_calls(database: &Database) {
     for (consumer, id) in [("charges", "unanswered"), ("charges", "confirmed"), ("refunds", "unanswered")] {
         let message = Event::fragile(consumer, id).message().to_string();
-        assert_eq!(
-            run(during_outage(release, database, &["apply", consumer, &message])).await,
-            "interrupted"
-        );
+        assert_eq!(run(during_outage(database, &["apply", consumer, &message])).await, "interrupted");
     }
-    if release >= Release::V0_1_1 {
-        // Only a second unanswered call records the time of the first. End the lease instead of waiting for it.
-        let lease = "idempotency_key = 'charges:unanswered'";
-        database.execute(&format!("UPDATE handstamp.leases SET locked_until = now() WHERE {lease}")).await;
-        let message = Event::fragile("charges", "unanswered").message().to_string();
-        assert_eq!(
-            run(during_outage(release, database, &["apply", "charges", &message])).await,
-            "interrupted"
-        );
-    }
-    assert_eq!(run(Released(release).service(database, &["confirm", "charges:confirmed"])).await, "true");
-}
-
-/// A test in the release keeps this page equal to the set of declared metrics.
-fn documented_metrics(release: Release) -> Surface {
-    // Older releases have no folders in `docs`.
-    let paths = ["runtime/docs/operations/metrics.md", "runtime/docs/metrics.md"];
-    let page = paths.iter().find_map(|path| fs::read_to_string(release.tree().join(path)).ok());
-    let page = page.expect("read the page");
-    page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).map(str::to_owned).collect()
-}
-
-fn save(release: Release, name: &str, surface: Surface) {
-    let text: String = surface.into_iter().map(|line| line + "\n").collect();
-    fs::write(release.file(name), text).expect("write the list");
+    // Only a second unanswered call records the time of the first. End the lease instead of waiting for it.
+    let lease = "idempotency_key = 'charges:unanswered'";
+    database.execute(&format!("UPDATE handstamp.leases SET locked_until = now() WHERE {lease}")).await;
+    let message = Event::fragile("charges", "unanswered").message().to_string();
+    assert_eq!(run(during_outage(database, &["apply", "charges", &message])).await, "interrupted");
+    assert_eq!(run(Released.service(database, &["confirm", "charges:confirmed"])).await, "true");
 }

@@ -1,6 +1,5 @@
 //! Released and current workers share their input and a database under load. Run it with `./rolling-upgrade`.
 
-#[macro_use]
 mod harness;
 
 use std::cell::Cell;
@@ -16,7 +15,6 @@ use harness::build::Build::{self, Current, Released};
 use harness::build::Server;
 use harness::database::{Database, Dialect};
 use harness::events::Event;
-use harness::release::Release;
 use harness::requests::request_samples;
 use harness::{TIMEOUT, wait_until_consumed};
 
@@ -39,60 +37,46 @@ const MAX_BACKLOG: usize = 100;
 struct Deployment {
     database: Database,
     topic: TestTopic,
-    /// `None` if the release has no queues.
-    broker: Option<Broker>,
-    /// The topic of `held-worker`. `None` if the release has no scheduled retries.
-    held_topic: Option<TestTopic>,
-    /// Whether the release has timers and requests.
-    has_job_worker: bool,
+    broker: Broker,
+    /// The topic of `held-worker`.
+    held_topic: TestTopic,
     /// How many distinct requests were sent.
     requests: Cell<usize>,
 }
 
-mod every_event_is_applied_exactly_once {
-    release_tests!(since V0_1_0: super::every_event_is_applied_exactly_once);
-}
-
-async fn every_event_is_applied_exactly_once(release: Release) {
+#[tokio::test]
+async fn every_event_is_applied_exactly_once() {
     let deployment = Deployment {
         database: Database::new(Dialect::Postgres).await,
         topic: TestTopic::create(PARTITIONS).await,
-        broker: (release >= Release::V0_1_1).then(Broker::new),
-        held_topic: if release >= Release::V0_1_2 { Some(TestTopic::create(PARTITIONS).await) } else { None },
-        has_job_worker: release >= Release::V0_1_3,
+        broker: Broker::new(),
+        held_topic: TestTopic::create(PARTITIONS).await,
         requests: Cell::new(0),
     };
-    let Deployment { database, topic, broker, held_topic, has_job_worker, requests } = &deployment;
+    let Deployment { database, topic, broker, held_topic, requests } = &deployment;
     let finished = Cell::new(false);
     let (events, workers) = tokio::join!(deployment.produce_until(&finished), async {
-        let workers = deployment.upgrade(Released(release)).await;
+        let workers = deployment.upgrade().await;
         finished.set(true);
         workers
     });
     wait_until_consumed(topic, PARTITIONS).await;
     database.wait_for_count("handstamp.dead_letters WHERE reason = 'stored' AND closed_at IS NULL", 0).await;
-    if let Some(broker) = broker {
-        broker.wait_until_acknowledged().await;
-        database.wait_for_count("handstamp.sink_outbox", 0).await;
-        let ids: BTreeSet<_> = broker.sent().iter().map(|event| event["event_id"].to_string()).collect();
-        let payments = events.iter().filter(|event| event.consumer == QUEUE).count();
-        assert_eq!(ids.len(), payments, "the sink must get one event id per payment");
-    }
-    if *has_job_worker {
-        database.wait_for_count("handstamp.timers", 0).await;
-    }
-    if let Some(topic) = held_topic {
-        wait_until_consumed(topic, PARTITIONS).await;
-        database.wait_for_count("handstamp.dead_letters WHERE closed_at IS NULL", 0).await;
-        let retried = database.count("handstamp.dead_letters WHERE reason IN ('failed', 'blocked')").await;
-        println!("{retried} events were parked and retried");
-        assert!(retried > 0, "no event was parked");
-        assert_shipments_kept_their_order(database).await;
-    }
+    broker.wait_until_acknowledged().await;
+    database.wait_for_count("handstamp.sink_outbox", 0).await;
+    let ids: BTreeSet<_> = broker.sent().iter().map(|event| event["event_id"].to_string()).collect();
+    let payments = events.iter().filter(|event| event.consumer == QUEUE).count();
+    assert_eq!(ids.len(), payments, "the sink must get one event id per payment");
+    database.wait_for_count("handstamp.timers", 0).await;
+    wait_until_consumed(held_topic, PARTITIONS).await;
+    database.wait_for_count("handstamp.dead_letters WHERE closed_at IS NULL", 0).await;
+    let retried = database.count("handstamp.dead_letters WHERE reason IN ('failed', 'blocked')").await;
+    println!("{retried} events were parked and retried");
+    assert!(retried > 0, "no event was parked");
+    assert_shipments_kept_their_order(database).await;
     stop(workers).await;
 
-    let (mut old, mut new) =
-        (database.applied(Released(release), "").await, database.applied(Current, "").await);
+    let (mut old, mut new) = (database.applied(Released, "").await, database.applied(Current, "").await);
     let is_request = |key: &mut String| ENDPOINTS.iter().any(|consumer| key.starts_with(consumer));
     let answered = old.extract_if(.., is_request).count() + new.extract_if(.., is_request).count();
     println!("{} requests: {answered} applied", requests.get());
@@ -102,9 +86,9 @@ async fn every_event_is_applied_exactly_once(release: Release) {
     let applied: BTreeSet<_> = old.iter().chain(&new).cloned().collect();
     let (old, new) = (old.len(), new.len());
     let (lost, twice) = (expected.difference(&applied).count(), old + new - applied.len());
-    let (commit, total) = (release.version(), events.len());
+    let total = events.len();
     println!(
-        "{total} events: {old} applied by {commit}, {new} by this version, {lost} lost, {twice} applied twice"
+        "{total} events: {old} applied by the release, {new} by this version, {lost} lost, {twice} applied twice"
     );
     assert_eq!((lost, twice), (0, 0), "(lost, applied twice)");
     assert_eq!(applied.len(), expected.len(), "events were applied under unexpected keys");
@@ -133,52 +117,48 @@ async fn stop(workers: Vec<Server>) {
 
 impl Deployment {
     /// Migrates under released workers, adds current workers, then restarts the released ones.
-    async fn upgrade(&self, released: Build) -> Vec<Server> {
-        let old = self.start(released).await;
-        self.wait_for_progress(released).await;
-        self.send_requests("unmigrated", released, &old).await;
+    async fn upgrade(&self) -> Vec<Server> {
+        let old = self.start(Released).await;
+        self.wait_for_progress(Released).await;
+        self.send_requests("unmigrated", Released, &old).await;
 
         let before = self.database.count("handstamp.migrations").await;
         Current.migrate(&self.database).await;
         let after = self.database.count("handstamp.migrations").await;
         println!("migrated from schema version {before} to {after}");
-        self.wait_for_progress(released).await;
-        self.send_requests("migrated", released, &old).await;
+        self.wait_for_progress(Released).await;
+        self.send_requests("migrated", Released, &old).await;
 
         let mut workers = self.start(Current).await;
         self.wait_for_progress(Current).await;
-        self.wait_for_progress(released).await;
+        self.wait_for_progress(Released).await;
         self.send_requests("upgraded", Current, &workers).await;
-        self.retry_requests("unmigrated", released, &workers).await;
-        self.retry_requests("migrated", released, &workers).await;
+        self.retry_requests("unmigrated", Released, &workers).await;
+        self.retry_requests("migrated", Released, &workers).await;
         self.retry_requests("upgraded", Current, &old).await;
 
         stop(old).await;
         self.wait_for_progress(Current).await;
 
-        workers.extend(self.start(released).await);
-        self.wait_for_progress(released).await;
+        workers.extend(self.start(Released).await);
+        self.wait_for_progress(Released).await;
         self.wait_for_progress(Current).await;
         workers
     }
 
-    /// Starts each kind of worker that the release had. The job worker comes last.
+    /// Starts each kind of worker. The job worker comes last.
     async fn start(&self, build: Build) -> Vec<Server> {
-        let mut workers = vec![build.worker(&self.database, &self.topic).await];
-        if let Some(broker) = &self.broker {
-            workers.push(build.queue_worker(&self.database, broker).await);
-            if let Some(topic) = &self.held_topic {
-                workers.push(build.held_worker(&self.database, topic, broker).await);
-            }
-            if self.has_job_worker {
-                workers.push(build.job_worker(&self.database, broker, "east").await);
-            }
-        }
-        workers
+        let Self { database, topic, broker, held_topic, .. } = self;
+        vec![
+            build.worker(database, topic).await,
+            build.queue_worker(database, broker).await,
+            build.held_worker(database, held_topic, broker).await,
+            build.job_worker(database, broker, "east").await,
+        ]
     }
 
     async fn send_requests(&self, series: &str, build: Build, workers: &[Server]) {
-        let Some(worker) = workers.last().filter(|_| self.has_job_worker) else { return };
+        let worker = workers.last().expect("a job worker");
         for request in request_samples(series) {
             request.assert_applied(worker, build).await;
             self.requests.set(self.requests.get() + 1);
@@ -187,7 +167,7 @@ impl Deployment {
 
     /// Retries the requests that `author` answered, as a load balancer would, on the other version's workers.
     async fn retry_requests(&self, series: &str, author: Build, workers: &[Server]) {
-        let Some(worker) = workers.last().filter(|_| self.has_job_worker) else { return };
+        let worker = workers.last().expect("a job worker");
         for request in request_samples(series) {
             request.assert_replayed(worker, author).await;
             let status = request.with_other_body().send(worker).await.status;
@@ -197,8 +177,7 @@ impl Deployment {
 
     /// Waits until `build` has applied more events with each handler.
     async fn wait_for_progress(&self, build: Build) {
-        let timed = TIMED.into_iter().filter(|_| self.has_job_worker);
-        let queued = self.broker.as_ref().map(|_| QUEUE).into_iter().chain(timed);
+        let queued = TIMED.into_iter().chain([QUEUE]);
         for (consumer, per_tick) in LOAD.into_iter().chain(queued.map(|consumer| (consumer, 1))) {
             let target = self.database.applied(build, consumer).await.len() + 5 * per_tick;
             eventually(TIMEOUT, async || {
@@ -244,25 +223,22 @@ impl Deployment {
             self.topic.produce_all(records).await;
             // Rotate, so that each handler gets events on every partition.
             partitions.next();
-            if let Some(broker) = &self.broker {
-                let event = Event::new(QUEUE, &events.len().to_string());
-                broker.publish(QUEUE, &event.queued("a"));
-                events.push(event);
-                if self.has_job_worker {
-                    let [reading, reminder] = TIMED.map(|consumer| Event::new(consumer, &tick.to_string()));
-                    broker.publish(reading.consumer, &reading.queued("a"));
-                    events.extend([reading, reminder]);
-                }
-            }
-            events.extend(self.produce_held(tick).await);
+            let broker = &self.broker;
+            let event = Event::new(QUEUE, &events.len().to_string());
+            broker.publish(QUEUE, &event.queued("a"));
+            events.push(event);
+            let [reading, reminder] = TIMED.map(|consumer| Event::new(consumer, &tick.to_string()));
+            broker.publish(reading.consumer, &reading.queued("a"));
+            events.extend([reading, reminder]);
+            events.push(self.produce_held(tick).await);
             tick += 1;
         }
         events
     }
 
     /// Produces an event for one consumer of `held-worker` after another. Every seventh fails at first.
-    async fn produce_held(&self, tick: i32) -> Option<Event> {
-        let (topic, broker) = self.held_topic.as_ref().zip(self.broker.as_ref())?;
+    async fn produce_held(&self, tick: i32) -> Event {
+        let (topic, broker) = (&self.held_topic, &self.broker);
         let (consumer, is_queue) = match tick % 4 {
             0 => ("balances", false),
             1 => ("shipments", false),
@@ -277,6 +253,6 @@ impl Deployment {
         } else {
             topic.produce(event.record().key(key.to_string()).partition(key)).await;
         }
-        Some(event)
+        event
     }
 }

@@ -1,6 +1,8 @@
 //! Runs the binaries of a release or of the current version.
 
-use anyhow::{Context, ensure};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
 use handstamp_tests::{ChildProcess, Signal, TestTopic, eventually};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,11 +12,11 @@ use tokio::process::Command;
 use super::TIMEOUT;
 use super::broker::Broker;
 use super::database::Database;
-use super::release::Release;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Build {
-    Released(Release),
+    /// The release that wrote a fixture. The scripts name the folder of its binaries in `RELEASED_BINARIES`.
+    Released,
     Current,
 }
 
@@ -22,17 +24,24 @@ impl Build {
     /// The value that this build writes to `applied.build`.
     pub fn label(self) -> &'static str {
         match self {
-            Self::Released(_) => "handstamp-compat-released",
+            Self::Released => "handstamp-compat-released",
             Self::Current => "handstamp-compat",
+        }
+    }
+
+    fn binary(self, name: &str) -> PathBuf {
+        match self {
+            Self::Released => {
+                let folder = std::env::var_os("RELEASED_BINARIES");
+                Path::new(&folder.expect("run `record-release` or `rolling-upgrade`")).join(name)
+            }
+            Self::Current => handstamp_tests::binary(name),
         }
     }
 
     /// The CLI with whitespace-separated arguments, and no servers inherited from the environment.
     pub fn cli(self, arguments: &str) -> Command {
-        let mut command = Command::new(match self {
-            Self::Released(release) => release.tree().join("target/debug/handstamp"),
-            Self::Current => handstamp_tests::binary("handstamp"),
-        });
+        let mut command = Command::new(self.binary("handstamp"));
         command.args(arguments.split_whitespace()).env_remove("DATABASE_URL").env_remove("KAFKA_BROKERS");
         command
     }
@@ -49,10 +58,7 @@ impl Build {
     }
 
     pub fn service(self, database: &Database, arguments: &[&str]) -> Command {
-        let mut command = Command::new(match self {
-            Self::Released(release) => release.tree().join("target/debug/compat-service"),
-            Self::Current => handstamp_tests::binary("compat-service"),
-        });
+        let mut command = Command::new(self.binary("compat-service"));
         command.args(arguments).env("DATABASE_URL", database.url()).env("COMPAT_BUILD", self.label());
         // Heartbeats store the host name, which must stay out of the committed dumps.
         command.env("HOSTNAME", "host");
@@ -166,27 +172,9 @@ impl Server {
         }
     }
 
-    /// Waits until the health report names this problem.
-    pub async fn wait_for_problem(&self, problem: &str) {
-        eventually(TIMEOUT, async || {
-            let report = self.get("/readyz").await.body;
-            ensure!(report.contains(&format!(r#""problem":"{problem}""#)), "no `{problem}` in {report}");
-            Ok(())
-        })
-        .await;
-    }
-
     /// Shuts down gracefully. Fails if the process exits, or has already exited, with an error.
-    pub async fn stop(self) {
-        self.terminate();
-        self.wait_for_exit().await;
-    }
-
-    pub fn terminate(&self) {
+    pub async fn stop(mut self) {
         self.process.signal(Signal::Terminate);
-    }
-
-    pub async fn wait_for_exit(mut self) {
         let status = self.process.wait(TIMEOUT).await;
         assert!(status.success(), "the server ended with {status}");
     }

@@ -88,8 +88,8 @@ impl Database {
         database
     }
 
-    /// Loads a release's fixture, shifts its timestamps to the present and migrates it with `build`.
-    pub async fn from_fixture(release: Release, dialect: Dialect, build: Build) -> Self {
+    /// Loads a release's fixture, shifts its timestamps to the present and migrates it.
+    pub async fn from_fixture(release: Release, dialect: Dialect) -> Self {
         let database = Self::empty(dialect).await;
         let dump = std::fs::read_to_string(release.file(database.fixture_name())).expect("read the fixture");
         let dumped_at = dump.lines().find_map(|line| line.strip_prefix(DUMP_HEADER)?.parse::<i64>().ok());
@@ -119,7 +119,7 @@ impl Database {
         } else {
             database.shift(release, TIMESTAMP_COLUMNS, &seconds).await;
         }
-        build.migrate(&database).await;
+        Build::Current.migrate(&database).await;
         database
     }
 

@@ -6,12 +6,10 @@ pub mod build;
 mod cluster;
 pub mod database;
 pub mod events;
-pub mod outcomes;
 pub mod plain_sql;
 #[macro_use]
 pub mod release;
 pub mod requests;
-pub mod surface;
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! The releases that the current version must stay compatible with.
+//! The releases whose databases the current version must open.
 
 use std::path::{Path, PathBuf};
 
-/// A release, whose commit is in `commits.txt`. Later releases compare greater.
+/// A release with a folder in `released`. Later releases compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Release {
     /// Schema 14.
@@ -22,7 +22,7 @@ pub enum Release {
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
-#[allow(unused_macros, reason = "the recorder takes its release from the environment")]
+#[allow(unused_macros, reason = "only the suite tests every release")]
 macro_rules! release_tests {
     (since V0_1_0: $($call:tt)*) => {
         release_tests!(v0_1_0 = V0_1_0: $($call)*);
@@ -63,29 +63,14 @@ impl Release {
     pub const ALL: [Self; 7] =
         [Self::V0_1_0, Self::V0_1_1, Self::V0_1_2, Self::V0_1_3, Self::V0_1_4, Self::V0_1_5, Self::V0_1_6];
 
-    /// Returns the release whose version is in `COMPAT_RELEASE`, if that is set.
-    pub fn from_env() -> Option<Self> {
-        let version = std::env::var("COMPAT_RELEASE").ok()?;
-        let release = Self::ALL.into_iter().find(|release| release.version() == version);
-        Some(release.expect("the release is missing from harness/release.rs"))
-    }
+    pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];
 
     pub fn version(self) -> String {
-        self.module().trim_start_matches('v').replace('_', ".")
-    }
-
-    /// Returns the name of its module in `src/api`.
-    pub fn module(self) -> String {
-        format!("{self:?}").to_lowercase()
+        format!("{self:?}").trim_start_matches('V').replace('_', ".")
     }
 
     /// Returns the path of a file recorded from this release.
     pub fn file(self, name: &str) -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(self.version()).join(name)
-    }
-
-    /// Returns the source tree that `build-release` extracts and builds.
-    pub fn tree(self) -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/compat").join(self.version())
     }
 }

@@ -29,7 +29,6 @@ pub fn is_outage() -> bool {
 struct MessageArgument {
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    #[cfg(feature = "since-0-1-1")]
     id: Option<String>,
     key: Option<Vec<u8>>,
     offset: Option<i64>,
@@ -53,7 +52,6 @@ pub fn parse_message(json: &str) -> Result<Message, BoxError> {
     for (name, value) in argument.headers {
         message = message.header(name, value);
     }
-    #[cfg(feature = "since-0-1-1")]
     if let Some(id) = argument.id {
         message = message.id(&id);
     }

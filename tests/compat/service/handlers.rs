@@ -2,9 +2,8 @@
 
 /// Declares handlers that only record their effect, and `apply_recording` to call one by consumer name.
 macro_rules! recording_handlers {
-    ($db:ty; $($(#[$condition:meta])? $name:ident($consumer:tt, $($options:tt)*);)*) => {
+    ($db:ty; $($name:ident($consumer:tt, $($options:tt)*);)*) => {
         $(
-            $(#[$condition])?
             #[idempotent(consumer = $consumer, $($options)*)]
             async fn $name(inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
                 record(inbox).await
@@ -13,7 +12,7 @@ macro_rules! recording_handlers {
 
         async fn apply_recording(pool: &Pool<$db>, consumer: &str, message: &Message) -> Result<Disposition, BoxError> {
             match consumer {
-                $($(#[$condition])? $consumer => Ok(Box::pin(apply::<$name>(pool, message)).await?),)*
+                $($consumer => Ok(Box::pin(apply::<$name>(pool, message)).await?),)*
                 _ => Err(format!("unknown consumer `{consumer}`").into()),
             }
         }
@@ -59,33 +58,20 @@ macro_rules! shared_handlers {
             profiles("profiles", key = header("event_id"), newer(json("/version"), per = json("/entity"), equal = skip));
             ledger("ledger", key = header("event_id"), when = header("to") == "ledger",
                 sequence(json("/version"), per = json("/entity")));
-            #[cfg(feature = "since-0-1-1")]
             by_message_id("key-message-id", key = message_id);
-            #[cfg(feature = "since-0-1-1")]
             in_envelope("key-connect", key = json("/id"), format = connect(json_string));
-            #[cfg(feature = "since-0-1-1")]
             by_enveloped_content("key-connect-content", key = content_hash, format = connect);
-            #[cfg(feature = "since-0-1-1")]
             in_frame("key-protobuf", key = header("event_id"), format = protobuf);
-            #[cfg(feature = "since-0-1-2")]
             by_change("key-debezium", key = debezium);
-            #[cfg(feature = "since-0-1-2")]
             by_message_key_fields("key-message-key-fields", key = message_key("/shop", "/id"));
-            #[cfg(feature = "since-0-1-2")]
             with_volatile("key-volatile", key = header("event_id"), volatile = ["/sent_at"]);
         }
 
-        #[cfg(feature = "since-0-1-1")]
         crate::queues::queue_handlers!($db);
-        #[cfg(feature = "since-0-1-2")]
         crate::held::held_handlers!($db);
-        #[cfg(feature = "since-0-1-3")]
         crate::jobs::job_handlers!($db);
-        #[cfg(feature = "since-0-1-3")]
         crate::requests::request_handlers!($db);
-        #[cfg(feature = "since-0-1-4")]
         crate::schedules::schedule_handlers!($db);
-        #[cfg(feature = "since-0-1-6")]
         crate::payouts::payout_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
@@ -98,7 +84,7 @@ macro_rules! shared_handlers {
                 inbox.store_result(&invoice).await?;
                 let outgoing = handstamp::Record::to("invoices").key("customer").header("kind", "invoice");
                 inbox.publish(outgoing.payload(invoice)).await?;
-                inbox.enqueue("reports", &serde_json::json!({ "to": "reports" })).await?;
+                inbox.submit(Job::untyped("reports", &serde_json::json!({ "to": "reports" }))).await?;
             }
             record(inbox).await
         }
@@ -129,7 +115,6 @@ macro_rules! shared_handlers {
                     let message = parse_message(message)?;
                     let disposition = match consumer {
                         "orders" => Box::pin(apply::<orders>(pool, &message)).await?,
-                        #[cfg(feature = "since-0-1-3")]
                         "plans" => Box::pin(apply::<plans>(pool, &message)).await?,
                         _ => apply_other(pool, consumer, &message).await?,
                     };
@@ -144,30 +129,20 @@ macro_rules! shared_handlers {
                     let worker = Worker::builder(pool.clone()).kafka(Kafka::from_env()?).group(topic);
                     Box::pin(crate::serve(pool, subscribe(worker.copy_dead_letters(), topic), webhook)).await?;
                 }
-                #[cfg(feature = "since-0-1-1")]
                 ["queue-worker", broker] => Box::pin(crate::serve(pool, queue_worker(pool, broker)?, webhook)).await?,
-                #[cfg(feature = "since-0-1-2")]
                 ["held-worker", topic, broker] => {
                     Box::pin(crate::serve(pool, held_worker(pool, topic, broker)?, webhook)).await?;
                 }
-                #[cfg(feature = "since-0-1-2")]
                 ["announce"] => announce(pool).await?,
-                #[cfg(feature = "since-0-1-3")]
                 ["job-worker", broker, group] => {
                     let routes = || webhook().merge(request_routes(pool));
                     Box::pin(crate::serve(pool, job_worker(pool, broker, group)?, routes)).await?;
                 }
-                #[cfg(feature = "since-0-1-3")]
                 ["remind", command] => remind(pool, command).await?,
-                #[cfg(feature = "since-0-1-4")]
                 ["schedule-worker"] => Box::pin(crate::serve(pool, schedule_worker(pool), webhook)).await?,
-                #[cfg(feature = "since-0-1-4")]
                 ["submit", ids] => submit_statements(pool, ids).await?,
-                #[cfg(feature = "since-0-1-4")]
                 ["repeat"] => repeat_renewal(pool).await?,
-                #[cfg(feature = "since-0-1-6")]
                 ["payout-worker"] => Box::pin(crate::serve(pool, payout_worker(pool), webhook)).await?,
-                #[cfg(feature = "since-0-1-6")]
                 ["payout", command, id] => payout(pool, command, id).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }

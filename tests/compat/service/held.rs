@@ -33,7 +33,7 @@ macro_rules! held_handlers {
             let news = || handstamp::Record::to("news").key("customer").header("kind", "news").payload("opened");
             outbox.publish(&mut transaction, news()).await?;
             outbox.publish(&mut transaction, news().via("partners")).await?;
-            outbox.enqueue(&mut transaction, "audits", &serde_json::json!({})).await?;
+            outbox.submit(&mut transaction, Job::untyped("audits", &serde_json::json!({}))).await?;
             Ok(transaction.commit().await?)
         }
     };

@@ -1,4 +1,4 @@
-//! A small service that compiles against every release and the current handstamp.
+//! A small service that writes a release's fixtures, and continues from those of earlier releases.
 //!
 //! ```text
 //! compat-service migrate
@@ -23,40 +23,25 @@
 //! ```text
 //! compat-service submit-to CONSUMER IDS [KEY]  submits a job for each word
 //! compat-service note-worker FOLDER            runs the jobs and sends the events that SQL wrote
-//! compat-service shop-worker KIND ATTEMPTS SOURCE [TOPIC]
-//!                                              runs one purchase handler
 //! ```
 //!
 //! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
 //! `COMPAT_OUTAGE` set, events marked `fragile` fail.
 
-#[cfg(feature = "since-0-1-1")]
 mod broker;
-#[cfg(feature = "since-0-1-3")]
 mod durable;
 mod event;
 mod handlers;
-#[cfg(feature = "since-0-1-2")]
 mod held;
-#[cfg(feature = "since-0-1-3")]
 mod jobs;
-#[cfg(feature = "since-0-1-5")]
 mod notes;
-#[cfg(feature = "since-0-1-6")]
 mod payouts;
 mod postgres;
-#[cfg(feature = "since-0-1-1")]
 mod queues;
-#[cfg(feature = "since-0-1-3")]
 mod requests;
-#[cfg(feature = "since-0-1-4")]
 mod schedules;
-#[cfg(feature = "since-0-1-4")]
-mod shop;
 mod sqlite;
-#[cfg(feature = "since-0-1-2")]
 mod stream;
-#[cfg(feature = "since-0-1-4")]
 mod submit;
 
 use std::env;
@@ -83,14 +68,10 @@ async fn main() -> Result<(), BoxError> {
     }
     let pool = Pool::connect(&url).await?;
     match arguments[..] {
-        #[cfg(feature = "since-0-1-4")]
         ["submit-to", consumer, ids, ref key @ ..] => {
             submit::submit(&pool, consumer, ids, key.first().copied()).await
         }
-        #[cfg(feature = "since-0-1-5")]
         ["note-worker", broker] => notes::run_worker(&pool, broker).await,
-        #[cfg(feature = "since-0-1-4")]
-        ["shop-worker", ref handler @ ..] => shop::run_worker(&url, handler).await,
         _ => postgres::run(&pool, &arguments).await,
     }
 }

@@ -23,7 +23,6 @@ async fn refunds(Json(event): Json<Event>, effects: &mut Effects) -> Result<(), 
     Ok(())
 }
 
-#[cfg(feature = "since-0-1-4")]
 #[idempotent(consumer = "mails", key = header("event_id"), effect = lease("10 seconds"), on_unknown = retry,
     rate_limit = "1 per hour")]
 async fn mails(Json(event): Json<Event>, effects: &mut Effects) -> Result<(), BoxError> {
@@ -54,7 +53,6 @@ async fn apply_other(
         "key-daily" => Box::pin(apply::<daily>(pool, message)).await?,
         "charges" => Box::pin(apply::<charges>(pool, message)).await?,
         "refunds" => Box::pin(apply::<refunds>(pool, message)).await?,
-        #[cfg(feature = "since-0-1-4")]
         "mails" => Box::pin(apply::<mails>(pool, message)).await?,
         _ => apply_recording(pool, consumer, message).await?,
     })

@@ -17,6 +17,6 @@ pub async fn submit(pool: &PgPool, consumer: &str, ids: &str, key: Option<&str>)
     Ok(transaction.commit().await?)
 }
 
-pub fn job(consumer: &str, id: &str) -> Job {
+fn job(consumer: &str, id: &str) -> Job {
     Job::untyped(consumer, &serde_json::json!({})).id(id)
 }

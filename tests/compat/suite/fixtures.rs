@@ -1,5 +1,7 @@
 //! The current build continues from a database that a release wrote. `record_release.rs` shows its content.
 
+use std::collections::BTreeSet;
+
 use handstamp_tests::TestTopic;
 use serde_json::{Value, json};
 
@@ -39,11 +41,19 @@ per_release! { since V0_1_0:
     confirmed_call_is_not_repeated,
 }
 
+#[test]
+fn every_recorded_release_is_tested() {
+    let folders =
+        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/released")).expect("read the folder");
+    let recorded: BTreeSet<_> = folders.map(|folder| folder.expect("read the folder").path()).collect();
+    assert_eq!(recorded, Release::ALL.map(|release| release.file("")).into());
+}
+
 /// Consumer 0 is the application.
 const HANDLER_EVENTS: &str = "handstamp.outbox WHERE consumer <> 0";
 
 async fn upgraded(release: Release, dialect: Dialect) -> Database {
-    Database::from_fixture(release, dialect, Current).await
+    Database::from_fixture(release, dialect).await
 }
 
 async fn apply(database: &Database, event: Event) -> String {
@@ -104,7 +114,7 @@ async fn idempotency_keys_are_unchanged(release: Release, dialect: Dialect) {
     for (consumer, message) in key_samples(release, dialect) {
         assert_eq!(Current.apply(&database, consumer, &message).await, "applied", "{consumer}: {message}");
     }
-    assert_eq!(database.applied(Current, "key-").await, database.applied(Released(release), "key-").await);
+    assert_eq!(database.applied(Current, "key-").await, database.applied(Released, "key-").await);
 }
 
 /// Downstream consumers deduplicate by these ids.

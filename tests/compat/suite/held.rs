@@ -32,7 +32,7 @@ struct Upgraded {
 
 impl Upgraded {
     async fn new(release: Release, dialect: Dialect) -> Self {
-        let database = Database::from_fixture(release, dialect, Current).await;
+        let database = Database::from_fixture(release, dialect).await;
         let (input, output) = (TestTopic::create(1).await, TestTopic::create(1).await);
         database.execute(&format!("UPDATE handstamp.outbox SET topic = '{}'", output.name())).await;
         Self { database, input, output, broker: Broker::new() }
@@ -56,7 +56,7 @@ impl Upgraded {
 }
 
 async fn only_ended_retries_need_an_operator(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     for (event, has_ended) in
         [("balances-1", false), ("parcels-1", false), ("bounced", false), ("expired", true)]
     {
@@ -135,7 +135,7 @@ async fn pause_lasts_until_resumed(release: Release, dialect: Dialect) {
 async fn reader_resumes_at_its_bookmark(release: Release, dialect: Dialect) {
     let upgraded = Upgraded::new(release, dialect).await;
     let _worker = upgraded.worker().await;
-    let expected = json!({ "group": "readers", "bookmark": Released(release).label() });
+    let expected = json!({ "group": "readers", "bookmark": Released.label() });
     assert_eq!(upgraded.broker.demand("deposits").await, expected);
 }
 

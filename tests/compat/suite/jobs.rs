@@ -48,7 +48,7 @@ struct Upgraded {
 
 impl Upgraded {
     async fn new(release: Release, dialect: Dialect) -> Self {
-        let database = Database::from_fixture(release, dialect, Current).await;
+        let database = Database::from_fixture(release, dialect).await;
         let output = TestTopic::create(1).await;
         database.execute(&format!("UPDATE handstamp.outbox SET topic = '{}'", output.name())).await;
         Self { database, output, broker: Broker::new() }
@@ -166,7 +166,7 @@ async fn derived_timer_ids_are_unchanged(release: Release, dialect: Dialect) {
 
 async fn each_group_resumes_at_its_bookmark(release: Release, dialect: Dialect) {
     let database = Upgraded::new(release, dialect).await.database;
-    let (old, new) = (Released(release).label(), Current.label());
+    let (old, new) = (Released.label(), Current.label());
     // The first worker moves only the bookmark of its own group.
     for expected in [[("west", old), ("east", old)], [("east", new), ("west", old)]] {
         let broker = Broker::new();
@@ -191,7 +191,7 @@ async fn stored_replies_are_replayed(release: Release, dialect: Dialect) {
     let upgraded = Upgraded::new(release, dialect).await;
     let worker = upgraded.worker().await;
     for request in request_samples("stored") {
-        request.assert_replayed(&worker, Released(release)).await;
+        request.assert_replayed(&worker, Released).await;
     }
     upgraded.assert_no_request_ran().await;
 }
@@ -201,7 +201,7 @@ async fn other_requests_with_a_stored_key_are_refused(release: Release, dialect:
     let worker = upgraded.worker().await;
     for request in request_samples("stored") {
         request.assert_key_is_taken(&worker).await;
-        request.assert_replayed(&worker, Released(release)).await;
+        request.assert_replayed(&worker, Released).await;
     }
     upgraded.assert_no_request_ran().await;
 }
@@ -224,14 +224,14 @@ async fn replies_can_be_erased_by_caller(release: Release, dialect: Dialect) {
         if request.is_from("grace") {
             assert_eq!(request.send(&worker).await.status, 410);
         } else {
-            request.assert_replayed(&worker, Released(release)).await;
+            request.assert_replayed(&worker, Released).await;
         }
     }
     upgraded.assert_no_request_ran().await;
 }
 
 async fn erasure_and_expiry_last(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     let show = format!("dlq show {}", database.dead_letter("dropped").await);
     let shown = Current.cli_json(&database, &show).await;
     assert!(shown["erased_at"].is_string() && shown["payload"] == Value::Null, "{shown}");

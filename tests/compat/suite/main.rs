@@ -1,4 +1,4 @@
-//! Checks the current build against the fixtures and lists recorded from each release.
+//! Checks the current build against each release's fixtures, and against the snapshot of its own interface.
 
 #[macro_use]
 #[path = "../harness/mod.rs"]
@@ -32,8 +32,8 @@ mod fixtures;
 mod held;
 mod interfaces;
 mod jobs;
-mod outcomes;
 mod payouts;
 mod plain_sql;
 mod queues;
 mod schedules;
+mod surface;

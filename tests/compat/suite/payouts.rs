@@ -17,7 +17,7 @@ async fn payout(database: &Database, command: &str, id: &str) -> String {
 }
 
 async fn jobs_keep_their_states(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     for (id, state, has_failure_job) in [
         ("paid", "applied", false),
         ("rejected", "failed", true),
@@ -33,7 +33,7 @@ async fn jobs_keep_their_states(release: Release, dialect: Dialect) {
 }
 
 async fn failure_jobs_run_once_and_ended_jobs_never(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     for (id, answer) in [("rejected", "refused"), ("abandoned", "refused"), ("paid", "accepted")] {
         assert_eq!(payout(&database, "submit", id).await, answer, "{id}");
     }

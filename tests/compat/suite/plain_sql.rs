@@ -27,7 +27,7 @@ async fn redirect_events(database: &Database) -> TestTopic {
 }
 
 async fn jobs_run_in_order_before_new_ones(release: Release) {
-    let database = Database::from_fixture(release, Dialect::Postgres, Current).await;
+    let database = Database::from_fixture(release, Dialect::Postgres).await;
     let (_output, broker) = (redirect_events(&database).await, Broker::new());
     // No released job is due until the new ones have had their chance to overtake.
     database.postpone(1).await;
@@ -53,7 +53,7 @@ async fn jobs_run_in_order_before_new_ones(release: Release) {
 }
 
 async fn resubmitted_jobs_keep_their_rows(release: Release) {
-    let database = Database::from_fixture(release, Dialect::Postgres, Current).await;
+    let database = Database::from_fixture(release, Dialect::Postgres).await;
     let jobs = format!("{OPEN_JOBS} ORDER BY d.id");
     let released = database.column("d.id", &jobs).await;
     assert_eq!(released.len(), 4);
@@ -63,7 +63,7 @@ async fn resubmitted_jobs_keep_their_rows(release: Release) {
 }
 
 async fn delayed_job_runs_once(release: Release) {
-    let database = Database::from_fixture(release, Dialect::Postgres, Current).await;
+    let database = Database::from_fixture(release, Dialect::Postgres).await;
     let (_output, broker) = (redirect_events(&database).await, Broker::new());
     let worker = Current.note_worker(&database, &broker).await;
     let fire = async || {
@@ -81,7 +81,7 @@ async fn delayed_job_runs_once(release: Release) {
 }
 
 async fn events_are_sent_before_new_ones(release: Release) {
-    let database = Database::from_fixture(release, Dialect::Postgres, Current).await;
+    let database = Database::from_fixture(release, Dialect::Postgres).await;
     database.execute(&EVENTS.replace("sql-", "new-")).await;
     let (output, broker) = (redirect_events(&database).await, Broker::new());
     let worker = Current.note_worker(&database, &broker).await;

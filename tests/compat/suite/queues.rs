@@ -16,21 +16,21 @@ on_both_databases! { since V0_1_1:
 }
 
 async fn dead_letters_keep_their_origin(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     let shown =
         Current.cli_json(&database, &format!("dlq show {}", database.dead_letter("garbled").await)).await;
     assert_eq!([&shown["source"], &shown["message_id"]], ["folder:payments", "id-garbled"], "{shown}");
 }
 
 async fn refused_event_still_blocks_its_key(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     let events = Current.cli_json(&database, "outbox list --via billing").await;
     assert_eq!([&events[0]["state"], &events[1]["state"]], ["refused", "blocked"], "{events}");
     assert_eq!(events[1]["blocked_by"], events[0]["id"]);
 }
 
 async fn queue_still_limits_pruning(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     let limit = &Current.cli_json(&database, "prune payments --dry-run").await[0]["held_back_by"];
     assert_eq!(limit["topic"], "folder:payments", "{limit}");
     assert!(limit["caught_up_at"].is_string(), "{limit}");
@@ -38,7 +38,7 @@ async fn queue_still_limits_pruning(release: Release, dialect: Dialect) {
 
 /// One test, because a worker resumes all kinds of pending work at once.
 async fn pending_work_completes(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     let stored_ids = database.column("event_id", "handstamp.sink_outbox ORDER BY id").await;
     // Before the worker starts, so that the outcome is the same whether or not it retries them by itself.
     for event in ["declined", "bounced"] {

@@ -21,7 +21,7 @@ const SCHEDULES: &str = "handstamp.timers WHERE schedule IS NOT NULL ORDER BY na
 
 /// Holds only while this build derives the same order keys as the release.
 async fn keyed_jobs_run_in_order_before_new_ones(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     let applied = "applied WHERE idempotency_key LIKE 'statements:%'";
     // No released job is due until the new ones have had their chance to overtake.
     database.postpone(1).await;
@@ -42,7 +42,7 @@ async fn keyed_jobs_run_in_order_before_new_ones(release: Release, dialect: Dial
 }
 
 async fn schedules_fire_once_and_keep_their_phase(release: Release, dialect: Dialect) {
-    let database = Database::from_fixture(release, dialect, Current).await;
+    let database = Database::from_fixture(release, dialect).await;
     // After its time, a period's id has a hash of the timer's name, which keeps the period from running twice.
     let state = "id || ' ' || next_ms || ' ' || substr(event_id, 15)";
     let (released, next) =
@@ -67,7 +67,7 @@ async fn schedules_fire_once_and_keep_their_phase(release: Release, dialect: Dia
 
 /// The limit is one call an hour, and the release made one ten minutes ago.
 async fn taken_permit_delays_the_next_call(release: Release) {
-    let database = Database::from_fixture(release, Dialect::Postgres, Current).await;
+    let database = Database::from_fixture(release, Dialect::Postgres).await;
     let message = Event::new("mails", "second").message();
     let mut apply = Current.service(&database, &["apply", "mails", &message.to_string()]);
     let refused = apply.output().await.expect("start the service");

@@ -1,18 +1,16 @@
-//! One purchase handler of each kind, for the comparison of outcomes. `harness/outcomes/shop.sql` has their tables and
-//! their provider.
+//! One purchase handler of each kind. `shop.sql` has their tables and their provider.
 
-use std::time::Duration;
-
-use handstamp::{BoxError, Effects, EventId, Inbox, Job, Kafka, State, Worker, WorkerBuilder};
+use handstamp::{BoxError, Effects, EventId, Inbox, Job, State, WorkerBuilder};
 use handstamp::{idempotent, may_have_acted, reject};
-use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgPool, Postgres};
+
+use crate::shop::{Kind, Source};
 
 const INSERT: &str = "INSERT INTO purchases (id) VALUES ($1)";
 
 /// It has its own connections, so no rollback undoes a call.
 #[derive(Clone)]
-struct Provider(PgPool);
+pub struct Provider(pub PgPool);
 
 impl Provider {
     async fn call(&self, id: &str) -> Result<(), BoxError> {
@@ -33,7 +31,11 @@ impl Provider {
 
 /// The purchase `with-ID` submits the mail `ID`.
 fn mail_for(purchase: &str) -> Option<Job> {
-    Some(crate::submit::job("mails", purchase.strip_prefix("with-")?))
+    Some(job("mails", purchase.strip_prefix("with-")?))
+}
+
+pub fn job(consumer: &str, id: &str) -> Job {
+    Job::untyped(consumer, &()).id(id)
 }
 
 fn record(id: &str, fx: &mut Effects) {
@@ -56,7 +58,7 @@ async fn was_charged(
 }
 
 #[idempotent(consumer = "mails", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park)]
-async fn mail(
+pub async fn mail(
     EventId(id): EventId,
     State(provider): State<Provider>,
     _: &mut Effects,
@@ -104,43 +106,31 @@ macro_rules! add_handler {
         leased_handler!(check, effect = lease("10 seconds"), check = was_charged, $($options)*);
 
         match $kind {
-            "connection" => $worker.$consume::<connection>($($topic)?),
-            "effects" => $worker.$consume::<effects>($($topic)?),
-            "retry" => $worker.$consume::<retry>($($topic)?),
-            "park" => $worker.$consume::<park>($($topic)?),
-            "check" => $worker.$consume::<check>($($topic)?),
-            _ => return Err(format!("unknown kind `{}`", $kind).into()),
+            Kind::Connection => $worker.$consume::<connection>($($topic)?),
+            Kind::Effects => $worker.$consume::<effects>($($topic)?),
+            Kind::Retry => $worker.$consume::<retry>($($topic)?),
+            Kind::Park => $worker.$consume::<park>($($topic)?),
+            Kind::Check => $worker.$consume::<check>($($topic)?),
         }
     }};
 }
 
-type Builder = WorkerBuilder<Postgres, Provider>;
+pub type Builder = WorkerBuilder<Postgres, Provider>;
 
-fn add_purchases(mut worker: Builder, arguments: &[&str]) -> Result<Builder, BoxError> {
-    if let [_, _, _, topic] = *arguments {
-        worker = worker.kafka(Kafka::from_env()?).group(topic);
+/// Adds the handler with the default attempts and retries.
+pub fn with_defaults(worker: Builder, source: Source, kind: Kind, topic: &str) -> Builder {
+    match source {
+        Source::Job => add_handler!(worker.consume_enqueued(), kind, [workers = 8]),
+        Source::Kafka => add_handler!(worker.consume(topic), kind, []),
+        Source::Stored => add_handler!(worker.consume(topic), kind, [mode = stored, workers = 8]),
     }
-    Ok(match *arguments {
-        [kind, "default", "job"] => add_handler!(worker.consume_enqueued(), kind, [workers = 8]),
-        [kind, "3", "job"] => add_handler!(worker.consume_enqueued(), kind, [attempts = 3]),
-        [kind, "default", "kafka", topic] => add_handler!(worker.consume(topic), kind, []),
-        [kind, "3", "kafka", topic] => add_handler!(worker.consume(topic), kind, [attempts = 3]),
-        [kind, "default", "stored", topic] => {
-            add_handler!(worker.consume(topic), kind, [mode = stored, workers = 8])
-        }
-        [kind, "3", "stored", topic] => {
-            add_handler!(worker.consume(topic), kind, [mode = stored, attempts = 3])
-        }
-        _ => return Err(format!("unknown handler {arguments:?}").into()),
-    })
 }
 
-pub async fn run_worker(url: &str, arguments: &[&str]) -> Result<(), BoxError> {
-    // Without a lease, each of the `workers` needs a connection.
-    let connections = if matches!(arguments, ["connection" | "effects", ..]) { 14 } else { 6 };
-    let pool = PgPoolOptions::new().max_connections(connections).connect(url).await?;
-    let provider = Provider(PgPoolOptions::new().max_connections(2).connect_lazy(url)?);
-    let worker = Worker::builder(pool.clone()).state(provider).grace_period(Duration::from_mins(1));
-    let worker = add_purchases(worker.consume_enqueued::<mail>(), arguments)?;
-    Box::pin(crate::serve(&pool, worker, axum::Router::new)).await
+/// Adds the handler with three attempts, and no later retries.
+pub fn with_three_attempts(worker: Builder, source: Source, kind: Kind, topic: &str) -> Builder {
+    match source {
+        Source::Job => add_handler!(worker.consume_enqueued(), kind, [attempts = 3]),
+        Source::Kafka => add_handler!(worker.consume(topic), kind, [attempts = 3]),
+        Source::Stored => add_handler!(worker.consume(topic), kind, [mode = stored, attempts = 3]),
+    }
 }

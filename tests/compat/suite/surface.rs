@@ -1,7 +1,4 @@
-//! Lists the commands, flags, JSON keys, routes and metrics of a build, one entry per line.
-//!
-//! The recorder saves the lists of a release. The tests require the current lists to contain them.
-//! A `release` argument selects the fixture, and leaves out the requests that this release did not understand.
+//! Lists the commands, flags, JSON keys, routes and metrics of the current build, one entry per line.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +6,14 @@ use anyhow::ensure;
 use handstamp_tests::{TestTopic, eventually, kafka_brokers};
 use serde_json::Value;
 
-use super::broker::Broker;
-use super::build::{Build, Server, run};
-use super::database::{Database, Dialect};
-use super::events::Event;
-use super::release::Release;
-use super::requests::Request;
-use super::{TIMEOUT, wait_until_consumed};
+use crate::harness::broker::Broker;
+use crate::harness::build::Build::Current;
+use crate::harness::build::{Server, run};
+use crate::harness::database::{Database, Dialect};
+use crate::harness::events::Event;
+use crate::harness::release::Release;
+use crate::harness::requests::Request;
+use crate::harness::{TIMEOUT, wait_until_consumed};
 
 pub type Surface = BTreeSet<String>;
 
@@ -30,12 +28,12 @@ const KEYED_JOBS: &str =
 const ROUTES: &str = "handstamp.relay_leases WHERE route IS NOT NULL";
 
 /// Lists commands, flags, their accepted values and their environment variables, from the help output.
-pub async fn commands(build: Build) -> Surface {
+pub async fn commands() -> Surface {
     let mut surface = Surface::new();
     let mut pending = vec![String::new()];
     while let Some(path) = pending.pop() {
         surface.insert(format!("handstamp{path}"));
-        let help = run(build.cli(&format!("{path} -h"))).await;
+        let help = run(Current.cli(&format!("{path} -h"))).await;
         let (mut section, mut flag) = ("", "");
         for line in help.lines().filter(|line| !line.is_empty()) {
             let indent = line.len() - line.trim_start().len();
@@ -62,9 +60,8 @@ pub async fn commands(build: Build) -> Surface {
 }
 
 /// Runs every command that has `--json` on the PostgreSQL fixture and lists the key paths of its output.
-#[expect(clippy::too_many_lines, reason = "one line for each command of each release")]
-pub async fn json_keys(release: Release, build: Build) -> Surface {
-    let database = Database::from_fixture(release, Dialect::Postgres, build).await;
+pub async fn json_keys() -> Surface {
+    let database = Database::from_fixture(Release::LATEST, Dialect::Postgres).await;
     let (input, output) = (TestTopic::create(1).await, TestTopic::create(1).await);
     database.execute(&format!("UPDATE handstamp.outbox SET topic = '{}'", output.name())).await;
     let (topic, brokers) = (input.name(), format!("--brokers {} -X client.id=compat", kafka_brokers()));
@@ -73,7 +70,7 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
 
     let mut surface = Surface::new();
     let mut invoke = async |command: &str, arguments: &str| {
-        let mut cli = build.cli_on(&database, &format!("{command} {arguments} --json"));
+        let mut cli = Current.cli_on(&database, &format!("{command} {arguments} --json"));
         let stdout = if command == "doctor" {
             // Its exit status depends on the settings of the test servers.
             cli.output().await.expect("start the CLI").stdout
@@ -93,68 +90,56 @@ pub async fn json_keys(release: Release, build: Build) -> Surface {
     invoke("dlq replay", &format!("{blocked} --dry-run")).await;
     invoke("dlq drop", &format!("{binary} --yes")).await;
     invoke("prune", "orders --older-than 40d --no-archive").await;
-    if release >= Release::V0_1_1 {
-        let declined = database.dead_letter("declined").await;
-        let event = &database.column("min(id)", "handstamp.sink_outbox").await[0];
-        invoke("dlq show", &declined).await;
-        invoke("dlq replay", "--consumer payments --limit 1 --rate 0.5 --no-wait").await;
-        invoke("dlq cancel", "--consumer payments").await;
-        invoke("outbox list", "payments --via billing --topic receipts --limit 10").await;
-        invoke("outbox show", event).await;
-        invoke("outbox retry", event).await;
-        invoke("outbox drop", "--via billing --all --yes").await;
-        invoke("prune", "payments --dry-run").await;
-        invoke("progress list", "payments").await;
-        invoke("progress drop", "payments --topic folder:payments --yes").await;
-        invoke("set-version", "ledger 9 --as text --to 41 --reason test --yes").await;
-    }
-    if release >= Release::V0_1_2 {
-        invoke("dlq show", &database.dead_letter("balances-1").await).await;
-        invoke("dlq replay", "shipments --no-wait").await;
-        invoke("dlq cancel", "shipments").await;
-        invoke("dlq drop", "quotes --yes").await;
-        invoke("consumers pause", "balances").await;
-        invoke("consumers resume", "balances").await;
-    }
-    if release >= Release::V0_1_3 {
-        let job = &database.column("max(d.id)", JOBS).await[0];
-        invoke("jobs list", "reminders --limit 10").await;
-        invoke("jobs show", job).await;
-        invoke("jobs cancel", &format!("{job} --yes")).await;
-        invoke("timers list", "--limit 10").await;
-        invoke("timers cancel", "--consumer reminders --yes").await;
-        invoke("dlq erase", &format!("{binary} --yes")).await;
-        invoke("dlq expire", "orders --after 60d --yes").await;
-        invoke("erase-results", "bookings --older-than 1s --yes").await;
-        invoke("outbox reroute", &database.column("route", ROUTES).await[0]).await;
-    }
-    if release >= Release::V0_1_4 {
-        let timer = &database.column("min(id)", "handstamp.timers WHERE destination = 'alerts'").await[0];
-        let repeating = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
-        invoke("jobs show", &database.column("min(d.id)", KEYED_JOBS).await[0]).await;
-        invoke("timers show", timer).await;
-        invoke("timers run", &format!("{repeating} --yes")).await;
-        invoke("erase-results", "--caller ada --yes").await;
-        invoke("outbox reroute", &format!("{} --from old", database.column("route", ROUTES).await[0])).await;
-    }
-    if release >= Release::V0_1_5 {
-        invoke("jobs list", "notes --key a").await;
-        invoke("jobs cancel", "--consumer notes --key a --yes").await;
-        invoke("timers list", "--consumer notes --key a").await;
-        invoke("timers cancel", "--consumer notes --key a --yes").await;
-        invoke("erase-results", "bookings --without-caller --yes").await;
-    }
-    if release >= Release::V0_1_6 {
-        let rejected = database.dead_letter("rejected").await;
-        invoke("jobs show", "--consumer payouts --id rejected").await;
-        invoke("jobs cancel", "--consumer payouts --id waiting --yes").await;
-        invoke("dlq show", &rejected).await;
-        invoke("dlq replay", &format!("{rejected} --despite-failure-job --dry-run")).await;
-    }
+    let declined = database.dead_letter("declined").await;
+    let event = &database.column("min(id)", "handstamp.sink_outbox").await[0];
+    invoke("dlq show", &declined).await;
+    invoke("dlq replay", "--consumer payments --limit 1 --rate 0.5 --no-wait").await;
+    invoke("dlq cancel", "--consumer payments").await;
+    invoke("outbox list", "payments --via billing --topic receipts --limit 10").await;
+    invoke("outbox show", event).await;
+    invoke("outbox retry", event).await;
+    invoke("outbox drop", "--via billing --all --yes").await;
+    invoke("prune", "payments --dry-run").await;
+    invoke("progress list", "payments").await;
+    invoke("progress drop", "payments --topic folder:payments --yes").await;
+    invoke("set-version", "ledger 9 --as text --to 41 --reason test --yes").await;
+    invoke("dlq show", &database.dead_letter("balances-1").await).await;
+    invoke("dlq replay", "shipments --no-wait").await;
+    invoke("dlq cancel", "shipments").await;
+    invoke("dlq drop", "quotes --yes").await;
+    invoke("consumers pause", "balances").await;
+    invoke("consumers resume", "balances").await;
+    let job = &database.column("max(d.id)", JOBS).await[0];
+    invoke("jobs list", "reminders --limit 10").await;
+    invoke("jobs show", job).await;
+    invoke("jobs cancel", &format!("{job} --yes")).await;
+    invoke("timers list", "--limit 10").await;
+    invoke("timers cancel", "--consumer reminders --yes").await;
+    invoke("dlq erase", &format!("{binary} --yes")).await;
+    invoke("dlq expire", "orders --after 60d --yes").await;
+    invoke("erase-results", "bookings --older-than 1s --yes").await;
+    invoke("outbox reroute", &database.column("route", ROUTES).await[0]).await;
+    let timer = &database.column("min(id)", "handstamp.timers WHERE destination = 'alerts'").await[0];
+    let repeating = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
+    invoke("jobs show", &database.column("min(d.id)", KEYED_JOBS).await[0]).await;
+    invoke("timers show", timer).await;
+    invoke("timers run", &format!("{repeating} --yes")).await;
+    invoke("erase-results", "--caller ada --yes").await;
+    invoke("outbox reroute", &format!("{} --from old", database.column("route", ROUTES).await[0])).await;
+    invoke("jobs list", "notes --key a").await;
+    invoke("jobs cancel", "--consumer notes --key a --yes").await;
+    invoke("timers list", "--consumer notes --key a").await;
+    invoke("timers cancel", "--consumer notes --key a --yes").await;
+    invoke("erase-results", "bookings --without-caller --yes").await;
+    let rejected = database.dead_letter("rejected").await;
+    invoke("jobs show", "--consumer payouts --id rejected").await;
+    invoke("jobs cancel", "--consumer payouts --id waiting --yes").await;
+    invoke("dlq show", &rejected).await;
+    invoke("dlq replay", &format!("{rejected} --despite-failure-job --dry-run")).await;
     invoke("relay", &format!("--once {brokers}")).await;
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
 
-    let worker = build.worker(&database, &input).await;
+    let worker = Current.worker(&database, &input).await;
     invoke("dlq replay", &format!("{failed} {blocked} --patience 60")).await;
     wait_until_consumed(&input, 1).await;
     worker.stop().await;
@@ -192,9 +177,9 @@ fn key_paths(path: &str, value: &Value, surface: &mut Surface) {
 }
 
 /// Lists the status of each console, health, webhook and request route, and the JSON keys of the health report.
-pub async fn routes(release: Release, build: Build) -> Surface {
-    let mut surface = console_routes(release, build).await;
-    let workers = busy_workers(release, build).await;
+pub async fn routes() -> Surface {
+    let mut surface = console_routes().await;
+    let workers = busy_workers().await;
     for (name, worker) in &workers.servers {
         eventually(TIMEOUT, async || {
             let report: Value = serde_json::from_str(&worker.get("/readyz").await.body)?;
@@ -203,8 +188,7 @@ pub async fn routes(release: Release, build: Build) -> Surface {
             Ok(())
         })
         .await;
-        let serving = (release >= Release::V0_1_2).then_some("/servingz");
-        for path in ["/livez", "/readyz"].into_iter().chain(serving) {
+        for path in ["/livez", "/readyz", "/servingz"] {
             let response = worker.get(path).await;
             surface.insert(format!("{name} GET {path} {}", response.status));
             let report = serde_json::from_str(&response.body).unwrap_or_default();
@@ -244,23 +228,27 @@ async fn endpoint_responses(worker: &Server) -> Surface {
     surface
 }
 
-async fn console_routes(release: Release, build: Build) -> Surface {
+async fn console_routes() -> Surface {
     const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
-    let database = Database::from_fixture(release, Dialect::Postgres, build).await;
+    let database = Database::from_fixture(Release::LATEST, Dialect::Postgres).await;
     let id = database.dead_letter("binary").await;
-    let console = Server::start(build.cli_on(&database, "console --listen 127.0.0.1:0 --token test")).await;
+    let console = Server::start(Current.cli_on(&database, "console --listen 127.0.0.1:0 --token test")).await;
     let login = console.request("POST /token", &[FORM], &format!("token=test&back={id}")).await;
     let cookie = login.head.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next());
     let cookie = format!("Cookie: {}", cookie.expect("POST /token sets a cookie"));
-    let mut routes = vec!["GET /", "GET /letters", "GET /letters/ID"];
-    if release >= Release::V0_1_1 {
-        routes.extend(["GET /outbox", "GET /keys?key=done&consumer=orders&as=text", "POST /letters/replay"]);
-    }
-    if release >= Release::V0_1_2 {
-        routes.extend(["POST /consumers/pause", "POST /consumers/resume"]);
-    }
     let mut surface = Surface::from([format!("console POST /token {}", login.status)]);
-    for route in routes.into_iter().chain(["POST /letters/ID/replay", "POST /letters/ID/drop"]) {
+    for route in [
+        "GET /",
+        "GET /letters",
+        "GET /letters/ID",
+        "GET /outbox",
+        "GET /keys?key=done&consumer=orders&as=text",
+        "POST /letters/replay",
+        "POST /consumers/pause",
+        "POST /consumers/resume",
+        "POST /letters/ID/replay",
+        "POST /letters/ID/drop",
+    ] {
         let form = match route {
             "POST /letters/replay" => format!("ids={id}"),
             "POST /consumers/pause" | "POST /consumers/resume" => "consumer=orders".to_owned(),
@@ -269,28 +257,24 @@ async fn console_routes(release: Release, build: Build) -> Surface {
         let response = console.request(&route.replace("ID", &id), &[FORM, &cookie], &form).await;
         surface.insert(format!("console {route} {}", response.status));
     }
-    if release >= Release::V0_1_3 {
-        let job = &database.column("max(d.id)", JOBS).await[0];
-        let timer = format!("id={}", database.column("min(id)", "handstamp.timers").await[0]);
-        for (route, id, form) in [
-            ("POST /letters/ID/erase", &id, ""),
-            ("GET /jobs", job, ""),
-            ("GET /jobs/ID", job, ""),
-            ("POST /jobs/ID/cancel", job, ""),
-            ("GET /timers", job, ""),
-            ("POST /timers/cancel", job, &timer),
-        ] {
-            let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;
-            surface.insert(format!("console {route} {}", response.status));
-        }
+    let job = &database.column("max(d.id)", JOBS).await[0];
+    let timer = format!("id={}", database.column("min(id)", "handstamp.timers").await[0]);
+    for (route, id, form) in [
+        ("POST /letters/ID/erase", &id, ""),
+        ("GET /jobs", job, ""),
+        ("GET /jobs/ID", job, ""),
+        ("POST /jobs/ID/cancel", job, ""),
+        ("GET /timers", job, ""),
+        ("POST /timers/cancel", job, &timer),
+    ] {
+        let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;
+        surface.insert(format!("console {route} {}", response.status));
     }
-    if release >= Release::V0_1_4 {
-        let id = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
-        let form = format!("id={id}&run=0194aaaa-0000-7000-8000-000000000001");
-        for (route, form) in [("GET /timers/ID", ""), ("POST /timers/run", &*form)] {
-            let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;
-            surface.insert(format!("console {route} {}", response.status));
-        }
+    let id = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
+    let form = format!("id={id}&run=0194aaaa-0000-7000-8000-000000000001");
+    for (route, form) in [("GET /timers/ID", ""), ("POST /timers/run", &*form)] {
+        let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;
+        surface.insert(format!("console {route} {}", response.status));
     }
     surface
 }
@@ -302,31 +286,24 @@ struct Workers {
     _resources: (Database, Vec<TestTopic>, Broker),
 }
 
-/// Starts each kind of worker that `release` had on a new database, and waits until it has applied an event.
-async fn busy_workers(release: Release, build: Build) -> Workers {
+/// Starts each kind of worker on a new database, and waits until it has applied an event.
+async fn busy_workers() -> Workers {
     let (database, topic) = (Database::new(Dialect::Postgres).await, TestTopic::create(1).await);
     let broker = Broker::new();
     topic.produce(Event::new("orders", "new").record()).await;
-    let mut servers = vec![("worker", build.worker(&database, &topic).await)];
-    if release >= Release::V0_1_1 {
-        broker.publish("payments", &Event::new("payments", "new").queued("a"));
-        servers.push(("queue-worker", build.queue_worker(&database, &broker).await));
-    }
+    let mut servers = vec![("worker", Current.worker(&database, &topic).await)];
+    broker.publish("payments", &Event::new("payments", "new").queued("a"));
+    servers.push(("queue-worker", Current.queue_worker(&database, &broker).await));
     let mut topics = vec![topic];
-    if release >= Release::V0_1_2 {
-        let topic = TestTopic::create(1).await;
-        topic.produce(Event::new("balances", "new").record()).await;
-        servers.push(("held-worker", build.held_worker(&database, &topic, &broker).await));
-        topics.push(topic);
-    }
-    let mut responses = Surface::new();
-    if release >= Release::V0_1_3 {
-        broker.publish("readings", &Event::new("readings", "new").queued("a"));
-        let worker = build.job_worker(&database, &broker, "east").await;
-        database.wait_for_count("applied WHERE idempotency_key = 'reminders:new'", 1).await;
-        responses = endpoint_responses(&worker).await;
-        servers.push(("job-worker", worker));
-    }
+    let topic = TestTopic::create(1).await;
+    topic.produce(Event::new("balances", "new").record()).await;
+    servers.push(("held-worker", Current.held_worker(&database, &topic, &broker).await));
+    topics.push(topic);
+    broker.publish("readings", &Event::new("readings", "new").queued("a"));
+    let worker = Current.job_worker(&database, &broker, "east").await;
+    database.wait_for_count("applied WHERE idempotency_key = 'reminders:new'", 1).await;
+    let responses = endpoint_responses(&worker).await;
+    servers.push(("job-worker", worker));
     for topic in &topics {
         wait_until_consumed(topic, 1).await;
     }
@@ -335,8 +312,8 @@ async fn busy_workers(release: Release, build: Build) -> Workers {
 }
 
 /// Scrapes workers until they export `required`. Lists metric names, types, labels and fixed label values.
-pub async fn metrics(release: Release, build: Build, required: &Surface) -> Surface {
-    let workers = busy_workers(release, build).await;
+pub async fn metrics(required: &Surface) -> Surface {
+    let workers = busy_workers().await;
     eventually(TIMEOUT, async || {
         let mut surface = Surface::new();
         for (_, worker) in &workers.servers {
