@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::TIMEOUT;
 
 /// Each queue is named after the consumer that reads it.
-const QUEUES: [&str; 6] = ["payments", "transfers", "exports", "deposits", "parcels", "readings"];
+const QUEUES: [&str; 7] = ["payments", "transfers", "exports", "deposits", "parcels", "readings", "appeals"];
 
 pub struct Broker {
     folder: TempDir,

@@ -251,6 +251,12 @@ impl Database {
         self.column("idempotency_key", &format!("applied WHERE {filter} ORDER BY id")).await
     }
 
+    /// Returns the `FROM` clause for a consumer's open dead letters, stored messages and jobs.
+    pub fn open_rows(consumer: &str) -> String {
+        let id = format!("SELECT id FROM handstamp.consumers WHERE name = '{consumer}'");
+        format!("handstamp.dead_letters WHERE closed_at IS NULL AND consumer = ({id})")
+    }
+
     /// Returns the id of the dead letter of an event that has a text key.
     pub async fn dead_letter(&self, event_id: &str) -> String {
         let bytes = if matches!(self, Self::Postgres(_)) { "bytea" } else { "blob" };

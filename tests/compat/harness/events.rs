@@ -56,6 +56,11 @@ impl Event {
         Self::with_fields("profiles", "undated", r#","entity":8,"version":1767225600"#)
     }
 
+    /// An event of `archives` from this year.
+    pub fn archived(id: &str, year: u16) -> Self {
+        Self::with_fields("archives", id, &format!(r#","at":"{year}-01-01T00:00:00Z""#))
+    }
+
     /// An order that stores a result, writes to the outbox and enqueues a report.
     pub fn invoiced() -> Self {
         Self::with_fields("orders", "invoiced", r#","invoice":"invoice 42""#)

@@ -16,6 +16,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use handstamp_tests::{TestTopic, eventually};
 
+/// The Kafka group that `switch-worker` replaces.
+pub const PREDECESSOR: &str = "billing-service";
+
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Waits until the service's group has committed the end offset of every partition.

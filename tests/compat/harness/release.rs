@@ -19,6 +19,8 @@ pub enum Release {
     V0_1_5,
     /// Schema 51. Adds failure jobs, and the status and cancellation of a job.
     V0_1_6,
+    /// Schema 57. Adds switches and imported ids.
+    V0_1_7,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
@@ -50,6 +52,10 @@ macro_rules! release_tests {
     };
     (since V0_1_6: $($call:tt)*) => {
         release_tests!(v0_1_6 = V0_1_6: $($call)*);
+        release_tests!(since V0_1_7: $($call)*);
+    };
+    (since V0_1_7: $($call:tt)*) => {
+        release_tests!(v0_1_7 = V0_1_7: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -60,8 +66,16 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 7] =
-        [Self::V0_1_0, Self::V0_1_1, Self::V0_1_2, Self::V0_1_3, Self::V0_1_4, Self::V0_1_5, Self::V0_1_6];
+    pub const ALL: [Self; 8] = [
+        Self::V0_1_0,
+        Self::V0_1_1,
+        Self::V0_1_2,
+        Self::V0_1_3,
+        Self::V0_1_4,
+        Self::V0_1_5,
+        Self::V0_1_6,
+        Self::V0_1_7,
+    ];
 
     pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];
 

@@ -65,6 +65,16 @@ macro_rules! shared_handlers {
             by_change("key-debezium", key = debezium);
             by_message_key_fields("key-message-key-fields", key = message_key("/shop", "/id"));
             with_volatile("key-volatile", key = header("event_id"), volatile = ["/sent_at"]);
+            revisions("revisions", key = header("event_id"), when = header("to") == "revisions",
+                newer(json("/version"), per = json("/entity"), equal = skip));
+            mirror("mirror", key = header("event_id"), when = header("to") == "mirror", mode = upsert("a test"));
+            archives("archives", key = header("event_id"), retention = "1 day", event_time = json("/at"));
+            billing("billing", key = header("event_id"));
+            usage("usage", key = header("event_id"));
+            imported("imported", key = header("event_id"));
+            forgetful("forgetful", key = header("event_id"));
+            rekeyed("rekeyed", key = header("event_id"));
+            misnamed("misnamed", key = header("event_id"));
         }
 
         crate::queues::queue_handlers!($db);
@@ -73,6 +83,8 @@ macro_rules! shared_handlers {
         crate::requests::request_handlers!($db);
         crate::schedules::schedule_handlers!($db);
         crate::payouts::payout_handlers!($db);
+        crate::faults::fault_handlers!($db);
+        crate::switches::switch_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
             order = key, attempts = 1, retention = "30 days")]
@@ -144,6 +156,14 @@ macro_rules! shared_handlers {
                 ["repeat"] => repeat_renewal(pool).await?,
                 ["payout-worker"] => Box::pin(crate::serve(pool, payout_worker(pool), webhook)).await?,
                 ["payout", command, id] => payout(pool, command, id).await?,
+                ["claim-worker", topic] => Box::pin(crate::serve(pool, claim_worker(pool, topic)?, webhook)).await?,
+                ["appeal-worker", broker] => Box::pin(crate::serve(pool, appeal_worker(pool, broker), webhook)).await?,
+                ["label-worker"] => {
+                    let worker = Worker::builder(pool.clone()).consume_enqueued::<labels>();
+                    Box::pin(crate::serve(pool, worker, webhook)).await?;
+                }
+                ["label", command, id] => label(pool, command, id).await?,
+                ["switch-worker", topic] => Box::pin(crate::serve(pool, switch_worker(pool, topic)?, webhook)).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }
             Ok(())

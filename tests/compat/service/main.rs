@@ -16,6 +16,11 @@
 //! compat-service repeat                   sets a repeating timer
 //! compat-service payout-worker            runs payouts and their failure jobs
 //! compat-service payout COMMAND ID        `submit`, `delay` or `cancel` a payout, or print its `status`
+//! compat-service claim-worker TOPIC       parks records for most reasons
+//! compat-service appeal-worker FOLDER     reads a queue whose message can crash it
+//! compat-service label-worker             runs the jobs that reach every state
+//! compat-service label COMMAND ID         `submit` such a job, or `repeat` it on a schedule
+//! compat-service switch-worker TOPIC      replaces the group `billing-service`
 //! ```
 //!
 //! On PostgreSQL only:
@@ -23,6 +28,7 @@
 //! ```text
 //! compat-service submit-to CONSUMER IDS [KEY]  submits a job for each word
 //! compat-service note-worker FOLDER            runs the jobs and sends the events that SQL wrote
+//! compat-service wire-worker                   runs external calls and their failure jobs
 //! ```
 //!
 //! It reads `DATABASE_URL` and `KAFKA_BROKERS`, and stores `COMPAT_BUILD` with every effect. With
@@ -31,6 +37,7 @@
 mod broker;
 mod durable;
 mod event;
+mod faults;
 mod handlers;
 mod held;
 mod jobs;
@@ -43,6 +50,8 @@ mod schedules;
 mod sqlite;
 mod stream;
 mod submit;
+mod switches;
+mod wires;
 
 use std::env;
 
@@ -72,6 +81,7 @@ async fn main() -> Result<(), BoxError> {
             submit::submit(&pool, consumer, ids, key.first().copied()).await
         }
         ["note-worker", broker] => notes::run_worker(&pool, broker).await,
+        ["wire-worker"] => wires::run_worker(&pool).await,
         _ => postgres::run(&pool, &arguments).await,
     }
 }

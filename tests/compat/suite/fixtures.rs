@@ -1,4 +1,4 @@
-//! The current build continues from a database that a release wrote. `record_release.rs` shows its content.
+//! The current build continues from a database that a release wrote. `recorder/` shows its content.
 
 use std::collections::BTreeSet;
 
@@ -51,6 +51,8 @@ fn every_recorded_release_is_tested() {
 
 /// Consumer 0 is the application.
 const HANDLER_EVENTS: &str = "handstamp.outbox WHERE consumer <> 0";
+const KEY_COLLISIONS: &str = "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
+    WHERE reason = 'collision' AND name LIKE 'key-%'";
 
 async fn upgraded(release: Release, dialect: Dialect) -> Database {
     Database::from_fixture(release, dialect).await
@@ -87,7 +89,7 @@ async fn added_whitespace_collides_only_with_raw_fingerprints(release: Release, 
         assert_eq!(Current.apply(&database, consumer, &message).await, expected, "{consumer}: {message}");
         collisions += usize::from(collides);
     }
-    assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'collision'").await, collisions);
+    assert_eq!(database.count(KEY_COLLISIONS).await, collisions);
     assert_no_effects(&database).await;
 }
 
@@ -100,7 +102,7 @@ async fn canonical_fingerprints_tell_resends_from_collisions(release: Release, d
             assert_eq!(disposition, expected, "{}: {message}", sample.consumer);
         }
     }
-    assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'collision'").await, samples.len());
+    assert_eq!(database.count(KEY_COLLISIONS).await, samples.len());
     assert_no_effects(&database).await;
 }
 
@@ -139,7 +141,10 @@ async fn versions_still_reject_stale_events(release: Release, dialect: Dialect) 
 async fn entities_keep_the_form_of_their_version(release: Release, dialect: Dialect) {
     let database = upgraded(release, dialect).await;
     assert_eq!(apply(&database, Event::undated()).await, "parked");
-    assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'version'").await, 1);
+    assert_eq!(
+        database.count(&format!("{} AND reason = 'version'", Database::open_rows("profiles"))).await,
+        1
+    );
 }
 
 async fn stored_results_are_readable(release: Release, dialect: Dialect) {
@@ -176,7 +181,7 @@ async fn parked_messages_are_not_parked_again(release: Release, dialect: Dialect
 async fn keyless_messages_are_not_parked_again(release: Release, dialect: Dialect) {
     let database = upgraded(release, dialect).await;
     Current.apply(&database, "orders", &keyless()).await;
-    assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'key'").await, 1);
+    assert_eq!(database.count(&format!("{} AND reason = 'key'", Database::open_rows("orders"))).await, 1);
 }
 
 /// One test, because a worker resumes all kinds of pending work at once.
@@ -227,7 +232,10 @@ async fn unanswered_call_is_repeated_with_on_unknown_retry(release: Release) {
 async fn unanswered_call_is_parked_with_on_unknown_park(release: Release) {
     let database = upgraded(release, Dialect::Postgres).await;
     assert_eq!(apply(&database, Event::fragile("refunds", "unanswered")).await, "parked");
-    assert_eq!(database.count("handstamp.dead_letters WHERE reason = 'unknown'").await, 1);
+    assert_eq!(
+        database.count(&format!("{} AND reason = 'unknown'", Database::open_rows("refunds"))).await,
+        1
+    );
     assert_no_effects(&database).await;
 }
 

@@ -1,5 +1,6 @@
 //! Compares the CLI, the routes and the metrics with their snapshots, so that a change shows in a diff.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use expect_test::expect_file;
@@ -32,4 +33,14 @@ async fn metrics_and_labels_match_the_snapshot() {
     let rows = include_str!("../../../docs/operations/metrics.md").lines();
     let documented = rows.filter_map(|line| line.strip_prefix("| `")?.split('`').next()).map(str::to_owned);
     assert_matches("metrics.txt", Box::pin(surface::metrics(&documented.collect())).await);
+}
+
+#[test]
+fn json_keys_cover_every_command_with_json_output() {
+    let (commands, keys) =
+        (include_str!("../interface/commands.txt"), include_str!("../interface/json-keys.txt"));
+    let with_json =
+        commands.lines().filter_map(|line| line.strip_prefix("handstamp ")?.strip_suffix(" --json"));
+    let covered = keys.lines().filter_map(|line| line.split(':').next());
+    assert_eq!(covered.collect::<BTreeSet<_>>(), with_json.collect());
 }

@@ -28,8 +28,10 @@ macro_rules! on_both_databases {
     )*};
 }
 
+mod faults;
 mod fixtures;
 mod held;
+mod history;
 mod interfaces;
 mod jobs;
 mod payouts;

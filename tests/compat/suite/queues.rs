@@ -53,11 +53,13 @@ async fn pending_work_completes(release: Release, dialect: Dialect) {
 
     let worker = Current.queue_worker(&database, &broker).await;
     broker.wait_until_acknowledged().await;
-    let open = "handstamp.dead_letters WHERE closed_at IS NULL AND source LIKE 'folder:%'";
+    let open =
+        "handstamp.dead_letters WHERE closed_at IS NULL AND source LIKE 'folder:%' AND reason <> 'crashed'";
     database.wait_for_count(&format!("{open} AND reason <> 'decode'"), 0).await;
     database.wait_for_count("handstamp.sink_outbox WHERE topic = 'receipts'", 0).await;
     // The worker clears the count only if it recognises the message.
-    database.wait_for_count("handstamp.crashes", 0).await;
+    let crashes = "handstamp.crashes JOIN handstamp.consumers c ON c.id = consumer WHERE name = 'transfers'";
+    database.wait_for_count(crashes, 0).await;
     worker.stop().await;
 
     assert_eq!(database.count(open).await, 1, "the garbled message is parked once");

@@ -17,7 +17,7 @@ per_release! { since V0_1_4:
 
 const DAY_MS: i64 = 86_400_000;
 /// The attribute's schedule, whose name is empty, and then the repeating timer.
-const SCHEDULES: &str = "handstamp.timers WHERE schedule IS NOT NULL ORDER BY name";
+const SCHEDULES: &str = "handstamp.timers WHERE schedule = 'every 86400000' ORDER BY name";
 
 /// Holds only while this build derives the same order keys as the release.
 async fn keyed_jobs_run_in_order_before_new_ones(release: Release, dialect: Dialect) {
@@ -49,8 +49,10 @@ async fn schedules_fire_once_and_keep_their_phase(release: Release, dialect: Dia
         (database.column(state, SCHEDULES).await, database.column("next_ms", SCHEDULES).await);
     assert_eq!(released.len(), 2);
     // Two periods are then due, of which only the later runs.
-    let rewind =
-        format!("UPDATE handstamp.timers SET next_ms = next_ms - {} WHERE schedule IS NOT NULL", 2 * DAY_MS);
+    let rewind = format!(
+        "UPDATE handstamp.timers SET next_ms = next_ms - {} WHERE schedule = 'every {DAY_MS}'",
+        2 * DAY_MS
+    );
     database.execute(&rewind).await;
     let worker = Current.schedule_worker(&database).await;
     database.wait_for_count("applied WHERE idempotency_key LIKE '% due=%'", 2).await;

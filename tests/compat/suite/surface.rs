@@ -13,7 +13,7 @@ use crate::harness::database::{Database, Dialect};
 use crate::harness::events::Event;
 use crate::harness::release::Release;
 use crate::harness::requests::Request;
-use crate::harness::{TIMEOUT, wait_until_consumed};
+use crate::harness::{PREDECESSOR, TIMEOUT, wait_until_consumed};
 
 pub type Surface = BTreeSet<String>;
 
@@ -60,6 +60,7 @@ pub async fn commands() -> Surface {
 }
 
 /// Runs every command that has `--json` on the PostgreSQL fixture and lists the key paths of its output.
+#[expect(clippy::too_many_lines, reason = "one line for each command")]
 pub async fn json_keys() -> Surface {
     let database = Database::from_fixture(Release::LATEST, Dialect::Postgres).await;
     let (input, output) = (TestTopic::create(1).await, TestTopic::create(1).await);
@@ -70,7 +71,11 @@ pub async fn json_keys() -> Surface {
 
     let mut surface = Surface::new();
     let mut invoke = async |command: &str, arguments: &str| {
+        let (arguments, query) = arguments.split_once(" --query ").unwrap_or((arguments, ""));
         let mut cli = Current.cli_on(&database, &format!("{command} {arguments} --json"));
+        if !query.is_empty() {
+            cli.args(["--query", query]);
+        }
         let stdout = if command == "doctor" {
             // Its exit status depends on the settings of the test servers.
             cli.output().await.expect("start the CLI").stdout
@@ -139,11 +144,24 @@ pub async fn json_keys() -> Surface {
     invoke("relay", &format!("--once {brokers}")).await;
     invoke("publish", &format!("{topic} {{}} --event-id published --key k {brokers}")).await;
 
+    input.produce(Event::versioned("ledger", 2).record()).await;
     let worker = Current.worker(&database, &input).await;
+    database.wait_for_count(&Database::open_rows("ledger"), 0).await;
     invoke("dlq replay", &format!("{failed} {blocked} --patience 60")).await;
     wait_until_consumed(&input, 1).await;
     worker.stop().await;
 
+    let filtered = format!("ledger --topic {topic} --assume-keys-complete {brokers}");
+    invoke("progress apply-filtered", &filtered).await;
+    let old_ids = "--query SELECT id, at FROM processed";
+    invoke("consumers import", &format!("imported {old_ids}")).await;
+    let billed = TestTopic::create(1).await;
+    billed.produce(Event::new("billing", "new").record()).await;
+    billed.commit_offset(PREDECESSOR, 0, 0).await;
+    let worker = Server::start(Current.service(&database, &["switch-worker", billed.name()])).await;
+    database.wait_for_count("applied WHERE idempotency_key = 'billing:new'", 1).await;
+    worker.stop().await;
+    invoke("consumers end-switch", &format!("billing --yes {brokers} {old_ids}")).await;
     invoke("seen", "orders failed --as text").await;
     invoke("forget", "orders done --reason test --yes").await;
     invoke("doctor", &format!("--all --topic {topic} {brokers}")).await;

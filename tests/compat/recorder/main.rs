@@ -1,6 +1,9 @@
-//! Writes a release's fixtures with its binaries. Run it with `./record-release`.
+//! Writes a release's fixtures with its binaries. Run it with `record-release`.
 
+mod faults;
+#[path = "../harness/mod.rs"]
 mod harness;
+mod history;
 
 use std::time::Duration;
 
@@ -29,6 +32,9 @@ async fn sqlite() {
 async fn record(dialect: Dialect) {
     assert_eq!(Release::LATEST.version(), env!("CARGO_PKG_VERSION"), "check out the release to record");
     let database = &Database::new(dialect).await;
+    faults::park_records(database).await;
+    history::switch(database).await;
+    history::change_consumers(database).await;
     consume_events(database).await;
     consume_queues(database).await;
     hold_messages(database).await;
@@ -40,6 +46,12 @@ async fn record(dialect: Dialect) {
         write_from_sql(database).await;
     }
     end_payouts(database).await;
+    faults::crash_on_message(database).await;
+    faults::park_late_event(database).await;
+    faults::reach_every_job_state(database).await;
+    if dialect == Dialect::Postgres {
+        faults::leave_calls_in_doubt(database).await;
+    }
     run(Released.cli_on(database, "consumers pause audits")).await;
     run(Released.service(database, &["announce"])).await;
     // No worker runs from here on, so replay requests, outbox rows and jobs stay pending.
@@ -142,8 +154,7 @@ async fn hold_messages(database: &Database) {
     for (rows, count) in [
         (format!("{held} AND retrying_since IS NOT NULL AND replay_at IS NULL"), 1),
         (format!("{held} AND reason = 'failed' AND replay_at IS NOT NULL AND replay_error IS NOT NULL"), 7),
-        (format!("{held} AND reason = 'blocked'"), 4),
-        (format!("{held} AND reason = 'stored'"), 4),
+        (format!("{held} AND reason IN ('blocked', 'stored')"), 8),
         (format!("{held} AND reason = 'stored' AND attempts = 1"), 2),
         ("queues WHERE bookmark IS NOT NULL".to_owned(), 2),
     ] {

@@ -1,0 +1,59 @@
+//! The current build continues a release's switches, and knows what happened to its consumers' event keys.
+
+use handstamp_tests::TestTopic;
+
+use crate::harness::PREDECESSOR;
+use crate::harness::build::Build::Current;
+use crate::harness::build::Server;
+use crate::harness::database::{Database, Dialect};
+use crate::harness::events::Event;
+use crate::harness::release::Release;
+
+on_both_databases! { since V0_1_7:
+    imported_ids_are_duplicates,
+    open_switch_still_needs_its_claim,
+    switches_continue,
+}
+
+async fn imported_ids_are_duplicates(release: Release, dialect: Dialect) {
+    let database = Database::from_fixture(release, dialect).await;
+    for consumer in ["imported", "usage"] {
+        for (id, expected) in [("old", "duplicate"), ("new", "applied")] {
+            let disposition = Current.apply(&database, consumer, &Event::new(consumer, id).message()).await;
+            assert_eq!(disposition, expected, "{consumer}: {id}");
+        }
+    }
+}
+
+async fn open_switch_still_needs_its_claim(release: Release, dialect: Dialect) {
+    let database = Database::from_fixture(release, dialect).await;
+    let message = Event::new("billing", "old").message().to_string();
+    let refused =
+        Current.service(&database, &["apply", "billing", &message]).output().await.expect("start it");
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && error.contains("end-switch"), "{}: {error}", refused.status);
+}
+
+/// Only the open switch still writes to the predecessor's table.
+async fn switches_continue(release: Release, dialect: Dialect) {
+    let (database, topic) = (Database::from_fixture(release, dialect).await, TestTopic::create(1).await);
+    database.execute("DELETE FROM handstamp.outbox").await;
+    let events = ["old", "ahead", "taken-over", "new"].map(|id| Event::new("billing", id).record());
+    topic.produce_all(events).await;
+    topic.commit_offset(PREDECESSOR, 0, 0).await;
+    let worker = Server::start(Current.service(&database, &["switch-worker", topic.name()])).await;
+    let registered = format!("handstamp.consumers WHERE CAST(topics AS text) LIKE '%{}%'", topic.name());
+    database.wait_for_count(&registered, 2).await;
+    // The fixture's topic no longer exists, and a consumer whose switch has ended does not follow the old group.
+    let (name, brokers) = (topic.name(), handstamp_tests::kafka_brokers());
+    Current
+        .cli_json(
+            &database,
+            &format!("progress reset usage --topic {name} --to-start --yes --brokers {brokers}"),
+        )
+        .await;
+    database.wait_for_count("applied WHERE idempotency_key IN ('billing:new', 'usage:new')", 2).await;
+    worker.stop().await;
+    assert_eq!(database.applied(Current, "").await.len(), 2);
+    assert_eq!(database.column("consumer", "processed WHERE id = 'new'").await, ["billing"]);
+}
