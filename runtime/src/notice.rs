@@ -40,7 +40,7 @@ pub enum Notice {
     /// The worker processed a message from the database.
     ///
     /// This covers dead letters that an operator replayed or whose events were republished and applied, messages that
-    /// arrived early in a `sequence`, and stored messages (`mode = stored`, [`Inbox::enqueue`](crate::Inbox::enqueue)).
+    /// arrived early in a `sequence`, and stored messages (`mode = stored`) and jobs.
     #[non_exhaustive]
     Replayed {
         /// The consumer.

@@ -3,8 +3,6 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use serde::Serialize;
-
 use handstamp_core::record::{KAFKA, Record};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::follow_up::{self, AsTransaction, FollowUp, Job, Timer};
@@ -114,19 +112,6 @@ impl Outbox {
         let jobs = jobs.into_iter().map(|job| (job, None)).collect();
         self.on_pool(pin!(follow_up::submit_all(&mut *transaction.session(), jobs, Submitter::Application)))
             .await
-    }
-
-    /// Submits a [`Job::untyped`]. Prefer [`submit`](Self::submit), where the compiler checks the handler and the payload.
-    ///
-    /// # Errors
-    /// As [`submit`](Self::submit).
-    pub async fn enqueue<C: AsTransaction>(
-        &self,
-        transaction: &mut C,
-        consumer: &str,
-        payload: &impl Serialize,
-    ) -> sqlx::Result<String> {
-        self.submit(transaction, Job::untyped(consumer, payload)).await
     }
 
     /// Sets a timer if and only if `transaction` commits. Returns the id of its job or event, by default a version 7 UUID

@@ -125,7 +125,7 @@ impl<DB: Store, S> WorkerBuilder<DB, S> {
         consumer
     }
 
-    /// Runs `H` for the messages that other handlers pass to [`Inbox::enqueue`](crate::Inbox::enqueue).
+    /// Runs `H` for the [jobs](crate::Job) that are submitted to it.
     ///
     /// `H` reads no topic. It processes one message at a time, or up to `workers` concurrently, each on its own pool
     /// connection unless it makes an external call. The worker also replays its dead letters and prunes its keys, so use this for the handlers of

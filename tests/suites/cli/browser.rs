@@ -167,7 +167,7 @@ fn port(printed: &str) -> Option<u16> {
 async fn add_jobs_and_timers(pool: &PgPool) -> anyhow::Result<()> {
     let (outbox, mut transaction) = (Outbox::without_relay(), pool.begin().await?);
     for order in 0..4 {
-        outbox.enqueue(&mut transaction, CONSUMER, &json!({ "order": order })).await?;
+        outbox.submit(&mut transaction, Job::untyped(CONSUMER, &json!({ "order": order }))).await?;
     }
     for timer in [
         Timer::after(Duration::from_mins(30), Job::untyped(CONSUMER, &17)).name("expire-order-17"),

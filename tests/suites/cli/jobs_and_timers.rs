@@ -26,7 +26,7 @@ on_both! {
         apply::<charge>(&fixture.pool, &Message::builder().header("event_id", "a").build()).await?;
         let (outbox, mut transaction) = (Outbox::without_relay(), fixture.pool.begin().await?);
         for cents in [10, 20, 30] {
-            outbox.enqueue(&mut transaction, "charges", &cents).await?;
+            outbox.submit(&mut transaction, Job::untyped("charges", &cents)).await?;
         }
         for timer in [
             Timer::after(Duration::from_hours(2), Record::to("reminders").key("a")).name("remind"),

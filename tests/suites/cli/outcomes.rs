@@ -77,7 +77,7 @@ async fn a_worker_that_waits_for_kafka_runs_its_jobs_and_is_reported() {
     doctor_fails_with(&fixture.cli, &["`payments` is degraded", CONSUMER, "the worker is waiting to start"])
         .await;
     Outbox::without_relay()
-        .enqueue(&mut *fixture.pool.acquire().await.unwrap(), "payments", &0)
+        .submit(&mut *fixture.pool.acquire().await.unwrap(), Job::untyped("payments", &0))
         .await
         .unwrap();
     until("the job runs", async || payments().await == 1).await;

@@ -33,7 +33,7 @@ async fn a_move_that_misses_the_sequences_loses_nothing() {
         let event = Message::builder().header("event_id", round.to_string()).build();
         assert_eq!(apply::<rejects>(pool, &event).await.unwrap(), Disposition::Parked);
         restart().await;
-        outbox.enqueue(&mut *pool.acquire().await.unwrap(), "rejects", &round).await.unwrap();
+        outbox.submit(&mut *pool.acquire().await.unwrap(), Job::untyped("rejects", &round)).await.unwrap();
         restart().await;
         let jobs = vec![Job::untyped("rejects", &round); 3];
         outbox.submit_all(&mut *pool.acquire().await.unwrap(), jobs).await.unwrap();

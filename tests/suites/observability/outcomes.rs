@@ -323,7 +323,7 @@ pub async fn unfinished() {
     let fixture = MetricsFixture::new().await;
     apply::<stalled>(&fixture.pool, &event("reject")).await.expect("a dead letter");
     let mut connection = fixture.pool.acquire().await.expect("a connection");
-    Outbox::without_relay().enqueue(&mut *connection, CONSUMER, &0).await.expect("a job");
+    Outbox::without_relay().submit(&mut *connection, Job::untyped(CONSUMER, &0)).await.expect("a job");
     let mut lock = fixture.pool.begin().await.expect("a transaction");
     sqlx::query("SELECT FROM handstamp.dead_letters WHERE reason = 'stored' FOR UPDATE")
         .execute(&mut *lock)

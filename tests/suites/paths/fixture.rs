@@ -141,7 +141,10 @@ impl Fixture {
             Broker::None => {
                 let mut transaction = self.pool().begin().await.expect("a transaction");
                 for event in events {
-                    Outbox::without_relay().enqueue(&mut transaction, CONSUMER, event).await.expect("a job");
+                    Outbox::without_relay()
+                        .submit(&mut transaction, Job::untyped(CONSUMER, event))
+                        .await
+                        .expect("a job");
                 }
                 transaction.commit().await.expect("a commit");
             }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use handstamp::sink::{NewEvent, Sent};
-use handstamp::{BoxError, Message, Next, Record, Sink, State, WorkerError, idempotent};
+use handstamp::{BoxError, Job, Message, Next, Record, Sink, State, WorkerError, idempotent};
 use handstamp_inbox::consumers::pauses;
 use handstamp_tests::Running;
 use sqlx::{PgConnection, Postgres};
@@ -148,7 +148,7 @@ async fn the_outbox_works_while_startup_waits_for_another_broker() {
     let request = async {
         until(async || health.is_serving()).await;
         let mut transaction = fixture.pool().begin().await.unwrap();
-        outbox.enqueue(&mut transaction, "slow", &0).await.unwrap();
+        outbox.submit(&mut transaction, Job::untyped("slow", &0)).await.unwrap();
         outbox.publish(&mut transaction, Record::to("mail").via("sink")).await.unwrap();
         transaction.commit().await.unwrap();
         tokio::time::timeout(crate::fixture::SOON, topics.recv()).await

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use handstamp::{BoxError, Disposition, EventId, Inbox, Message, Notice, Problem, apply, idempotent};
+use handstamp::{BoxError, Disposition, EventId, Inbox, Job, Message, Notice, Problem, apply, idempotent};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::retention;
@@ -16,7 +16,7 @@ handler!(hook, key = header("event_id"), retention = "2 days");
 
 #[idempotent(consumer = "orders", key = header("event_id"))]
 async fn order(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
-    Ok(inbox.enqueue("events", &event).await.map(drop)?)
+    Ok(inbox.submit(Job::untyped("events", &event)).await.map(drop)?)
 }
 
 fn event(id: &str) -> Message {

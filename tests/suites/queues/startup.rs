@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use handstamp::testing::MemoryQueue;
-use handstamp::{Worker, idempotent};
+use handstamp::{Job, Worker, idempotent};
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{SqliteConnection, SqlitePool};
 
@@ -54,7 +54,7 @@ async fn the_first_request_of_a_first_deploy_can_enqueue() {
     let served = worker.run_with(|_| async move {
         let mut transaction = pool.begin().await?;
         for consumer in ["jobs", "events"] {
-            outbox.enqueue(&mut transaction, consumer, &0).await.unwrap();
+            outbox.submit(&mut transaction, Job::untyped(consumer, &0)).await.unwrap();
         }
         transaction.commit().await
     });

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use handstamp::{Kafka, Notice, Record, Worker, idempotent};
+use handstamp::{Job, Kafka, Notice, Record, Worker, idempotent};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Proxy, Running, TestDatabase, TestTopic, eventually, kafka_brokers, unique};
 use sqlx::{PgConnection, PgPool};
@@ -51,7 +51,7 @@ async fn ten_handlers_and_an_outbox_make_at_most_ten_round_trips_a_second() {
     .await;
 
     let mut transaction = database.pool().begin().await.unwrap();
-    outbox.enqueue(&mut transaction, "j", &()).await.unwrap();
+    outbox.submit(&mut transaction, Job::untyped("j", &())).await.unwrap();
     outbox.publish(&mut transaction, Record::to(events.name())).await.unwrap();
     transaction.commit().await.unwrap();
     eventually(SOON, async || {

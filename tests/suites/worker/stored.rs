@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use handstamp::Disposition::{Applied, LateDuplicate, Stored};
 use handstamp::{
-    BoxError, Effects, EventId, Inbox, Json, Notice, WorkerError, idempotent, reject, retry_after,
+    BoxError, Effects, EventId, Inbox, Job, Json, Notice, WorkerError, idempotent, reject, retry_after,
 };
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::dead_letters::{Selection, replays};
@@ -252,7 +252,7 @@ async fn the_park_limit_stops_the_worker_and_spares_stored_messages() {
 #[idempotent(consumer = "orders", key = header("event_id"))]
 pub async fn order(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     for part in 0..2 {
-        inbox.enqueue("charges", &format!("{event}, part {part}")).await?;
+        inbox.submit(Job::untyped("charges", &format!("{event}, part {part}"))).await?;
     }
     if event.starts_with("reject") { Err(reject("no").into()) } else { Ok(()) }
 }

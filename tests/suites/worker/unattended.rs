@@ -33,7 +33,7 @@ handlers! {
 
 async fn submit<DB: Store>(pool: &Pool<DB>, consumer: &str) -> sqlx::Result<()> {
     let mut transaction = pool.begin().await?;
-    Outbox::without_relay().enqueue(&mut transaction, consumer, &()).await?;
+    Outbox::without_relay().submit(&mut transaction, Job::untyped(consumer, &())).await?;
     transaction.commit().await
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::{Kafka, Outbox, Warning, Worker, idempotent};
+use handstamp::{Job, Kafka, Outbox, Warning, Worker, idempotent};
 use handstamp_ops::Intervals;
 use handstamp_tests::{Running, TestDatabase, TestTopic, eventually, kafka_brokers, reached, unique};
 use sqlx::{AssertSqlSafe, PgConnection, PgPool};
@@ -75,7 +75,10 @@ async fn a_worker_without_an_outbox_needs_no_privilege_on_it() {
     let builder = Worker::builder(app.clone()).consume_enqueued::<job>();
     let (health, worker) = (builder.health(), Running::with_intervals(builder, watchful()));
     logs.wait_for("its role cannot read the outbox").await;
-    Outbox::without_relay().enqueue(&mut *pool.acquire().await.unwrap(), "unsent", &()).await.unwrap();
+    Outbox::without_relay()
+        .submit(&mut *pool.acquire().await.unwrap(), Job::untyped("unsent", &()))
+        .await
+        .unwrap();
     eventually(SOON, async || {
         let report = health.report();
         ensure!(report.ready && report.warnings.is_empty(), "{report:?}");

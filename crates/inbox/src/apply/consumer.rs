@@ -266,7 +266,7 @@ impl<DB: Store> Consumer<DB> {
     ) -> Result<(Transaction<'static, DB>, BatchDone), BatchFailure> {
         if self.spec().options.lease.is_some() {
             let text = format!(
-                "consumer `{}` has `effect = lease(…)`, whose call cannot run inside a transaction; use `Outbox::enqueue`",
+                "consumer `{}` has `effect = lease(…)`, whose call cannot run inside a transaction; use `Outbox::submit`",
                 self.name()
             );
             return Err(BatchFailure::elsewhere(Failure::new(FailureKind::Configuration, text)));

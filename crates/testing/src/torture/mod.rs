@@ -291,7 +291,7 @@ impl<H: Handler<Arguments: Arguments>, L: Look> TrialRunner<'_, H, L> {
 
 const EFFECT_REMAINED: &str = "the handler has a side effect that a rollback does not undo, such as using its own \
      connection or pool, calling another service or changing a static. Write through the connection that it \
-     is given, and use `Inbox::publish`, `Inbox::enqueue` or `effect = lease(…)` for external effects";
+     is given, and use `Inbox::publish`, `Inbox::submit` or `effect = lease(…)` for external effects";
 const NO_CHANGE: &str = "the message was applied, but the closure saw no change: either it does not read the \
      data that the handler writes, or the handler keeps state outside the database";
 const NOT_REPEATABLE: &str =

@@ -2,7 +2,7 @@
 
 use handstamp::testing::{enqueued, json_message, parked, published, register};
 use handstamp::{
-    BoxError, Disposition, EventId, FailureKind, Inbox, Outbox, Record, apply_in, idempotent, reject,
+    BoxError, Disposition, EventId, FailureKind, Inbox, Job, Outbox, Record, apply_in, idempotent, reject,
 };
 use handstamp_inbox::outbox;
 use sqlx::{Connection as _, Pool, Transaction};
@@ -53,7 +53,7 @@ async fn events_and_jobs_commit_with_the_transaction_or_not_at_all() {
     register::<import>(pool).await.unwrap();
     for commits in [false, true] {
         let mut transaction = pool.begin().await.unwrap();
-        outbox.enqueue(&mut transaction, "imports", &[commits]).await.unwrap();
+        outbox.submit(&mut transaction, Job::untyped("imports", &[commits])).await.unwrap();
         outbox
             .publish(&mut transaction, Record::to("orders").key("a").json(&commits).unwrap())
             .await
@@ -77,7 +77,7 @@ async fn concurrent_transactions_that_fill_the_pool_apply_a_new_consumers_messag
         let (pool, event) = (&database.pool, json_message("a", &1));
         let (mut transaction, disposition) =
             apply_in::<import>(pool, pool.begin().await.unwrap(), &event).await.unwrap();
-        outbox.enqueue(&mut transaction, "imports", &0).await.unwrap();
+        outbox.submit(&mut transaction, Job::untyped("imports", &0)).await.unwrap();
         transaction.commit().await.unwrap();
         disposition
     };

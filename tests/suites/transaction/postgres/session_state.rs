@@ -1,7 +1,7 @@
 //! Every entry point returns its connection with the role, settings and locks that it had.
 
 use handstamp::{
-    BoxError, EventId, Inbox, Message, Next, Outbox, Record, Worker, apply, apply_in, idempotent, reject,
+    BoxError, EventId, Inbox, Job, Message, Next, Outbox, Record, Worker, apply, apply_in, idempotent, reject,
 };
 use handstamp_inbox::apply::Consumer;
 use handstamp_tests::{Running, eventually};
@@ -89,7 +89,7 @@ async fn nothing_outlives_a_transaction() {
             let mut transaction = pool.begin().await?;
             transaction.execute("SET LOCAL ROLE pg_monitor").await?;
             Outbox::without_relay().publish(&mut transaction, Record::to("events")).await?;
-            Outbox::without_relay().enqueue(&mut transaction, "tenant", &()).await?;
+            Outbox::without_relay().submit(&mut transaction, Job::untyped("tenant", &())).await?;
             let (transaction, _) =
                 apply_in::<publishes>(&pool, transaction, &message(&format!("{outcome} joined"))).await?;
             anyhow::Ok(transaction.commit().await?)

@@ -7,7 +7,7 @@ use crate::db::{Session, SqlxSession};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an sqlx transaction or connection",
     label = "pass `&mut transaction`, from `pool.begin()`",
-    note = "a pool would write outside your transaction; a handler that takes `Inbox` has its own `publish` and `enqueue`"
+    note = "a pool would write outside your transaction; a handler that takes `Inbox` has its own `publish` and `submit`"
 )]
 pub trait AsConnection: Send {
     /// Its database.

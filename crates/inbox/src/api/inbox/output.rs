@@ -135,14 +135,6 @@ impl<DB: Store> Inbox<DB> {
         self.return_to_handler(written).await
     }
 
-    /// Submits a [`Job::untyped`]. Prefer [`submit`](Self::submit), where the compiler checks the handler and the payload.
-    ///
-    /// # Errors
-    /// As [`submit`](Self::submit).
-    pub async fn enqueue(&mut self, consumer: &str, payload: &impl serde::Serialize) -> sqlx::Result<String> {
-        self.submit(Job::untyped(consumer, payload)).await
-    }
-
     /// Sets a timer if and only if the transaction commits. Returns the id of its job or event.
     ///
     /// # Errors

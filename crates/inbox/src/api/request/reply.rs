@@ -59,13 +59,6 @@ impl Reply {
         reject(Refusal(self))
     }
 
-    /// Creates an RFC 9457 problem without a `type`. Only programs written for 0.1.3 call it.
-    #[doc(hidden)]
-    pub fn problem(status: u16, title: &str, detail: &str) -> Self {
-        let problem = serde_json::json!({ "status": status, "title": title, "detail": detail });
-        Self::new(status).body("application/problem+json", problem.to_string())
-    }
-
     pub(crate) fn check(&self) -> Result<(), Failure> {
         let size = self.body.len()
             + self.headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();

@@ -65,7 +65,7 @@ async fn enqueue(pool: &PgPool, messages: u64, is_handwritten: bool) -> Result<(
         if is_handwritten {
             table::insert(&mut transaction, &deposit).await?;
         } else {
-            outbox.enqueue(&mut transaction, "wallet-credits", &deposit).await?;
+            outbox.submit(&mut transaction, handstamp::Job::untyped("wallet-credits", &deposit)).await?;
         }
     }
     Ok(transaction.commit().await?)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use handstamp::{Outbox, Record};
+use handstamp::{Job, Outbox, Record};
 use sqlx::{Connection, PgConnection};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
@@ -31,7 +31,7 @@ pub struct Feeder {
 }
 
 impl Feeder {
-    /// Waits until messages can be submitted: `enqueue` needs a registered consumer.
+    /// Waits until messages can be submitted: `submit` needs a registered consumer.
     pub async fn until_ready(&mut self) -> Result<()> {
         if self.variant.consumer() != Consumer::Jobs {
             return Ok(());
@@ -90,7 +90,7 @@ impl Feeder {
                 if variant.is_handwritten {
                     table::insert(&mut transaction, &deposit).await?;
                 } else if variant.workload == Workload::Jobs {
-                    outbox.enqueue(&mut transaction, JOB_CONSUMER, &deposit).await?;
+                    outbox.submit(&mut transaction, Job::untyped(JOB_CONSUMER, &deposit)).await?;
                 } else {
                     let record = Record::to(topic).key(deposit.account.to_string()).json(&deposit)?;
                     outbox.publish(&mut transaction, record).await?;

@@ -68,7 +68,7 @@ impl Service {
     /// Enqueues the deposit's job, if it has one and this process runs jobs.
     pub async fn enqueue(deposit: &Deposit, inbox: &mut Inbox<Postgres>) -> sqlx::Result<()> {
         if IS_RUNNING.load(Ordering::Relaxed) && deposit.account % Self::JOB_MODULUS == 1 {
-            inbox.enqueue("jobs", &deposit.event).await?;
+            inbox.submit(Job::untyped("jobs", &deposit.event)).await?;
         }
         Ok(())
     }
