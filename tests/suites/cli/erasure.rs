@@ -140,7 +140,7 @@ on_both! {
         let columns = "message_id = payload, replay_error = error, relay_error = error";
         fixture.execute(&format!("UPDATE handstamp.dead_letters SET {columns}")).await;
         backdate(&fixture, "id >= 4").await;
-        for invalid in ["", "1 --event-key bad-1", "--message-key xyz --hex"] {
+        for invalid in ["", "1 --event-key bad-1"] {
             assert_eq!(fixture.cli.shell(&format!("handstamp dlq erase {invalid} --yes")).await.code, 2);
         }
         let selectors = ["1", "mail --event-key bad-2", "--message-key bad-3:ada@example.com", "--older-than 30d"];

@@ -31,9 +31,6 @@ pub(crate) struct Erase {
     /// Only this message key, as `dlq show` prints it. Searches all consumers unless one is named
     #[arg(long, value_name = "KEY")]
     message_key: Option<String>,
-    /// Read --message-key as hexadecimal
-    #[arg(long, requires = "message_key")]
-    hex: bool,
     /// Only those closed at least this long ago, such as 30d. Searches all consumers unless one is named
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     older_than: Option<Duration>,
@@ -59,13 +56,8 @@ impl database::Command for Erase {
             }
             (None, _) => None,
         };
-        let named_key = self.message_key.as_deref().filter(|_| !self.hex).and_then(key_names::named_by);
-        let message_key = match self.message_key {
-            Some(key) if self.hex => Some(hex::decode(key).map_err(|_| {
-                CliError::usage("with --hex, --message-key must be an even number of hexadecimal digits")
-            })?),
-            key => key.map(String::into_bytes),
-        };
+        let named_key = self.message_key.as_deref().and_then(key_names::named_by);
+        let message_key = self.message_key.map(String::into_bytes);
         let filter = ErasureFilter { event_key, message_key, named_key, closed_for: self.older_than };
         let Unerased { closed, open } = erasure::find(pool, &selection, &filter).await?;
         let letters = if self.yes { erasure::erase(pool, consumer, &closed).await? } else { closed };
