@@ -36,7 +36,6 @@ pub(crate) fn show(consumer: &str, id: &str, found: &FoundJob, as_json: bool) ->
             "job_id": id,
             "failure_job": status.failure_job,
             "state": status.state,
-            "job_status": status.state,
             "may_have_acted": status.may_have_acted,
             "attempts": status.attempts,
             "timer": timer,

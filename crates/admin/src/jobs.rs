@@ -27,7 +27,7 @@ const PAGE_SIZE: u32 = 500;
 /// As many as `output::ids` lists.
 const NAMED_JOBS: usize = 20;
 
-/// Inspect and cancel jobs that are waiting, running, retrying or failed
+/// Inspect and cancel jobs that have not applied
 ///
 /// `dlq replay` runs a failed job again, and `dlq drop` ends it. A delayed or postponed job is in `timers`.
 #[derive(Debug, Subcommand)]
@@ -47,7 +47,7 @@ impl Jobs {
     }
 }
 
-/// List waiting, running, retrying and failed jobs, oldest first
+/// List waiting, running, retrying, stopped and failed jobs, oldest first
 #[derive(Debug, Args)]
 pub(super) struct ListJobs {
     /// Only this consumer
@@ -314,7 +314,6 @@ fn document(job: &JobRow, states: &LetterStates) -> Value {
         "job_id": job.job_id(),
         "failure_job": job.failure_job,
         "state": job_state(job),
-        "job_status": job.job_state,
         "may_have_acted": states.may_have_acted(job),
         "blocks": states.blocking(job).blocks,
         "blocked_by": states.blocking(job).blocked_by,

@@ -85,7 +85,7 @@ async fn jobs_keep_every_state(release: Release, dialect: Dialect) {
         ("recovered", "applied"),
     ] {
         let job = Current.cli_json(&database, &format!("jobs show --consumer labels --id {id}")).await;
-        assert_eq!(job["job_status"], state, "{job}");
+        assert_eq!(job["state"], state, "{job}");
     }
 }
 

@@ -117,7 +117,7 @@ on_both! {
         assert_has(&console.send("POST /jobs/cancel", &console.unlock("sesame").await, &form).await, "1 job cancelled");
         console.stop().await;
         let job = cli.json(["jobs", "show", "3", "--json"]).await;
-        assert_eq!([&job["job_status"], &job["failure_job"]], [&json!("stopped"), &json!(null)]);
+        assert_eq!([&job["state"], &job["failure_job"]], [&json!("stopped"), &json!(null)]);
     }
 
     #[tokio::test]

@@ -13,35 +13,29 @@ const PARKED: &str = "was_stored = true, reason = 'failed', attempts = 5";
 const STOPPED: &str = "replay_at = NULL, replay_error = 'stopped by an operator'";
 const UNFINISHED: [&str; 5] = ["waiting", "running", "retrying", "stopped", "failed"];
 
-/// A job's id, the changes to its row, its state in the API and the view, and its state in the CLI and the console.
-const ROWS: [(&str, &[&str], &str, &str); 14] = [
-    ("new", &["taken = 0"], "waiting", "waiting"),
-    ("leased", &["taken = 1, replay_at = LATER"], "running", "running"),
-    ("abandoned", &["taken = 1, replay_at = LONG_AGO"], "waiting", "waiting"),
-    ("tried", &["attempts = 1"], "retrying", "retrying"),
-    ("parked", &[PARKED, "replay_at = LATER, retrying_since = LONG_AGO"], "retrying", "retrying"),
-    ("parked-leased", &[PARKED, "replay_at = LATER, taken = 1"], "running", "running"),
-    ("parked-stopped", &[PARKED, STOPPED], "stopped", "failed"),
-    ("given-up", &[PARKED, "replay_at = NULL"], "failed", "failed"),
-    ("replayed-untried", &["was_stored = true, reason = 'crashed'"], "waiting", "retrying"),
-    ("blocked", &["was_stored = true, reason = 'blocked', replay_at = NULL"], "waiting", "waiting"),
-    ("blocked-stopped", &["was_stored = true, reason = 'blocked'", STOPPED], "stopped", "stopped"),
-    ("early", &["was_stored = true, reason = 'early', replay_at = NULL"], "waiting", "waiting"),
-    ("dropped", &["closed_at = LONG_AGO, outcome = 'dropped', replay_at = NULL"], "cancelled", "cancelled"),
-    (
-        "recovered",
-        &[PARKED, "closed_at = LONG_AGO, outcome = 'replayed', replay_at = NULL"],
-        "applied",
-        "finished",
-    ),
+/// A job's id, the changes to its row, and its state.
+const ROWS: [(&str, &[&str], &str); 14] = [
+    ("new", &["taken = 0"], "waiting"),
+    ("leased", &["taken = 1, replay_at = LATER"], "running"),
+    ("abandoned", &["taken = 1, replay_at = LONG_AGO"], "waiting"),
+    ("tried", &["attempts = 1"], "retrying"),
+    ("parked", &[PARKED, "replay_at = LATER, retrying_since = LONG_AGO"], "retrying"),
+    ("parked-leased", &[PARKED, "replay_at = LATER, taken = 1"], "running"),
+    ("parked-stopped", &[PARKED, STOPPED], "stopped"),
+    ("given-up", &[PARKED, "replay_at = NULL"], "failed"),
+    ("replayed-untried", &["was_stored = true, reason = 'crashed'"], "waiting"),
+    ("blocked", &["was_stored = true, reason = 'blocked', replay_at = NULL"], "waiting"),
+    ("blocked-stopped", &["was_stored = true, reason = 'blocked'", STOPPED], "stopped"),
+    ("early", &["was_stored = true, reason = 'early', replay_at = NULL"], "waiting"),
+    ("dropped", &["closed_at = LONG_AGO, outcome = 'dropped', replay_at = NULL"], "cancelled"),
+    ("recovered", &[PARKED, "closed_at = LONG_AGO, outcome = 'replayed', replay_at = NULL"], "applied"),
 ];
-/// A delayed job's id, and its state in every reader.
+/// A delayed job's id, and its state.
 const TIMERS: [(&str, &str); 2] = [("delayed", "waiting"), ("postponed", "retrying")];
 
-/// Returns each job's id, and its states in the API and in the CLI.
-fn jobs() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
-    let rows = ROWS.into_iter().map(|(id, _, api, cli)| (id, api, cli));
-    rows.chain(TIMERS.map(|(id, state)| (id, state, state)))
+/// Returns each job's id and state.
+fn jobs() -> impl Iterator<Item = (&'static str, &'static str)> {
+    ROWS.into_iter().map(|(id, _, state)| (id, state)).chain(TIMERS)
 }
 
 on_both! {
@@ -73,25 +67,25 @@ on_both! {
     async fn every_reader_gives_the_same_state() {
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);
-        for (id, api, _) in jobs() {
+        for (id, state) in jobs() {
             let job = JobRef::untyped("payouts", id);
             let status = Outbox::without_relay().job_status(&mut *pool.acquire().await.unwrap(), job).await.unwrap();
-            assert_eq!(status.unwrap().state.as_str(), api, "{id}");
-            assert_eq!(cli.json(["jobs", "show", "--consumer=payouts", "--id", id, "--json"]).await["job_status"], api, "{id}");
+            assert_eq!(status.unwrap().state.as_str(), state, "{id}");
+            assert_eq!(cli.json(["jobs", "show", "--consumer=payouts", "--id", id, "--json"]).await["state"], state, "{id}");
         }
-        for (row, (id, _, api, listed)) in (2..).zip(ROWS) {
+        for (row, (id, _, state)) in (2..).zip(ROWS) {
             let shown = cli.json(["jobs", "show", &format!("{row}"), "--json"]).await;
-            assert_eq!([&shown["job_id"], &shown["job_status"], &shown["state"]], [id, api, listed]);
+            assert_eq!([&shown["job_id"], &shown["state"]], [id, state]);
         }
         assert_has(cli.run(["jobs", "show", "1"]).await.refused(), "is a dead letter");
-        assert_has(cli.run(["jobs", "show", "8"]).await.done(), "failed, retries stopped by an operator");
+        assert_has(cli.run(["jobs", "show", "8"]).await.done(), "stopped");
 
-        let open: Vec<_> = ROWS.into_iter().filter(|(_, _, api, _)| UNFINISHED.contains(api)).collect();
+        let open: Vec<_> = ROWS.into_iter().filter(|(.., state)| UNFINISHED.contains(state)).collect();
         let list = cli.json(["jobs", "list", "--json"]).await;
         let list = list.as_array().unwrap().iter().map(|job| json!([job["job_id"], job["state"]]));
-        let expected: Vec<_> = open.iter().map(|(id, .., listed)| json!([id, listed])).collect();
+        let expected: Vec<_> = open.iter().map(|(id, _, state)| json!([id, state])).collect();
         assert_eq!(list.collect::<Vec<_>>(), expected);
-        let totals = UNFINISHED.map(|state| format!("{} {state}", open.iter().filter(|row| row.3 == state).count()));
+        let totals = UNFINISHED.map(|state| format!("{} {state}", open.iter().filter(|row| row.2 == state).count()));
         assert_has(cli.run(["jobs", "list"]).await.done(), &format!("{} jobs in total: {}", open.len(), totals.join(", ")));
         assert_eq!(cli.json(["stats", "--json"]).await[0]["jobs"], open.len());
 
@@ -106,8 +100,8 @@ on_both! {
         if !fixture.url.starts_with("sqlite") {
             let view = sqlx::query_scalar("SELECT id || ' ' || state FROM handstamp.unfinished_jobs");
             let mut view: Vec<String> = view.fetch_all(pool).await.unwrap();
-            let unfinished = jobs().filter(|(_, api, _)| UNFINISHED.contains(api));
-            let mut expected: Vec<_> = unfinished.map(|(id, api, _)| format!("{id} {api}")).collect();
+            let unfinished = jobs().filter(|(_, state)| UNFINISHED.contains(state));
+            let mut expected: Vec<_> = unfinished.map(|(id, state)| format!("{id} {state}")).collect();
             view.sort();
             expected.sort();
             assert_eq!(view, expected);

@@ -21,11 +21,7 @@ use handstamp_inbox::waiting::{WaitingRow, WaitingState};
 
 /// Returns a job's state in one word, which is also its value in JSON.
 pub(crate) fn job_state(job: &WaitingRow) -> &'static str {
-    match job.listed_state() {
-        // Only a job that was once parked keeps its row after it has applied.
-        Some(JobState::Applied) => "finished",
-        state => state.map_or("", JobState::as_str),
-    }
+    job.job_state.map_or("", JobState::as_str)
 }
 
 /// Renders that word in the colour of its urgency.
@@ -33,7 +29,7 @@ pub(crate) fn state_badge(state: &str) -> Markup {
     let colour = match state {
         "failed" | "stopped" => "error",
         "retrying" => "warning",
-        "running" | "finished" => "ok",
+        "running" | "applied" => "ok",
         _ => "muted",
     };
     html! { span class={ "badge " (colour) } { (state) } }
@@ -180,11 +176,7 @@ impl LetterStates {
             return self.state_text(job, format!("needs you: {cause}"), None);
         }
         let at = job.replay_at.filter(|_| is_delayed(job));
-        let text = match job.job_state {
-            Some(JobState::Stopped) if job.has_failed() => ", retries stopped by an operator",
-            _ if at.is_some() => ", runs",
-            _ => "",
-        };
+        let text = if at.is_some() { ", runs" } else { "" };
         StateText { job_state: Some(job_state(job)), ..self.state_text(job, text.to_owned(), at) }
     }
 

@@ -15,32 +15,30 @@ use handstamp_core::record::EVENT_ID;
 pub const STATES: [JobState; 5] =
     [JobState::Waiting, JobState::Running, JobState::Retrying, JobState::Stopped, JobState::Failed];
 
-/// The statements select and count by the two arguments of [`JobState::as_listed`].
 const JOBS: Fragments = &[
-    ("parameters", "-- :consumer, :key, :named_key, :id, :id_header, :states, :failed_states, :limit, :after_timer, :after_row"),
+    ("parameters", "-- :consumer, :key, :named_key, :id, :id_header, :states, :limit, :after_timer, :after_row"),
     (
         "rows",
-        "SELECT '' AS timer_id, id AS row_id, consumer, message_key, {row_state} AS state,
-                reason NOT IN ('stored', 'blocked', 'early') AS has_failed
+        "SELECT '' AS timer_id, id AS row_id, consumer, message_key, {row_state} AS state
          FROM handstamp.dead_letters d
          WHERE closed_at IS NULL AND {is_job} AND (:id::text IS NULL OR {position headers, :id_header} > 0)",
     ),
     (
         "rows_and_timers",
-        "{rows} UNION ALL SELECT id, 0::int8, consumer, message_key, {timer_state}, false FROM handstamp.timers t
+        "{rows} UNION ALL SELECT id, 0::int8, consumer, message_key, {timer_state} FROM handstamp.timers t
          WHERE consumer <> 0 AND schedule IS NULL AND (:id::text IS NULL OR event_id = :id)",
     ),
     (
         "matches",
         "(:consumer::text IS NULL OR consumer = (SELECT c.id FROM handstamp.consumers c WHERE c.name = :consumer))
          AND (:key::bytea IS NULL OR message_key IN (:key, :named_key))
-         AND CASE WHEN has_failed THEN state {in :failed_states} ELSE state {in :states} END",
+         AND state {in :states}",
     ),
 ];
 const COUNT: &str = "{parameters}
-    SELECT state, has_failed, count(*) FROM ({rows_and_timers}) AS jobs WHERE {matches} GROUP BY state, has_failed";
+    SELECT state, count(*) FROM ({rows_and_timers}) AS jobs WHERE {matches} GROUP BY state";
 const COUNT_ROWS: &str = "{parameters}
-    SELECT state, has_failed, count(*) FROM ({rows}) AS jobs WHERE {matches} GROUP BY state, has_failed";
+    SELECT state, count(*) FROM ({rows}) AS jobs WHERE {matches} GROUP BY state";
 const PAGE: &str = "{parameters}
     SELECT timer_id, row_id FROM ({rows_and_timers}) AS jobs
     WHERE {matches} AND (timer_id, row_id) > (:after_timer, :after_row) ORDER BY timer_id, row_id LIMIT :limit";
@@ -137,18 +135,14 @@ impl JobSearch<'_> {
 
     fn statement<DB: Dialect>(self, text: &'static str, states: &[JobState]) -> Statement<DB> {
         let id_header = Message::builder().header(EVENT_ID, self.id.unwrap_or_default()).build().headers();
-        let names = |has_failed| {
-            let listed = STATES.into_iter().filter(|state| states.contains(&state.as_listed(has_failed)));
-            listed.map(|state| state.as_str().to_owned()).collect::<Vec<_>>()
-        };
+        let names: Vec<_> = states.iter().map(|state| state.as_str().to_owned()).collect();
         sql(text)
             .bind(self.consumer)
             .bind(self.key.map(str::as_bytes))
             .bind(self.key.and_then(key_names::named_by))
             .bind(self.id)
             .bind(id_header.as_encoded().to_vec())
-            .bind_list(names(false))
-            .bind_list(names(true))
+            .bind_list(names)
     }
 }
 
@@ -209,8 +203,7 @@ async fn fetch<DB: TransactionStore, T: FromRow + Send>(
 
 impl FromRow for StateCount {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
-        let state = JobState::decode(&row.at::<String>(0)?)?;
-        Ok(Self { state: state.as_listed(row.at(1)?), jobs: row.at(2)? })
+        Ok(Self { state: JobState::decode(&row.at::<String>(0)?)?, jobs: row.at(1)? })
     }
 }
 

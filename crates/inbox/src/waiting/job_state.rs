@@ -76,16 +76,6 @@ impl JobState {
         state.ok_or_else(|| sqlx::Error::Decode(name.into()))
     }
 
-    /// Returns the state under which the CLI and the console list a job. Scripts rely on a job that `has_failed`, and so is a
-    /// dead letter, being listed as either `failed` or `retrying` while it waits.
-    pub(crate) fn as_listed(self, has_failed: bool) -> Self {
-        match self {
-            Self::Stopped if has_failed => Self::Failed,
-            Self::Waiting if has_failed => Self::Retrying,
-            _ => self,
-        }
-    }
-
     /// Returns its name in lower case, as in the view `unfinished_jobs`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {

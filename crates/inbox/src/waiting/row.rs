@@ -125,12 +125,6 @@ impl WaitingRow {
         self.job_state.is_some()
     }
 
-    /// Returns the state under which the CLI and the console list it, if it is a job.
-    #[must_use]
-    pub fn listed_state(&self) -> Option<JobState> {
-        self.job_state.map(|state| state.as_listed(self.has_failed()))
-    }
-
     /// Returns the id that `submit` returned, unless it is no job or was erased.
     #[must_use]
     pub fn job_id(&self) -> Option<&str> {
