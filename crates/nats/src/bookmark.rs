@@ -1,4 +1,4 @@
-//! The position that the database stores: `FLOOR STREAM_CREATED TIME SCOPE`. Older releases know the first three words.
+//! The position that the database stores: `FLOOR STREAM_CREATED TIME SCOPE`.
 
 use handstamp_core::source::Demand;
 use serde::{Deserialize, Serialize};

@@ -118,7 +118,7 @@ impl Consumer {
     }
 
     /// Returns `None` after an edit, because the scope then describes other settings. Also returns it while the consumer
-    /// is behind the stored bookmarks, because every other worker must still find them, including one of version 0.1.3.
+    /// is behind the stored bookmarks, because every other worker must still find them.
     pub fn bookmark(&self, info: &ConsumerInfo) -> Option<String> {
         self.check_unedited().ok().filter(|()| self.catch_up.observe(info))?;
         let scope = Scope { reread_to: self.reread_to.load(Ordering::Relaxed), ..self.scope.clone() };

@@ -251,7 +251,6 @@ async fn each_stored_sign_of_a_missing_key_is_refused() {
         (letter("failed", "NULL, NULL, NULL"), "open dead letters"),
         (letter("stored", "NULL, NULL, NULL"), "stored messages"),
         (workers(r#"{"filter":"old"}"#, r#"{"filter":"new"}"#), "finish the deploy"),
-        (workers("{}", "{}"), "finish the deploy"),
         ("UPDATE handstamp.progress SET cluster = 'other'".to_owned(), "another cluster"),
     ] {
         execute(calls.database.pool(), undo).await;

@@ -163,7 +163,7 @@ async fn one_success_after_a_long_outage_brings_the_other_retries_forward() {
 }
 
 #[tokio::test]
-async fn a_schedule_that_an_older_worker_dropped_is_resumed() {
+async fn retries_that_ended_before_retry_for_are_resumed() {
     let (fixture, is_up, worker) = outage::<calls>().await;
     failed_dead_letter(&fixture, |letter| letter.retry_at().is_some()).await;
     eventually(SOON, async || reached(fixture.effects().await.len(), 1)).await;

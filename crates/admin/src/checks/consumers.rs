@@ -165,8 +165,8 @@ fn workers(name: &str, heartbeats: &[Heartbeat], state: ConsumerState, reason: &
         ConsumerState::Unknown => Some(Finding::warning(
             CHECK,
             format!("consumer `{name}` sends no heartbeats"),
-            "either no worker is running, or its workers use an older release",
-            "Start or upgrade its workers",
+            "no worker is running",
+            "Start its workers",
         )),
         _ => None,
     }

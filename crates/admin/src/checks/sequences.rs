@@ -11,7 +11,7 @@ pub(crate) fn evaluate(lagging: Result<Vec<String>, Failure>, repair: &str) -> O
         Ok(tables) => Some(Finding::danger(
             CHECK,
             format!("the id sequence is behind its table: {}", tables.join(", ")),
-            "new messages can overtake waiting ones, and workers of earlier releases lose them",
+            "new messages can overtake waiting ones",
             format!("Run `{repair}`, or start a worker"),
         )),
         Err(failure) => Some(Finding::unchecked(CHECK, "sequences", &failure)),

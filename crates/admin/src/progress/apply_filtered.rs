@@ -54,7 +54,7 @@ impl database::Command for ApplyFiltered {
 
         let reports = heartbeats::latest(pool).await?.into_iter();
         let workers = reports.filter(|heartbeat| heartbeat.consumer == consumer.id && heartbeat.is_live());
-        let filters: Vec<_> = workers.map(|heartbeat| heartbeat.status.filter).collect();
+        let filters: Vec<_> = workers.filter_map(|heartbeat| heartbeat.status.filter).collect();
         let request = RereadRequest {
             consumer: &consumer,
             topic: &topic,

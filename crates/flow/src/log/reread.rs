@@ -83,9 +83,7 @@ pub enum Refusal {
          `handstamp dlq replay` or wait for the workers, then retry. Dropping one rules this command out"
     )]
     Waiting,
-    #[error(
-        "its running workers differ in their `when` filter, or run an earlier release; finish the deploy, then retry"
-    )]
+    #[error("its running workers differ in their `when` filter; finish the deploy, then retry")]
     MixedFilters,
     #[error(
         "the database cannot show whether {}. Events would then be applied twice; if you can rule that out, add \
@@ -119,8 +117,8 @@ pub struct Reread {
     pub partitions: Vec<RereadPartition>,
     /// Whether a broker's messages wait in the database, as dead letters or otherwise.
     pub has_waiting: bool,
-    /// The filter of each running worker, if it reports one.
-    pub filters: Vec<Option<String>>,
+    /// The filter of each running worker.
+    pub filters: Vec<String>,
     /// Whether the operator has ruled out every [`Doubt`].
     pub assumes_complete: bool,
 }
@@ -151,7 +149,7 @@ impl Reread {
             return Err(Refusal::Waiting);
         }
         // A worker with the old filter would skip its partitions' records again, and the result would look complete.
-        if self.filters.contains(&None) || self.filters.windows(2).any(|pair| pair[0] != pair[1]) {
+        if self.filters.windows(2).any(|pair| pair[0] != pair[1]) {
             return Err(Refusal::MixedFilters);
         }
         if doubts.is_empty() || self.assumes_complete { Ok(rewound) } else { Err(Refusal::Unproven(doubts)) }
@@ -227,12 +225,11 @@ mod tests {
 
     #[test]
     fn running_workers_must_report_one_filter() {
-        let with = |filters: &[Option<&str>]| {
-            let filters = filters.iter().map(|filter| filter.map(str::to_owned)).collect();
+        let with = |filters: &[&str]| {
+            let filters = filters.iter().map(|filter| (*filter).to_owned()).collect();
             start(&Reread { filters, ..consumer(0, 0) })
         };
-        assert_eq!(with(&[Some("wide"), Some("wide")]), Ok(0));
-        assert_eq!(with(&[Some("wide"), Some("narrow")]), Err(Refusal::MixedFilters));
-        assert_eq!(with(&[None]), Err(Refusal::MixedFilters));
+        assert_eq!(with(&["wide", "wide"]), Ok(0));
+        assert_eq!(with(&["wide", "narrow"]), Err(Refusal::MixedFilters));
     }
 }

@@ -25,7 +25,7 @@ struct Group {
 impl Groups {
     pub fn of(queue: &Queue) -> Self {
         match (queue.bookmark.as_deref().unwrap_or_default(), &queue.group) {
-            // An older release stores only its own bookmark, whose last word it reads up to a space.
+            // Releases up to 0.1.2 stored only one group's bookmark, whose last word ends at a space.
             (bookmark, Some(name)) if !bookmark.contains('\t') => Self(vec![Group {
                 name: name.clone(),
                 bookmark: if bookmark.is_empty() { String::new() } else { format!("{bookmark} ") },
@@ -46,7 +46,7 @@ impl Groups {
         Self(groups.collect())
     }
 
-    /// Records a group's report. A new bookmark goes first, because an older release reads only the start of the text.
+    /// Records a group's report. A new bookmark goes first, so that the limit on replaced groups drops the oldest.
     pub fn report(
         &mut self,
         name: &str,

@@ -154,7 +154,6 @@ pub(super) async fn write<DB: TransactionStore>(
         (bookmark, caught_up_at) = (Some(groups.encode()), groups.slowest());
         merged_with = Some(known.and_then(|queue| queue.bookmark).unwrap_or_default());
     }
-    // An older release writes only `seen_at`. Its worker counts as active, because it cannot say.
     let written: Vec<i32> = sql(r#"
         -- :consumer, :source, :now, :caught_up_at, :window, :warnings, :server, :group, :backlog, :bookmark,
         -- :has_backlog, :is_active, :merged_with
@@ -166,7 +165,7 @@ pub(super) async fn write<DB: TransactionStore>(
         SET seen_at = :now, probed_at = :now, caught_up_at = coalesce(:caught_up_at, q.caught_up_at), window_seconds = :window,
             warnings = :warnings, server = :server, "group" = :group, backlog = CASE WHEN :has_backlog THEN :backlog ELSE q.backlog END,
             bookmark = CASE WHEN q.bookmark <> :merged_with THEN q.bookmark ELSE coalesce(:bookmark, q.bookmark) END,
-            active_at = CASE WHEN :is_active THEN :now WHEN q.seen_at = q.probed_at THEN q.active_at ELSE q.seen_at END
+            active_at = CASE WHEN :is_active THEN :now ELSE coalesce(q.active_at, q.seen_at) END
         RETURNING active_at"#)
     .bind(consumer.0)
     .bind(source)

@@ -44,7 +44,7 @@ pub struct WorkerStatus {
     /// What its handler's options ignore or turn off.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub caveats: Vec<Caveat>,
-    /// Its handler's `when` filter, only for comparison with other workers'. Earlier releases report none.
+    /// Its handler's `when` filter, only for comparison with other workers'. `None` unless a worker runs the handler.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
     /// Whether the report is about webhooks or `apply`, and not from a worker. It exists only while they fail.

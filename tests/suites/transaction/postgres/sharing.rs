@@ -70,10 +70,8 @@ async fn a_batch_does_not_mistake_the_probes_of_others_for_a_fallback() {
     // A probe can release the signal's lock between two steps of another, so none may run beside it.
     hold("pg_advisory_xact_lock(~id), pg_advisory_xact_lock_shared(id)").await;
     assert!(!run(&worker, 1, "SELECT").await.unwrap().sharing.saw_fallback, "another probe");
-    hold("pg_advisory_xact_lock(id)").await;
-    assert!(!run(&worker, 2, "SELECT").await.unwrap().sharing.saw_fallback, "an older worker's probe");
     hold("1").await;
-    assert!(!run(&worker, 3, "SELECT").await.unwrap().sharing.saw_fallback, "no lock");
+    assert!(!run(&worker, 2, "SELECT").await.unwrap().sharing.saw_fallback, "no lock");
     let left = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'
                 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
     assert_eq!(sqlx::query_scalar::<_, i64>(left).fetch_one(&database.pool).await.unwrap(), 0);

@@ -19,7 +19,7 @@ pub(super) const SCOPE_NAME: &str = ":scope";
 pub(crate) struct Identity {
     /// Hashes of what the client chose, of which a retry shares at least one.
     pub(super) hashes: Vec<i64>,
-    /// The sorted names of the scope's headers. The hashes, which older releases compare too, cover only their values.
+    /// The sorted names of the scope's headers. The hashes cover only their values.
     pub(super) scope: Vec<String>,
 }
 

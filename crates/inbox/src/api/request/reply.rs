@@ -135,10 +135,10 @@ struct StoredReply {
     status: u16,
     headers: Vec<(String, String)>,
     body: StoredBody,
-    /// Version 0.1.3 neither writes nor reads it.
+    /// Empty in a reply that 0.1.3 stored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     request: Vec<i64>,
-    /// Versions up to 0.1.5 neither write nor read it.
+    /// Empty in a reply that 0.1.5 or earlier stored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     scope: Vec<String>,
 }

@@ -18,7 +18,7 @@ pub struct RereadRequest<'a> {
     pub consumer: &'a Consumer,
     pub topic: &'a str,
     /// The `when` filter of each of its running workers.
-    pub filters: &'a [Option<String>],
+    pub filters: &'a [String],
     /// Whether the operator rules out what the database cannot.
     pub assumes_complete: bool,
     /// Whether to write the change, and not only plan it.

@@ -76,8 +76,7 @@ impl BatchBaseline {
 /// Returns the columns that start a batch, given the parameter that holds [`fallback_lock`].
 ///
 /// A probe for the signal takes its lock exclusively, which another probe would mistake for a signal. A second lock
-/// therefore admits one probe at a time. Older workers lack it, so a shared attempt confirms the signal. The expression
-/// releases all its locks, so it is safe behind a transaction pooler.
+/// therefore admits one probe at a time. The expression releases all its locks, so it is safe behind a transaction pooler.
 pub(super) fn entry_columns(lock: &str) -> String {
     let (settings, budget) = (
         &*SETTINGS,
@@ -89,8 +88,7 @@ pub(super) fn entry_columns(lock: &str) -> String {
          set_config('lock_timeout', LEAST(nullif({normal}, 0), {budget})::text, true) AS batch_lock_timeout,
          CASE WHEN NOT pg_try_advisory_lock(~{lock}) THEN false
               WHEN pg_try_advisory_lock({lock}) THEN NOT (pg_advisory_unlock({lock}) AND pg_advisory_unlock(~{lock}))
-              WHEN pg_try_advisory_lock_shared({lock}) THEN pg_advisory_unlock_shared({lock}) AND pg_advisory_unlock(~{lock})
-              ELSE NOT pg_advisory_unlock(~{lock}) END AS saw_fallback"
+              ELSE pg_advisory_unlock(~{lock}) END AS saw_fallback"
     )
 }
 
