@@ -94,22 +94,22 @@ fn implementation(model: &Model) -> TokenStream {
     let key = model.key.expand(root);
     let format = model.format.as_ref().map(|format| format.expand(root));
     let format = format.map(|format| {
-        quote!(const FORMAT: ::core::option::Option<#root::handler::Format> = ::core::option::Option::Some(#format);)
+        quote!(const FORMAT: ::core::option::Option<#root::__private::Format> = ::core::option::Option::Some(#format);)
     });
     let filter = model.filter.as_ref().map(|filter| filter.expand(root));
-    let filter = filter.map(|filter| quote!(const FILTER: #root::handler::Filter = #filter;));
+    let filter = filter.map(|filter| quote!(const FILTER: #root::__private::Filter = #filter;));
     let event_time = model.event_time.as_ref().map(|source| source.expand(root));
     let event_time = event_time.map(|source| {
-        quote!(const EVENT_TIME: ::core::option::Option<#root::handler::KeySource> = ::core::option::Option::Some(#source);)
+        quote!(const EVENT_TIME: ::core::option::Option<#root::__private::KeySource> = ::core::option::Option::Some(#source);)
     });
     let version = model.version.as_ref().map(|version| version.expand(root));
     let version = version.map(|guard| {
-        quote!(const VERSIONS: ::core::option::Option<#root::handler::VersionGuard> = ::core::option::Option::Some(#guard);)
+        quote!(const VERSIONS: ::core::option::Option<#root::__private::VersionGuard> = ::core::option::Option::Some(#guard);)
     });
     let settings: Vec<_> = model.settings.iter().map(|setting| setting.expand(root)).collect();
     let has_defaults = settings.iter().all(TokenStream::is_empty);
     let options = (!has_defaults).then(
-        || quote!(const OPTIONS: #root::handler::Options = #root::handler::Options::new() #(#settings)*;),
+        || quote!(const OPTIONS: #root::__private::Options = #root::__private::Options::new() #(#settings)*;),
     );
     let (takes, arguments) = (takes(model), arguments(model));
     let job_argument = job_argument(model);
@@ -131,7 +131,7 @@ fn implementation(model: &Model) -> TokenStream {
         model.settings.iter().any(|setting| matches!(setting, Setting::Schedule(_))).then(|| {
             quote_spanned! {name.span()=>
                 const _: () = ::core::assert!(
-                    !<<#name as #root::Handler>::Arguments as #root::Arguments>::NEEDS_PAYLOAD,
+                    !<<#name as #root::Handler>::Arguments as #root::__private::Arguments>::NEEDS_PAYLOAD,
                     "the job of a `schedule` has no payload; remove that argument, or use `Timer::repeating`"
                 );
             }
@@ -146,7 +146,7 @@ fn implementation(model: &Model) -> TokenStream {
         #[automatically_derived]
         #impl_token #root::Handler for #name {
             const CONSUMER: &'static ::core::primitive::str = #consumer;
-            const KEY: #root::handler::KeySource = #key;
+            const KEY: #root::__private::KeySource = #key;
             #format
             #filter
             #event_time

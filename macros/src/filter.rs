@@ -172,17 +172,17 @@ impl Filter {
             Self::Header(name, text) => quote!(Header(#name, #text)),
             Self::HttpHeader(name, text) => quote!(HttpHeader(#name, #text)),
             Self::Json(pointer, Value::Text(text)) => {
-                quote!(Json(#pointer, #root::handler::JsonScalar::Text(#text)))
+                quote!(Json(#pointer, #root::__private::JsonScalar::Text(#text)))
             }
             Self::Json(pointer, Value::Integer(digits)) => {
-                quote!(Json(#pointer, #root::handler::JsonScalar::Integer(#digits)))
+                quote!(Json(#pointer, #root::__private::JsonScalar::Integer(#digits)))
             }
             Self::Json(pointer, Value::Bool(word)) => {
-                quote!(Json(#pointer, #root::handler::JsonScalar::Bool(#word)))
+                quote!(Json(#pointer, #root::__private::JsonScalar::Bool(#word)))
             }
             Self::With(matches) => {
                 let (path, matches) = (to_source(matches), message_closure(root, matches, "matches"));
-                quote!(With(#root::handler::FilterFunction { path: #path, matches: #matches }))
+                quote!(With(#root::__private::FilterFunction { path: #path, matches: #matches }))
             }
             Self::Not(inner) => {
                 let inner = inner.expand(root);
@@ -197,7 +197,7 @@ impl Filter {
                 quote!(Any(#filters))
             }
         };
-        quote!(#root::handler::Filter::#filter)
+        quote!(#root::__private::Filter::#filter)
     }
 
     /// Formats the condition as an operand, with parentheses if it is compound.

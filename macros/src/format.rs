@@ -98,7 +98,7 @@ impl Format {
 
     /// Generates the `Format` expression. `root` is the runtime crate's path.
     pub fn expand(&self, root: &Path) -> TokenStream {
-        let format = quote!(#root::handler::Format);
+        let format = quote!(#root::__private::Format);
         let outer = match self {
             Self::JsonString => quote!(#format::JSON_STRING),
             Self::Connect { .. } => quote!(#format::CONNECT),

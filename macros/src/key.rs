@@ -294,10 +294,10 @@ impl Key {
             Self::FromRecipe(_, part) => return part.expand(root),
             Self::With(read) => {
                 let (path, read) = (to_source(read), message_closure(root, read, "key"));
-                quote!(With(#root::handler::KeyFunction { path: #path, read: #read }))
+                quote!(With(#root::__private::KeyFunction { path: #path, read: #read }))
             }
         };
-        quote!(#root::handler::KeySource::#source)
+        quote!(#root::__private::KeySource::#source)
     }
 
     /// Returns the key itself, or the expression that its recipe stands for.

@@ -36,12 +36,12 @@ impl Version {
     pub fn expand(&self, root: &Path) -> TokenStream {
         let (source, per) = (self.source.expand(root), self.per.expand(root));
         let versions = match self.rule {
-            Rule::Newer { equal } => quote!(Newer { equal: #root::handler::OnEqual::#equal }),
+            Rule::Newer { equal } => quote!(Newer { equal: #root::__private::OnEqual::#equal }),
             Rule::Sequence { first, gaps } => {
-                quote!(Sequence { first: #first, gaps: #root::handler::OnGap::#gaps })
+                quote!(Sequence { first: #first, gaps: #root::__private::OnGap::#gaps })
             }
         };
-        quote!(#root::handler::VersionGuard { version: #source, per: #per, versions: #root::handler::Versions::#versions })
+        quote!(#root::__private::VersionGuard { version: #source, per: #per, versions: #root::__private::Versions::#versions })
     }
 }
 

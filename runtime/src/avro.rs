@@ -5,10 +5,10 @@
 #[macro_export]
 macro_rules! __avro_format {
     () => {
-        $crate::handler::Format::avro($crate::SchemaRegistry::global)
+        $crate::__private::Format::avro($crate::SchemaRegistry::global)
     };
     ($registry:path) => {
-        $crate::handler::Format::avro(|| $crate::SchemaRegistry::checked(&$registry))
+        $crate::__private::Format::avro(|| $crate::SchemaRegistry::checked(&$registry))
     };
 }
 

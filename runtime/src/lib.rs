@@ -94,6 +94,9 @@ mod context;
 // The conformance suite uses `#[idempotent]`, which names this crate.
 extern crate self as handstamp;
 
+#[doc(hidden)]
+#[path = "private.rs"]
+pub mod __private;
 mod avro;
 mod batch;
 mod direct;
@@ -130,8 +133,6 @@ pub use handstamp_core::key::{Key, KeyError};
 #[cfg(feature = "protobuf")]
 #[doc(inline)]
 pub use handstamp_core::message::Protobuf;
-#[doc(hidden)]
-pub use handstamp_core::message::{Argument, Arguments, Needs, Nothing, Provides, Span};
 #[doc(inline)]
 pub use handstamp_core::message::{
     CloudEvent, EventId, FromMessage, FromRef, Headers, HeadersIter, Json, Message, MessageBuilder,
@@ -161,7 +162,7 @@ pub use handstamp_inbox::api::follow_up::{
     AsConnection, AsTransaction, InvalidSchedule, Job, JobHandler, Schedule, Timer, TimerAction,
 };
 #[doc(inline)]
-pub use handstamp_inbox::api::handler::{self, Handler};
+pub use handstamp_inbox::api::handler::Handler;
 #[cfg(feature = "sea-orm")]
 #[doc(inline)]
 pub use handstamp_inbox::api::orm::SeaOrmConnection;
@@ -234,8 +235,6 @@ pub use outbox::Outbox;
 #[cfg(feature = "kafka")]
 pub use predecessor::Predecessor;
 pub use request::{respond, respond_with_state};
-#[doc(hidden)]
-pub use worker::Serves;
 #[cfg(feature = "kafka")]
 pub use worker::{ConsumerList, Listed};
 pub use worker::{Shutdown, Worker, WorkerBuilder};
@@ -249,19 +248,3 @@ struct Readme;
 #[cfg(doctest)]
 #[doc = include_str!(concat!(env!("HANDSTAMP_DOCS"), "/reference/attribute.md"))]
 struct Manual;
-
-/// Items used by generated code. Not public API.
-#[doc(hidden)]
-pub mod __private {
-    pub use handstamp_macros::beside;
-
-    #[cfg(feature = "kafka")]
-    pub use crate::worker::List;
-    pub use handstamp_inbox::api::follow_up::{FailureHandler, JobArgument};
-    pub use handstamp_inbox::api::handler::adapter::{Adapter, Savepoint, boxed};
-    pub use handstamp_inbox::api::handler::generated::{
-        Checked, Findings, Matches, ReadKey, Takes, assert_name_is_free, checked, hooked, key, matches,
-    };
-    pub use handstamp_inbox::api::request::returned;
-    pub use handstamp_inbox::api::{Hook, hook_state};
-}

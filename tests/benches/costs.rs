@@ -10,7 +10,8 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use handstamp::{Arguments, Handler, Json, Message, Position, idempotent};
+use handstamp::__private::Arguments;
+use handstamp::{Handler, Json, Message, Position, idempotent};
 use handstamp_flow::{
     Action, BatchEntry, BatchReport, ClaimStatus, Config, Epoch, Event, Intent, LaneStart, LogScheduler,
     Millis, NextOffset, Offset, OnFailure, Order, Outcome, Place, Restarts, Step, StepResult, TopicPartition,

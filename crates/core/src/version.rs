@@ -63,7 +63,6 @@ impl VersionGuard {
     ///
     /// # Errors
     /// Fails if either is missing or unreadable, which parks the message.
-    #[doc(hidden)]
     pub fn read(&self, message: &Message) -> Result<EntityVersion, KeyError> {
         let text = self.version.read(message)?.to_string();
         let read = match self.versions {
@@ -88,7 +87,6 @@ impl VersionGuard {
     }
 
     /// Returns a version with its form.
-    #[doc(hidden)]
     #[must_use]
     pub fn written(&self, version: &EntityVersion) -> WrittenVersion {
         let form = match self.versions {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use handstamp_flow::OnFailure;
 use handstamp_flow::{AbortReason, Outcome, ends_attempts};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::api::handler::OnFailure;
 use handstamp_inbox::apply::{
     Batch, BatchFailure, BatchRow, Consumer, Origin, ParkRequest, Tenure, WaitingOrigin, record_failure,
 };

@@ -38,7 +38,7 @@ fn expands_to_a_type_with_the_functions_name() {
             #[automatically_derived]
             impl ::handstamp::Handler for credit {
                 const CONSUMER: &'static ::core::primitive::str = "wallet-credits";
-                const KEY: ::handstamp::handler::KeySource = ::handstamp::handler::KeySource::Header(
+                const KEY: ::handstamp::__private::KeySource = ::handstamp::__private::KeySource::Header(
                     "event_id",
                 );
                 type Arguments = (<Self as ::handstamp::__private::Takes<()>>::Argument, ());
@@ -90,7 +90,7 @@ fn the_crate_option_replaces_every_path() {
         order = none, crate = crate::framework::stamps
     };
     let expanded = idempotent(attribute, &item).to_string();
-    assert!(expanded.contains("crate :: framework :: stamps :: handler :: Filter :: Any"), "{expanded}");
+    assert!(expanded.contains("crate :: framework :: stamps :: __private :: Filter :: Any"), "{expanded}");
     assert!(!expanded.contains("handstamp"), "{expanded}");
 }
 
@@ -117,9 +117,9 @@ fn an_effects_handler_is_called_synchronously() {
             #[automatically_derived]
             impl ::handstamp::Handler for credit {
                 const CONSUMER: &'static ::core::primitive::str = "wallet-credits";
-                const KEY: ::handstamp::handler::KeySource = ::handstamp::handler::KeySource::Position;
-                const OPTIONS: ::handstamp::handler::Options = ::handstamp::handler::Options::new()
-                    .on_collision(::handstamp::handler::OnCollision::Off);
+                const KEY: ::handstamp::__private::KeySource = ::handstamp::__private::KeySource::Position;
+                const OPTIONS: ::handstamp::__private::Options = ::handstamp::__private::Options::new()
+                    .on_collision(::handstamp::__private::OnCollision::Off);
                 type Arguments = (<Self as ::handstamp::__private::Takes<()>>::Argument, ());
                 type Access = Effects;
                 type Output = Result<(), BoxError>;
@@ -178,24 +178,24 @@ fn options_cfgs_and_raw_identifiers_are_expanded() {
             #[automatically_derived]
             impl ::handstamp::Handler for r#type {
                 const CONSUMER: &'static ::core::primitive::str = "audit";
-                const KEY: ::handstamp::handler::KeySource = ::handstamp::handler::KeySource::Composite(
+                const KEY: ::handstamp::__private::KeySource = ::handstamp::__private::KeySource::Composite(
                     &[
-                        ::handstamp::handler::KeySource::Uuid(
-                            &::handstamp::handler::KeySource::Header("id"),
+                        ::handstamp::__private::KeySource::Uuid(
+                            &::handstamp::__private::KeySource::Header("id"),
                         ),
-                        ::handstamp::handler::KeySource::Json("/a"),
-                        ::handstamp::handler::KeySource::Json("/b"),
-                        ::handstamp::handler::KeySource::With(::handstamp::handler::KeyFunction {
+                        ::handstamp::__private::KeySource::Json("/a"),
+                        ::handstamp::__private::KeySource::Json("/b"),
+                        ::handstamp::__private::KeySource::With(::handstamp::__private::KeyFunction {
                             path: "keys::tenant",
                             read: |__message| ::handstamp::__private::key(keys::tenant(__message)),
                         }),
                     ],
                 );
-                const OPTIONS: ::handstamp::handler::Options = ::handstamp::handler::Options::new()
-                    .order(::handstamp::handler::Order::Key)
+                const OPTIONS: ::handstamp::__private::Options = ::handstamp::__private::Options::new()
+                    .order(::handstamp::__private::Order::Key)
                     .attempts(3u32)
                     .timeout_ms(120000u64)
-                    .on_tombstone(::handstamp::handler::OnTombstone::Park);
+                    .on_tombstone(::handstamp::__private::OnTombstone::Park);
                 type Arguments = (
                     <Self as ::handstamp::__private::Takes<()>>::Argument,
                     (<Self as ::handstamp::__private::Takes<((),)>>::Argument, ()),

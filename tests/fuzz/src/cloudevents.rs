@@ -1,4 +1,4 @@
-use handstamp::handler::KeySource;
+use handstamp::__private::KeySource;
 use handstamp::{CloudEvent, FromMessage, Message};
 use handstamp_core::key::fingerprint;
 use serde_json::json;

@@ -1,5 +1,5 @@
+use handstamp::__private::KeySource;
 use handstamp::Message;
-use handstamp::handler::KeySource;
 use handstamp_core::key::{KeyShape, fingerprint_without};
 
 use crate::Target;

@@ -1,5 +1,5 @@
+use handstamp::__private::{Format, KeySource};
 use handstamp::Message;
-use handstamp::handler::{Format, KeySource};
 use handstamp_core::key::fingerprint;
 use serde_json::Value;
 use serde_json::value::RawValue;

@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use handstamp::handler::KeySource;
+use handstamp::__private::KeySource;
 use handstamp::{Headers, Key, Message};
 
 use crate::Target;

@@ -1,5 +1,5 @@
+use handstamp::__private::KeySource;
 use handstamp::Message;
-use handstamp::handler::KeySource;
 use serde_json::Value;
 
 use crate::Target;

@@ -1,4 +1,4 @@
-use handstamp::handler::{
+use handstamp::__private::{
     OnCollision, OnEqual, OnFailure, OnGap, OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, Order,
     StartAt, Versions,
 };
@@ -175,7 +175,7 @@ fn keys_and_options_expand_as_written() {
         assert_eq!(options, compared_by_nobody);
     }
     assert_eq!(<header as Handler>::OPTIONS, Options::new());
-    let versions = |guard: Option<handstamp::handler::VersionGuard>| {
+    let versions = |guard: Option<handstamp::__private::VersionGuard>| {
         guard.map(|guard| (guard.to_string(), guard.versions))
     };
     let newer = r#"newer(header("at"), per = (header("tenant"), json("/id")))"#.to_owned();

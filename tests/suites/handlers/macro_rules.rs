@@ -1,6 +1,6 @@
 //! Handlers written by `macro_rules!`, whose arguments arrive in invisible groups.
 
-use handstamp::handler::KeySource;
+use handstamp::__private::KeySource;
 use handstamp::{Handler, Json, idempotent};
 use sqlx::PgConnection;
 

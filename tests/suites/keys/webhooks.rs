@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use handstamp::handler::KeySource;
+use handstamp::__private::KeySource;
 use handstamp::{Handler, Message, idempotent};
 use sqlx::PgConnection;
 

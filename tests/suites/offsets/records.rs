@@ -34,9 +34,9 @@ changes! {
 /// A deleted row's event and its tombstone, a payload of no bytes, and a later event.
 async fn run_changes<H>(fixture: &OffsetsFixture) -> Vec<Disposition>
 where
-    H: Handler<Arguments: handstamp::Arguments>,
-    sqlx::Postgres: handstamp::Serves<<H::Access as handstamp::Access>::Database>,
-    (): handstamp::Provides<<H::Arguments as handstamp::Arguments>::Needs>,
+    H: Handler<Arguments: handstamp::__private::Arguments>,
+    sqlx::Postgres: handstamp::__private::Serves<<H::Access as handstamp::Access>::Database>,
+    (): handstamp::__private::Provides<<H::Arguments as handstamp::__private::Arguments>::Needs>,
 {
     let change = |op: &str, lsn: u64| {
         let payload = format!(r#"{{"before":null,"after":null,"source":{{"lsn":{lsn}}},"op":"{op}"}}"#);

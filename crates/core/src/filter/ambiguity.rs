@@ -13,7 +13,6 @@ impl Filter {
     /// Returns why the filter may have rejected a message without understanding it. A queue deletes what is rejected.
     ///
     /// That is so if the filter could match, had it found the missing values elsewhere in the message.
-    #[doc(hidden)]
     pub fn ambiguity(&self, message: &Message) -> Option<String> {
         let mut comparisons = Vec::new();
         self.comparisons(&mut comparisons);

@@ -6,7 +6,6 @@ use crate::message::Message;
 
 impl Filter {
     /// Returns an error if the filter's `result` would be the opposite had it found the event's attributes.
-    #[doc(hidden)]
     pub fn misread_attribute(&self, message: &Message, result: bool) -> Option<String> {
         let mut comparisons = Vec::new();
         self.comparisons(&mut comparisons);

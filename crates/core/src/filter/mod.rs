@@ -62,7 +62,6 @@ pub struct FilterFunction {
 }
 
 /// Why a filter's comparisons were false.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct FilterNotes {
     /// A comparison that was false only because of a value's type or quoting.
@@ -81,7 +80,6 @@ impl Filter {
     }
 
     /// As [`Self::matches`]. Also notes why comparisons were false.
-    #[doc(hidden)]
     pub fn evaluate(&self, message: &Message, notes: &mut FilterNotes) -> Result<bool, KeyError> {
         self.evaluate_within(self, message, notes)
     }
@@ -157,7 +155,6 @@ impl Filter {
     }
 
     /// Returns the result for every tombstone, or `None` if that depends on its headers or on a function.
-    #[doc(hidden)]
     #[must_use]
     pub fn on_tombstone(&self) -> Option<bool> {
         let combine = |filters: &[Self], decisive: bool| {
@@ -201,7 +198,6 @@ impl Filter {
     }
 
     /// Appends the names used in `header(…)` to `into`.
-    #[doc(hidden)]
     pub fn headers(&self, into: &mut Vec<&'static str>) {
         match self {
             Self::Header(name, _) => into.push(name),

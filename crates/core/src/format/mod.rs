@@ -54,13 +54,11 @@ impl Format {
     }
 
     /// `avro`: Avro in a schema registry's frame.
-    #[doc(hidden)]
     pub const fn avro(registry: RegistryLookup) -> Self {
         Self::of(Container::Avro { registry, tagged: false })
     }
 
     /// `avro(tagged)`: adds the record's name to the JSON.
-    #[doc(hidden)]
     pub const fn tagged(mut self) -> Self {
         if let Container::Avro { tagged, .. } = &mut self.container {
             *tagged = true;
@@ -70,7 +68,6 @@ impl Format {
 
     /// Decodes Avro message keys if the handler reads them. No other handler may depend on the registry for a key,
     /// because a binary number can look like a frame.
-    #[doc(hidden)]
     pub const fn with_message_key(self, message_key: bool) -> Self {
         Self { message_key, ..self }
     }
@@ -109,7 +106,6 @@ impl Format {
     }
 
     /// Checks that the format's schema registry, if any, is configured. Sends no request.
-    #[doc(hidden)]
     pub fn check(&self) -> Result<(), RegistryError> {
         match self.container {
             Container::Avro { registry, .. } => registry().map(drop),

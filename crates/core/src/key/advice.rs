@@ -12,7 +12,6 @@ const FINDS: &str = "finds a value, which suits only if it identifies the event 
 
 impl KeySource {
     /// Returns the advice to append to the error about a missing key, or nothing.
-    #[doc(hidden)]
     pub fn advice(&self, message: &Message) -> String {
         self.alternative(message).map(|advice| format!("; {advice}")).unwrap_or_default()
     }

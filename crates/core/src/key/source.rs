@@ -127,7 +127,6 @@ impl KeySource {
     }
 
     /// Returns whether the record's offset is part of the key.
-    #[doc(hidden)]
     pub fn has_position(&self) -> bool {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::has_position),
@@ -136,7 +135,6 @@ impl KeySource {
     }
 
     /// Returns whether the broker's message id is part of the key.
-    #[doc(hidden)]
     pub fn has_message_id(&self) -> bool {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::has_message_id),
@@ -146,7 +144,6 @@ impl KeySource {
     }
 
     /// Returns whether reading the key runs the application's code.
-    #[doc(hidden)]
     pub fn has_function(&self) -> bool {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::has_function),
@@ -156,7 +153,6 @@ impl KeySource {
     }
 
     /// Returns whether the key is read from the decoded message key.
-    #[doc(hidden)]
     pub fn decodes_message_key(&self) -> bool {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::decodes_message_key),
@@ -167,7 +163,6 @@ impl KeySource {
 
     /// Returns the definition that the database stores. A content hash also depends on the format, so declaring one
     /// must count as a change of the key.
-    #[doc(hidden)]
     pub fn definition(&self, format: Option<Format>) -> String {
         match format.filter(|_| self.has_content_hash()) {
             Some(format) => format!("{self}{FORMAT_SEPARATOR}{format}"),
@@ -183,7 +178,6 @@ impl KeySource {
     }
 
     /// Returns whether a change event's identity is part of the key.
-    #[doc(hidden)]
     pub fn has_debezium(&self) -> bool {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::has_debezium),
@@ -192,7 +186,6 @@ impl KeySource {
     }
 
     /// Returns whether a part of the key differs between events by definition, whatever a handler makes of it.
-    #[doc(hidden)]
     pub fn is_event_id(&self) -> bool {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::is_event_id),
@@ -203,7 +196,6 @@ impl KeySource {
     }
 
     /// Appends the names used in `header(…)` to `into`.
-    #[doc(hidden)]
     pub fn headers(&self, into: &mut Vec<&'static str>) {
         match self {
             Self::Header(name) => into.push(name),

@@ -1,7 +1,7 @@
 //! Keys that arrive with another payload, and messages that the handler filters out.
 
+use handstamp::__private::Filter;
 use handstamp::Disposition::{AlreadyParked, Applied, Collision, Duplicate, Filtered, Parked, Skipped};
-use handstamp::handler::Filter;
 use handstamp::{Handler, Message, Position, apply};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::dead_letters;

@@ -1,6 +1,6 @@
 //! Handlers as an attribute would write them, good and bad.
 
-use handstamp::handler::{Filter, KeySource, OnCollision, OnFailure, OnLate, Options, Order};
+use handstamp::__private::{Filter, KeySource, OnCollision, OnFailure, OnLate, Options, Order};
 use handstamp::{Access, BoxError, EventId, Handler, Json, Message, Payload, State, reject};
 use serde::Deserialize;
 use sqlx::Connection as _;
@@ -87,7 +87,7 @@ handler!(TakesTombstones, Options::new(), |(deposit, (EventId(id), ())): (Option
 
 handler!(
     ParksTombstones,
-    Options::new().on_tombstone(handstamp::handler::OnTombstone::Park),
+    Options::new().on_tombstone(handstamp::__private::OnTombstone::Park),
     |(Json(_), (EventId(id), ())): (Json<Deposit>, Id), conn| Ok(record(&id, conn).await?)
 );
 

@@ -1,7 +1,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use handstamp::handler::{KeySource, Options};
+use handstamp::__private::{KeySource, Options};
 use handstamp::{BoxError, Disposition, Handler};
 use handstamp_inbox::apply::{Batch, Consumer};
 use handstamp_inbox::transaction::Connections;

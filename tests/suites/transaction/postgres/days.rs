@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use handstamp::handler::{KeySource, Options};
+use handstamp::__private::{KeySource, Options};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, Message, Position, apply};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::db;

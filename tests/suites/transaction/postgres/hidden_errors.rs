@@ -1,4 +1,4 @@
-use handstamp::handler::{KeySource, Options};
+use handstamp::__private::{KeySource, Options};
 use handstamp::{BoxError, Disposition, EventId, FailureKind, Handler, apply};
 use handstamp_inbox::apply::Consumer;
 

@@ -1,6 +1,6 @@
 use std::future::pending;
 
-use handstamp::handler::{KeySource, Options};
+use handstamp::__private::{KeySource, Options};
 use handstamp::{BoxError, EventId, Handler, apply};
 use handstamp_inbox::apply::{Batch, Consumer, Origin, Task};
 use handstamp_inbox::transaction::Connections;

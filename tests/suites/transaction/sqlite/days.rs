@@ -1,4 +1,4 @@
-use handstamp::handler::{KeySource, Options};
+use handstamp::__private::{KeySource, Options};
 use handstamp::{FailureKind, Handler, apply};
 use sqlx::SqliteConnection;
 use uuid::Uuid;

@@ -1,6 +1,6 @@
 //! An automatic SQLite rollback must not be mistaken for a COMMIT.
 
-use handstamp::handler::{KeySource, Options};
+use handstamp::__private::{KeySource, Options};
 use handstamp::{BoxError, EventId, FailureKind, Handler};
 use handstamp_inbox::apply::Consumer;
 

@@ -1,5 +1,7 @@
 use super::JobHandler;
-use crate::api::handler::{Format, KeySource, Options};
+use crate::api::handler::Options;
+use handstamp_core::format::Format;
+use handstamp_core::key::KeySource;
 
 /// The handler that `on_dead` names, with what its registration needs.
 #[doc(hidden)]

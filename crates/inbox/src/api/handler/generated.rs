@@ -16,7 +16,6 @@ pub type Checked = Option<Result<bool, Failure>>;
     label = "expected `Result<bool, E>`, with `true` if the external call took effect"
 )]
 pub trait Findings: Send {
-    #[doc(hidden)]
     fn into_result(self) -> Result<bool, Failure>;
 }
 
@@ -28,13 +27,11 @@ impl<E: Into<BoxError> + Send + 'static> Findings for Result<bool, E> {
 }
 
 /// Converts the return value of a `check` function.
-#[doc(hidden)]
 pub fn checked(found: impl Findings) -> Checked {
     Some(found.into_result())
 }
 
 /// The return type of a `key = with(path)` function.
-#[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "a key function cannot return `{Self}`",
     label = "expected a `fn(&Message) -> Result<Key, KeyError>`"
@@ -50,13 +47,11 @@ impl ReadKey for Result<Key, KeyError> {
 }
 
 /// Converts the return value of a key function.
-#[doc(hidden)]
 pub fn key(read: impl ReadKey) -> Result<Key, KeyError> {
     read.into_result()
 }
 
 /// The return type of a `when = with(path)` function.
-#[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "a `when` function cannot return `{Self}`",
     label = "expected a `fn(&Message) -> bool`"
@@ -72,13 +67,11 @@ impl Matches for bool {
 }
 
 /// Converts the return value of a filter function.
-#[doc(hidden)]
 pub fn matches(found: impl Matches) -> bool {
     found.into_bool()
 }
 
 /// Implemented once per argument, so that a failed bound points at the user's type. `Place` distinguishes the impls.
-#[doc(hidden)]
 pub trait Takes<Place> {
     type Argument: Argument;
 }
@@ -87,7 +80,6 @@ pub trait Takes<Place> {
 ///
 /// # Panics
 /// Panics at compile time if an earlier handler has the same name.
-#[doc(hidden)]
 #[track_caller]
 pub const fn assert_name_is_free(name: &str, taken: &[&str]) {
     let mut index = 0;
@@ -111,7 +103,6 @@ const fn is_same(a: &str, b: &str) -> bool {
 }
 
 /// The return type of an `around = path` function.
-#[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "an `around` hook cannot return `{Self}`",
     label = "expected an `async fn(&Message, Next<'_, DB>) -> Result<(), E>`"
@@ -128,7 +119,6 @@ impl<E: Into<BoxError>> HookOutcome for Result<(), E> {
 }
 
 /// Erases the type of a hook's future.
-#[doc(hidden)]
 pub fn hooked<'a>(hook: impl Future<Output: HookOutcome> + Send + 'a) -> BoxFuture<'a, Result<(), Failure>> {
     Box::pin(async { hook.await.into_result() })
 }

@@ -1,10 +1,6 @@
 //! The traits and options behind `#[idempotent]`.
-//!
-//! Applications do not need to name these items. See the attribute's documentation instead.
 
-#[doc(hidden)]
 pub mod adapter;
-#[doc(hidden)]
 pub mod generated;
 mod options;
 
@@ -15,15 +11,15 @@ use super::follow_up::FailureHandler;
 use super::request::Reply;
 use super::{Access, Hook};
 use crate::failure::Failure;
-pub use crate::transaction::claim::Isolation;
 use handstamp_core::error::BoxError;
-pub use handstamp_core::filter::{Filter, FilterFunction, JsonScalar};
-pub use handstamp_core::format::Format;
-pub use handstamp_core::key::{KeyFunction, KeySource};
-pub use handstamp_core::version::VersionGuard;
-pub use handstamp_flow::{OnEqual, OnFailure, OnGap, OnUnknown, Order, Versions};
+use handstamp_core::filter::Filter;
+use handstamp_core::format::Format;
+use handstamp_core::key::KeySource;
+use handstamp_core::version::VersionGuard;
 
 /// A message handler. `#[idempotent]` implements this trait for a struct with the function's name.
+///
+/// Use it as a bound. Only the attribute can implement it, because its other members change between releases.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an idempotent handler",
     label = "put `#[idempotent(consumer = \"…\", key = …)]` on the function"
@@ -32,16 +28,22 @@ pub trait Handler: Send + Sync + 'static {
     /// The consumer's name: the scope of deduplication, and by default the Kafka group.
     const CONSUMER: &'static str;
     /// Where a message's key comes from.
+    #[doc(hidden)]
     const KEY: KeySource;
     /// The declared payload format, if any.
+    #[doc(hidden)]
     const FORMAT: Option<Format> = None;
     /// The `when` filter.
+    #[doc(hidden)]
     const FILTER: Filter = Filter::Everything;
     /// Where the event time is read from. `None` uses the time in the key or `CloudEvent`, if any.
+    #[doc(hidden)]
     const EVENT_TIME: Option<KeySource> = None;
     /// The `newer` or `sequence` check, if any.
+    #[doc(hidden)]
     const VERSIONS: Option<VersionGuard> = None;
     /// The other options of the attribute.
+    #[doc(hidden)]
     const OPTIONS: Options = Options::new();
     /// The `around` hook, if any.
     #[doc(hidden)]
@@ -55,19 +57,24 @@ pub trait Handler: Send + Sync + 'static {
 
     /// The by-value arguments, as a list `(A, (B, ()))`. It has no `Arguments` bound, so that the compiler reports an
     /// error at the offending argument.
+    #[doc(hidden)]
     type Arguments: Send;
     /// The type of the handler's `&mut` argument.
+    #[doc(hidden)]
     type Access: Access;
     /// The handler's return type.
+    #[doc(hidden)]
     type Output: Outcome;
 
     /// Returns the function's path, for diagnostics.
+    #[doc(hidden)]
     #[must_use]
     fn path() -> &'static str {
         std::any::type_name::<Self>()
     }
 
     /// Calls the function.
+    #[doc(hidden)]
     fn call(
         arguments: Self::Arguments,
         access: &mut Self::Access,
@@ -104,7 +111,6 @@ pub trait Outcome: Send {
     /// Returns the handler's error.
     fn into_result(self) -> Result<(), Failure>;
 
-    #[doc(hidden)]
     fn into_reply(self) -> Result<Option<Reply>, Failure>
     where
         Self: Sized,

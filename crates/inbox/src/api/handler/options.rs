@@ -19,55 +19,37 @@ const RETRY_FOR: Duration = Duration::from_hours(24);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct Options {
-    #[doc(hidden)]
     pub attempts: u32,
-    #[doc(hidden)]
     pub timeout: Duration,
-    #[doc(hidden)]
     pub on_failure: OnFailure,
-    #[doc(hidden)]
     pub park_limit: Option<u32>,
     pub(crate) has_explicit_attempts: bool,
     pub(crate) has_explicit_park_limit: bool,
     pub(crate) has_explicit_order: bool,
     /// `None` for the default, and zero if retries are disabled.
     pub(crate) retry_for: Option<Duration>,
-    #[doc(hidden)]
     pub order: Order,
-    #[doc(hidden)]
     pub batch: Option<usize>,
-    #[doc(hidden)]
     pub start_at: StartAt,
     pub(crate) on_tombstone: OnTombstone,
-    #[doc(hidden)]
     pub on_out_of_range: OnOutOfRange,
     pub(crate) on_collision: OnCollision,
     pub(crate) volatile: &'static [&'static str],
     pub(crate) on_late: OnLate,
-    #[doc(hidden)]
     pub on_stuck: OnStuck,
-    #[doc(hidden)]
     pub retention: Option<Duration>,
-    #[doc(hidden)]
     pub by_day: bool,
-    #[doc(hidden)]
     pub lease: Option<Duration>,
     pub(crate) on_unknown: OnUnknown,
-    #[doc(hidden)]
     pub rate_limit: Option<RateLimit>,
-    #[doc(hidden)]
     pub workers: Option<u16>,
     /// `workers` without `mode = stored`.
-    #[doc(hidden)]
     pub job_workers: Option<u16>,
     /// As the database stores it.
-    #[doc(hidden)]
     pub schedule: Option<&'static str>,
     pub(crate) forward: &'static [&'static str],
     /// Whether the key is `idempotency_key`.
-    #[doc(hidden)]
     pub is_request: bool,
-    #[doc(hidden)]
     pub upsert: bool,
     /// `None` for the database's default.
     pub(crate) isolation: Option<Isolation>,
@@ -84,7 +66,6 @@ pub enum StartAt {
 }
 
 impl StartAt {
-    #[doc(hidden)]
     pub fn first(self) -> First {
         match self {
             Self::Earliest => First::Beginning,
@@ -205,7 +186,6 @@ impl Options {
 
     /// Returns the schedule of a message that has used its attempts. An explicit `attempts` is final, unless
     /// `retry_for` is set too.
-    #[doc(hidden)]
     pub fn retry_schedule(&self) -> Option<RetrySchedule> {
         let window = self.retry_for.or((!self.has_explicit_attempts).then_some(RETRY_FOR))?;
         (!window.is_zero()).then(|| RetrySchedule { window: window.into() })
@@ -255,26 +235,22 @@ impl Options {
     }
 
     /// Returns how many stored messages are processed concurrently, or 0 without `mode = stored` or `workers`.
-    #[doc(hidden)]
     pub fn stored_workers<DB: crate::api::Store>(&self) -> usize {
         self.workers.or(self.job_workers).map_or(0, |workers| usize::from(workers).min(DB::WRITERS))
     }
 
     /// Returns the maximum number of messages per transaction.
-    #[doc(hidden)]
     pub fn batch_size(&self) -> usize {
         self.batch.unwrap_or(BATCH)
     }
 
     /// Returns whether the handler has a circuit breaker. One that states its own failure policy gets
     /// exactly that policy, although unanswered calls still slow it down.
-    #[doc(hidden)]
     pub fn has_circuit_breaker(&self) -> bool {
         !self.has_explicit_attempts && !self.has_explicit_park_limit && self.on_failure == OnFailure::Park
     }
 
     /// Returns whether reaching the park limit pauses the consumer, instead of stopping the worker.
-    #[doc(hidden)]
     pub fn pauses_at_park_limit(&self) -> bool {
         !self.has_explicit_park_limit
     }
@@ -375,7 +351,6 @@ impl Options {
     }
 
     /// Sets the schedule, in the form that the attribute has checked and encoded.
-    #[doc(hidden)]
     #[must_use]
     pub const fn schedule(mut self, encoded: &'static str) -> Self {
         self.schedule = Some(encoded);
