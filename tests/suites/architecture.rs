@@ -13,7 +13,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("macros", "schedule"),
     ("flow", ""),
     ("sim", "flow"),
-    ("core", "flow"),
+    ("core", "flow schedule"),
     ("avro", "core"),
     ("inbox", "core flow macros schedule sqlx"),
     ("kafka", "core flow rdkafka"),

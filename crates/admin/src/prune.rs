@@ -168,11 +168,11 @@ async fn window<DB: Store>(
     let recorded = record.and_then(|record| record.window.map(Window::recorded));
     match (older_than, recorded) {
         (Some(requested), Some(recorded)) if requested < recorded => Err(CliError::failed(format!(
-            "consumer `{}` retains keys for {}; pass --older-than {} or more, or first start a worker with \
+            "consumer `{}` retains keys for {}; pass --older-than '{}' or more, or first start a worker with \
              a shorter `retention`",
             consumer.name,
-            duration::argument(recorded.span()),
-            duration::argument(recorded.span()),
+            duration::exact(recorded.span()),
+            duration::exact(recorded.span()),
         ))),
         (_, None) if !is_named => Ok(None),
         (requested, recorded) => Ok(requested.or(recorded)),
@@ -320,7 +320,7 @@ impl Pruned {
         let before = self.before().unwrap_or_else(|| "none".to_owned());
         [
             self.consumer.clone(),
-            duration::argument(self.window.span()),
+            duration::exact(self.window.span()),
             before,
             self.keys.to_string(),
             self.held_back_by(),

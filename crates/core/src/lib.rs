@@ -10,7 +10,6 @@
 
 #[cfg(feature = "batches")]
 pub mod batches;
-pub mod duration;
 pub mod error;
 pub mod escape;
 mod excerpt;
@@ -37,3 +36,5 @@ fn seeded() -> proptest::test_runner::Config {
     let rng_seed = proptest::test_runner::RngSeed::Fixed(8785);
     proptest::test_runner::Config { rng_seed, ..Default::default() }
 }
+
+pub use handstamp_schedule::duration;

@@ -3,6 +3,7 @@
 mod calendar;
 #[cfg(feature = "cron")]
 mod cron;
+pub mod duration;
 
 use std::fmt;
 use std::time::Duration;

@@ -77,7 +77,7 @@ async fn c24_a_dry_run_prints_the_count_and_deletes_nothing() {
     assert_eq!(pruned[0]["window_seconds"], 7 * 86_400);
     assert_eq!(keys(&database).await, 20);
     let run = cli.run(["prune", "--dry-run"]).await;
-    assert!(run.done().contains("would prune") && run.done().contains("7d"), "{run:?}");
+    assert!(run.done().contains("would prune") && run.done().contains("7 days"), "{run:?}");
 }
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn keys_older_than_the_window_are_pruned() {
 async fn a_duration_below_the_window_is_refused_with_the_minimum() {
     let (database, cli) = with_window().await;
     let run = cli.run(["prune", CONSUMER, "--older-than", "167h"]).await;
-    assert!(run.refused().contains("--older-than 7d"), "{run:?}");
+    assert!(run.refused().contains("--older-than '7 days'"), "{run:?}");
     assert_eq!(keys(&database).await, 20);
     let pruned = cli.json(["prune", CONSUMER, "--older-than", "10d", "--json"]).await;
     assert_eq!(pruned[0]["keys"], 0, "{pruned}");

@@ -30,7 +30,7 @@ async fn a_start_delayed_by_a_dead_member_is_reported() {
     let builder = fixture.builder(fixture.short_session()).state(Gate::open());
     let mut running = Running::start(builder.consume::<ledger>(fixture.topic.name()));
     let line = log::says(&fixture.group, "no partitions yet", SOON).await;
-    assert!(line.contains("1.5 s") && line.contains("session.timeout.ms"), "{line}");
+    assert!(line.contains("1500 ms") && line.contains("session.timeout.ms"), "{line}");
     assert!(line.contains("group_instance_id"), "{line}");
     drop(dead);
     running.until_done(1).await;

@@ -18,8 +18,7 @@ pub enum RetentionCheck {
 /// Checks that a consumer retains keys for at least as long as the topic retains records.
 #[must_use]
 pub fn evaluate(consumer: &str, topic: &str, window: Window, kept: SourceRetention<'_>) -> RetentionCheck {
-    let prefix =
-        format!("consumer `{consumer}` prunes event keys after {}", duration::days_or_hours(window.span()));
+    let prefix = format!("consumer `{consumer}` prunes event keys after {}", duration::exact(window.span()));
     let limits = "Redelivered records are still skipped by offset, as late duplicates, but an event that is \
          republished after its event key was pruned is applied a second time";
     match kept {

@@ -233,7 +233,7 @@ impl<DB: Store> Sweeper<DB> {
 
     fn finished(&mut self, consumer: &'static str, report: &SweepReport, took: Duration) {
         let SweepReport { deleted, horizon, oldest, vanished, days_until, .. } = report;
-        let window = duration::compact(report.window.span());
+        let window = duration::exact(report.window.span());
         debug!(consumer, deleted, "pruned keys older than {window}");
         for stuck in horizon.stuck() {
             let topic = in_shell(&stuck.topic);

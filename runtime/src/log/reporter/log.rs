@@ -33,7 +33,7 @@ impl GroupLog {
             group = &*self.group,
             "no partitions yet: if a group member crashed, the broker waits for its session to expire ({}, \
              session.timeout.ms); set group_instance_id to rejoin without this delay",
-            duration::compact(session)
+            duration::exact(session)
         );
     }
 
