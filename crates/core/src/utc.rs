@@ -1,13 +1,18 @@
 //! Formats times for operators.
 
 use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// Formats Unix seconds as an RFC 3339 timestamp.
 #[must_use]
 pub fn utc(seconds: i64) -> String {
-    let Ok(time) = OffsetDateTime::from_unix_timestamp(seconds) else { return format!("{seconds} s") };
-    let (hour, minute, second) = time.to_hms();
-    format!("{}T{hour:02}:{minute:02}:{second:02}Z", time.date())
+    rfc3339(i128::from(seconds) * 1_000_000_000).unwrap_or_else(|| format!("{seconds} s"))
+}
+
+/// Formats Unix nanoseconds. Returns `None` outside the years 0 to 9999.
+#[must_use]
+pub fn rfc3339(nanoseconds: i128) -> Option<String> {
+    OffsetDateTime::from_unix_timestamp_nanos(nanoseconds).ok()?.format(&Rfc3339).ok()
 }
 
 #[cfg(test)]

@@ -60,8 +60,6 @@ impl Build {
     pub fn service(self, database: &Database, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.binary("compat-service"));
         command.args(arguments).env("DATABASE_URL", database.url()).env("COMPAT_BUILD", self.label());
-        // Heartbeats store the host name, which must stay out of the committed dumps.
-        command.env("HOSTNAME", "host");
         command
     }
 

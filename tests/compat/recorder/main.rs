@@ -61,7 +61,20 @@ async fn record(dialect: Dialect) {
         interrupt_calls(database).await;
         take_permit(database).await;
     }
+    hide_local_names(database).await;
     database.save_as_fixture(Release::LATEST).await;
+}
+
+/// Keeps the local user and host name out of the committed dump.
+async fn hide_local_names(database: &Database) {
+    let host = run(Command::new("hostname")).await;
+    database
+        .execute(&format!(
+            r#"UPDATE handstamp.audit SET operator = 'operator@host';
+               UPDATE handstamp.heartbeats SET status = replace(status, '"host":"{host}"', '"host":"host"');
+               UPDATE handstamp.sweeps SET sweeper = replace(sweeper, '{host} ', 'host ')"#
+        ))
+        .await;
 }
 
 /// The released service, set to fail on fragile events.
@@ -275,8 +288,6 @@ async fn operate_on_dead_letters(database: &Database) {
     for command in [&erase, "dlq expire orders --after 30d --yes"] {
         run(Released.cli_on(database, command)).await;
     }
-    // Keep the local user and host name out of the committed dump.
-    database.execute("UPDATE handstamp.audit SET operator = 'operator@host'").await;
 }
 
 async fn apply_events(database: &Database, dialect: Dialect) {

@@ -1,7 +1,5 @@
 //! The reasons and error texts of the messages that the inbox itself parks.
 
-use time::OffsetDateTime;
-
 use crate::failure::Reason;
 use handstamp_core::key::{EventTime, Key, KeySource};
 use handstamp_core::version::EntityVersion;
@@ -115,11 +113,7 @@ impl Gap<'_> {
 
 /// Formats Unix nanoseconds as an RFC 3339 timestamp.
 fn date(nanoseconds: i128) -> String {
-    let Ok(time) = OffsetDateTime::from_unix_timestamp_nanos(nanoseconds) else {
-        return "a date out of range".to_owned();
-    };
-    let (hour, minute, second, millisecond) = time.to_hms_milli();
-    format!("{}T{hour:02}:{minute:02}:{second:02}.{millisecond:03}Z", time.date())
+    handstamp_core::utc::rfc3339(nanoseconds).unwrap_or_else(|| "a date out of range".to_owned())
 }
 
 #[cfg(test)]

@@ -25,18 +25,14 @@ pub async fn record<DB: Dialect>(
     .map(drop)
 }
 
-/// Returns `user@host` for the operating system user who runs this process.
+/// Returns `user@host` for the operating system user who runs this process, or who started it with `sudo`.
 fn operator() -> String {
-    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let user = variable("SUDO_USER").or_else(|| variable("USER")).or_else(|| variable("LOGNAME"));
+    let user = std::env::var("SUDO_USER").ok().filter(|user| !user.is_empty());
+    let user = user.or_else(|| whoami::username().ok());
     format!("{}@{}", user.as_deref().unwrap_or("unknown"), hostname())
 }
 
 /// Returns the name of this machine.
 pub fn hostname() -> String {
-    let host = std::env::var("HOSTNAME").ok().filter(|name| !name.is_empty()).or_else(|| {
-        let name = std::fs::read_to_string("/etc/hostname").ok()?;
-        Some(name.trim().to_owned())
-    });
-    host.unwrap_or_else(|| "unknown".to_owned())
+    whoami::hostname().unwrap_or_else(|_| "unknown".to_owned())
 }

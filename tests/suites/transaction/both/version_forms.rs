@@ -82,7 +82,7 @@ async fn an_older_event_in_another_form_never_wins() {
     }
     let letters = dead_letters::list(&database.pool, None, false, 99).await.unwrap();
     assert!(letters.iter().all(|letter| letter.reason == Reason::Version.as_str()), "{letters:?}");
-    let text = "version 1600000000 has another form than the entity's last version, 2023-11-14T22:13:20.000Z";
+    let text = "version 1600000000 has another form than the entity's last version, 2023-11-14T22:13:20Z";
     assert!(letters.last().unwrap().error.starts_with(text), "{letters:?}");
     assert_eq!(replay_all(&database).await, 1, "only a larger number may be a counter instead of stale");
     assert_eq!(effects(&database).await.len(), cases.len());
