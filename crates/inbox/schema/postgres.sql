@@ -402,6 +402,8 @@ CREATE TABLE handstamp.migrations (
     -- The file's SHA-256, or null if another tool applied it.
     checksum bytea,
     applied_at timestamptz NOT NULL DEFAULT now(),
+    -- The oldest schema version whose programs still work after it. Null stands for `version`.
+    oldest_program integer,
     PRIMARY KEY (version)
 );
 

@@ -341,7 +341,9 @@ CREATE TABLE handstamp_migrations (
     name TEXT NOT NULL,
     -- The file's SHA-256, or null if another tool applied it.
     checksum BLOB,
-    applied_at INTEGER NOT NULL DEFAULT (unixepoch())
+    applied_at INTEGER NOT NULL DEFAULT (unixepoch()),
+    -- The oldest schema version whose programs still work after it. Null stands for `version`.
+    oldest_program INTEGER
 ) STRICT;
 
 -- Events for Kafka. The relay sends those of one topic and key in id order, and then deletes them.

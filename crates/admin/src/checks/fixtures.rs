@@ -1,6 +1,5 @@
-use handstamp_inbox::server::server_info::{
-    ConnectionLimit, Pooling, PostgresInfo, SchemaVersion, Setting, TableInfo,
-};
+use handstamp_inbox::migrate::SchemaVersion;
+use handstamp_inbox::server::server_info::{ConnectionLimit, Pooling, PostgresInfo, Setting, TableInfo};
 
 pub(super) fn facts() -> PostgresInfo {
     let settings = [
@@ -31,7 +30,7 @@ pub(super) fn facts() -> PostgresInfo {
         database: "shop".to_owned(),
         settings: settings.into_iter().map(setting).collect(),
         connection_limits: vec![ConnectionLimit { whose: "the server".to_owned(), limit: 97, used: 20 }],
-        schema: SchemaVersion { have: Some(3), need: 3 },
+        schema: Some(SchemaVersion { have: 3, need: 3, oldest_program: 0 }),
         has_pending_step: false,
         tables: ["handstamp.inbox", "handstamp.progress"].map(table).into(),
         missing_privileges: Vec::new(),

@@ -226,6 +226,8 @@ fn connections(limits: &[ConnectionLimit]) -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use handstamp_inbox::migrate::SchemaVersion;
+
     use super::super::Severity::{self, Danger, Ok, Warning};
     use super::super::fixtures;
     use super::*;
@@ -288,7 +290,8 @@ mod tests {
         for (have, expected) in
             [(Some(0), Danger), (Some(2), Danger), (Some(3), Ok), (Some(4), Ok), (None, Warning)]
         {
-            assert_eq!(severity("schema", |facts| facts.schema.have = have), expected, "{have:?}");
+            let schema = have.map(|have| SchemaVersion { have, need: 3, oldest_program: 3 });
+            assert_eq!(severity("schema", |facts| facts.schema = schema), expected, "{have:?}");
         }
     }
 }

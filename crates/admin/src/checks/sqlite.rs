@@ -5,7 +5,7 @@ use handstamp_inbox::server::server_info::SqliteInfo;
 const FULL: i64 = 2;
 
 pub(super) fn evaluate(facts: &SqliteInfo) -> Vec<Finding> {
-    vec![schema::evaluate(facts.schema), read_only(facts), journal_mode(facts), synchronous(facts)]
+    vec![schema::evaluate(Some(facts.schema)), read_only(facts), journal_mode(facts), synchronous(facts)]
 }
 
 fn read_only(facts: &SqliteInfo) -> Finding {
@@ -72,14 +72,14 @@ fn synchronous(facts: &SqliteInfo) -> Finding {
 mod tests {
     use super::super::Severity::{self, Danger, Ok, Warning};
     use super::*;
-    use handstamp_inbox::server::server_info::SchemaVersion;
+    use handstamp_inbox::migrate::SchemaVersion;
 
     fn severity(check: &str, change: impl FnOnce(&mut SqliteInfo)) -> Severity {
         let mut facts = SqliteInfo {
             journal_mode: "wal".to_owned(),
             synchronous: FULL,
             read_only: None,
-            schema: SchemaVersion { have: Some(3), need: 3 },
+            schema: SchemaVersion { have: 3, need: 3, oldest_program: 0 },
         };
         change(&mut facts);
         evaluate(&facts).into_iter().find(|finding| finding.check == check).expect("it is checked").severity

@@ -11,6 +11,7 @@ use crate::api::{HandlerSpec, Store};
 use crate::consumers::{self, RegistrationStatus, pending, pruning, switches};
 use crate::db::ConsumerId;
 use crate::failure::Failure;
+use crate::migrate;
 use crate::retention::Window;
 use crate::server;
 use crate::transaction::claim::Begin;
@@ -56,6 +57,7 @@ async fn refresh<DB: Store>(
     consumer: &Consumer<DB>,
     connection: &mut DB::Connection,
 ) -> Result<bool, Failure> {
+    migrate::require_migrated_on::<DB>(connection).await?;
     let status = consumers::refresh::<DB>(connection, &consumer.registration(None, &[])).await?;
     let (RegistrationStatus::Known(id) | RegistrationStatus::Changed(id)) = status else { return Ok(false) };
     if consumer.spec().options.lease.is_none() {

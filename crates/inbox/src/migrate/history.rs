@@ -75,6 +75,7 @@ macro_rules! include_migrations {
             "0055_predecessors"
             "0056_filtered_totals"
             "0057_filtered_activity"
+            "0058_oldest_program"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -6,6 +6,7 @@ pub mod optional_step;
 pub(crate) mod postgres;
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite;
+mod version;
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 pub use self::history::MigrationStore;
 use self::history::{LOCK_DEADLINE, Migrated, Migration};
+pub use self::version::{Mismatch, SchemaVersion};
 use crate::db::{Timed as _, acquire, within};
 use crate::failure::{Condition, Failure, FailureKind, describe};
 use crate::transaction::{HOUSEKEEPING, Transaction};
@@ -31,8 +33,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// briefly tries that step again.
 ///
 /// # Errors
-/// Fails with `Configuration` if the role lacks a privilege, which the error names, or an applied migration has
-/// changed. Fails with `Environment` or `CommitUnknown` if the database fails or the tables stay in use.
+/// Fails with `Configuration` if the role lacks a privilege, which the error names, if an applied migration has
+/// changed, or if the tables are too new for this program. Fails with `Environment` or `CommitUnknown` if the
+/// database fails or the tables stay in use.
 pub async fn migrate<DB: MigrationStore>(pool: &Pool<DB>) -> Result<(), Failure> {
     crate::precompiled!(Migrate<DB>).0(pool).await
 }
@@ -44,7 +47,15 @@ impl<DB: MigrationStore> Migrate<DB> {
 }
 
 async fn run_pending<DB: MigrationStore>(pool: &Pool<DB>) -> Result<(), Failure> {
-    if !pending::<DB>(&migrated(pool).await?)?.is_empty() {
+    let migrated = {
+        let connection = &mut *acquire(pool).await?;
+        let version = read_version::<DB>(connection).await?;
+        if let Some(mismatch @ Mismatch::ProgramTooOld) = version.mismatch() {
+            return Err(mismatched(version, mismatch));
+        }
+        within(DB::STATEMENT_TIMEOUT, history::migrated::<DB>(connection)).await.map_err(unread)?
+    };
+    if !pending::<DB>(&migrated)?.is_empty() {
         DB::prepare_migrations(&mut *acquire(pool).await?).timed::<DB>("migrating").await?;
         // Use one transaction per migration. A single transaction would hold one table's lock while waiting for another,
         // and could deadlock with a running worker.
@@ -97,22 +108,36 @@ async fn begin_locked<DB: MigrationStore>(pool: &Pool<DB>) -> Result<Transaction
     }
 }
 
-/// Checks, without writing, that the inbox tables are recent enough for this program. A newer schema is accepted: old
-/// and new programs run together during a deploy.
+/// Checks, without writing, that this program can run on the inbox tables. Workers and handlers call it when they start.
+///
+/// The tables may be newer than the program, because two releases run together during a deploy, unless one of their
+/// migrations rules this release out.
 ///
 /// # Errors
-/// Fails with `Configuration` if the schema is too old, or `Environment` if the database fails.
+/// Fails with `Configuration` if the tables are too old or too new, or `Environment` if the database fails.
 pub async fn require_migrated<DB: MigrationStore>(pool: &Pool<DB>) -> Result<(), Failure> {
-    let have = migrated(pool).await?.iter().map(|migration| migration.version).max().unwrap_or(0);
-    let need = DB::MIGRATIONS.iter().map(|migration| migration.version).max().unwrap_or(0);
-    if have >= need {
-        return Ok(());
-    }
-    let text = format!(
-        "the inbox tables are at version {have} and this program needs {need}: run `handstamp migrate` (or \
-         call `handstamp::migrate(&pool)`) with a role that may create tables"
-    );
-    Err(Failure::new(FailureKind::Configuration, text))
+    require_migrated_on::<DB>(&mut *acquire(pool).await?).await
+}
+
+pub(crate) async fn require_migrated_on<DB: MigrationStore>(
+    connection: &mut DB::Connection,
+) -> Result<(), Failure> {
+    let version = read_version::<DB>(connection).await?;
+    version.mismatch().map_or(Ok(()), |mismatch| Err(mismatched(version, mismatch)))
+}
+
+fn mismatched(SchemaVersion { have, need, oldest_program }: SchemaVersion, mismatch: Mismatch) -> Failure {
+    let text = match mismatch {
+        Mismatch::TablesTooOld => format!(
+            "the inbox tables are at version {have} and this program needs {need}: run `handstamp migrate` (or \
+             call `handstamp::migrate(&pool)`) with a role that may create tables"
+        ),
+        Mismatch::ProgramTooOld => format!(
+            "the inbox tables are at version {have}, which is too new for this program's version {need}: upgrade it to \
+             a release of handstamp whose schema version, in the changelog, is at least {oldest_program}"
+        ),
+    };
+    Failure::new(FailureKind::Configuration, text)
 }
 
 /// Returns the SQL of all migrations after version `above`, and the grants for `role`, which services connect as.
@@ -134,19 +159,18 @@ pub fn migration_sql<DB: MigrationStore>(role: &str, above: i32) -> String {
     sql
 }
 
-async fn migrated<DB: MigrationStore>(pool: &Pool<DB>) -> Result<Vec<Migrated>, Failure> {
+async fn read_version<DB: MigrationStore>(connection: &mut DB::Connection) -> Result<SchemaVersion, Failure> {
     if let Some(text) = DB::schema_error() {
         return Err(Failure::new(FailureKind::Configuration, text));
     }
-    let mut connection = acquire(pool).await?;
     let limit = DB::STATEMENT_TIMEOUT;
-    let migrated = within(limit, history::migrated::<DB>(&mut connection)).await.map_err(unread)?;
-    if !migrated.is_empty() || !within(limit, history::exists::<DB>(&mut connection)).await.map_err(unread)? {
-        return Ok(migrated);
+    let version = within(limit, SchemaVersion::read::<DB>(connection)).await.map_err(unread)?;
+    if version.have > 0 || !within(limit, history::exists::<DB>(connection)).await.map_err(unread)? {
+        return Ok(version);
     }
     // Another process may have just committed the first migration.
-    let migrated = within(limit, history::migrated::<DB>(&mut connection)).await.map_err(unread)?;
-    if migrated.is_empty() { Err(unrecorded::<DB>()) } else { Ok(migrated) }
+    let version = within(limit, SchemaVersion::read::<DB>(connection)).await.map_err(unread)?;
+    if version.have == 0 { Err(unrecorded::<DB>()) } else { Ok(version) }
 }
 
 /// Returns the error for an empty migrations table. Only an operator knows which release created the other tables.

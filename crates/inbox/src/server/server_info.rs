@@ -4,6 +4,7 @@ use sqlx::Pool;
 
 use crate::db::CitusRefusal;
 use crate::failure::Failure;
+use crate::migrate::SchemaVersion;
 use crate::transaction::TransactionStore;
 
 /// The SQL for describing a server.
@@ -39,8 +40,8 @@ pub struct PostgresInfo {
     pub settings: Vec<Setting>,
     /// The connection limits that apply.
     pub connection_limits: Vec<ConnectionLimit>,
-    /// The schema version.
-    pub schema: SchemaVersion,
+    /// The schema versions, or `None` if the role cannot read them.
+    pub schema: Option<SchemaVersion>,
     /// Whether migration 47's optional step is still to run.
     pub has_pending_step: bool,
     /// The existing inbox tables.
@@ -78,15 +79,6 @@ pub struct ConnectionLimit {
     pub limit: i64,
     /// The current number of connections.
     pub used: i64,
-}
-
-/// The applied and required migration versions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SchemaVersion {
-    /// The last applied migration, or 0 if there is none. `None` if the role cannot read it.
-    pub have: Option<i32>,
-    /// The last migration in this build.
-    pub need: i32,
 }
 
 /// One of the inbox tables.

@@ -68,6 +68,11 @@ async fn missing_tables_are_a_danger_until_migrated() {
     Findings::of(&cli, []).await.assert("schema", "danger", &["no inbox tables", "handstamp migrate"]);
     cli.run(["migrate"]).await.done();
     Findings::of(&cli, []).await.assert("schema", "ok", &[]);
+    let later =
+        "INSERT INTO handstamp.migrations (version, name, oldest_program) VALUES (1000, 'later', 999)";
+    execute(database.pool(), later).await;
+    Findings::of(&cli, []).await.assert("schema", "danger", &["too new", "at least 999"]);
+    assert!(cli.run(["stats"]).await.refused().contains("too new"));
     execute(database.pool(), "DELETE FROM handstamp.migrations WHERE version > 2").await;
     Findings::of(&cli, []).await.assert("schema", "danger", &["version 2", "handstamp migrate"]);
 }

@@ -1,9 +1,15 @@
-use handstamp::{FailureKind, migrate, migration_sql, require_migrated};
+use std::fmt::Display;
+
+use handstamp::Disposition::Applied;
+use handstamp::{FailureKind, Worker, apply, apply_in, migrate, migration_sql, require_migrated};
+use handstamp_tests::Running;
 use sha2::{Digest as _, Sha256};
 use sqlx::migrate::Migrator;
 
-use super::{MIGRATIONS, Store, empty_database, execute, in_dialect, new_database, versions};
-use crate::messages::kind;
+use super::handlers::Credits;
+use super::{MIGRATIONS, Store, effects, empty_database, execute, in_dialect, new_database, versions};
+use crate::database::Database;
+use crate::messages::{kind, message_at};
 
 #[tokio::test]
 async fn an_unmigrated_database_suggests_migrate() {
@@ -29,12 +35,63 @@ async fn c21_concurrent_migrations_all_succeed() {
     require_migrated(&database.pool).await.unwrap();
 }
 
+/// Records a migration of a later release.
+async fn migrate_further(database: &Database<Store>, version: usize, oldest_program: impl Display) {
+    let row = format!("({version}, 'later', {oldest_program})");
+    execute(database, &format!("INSERT INTO {{migrations}} (version, name, oldest_program) VALUES {row}"))
+        .await;
+}
+
 #[tokio::test]
 async fn c21_a_newer_schema_is_accepted() {
     let database = new_database().await;
-    execute(&database, "INSERT INTO {migrations} (version, name) VALUES (1000, 'later')").await;
+    migrate_further(&database, 1000, all().len()).await;
     require_migrated(&database.pool).await.unwrap();
     migrate(&database.pool).await.unwrap();
+    assert_eq!(apply::<Credits>(&database.pool, &message_at("first", 0)).await.unwrap(), Applied);
+}
+
+#[tokio::test]
+async fn a_program_that_a_migration_excludes_does_not_start() {
+    let next = all().len() + 1;
+    for oldest_program in [next.to_string(), "NULL".to_owned()] {
+        let database = new_database().await;
+        migrate_further(&database, next, &oldest_program).await;
+        // This one alone would allow the program.
+        migrate_further(&database, next + 1, 1).await;
+        let (pool, message) = (&database.pool, message_at("first", 0));
+        let worker = Worker::builder(pool.clone()).consume_enqueued::<Credits>();
+        for refusal in [
+            migrate(pool).await.unwrap_err().to_string(),
+            require_migrated(pool).await.unwrap_err().to_string(),
+            apply::<Credits>(pool, &message).await.unwrap_err().to_string(),
+            apply_in::<Credits>(pool, pool.begin().await.unwrap(), &message).await.unwrap_err().to_string(),
+            Running::start(worker).ended().await.unwrap_err().to_string(),
+        ] {
+            assert!(
+                refusal.contains("too new") && refusal.contains(&format!("at least {next}")),
+                "{refusal}"
+            );
+        }
+        assert_eq!(effects(&database).await.len(), 0);
+    }
+}
+
+#[tokio::test]
+async fn a_handler_does_not_run_before_its_migrations() {
+    let database = new_database().await;
+    execute(&database, &format!("DELETE FROM {{migrations}} WHERE version = {}", all().len())).await;
+    let failure = apply::<Credits>(&database.pool, &message_at("first", 0)).await.unwrap_err();
+    assert!(failure.to_string().contains("run `handstamp migrate`"), "{failure}");
+}
+
+/// Without a value, a migration would stop the previous release's workers from restarting during a deploy.
+#[tokio::test]
+async fn every_new_migration_names_its_oldest_program() {
+    let database = new_database().await;
+    let unnamed = in_dialect("SELECT max(version) FROM {migrations} WHERE oldest_program IS NULL", "");
+    let last: i32 = sqlx::query_scalar(sqlx::AssertSqlSafe(unnamed)).fetch_one(&database.pool).await.unwrap();
+    assert_eq!(last, 57);
 }
 
 #[tokio::test]

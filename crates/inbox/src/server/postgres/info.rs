@@ -7,11 +7,10 @@ use crate::db::{acquire, within};
 use crate::failure::Failure;
 use crate::keys::layout::BY_DAY;
 use crate::migrate::MigrationStore as _;
-use crate::migrate::history::migrated;
+use crate::migrate::SchemaVersion;
 use crate::migrate::optional_step;
 use crate::server::server_info::{
-    ConnectionLimit, InfoStore, Pooling, PostgresInfo, Privilege, SchemaVersion, ServerInfo, Setting,
-    TableInfo,
+    ConnectionLimit, InfoStore, Pooling, PostgresInfo, Privilege, ServerInfo, Setting, TableInfo,
 };
 use crate::transaction::HOUSEKEEPING;
 
@@ -103,7 +102,7 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
     let schema = schema(connection, &missing_privileges).await?;
     let citus = match Cluster::detect(connection).await? {
         Some(cluster) => {
-            let is_readable = missing_privileges.is_empty() && schema.have.is_some_and(|version| version > 0);
+            let is_readable = missing_privileges.is_empty() && schema.is_some_and(|schema| schema.have > 0);
             Some(cluster.refusals(is_readable && has_daily_consumer(connection).await?))
         }
         None => None,
@@ -233,15 +232,11 @@ fn parse_grants(grants: &str) -> Vec<Privilege> {
     parsed
 }
 
-async fn schema(connection: &mut PgConnection, missing: &[Privilege]) -> sqlx::Result<SchemaVersion> {
+async fn schema(connection: &mut PgConnection, missing: &[Privilege]) -> sqlx::Result<Option<SchemaVersion>> {
     let hidden = missing.iter().any(|needed| {
         ["SCHEMA handstamp", "handstamp.migrations"].map(here).contains(&needed.object.as_str().into())
     });
-    let have = if hidden { None } else { Some(migrated::<Postgres>(connection).await?) };
-    let have =
-        have.map(|migrated| migrated.iter().map(|migration| migration.version).max().unwrap_or_default());
-    let need = Postgres::MIGRATIONS.iter().map(|migration| migration.version).max().unwrap_or_default();
-    Ok(SchemaVersion { have, need })
+    if hidden { Ok(None) } else { SchemaVersion::read::<Postgres>(connection).await.map(Some) }
 }
 
 #[cfg(test)]

@@ -2,9 +2,8 @@ use sqlx::{Pool, Sqlite, SqliteConnection};
 
 use crate::db::{Dialect as _, acquire, within};
 use crate::failure::Failure;
-use crate::migrate::MigrationStore as _;
-use crate::migrate::history::migrated;
-use crate::server::server_info::{InfoStore, SchemaVersion, ServerInfo, SqliteInfo};
+use crate::migrate::SchemaVersion;
+use crate::server::server_info::{InfoStore, ServerInfo, SqliteInfo};
 
 impl InfoStore for Sqlite {
     async fn server_info(pool: &Pool<Sqlite>) -> Result<ServerInfo, Failure> {
@@ -20,10 +19,8 @@ async fn read(connection: &mut SqliteConnection) -> sqlx::Result<SqliteInfo> {
     let journal_mode = sqlx::query_scalar("PRAGMA journal_mode").fetch_one(&mut *connection).await?;
     let synchronous = sqlx::query_scalar("PRAGMA synchronous").fetch_one(&mut *connection).await?;
     let read_only = why_read_only(connection).await?;
-    let migrated = migrated::<Sqlite>(connection).await?;
-    let have = migrated.iter().map(|migration| migration.version).max().unwrap_or_default();
-    let need = Sqlite::MIGRATIONS.iter().map(|migration| migration.version).max().unwrap_or_default();
-    Ok(SqliteInfo { journal_mode, synchronous, read_only, schema: SchemaVersion { have: Some(have), need } })
+    let schema = SchemaVersion::read::<Sqlite>(connection).await?;
+    Ok(SqliteInfo { journal_mode, synchronous, read_only, schema })
 }
 
 /// Attempts a write and rolls it back. Returns the error if the database is read-only.
