@@ -11,7 +11,7 @@ use tracing::warn;
 use crate::error::WorkerError;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::Consumer;
-use handstamp_inbox::consumers::{self, Registration, pending, readers, switches, upserts};
+use handstamp_inbox::consumers::{self, Registration, key_history, pending, readers, switches};
 use handstamp_inbox::db::{ConsumerId, acquire, id_sequences};
 use handstamp_inbox::failure::{Failure, describe};
 use handstamp_inbox::migrate;
@@ -101,7 +101,7 @@ pub(crate) async fn register<DB: Store>(
         consumers::declare_job_order(pool, id, consumer.spec().options.order, versions).await?;
         handstamp_inbox::apply::declare_on_dead(pool, id, consumer.spec().on_dead.as_ref()).await?;
         if options.upsert {
-            upserts::record(pool, consumer.name()).await?;
+            key_history::record_upsert(pool, consumer.name(), id).await?;
         }
         if options.by_day && options.retention.is_some() {
             days::prepare(pool, id).await?;

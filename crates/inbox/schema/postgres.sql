@@ -7,7 +7,7 @@
 --
 -- Tables are in alphabetical order, each with its indexes. The views and the routines follow. Privileges are omitted.
 --
---     Deduplication                 consumers, inbox, inbox_by_day, results, versions
+--     Deduplication                 consumers, inbox, inbox_by_day, results, versions, key_history
 --     Sources                       progress, queues, crashes, predecessors, predecessor_gaps
 --     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers, job_options
 --     Outbox                        outbox, outbox_shards, sink_outbox, relay_leases
@@ -43,7 +43,7 @@ CREATE TABLE handstamp.activity (
     PRIMARY KEY (consumer, at)
 );
 
--- One row for each change that an operator made.
+-- One row for each change that an operator made. No decision reads it, so its owner may trim it.
 CREATE TABLE handstamp.audit (
     id bigint NOT NULL GENERATED ALWAYS AS IDENTITY,
     at timestamptz NOT NULL DEFAULT now(),
@@ -56,6 +56,9 @@ CREATE TABLE handstamp.audit (
     details text NOT NULL,
     PRIMARY KEY (id)
 );
+
+-- Keeps the facts that outlive an entry in `key_history`.
+CREATE TRIGGER audit_key_history AFTER INSERT ON handstamp.audit FOR EACH ROW EXECUTE FUNCTION handstamp.record_key_event();
 
 -- The order keys that have an open dead letter. Later messages with such a key wait behind it. Updating a row
 -- serializes parking behind its key with unblocking it.
@@ -362,6 +365,14 @@ CREATE TABLE handstamp.job_options (
     PRIMARY KEY (consumer)
 );
 
+-- What can have left a consumer's processed events without their keys. `progress apply-filtered` decides by it.
+CREATE TABLE handstamp.key_history (
+    consumer smallint NOT NULL,
+    -- See `key_history::KeyEvent`. The trigger on `audit` writes most of them.
+    event text NOT NULL,
+    PRIMARY KEY (consumer, event)
+);
+
 -- External calls (`effect = lease(…)`). A row commits before the call, and is deleted when its message is applied.
 CREATE TABLE handstamp.leases (
     -- The SHA-256 of idempotency_key, which can be long.
@@ -592,8 +603,7 @@ CREATE INDEX results_at ON handstamp.results
 CREATE INDEX results_caller ON handstamp.results
     (consumer, caller, at);
 
--- Events for destinations other than Kafka, with columns as in `outbox`. It is separate because older releases send
--- every row of that table to Kafka.
+-- Events for destinations other than Kafka, with columns as in `outbox`.
 CREATE TABLE handstamp.sink_outbox (
     -- Starts above the ids of `outbox`, so that an id identifies one event.
     id bigint NOT NULL GENERATED ALWAYS AS IDENTITY (START WITH 1000000000000001),
@@ -621,10 +631,6 @@ CREATE INDEX sink_outbox_keys ON handstamp.sink_outbox
 CREATE INDEX sink_outbox_next ON handstamp.sink_outbox
     (destination, id);
 
--- A relay of 0.1.4 finds the refused events that block later ones. A B-tree would limit the length of keys.
-CREATE INDEX sink_outbox_refused ON handstamp.sink_outbox USING hash (message_key)
-    WHERE retry_at IS NOT NULL;
-
 -- Each consumer's retention state, and the lease for pruning its keys. All times are inbox times.
 CREATE TABLE handstamp.sweeps (
     consumer smallint NOT NULL,
@@ -647,7 +653,7 @@ CREATE TABLE handstamp.sweeps (
 -- Delayed jobs and events, and schedules. Firing moves a timer to `dead_letters` or an outbox in one transaction. A
 -- schedule stays, and submits a job for each period. Times are Unix milliseconds.
 CREATE TABLE handstamp.timers (
-    -- When it fires. A schedule has 253402300799000, in the year 9999, so that older releases never fire it.
+    -- When it fires. A schedule has 253402300799000, in the year 9999, and fires at `next_ms`.
     due_ms bigint NOT NULL,
     -- The failed attempts of a postponed job, or the periods that a schedule has missed since its last run.
     attempts integer NOT NULL DEFAULT 0,
@@ -1041,21 +1047,6 @@ AS $function$
     WHERE inhparent = to_regclass('handstamp.' || handstamp.day_table(consumer))
 $function$;
 
--- Deletes an applied stored message unless its order key is blocked. Only older releases' workers call it; current ones
--- call `handstamp.close_held`.
-CREATE OR REPLACE FUNCTION handstamp.delete_stored(message bigint)
- RETURNS boolean
- LANGUAGE plpgsql
- SET enable_seqscan TO 'off'
- SET jit TO 'off'
-AS $function$
-BEGIN
-    DELETE FROM handstamp.dead_letters d
-    WHERE id = message AND (reason = 'stored' AND closed_at IS NULL) IS TRUE
-      AND NOT EXISTS (SELECT FROM handstamp.blocked b WHERE b.consumer = d.consumer AND b.order_key = d.order_key);
-    RETURN FOUND;
-END $function$;
-
 -- Drops a daily table if it is empty, and returns whether it did. Called by `drop_day`.
 CREATE OR REPLACE FUNCTION handstamp.drop_day(consumer smallint, day date)
  RETURNS boolean
@@ -1172,26 +1163,6 @@ BEGIN
                                             0, 9223372036854775807, 1));
 END $function$;
 
--- Returns the failed messages with these message keys, up to an `overtaken` level and an id. No release calls it:
--- `handstamp.sample_failed` and `handstamp.oldest_failed` replaced it.
-CREATE OR REPLACE FUNCTION handstamp.failed_with_keys(owner smallint, keys bytea[], level integer, last bigint)
- RETURNS TABLE(id bigint, source text, unit integer, message_key bytea, overtaken integer, is_scheduled boolean)
- LANGUAGE plpgsql
- STABLE
- SET enable_seqscan TO 'off'
- SET enable_bitmapscan TO 'off'
- SET jit TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $function$
-BEGIN
-    RETURN QUERY
-    SELECT d.id, coalesce(d.topic, d.source), coalesce(d.partition, d.unit), d.message_key, d.overtaken, d.replay_at IS NOT NULL
-    FROM handstamp.dead_letters d
-    WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL AND d.overtaken <= level
-      AND (d.overtaken = 0 OR d.replay_at IS NOT NULL)
-      AND (d.id <= last) IS TRUE AND sha256(coalesce(d.message_key, '')) = ANY (ARRAY(SELECT sha256(k) FROM unnest(keys) AS k));
-END $function$;
-
 -- Returns a row if each of the concatenated 32-byte digests has an open row in `dead_letters`. Called by `resubmit` and
 -- `notify_of_job`.
 CREATE OR REPLACE FUNCTION handstamp.find_open(of_consumer text, of_source text, digests bytea)
@@ -1236,59 +1207,6 @@ CREATE OR REPLACE FUNCTION handstamp.first_key(day date)
  IMMUTABLE
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS $function$ SELECT decode('01' || lpad(to_hex((day - date '1970-01-01')::int8 * 86400000), 12, '0'), 'hex') $function$;
-
--- The guard for one partition. Only older releases' workers call it; see `handstamp.guard_many`.
-CREATE OR REPLACE FUNCTION handstamp.guard(
-    claim_xid xid8,
-    of_consumer integer,
-    of_topic bytea,
-    of_partition integer,
-    of_cluster bytea,
-    of_topic_id uuid,
-    of_incarnation integer,
-    watermark bigint,
-    acknowledged bigint,
-    ceiling bigint,
-    new_anchor bytea,
-    added int8multirange,
-    relied int8multirange,
-    applied int8multirange
-)
- RETURNS void
- LANGUAGE plpgsql
- SET enable_seqscan TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $function$
-BEGIN
-    IF pg_current_xact_id_if_assigned() IS DISTINCT FROM claim_xid THEN
-        RAISE 'the handler ended its inbox transaction' USING ERRCODE = 'HS001';
-    END IF;
-    -- The common case has a cheaper plan: no offset is processed out of order.
-    IF isempty(added) AND isempty(relied) THEN
-        UPDATE handstamp.progress
-        SET next = GREATEST(next, watermark), passed = GREATEST(passed, watermark),
-            anchor = GREATEST(anchor, new_anchor), updated_at = now()
-        WHERE consumer = of_consumer AND topic = convert_from(of_topic, 'UTF8') AND partition = of_partition
-          AND cluster = convert_from(of_cluster, 'UTF8') AND topic_id = of_topic_id AND incarnation = of_incarnation
-          AND next >= acknowledged AND passed <= ceiling AND isempty(ahead);
-        IF FOUND THEN
-            RETURN;
-        END IF;
-    END IF;
-    -- Every condition is on the row itself, so after a concurrent update PostgreSQL rechecks the newest version.
-    UPDATE handstamp.progress
-    SET next = GREATEST(next, watermark), passed = GREATEST(passed, watermark),
-        anchor = GREATEST(anchor, new_anchor), updated_at = now(),
-        ahead = ahead + added - int8multirange(int8range(NULL, GREATEST(next, watermark)))
-    WHERE consumer = of_consumer AND topic = convert_from(of_topic, 'UTF8') AND partition = of_partition
-      AND cluster = convert_from(of_cluster, 'UTF8') AND topic_id = of_topic_id AND incarnation = of_incarnation
-      AND next >= acknowledged AND passed <= ceiling
-      AND ahead + int8multirange(int8range(NULL, next)) @> relied
-      AND NOT ahead && applied;
-    IF NOT FOUND THEN
-        RAISE 'the progress row changed during the inbox transaction' USING ERRCODE = 'HS002';
-    END IF;
-END $function$;
 
 -- Returns the new `progress.ahead` for `handstamp.guard_many`, or raises HS002. `ranges` has three multiranges:
 -- the offsets to add, those that the row must already cover, and those that the transaction applies.
@@ -1414,58 +1332,6 @@ BEGIN
     lock_ms := set_config('lock_timeout', '0', true) || set_config('client_connection_check_interval', '0', true);
 END $function$;
 
--- The same as `handstamp.guard_one`. Only older releases' workers call it.
-CREATE OR REPLACE PROCEDURE handstamp.guard_message(
-    IN claim_xid xid8,
-    IN of_consumer smallint,
-    IN of_topic text,
-    IN of_cluster text,
-    IN of_topic_id uuid,
-    IN of_partition integer,
-    IN of_incarnation bigint,
-    IN watermark bigint,
-    IN acknowledged bigint,
-    IN ceiling bigint,
-    IN new_anchor bytea,
-    IN applied text
-)
- LANGUAGE plpgsql
- SET enable_seqscan TO 'off'
- SET enable_bitmapscan TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $procedure$
-DECLARE
-    address tid;
-BEGIN
-    IF pg_current_xact_id_if_assigned() = claim_xid THEN
-        IF pg_relation_size('handstamp.progress', 'main') < 262144 THEN
-            UPDATE handstamp.progress
-            SET next = GREATEST(next, watermark), passed = GREATEST(passed, watermark), anchor = GREATEST(anchor, new_anchor),
-                updated_at = now()
-            WHERE consumer = of_consumer AND topic = of_topic AND partition = of_partition AND cluster = of_cluster
-              AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged AND passed <= ceiling
-              AND isempty(ahead);
-        ELSE
-            SELECT ctid INTO address FROM handstamp.progress
-            WHERE consumer = of_consumer AND topic = of_topic AND partition BETWEEN of_partition AND of_partition
-            ORDER BY partition DESC LIMIT 1 FOR NO KEY UPDATE;
-            UPDATE handstamp.progress
-            SET next = GREATEST(next, watermark), passed = GREATEST(passed, watermark), anchor = GREATEST(anchor, new_anchor),
-                updated_at = now()
-            WHERE ctid = address AND cluster = of_cluster
-              AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged AND passed <= ceiling
-              AND isempty(ahead);
-        END IF;
-        IF FOUND THEN
-            applied := set_config('lock_timeout', '0', true);
-            RETURN;
-        END IF;
-    END IF;
-    CALL handstamp.guard_partitions(claim_xid, NULL, NULL, of_consumer, of_topic, of_cluster, of_topic_id, ARRAY[of_partition],
-                                    ARRAY[of_incarnation], ARRAY[watermark], ARRAY[acknowledged], ARRAY[ceiling],
-                                    ARRAY[new_anchor], ARRAY[ARRAY['{}', '{}', applied]::text], true);
-END $procedure$;
-
 -- The guard's fast path for one message in partition order. In any unusual case it changes nothing and calls
 -- `handstamp.guard_many`. Called by `guard::commit`.
 CREATE OR REPLACE FUNCTION handstamp.guard_one(
@@ -1519,96 +1385,6 @@ BEGIN
                                     ARRAY[of_incarnation], ARRAY[watermark], ARRAY[acknowledged], ARRAY[ceiling],
                                     ARRAY[new_anchor], ARRAY[ARRAY['{}', '{}', applied]::text], true);
 END $function$;
-
--- The same as `handstamp.guard_many`. Only older releases' workers call it.
-CREATE OR REPLACE PROCEDURE handstamp.guard_partitions(
-    IN claim_xid xid8,
-    IN settings text,
-    IN lock_ms text,
-    IN of_consumer smallint,
-    IN of_topic text,
-    IN of_cluster text,
-    IN of_topic_id uuid,
-    IN partitions integer[],
-    IN incarnations bigint[],
-    IN watermarks bigint[],
-    IN acknowledged bigint[],
-    IN ceilings bigint[],
-    IN anchors bytea[],
-    IN ranges text[],
-    IN is_ordered boolean
-)
- LANGUAGE plpgsql
- SET enable_seqscan TO 'off'
- SET enable_bitmapscan TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $procedure$
-DECLARE
-    found_settings text;
-    advanced int4;
-    addresses tid[];
-BEGIN
-    IF pg_current_xact_id_if_assigned() IS DISTINCT FROM claim_xid OR settings IS NOT NULL OR lock_ms IS NOT NULL THEN
-        IF pg_current_xact_id_if_assigned() IS DISTINCT FROM claim_xid THEN
-            RAISE 'the handler ended its inbox transaction' USING ERRCODE = 'HS001';
-        END IF;
-        IF settings IS NOT NULL THEN
-            found_settings := concat_ws(chr(31), current_setting('role'), current_setting('session_authorization'),
-                current_setting('search_path'), current_setting('TimeZone'), current_setting('DateStyle'),
-                current_setting('IntervalStyle'), current_setting('row_security'),
-                current_setting('session_replication_role'), current_setting('application_name'),
-                current_setting('default_text_search_config'));
-            IF found_settings <> settings OR pg_my_temp_schema() <> 0 THEN
-                IF found_settings <> settings THEN
-                    RAISE 'the handler changed a setting in a batch' USING ERRCODE = 'HS003', DETAIL = found_settings;
-                -- The locks tell this transaction's temporary tables from those that others left in the session.
-                ELSIF EXISTS (SELECT FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON pg_class.oid = relation
-                              WHERE pid = pg_backend_pid() AND relnamespace = pg_my_temp_schema()) THEN
-                    RAISE 'the handler used a temporary table in a batch' USING ERRCODE = 'HS003';
-                END IF;
-            END IF;
-        END IF;
-        lock_ms := set_config('lock_timeout', coalesce(lock_ms, current_setting('lock_timeout')), true);
-    END IF;
-    IF pg_relation_size('handstamp.progress', 'main') < 262144 THEN
-        -- Every condition is on the row itself, so after a concurrent update PostgreSQL rechecks the newest version.
-        UPDATE handstamp.progress
-        SET next = GREATEST(next, watermarks[array_position(partitions, partition)]),
-            passed = GREATEST(passed, watermarks[array_position(partitions, partition)]),
-            anchor = GREATEST(anchor, anchors[array_position(partitions, partition)]),
-            ahead = CASE WHEN is_ordered AND isempty(ahead) THEN ahead ELSE handstamp.guard_ahead(
-                ahead, next, watermarks[array_position(partitions, partition)],
-                ranges[array_position(partitions, partition)]::int8multirange[]) END,
-            updated_at = now()
-        WHERE consumer = of_consumer AND topic = of_topic AND partition = ANY (partitions) AND cluster = of_cluster
-          AND topic_id = of_topic_id AND incarnation = incarnations[array_position(partitions, partition)]
-          AND next >= acknowledged[array_position(partitions, partition)]
-          AND passed <= ceilings[array_position(partitions, partition)];
-    ELSE
-        addresses := ARRAY(SELECT (SELECT ctid FROM handstamp.progress
-                                   WHERE consumer = of_consumer AND topic = of_topic AND partition BETWEEN number AND number
-                                   ORDER BY partition DESC LIMIT 1 FOR NO KEY UPDATE)
-                           FROM (SELECT unnest(partitions) ORDER BY 1) AS in_lock_order (number));
-        UPDATE handstamp.progress
-        SET next = GREATEST(next, watermarks[array_position(partitions, partition)]),
-            passed = GREATEST(passed, watermarks[array_position(partitions, partition)]),
-            anchor = GREATEST(anchor, anchors[array_position(partitions, partition)]),
-            ahead = CASE WHEN is_ordered AND isempty(ahead) THEN ahead ELSE handstamp.guard_ahead(
-                ahead, next, watermarks[array_position(partitions, partition)],
-                ranges[array_position(partitions, partition)]::int8multirange[]) END,
-            updated_at = now()
-        WHERE ctid = ANY (addresses) AND cluster = of_cluster
-          AND topic_id = of_topic_id AND incarnation = incarnations[array_position(partitions, partition)]
-          AND next >= acknowledged[array_position(partitions, partition)]
-          AND passed <= ceilings[array_position(partitions, partition)];
-    END IF;
-    GET DIAGNOSTICS advanced = ROW_COUNT;
-    IF advanced <> cardinality(partitions) THEN
-        RAISE 'the progress row changed during the inbox transaction' USING ERRCODE = 'HS002';
-    END IF;
-    -- A deferred trigger could catch a lock timeout, and nothing rolls back a COMMIT. The worker cancels a long wait.
-    lock_ms := set_config('lock_timeout', '0', true);
-END $procedure$;
 
 -- Returns whether one of these jobs has a row with another payload or a failure job. Called by `insert_jobs` and
 -- `has_other_copy`.
@@ -2205,6 +1981,29 @@ BEGIN
         RETURN id;
     END IF;
     RETURN handstamp.write_event(topic, payload, id, key, headers, via);
+END $function$;
+
+-- Records an audit entry's effect on a consumer's event keys, under the consumer's id.
+CREATE OR REPLACE FUNCTION handstamp.record_key_event()
+ RETURNS trigger
+ LANGUAGE plpgsql
+AS $function$
+DECLARE
+    kind pg_catalog.text := CASE NEW.action
+        WHEN 'upsert' THEN 'upsert'
+        WHEN 'consumers accept-key' THEN 'key_changed'
+        WHEN 'forget' THEN 'forgotten'
+        WHEN 'progress drop' THEN 'progress_dropped'
+        WHEN 'gap' THEN 'out_of_range'
+        WHEN 'log truncation' THEN 'truncated'
+        WHEN 'progress reset' THEN CASE WHEN NEW.details NOT LIKE '%"next":0%' THEN 'offsets_set' END
+    END;
+BEGIN
+    IF kind IS NOT NULL THEN
+        INSERT INTO handstamp.key_history (consumer, event)
+        SELECT id, kind FROM handstamp.consumers WHERE name = NEW.consumer ON CONFLICT DO NOTHING;
+    END IF;
+    RETURN NULL;
 END $function$;
 
 -- Advances the sequences that `handstamp.lagging_sequences` finds, and returns their tables. Called by

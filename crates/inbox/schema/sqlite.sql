@@ -7,7 +7,7 @@
 --
 -- Tables are in alphabetical order, each with its indexes. The view follows. Comments omit the prefix `handstamp_`.
 --
---     Deduplication                 consumers, inbox, results, versions
+--     Deduplication                 consumers, inbox, results, versions, key_history
 --     Sources                       progress, queues, crashes, predecessors, predecessor_gaps
 --     Dead letters, jobs, timers    dead_letters, blocked, timers, failure_handlers, job_options
 --     Outbox                        outbox, sink_outbox, relay_leases
@@ -37,7 +37,7 @@ CREATE TABLE handstamp_activity (
     PRIMARY KEY (consumer, at)
 ) STRICT, WITHOUT ROWID;
 
--- One row for each change that an operator made.
+-- One row for each change that an operator made. No decision reads it, so its owner may trim it.
 CREATE TABLE handstamp_audit (
     id INTEGER PRIMARY KEY AUTOINCREMENT,
     at INTEGER NOT NULL DEFAULT (unixepoch()),
@@ -48,6 +48,22 @@ CREATE TABLE handstamp_audit (
     -- A JSON object.
     details TEXT NOT NULL
 ) STRICT;
+
+-- Keeps the facts that outlive an entry in `key_history`.
+CREATE TRIGGER handstamp_audit_key_history AFTER INSERT ON handstamp_audit
+BEGIN
+    INSERT INTO handstamp_key_history (consumer, event)
+    SELECT id, event FROM handstamp_consumers, (SELECT CASE NEW.action
+        WHEN 'upsert' THEN 'upsert'
+        WHEN 'consumers accept-key' THEN 'key_changed'
+        WHEN 'forget' THEN 'forgotten'
+        WHEN 'progress drop' THEN 'progress_dropped'
+        WHEN 'gap' THEN 'out_of_range'
+        WHEN 'log truncation' THEN 'truncated'
+        WHEN 'progress reset' THEN CASE WHEN NEW.details NOT LIKE '%"next":0%' THEN 'offsets_set' END
+    END AS event)
+    WHERE name = NEW.consumer AND event IS NOT NULL ON CONFLICT DO NOTHING;
+END;
 
 -- The order keys that have an open dead letter. Later messages with such a key wait behind it.
 CREATE TABLE handstamp_blocked (
@@ -309,6 +325,14 @@ CREATE TABLE handstamp_job_options (
     has_sequence INTEGER NOT NULL
 ) STRICT;
 
+-- What can have left a consumer's processed events without their keys. `progress apply-filtered` decides by it.
+CREATE TABLE handstamp_key_history (
+    consumer INTEGER NOT NULL,
+    -- See `key_history::KeyEvent`. The trigger on `audit` writes most of them.
+    event TEXT NOT NULL,
+    PRIMARY KEY (consumer, event)
+) STRICT, WITHOUT ROWID;
+
 -- External calls (`effect = lease(…)`). A row commits before the call, and is deleted when its message is applied.
 -- Times are Unix milliseconds.
 CREATE TABLE handstamp_leases (
@@ -509,8 +533,7 @@ CREATE INDEX handstamp_results_at ON handstamp_results (consumer, at);
 -- `result_erasure::erase` and `last_without_caller` find results by caller.
 CREATE INDEX handstamp_results_caller ON handstamp_results (consumer, caller, at);
 
--- Events for destinations other than Kafka, with columns as in `outbox`. It is separate because older releases send
--- every row of that table to Kafka.
+-- Events for destinations other than Kafka, with columns as in `outbox`.
 CREATE TABLE handstamp_sink_outbox (
     -- Starts above the ids of `outbox`, so that an id identifies one event.
     id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -534,11 +557,6 @@ CREATE INDEX handstamp_sink_outbox_keys ON handstamp_sink_outbox
 
 -- `read_outbox` reads a sink's events in order. `depths` and `poll::run` list the sinks that have events.
 CREATE INDEX handstamp_sink_outbox_next ON handstamp_sink_outbox (destination, id);
-
--- A relay of 0.1.4 finds the refused events that block later ones. The statement does not force this index, and the
--- planner may prefer `sink_outbox_next`.
-CREATE INDEX handstamp_sink_outbox_refused ON handstamp_sink_outbox (destination, topic, message_key)
-    WHERE retry_at IS NOT NULL;
 
 -- Keeps these ids above those of the outbox table after a schema-only dump or a cleaner has emptied `sqlite_sequence`.
 CREATE TRIGGER handstamp_sink_outbox_ids AFTER INSERT ON handstamp_sink_outbox WHEN NEW.id <= 1000000000000000
@@ -566,7 +584,7 @@ CREATE TABLE handstamp_sweeps (
 -- Delayed jobs and events, and schedules. Firing moves a timer to `dead_letters` or an outbox in one transaction. A
 -- schedule stays, and submits a job for each period. Times are Unix milliseconds.
 CREATE TABLE handstamp_timers (
-    -- When it fires. A schedule has 253402300799000, in the year 9999, so that older releases never fire it.
+    -- When it fires. A schedule has 253402300799000, in the year 9999, and fires at `next_ms`.
     due_ms INTEGER NOT NULL,
     -- The failed attempts of a postponed job, or the periods that a schedule has missed since its last run.
     attempts INTEGER NOT NULL DEFAULT 0,

@@ -13,6 +13,7 @@ on_both_databases! { since V0_1_7:
     imported_ids_are_duplicates,
     open_switch_still_needs_its_claim,
     switches_continue,
+    key_history_comes_from_the_audit_log,
 }
 
 async fn imported_ids_are_duplicates(release: Release, dialect: Dialect) {
@@ -56,4 +57,22 @@ async fn switches_continue(release: Release, dialect: Dialect) {
     worker.stop().await;
     assert_eq!(database.applied(Current, "").await.len(), 2);
     assert_eq!(database.column("consumer", "processed WHERE id = 'new'").await, ["billing"]);
+}
+
+async fn key_history_comes_from_the_audit_log(release: Release, dialect: Dialect) {
+    let database = Database::from_fixture(release, dialect).await;
+    // The log may have been trimmed before the upgrade.
+    let untracked = database.count("handstamp.key_history WHERE event = 'untracked'").await;
+    assert_eq!(untracked, database.count("handstamp.consumers").await);
+    let history = "handstamp.key_history JOIN handstamp.consumers ON id = consumer WHERE event <> 'untracked' ORDER BY 1";
+    assert_eq!(
+        database.column("name || ' ' || event", history).await,
+        [
+            "forgetful forgotten",
+            "mirror upsert",
+            "rekeyed key_changed",
+            "revisions offsets_set",
+            "well-named renamed"
+        ]
+    );
 }

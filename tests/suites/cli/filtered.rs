@@ -113,7 +113,9 @@ impl Calls {
     }
 
     /// Asserts that the command refuses for this reason whatever the operator assumes, and changes nothing.
+    /// The audit log is emptied first, as its owner may do.
     async fn assert_refuses(&self, reason: &str) {
+        execute(self.database.pool(), "DELETE FROM handstamp.audit").await;
         let before = self.records_read().await;
         let run = self.progress("apply-filtered", &[ASSUME, "--yes"]).await;
         assert!(run.refused().contains(reason), "no `{reason}` in {run:?}");
@@ -218,11 +220,9 @@ async fn pruning_waits_for_the_reread() {
 #[tokio::test]
 async fn each_stored_sign_of_a_missing_key_is_refused() {
     let calls = Calls::after_filtering().await;
-    let audit = |action: &str| {
-        format!(
-            "INSERT INTO handstamp.audit (operator, action, consumer, details) VALUES ('', '{action}', 'calls', '{{}}')"
-        )
-    };
+    let event = |event: &str| format!("INSERT INTO handstamp.key_history VALUES (1, '{event}')");
+    let predecessor =
+        |group: &str| format!("INSERT INTO handstamp.predecessors VALUES (1, {group}, NULL, false)");
     let letter = |reason: &str, state: &str| {
         format!(
             "INSERT INTO handstamp.dead_letters (consumer, reason, error, attempts, headers, closed_at, outcome, erased_at)
@@ -237,14 +237,17 @@ async fn each_stored_sign_of_a_missing_key_is_refused() {
     };
     let pruned = "INSERT INTO handstamp.sweeps (consumer, forgotten_before) VALUES (1, 1)";
     let undo =
-        "DELETE FROM handstamp.audit; DELETE FROM handstamp.dead_letters; DELETE FROM handstamp.sweeps;
+        "DELETE FROM handstamp.key_history; DELETE FROM handstamp.dead_letters; DELETE FROM handstamp.sweeps;
+                DELETE FROM handstamp.predecessors;
                 DELETE FROM handstamp.heartbeats; UPDATE handstamp.progress SET log_end = NULL";
     for (change, reason) in [
         (pruned.to_owned(), "were pruned"),
-        (audit("consumers import"), "were imported"),
-        (audit("progress drop"), "`progress drop`"),
-        (audit("gap"), "`on_out_of_range`"),
-        (audit("log truncation"), "was truncated"),
+        (predecessor("NULL"), "were imported"),
+        (predecessor("'old'"), "took over from another consumer"),
+        (event("renamed"), "renamed it"),
+        (event("progress_dropped"), "`progress drop`"),
+        (event("out_of_range"), "`on_out_of_range`"),
+        (event("truncated"), "was truncated"),
         ("UPDATE handstamp.progress SET log_end = 1".to_owned(), "was truncated"),
         (letter("failed", "now(), 'dropped', NULL"), "dropped dead letters"),
         (letter("failed", "now(), 'replayed', now()"), "erased or expired"),
@@ -257,11 +260,6 @@ async fn each_stored_sign_of_a_missing_key_is_refused() {
         execute(calls.database.pool(), change).await;
         calls.assert_refuses(reason).await;
     }
-    // Only the row matters, so a stand-in spares this test the table's other columns.
-    let predecessor = "DROP TABLE IF EXISTS handstamp.predecessors CASCADE;
-                       CREATE TABLE handstamp.predecessors AS SELECT 1::int2 AS consumer";
-    execute(calls.database.pool(), predecessor).await;
-    calls.assert_refuses("took over from another consumer").await;
 }
 
 /// Each step adds a reason that is reported before the earlier ones.
@@ -272,11 +270,10 @@ async fn commands_and_options_that_leave_events_without_keys_are_refused() {
     calls.progress("reset", &["--to-end", "--yes"]).await.done();
     calls.assert_refuses("skipped or adopted").await;
 
+    // The history follows the consumer through a rename.
     calls.cli.run(["consumers", "rename", "calls", "other"]).await.done();
+    calls.cli.run(["forget", "other", "call-1", "--reason", "test", "--yes"]).await.done();
     calls.cli.run(["consumers", "rename", "other", "calls"]).await.done();
-    calls.assert_refuses("was renamed").await;
-
-    calls.cli.run(["forget", "calls", "call-1", "--reason", "test", "--yes"]).await.done();
     calls.assert_refuses("`forget`").await;
 
     for definition in ["message_key", r#"header("event_id")"#] {
@@ -292,12 +289,23 @@ async fn commands_and_options_that_leave_events_without_keys_are_refused() {
 }
 
 #[tokio::test]
+async fn dropped_progress_is_refused() {
+    let calls = Calls::after_filtering().await;
+    execute(calls.database.pool(), "UPDATE handstamp.progress SET updated_at = '2020-01-01'").await;
+    calls.progress("drop", &["--yes"]).await.done();
+    calls.assert_refuses("`progress drop`").await;
+}
+
+#[tokio::test]
 async fn what_the_database_cannot_show_needs_the_operator() {
     let calls = Calls::after_filtering().await;
     calls.progress("reset", &["--to-start", "--yes"]).await.done();
+    for (old, new) in [("calls", "other"), ("other", "calls")] {
+        calls.cli.run(["consumers", "rename", old, new]).await.done();
+    }
     calls.progress("apply-filtered", &[]).await.done();
     for (change, doubt) in [
-        ("UPDATE handstamp.consumers SET registered_at = '2020-01-01'", "an earlier release"),
+        ("INSERT INTO handstamp.key_history VALUES (1, 'untracked')", "a release before 0.2"),
         ("UPDATE handstamp.consumers SET key_definition = 'with(id)'", "key function"),
         ("UPDATE handstamp.consumers SET key_definition = 'position'", "`position` keys"),
         (

@@ -109,6 +109,8 @@ async fn a_restored_log_is_read_again_however_far_it_has_regrown() {
         let worker = fixture.start::<keyed>();
         fixture.until_applied_once(regrown).await;
         worker.stop().await.unwrap();
+        let recorded = sqlx::query("SELECT FROM handstamp.key_history WHERE event = 'truncated'");
+        recorded.fetch_one(fixture.database.pool()).await.expect("`apply-filtered` must learn of the rewind");
     }
 }
 

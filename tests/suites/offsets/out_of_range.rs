@@ -100,6 +100,8 @@ async fn c18_earliest_resumes_at_the_log_start_and_reports_the_gap() {
     let expected = [ids("one", 0..6), ids("zero", 0..5), ids("zero", 8..15)].concat();
     assert_eq!(fixture.applied_by("forgiving").await, expected);
     assert_eq!(gaps(&fixture).await, ["5..8"]);
+    let recorded = sqlx::query("SELECT FROM handstamp.key_history WHERE event = 'out_of_range'");
+    recorded.fetch_one(fixture.pool()).await.expect("`apply-filtered` must learn of the gap");
 }
 
 /// Nothing comes behind it that would move an offset.

@@ -30,7 +30,7 @@ pub enum KeyGap {
     KeyChanged,
     #[error("`forget` deleted an event key")]
     Forgotten,
-    #[error("it was renamed, so the audit table no longer shows whether it lost event keys")]
+    #[error("a release before 0.2 renamed it, which hides whether it lost event keys")]
     Renamed,
     #[error("`progress drop` deleted the record of which offsets it never read")]
     ProgressDropped,
@@ -49,7 +49,9 @@ pub enum KeyGap {
 /// A possible [`KeyGap`] that the database cannot rule out, but an operator can.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Doubt {
-    #[error("an earlier release ran it with `mode = upsert`, changed its key or renamed it")]
+    #[error(
+        "a release before 0.2 ran it with `mode = upsert`, changed or forgot its keys, renamed it or skipped offsets"
+    )]
     EarlierRelease,
     #[error("its key function once returned other keys")]
     KeyFunction,

@@ -2,7 +2,7 @@
 
 mod bookmarks;
 pub mod import;
-mod key_history;
+pub mod key_history;
 pub mod pauses;
 pub mod pending;
 pub mod progress;
@@ -11,7 +11,6 @@ pub mod queues;
 pub mod readers;
 mod registration;
 pub mod switches;
-pub mod upserts;
 
 use serde_json::json;
 use sqlx::Pool;
@@ -236,7 +235,6 @@ async fn edit<DB: TransactionStore>(pool: &Pool<DB>, name: &str, change: Edit<'_
             let details = json!({ "from": consumer.key_definition, "to": definition });
             audit::record::<DB>(connection, "consumers accept-key", Some(name), &details).await?;
         }
-        // Under the new name, because that is where a reader looks for the consumer's history.
         Edit::Name(new) => {
             audit::record::<DB>(connection, "consumers rename", Some(new), &json!({ "from": name })).await?;
         }

@@ -6,6 +6,8 @@ use super::{Dialect, Timed as _, id_sequences, sql};
 use crate::failure::Failure;
 
 /// Writes an audit entry in an open transaction. `details` must be a JSON object.
+///
+/// A trigger recognises the actions that belong in [`key_history`](crate::consumers::key_history), so their names are stored data.
 pub async fn record<DB: Dialect>(
     connection: &mut DB::Connection,
     action: &str,

@@ -76,6 +76,7 @@ macro_rules! include_migrations {
             "0056_filtered_totals"
             "0057_filtered_activity"
             "0058_oldest_program"
+            "0059_key_history"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -154,7 +154,7 @@ GRANT SELECT, INSERT, UPDATE, DELETE
        handstamp.crashes, handstamp.sink_outbox, handstamp.relay_leases, handstamp.timers, handstamp.rate_limits,
        handstamp.failure_handlers, handstamp.job_options, handstamp.predecessors
     TO "{role}";
-GRANT SELECT, INSERT ON handstamp.audit TO "{role}";
+GRANT SELECT, INSERT ON handstamp.audit, handstamp.key_history TO "{role}";
 GRANT SELECT, INSERT, UPDATE, DELETE ON handstamp.sweeps, handstamp.caught_up, handstamp.inbox_by_day TO "{role}";
 GRANT EXECUTE ON FUNCTION handstamp.make_day, handstamp.close_day, handstamp.empty_day, handstamp.drop_day TO "{role}";
 "#;

@@ -170,3 +170,32 @@ async fn the_rows_that_older_versions_left_in_the_way_are_repaired() {
     assert_eq!(found, [(false, true), (true, true), (true, false), (true, true), (true, false)]);
     assert_eq!(super::number(&database, "SELECT count(*) FROM {blocked}").await, 2);
 }
+
+/// A program of 0.1.7 writes only the audit log, both before the migration and after it.
+#[tokio::test]
+async fn audit_entries_enter_the_key_history_and_outlive_the_log() {
+    let entries = |reset_to: u8| {
+        format!(
+            r#"INSERT INTO {{audit}} (operator, action, consumer, details)
+               VALUES ('', 'gap', 'Credits', ''), ('', 'gap', 'Credits', ''), ('', 'log truncation', 'Credits', ''),
+                      ('', 'progress drop', 'Credits', ''), ('', 'progress reset', 'Credits', '"next":{reset_to}'),
+                      ('', 'upsert', 'Credits', ''), ('', 'consumers accept-key', 'Credits', ''),
+                      ('', 'forget', 'Credits', ''), ('', 'forget', 'another', ''), ('', 'dlq replay', NULL, '')"#
+        )
+    };
+    for (is_migrated_first, reset_to) in [(false, 0), (false, 10), (true, 0), (true, 10)] {
+        let database = tables_of(57).await;
+        if is_migrated_first {
+            migrate(&database.pool).await.unwrap();
+        }
+        super::execute(&database, &entries(reset_to)).await;
+        migrate(&database.pool).await.unwrap();
+        let read =
+            "DELETE FROM {audit}; INSERT INTO effect (event) SELECT event FROM {key_history} ORDER BY event";
+        super::execute(&database, read).await;
+        let mut expected = vec!["forgotten", "key_changed", "out_of_range", "progress_dropped", "truncated"];
+        expected.extend(["untracked", "upsert"].into_iter().chain((reset_to > 0).then_some("offsets_set")));
+        expected.sort_unstable();
+        assert_eq!(effects(&database).await, expected, "migrated first: {is_migrated_first}");
+    }
+}

@@ -141,8 +141,9 @@ async fn an_existing_role_can_use_later_tables_without_a_new_grant() {
     sqlx::raw_sql(AssertSqlSafe(migration_sql::<Postgres>(&service.role, 0))).execute(owner).await.unwrap();
     execute(
         service.database(),
-        "DROP TABLE {heartbeats}, {activity}, {predecessors}, {predecessor_gaps};
-         DELETE FROM {migrations} WHERE version IN (18, 27, 55, 56, 57)",
+        "DROP TABLE {heartbeats}, {activity}, {predecessors}, {predecessor_gaps}, {key_history};
+         DROP FUNCTION {record_key_event} CASCADE;
+         DELETE FROM {migrations} WHERE version IN (18, 27, 55, 56, 57, 59)",
     )
     .await;
     migrate(owner).await.unwrap();
@@ -151,6 +152,8 @@ async fn an_existing_role_can_use_later_tables_without_a_new_grant() {
     heartbeats::write(&service.pool, id, Uuid::nil(), totals, &WorkerStatus::default()).await.unwrap();
     heartbeats::prune(&service.pool, id).await.unwrap();
     assert!(consumers::switches::open(&service.pool, id, "old", "claim").await.unwrap());
+    consumers::register(&service.pool, &Consumer::of::<Credits>(&()).registration(None, &[])).await.unwrap();
+    consumers::key_history::record_upsert(&service.pool, "Credits", id).await.unwrap();
 }
 
 const CALLS: [&str; 4] = [
