@@ -77,6 +77,7 @@ macro_rules! include_migrations {
             "0057_filtered_activity"
             "0058_oldest_program"
             "0059_key_history"
+            "0060_unused_objects"
         )
     };
     ($folder:literal: $($stem:literal)*) => {
