@@ -8,7 +8,7 @@ use super::output::{self, OutputFormat};
 use super::printable::printable;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::FailureKind;
-use handstamp_inbox::migrate::{migrate, migration_sql, optional_step, require_migrated};
+use handstamp_inbox::migrate::{migrate, migration_sql, require_migrated};
 use handstamp_inbox::server;
 
 /// Create or upgrade the tables, or print the SQL to do so
@@ -58,13 +58,7 @@ impl database::Command for Tables {
 
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let was_current = require_migrated(pool).await.is_ok();
-        let was_pending = was_current && optional_step::is_pending(pool).await?;
         migrate(pool).await?;
-        let is_pending = optional_step::is_pending(pool).await?;
-        if is_pending {
-            eprintln!("handstamp: warning: {}. {}", optional_step::SUBJECT, optional_step::REMEDY);
-        }
-        let was_current = was_current && was_pending == is_pending;
         // Only a warning, because an operator may migrate before upgrading the server.
         if let Err(failure) = server::examine(pool).await
             && failure.kind() == FailureKind::Configuration

@@ -31,7 +31,6 @@ pub(super) fn facts() -> PostgresInfo {
         settings: settings.into_iter().map(setting).collect(),
         connection_limits: vec![ConnectionLimit { whose: "the server".to_owned(), limit: 97, used: 20 }],
         schema: Some(SchemaVersion { have: 3, need: 3, oldest_program: 0 }),
-        has_pending_step: false,
         tables: ["handstamp.inbox", "handstamp.progress"].map(table).into(),
         missing_privileges: Vec::new(),
         public_routines: Vec::new(),

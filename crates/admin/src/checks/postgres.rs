@@ -12,7 +12,6 @@ const MIN_CONNECTIONS: i64 = 3;
 pub(super) fn evaluate(facts: &PostgresInfo) -> Vec<Finding> {
     let mut findings =
         vec![version(facts), encoding(facts), standby(facts), role(facts), schema::evaluate(facts.schema)];
-    findings.extend(schema::pending_step(facts));
     findings.extend(privileges(facts));
     findings.extend(public_routines(&facts.public_routines));
     findings.push(pooling(&facts.pooling));

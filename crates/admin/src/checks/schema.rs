@@ -1,6 +1,5 @@
 use super::Finding;
-use handstamp_inbox::migrate::{Mismatch, SchemaVersion, optional_step};
-use handstamp_inbox::server::server_info::PostgresInfo;
+use handstamp_inbox::migrate::{Mismatch, SchemaVersion};
 
 /// Checks that this release can run on the tables.
 pub(super) fn evaluate(schema: Option<SchemaVersion>) -> Finding {
@@ -44,12 +43,4 @@ pub(super) fn evaluate(schema: Option<SchemaVersion>) -> Finding {
         ),
         None => Finding::ok(CHECK, subject, "up to date"),
     }
-}
-
-/// Reports a step that a migration skipped, once no migration is pending.
-pub(super) fn pending_step(facts: &PostgresInfo) -> Option<Finding> {
-    (facts.has_pending_step && facts.schema.is_some_and(|schema| schema.mismatch().is_none())).then(|| {
-        let meaning = "submitting a job is slower, and renaming a consumer waits for open submissions";
-        Finding::warning("optional_step", optional_step::SUBJECT, meaning, optional_step::REMEDY)
-    })
 }

@@ -78,6 +78,7 @@ macro_rules! include_migrations {
             "0058_oldest_program"
             "0059_key_history"
             "0060_unused_objects"
+            "0061_jobs_foreign_key"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

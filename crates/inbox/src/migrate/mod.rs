@@ -1,7 +1,6 @@
 //! Schema migrations for the inbox tables.
 
 pub(crate) mod history;
-pub mod optional_step;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 #[cfg(feature = "sqlite")]
@@ -29,8 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// Safe to call from several processes concurrently. If the schema is current, it changes nothing and
 /// needs no `CREATE` privilege. A migration retries for a minute if its tables are in use, and has no time limit once
-/// it has locked them. If a migration skipped an optional step because its tables were busy, each call by their owner
-/// briefly tries that step again.
+/// it has locked them.
 ///
 /// # Errors
 /// Fails with `Configuration` if the role lacks a privilege, which the error names, if an applied migration has
@@ -60,10 +58,6 @@ async fn run_pending<DB: MigrationStore>(pool: &Pool<DB>) -> Result<(), Failure>
         // Use one transaction per migration. A single transaction would hold one table's lock while waiting for another,
         // and could deadlock with a running worker.
         while run_next(pool).await? {}
-    }
-    // Workers run without this step, so its failure must not stop a service from starting.
-    if let Err(failure) = optional_step::attempt(pool).await {
-        tracing::warn!(error = %failure, "could not finish migration 47's optional step; migrate again later");
     }
     Ok(())
 }
@@ -153,7 +147,7 @@ pub fn migration_sql<DB: MigrationStore>(role: &str, above: i32) -> String {
         Some(DB::grants(role).into()).filter(|grants: &Cow<'_, str>| !role.is_empty() && !grants.is_empty());
     // sqlx reads the first line as a directive.
     let mut sql = String::from("-- no-transaction\n");
-    for statements in migrations.chain(optional_step::text::<DB>().map(Cow::Owned)).chain(grants) {
+    for statements in migrations.chain(grants) {
         sql.extend(["\n", DB::BEGIN, ";\n", statements.trim(), "\nCOMMIT;\n"]);
     }
     sql

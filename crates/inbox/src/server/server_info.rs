@@ -42,8 +42,6 @@ pub struct PostgresInfo {
     pub connection_limits: Vec<ConnectionLimit>,
     /// The schema versions, or `None` if the role cannot read them.
     pub schema: Option<SchemaVersion>,
-    /// Whether migration 47's optional step is still to run.
-    pub has_pending_step: bool,
     /// The existing inbox tables.
     pub tables: Vec<TableInfo>,
     /// Privileges that workers need and the role lacks.

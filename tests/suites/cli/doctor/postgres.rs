@@ -78,21 +78,6 @@ async fn missing_tables_are_a_danger_until_migrated() {
 }
 
 #[tokio::test]
-async fn a_kept_foreign_key_is_reported_until_migrate_can_drop_it() {
-    let (database, cli) = fixture().await;
-    let keep = "ALTER TABLE handstamp.dead_letters ADD FOREIGN KEY (consumer) REFERENCES handstamp.consumers";
-    execute(database.pool(), keep).await;
-    let mut handler = database.connect_directly().await;
-    sqlx::raw_sql("BEGIN; SELECT FROM handstamp.consumers").execute(&mut handler).await.expect("it reads");
-    let run = cli.run(["migrate"]).await;
-    assert!(run.code == 0 && run.stderr.contains("dead_letters_consumer_fkey"), "{run:?}");
-    sqlx::raw_sql("COMMIT").execute(&mut handler).await.expect("it commits");
-    Findings::of(&cli, []).await.assert("optional_step", "warning", &["handstamp migrate"]);
-    assert!(cli.run(["migrate"]).await.done().contains("migrated the"));
-    assert!(!Findings::of(&cli, []).await.has("optional_step"));
-}
-
-#[tokio::test]
 async fn a_missing_privilege_is_reported_with_its_grant() {
     let (database, _) = fixture().await;
     let role = Role::create(&database).await;

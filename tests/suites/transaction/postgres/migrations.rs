@@ -95,18 +95,30 @@ async fn a_migration_passes_slow_handlers_that_overlap_without_a_gap() {
     assert!(handlers.try_join_next().is_none(), "a handler failed");
 }
 
+/// A handler that holds one of the two tables would deadlock with a waiting migration as soon as it needed the other.
 #[tokio::test]
-async fn dropping_the_jobs_foreign_key_waits_for_no_handler() {
-    let database = database_at(46).await;
-    // This handler would deadlock with a waiting migration as soon as it submitted a job.
-    let mut handler = session(&database, "BEGIN; LOCK handstamp.consumers IN ACCESS SHARE MODE").await;
-    start_migrate(&database.pool).await.unwrap();
-    assert!(versions(&database).await.contains(&47));
-
-    handler.execute("COMMIT").await.unwrap();
-    start_script(&database.pool, 47).await.unwrap();
+async fn dropping_the_jobs_foreign_key_deadlocks_with_no_handler() {
     let kept = "SELECT FROM pg_constraint WHERE conname = 'dead_letters_consumer_fkey'";
-    assert!(handler.fetch_optional(kept).await.unwrap().is_none(), "a later script drops it");
+    for (first, second) in [
+        ("BEGIN; SELECT FROM handstamp.consumers", "DELETE FROM handstamp.dead_letters"),
+        ("BEGIN; DELETE FROM handstamp.dead_letters", "SELECT FROM handstamp.consumers"),
+    ] {
+        let database = database_at(57).await;
+        let keep =
+            "ALTER TABLE handstamp.dead_letters ADD FOREIGN KEY (consumer) REFERENCES handstamp.consumers";
+        let mut observer = session(&database, keep).await;
+        // It would be the one to notice a deadlock, and fail.
+        let mut handler = session(&database, "SET deadlock_timeout = 1").await;
+        handler.execute(first).await.unwrap();
+        let migration = start_migrate(&database.pool);
+        until_waiting(&mut observer, "relation").await;
+        handler.execute(second).await.unwrap();
+        until_waiting(&mut observer, "PgSleep").await;
+        assert!(observer.fetch_optional(kept).await.unwrap().is_some());
+        handler.execute("COMMIT").await.unwrap();
+        migration.await.unwrap();
+        assert!(observer.fetch_optional(kept).await.unwrap().is_none());
+    }
 }
 
 #[tokio::test]

@@ -8,7 +8,6 @@ use crate::failure::Failure;
 use crate::keys::layout::BY_DAY;
 use crate::migrate::MigrationStore as _;
 use crate::migrate::SchemaVersion;
-use crate::migrate::optional_step;
 use crate::server::server_info::{
     ConnectionLimit, InfoStore, Pooling, PostgresInfo, Privilege, ServerInfo, Setting, TableInfo,
 };
@@ -117,7 +116,6 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
         settings: settings.collect(),
         connection_limits: connection_limits.collect(),
         schema,
-        has_pending_step: optional_step::is_pending_on::<Postgres>(connection).await?,
         tables,
         missing_privileges,
         public_routines: query_scalar(PUBLIC_ROUTINES).fetch_all(&mut *connection).await?,
