@@ -59,7 +59,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade tests build earlier releases.
+          # The rolling upgrade builds the previous release.
           fetch-depth: 0
       - name: Install system packages
         run: |
