@@ -42,7 +42,7 @@ struct Payout {
 }
 
 #[idempotent(
-    consumer = "payouts", key = job_id, workers = 4, attempts = 3, on_dead = record_failure,
+    consumer = "payouts", key = job_id, workers = 4, attempts = 3, retry_for = off, on_dead = record_failure,
     effect = lease("30 seconds"), on_unknown = park
 )]
 async fn pay(

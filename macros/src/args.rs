@@ -13,7 +13,7 @@ use crate::spelling::nearest;
 /// The options that take their value in parentheses.
 const PARENTHESIZED: [&str; 2] = ["newer", "sequence"];
 
-const OPTIONS: [&str; 36] = [
+const OPTIONS: [&str; 37] = [
     "consumer",
     "key",
     "format",
@@ -39,6 +39,7 @@ const OPTIONS: [&str; 36] = [
     "isolation",
     "on_failure",
     "on_dead",
+    "breaker",
     "park_limit",
     "start_at",
     "on_collision",

@@ -118,6 +118,7 @@ fn settings(options: &Options) -> Vec<Setting> {
         options.batch.value.map(Setting::Batch),
         options.isolation.value.map(Setting::Isolation),
         options.on_failure.value.map(Setting::OnFailure),
+        options.breaker.value.map(|_| Setting::NoBreaker),
         options.park_limit.value.map(Setting::ParkLimit),
         options.start_at.value.map(Setting::StartAt),
         options.on_tombstone.value.map(Setting::OnTombstone),

@@ -48,6 +48,8 @@ pub struct Options {
     pub batch: Parsed<usize>,
     pub isolation: Parsed<Keyword>,
     pub on_failure: Parsed<Keyword>,
+    /// The only value is `off`.
+    pub breaker: Parsed<Keyword>,
     /// 0 means `off`.
     pub park_limit: Parsed<u32>,
     pub start_at: Parsed<Keyword>,
@@ -114,6 +116,7 @@ impl Options {
             batch: args.read("batch", batch, settings),
             isolation: keyword("isolation", &[ReadCommitted, RepeatableRead, Serializable], settings),
             on_failure: args.read("on_failure", on_failure, settings),
+            breaker: keyword("breaker", &[Off], settings),
             park_limit: args.read("park_limit", park_limit, settings),
             start_at: keyword("start_at", &[Earliest, Latest], settings),
             on_tombstone: keyword("on_tombstone", &[Skip, Park], settings),

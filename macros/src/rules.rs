@@ -20,6 +20,7 @@ pub fn check(options: &Options, invalid: ValueErrors, errors: &mut Errors) {
     errors.append(invalid.settings);
     check_redelivery_window(options, errors);
     check_parking_disabled(options, errors);
+    check_attempts(options, errors);
     check_sequence(options, errors);
     check_request(options, errors);
     check_stored_mode(options, errors);
@@ -97,6 +98,7 @@ fn check_parking_disabled(options: &Options, errors: &mut Errors) {
     let message = |remedy: &str| format!("`on_failure = {policy}` disables parking; {remedy}");
     options.park_limit.reject(message("remove `park_limit`"), errors);
     options.retry_for.reject(message("remove `retry_for`"), errors);
+    options.breaker.reject(message("remove `breaker`"), errors);
     for option in [&options.on_collision, &options.on_tombstone, &options.on_late] {
         if option.is(&Park) {
             let name = option.site.name;
@@ -111,6 +113,17 @@ fn check_parking_disabled(options: &Options, errors: &mut Errors) {
     }
     if policy == Block {
         options.attempts.reject("`on_failure = block` retries indefinitely; remove `attempts`", errors);
+    }
+}
+
+/// Requires `retry_for` beside `attempts`, which alone reads like the total number of tries.
+fn check_attempts(options: &Options, errors: &mut Errors) {
+    let is_request = options.key.value.as_ref().is_some_and(Key::is_request);
+    let parks = non_parking_policy(options).is_none() && !is_request;
+    if parks && options.attempts.value.is_some() && !options.retry_for.is_present() {
+        let message = "`attempts` counts only the tries before a message is parked; add `retry_for = \"24 hours\"` to \
+                       keep retrying it afterwards, or `retry_for = off, breaker = off` to make these tries the only ones";
+        options.attempts.reject(message, errors);
     }
 }
 
@@ -149,6 +162,7 @@ fn check_request(options: &Options, errors: &mut Errors) {
         &options.retry_for.site,
         &options.batch.site,
         &options.on_failure.site,
+        &options.breaker.site,
         &options.park_limit.site,
         &options.start_at.site,
         &options.on_tombstone.site,

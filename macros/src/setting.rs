@@ -22,6 +22,7 @@ pub enum Setting {
     Batch(usize),
     Isolation(Keyword),
     OnFailure(Keyword),
+    NoBreaker,
     /// 0 disables the limit.
     ParkLimit(u32),
     StartAt(Keyword),
@@ -66,6 +67,7 @@ impl Setting {
             Self::TimeoutMs(milliseconds) => quote!(.timeout_ms(#milliseconds)),
             Self::Batch(messages) => quote!(.batch(#messages)),
             Self::OnFailure(keyword) => quote!(.on_failure(#root::__private::OnFailure::#keyword)),
+            Self::NoBreaker => quote!(.without_breaker()),
             Self::ParkLimit(messages) => quote!(.park_limit(#messages)),
             Self::StartAt(keyword) => quote!(.start_at(#root::__private::StartAt::#keyword)),
             Self::OnTombstone(keyword) => quote!(.on_tombstone(#root::__private::OnTombstone::#keyword)),
@@ -105,6 +107,7 @@ impl fmt::Display for Setting {
             Self::TimeoutMs(milliseconds) => write!(f, "timeout = \"{}\"", duration::format(*milliseconds)),
             Self::Batch(messages) => write!(f, "batch = {messages}"),
             Self::OnFailure(keyword) => write!(f, "on_failure = {keyword}"),
+            Self::NoBreaker => write!(f, "breaker = off"),
             Self::ParkLimit(0) => write!(f, "park_limit = off"),
             Self::ParkLimit(messages) => write!(f, "park_limit = {messages}"),
             Self::StartAt(keyword) => write!(f, "start_at = {keyword}"),

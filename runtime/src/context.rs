@@ -3,9 +3,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use sqlx::Pool;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::batch::BatchResources;
@@ -38,7 +37,6 @@ pub(crate) struct WorkerContext<DB: Store> {
     pub(crate) rescues: watch::Sender<()>,
     /// Sent when a shutdown begins, before the grace period.
     pub(crate) stopping: watch::Receiver<bool>,
-    pub(crate) fatal: FatalErrors,
     /// Whether startup outlasts an unreachable broker, because failing would stop a server too.
     pub(crate) waits_for_brokers: bool,
 }
@@ -53,16 +51,6 @@ impl<DB: Store> WorkerContext<DB> {
         self.health.update(|health| health.awaits_broker(error.to_string()));
         tokio::time::sleep(self.intervals.inspect).await;
         Ok(())
-    }
-}
-
-/// Stops the worker with an error, by adding a driver that fails at once.
-#[derive(Clone)]
-pub(crate) struct FatalErrors(pub(crate) mpsc::UnboundedSender<BoxFuture<'static, Result<(), WorkerError>>>);
-
-impl FatalErrors {
-    pub(crate) fn send(&self, error: WorkerError) {
-        let _stopped = self.0.send(Box::pin(std::future::ready(Err(error))));
     }
 }
 

@@ -48,21 +48,6 @@ pub enum WorkerError {
         /// The cause.
         error: String,
     },
-    /// A consumer reached its `park_limit`, which suggests a general fault rather than bad messages. The parked
-    /// messages remain dead letters, and unread messages stay with the broker.
-    #[error(
-        "consumer `{consumer}` stopped: {limit} of the last {} messages or fewer were parked, which \
-         suggests a fault in the handler or a dependency. See the errors with \
-         `handstamp dlq list {consumer}`, fix the cause, restart, then run \
-         `handstamp dlq replay --consumer {consumer}`. If this rate is expected, raise `park_limit`",
-        limit.saturating_mul(2)
-    )]
-    TooManyParked {
-        /// The consumer.
-        consumer: String,
-        /// Its `park_limit`.
-        limit: u32,
-    },
     /// An internal task or thread ended unexpectedly. Nothing is lost: uncommitted messages are redelivered.
     #[error(
         "internal error in handstamp: {0}. No messages are lost; restart the worker, and please report this bug"

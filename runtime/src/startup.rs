@@ -94,7 +94,7 @@ pub(crate) async fn register<DB: Store>(
         check_pending(pool, consumer, id).await?;
         consumer.learn_retention(retention::record(pool, id).await?.as_ref());
         retention::declare_option(pool, id, options.retention).await?;
-        if let Some(schedule) = options.retry_schedule() {
+        if let Some(schedule) = options.failures.retry_schedule() {
             handstamp_inbox::waiting::transitions::resume_retries(pool, id, schedule.window.into()).await?;
         }
         let versions = consumer.spec().versions.map(|guard| guard.versions);

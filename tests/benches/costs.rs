@@ -110,7 +110,6 @@ fn scheduler(messages: Vec<Message>, batch_size: usize) {
         batch_size,
         shares: true,
         parks_stuck: false,
-        pauses_at_limit: false,
         circuit_breaker: false,
         restarts: Restarts::default(),
     };

@@ -23,7 +23,6 @@ pub fn dispatcher() -> Dispatcher {
         order: Order::None,
         retry: RetryPolicy { attempts: 1, on_failure: OnFailure::Park, parks_stuck: false },
         park_limit: None,
-        pauses_at_limit: false,
         circuit_breaker: false,
         is_leased: true,
         drain: Millis(0),

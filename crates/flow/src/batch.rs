@@ -91,9 +91,9 @@ pub struct BatchReport {
 }
 
 impl BatchReport {
-    /// Returns how many dead letters count towards a park limit. A pause would also stop scheduled retries, so a limit
-    /// that pauses counts only what needs an operator.
-    pub(crate) fn towards_park_limit(&self, pauses: bool) -> usize {
-        self.parked.saturating_sub(if pauses { self.scheduled } else { 0 })
+    /// Returns how many dead letters count towards the park limit. A pause would also stop scheduled retries, so only
+    /// those count that need an operator.
+    pub(crate) fn towards_park_limit(&self) -> usize {
+        self.parked.saturating_sub(self.scheduled)
     }
 }

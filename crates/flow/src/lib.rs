@@ -36,6 +36,7 @@ pub use self::handler::call_groups::{CallGroupSizer, CallStep, GroupCandidate, R
 pub use self::handler::circuit::CircuitBreaker;
 pub use self::handler::contention::{BatchMode, Coordination};
 pub use self::handler::crash::{CrashMarker, Crashed, MAX_CRASHES, MAX_ISOLATION, Restarts};
+pub use self::handler::failure_policy::FailurePolicy;
 pub use self::handler::ingest::IngestThrottle;
 pub use self::handler::isolation::IsolationBudget;
 pub use self::handler::park_limit::{OnFailure, ParkLimiter};

@@ -52,7 +52,8 @@ pub(crate) async fn attempt_job<DB: Store>(
     let batch = Batch { attempt, origin: Origin::Waiting(origin), ..Batch::direct() };
     let result = consumer.run(&Connections::of(pool), &[&row.message()], &batch, Box::pin(pending())).await;
     let Err(BatchFailure { failure, .. }) = result else { return Ok(AttemptEnd::Closed) };
-    let is_rejected = failure.kind() == FailureKind::Rejected && options.on_failure == OnFailure::Park;
+    let is_rejected =
+        failure.kind() == FailureKind::Rejected && options.failures.on_failure == OnFailure::Park;
     match failure.postponed_for() {
         Some(delay) if row.is_job() => timers::postpone(pool, row, delay).await?,
         Some(delay) => transitions::postpone(pool, row.id, delay).await?,
@@ -78,7 +79,7 @@ async fn retry_or_park<DB: Store>(
         return Err(failure);
     };
     let (options, error) = (&consumer.spec().options, report(&failure));
-    if !row.has_failed() && !ends_attempts(outcome, attempts, options.attempts) {
+    if !row.has_failed() && !ends_attempts(outcome, attempts, options.failures.attempts) {
         transitions::retry_later(pool, row.id, attempts, &error, Duration::ZERO).await?;
         return Ok(AttemptEnd::Retrying);
     }

@@ -142,6 +142,7 @@ fn options_cfgs_and_raw_identifiers_are_expanded() {
             key = (uuid(header("id")), json("/a", "/b"), with(keys::tenant)),
             order = key,
             attempts = 3,
+            retry_for = off,
             timeout = "2 minutes",
             on_tombstone = park,
         },

@@ -6,9 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::resources::WaitingWork;
-use crate::context::{FatalErrors, WorkerContext, lock, stopped};
-use crate::error::WorkerError;
-use handstamp_core::escape::Escaped;
+use crate::context::{WorkerContext, lock, stopped};
 use handstamp_flow::{CallEnd, UnrecordedCalls};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::Options;
@@ -24,7 +22,6 @@ pub(super) struct WorkerCalls {
     unrecorded: Option<Mutex<UnrecordedCalls>>,
     stopping: watch::Receiver<bool>,
     pauses: Pauses,
-    fatal: FatalErrors,
     waiting: Arc<WaitingWork>,
 }
 
@@ -36,24 +33,18 @@ impl WorkerCalls {
             unrecorded: consumer.unrecorded_calls().map(Mutex::new),
             stopping: context.stopping.clone(),
             pauses: context.pauses.clone(),
-            fatal: context.fatal.clone(),
             waiting: context.resources.waiting(consumer.name(), &context.reporters),
         }
     }
 
     fn limit_exceeded(&self, failure: Option<&Failure>) {
-        let (consumer, limit) = (self.consumer, self.options.park_limit.unwrap_or_default());
+        let (consumer, limit) = (self.consumer, self.options.failures.park_limit.unwrap_or_default());
         let cause = failure.map_or_else(|| "its message was parked".to_owned(), ToString::to_string);
         let reason = format!(
             "over {limit} of its external calls may have taken effect, and their results were not recorded; the last \
              because: {cause}"
         );
-        if self.options.pauses_at_park_limit() {
-            self.pauses.pause(consumer, reason);
-        } else {
-            tracing::error!(consumer, "{}", Escaped(reason));
-            self.fatal.send(WorkerError::TooManyParked { consumer: consumer.to_owned(), limit });
-        }
+        self.pauses.pause(consumer, reason);
     }
 }
 

@@ -17,7 +17,7 @@ use handstamp_flow::start::{self, Identity, Place, Refusal};
 use handstamp_flow::truncation::LogRange;
 use handstamp_flow::{Crashed, LaneStart, NextOffset, Order, Restarts, TopicPartition};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::api::handler::{OnOutOfRange, OnStuck, StartAt};
+use handstamp_inbox::api::handler::{OnOutOfRange, StartAt};
 use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::consumers::pending;
@@ -476,15 +476,14 @@ fn lane_start<DB: Store>(consumer: &Consumer<DB>, acknowledged: NextOffset, rest
     LaneStart {
         acknowledged,
         order: options.order,
-        attempts: options.attempts,
-        on_failure: options.on_failure,
-        park_limit: options.park_limit,
-        pauses_at_limit: options.pauses_at_park_limit(),
-        circuit_breaker: options.has_circuit_breaker(),
+        attempts: options.failures.attempts,
+        on_failure: options.failures.on_failure,
+        park_limit: options.failures.park_limit,
+        circuit_breaker: options.failures.has_breaker(),
         batch_size: options.batch_size(),
         // A handler that takes a whole batch may rely on its messages being from one partition.
         shares: !consumer.takes_batches(),
-        parks_stuck: options.on_stuck == OnStuck::Park,
+        parks_stuck: options.failures.parks_stuck,
         restarts,
     }
 }

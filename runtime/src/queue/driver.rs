@@ -332,15 +332,12 @@ impl<F: Feed> QueueDriver<F> {
     }
 
     fn stop(&mut self, ticket: Ticket, reason: QueueStop) {
-        let Binding { context, consumer, name, config, .. } = self.feed.binding();
+        let Binding { context, consumer, name, .. } = self.feed.binding();
         let (handler, consumer, (_, error)) =
             (consumer.spec().path.to_owned(), consumer.name().to_owned(), self.cause(ticket));
         let error = self.error.get_or_insert(match reason {
             QueueStop::TransactionEnded => WorkerError::TransactionEnded { consumer, handler, error },
             QueueStop::GivenUp => WorkerError::MessageFailed { consumer, queue: name.to_string(), error },
-            QueueStop::TooManyParked => {
-                WorkerError::TooManyParked { consumer, limit: config.park_limit.unwrap_or(0) }
-            }
             QueueStop::Misconfigured => WorkerError::Configuration(error),
         });
         context.health.update(|health| health.stopping(Some(error.to_string())));

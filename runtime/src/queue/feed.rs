@@ -11,9 +11,8 @@ use crate::context::{WorkerContext, seed, unix_time};
 use handstamp_core::message::Message;
 use handstamp_core::source::{Settle, async_trait};
 use handstamp_flow::queue::{Arrival, HoldLimits, QueueBatch, QueueConfig, QueueSnapshot, Settlement};
-use handstamp_flow::{BatchReport, Millis, Outcome, RetryPolicy};
+use handstamp_flow::{BatchReport, Millis, Outcome};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::api::handler::OnStuck;
 use handstamp_inbox::apply::{BatchDone, BatchFailure, Consumer, Task, summarise};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::{Failure, Reason, report};
@@ -47,14 +46,9 @@ impl<DB: Store> Binding<DB> {
             prefetch: Millis(250),
             refill_at: usize::MAX,
             order: consumer.spec().options.order,
-            retry: RetryPolicy {
-                attempts: options.attempts.max(1),
-                on_failure: options.on_failure,
-                parks_stuck: options.on_stuck == OnStuck::Park,
-            },
-            park_limit: options.park_limit,
-            pauses_at_limit: options.pauses_at_park_limit(),
-            circuit_breaker: options.has_circuit_breaker(),
+            retry: options.failures.retry(),
+            park_limit: options.failures.park_limit,
+            circuit_breaker: options.failures.has_breaker(),
             is_leased: false,
             drain: context.intervals.drain.into(),
             seed: seed(),

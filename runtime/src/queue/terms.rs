@@ -66,7 +66,7 @@ pub(crate) fn check_handler(spec: &HandlerSpec) -> Result<(), String> {
 /// Returns the reason if this queue cannot honour one of the handler's options.
 pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
     let options = &spec.options;
-    if let Some(limit) = terms.delivery_limit.filter(|_| options.on_failure != OnFailure::Park) {
+    if let Some(limit) = terms.delivery_limit.filter(|_| options.failures.on_failure != OnFailure::Park) {
         return Err(format!(
             "the broker removes a message after {limit} deliveries, so `on_failure = block` or `stop` cannot keep it; \
              use `on_failure = park`, or remove the delivery limit"

@@ -105,7 +105,6 @@ pub(super) async fn start<DB: Store>(
         resources,
         rescues: watch::Sender::default(),
         stopping: tasks.stop_drivers.subscribe(),
-        fatal: tasks.fatal_errors(),
         waits_for_brokers: config.has_server,
     });
     let scopes = ScopeSender::default();

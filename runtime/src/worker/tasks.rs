@@ -5,7 +5,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tracing::error;
 
-use crate::context::{FatalErrors, StopSignal};
+use crate::context::StopSignal;
 use crate::error::WorkerError;
 use handstamp_ops::tasks::{self, MaintenanceTask};
 
@@ -38,10 +38,6 @@ impl Tasks {
         F: Future<Output = Result<(), WorkerError>> + Send + 'static,
     {
         let _stopped = self.drivers.send(Box::pin(driver(self.stop_drivers.subscribe())));
-    }
-
-    pub(super) fn fatal_errors(&self) -> FatalErrors {
-        FatalErrors(self.drivers.clone())
     }
 
     /// Adds a task for the next [`Self::start_maintenance`].

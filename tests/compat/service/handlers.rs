@@ -87,7 +87,7 @@ macro_rules! shared_handlers {
         crate::switches::switch_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
-            order = key, attempts = 1, retention = "30 days")]
+            order = key, attempts = 1, retry_for = off, breaker = off, retention = "30 days")]
         async fn orders(Json(event): Json<Event>, inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
             if event.fails() {
                 return Err("simulated outage".into());

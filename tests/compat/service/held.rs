@@ -10,7 +10,7 @@ macro_rules! held_handlers {
             quotes("quotes", when = header("to") == "quotes", retry_for = "1 second");
             deposits("deposits", retry_for = "1d");
             parcels("parcels", retry_for = "1d", order = key);
-            audits("audits", mode = stored);
+            audits("audits", mode = stored, retry_for = off);
         }
 
         fn held_worker(pool: &Pool<$db>, topic: &str, broker: &str) -> Result<WorkerBuilder<$db, ()>, BoxError> {
@@ -39,7 +39,7 @@ macro_rules! held_handlers {
     };
     ($db:ty; $($name:ident($consumer:tt, $($options:tt)*);)*) => {$(
         /// In an outage, a fragile event fails. One with an invoice is postponed instead, which uses its first attempt.
-        #[idempotent(consumer = $consumer, key = header("event_id"), attempts = 2, $($options)*)]
+        #[idempotent(consumer = $consumer, key = header("event_id"), attempts = 2, breaker = off, $($options)*)]
         async fn $name(Json(event): Json<Event>, inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
             match event.invoice {
                 Some(_) => record_unless_postponed(&event, inbox).await,

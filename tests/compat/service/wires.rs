@@ -7,7 +7,7 @@ use crate::event::is_outage;
 use crate::postgres::RECORD;
 
 /// In an outage, the process exits during the call `calling`, and every other call gets no answer.
-#[idempotent(consumer = "wires", key = job_id, effect = lease("10 seconds"), on_unknown = retry, attempts = 1,
+#[idempotent(consumer = "wires", key = job_id, effect = lease("10 seconds"), on_unknown = retry, attempts = 1, retry_for = off, breaker = off,
     on_dead = recalls)]
 async fn wires(
     _: Json<serde_json::Value>,

@@ -36,7 +36,7 @@ struct Deposit {
 
 macro_rules! handler {
     ($name:ident, $($option:tt)*) => {
-        #[idempotent(consumer = "deposits", attempts = 1, $($option)*)]
+        #[idempotent(consumer = "deposits", attempts = 1, retry_for = off, breaker = off, $($option)*)]
         async fn $name(Json(deposit): Json<Deposit>, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
             Ok(inbox.store_result(&(deposit.amount, deposit.note)).await?)
         }

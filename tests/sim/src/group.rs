@@ -204,7 +204,6 @@ impl World {
             batch_size,
             shares: true,
             parks_stuck: false,
-            pauses_at_limit: false,
             circuit_breaker: false,
             restarts: row.restarts,
         });

@@ -25,7 +25,7 @@ const DROP: &str = "DROP SCHEMA IF EXISTS citus_suite CASCADE; DROP SCHEMA IF EX
 static SERIAL: Mutex<()> = Mutex::const_new(());
 
 /// Fails for the event `bad` while `effects` has the constraint `is_good`. Nothing else there prevents duplicates.
-#[idempotent(consumer = "credits", key = header("event_id"), attempts = 1)]
+#[idempotent(consumer = "credits", key = header("event_id"), attempts = 1, retry_for = off, breaker = off)]
 pub async fn credit(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     sqlx::query("INSERT INTO citus_suite_app.effects VALUES ($1)").bind(&event).execute(&mut **inbox).await?;
     inbox.store_result(&event).await?;

@@ -179,7 +179,7 @@ async fn a_schedule_runs_each_period_once() {
 }
 
 /// Publishes the event's id. Fails after that for the event `bad`.
-#[idempotent(consumer = "invoices", key = header("event_id"), attempts = 1)]
+#[idempotent(consumer = "invoices", key = header("event_id"), attempts = 1, retry_for = off, breaker = off)]
 async fn invoice(
     EventId(event): EventId,
     State(topic): State<Arc<str>>,

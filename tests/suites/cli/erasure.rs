@@ -51,7 +51,7 @@ on_both! {
         Ok(inbox.store_result(&ADDRESS).await?)
     }
 
-    #[idempotent(consumer = "mail", key = header("event_id"), retention = "14 days", attempts = 1, retry_for = "1 hour")]
+    #[idempotent(consumer = "mail", key = header("event_id"), retention = "14 days", attempts = 1, breaker = off, retry_for = "1 hour")]
     async fn flaky(id: EventId, State(is_up): State<Arc<AtomicBool>>, inbox: &mut Inbox<Db>) -> Result<(), BoxError> {
         if id.0.starts_with("retry") && !is_up.load(Ordering::Relaxed) {
             return Err(format!("cannot reach {ADDRESS}").into());

@@ -57,7 +57,7 @@ struct Provider {
 
 #[idempotent(
     consumer = "payouts", key = job_id, effect = lease("10 minutes"), on_unknown = retry, timeout = "5 minutes",
-    attempts = 1, retry_for = "24 hours", workers = 8, on_dead = refund
+    attempts = 1, breaker = off, retry_for = "24 hours", workers = 8, on_dead = refund
 )]
 async fn pay(
     Json(id): Json<String>,

@@ -6,7 +6,7 @@ use sqlx::PgConnection;
 use crate::runner::{CliRunner, migrated};
 
 /// Fails until there is a table `accounts`.
-#[idempotent(consumer = "cli-replays", key = header("event_id"), attempts = 1, order = key)]
+#[idempotent(consumer = "cli-replays", key = header("event_id"), attempts = 1, retry_for = off, breaker = off, order = key)]
 async fn credit(EventId(event): EventId, conn: &mut PgConnection) -> Result<(), BoxError> {
     sqlx::query("INSERT INTO accounts VALUES ($1)").bind(event).execute(conn).await?;
     Ok(())

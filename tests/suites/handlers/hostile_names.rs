@@ -30,7 +30,7 @@ mod handlers {
         };
     }
 
-    #[::handstamp::idempotent(consumer = "a", key = with(key), attempts = 2, on_tombstone = skip)]
+    #[::handstamp::idempotent(consumer = "a", key = with(key), attempts = 2, retry_for = off, breaker = off, on_tombstone = skip)]
     pub(crate) async fn credit(
         _: ::handstamp::Headers,
         _: &mut ::sqlx::PgConnection,

@@ -55,7 +55,7 @@ handlers! {
     consumer = "options",
     key = message_key,
     order = none,
-    attempts = 3,
+    attempts = 3, retry_for = off, breaker = off,
     park_limit = 7,
     on_late = skip,
     on_stuck = park,

@@ -6,7 +6,7 @@ use sqlx::PgConnection;
 
 macro_rules! handler {
     ($vis:vis $name:ident, $consumer:literal, $header:expr, $ty:ty, $conn:ty, $attempts:expr, $start:ident) => {
-        #[idempotent(consumer = $consumer, key = header($header), attempts = $attempts, start_at = $start)]
+        #[idempotent(consumer = $consumer, key = header($header), attempts = $attempts, retry_for = off, breaker = off, start_at = $start)]
         $vis async fn $name(_: Json<$ty>, _: $conn) -> sqlx::Result<()> {
             Ok(())
         }

@@ -41,8 +41,8 @@ macro_rules! handler {
 }
 
 handler!(plain, "outcomes");
-handler!(once, "outcomes-once", attempts = 1, retry_for = "1 hour");
-handler!(late, "outcomes-late", attempts = 1, retry_for = "1 hour");
+handler!(once, "outcomes-once", attempts = 1, breaker = off, retry_for = "1 hour");
+handler!(late, "outcomes-late", attempts = 1, breaker = off, retry_for = "1 hour");
 handler!(by_key, "outcomes-by-key", order = key);
 handler!(called, "outcomes-called");
 handler!(stalled, "outcomes-stalled");

@@ -78,18 +78,18 @@ handlers! { in_transaction, PgConnection:
     UNORDERED = unordered(order = none);
     STORED = stored(mode = stored);
     STORED_UNORDERED = stored_unordered(mode = stored, order = none);
-    ONCE = once(attempts = 1, retry_for = "1 day");
-    ONCE_BY_KEY = once_by_key(attempts = 1, retry_for = "1 day", order = key);
-    ONCE_UNORDERED = once_unordered(attempts = 1, retry_for = "1 day", order = none);
-    UNBATCHED_ONCE_BY_KEY = unbatched_once_by_key(batch = 1, attempts = 1, retry_for = "1 day", order = key);
-    ONCE_IN_SNAPSHOT = once_in_snapshot(attempts = 1, retry_for = "1 day", isolation = repeatable_read);
+    ONCE = once(attempts = 1, breaker = off, retry_for = "1 day");
+    ONCE_BY_KEY = once_by_key(attempts = 1, breaker = off, retry_for = "1 day", order = key);
+    ONCE_UNORDERED = once_unordered(attempts = 1, breaker = off, retry_for = "1 day", order = none);
+    UNBATCHED_ONCE_BY_KEY = unbatched_once_by_key(batch = 1, attempts = 1, breaker = off, retry_for = "1 day", order = key);
+    ONCE_IN_SNAPSHOT = once_in_snapshot(attempts = 1, breaker = off, retry_for = "1 day", isolation = repeatable_read);
     SEQUENCE = in_sequence(order = key, sequence(json("/number"), per = json("/account"), first = 0));
     UNBATCHED_UNORDERED = unbatched_unordered(batch = 1, order = none);
 }
 
 handlers! { under_lease, Effects:
     LEASED = leased(effect = lease("60 seconds"), on_unknown = retry);
-    LEASED_ONCE = leased_once(effect = lease("60 seconds"), on_unknown = retry, attempts = 1, retry_for = "1 day");
+    LEASED_ONCE = leased_once(effect = lease("60 seconds"), on_unknown = retry, attempts = 1, breaker = off, retry_for = "1 day");
     LEASED_BY_KEY = leased_by_key(effect = lease("60 seconds"), on_unknown = retry, order = key);
     LEASED_UNORDERED = leased_unordered(effect = lease("60 seconds"), on_unknown = retry, order = none);
 }

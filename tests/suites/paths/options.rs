@@ -50,12 +50,13 @@ table! {
     start_at: "start_at", variant!(h(start_at = latest)), None, skips_the_past;
     on_tombstone: "on_tombstone", variant!(h(on_tombstone = park)), None, parks_a_tombstone;
     on_out_of_range: "on_out_of_range", variant!(h(on_out_of_range = earliest)), None, passes_a_gap;
-    attempts: "attempts", variant!(h(attempts = 2)), None, tries_twice_and_says_what_is_off;
-    retry_for: "retry_for", variant!(h(attempts = 1, retry_for = "1 hour")), None, schedules_a_retry;
+    attempts: "attempts", variant!(h(attempts = 2, retry_for = off)), None, tries_twice;
+    breaker: "breaker", variant!(h(breaker = off)), None, parks_in_an_outage;
+    retry_for: "retry_for", variant!(h(attempts = 1, breaker = off, retry_for = "1 hour")), None, schedules_a_retry;
     on_failure_stop: "on_failure", variant!(h(on_failure = stop)), None, stops;
     on_failure_block: "on_failure", variant!(h(on_failure = block)), None, blocks;
     on_dead: "on_dead", variant!(scheduled h(key = header("event_id"), on_dead = give_up)), None, records_its_failure_handler;
-    park_limit: "park_limit", variant!(h(park_limit = 2)), None, stops;
+    park_limit: "park_limit", variant!(h(park_limit = 2)), None, pauses;
     on_stuck: "on_stuck", variant!(h(on_stuck = park)), None, parks_a_stuck_message;
     batch: "batch", variant!(h(batch = 2)), None, limits_a_transaction;
     isolation: "isolation", variant!(h(isolation = serializable)), Some(endpoint!(h(isolation = serializable))), is_serializable;
@@ -252,17 +253,19 @@ async fn passes_a_gap(service: &mut Service) {
     service.until_applied(&kept).await;
 }
 
-async fn tries_twice_and_says_what_is_off(service: &mut Service) {
+async fn tries_twice(service: &mut Service) {
     let failing = send(service, None, Fail).await;
     service.fixture.until_waiting("reason = 'failed' AND replay_at IS NULL", 1).await;
     assert_eq!(service.calls(&failing), 2);
-    let log = service.log();
-    assert!(
-        log.contains("`attempts` turns off the circuit breaker and the scheduled retries")
-            && log.contains("`retry_for"),
-        "{log}"
-    );
-    until_doctor_says(service, "`attempts`", "turns off the circuit breaker").await;
+}
+
+/// With a breaker, the third message would wait at the worker.
+async fn parks_in_an_outage(service: &mut Service) {
+    for key in ["a", "b", "c", "d"] {
+        send(service, Some(key), Fail).await;
+    }
+    service.fixture.until_waiting("reason = 'failed'", 4).await;
+    assert!(!service.log().contains("circuit breaker"), "{}", service.log());
 }
 
 async fn schedules_a_retry(service: &mut Service) {
@@ -274,6 +277,13 @@ async fn stops(service: &mut Service) {
     send(service, None, Reject).await;
     send(service, None, Reject).await;
     service.worker.take().expect("a worker").ended().await.expect_err("the worker stops");
+}
+
+async fn pauses(service: &mut Service) {
+    send(service, None, Reject).await;
+    send(service, None, Reject).await;
+    let paused = "SELECT count(paused) FROM handstamp.consumers";
+    eventually(SOON, async || reached(service.fixture.count(paused).await, 1)).await;
 }
 
 async fn blocks(service: &mut Service) {

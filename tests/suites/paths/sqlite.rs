@@ -15,7 +15,7 @@ tests! {
     retries_precede_their_keys_next_event: after_a_bad_migration(true);
 }
 
-#[idempotent(consumer = "states", key = header("event_id"), attempts = 1, retry_for = "1 day")]
+#[idempotent(consumer = "states", key = header("event_id"), attempts = 1, breaker = off, retry_for = "1 day")]
 async fn set_state(Json(state): Json<i32>, conn: &mut SqliteConnection) -> sqlx::Result<()> {
     sqlx::query("INSERT INTO states (state) VALUES ($1)").bind(state).execute(conn).await.map(drop)
 }

@@ -82,7 +82,7 @@ async fn c19_two_services_apply_a_topic_with_duplicates_once() {
     assert!(duplicates >= 100, "{duplicates}");
 }
 
-#[idempotent(consumer = "pooled-batches", key = header("event_id"), attempts = 1)]
+#[idempotent(consumer = "pooled-batches", key = header("event_id"), attempts = 1, retry_for = off, breaker = off)]
 async fn credit_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(), BoxError> {
     let events: Vec<String> = events.into_iter().map(|EventId(event)| event).collect();
     sqlx::query("INSERT INTO effects (event) SELECT * FROM unnest($1::text[])")
@@ -104,7 +104,7 @@ async fn c19_batches_are_applied_once() {
     assert_eq!(effects, (0..1_000).map(event_id).collect::<Vec<_>>());
 }
 
-#[idempotent(consumer = "pooled-keys", key = header("event_id"), order = key, attempts = 3)]
+#[idempotent(consumer = "pooled-keys", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off)]
 async fn credit_by_key(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     sqlx::query("INSERT INTO effects (event) VALUES ($1)").bind(&event).execute(&mut **inbox).await?;
     // Some are tried again, which must not let a later one of their key past.
@@ -172,7 +172,7 @@ async fn c19_timeouts_do_not_leak_to_other_clients() {
     assert!(served.len() <= 2, "more server connections than the pooler may have: {served:?}");
 }
 
-#[idempotent(consumer = "pooled-keeper", key = header("event_id"), retention = "8 days", attempts = 1)]
+#[idempotent(consumer = "pooled-keeper", key = header("event_id"), retention = "8 days", attempts = 1, retry_for = off, breaker = off)]
 async fn late_or_credit(EventId(event): EventId, conn: &mut PgConnection) -> Result<(), BoxError> {
     let open: bool =
         sqlx::query_scalar("SELECT to_regclass('public.accounts') IS NOT NULL").fetch_one(&mut *conn).await?;

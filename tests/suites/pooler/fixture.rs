@@ -54,7 +54,7 @@ impl PoolerFixture {
     }
 }
 
-#[idempotent(consumer = "pooled", key = header("event_id"), attempts = 1)]
+#[idempotent(consumer = "pooled", key = header("event_id"), attempts = 1, retry_for = off, breaker = off)]
 pub async fn credit(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     sqlx::query("INSERT INTO effects (event) VALUES ($1)").bind(event).execute(&mut **inbox).await?;
     Ok(())

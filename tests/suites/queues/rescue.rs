@@ -10,8 +10,8 @@ use handstamp_tests::Running;
 
 use crate::fixture::{QueueFixture, handler, until};
 
-handler!(patient, key = header("event_id"), attempts = 1000);
-handler!(by_key, key = header("event_id"), attempts = 1000, order = key);
+handler!(patient, key = header("event_id"), attempts = 1000, retry_for = off, breaker = off);
+handler!(by_key, key = header("event_id"), attempts = 1000, retry_for = off, breaker = off, order = key);
 handler!(upserts, key = header("event_id"), mode = upsert("the row is replaced whole"));
 handler!(sequenced, key = header("event_id"), sequence(header("version"), per = message_key));
 handler!(paid, key = header("event_id"), when = json("/type") == "paid");

@@ -129,8 +129,16 @@ pub fn with_defaults(worker: Builder, source: Source, kind: Kind, topic: &str) -
 /// Adds the handler with three attempts, and no later retries.
 pub fn with_three_attempts(worker: Builder, source: Source, kind: Kind, topic: &str) -> Builder {
     match source {
-        Source::Job => add_handler!(worker.consume_enqueued(), kind, [attempts = 3]),
-        Source::Kafka => add_handler!(worker.consume(topic), kind, [attempts = 3]),
-        Source::Stored => add_handler!(worker.consume(topic), kind, [mode = stored, attempts = 3]),
+        Source::Job => {
+            add_handler!(worker.consume_enqueued(), kind, [attempts = 3, retry_for = off, breaker = off])
+        }
+        Source::Kafka => {
+            add_handler!(worker.consume(topic), kind, [attempts = 3, retry_for = off, breaker = off])
+        }
+        Source::Stored => add_handler!(
+            worker.consume(topic),
+            kind,
+            [mode = stored, attempts = 3, retry_for = off, breaker = off]
+        ),
     }
 }

@@ -9,7 +9,7 @@ use sqlx::PgConnection;
 use crate::backlog::{self, POISON, applied_except_poison};
 use crate::fixture::{WorkerFixture, event_id, events};
 
-#[idempotent(consumer = "bulk-credits", key = header("event_id"), attempts = 2)]
+#[idempotent(consumer = "bulk-credits", key = header("event_id"), attempts = 2, retry_for = off, breaker = off)]
 async fn credit_all(events: Vec<EventId>, conn: &mut PgConnection) -> Result<(), BoxError> {
     let events: Vec<String> = events.into_iter().map(|EventId(event)| event).collect();
     // Together: what fails with a neighbour must not stay.

@@ -13,7 +13,7 @@ pub struct Credit {
 }
 
 /// The handler of most tests, in this process and in others.
-#[idempotent(consumer = "credits", key = header("event_id"), attempts = 3)]
+#[idempotent(consumer = "credits", key = header("event_id"), attempts = 3, retry_for = off, breaker = off)]
 pub async fn credit(
     EventId(event): EventId,
     Json(credit): Json<Credit>,
@@ -31,7 +31,7 @@ pub async fn credit(
 }
 
 /// The same, in the order of message keys alone.
-#[idempotent(consumer = "credits", key = header("event_id"), order = key, attempts = 3)]
+#[idempotent(consumer = "credits", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off)]
 pub async fn credit_by_key(
     event: EventId,
     asked: Json<Credit>,

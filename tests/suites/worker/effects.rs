@@ -6,7 +6,7 @@ use handstamp_tests::Running;
 use crate::backlog::{self, POISON, applied_except_poison};
 use crate::fixture::WorkerFixture;
 
-#[idempotent(consumer = "recorded-credits", key = header("event_id"), attempts = 2)]
+#[idempotent(consumer = "recorded-credits", key = header("event_id"), attempts = 2, retry_for = off, breaker = off)]
 fn credit(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxError> {
     // The poison's is refused by the server, long after the handler has returned.
     let attempt = (event != POISON).then_some(1_i64);

@@ -26,7 +26,7 @@ impl Tries {
 }
 
 /// Fails four times as its payload says, twice as often as it may.
-#[idempotent(consumer = "c22", key = header("event_id"), attempts = 2)]
+#[idempotent(consumer = "c22", key = header("event_id"), attempts = 2, retry_for = off, breaker = off)]
 async fn fail_for_a_while(
     EventId(event): EventId,
     Text(how): Text,

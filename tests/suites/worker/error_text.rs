@@ -59,7 +59,7 @@ async fn a_dead_letter_shows_the_parts_of_a_key_unescaped() {
 #[error("database error")]
 struct Wrapped(#[from] sqlx::Error);
 
-#[idempotent(consumer = "misspelt", key = header("event_id"), attempts = 1)]
+#[idempotent(consumer = "misspelt", key = header("event_id"), attempts = 1, retry_for = off, breaker = off)]
 async fn misspelt(connection: &mut PgConnection) -> Result<(), Wrapped> {
     Ok(sqlx::query("SELECT blance").execute(connection).await.map(drop)?)
 }

@@ -92,6 +92,17 @@ impl WorkerFixture {
         retained.fetch_one(&mut self.connect().await).await.expect("the server answers")
     }
 
+    pub async fn until_paused(&self, consumer: &str) {
+        handstamp_tests::eventually(SOON, async || {
+            let paused =
+                sqlx::query_scalar("SELECT paused FROM handstamp.consumers WHERE name = $1").bind(consumer);
+            let reason: Option<String> = paused.fetch_one(self.database.pool()).await?;
+            anyhow::ensure!(reason.is_some(), "it is not paused");
+            Ok(())
+        })
+        .await;
+    }
+
     /// What was given up, oldest first.
     pub async fn dead_letters(&self) -> Vec<WaitingRow> {
         let letters = dead_letters::list(self.database.pool(), None, true, 1_000).await;

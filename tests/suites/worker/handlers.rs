@@ -12,7 +12,7 @@ use crate::fixture::{SOON, WorkerFixture, event};
 use crate::logs::Logs;
 
 /// Writes, and then goes wrong in the way that the event is called.
-#[idempotent(consumer = "misbehaving", key = header("event_id"), attempts = 3, timeout = "200ms")]
+#[idempotent(consumer = "misbehaving", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "200ms")]
 async fn misbehave(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     let attempt = inbox.attempt();
     write_effect(inbox, &event, attempt).await?;

@@ -8,7 +8,7 @@ use sqlx::PgConnection;
 use crate::fixture::{SOON, WorkerFixture};
 use crate::logs::Logs;
 
-#[idempotent(consumer = "echo-parks", key = header("event_id"), attempts = 2)]
+#[idempotent(consumer = "echo-parks", key = header("event_id"), attempts = 2, retry_for = off, breaker = off)]
 async fn parks(Text(payload): Text, connection: &mut PgConnection) -> Result<(), BoxError> {
     sqlx::query("SELECT 1").execute(connection).await?;
     Err(payload.into())

@@ -130,7 +130,7 @@ async fn stored_messages_pause_too() {
     resume(&fixture, &health).await;
 }
 
-#[idempotent(consumer = "children", key = header("event_id"), attempts = 1, retry_for = "1 hour")]
+#[idempotent(consumer = "children", key = header("event_id"), attempts = 1, breaker = off, retry_for = "1 hour")]
 async fn children(conn: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query("SELECT FROM effects WHERE event = 'parent'").fetch_one(&mut *conn).await?;
     write_effect(conn, "child", 1).await

@@ -71,30 +71,25 @@ async fn on_failure_stop_names_the_message_and_resumes_at_it() {
     assert_eq!((fixture.committed(0).await, fixture.dead_letters().await.len()), (Some(2), 0));
 }
 
-#[idempotent(consumer = "broken", key = header("event_id"), attempts = 1, batch = 5, park_limit = 20)]
+#[idempotent(consumer = "broken", key = header("event_id"), attempts = 1, retry_for = off, breaker = off, batch = 5, park_limit = 20)]
 #[expect(clippy::unused_async, reason = "handlers are async, and this one has nothing to wait for")]
 async fn broken(EventId(_): EventId, _: &mut PgConnection) -> Result<(), BoxError> {
     Err("a wrong deploy".into())
 }
 
 #[tokio::test]
-async fn the_park_limit_stops_the_worker_and_spares_the_topic() {
+async fn the_park_limit_pauses_the_consumer_and_spares_the_topic() {
     let fixture = WorkerFixture::new(2).await;
     fixture.topic.produce_all(events(200)).await;
     let mut worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
-    let error = worker.ended().await.expect_err("it stops");
-    assert!(matches!(error, WorkerError::TooManyParked { limit: 20, .. }), "{error}");
-    for fact in
-        ["20 of the last 40 messages or fewer were parked", "`handstamp dlq list broken`", "`park_limit`"]
-    {
-        assert!(error.to_string().contains(fact), "{error}");
-    }
+    fixture.until_paused("broken").await;
+    worker.stop().await.expect("a clean stop");
     // What ran beside the one that was too much is parked as well.
     let letters = fixture.dead_letters().await.len();
     assert!((20..40).contains(&letters), "{letters}");
 }
 
-#[idempotent(consumer = "patient", key = header("event_id"), attempts = 2)]
+#[idempotent(consumer = "patient", key = header("event_id"), attempts = 2, retry_for = off, breaker = off)]
 async fn patient(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     let attempt = inbox.attempt();
     if attempt == 1 {
@@ -116,7 +111,7 @@ async fn a_requested_retry_delay_is_honoured() {
     worker.stop().await.expect("a clean stop");
 }
 
-#[idempotent(consumer = "by-account", key = header("event_id"), attempts = 1, order = key)]
+#[idempotent(consumer = "by-account", key = header("event_id"), attempts = 1, retry_for = off, breaker = off, order = key)]
 async fn by_account(EventId(event): EventId, conn: &mut PgConnection) -> Result<(), BoxError> {
     apply_to_account(&event, conn).await
 }
@@ -174,7 +169,7 @@ async fn two_workers_replay_each_dead_letter_once() {
     assert_eq!(effects, expected);
 }
 
-#[idempotent(consumer = "replayed", key = header("event_id"), attempts = 1)]
+#[idempotent(consumer = "replayed", key = header("event_id"), attempts = 1, retry_for = off, breaker = off)]
 async fn replayed(EventId(event): EventId, conn: &mut PgConnection) -> Result<(), BoxError> {
     apply_to_account(&event, conn).await
 }

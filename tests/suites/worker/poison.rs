@@ -192,7 +192,7 @@ struct Order {
     does: String,
 }
 
-#[idempotent(consumer = "picky", key = header("event_id"), attempts = 2, park_limit = off)]
+#[idempotent(consumer = "picky", key = header("event_id"), attempts = 2, retry_for = off, breaker = off, park_limit = off)]
 async fn picky(
     EventId(event): EventId,
     Json(order): Json<Order>,

@@ -16,7 +16,7 @@ const EVENTS: [&str; 3] = ["before", "pending", "after"];
 
 type Calls = Arc<Mutex<Vec<Instant>>>;
 
-#[idempotent(consumer = "polls", key = header("event_id"), order = key, attempts = 1)]
+#[idempotent(consumer = "polls", key = header("event_id"), order = key, attempts = 1, retry_for = off, breaker = off)]
 async fn polls(
     EventId(id): EventId,
     State(calls): State<Calls>,
@@ -34,7 +34,7 @@ async fn polls(
     Ok(())
 }
 
-#[idempotent(consumer = "polls", key = header("event_id"), mode = stored, attempts = 1)]
+#[idempotent(consumer = "polls", key = header("event_id"), mode = stored, attempts = 1, retry_for = off, breaker = off)]
 async fn stored(id: EventId, calls: State<Calls>, conn: &mut PgConnection) -> Result<(), BoxError> {
     polls(id, calls, conn).await
 }

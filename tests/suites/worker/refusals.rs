@@ -203,7 +203,7 @@ async fn the_startup_log_is_a_short_summary() {
         fixture.topic.name(),
         "worker::credit::credit",
         &fixture.group,
-        r#"key = header("event_id"), attempts = 3;"#,
+        r#"key = header("event_id"), attempts = 3, retry_for = off;"#,
         "<topic>.dlq",
         "`attempts` turns off",
     ] {

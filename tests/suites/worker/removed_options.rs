@@ -10,7 +10,7 @@ use sqlx::PgConnection;
 use crate::credit::credit;
 use crate::fixture::{SOON, WorkerFixture, event};
 
-#[idempotent(consumer = "credits", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, attempts = 1)]
+#[idempotent(consumer = "credits", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, attempts = 1, retry_for = off, breaker = off)]
 #[expect(clippy::unused_async, reason = "handlers are async")]
 async fn unanswered(_: &mut Effects) -> Result<(), BoxError> {
     Err(anyhow::Error::from(may_have_acted("timeout")).into())

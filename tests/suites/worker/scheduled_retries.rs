@@ -41,9 +41,9 @@ macro_rules! with_options {
 with_options! {
     by_key: order = key;
     stored: mode = stored;
-    counted: attempts = 2;
+    counted: attempts = 2, retry_for = off, breaker = off;
     disabled: retry_for = off;
-    briefly: attempts = 1, retry_for = "3 seconds";
+    briefly: attempts = 1, breaker = off, retry_for = "3 seconds";
 }
 
 trait Calls: Handler<Arguments = (EventId, (State<IsUp>, ())), Access = PgConnection> {}

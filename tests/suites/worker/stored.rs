@@ -20,7 +20,7 @@ use handstamp_inbox::retention::horizon;
 
 /// Waits at the gate, if it is closed.
 #[idempotent(
-    consumer = "reports", key = header("event_id"), mode = stored, workers = 2, attempts = 2, timeout = "10 minutes"
+    consumer = "reports", key = header("event_id"), mode = stored, workers = 2, attempts = 2, retry_for = off, breaker = off, timeout = "10 minutes"
 )]
 pub async fn report(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     if event.starts_with("slow") {
@@ -172,7 +172,7 @@ async fn the_oldest_stored_message_delays_the_cutoff() {
 static HAS_FAILED: Notify = Notify::const_new();
 
 /// Always fails, after a moment.
-#[idempotent(consumer = "failing-reports", key = header("event_id"), mode = stored, attempts = 50)]
+#[idempotent(consumer = "failing-reports", key = header("event_id"), mode = stored, attempts = 50, retry_for = off, breaker = off)]
 async fn failing(EventId(_): EventId, _: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     tokio::time::sleep(Duration::from_millis(500)).await;
     HAS_FAILED.notify_one();
@@ -193,7 +193,7 @@ async fn a_stop_does_not_wait_for_further_attempts_of_a_stored_message() {
 }
 
 /// Asks for more time than a worker waits for one message.
-#[idempotent(consumer = "patient-reports", key = header("event_id"), mode = stored, attempts = 3)]
+#[idempotent(consumer = "patient-reports", key = header("event_id"), mode = stored, attempts = 3, retry_for = off, breaker = off)]
 async fn patient(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     let attempt = inbox.attempt();
     if event.starts_with("busy") {
@@ -239,12 +239,12 @@ async fn broken(EventId(_): EventId, _: &mut Inbox<Postgres>) -> Result<(), BoxE
 }
 
 #[tokio::test]
-async fn the_park_limit_stops_the_worker_and_spares_stored_messages() {
+async fn the_park_limit_pauses_the_consumer_and_spares_stored_messages() {
     let fixture = WorkerFixture::new(1).await;
     fixture.topic.produce_all(events(100)).await;
     let mut worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
-    let error = worker.ended().await.expect_err("it stops");
-    assert!(matches!(error, WorkerError::TooManyParked { limit: 20, .. }), "{error}");
+    fixture.until_paused("broken-reports").await;
+    worker.stop().await.expect("a clean stop");
     let letters = fixture.dead_letters().await.len();
     assert!((20..30).contains(&letters), "{letters}");
 }
@@ -258,7 +258,7 @@ pub async fn order(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Resu
 }
 
 #[idempotent(
-    consumer = "charges", key = header("event_id"), effect = lease("2 seconds"), on_unknown = retry, attempts = 2
+    consumer = "charges", key = header("event_id"), effect = lease("2 seconds"), on_unknown = retry, attempts = 2, retry_for = off, breaker = off
 )]
 pub async fn charge(Json(part): Json<String>, fx: &mut Effects) -> Result<(), BoxError> {
     tokio::task::yield_now().await;

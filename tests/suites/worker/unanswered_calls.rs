@@ -19,14 +19,14 @@ async fn call_bank(payout: &str, is_repeat: bool) -> Result<(), BoxError> {
 }
 
 #[idempotent(
-    consumer = "payouts", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, attempts = 2
+    consumer = "payouts", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, attempts = 2, retry_for = off, breaker = off
 )]
 async fn unscheduled(Json(payout): Json<String>, fx: &mut Effects) -> Result<(), BoxError> {
     call_bank(&payout, fx.call().may_have_acted).await
 }
 
 #[idempotent(
-    consumer = "payouts", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, attempts = 1,
+    consumer = "payouts", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, attempts = 1, breaker = off,
     retry_for = "1 hour"
 )]
 async fn scheduled(Json(payout): Json<String>, fx: &mut Effects) -> Result<(), BoxError> {
@@ -34,7 +34,7 @@ async fn scheduled(Json(payout): Json<String>, fx: &mut Effects) -> Result<(), B
 }
 
 #[idempotent(
-    consumer = "payouts", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, attempts = 1,
+    consumer = "payouts", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, attempts = 1, breaker = off,
     retry_for = "1 day"
 )]
 async fn repaired(_: &mut Effects) -> Result<(), BoxError> {

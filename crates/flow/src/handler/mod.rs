@@ -5,6 +5,7 @@ pub(crate) mod call_groups;
 pub(crate) mod circuit;
 pub(crate) mod contention;
 pub(crate) mod crash;
+pub(crate) mod failure_policy;
 pub(crate) mod ingest;
 pub(crate) mod isolation;
 mod linger;

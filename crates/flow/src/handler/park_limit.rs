@@ -11,7 +11,7 @@ pub enum OnFailure {
     Stop,
 }
 
-/// Pauses or stops a handler that parks too many messages, so that a bad deployment cannot dead-letter a whole topic.
+/// Pauses a handler that parks too many messages, so that a bad deployment cannot dead-letter a whole topic.
 #[derive(Debug, Default)]
 pub struct ParkLimiter {
     parked: u32,

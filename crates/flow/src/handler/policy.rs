@@ -7,7 +7,7 @@ use super::linger::Linger;
 use super::retry::{RetryCause, RetryDecision, RetryState, delay};
 use super::sizer::BatchTimes;
 use super::throttle::Throttle;
-use super::verdict::{AtParkLimit, CommittedBatch, FailureOptions, FinishedBatch, Verdict};
+use super::verdict::{CommittedBatch, FailureOptions, FinishedBatch, Verdict};
 use crate::{BatchId, BatchMode, BatchReport, CircuitBreaker, Coordination, Millis, Outcome, ParkLimiter};
 
 /// The state of one handler on one topic or queue. `M` identifies a message.
@@ -174,15 +174,14 @@ impl<M: Copy + PartialEq> HandlerPolicy<M> {
             self.throttles = Default::default();
         }
         let ends_outage = report.applied > 0 && self.breaker.succeeded(now, report.applied, attempt > 1);
-        // The few messages that an open breaker releases must not end the worker in a long outage.
+        // The few messages that an open breaker releases must not pause the consumer in a long outage.
         let is_released = options.circuit_breaker && attempt > 1 && self.breaker.is_open();
         let limit = options.park_limit.filter(|_| !is_released);
         let tried = messages.saturating_sub(report.blocked);
-        let parked = report.towards_park_limit(options.pauses_at_limit);
-        let trips = limit.is_some_and(|limit| self.park_limiter.trips(tried, parked, limit));
-        self.is_paused |= trips && options.pauses_at_limit;
-        let at_limit = if options.pauses_at_limit { AtParkLimit::Pause } else { AtParkLimit::Stop };
-        Verdict::Done { ends_outage, park_limit: trips.then_some(at_limit) }
+        let parked = report.towards_park_limit();
+        let reaches_park_limit = limit.is_some_and(|limit| self.park_limiter.trips(tried, parked, limit));
+        self.is_paused |= reaches_park_limit;
+        Verdict::Done { ends_outage, reaches_park_limit }
     }
 
     /// Adapts the batch mode and the linger time to a batch's speed. `has_backlog` says that more messages were ready.

@@ -8,7 +8,6 @@ use crate::{BatchId, BatchReport, Millis, OrderKey, Outcome, RetryPolicy};
 pub(crate) struct FailureOptions {
     pub(crate) retry: RetryPolicy,
     pub(crate) park_limit: Option<u32>,
-    pub(crate) pauses_at_limit: bool,
     pub(crate) circuit_breaker: bool,
     /// See [`QueueConfig::is_leased`](crate::queue::QueueConfig::is_leased).
     pub(crate) is_leased: bool,
@@ -51,8 +50,8 @@ pub(crate) enum Verdict {
     Done {
         /// Whether the circuit breaker has closed, so that scheduled retries should run now.
         ends_outage: bool,
-        /// Set if the batch reached the park limit.
-        park_limit: Option<AtParkLimit>,
+        /// Whether the batch reached the park limit, so that the policy has paused the handler.
+        reaches_park_limit: bool,
     },
     /// They run again at once, in smaller batches. That uses no attempt, because a message may fail only together with
     /// others.
@@ -66,14 +65,5 @@ pub(crate) enum Verdict {
     /// The message is parked at once.
     Park,
     /// The message stops the worker.
-    Stop,
-}
-
-/// The consequence of reaching the park limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AtParkLimit {
-    /// The policy has paused the handler.
-    Pause,
-    /// The worker must stop.
     Stop,
 }

@@ -181,13 +181,6 @@ pub enum StopReason {
         /// The record.
         offset: Offset,
     },
-    /// The handler reached its `park_limit`, which suggests a systematic failure.
-    TooManyParked {
-        /// The handler's lane.
-        lane: LaneId,
-        /// The last parked record of the batch that reached the limit.
-        offset: Offset,
-    },
     /// A configuration error prevents this lane from running.
     Misconfigured {
         /// The handler's lane.

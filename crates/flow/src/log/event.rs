@@ -96,7 +96,6 @@ pub enum Event<R> {
 
 /// A handler's progress and options at the time its partition is assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct LaneStart {
     /// The progress row's `next`. It may exceed the start offset if Kafka's offset was lower.
     pub acknowledged: NextOffset,
@@ -106,10 +105,8 @@ pub struct LaneStart {
     pub attempts: u32,
     /// What to do with a record that fails permanently.
     pub on_failure: OnFailure,
-    /// Stops the handler once it parks this many records out of at most twice as many.
+    /// Pauses the handler once it parks this many records out of at most twice as many.
     pub park_limit: Option<u32>,
-    /// Whether reaching that limit only pauses the handler, instead of stopping the scheduler.
-    pub pauses_at_limit: bool,
     /// Whether the handler has a [`crate::CircuitBreaker`].
     pub circuit_breaker: bool,
     /// How many records one batch may take. At least 1.

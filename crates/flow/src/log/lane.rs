@@ -58,7 +58,6 @@ impl Lane {
                     parks_stuck: lane.parks_stuck,
                 },
                 park_limit: lane.park_limit,
-                pauses_at_limit: lane.pauses_at_limit,
                 circuit_breaker: lane.circuit_breaker,
                 is_leased: false,
             },

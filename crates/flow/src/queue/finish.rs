@@ -6,7 +6,7 @@ use crate::handler::circuit::OPEN_AT;
 use crate::handler::retry::RetryState;
 use crate::handler::sizer::BatchTimes;
 use crate::handler::throttle::Throttle;
-use crate::handler::verdict::{AtParkLimit, CommittedBatch, FinishedBatch, Verdict};
+use crate::handler::verdict::{CommittedBatch, FinishedBatch, Verdict};
 use crate::waiting::local_backoff;
 use crate::{BatchId, BatchReport, Millis, Outcome};
 
@@ -65,14 +65,10 @@ impl QueueScheduler {
             self.actions.push(QueueAction::Circuit { is_open: !was_open });
         }
         match verdict {
-            Verdict::Done { ends_outage, park_limit } => {
+            Verdict::Done { ends_outage, reaches_park_limit } => {
                 self.adapt(&batch, CommittedBatch { messages, attempt: batch.attempt, took, report });
                 self.actions.extend(ends_outage.then_some(QueueAction::RetryParked));
-                match park_limit {
-                    Some(AtParkLimit::Pause) => self.actions.push(QueueAction::ParkLimitReached),
-                    Some(AtParkLimit::Stop) => self.stop(first, QueueStop::TooManyParked),
-                    None => {}
-                }
+                self.actions.extend(reaches_park_limit.then_some(QueueAction::ParkLimitReached));
             }
             // After a database failure, the probe delays the batch.
             _ if messages > 1 => self.several_failed(&batch, outcome, report),
@@ -94,7 +90,7 @@ impl QueueScheduler {
         if report.applied > 0 {
             self.parking_keys.truncate(0);
         }
-        if report.parked <= report.scheduled || !self.config.pauses_at_limit {
+        if report.parked <= report.scheduled {
             return report.parked;
         }
         let key = |ticket: &Ticket| self.backlog.entries.get(ticket)?.arrival.key;

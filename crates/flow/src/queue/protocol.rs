@@ -31,8 +31,6 @@ pub struct QueueConfig {
     pub order: Order,
     pub retry: RetryPolicy,
     pub park_limit: Option<u32>,
-    /// Whether reaching the park limit only pauses the handler, instead of stopping the worker.
-    pub pauses_at_limit: bool,
     pub circuit_breaker: bool,
     /// Whether the messages are leased from the database, which keeps their attempts and order. Failed ones wait there.
     pub is_leased: bool,
@@ -46,11 +44,11 @@ pub struct QueueConfig {
 
 impl QueueConfig {
     pub(super) fn failure_options(&self, is_replay: bool) -> FailureOptions {
-        let Self { mut retry, park_limit, pauses_at_limit, mut circuit_breaker, is_leased, .. } = *self;
+        let Self { mut retry, park_limit, mut circuit_breaker, is_leased, .. } = *self;
         if is_replay {
             (retry.attempts, circuit_breaker) = (1, false);
         }
-        FailureOptions { retry, park_limit, pauses_at_limit, circuit_breaker, is_leased }
+        FailureOptions { retry, park_limit, circuit_breaker, is_leased }
     }
 }
 
@@ -243,7 +241,6 @@ pub enum ParkReason {
 pub enum QueueStop {
     TransactionEnded,
     GivenUp,
-    TooManyParked,
     Misconfigured,
 }
 

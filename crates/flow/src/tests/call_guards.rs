@@ -8,7 +8,7 @@ use crate::handler::retry::RetryState;
 use crate::handler::verdict::{FailureOptions, FinishedBatch, Verdict};
 use crate::waiting::{DispatchOptions, Dispatcher, LeasedRow};
 use crate::{
-    BatchId, BatchReport, CallEnd, Millis, OnFailure, OnUnknown, Outcome, RetryPolicy, UnrecordedCalls,
+    BatchId, BatchReport, CallEnd, FailurePolicy, Millis, OnFailure, OnUnknown, Outcome, UnrecordedCalls,
 };
 
 const BACKLOG: u32 = 300;
@@ -17,7 +17,7 @@ const BACKLOG: u32 = 300;
 enum Guard {
     /// Slows the calls, and needs no operator.
     Breaker,
-    /// Pauses the consumer, or stops the worker if `park_limit` is set.
+    /// Pauses the consumer.
     UnrecordedCount,
     ParkLimit,
     OnFailureStop,
@@ -30,7 +30,7 @@ enum Limit {
     Off,
 }
 
-/// A handler's options, and the source of its messages.
+/// A handler's options, and the source of its messages. One that sets `attempts` or `park_limit` also has `breaker = off`.
 #[derive(Clone, Copy, Debug)]
 struct Cell {
     on_unknown: OnUnknown,
@@ -72,21 +72,21 @@ fn cells() -> Vec<Cell> {
 
 impl Cell {
     fn options(self) -> FailureOptions {
-        FailureOptions {
-            retry: RetryPolicy {
-                attempts: self.attempts.unwrap_or(5),
-                on_failure: if self.is_job { OnFailure::Park } else { self.on_failure },
-                parks_stuck: false,
-            },
+        let policy = FailurePolicy {
+            attempts: self.attempts.unwrap_or(5),
+            on_failure: if self.is_job { OnFailure::Park } else { self.on_failure },
             park_limit: match self.park_limit {
                 Limit::Default => Some(100),
                 Limit::Set => Some(10),
                 Limit::Off => None,
             },
-            pauses_at_limit: self.park_limit == Limit::Default,
-            circuit_breaker: self.attempts.is_none()
-                && self.park_limit == Limit::Default
-                && self.on_failure == OnFailure::Park,
+            breaker: self.attempts.is_none() && self.park_limit == Limit::Default,
+            ..FailurePolicy::DEFAULT
+        };
+        FailureOptions {
+            retry: policy.retry(),
+            park_limit: policy.park_limit,
+            circuit_breaker: policy.has_breaker(),
             is_leased: self.is_job,
         }
     }
@@ -107,7 +107,7 @@ impl Cell {
         let report = BatchReport { parked: 1, scheduled: self.has_schedule.into(), ..BatchReport::default() };
         let batch = finished(attempt, Outcome::Done, report);
         let verdict = policy.finished(Millis(0), self.options(), batch, &mut RetryState::parking(attempt));
-        matches!(verdict, Verdict::Done { park_limit: Some(_), .. })
+        matches!(verdict, Verdict::Done { reaches_park_limit: true, .. })
     }
 
     /// Calls once for each message of a backlog, as when new messages outrun the retries. Returns after how many calls each
@@ -157,7 +157,7 @@ fn only_park_limit_off_leaves_calls_without_a_guard() {
             // Only a handler that parks each failure at once also reaches the park limit, which needs an operator.
             let parks = cell.attempts == Some(1) && cell.options().retry.on_failure == OnFailure::Park;
             if parks && matches!(expected, Some((Guard::Breaker, _))) {
-                let is_counted = !cell.has_schedule || cell.park_limit == Limit::Set;
+                let is_counted = !cell.has_schedule;
                 assert_eq!(guards.remove(&Guard::ParkLimit).is_some(), is_counted, "{cell:?}");
             }
             assert_eq!(guards, expected.into_iter().collect::<BTreeMap<_, _>>(), "{cell:?}, {end:?}");

@@ -121,7 +121,6 @@ impl TestDriver {
             attempts,
             on_failure,
             park_limit,
-            pauses_at_limit: false,
             circuit_breaker: self.circuit_breaker,
             batch_size,
             shares: self.shares,

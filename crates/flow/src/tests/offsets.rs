@@ -44,7 +44,6 @@ fn record_is_done_when_all_its_handlers_are() {
         batch_size: 1,
         shares: true,
         parks_stuck: false,
-        pauses_at_limit: false,
         circuit_breaker: false,
         restarts: Restarts::default(),
     };

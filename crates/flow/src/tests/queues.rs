@@ -22,7 +22,6 @@ pub(super) fn config(order: Order) -> QueueConfig {
         order,
         retry: RetryPolicy { attempts: 3, on_failure: OnFailure::Park, parks_stuck: false },
         park_limit: None,
-        pauses_at_limit: false,
         circuit_breaker: true,
         is_leased: false,
         drain: Millis(1_000),
@@ -382,12 +381,7 @@ fn one_key_neither_opens_the_breaker_nor_reaches_the_park_limit() {
         (parked, QueueAction::ParkLimitReached),
     ] {
         for keys in [1, 4, 5, 300] {
-            let config = QueueConfig {
-                is_leased: true,
-                park_limit: Some(100),
-                pauses_at_limit: true,
-                ..config(Order::None)
-            };
+            let config = QueueConfig { is_leased: true, park_limit: Some(100), ..config(Order::None) };
             let mut scheduler = QueueScheduler::new(config, HoldLimits::default());
             let trips =
                 (0..300).any(|number| run_one(&mut scheduler, number, number % keys, end).contains(&action));

@@ -149,7 +149,7 @@ fn a_requested_retry_delay_is_used() {
 }
 
 #[test]
-fn the_park_limit_stops_the_worker_after_the_parked_records() {
+fn the_park_limit_pauses_the_handler_after_the_parked_records() {
     let mut driver = TestDriver::new(Config::default());
     (driver.park_limit, driver.batch_size) = (Some(3), 10);
     driver.assign(TP, EPOCH, Some(0), 0);
@@ -160,8 +160,7 @@ fn the_park_limit_stops_the_worker_after_the_parked_records() {
         assert_eq!(batch.offsets(), [offset]);
         driver.finish_as(batch.id, Outcome::Done, BatchReport { parked: 1, ..BatchReport::default() });
     }
-    let reason = StopReason::TooManyParked { lane: LANE, offset: Offset(2) };
-    assert!(driver.has(&Action::Stop { reason }));
+    assert!(driver.has(&Action::ParkLimitReached { lane: LANE }));
     driver.record(3);
     assert!(driver.started().is_empty());
     assert_eq!(driver.complete_commit(true), 3, "what is parked is not read again");
@@ -178,8 +177,7 @@ fn blocked_records_do_not_affect_the_park_limit() {
         let (parked, blocked) = if offset % 10 == 0 { (1, 0) } else { (0, 1) };
         driver.finish_as(batch.id, Outcome::Done, BatchReport { parked, blocked, ..BatchReport::default() });
     }
-    let reason = StopReason::TooManyParked { lane: LANE, offset: Offset(20) };
-    assert!(driver.has(&Action::Stop { reason }));
+    assert!(driver.has(&Action::ParkLimitReached { lane: LANE }));
 }
 
 /// Advances the clock until a batch starts, and returns it.

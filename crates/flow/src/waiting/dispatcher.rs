@@ -303,15 +303,9 @@ impl Dispatcher {
     /// Returns the scheduler's report of a parked message, in which only those count that count towards the park limit.
     #[must_use]
     pub fn park_report(&self, row: LeasedRow<'_>, cause: ParkCause, will_retry: bool) -> BatchReport {
-        let QueueConfig { pauses_at_limit, retry, .. } = self.config;
         let counts = match cause {
-            // It only means that `when` has changed.
-            ParkCause::Filter => false,
-            // `UnrecordedCalls` has counted the call, so a pause would come twice. An explicit limit still stops the worker at
-            // that many dead letters, unless a kill or a deploy interrupted their calls.
-            ParkCause::Unknown => {
-                !pauses_at_limit && !row.was_abandoned && (row.was_tried || retry.attempts == 1)
-            }
+            // `Filter` only means that `when` has changed. `UnrecordedCalls` has counted the call of an `Unknown`.
+            ParkCause::Filter | ParkCause::Unknown => false,
             ParkCause::Other => true,
         };
         // A failed replay says nothing about new messages.

@@ -1,7 +1,6 @@
 //! The line that the worker logs for each handler at startup.
 
 use std::fmt::Debug;
-use std::time::Duration;
 
 use crate::api::handler::Options;
 use crate::consumers::Registration;
@@ -26,8 +25,9 @@ pub fn line(consumer: &Registration<'_>, options: &Options, schema: &str) -> Str
 
 fn settings(options: &Options) -> Vec<String> {
     let list = |items: &[&str]| format!("{items:?}");
-    let window = |window: Duration| if window.is_zero() { "off".to_owned() } else { exact(window) };
-    let park_limit = options.park_limit.map_or_else(|| "off".to_owned(), |limit| limit.to_string());
+    let failures = options.failures;
+    let retry_for = failures.retry_for.map_or_else(|| "off".to_owned(), |window| exact(window.into()));
+    let park_limit = failures.park_limit.map_or_else(|| "off".to_owned(), |limit| limit.to_string());
     let rate = options.rate_limit.map(|limit| format!("{} per {}", limit.calls, exact(limit.period.into())));
     let settings = [
         ("schedule", options.schedule.map(describe_schedule)),
@@ -41,14 +41,14 @@ fn settings(options: &Options) -> Vec<String> {
         ("batch", options.batch.map(|batch| batch.to_string())),
         ("isolation", options.isolation.as_ref().map(keyword)),
         ("timeout", Some(exact(options.timeout))),
-        // Stating either of these changes the failure policy, even with the default's value.
-        ("attempts", options.has_explicit_attempts.then(|| options.attempts.to_string())),
-        ("park_limit", options.has_explicit_park_limit.then_some(park_limit)),
-        ("retry_for", options.retry_for.map(window)),
+        ("attempts", Some(failures.attempts.to_string())),
+        ("park_limit", Some(park_limit)),
+        ("retry_for", Some(retry_for)),
+        ("breaker", (!failures.breaker).then(|| "off".to_owned())),
         ("retention", options.retention.map(exact)),
         ("start_at", Some(keyword(&options.start_at))),
-        ("on_failure", Some(keyword(&options.on_failure))),
-        ("on_stuck", Some(keyword(&options.on_stuck))),
+        ("on_failure", Some(keyword(&failures.on_failure))),
+        ("on_stuck", failures.parks_stuck.then(|| "park".to_owned())),
         ("on_collision", Some(keyword(&options.on_collision))),
         ("on_late", Some(keyword(&options.on_late))),
         ("on_tombstone", Some(keyword(&options.on_tombstone))),

@@ -1,13 +1,13 @@
-//! Finds the options that have no effect where a handler runs, or that turn off more than they say.
+//! Finds the options that have no effect where a handler runs.
 //!
 //! The attribute cannot refuse them, because it does not know how the handler is called.
 
-use crate::api::handler::{OnLate, OnOutOfRange, OnStuck, OnTombstone, Options, StartAt};
+use crate::api::handler::{OnLate, OnOutOfRange, OnTombstone, Options, StartAt};
 use crate::api::{HandlerSpec, Store};
 use crate::status::Caveat;
 use handstamp_core::key::KeySource;
 use handstamp_core::message::Span;
-use handstamp_flow::{OnFailure, Order};
+use handstamp_flow::{FailurePolicy, OnFailure, Order};
 
 /// How messages reach a handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ fn without_broker(options: &Options) -> [Rule; 3] {
     [
         (options.start_at != StartAt::Earliest, "start_at", "they come from no broker"),
         (options.on_out_of_range != OnOutOfRange::Stop, "on_out_of_range", "they have no offsets"),
-        (options.on_failure == OnFailure::Stop, "on_failure = stop", "a failure stops no worker"),
+        (options.failures.on_failure == OnFailure::Stop, "on_failure = stop", "a failure stops no worker"),
     ]
 }
 
@@ -92,7 +92,7 @@ fn on_jobs(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
             "they have no partitions, and only `Job::key` orders them",
         ),
         (
-            options.on_failure == OnFailure::Block,
+            options.failures.on_failure == OnFailure::Block,
             "on_failure = block",
             "a job is parked after its last attempt",
         ),
@@ -106,12 +106,22 @@ fn on_jobs(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
 fn on_direct_calls(options: &Options) -> impl Iterator<Item = Caveat> {
     const SENDER_RETRIES: &str = "the sender gets each failure, and decides about retries";
     const AT_ONCE: &str = "each runs at once, in its own transaction";
+    let (failures, default) = (options.failures, FailurePolicy::DEFAULT);
     let own = [
         (options.has_explicit_order && options.order != Order::None, "order", "they run in any order"),
-        (options.has_explicit_attempts, "attempts", SENDER_RETRIES),
-        (options.retry_for.is_some_and(|window| !window.is_zero()), "retry_for", SENDER_RETRIES),
-        (options.on_stuck != OnStuck::Wait, "on_stuck", SENDER_RETRIES),
-        (options.has_explicit_park_limit && options.park_limit.is_some(), "park_limit", "nothing stops them"),
+        (failures.attempts != default.attempts, "attempts", SENDER_RETRIES),
+        (
+            failures.retry_for.is_some() && failures.retry_for != default.retry_for,
+            "retry_for",
+            SENDER_RETRIES,
+        ),
+        (!failures.breaker, "breaker", SENDER_RETRIES),
+        (failures.parks_stuck, "on_stuck", SENDER_RETRIES),
+        (
+            failures.park_limit.is_some() && failures.park_limit != default.park_limit,
+            "park_limit",
+            "nothing pauses them",
+        ),
         (options.batch.is_some_and(|batch| batch > 1), "batch", AT_ONCE),
         (options.workers.is_some(), "mode = stored", AT_ONCE),
         (options.job_workers.is_some(), "workers", AT_ONCE),
@@ -136,22 +146,5 @@ fn in_worker<DB: Store>(spec: &HandlerSpec) -> impl Iterator<Item = Caveat> {
             "the database has one writer",
         ),
     ];
-    ignored("this handler", "Remove it", rules).chain(outage_protection(options))
-}
-
-/// `block` and `stop` state what an outage does, but these two read like mere numbers.
-fn outage_protection(options: &Options) -> impl Iterator<Item = Caveat> {
-    const BREAKER: &str = "turns off the circuit breaker, so an outage uses up the attempts of every message";
-    let attempts = match options.retry_for {
-        None => Caveat::new(
-            "attempts",
-            "turns off the circuit breaker and the scheduled retries, so an outage leaves its messages parked until you replay them",
-            "Remove `attempts` to get both back, or add `retry_for = \"24 hours\"` for the retries",
-        ),
-        Some(_) => Caveat::new("attempts", BREAKER, "Remove `attempts` to get it back"),
-    };
-    let park_limit = Caveat::new("park_limit", BREAKER, "Remove `park_limit` to get it back");
-    let parks = options.on_failure == OnFailure::Park;
-    let all = [(options.has_explicit_attempts, attempts), (options.has_explicit_park_limit, park_limit)];
-    all.into_iter().filter_map(move |(is_set, caveat)| (is_set && parks).then_some(caveat))
+    ignored("this handler", "Remove it", rules)
 }

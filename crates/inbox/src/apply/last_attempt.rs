@@ -40,8 +40,9 @@ pub async fn record_failure<DB: Store>(
     let ParkRequest { reason, error, attempts, retry_after } = request;
     // An operator's replay starts no schedule.
     let age = row.retried_for.or((!row.has_failed()).then_some(Duration::ZERO));
-    let delay =
-        age.filter(|_| reason == Reason::Failed).and_then(|age| options.retry_schedule()?.delay(age.into()));
+    let delay = age
+        .filter(|_| reason == Reason::Failed)
+        .and_then(|age| options.failures.retry_schedule()?.delay(age.into()));
     let retry_in = delay.map(|delay| Duration::from(delay).max(retry_after.unwrap_or_default()));
     let doubt = if options.lease.is_some() && retry_in.is_none() {
         calls::doubt_of_row(pool, row.id, reason, error).await?

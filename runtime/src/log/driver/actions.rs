@@ -73,15 +73,16 @@ impl<DB: Store> Driver<DB> {
             }
             Action::ParkLimitReached { lane } => {
                 let consumer = self.handlers.consumer(lane);
-                self.pauses
-                    .park_limit_reached(consumer.name(), consumer.options().park_limit.unwrap_or_default());
+                self.pauses.park_limit_reached(
+                    consumer.name(),
+                    consumer.options().failures.park_limit.unwrap_or_default(),
+                );
             }
             Action::BatchMode { topic, handler, mode } => self.reporter.batch_mode(topic, handler, mode),
             Action::Released { tps } => self.drained.extend(tps),
             Action::Stop { reason } => {
                 let (StopReason::TransactionEnded { lane, offset }
                 | StopReason::GivenUp { lane, offset }
-                | StopReason::TooManyParked { lane, offset }
                 | StopReason::Misconfigured { lane, offset }) = reason;
                 let position = self.reporter.position(lane.tp, offset.0);
                 self.reporter.stopped_at(&position);
@@ -102,11 +103,6 @@ impl<DB: Store> Driver<DB> {
                 error: self.failures.of(lane, offset).unwrap_or(batches::UNRECORDED).to_owned(),
                 position,
             }),
-            StopReason::TooManyParked { lane, .. } => {
-                let consumer = self.handlers.consumer(lane);
-                let limit = consumer.options().park_limit.unwrap_or_default();
-                Some(WorkerError::TooManyParked { consumer: consumer.name().to_owned(), limit })
-            }
             StopReason::TransactionEnded { .. } | StopReason::Misconfigured { .. } => None,
         }
     }

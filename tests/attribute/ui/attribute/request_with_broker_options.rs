@@ -46,6 +46,7 @@ async fn reads(_: &mut sqlx::PgConnection) -> sqlx::Result<Reply> {
     batch = 2,
     workers = 2,
     retry_for = "1 hour",
+    breaker = off,
     park_limit = 5,
     on_stuck = park,
     on_unknown = park,

@@ -98,11 +98,7 @@ impl Process {
             _ => CallEnd::Recorded,
         };
         if self.unrecorded.trips(end, row.open_calls > 0) {
-            if env.scenario.config.pauses_at_limit {
-                self.events.push_back(QueueEvent::Paused(true));
-            } else {
-                self.stop(env.now);
-            }
+            self.events.push_back(QueueEvent::Paused(true));
         }
         if end == CallEnd::Other {
             env.table.row(row.id).open_calls = row.open_calls;

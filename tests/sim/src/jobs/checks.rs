@@ -122,7 +122,7 @@ impl Harm {
         if scenario.options.workers == 0 {
             return Ok(());
         }
-        self.rejected += usize::from(scenario.keys == Keys::None || !scenario.config.pauses_at_limit);
+        self.rejected += usize::from(scenario.keys == Keys::None);
         ensure(self.rejected <= 2 * (PARK_LIMIT as usize + scenario.slots()), Invariant::Bounded, || {
             format!("{} jobs were parked", self.rejected)
         })

@@ -85,7 +85,6 @@ impl Scenario {
                     parks_stuck: false,
                 },
                 park_limit: Some(PARK_LIMIT),
-                pauses_at_limit: random.chance(750),
                 circuit_breaker: true,
                 is_leased: true,
                 drain: Millis(10_000),

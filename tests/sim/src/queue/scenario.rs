@@ -106,7 +106,6 @@ impl Scenario {
                 parks_stuck: true,
             },
             park_limit: (faults == All && random.chance(200)).then_some(2),
-            pauses_at_limit: false,
             circuit_breaker: !blocks && random.chance(700),
             refill_at: if is_broker { usize::MAX } else { 2 },
             is_leased: !is_broker,

@@ -30,7 +30,7 @@ impl Calls {
     }
 }
 
-#[idempotent(consumer = "thrice", key = job_id, attempts = 3)]
+#[idempotent(consumer = "thrice", key = job_id, attempts = 3, retry_for = off, breaker = off)]
 async fn thrice(
     EventId(id): EventId,
     Json(failures): Json<usize>,
@@ -52,7 +52,7 @@ async fn for_a_day(
     calls.make(&id, failures).map_err(|error| retry_after(Duration::from_hours(10), error).into())
 }
 
-#[idempotent(consumer = "payouts", key = job_id, attempts = 2, retry_for = "1 hour", on_dead = refund)]
+#[idempotent(consumer = "payouts", key = job_id, attempts = 2, breaker = off, retry_for = "1 hour", on_dead = refund)]
 async fn pay(Json(is_declined): Json<bool>, conn: &mut Connection) -> Result<(), BoxError> {
     record("paid", conn).await?;
     if is_declined {

@@ -20,7 +20,7 @@ use super::{Connection, Store, effects, number, until_count};
 use crate::database::Database;
 use crate::messages::message;
 
-#[idempotent(consumer = "payouts", key = header("event_id"), attempts = 1, on_dead = refund)]
+#[idempotent(consumer = "payouts", key = header("event_id"), attempts = 1, retry_for = off, breaker = off, on_dead = refund)]
 async fn pay(Json(cents): Json<u32>, conn: &mut Connection) -> Result<(), BoxError> {
     match cents {
         1 => Err("down".into()),
@@ -237,7 +237,7 @@ async fn a_confirmed_call_has_acted_although_its_handler_failed() {
     assert_eq!(run(&database).await, ["a 5 failed true"]);
 }
 
-#[idempotent(consumer = "stalls", key = header("event_id"), attempts = 2, timeout = "500 ms", on_dead = refund)]
+#[idempotent(consumer = "stalls", key = header("event_id"), attempts = 2, retry_for = off, breaker = off, timeout = "500 ms", on_dead = refund)]
 async fn stall(_: Json<u32>, _: &mut Connection) -> sqlx::Result<()> {
     std::future::pending().await
 }

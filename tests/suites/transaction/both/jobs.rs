@@ -109,7 +109,7 @@ async fn a_hook_gets_its_state_and_the_jobs_headers() {
     assert_eq!(effects(&database).await, ["eu a", "5"]);
 }
 
-#[idempotent(consumer = "polls", key = header("event_id"), attempts = 2)]
+#[idempotent(consumer = "polls", key = header("event_id"), attempts = 2, retry_for = off, breaker = off)]
 async fn polls(
     EventId(id): EventId,
     message: Message,
@@ -142,13 +142,13 @@ async fn a_postponed_job_keeps_its_contents_and_attempts_across_restarts() {
     assert_eq!(*calls.lock().unwrap(), ["1", "1", "2", "2"]);
 }
 
-#[idempotent(consumer = "batches", key = header("event_id"), attempts = 1)]
+#[idempotent(consumer = "batches", key = header("event_id"), attempts = 1, retry_for = off, breaker = off)]
 async fn one(Json(index): Json<u32>, conn: &mut Connection) -> Result<(), BoxError> {
     record(&index.to_string(), conn).await?;
     if index % 10 == 7 { Err(postpone(HOUR).into()) } else { Ok(()) }
 }
 
-#[idempotent(consumer = "bulk", key = header("event_id"), attempts = 1)]
+#[idempotent(consumer = "bulk", key = header("event_id"), attempts = 1, retry_for = off, breaker = off)]
 async fn many(indexes: Vec<Json<u32>>, conn: &mut Connection) -> Result<(), BoxError> {
     for index in indexes {
         one(index, conn).await?;

@@ -7,7 +7,7 @@ use tokio::task::yield_now;
 use super::both::timers::OUTBOX;
 use super::new_database;
 
-#[idempotent(consumer = "repeated", key = job_id, effect = lease("5 minutes"), on_unknown = retry, attempts = 3)]
+#[idempotent(consumer = "repeated", key = job_id, effect = lease("5 minutes"), on_unknown = retry, attempts = 3, retry_for = off, breaker = off)]
 async fn repeated(_: &mut Effects) -> Result<(), BoxError> {
     yield_now().await;
     Err(may_have_acted("no answer").into())

@@ -72,7 +72,7 @@ async fn workers_make_their_calls_concurrently() {
     key = header("event_id"),
     effect = lease("60 seconds"),
     on_unknown = park,
-    attempts = 1,
+    attempts = 1, retry_for = off, breaker = off,
     forward = ["tenant"]
 )]
 async fn refund(State(calls): State<Calls>, fx: &mut Effects) -> Result<(), BoxError> {

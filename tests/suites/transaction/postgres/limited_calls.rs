@@ -69,7 +69,7 @@ impl Provider {
 
 #[idempotent(
     consumer = "mails", key = header("event_id"), effect = lease("1 second"), check = was_sent, workers = 100,
-    rate_limit = "10 per second", order = none, attempts = 2, timeout = "500 ms"
+    rate_limit = "10 per second", order = none, attempts = 2, retry_for = off, breaker = off, timeout = "500 ms"
 )]
 async fn mail(
     Json(text): Json<String>,
@@ -142,7 +142,7 @@ async fn a_new_key_passes_a_limited_backlog() {
 
 #[idempotent(
     consumer = "mails", key = header("event_id"), effect = lease("1 second"), on_unknown = park,
-    rate_limit = "1 per hour", attempts = 1
+    rate_limit = "1 per hour", attempts = 1, retry_for = off, breaker = off
 )]
 async fn rare(State(provider): State<Provider>, _: &mut Effects) -> Result<(), BoxError> {
     tokio::task::yield_now().await;

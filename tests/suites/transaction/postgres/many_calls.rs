@@ -29,7 +29,7 @@ struct Provider {
 /// A lost lease would park its message, and half of the first calls fail together.
 #[idempotent(
     consumer = "calls", key = header("event_id"), effect = lease("6 seconds"), on_unknown = park, mode = stored,
-    workers = 500, timeout = "2 minutes", attempts = 2
+    workers = 500, timeout = "2 minutes", attempts = 2, retry_for = off, breaker = off
 )]
 async fn call(
     EventId(id): EventId,

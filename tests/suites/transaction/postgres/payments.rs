@@ -79,11 +79,18 @@ payment!(writes_itself, [on_unknown = park, workers = 16], |_| Err(
 ));
 payment!(times_out, [on_unknown = retry, workers = 16], |_| Err(may_have_acted("no answer").into()));
 payment!(loses_answers, [on_unknown = park, workers = 16], |_| Err(may_have_acted("no answer").into()));
-payment!(stops, [on_unknown = retry, workers = 16, park_limit = 10, attempts = 50]);
-payment!(tries_thrice, [on_unknown = retry, workers = 16, attempts = 3], |_| read_answer());
+payment!(
+    limited,
+    [on_unknown = retry, workers = 16, park_limit = 10, attempts = 50, retry_for = off, breaker = off]
+);
+payment!(
+    tries_thrice,
+    [on_unknown = retry, workers = 16, attempts = 3, retry_for = off, breaker = off],
+    |_| read_answer()
+);
 payment!(
     tries_once,
-    [on_unknown = retry, workers = 16, attempts = 1, retry_for = "1 hour"],
+    [on_unknown = retry, workers = 16, attempts = 1, breaker = off, retry_for = "1 hour"],
     |_| read_answer()
 );
 payment!(crowded, [on_unknown = park, workers = 500]);
@@ -234,12 +241,9 @@ async fn a_panic_or_a_data_error_after_the_call_pauses_jobs() {
 }
 
 #[tokio::test]
-async fn failing_writes_stop_a_worker_with_an_explicit_park_limit() {
-    let shop = Shop::new(Path::Jobs(Builder::consume_enqueued::<stops>)).await;
-    execute(&shop.database, BAD_CHECK).await;
-    shop.send(BACKLOG).await;
-    let ended = shop.start().0.ended().await;
-    assert!(matches!(ended, Err(WorkerError::TooManyParked { limit: 10, .. })), "{ended:?}");
+async fn failing_writes_pause_jobs_sooner_with_a_lower_park_limit() {
+    let shop = Shop::new(Path::Jobs(Builder::consume_enqueued::<limited>)).await;
+    shop.until_paused(BAD_CHECK, "bad_deploy").await.stop().await.unwrap();
     assert!(shop.charges() <= 10 + 1 + 16, "{}", shop.charges());
 }
 

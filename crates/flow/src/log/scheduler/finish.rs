@@ -3,7 +3,7 @@
 use super::LogScheduler;
 use super::running::{Running, RunningPart};
 use super::sharing::COOLDOWN;
-use crate::handler::verdict::{AtParkLimit, CommittedBatch, FinishedBatch, Verdict};
+use crate::handler::verdict::{CommittedBatch, FinishedBatch, Verdict};
 use crate::log::lane::Lane;
 use crate::{Action, BatchId, BatchReport, Millis, Offset, Outcome, ReassignReason, StopReason, SubLaneId};
 
@@ -78,7 +78,7 @@ impl<R: Clone> LogScheduler<R> {
             report,
             key: None,
         }) {
-            Some(Verdict::Done { ends_outage, park_limit }) => {
+            Some(Verdict::Done { ends_outage, reaches_park_limit }) => {
                 self.succeeded(
                     &batch,
                     outcome,
@@ -86,11 +86,7 @@ impl<R: Clone> LogScheduler<R> {
                     actions,
                 );
                 actions.extend(ends_outage.then_some(Action::RetryParked { lane }));
-                match park_limit {
-                    Some(AtParkLimit::Pause) => actions.push(Action::ParkLimitReached { lane }),
-                    Some(AtParkLimit::Stop) => self.stop(StopReason::TooManyParked { lane, offset }, actions),
-                    None => {}
-                }
+                actions.extend(reaches_park_limit.then_some(Action::ParkLimitReached { lane }));
             }
             Some(Verdict::Split | Verdict::Park) => self.rerun(part, outcome, report, Some(now)),
             Some(Verdict::RetryAt(at)) => self.rerun(part, outcome, report, Some(at)),

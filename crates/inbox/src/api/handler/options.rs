@@ -2,32 +2,20 @@ use std::time::Duration;
 
 use crate::transaction::Isolation;
 use handstamp_flow::start::First;
-use handstamp_flow::{Millis, OnFailure, OnUnknown, Order, RateLimit, RetrySchedule};
+use handstamp_flow::{FailurePolicy, Millis, OnFailure, OnUnknown, Order, RateLimit};
 
 /// The default maximum number of messages per transaction.
 const BATCH: usize = 500;
 /// The default maximum for handlers that write a whole batch at once, and so benefit from larger batches.
 pub(crate) const BULK: usize = 5_000;
 
-/// The default `park_limit`: the consumer is paused after parking this many messages out of at most twice as many.
-const PARK_LIMIT: u32 = 100;
-
-/// The default `retry_for`.
-const RETRY_FOR: Duration = Duration::from_hours(24);
-
 /// The options of `#[idempotent]` beyond `consumer` and `key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct Options {
-    pub attempts: u32,
+    pub failures: FailurePolicy,
     pub timeout: Duration,
-    pub on_failure: OnFailure,
-    pub park_limit: Option<u32>,
-    pub(crate) has_explicit_attempts: bool,
-    pub(crate) has_explicit_park_limit: bool,
     pub(crate) has_explicit_order: bool,
-    /// `None` for the default, and zero if retries are disabled.
-    pub(crate) retry_for: Option<Duration>,
     pub order: Order,
     pub batch: Option<usize>,
     pub start_at: StartAt,
@@ -36,7 +24,6 @@ pub struct Options {
     pub(crate) on_collision: OnCollision,
     pub(crate) volatile: &'static [&'static str],
     pub(crate) on_late: OnLate,
-    pub on_stuck: OnStuck,
     pub retention: Option<Duration>,
     pub by_day: bool,
     pub lease: Option<Duration>,
@@ -137,14 +124,9 @@ impl Options {
     #[must_use]
     pub const fn new() -> Self {
         Self {
-            attempts: 5,
+            failures: FailurePolicy::DEFAULT,
             timeout: Duration::from_secs(30),
-            on_failure: OnFailure::Park,
-            park_limit: Some(PARK_LIMIT),
-            has_explicit_attempts: false,
-            has_explicit_park_limit: false,
             has_explicit_order: false,
-            retry_for: None,
             order: Order::Partition,
             batch: None,
             start_at: StartAt::Earliest,
@@ -153,7 +135,6 @@ impl Options {
             on_collision: OnCollision::Park,
             volatile: &[],
             on_late: OnLate::Park,
-            on_stuck: OnStuck::Wait,
             retention: None,
             by_day: false,
             lease: None,
@@ -172,23 +153,22 @@ impl Options {
     /// Sets the maximum number of attempts per message.
     #[must_use]
     pub const fn attempts(mut self, attempts: u32) -> Self {
-        self.attempts = attempts;
-        self.has_explicit_attempts = true;
+        self.failures.attempts = attempts;
         self
     }
 
     /// Sets how long a `failed` dead letter is retried automatically, in milliseconds. 0 disables these retries.
     #[must_use]
     pub const fn retry_for_ms(mut self, milliseconds: u64) -> Self {
-        self.retry_for = Some(Duration::from_millis(milliseconds));
+        self.failures.retry_for = if milliseconds == 0 { None } else { Some(Millis(milliseconds)) };
         self
     }
 
-    /// Returns the schedule of a message that has used its attempts. An explicit `attempts` is final, unless
-    /// `retry_for` is set too.
-    pub fn retry_schedule(&self) -> Option<RetrySchedule> {
-        let window = self.retry_for.or((!self.has_explicit_attempts).then_some(RETRY_FOR))?;
-        (!window.is_zero()).then(|| RetrySchedule { window: window.into() })
+    /// Disables the circuit breaker.
+    #[must_use]
+    pub const fn without_breaker(mut self) -> Self {
+        self.failures.breaker = false;
+        self
     }
 
     /// Sets the timeout for one handler call, in milliseconds.
@@ -201,15 +181,14 @@ impl Options {
     /// Sets the policy for messages that fail permanently.
     #[must_use]
     pub const fn on_failure(mut self, on_failure: OnFailure) -> Self {
-        self.on_failure = on_failure;
+        self.failures.on_failure = on_failure;
         self
     }
 
-    /// Stops the worker after it parks this many messages out of at most twice as many. 0 disables the limit.
+    /// Pauses the consumer after it parks this many messages out of at most twice as many. 0 disables the limit.
     #[must_use]
     pub const fn park_limit(mut self, messages: u32) -> Self {
-        self.park_limit = if messages == 0 { None } else { Some(messages) };
-        self.has_explicit_park_limit = true;
+        self.failures.park_limit = if messages == 0 { None } else { Some(messages) };
         self
     }
 
@@ -242,17 +221,6 @@ impl Options {
     /// Returns the maximum number of messages per transaction.
     pub fn batch_size(&self) -> usize {
         self.batch.unwrap_or(BATCH)
-    }
-
-    /// Returns whether the handler has a circuit breaker. One that states its own failure policy gets
-    /// exactly that policy, although unanswered calls still slow it down.
-    pub fn has_circuit_breaker(&self) -> bool {
-        !self.has_explicit_attempts && !self.has_explicit_park_limit && self.on_failure == OnFailure::Park
-    }
-
-    /// Returns whether reaching the park limit pauses the consumer, instead of stopping the worker.
-    pub fn pauses_at_park_limit(&self) -> bool {
-        !self.has_explicit_park_limit
     }
 
     /// Sets where a new consumer starts reading.
@@ -293,7 +261,7 @@ impl Options {
     /// Sets the policy for a message that repeatedly causes database failures while others succeed.
     #[must_use]
     pub const fn on_stuck(mut self, on_stuck: OnStuck) -> Self {
-        self.on_stuck = on_stuck;
+        self.failures.parks_stuck = matches!(on_stuck, OnStuck::Park);
         self
     }
 

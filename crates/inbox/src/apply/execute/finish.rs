@@ -144,7 +144,7 @@ impl<DB: Store> Executor<'_, DB> {
         };
         let duplicates =
             (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: cause(index)?, age }));
-        let has_schedule = handler.spec.options.retry_schedule().is_some();
+        let has_schedule = handler.spec.options.failures.retry_schedule().is_some();
         BatchDone {
             dispositions,
             scheduled: parked.iter().filter(|parked| has_schedule && parked.reason == Reason::Failed).count(),

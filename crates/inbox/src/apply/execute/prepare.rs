@@ -41,7 +41,7 @@ pub(super) async fn execute_once<DB: Store>(
         key_definition,
         by_day,
         expects_new,
-        retries: spec.options.retry_schedule(),
+        retries: spec.options.failures.retry_schedule(),
         only_stores: batch.only_stores(spec),
         stored_block: spec.options.workers.is_none(),
         start,
@@ -83,7 +83,7 @@ pub(super) async fn execute_once<DB: Store>(
             machine.skipping_expired().with_undated(undated.map(|(index, _)| index).collect())
         }
     };
-    let machine = match spec.options.on_failure {
+    let machine = match spec.options.failures.on_failure {
         OnFailure::Park if batch.letter().is_none() => machine,
         _ => machine.without_parking(),
     };

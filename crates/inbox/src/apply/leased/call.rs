@@ -82,7 +82,8 @@ impl<DB: Store> Leased<'_, DB> {
         if let Some(supervisor) = self.handler.supervisor.get().filter(|_| may_have_acted) {
             let (end, options) = (end_of_handler(&failure), &self.handler.spec.options);
             supervisor.ended(end, is_repeat, Some(&failure));
-            failure.needs_breaker = end.needs_breaker(is_repeat, options.on_unknown, options.park_limit);
+            failure.needs_breaker =
+                end.needs_breaker(is_repeat, options.on_unknown, options.failures.park_limit);
         }
         if may_have_acted && self.handler.spec.options.on_unknown == OnUnknown::Check {
             // Let the lease expire first: an immediate check could miss a request that the provider is

@@ -53,7 +53,7 @@ pub enum HandlerFault {
 }
 
 /// The handler of most scenarios.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s")]
+#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s")]
 pub async fn deposit(
     Json(deposit): Json<Deposit>,
     position: Position,
@@ -118,7 +118,7 @@ pub async fn defaults_keyed(
 }
 
 /// Like `deposit`, with one transaction per message.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s", batch = 1)]
+#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s", batch = 1)]
 pub async fn alone(
     message: Json<Deposit>,
     position: Position,
@@ -128,7 +128,7 @@ pub async fn alone(
 }
 
 /// Like `deposit`, with one call per batch.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s")]
+#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s")]
 pub async fn together(
     messages: Vec<Json<Deposit>>,
     positions: Vec<Position>,
@@ -141,7 +141,7 @@ pub async fn together(
 }
 
 /// Like `deposit`, with recorded effects.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, timeout = "10 s")]
+#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s")]
 pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effects) -> Result<(), BoxError> {
     deposit.record(&position, 1, fx);
     reached(Point::InHandler);
@@ -153,7 +153,7 @@ pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effec
 
 /// Like `deposit`, with `order = key`.
 #[idempotent(
-    consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, timeout = "10 s"
+    consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off, timeout = "10 s"
 )]
 pub async fn keyed(
     message: Json<Deposit>,
@@ -165,7 +165,7 @@ pub async fn keyed(
 
 /// Also prunes keys after a retention window.
 #[idempotent(
-    consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, timeout = "10 s",
+    consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
     retention = "8 days"
 )]
 pub async fn kept(
@@ -178,7 +178,7 @@ pub async fn kept(
 
 /// Like `deposit`, with `mode = stored`.
 #[idempotent(
-    consumer = "laboratory", key = header("event_id"), mode = stored, workers = 2, attempts = 3, timeout = "10 s"
+    consumer = "laboratory", key = header("event_id"), mode = stored, workers = 2, attempts = 3, retry_for = off, breaker = off, timeout = "10 s"
 )]
 pub async fn stored(
     message: Json<Deposit>,
