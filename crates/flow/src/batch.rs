@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use crate::Millis;
 
+/// How many messages a transaction may store, whatever the handler's `batch`.
+pub const STORE_BATCH: usize = 500;
+
 /// What to do with a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TransactionTask {

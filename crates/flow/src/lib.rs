@@ -30,7 +30,7 @@ mod time;
 mod transaction;
 pub mod waiting;
 
-pub use self::batch::{BatchReport, Outcome, TransactionTask};
+pub use self::batch::{BatchReport, Outcome, STORE_BATCH, TransactionTask};
 pub use self::declaration::{DeclarationStep, DeclarationWatch, StoredDeclaration};
 pub use self::handler::call_groups::{CallGroupSizer, CallStep, GroupCandidate, RecordedStatements};
 pub use self::handler::circuit::CircuitBreaker;

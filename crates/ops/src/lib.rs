@@ -8,7 +8,6 @@
     reason = "most items are public only to sibling crates"
 )]
 
-pub mod batching;
 pub mod circuit;
 pub mod health;
 mod intervals;

@@ -412,8 +412,10 @@ impl<DB: Store> StartResolver<DB> {
         if counted.get(&(tp, consumer.name())) == Some(&restarts) {
             restarts.count = restarts.count.saturating_sub(1);
         }
-        let restarts = restarts
-            .with_start(next, Restarts::reach(next, NextOffset(high), options.order, options.batch_size()));
+        let restarts = restarts.with_start(
+            next,
+            Restarts::reach(next, NextOffset(high), options.order, options.broker_batch_size()),
+        );
         counted.insert((tp, consumer.name()), restarts);
         restarts
     }
@@ -480,7 +482,7 @@ fn lane_start<DB: Store>(consumer: &Consumer<DB>, acknowledged: NextOffset, rest
         on_failure: options.failures.on_failure,
         park_limit: options.failures.park_limit,
         circuit_breaker: options.failures.has_breaker(),
-        batch_size: options.batch_size(),
+        batch_size: options.broker_batch_size(),
         // A handler that takes a whole batch may rely on its messages being from one partition.
         shares: !consumer.takes_batches(),
         parks_stuck: options.failures.parks_stuck,

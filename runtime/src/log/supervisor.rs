@@ -286,7 +286,8 @@ impl<DB: Store> LogSupervisor<DB> {
             .name("handstamp-poll".to_owned())
             .spawn(move || poll.run())
             .map_err(|error| WorkerError::Configuration(format!("failed to start a thread: {error}")))?;
-        let batch = own().map(|subscription| subscription.consumer.options().batch_size()).max().unwrap_or(1);
+        let batch =
+            own().map(|subscription| subscription.consumer.options().broker_batch_size()).max().unwrap_or(1);
         let config = Config {
             max_running: context.max_running,
             seed: seed(),

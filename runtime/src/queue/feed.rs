@@ -40,7 +40,7 @@ impl<DB: Store> Binding<DB> {
         let options = consumer.options();
         let config = QueueConfig {
             max_running: context.max_running,
-            batch_size: options.batch_size(),
+            batch_size: options.broker_batch_size(),
             max_messages: 1_000,
             max_bytes: 32 << 20,
             prefetch: Millis(250),

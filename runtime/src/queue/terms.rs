@@ -30,7 +30,7 @@ pub(super) fn demand(spec: &HandlerSpec, options: &Options, max_running: usize) 
     demand.ordered = spec.options.order != Order::None;
     demand.starts_at_latest = options.start_at == StartAt::Latest;
     demand.prunes = options.retention.is_some();
-    demand.max_messages = options.batch_size().saturating_mul(2).clamp(256, 10_000).max(max_running);
+    demand.max_messages = options.broker_batch_size().saturating_mul(2).clamp(256, 10_000).max(max_running);
     demand
 }
 

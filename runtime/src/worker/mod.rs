@@ -10,6 +10,7 @@ mod kafka;
 mod pending;
 mod run;
 mod server;
+mod sharing;
 mod shutdown;
 mod sink;
 mod start;

@@ -14,6 +14,7 @@ use super::brokers::{Brokers, OpenSources};
 use super::config::WorkerConfig;
 use super::consumer::{ScopeSender, WorkerConsumer, register_new};
 use super::server::ServerGate;
+use super::sharing;
 use super::tasks::Tasks;
 use crate::context::WorkerContext;
 use crate::error::WorkerError;
@@ -24,6 +25,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::transaction::SharedConnection;
+use handstamp_ops::names;
 use handstamp_ops::outbox::OutboxRelay;
 use handstamp_ops::report::Reporters;
 use handstamp_ops::tasks::backlog::BacklogMonitor;
@@ -37,7 +39,6 @@ use handstamp_ops::tasks::schedules::ScheduleTask;
 use handstamp_ops::tasks::sweeper::{FetchEnds, Sweeper, SweeperConfig};
 use handstamp_ops::tasks::timers::TimerTask;
 use handstamp_ops::tasks::unattended::UnattendedMonitor;
-use handstamp_ops::{batching, names};
 
 pub(super) async fn start<DB: Store>(
     mut config: WorkerConfig<DB>,
@@ -57,20 +58,7 @@ pub(super) async fn start<DB: Store>(
         }
     }
     let server = startup::check_database(&config.pool).await?;
-    let batched = |has_hook: bool| -> Vec<_> {
-        consumers
-            .iter()
-            .map(|consumer| &consumer.handler)
-            .filter(|handler| {
-                handler.options().batch_size() > 1
-                    && handler.options().lease.is_none()
-                    && handler.spec().has_hook == has_hook
-            })
-            .map(|handler| handler.name())
-            .collect()
-    };
-    batching::check_row_security(&config.pool, &batched(false)).await;
-    batching::check_deferred_triggers(&config.pool, &batched(true)).await;
+    sharing::check(&config.pool, &consumers).await?;
     names::describe();
     let shared = SharedConnection::new(&config.pool);
     let known = KnownWork::default();

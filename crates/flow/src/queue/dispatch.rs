@@ -80,7 +80,7 @@ impl QueueScheduler {
     fn start(&mut self, first: Ticket, slots: usize) {
         let stores = self.backlog.entries[&first].is_stored_next();
         let limit = if stores {
-            self.config.batch_size
+            self.config.batch_size.max(crate::STORE_BATCH)
         } else if self.policy.allows_several() {
             self.batcher.limit_from(first)
         } else {

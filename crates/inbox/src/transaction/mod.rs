@@ -13,7 +13,7 @@ pub(crate) mod pools;
 pub(crate) mod postgres;
 pub mod role;
 pub(crate) mod shared;
-pub(crate) mod sharing;
+pub mod sharing;
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite;
 pub(crate) mod tracking;

@@ -26,12 +26,20 @@ pub struct Inspection {
     pub subtransactions: Option<u32>,
 }
 
+/// The database objects whose result depends on custom settings.
+#[derive(Debug, Default)]
+pub struct SettingReaders {
+    /// Each table whose row-security policies read one, and that setting.
+    pub policies: Vec<(String, String)>,
+    pub deferred_triggers: Vec<String>,
+}
+
 /// The SQL for shared transactions.
 pub trait SharingStore: ClaimStore {
-    /// Returns the custom settings that row-security policies read. No check can see a handler change them.
-    fn policy_settings(
+    /// Finds what reads custom settings for the current role. No check can see a handler change them.
+    fn setting_readers(
         connection: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<SettingReaders>> + Send;
 
     /// Waits for the consumer's lock for serial mode, which lasts until the transaction ends.
     fn lock_serial_mode(

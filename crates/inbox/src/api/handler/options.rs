@@ -2,11 +2,9 @@ use std::time::Duration;
 
 use crate::transaction::Isolation;
 use handstamp_flow::start::First;
-use handstamp_flow::{FailurePolicy, Millis, OnFailure, OnUnknown, Order, RateLimit};
+use handstamp_flow::{FailurePolicy, Millis, OnFailure, OnUnknown, Order, RateLimit, STORE_BATCH};
 
-/// The default maximum number of messages per transaction.
-const BATCH: usize = 500;
-/// The default maximum for handlers that write a whole batch at once, and so benefit from larger batches.
+/// The default `batch` of handlers that write a whole batch at once.
 pub(crate) const BULK: usize = 5_000;
 
 /// The options of `#[idempotent]` beyond `consumer` and `key`.
@@ -218,9 +216,14 @@ impl Options {
         self.workers.or(self.job_workers).map_or(0, |workers| usize::from(workers).min(DB::WRITERS))
     }
 
-    /// Returns the maximum number of messages per transaction.
+    /// Returns how many of a broker's messages a transaction takes. Storing them calls no handler.
+    pub fn broker_batch_size(&self) -> usize {
+        self.batch_size().max(if self.workers.is_some() { STORE_BATCH } else { 1 })
+    }
+
+    /// Returns the maximum number of handler calls per transaction.
     pub fn batch_size(&self) -> usize {
-        self.batch.unwrap_or(BATCH)
+        self.batch.unwrap_or(1)
     }
 
     /// Sets where a new consumer starts reading.

@@ -15,7 +15,7 @@ use sqlx::{AssertSqlSafe, Executor as _, FromRow as _, PgConnection, Postgres, R
 use super::TransactionState;
 use super::settings::milliseconds;
 use crate::db::schema::{assembled, here, query, query_scalar};
-use crate::transaction::sharing::{BatchStart, Inspection, SharingStore};
+use crate::transaction::sharing::{BatchStart, Inspection, SettingReaders, SharingStore};
 use handstamp_flow::{LockLimits, Millis};
 
 /// How long a batch waits for a lock. A batch's target duration is longer, so batches that queue for a row notice it.
@@ -93,8 +93,15 @@ pub(super) fn entry_columns(lock: &str) -> String {
 }
 
 impl SharingStore for Postgres {
-    async fn policy_settings(connection: &mut PgConnection) -> sqlx::Result<Vec<String>> {
-        query_scalar(POLICY_SETTINGS).fetch_all(connection).await
+    async fn setting_readers(connection: &mut PgConnection) -> sqlx::Result<SettingReaders> {
+        let mut readers = SettingReaders::default();
+        for row in query(SETTING_READERS).fetch_all(connection).await? {
+            match <(String, Option<String>)>::from_row(&row)? {
+                (table, Some(setting)) => readers.policies.push((table, setting)),
+                (trigger, None) => readers.deferred_triggers.push(trigger),
+            }
+        }
+        Ok(readers)
     }
 
     async fn lock_serial_mode(connection: &mut PgConnection, consumer: &str) -> sqlx::Result<()> {
@@ -189,13 +196,31 @@ const USES_TEMPORARY_TABLE: &str = "
 SELECT EXISTS (SELECT FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON pg_class.oid = relation
                WHERE pid = pg_backend_pid() AND relnamespace = pg_my_temp_schema())";
 
-/// Searches the policies, and the functions that they call directly.
-const POLICY_SETTINGS: &str = r"
-SELECT DISTINCT name[1]
-FROM (SELECT concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid)) FROM pg_catalog.pg_policy
-      UNION
-      SELECT concat(prosrc, ' ', pg_get_function_sqlbody(pg_proc.oid))
-      FROM pg_catalog.pg_depend JOIN pg_catalog.pg_proc ON pg_proc.oid = refobjid
-      WHERE classid = 'pg_catalog.pg_policy'::regclass AND refclassid = 'pg_catalog.pg_proc'::regclass) AS sources (source),
-     regexp_matches(source, $$current_setting\s*\(\s*'(\w+\.[\w.]+)'$$, 'gi') AS name
-ORDER BY 1";
+/// Finds the policies that bind the current role and the deferred triggers that it can fire, with the custom settings
+/// that they read. It searches a policy's expressions and the functions that they call directly. A trigger's statements
+/// are subject to every such policy. A trigger's row has no setting.
+const SETTING_READERS: &str = r"
+WITH binding AS (
+    SELECT policy.* FROM pg_catalog.pg_policy policy JOIN pg_catalog.pg_class ON pg_class.oid = polrelid
+    WHERE row_security_active(polrelid) AND has_schema_privilege(relnamespace, 'USAGE')
+      AND (has_any_column_privilege(polrelid, 'SELECT, INSERT, UPDATE') OR has_table_privilege(polrelid, 'DELETE'))
+      AND EXISTS (SELECT FROM unnest(polroles) AS role WHERE CASE WHEN role = 0 THEN true ELSE pg_has_role(role, 'USAGE') END)
+), custom (pattern) AS (
+    VALUES ($$current_setting\s*\(\s*'(\w+\.[\w.]+)'$$)
+), policies AS (
+    SELECT DISTINCT polrelid::regclass::text AS object, name[1] AS setting
+    FROM (SELECT polrelid, concat(pg_get_expr(polqual, polrelid), ' ', pg_get_expr(polwithcheck, polrelid)) FROM binding
+          UNION
+          SELECT polrelid, concat(prosrc, ' ', pg_get_function_sqlbody(pg_proc.oid))
+          FROM binding JOIN pg_catalog.pg_depend ON objid = binding.oid JOIN pg_catalog.pg_proc ON pg_proc.oid = refobjid
+          WHERE classid = 'pg_catalog.pg_policy'::regclass AND refclassid = 'pg_catalog.pg_proc'::regclass)
+         AS sources (polrelid, source), custom, regexp_matches(source, pattern, 'gi') AS name
+)
+SELECT object, setting FROM policies
+UNION ALL
+SELECT format('%I on %s', tgname, tgrelid::regclass), NULL
+FROM pg_catalog.pg_trigger JOIN pg_catalog.pg_class ON pg_class.oid = tgrelid JOIN pg_catalog.pg_proc ON pg_proc.oid = tgfoid, custom
+WHERE tginitdeferred AND NOT tgisinternal AND tgenabled <> 'D' AND has_schema_privilege(relnamespace, 'USAGE')
+  AND (has_any_column_privilege(tgrelid, 'INSERT, UPDATE') OR has_table_privilege(tgrelid, 'DELETE'))
+  AND (prosrc ~* pattern OR EXISTS (SELECT FROM policies))
+ORDER BY 1, 2";

@@ -8,7 +8,7 @@ use super::is_open;
 use crate::transaction::claim::{UnitStore, UnitWait};
 use crate::transaction::locks::{LockStore, Watched};
 use crate::transaction::role::{Role, RoleStore};
-use crate::transaction::sharing::{BatchStart, Inspection, SharingStore};
+use crate::transaction::sharing::{BatchStart, Inspection, SettingReaders, SharingStore};
 use handstamp_flow::LockProbe;
 use handstamp_flow::waiting::UnitLocks;
 
@@ -52,8 +52,8 @@ impl RoleStore for Sqlite {
 }
 
 impl SharingStore for Sqlite {
-    async fn policy_settings(_: &mut SqliteConnection) -> sqlx::Result<Vec<String>> {
-        Ok(Vec::new())
+    async fn setting_readers(_: &mut SqliteConnection) -> sqlx::Result<SettingReaders> {
+        Ok(SettingReaders::default())
     }
 
     async fn lock_serial_mode(_: &mut SqliteConnection, _: &str) -> sqlx::Result<()> {
