@@ -99,6 +99,7 @@ pub(crate) async fn register<DB: Store>(
         }
         let versions = consumer.spec().versions.map(|guard| guard.versions);
         consumers::declare_job_order(pool, id, consumer.spec().options.order, versions).await?;
+        handstamp_inbox::waiting::transitions::hold_retries(pool, id).await?;
         handstamp_inbox::apply::declare_on_dead(pool, id, consumer.spec().on_dead.as_ref()).await?;
         if options.upsert {
             key_history::record_upsert(pool, consumer.name(), id).await?;

@@ -9,6 +9,7 @@ use handstamp_flow::{Millis, OnFailure, Order, RetryPolicy};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::waiting::WaitingRow;
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
+use handstamp_inbox::waiting::transitions::FailedRow;
 
 /// Returns a dispatcher for tests that set each lease's quota themselves.
 #[must_use]
@@ -60,4 +61,10 @@ pub async fn lease_next<DB: Store>(
         }
     }
     None
+}
+
+/// Returns a failed row that holds back no other.
+#[must_use]
+pub fn passable(id: i64) -> FailedRow {
+    FailedRow { holds: false, ..id.into() }
 }

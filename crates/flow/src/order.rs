@@ -4,14 +4,16 @@ use super::OrderKey;
 /// that a backlog still forms large batches.
 const SUB_LANES: u16 = 16;
 
+/// Stands for the key of the records that have none.
+const NO_KEY: OrderKey = OrderKey(0);
+
 /// Which messages of a partition are applied sequentially.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Order {
-    /// All messages are applied in offset order.
+    /// All messages are applied in offset order, except those that wait behind a dead letter with their key.
     Partition,
-    /// Messages with the same Kafka key are applied in order. Messages without a key are unordered on
-    /// Kafka, and keep the broker's order on a queue.
+    /// Messages with the same message key are applied in order, and so are those without one.
     Key,
     /// Messages are applied in any order, as soon as there is capacity.
     None,
@@ -50,6 +52,11 @@ impl Order {
         }
     }
 
+    /// Returns what a Kafka record must run in order with, apart from its partition.
+    pub(crate) fn key(self, key: Option<OrderKey>) -> Option<OrderKey> {
+        (self == Self::Key).then(|| key.unwrap_or(NO_KEY))
+    }
+
     /// Returns the number of sub-lanes per lane.
     pub(crate) fn sub_lanes(self) -> u16 {
         match self {
@@ -62,7 +69,9 @@ impl Order {
     pub(crate) fn sub_lane(self, key: Option<OrderKey>) -> Option<u16> {
         match self {
             Self::Partition => Some(0),
-            Self::Key => key.and_then(|OrderKey(hash)| u16::try_from(hash % u64::from(SUB_LANES)).ok()),
+            Self::Key => {
+                self.key(key).and_then(|OrderKey(hash)| u16::try_from(hash % u64::from(SUB_LANES)).ok())
+            }
             Self::None => None,
         }
     }

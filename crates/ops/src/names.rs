@@ -235,11 +235,6 @@ pub(super) const REPLAYS: Metric = define_counter(
     "Dead letters replayed on request or after a republish, and jobs and stored messages run, by result: \
      `closed` (processed) or `failed` (still open).",
 );
-pub(super) const OVERTAKEN: Metric = define_counter(
-    "handstamp_overtaken_total",
-    BY_CONSUMER,
-    "Dead letters that were applied after a later message with the same message key.",
-);
 pub(super) const SWEEPS: Metric = define_counter(
     "handstamp_sweeps_total",
     &["consumer", "result"],
@@ -335,7 +330,6 @@ pub const ALL: &[Metric] = &[
     CLIENT_REBUILDS,
     COPIES,
     REPLAYS,
-    OVERTAKEN,
     SWEEPS,
     LAST_SWEEP,
     FORGOTTEN_KEYS,

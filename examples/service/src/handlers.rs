@@ -86,8 +86,8 @@ pub async fn report_stock(period: Period, conn: &mut PgConnection) -> Result<(),
     Ok(repository::insert_stock_report(conn, period.due).await?)
 }
 
-/// With `order = key`, an order's later events wait while an earlier one is parked.
-#[idempotent(consumer = "fulfilment", key = header("event_id"), order = key, retention = "14d")]
+/// An order's later events wait while an earlier one is parked.
+#[idempotent(consumer = "fulfilment", key = header("event_id"), retention = "14d")]
 pub async fn fulfil(
     Json(event): Json<OrderEvent>,
     State(Warehouse(warehouse)): State<Warehouse>,

@@ -1,12 +1,10 @@
 //! Runs batches for every source. A source decides which messages may run and how to acknowledge them.
 
 mod calls;
-mod catch_up;
 mod delayed_writes;
 mod isolation;
 pub(crate) mod report;
 mod resources;
-mod retry;
 mod runner;
 mod waiting;
 mod writer;

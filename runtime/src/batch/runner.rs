@@ -90,11 +90,7 @@ impl<DB: Store> BatchRunner<DB> {
         self.connections = self.connections.limited(&self.context.resources.slots);
     }
 
-    pub(super) fn connections(&self) -> &Connections<DB> {
-        &self.connections
-    }
-
-    /// Runs a batch once it has a connection and no suspect runs alone, and after the retries that precede it.
+    /// Runs a batch once it has a connection and no suspect runs alone.
     pub(crate) async fn run(&self, request: BatchRequest<'_>, slot: Slot<'_>) -> BatchResult {
         // The executor catches a handler's panic. After any other, the inbox shows whether the batch committed.
         AssertUnwindSafe(self.admit(request, slot)).catch_unwind().await.map_err(|_| {
@@ -130,23 +126,11 @@ impl<DB: Store> BatchRunner<DB> {
                 return Err(BatchFailure::elsewhere(Failure::cancelled(CancelCause::Interrupted, "cancelled before it began")));
             }
         };
-        let batch = async {
-            match self.attempt(request, self.connections()).await {
-                Err(failed) if !failed.earlier_retries.is_empty() => {
-                    Box::pin(self.catch_up(request, failed)).await
-                }
-                result => result,
-            }
-        };
-        permit.run(batch).await
+        permit.run(self.attempt(request, &self.connections)).await
     }
 
     /// Runs a batch's transaction inside its crash marker.
-    pub(super) async fn attempt(
-        &self,
-        request: BatchRequest<'_>,
-        connections: &Connections<DB>,
-    ) -> BatchResult {
+    async fn attempt(&self, request: BatchRequest<'_>, connections: &Connections<DB>) -> BatchResult {
         let BatchRequest { messages, batch, span, crashes, cancel } = request;
         if let Some(crashes) = crashes {
             until_abandoned(cancel, crashes.mark()).await.map_err(BatchFailure::elsewhere)?;

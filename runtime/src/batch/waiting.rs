@@ -48,7 +48,7 @@ impl WaitingMessage {
 pub(crate) struct WaitingBatch<'a> {
     rows: Vec<&'a WaitingRow>,
     messages: Vec<&'a Message>,
-    pub(super) batch: Batch,
+    batch: Batch,
     span: Span,
     started: Instant,
 }
@@ -109,19 +109,16 @@ impl<DB: Store> BatchRunner<DB> {
             }
             (Err(_), _) => return,
         };
-        for ((row, message), &disposition) in rows.iter().zip(messages).zip(dispositions) {
+        for (row, &disposition) in rows.iter().zip(dispositions) {
             reporter.waiting_closed(disposition);
             self.notify(row, None);
             if disposition == Disposition::Applied {
-                if row.rank.level > 0 {
-                    reporter.overtaken_applied(row.id, self.consumer.logged_key(message).as_deref());
-                }
                 self.retry_others(row);
             }
         }
     }
 
-    /// With `order = key`, every new message may be blocked, so that only a retry can show that an outage has ended.
+    /// Every new message may be blocked, so that only a retry can show that an outage has ended.
     fn retry_others(&self, applied: &WaitingRow) {
         let mut not_before = lock(&self.waiting.retry_all_at);
         if applied.retried_for.is_some_and(|age| RetrySchedule::ends_long_outage(age.into()))
@@ -178,7 +175,7 @@ impl<DB: Store> BatchRunner<DB> {
         };
         let WaitingMessage { row, message, .. } = waiting;
         let RecordedFailure { reason, error, will_retry } =
-            record_failure(&self.context.pool, &self.consumer.spec().options, row, request, on_dead).await?;
+            record_failure(&self.context.pool, &*self.consumer, row, request, on_dead).await?;
         let key = self.consumer.logged_key(message);
         let failure =
             WaitingFailure { letter: row.id, key: key.as_deref(), reason, error: &error, will_retry };

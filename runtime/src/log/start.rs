@@ -22,6 +22,7 @@ use handstamp_inbox::apply::Consumer;
 use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::consumers::pending;
 use handstamp_inbox::consumers::progress::{self, Progress, RestartUpdate, TrackedPartition};
+use handstamp_inbox::waiting::transitions;
 use handstamp_kafka::{Broker, Committed, Kafka, LogRanges, Sampler, Topics};
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -138,6 +139,13 @@ impl<DB: Store> StartResolver<DB> {
                 if let std::collections::btree_map::Entry::Vacant(entry) = rows.entry((tp.topic, handler)) {
                     let topic = self.topics.name(*tp);
                     entry.insert(progress::read(&self.pool, *id, topic).await?);
+                    if consumer.spec().options.order != Order::None {
+                        transitions::hold_retries(&self.pool, *id).await?;
+                        let is_scattered =
+                            tps.iter().any(|other| other.topic == tp.topic && other.partition > 0)
+                                || self.broker.partitions(tp.topic).await?.len() > 1;
+                        consumer.set_scattered(topic, is_scattered);
+                    }
                     if consumer.options().workers.is_none() && consumer.options().order != Order::None {
                         let stored = pending::stored_partitions(&self.pool, *id, topic).await?;
                         draining.extend(

@@ -32,6 +32,7 @@ use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
 use handstamp_inbox::retention;
 use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::waiting::transitions;
 use handstamp_ops::health::QueueHealth;
 use handstamp_ops::metrics::QueueMetrics;
 use handstamp_ops::report::{BatchInfo, BatchSource};
@@ -279,8 +280,7 @@ impl<DB: Store> BrokerFeed<DB> {
 
     /// Returns the broker's ordering units, if the handler relies on them.
     fn units(&self, items: &Items<Self>) -> Vec<Option<Bytes>> {
-        let is_needed = self.demand.ordered && self.binding.consumer.spec().options.workers.is_none();
-        items.iter().filter(|_| is_needed).map(|item| item.order.clone()).collect()
+        items.iter().filter(|_| self.demand.ordered).map(|item| item.order.clone()).collect()
     }
 
     /// Adopts a delivery limit that the terms lack. Refusing it now would return the messages, and spend their deliveries.
@@ -408,6 +408,13 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             self.may_receive.get_or_try_init(prepare).await?;
             self.wait_for_rescued().await;
             let deliveries = with_request_timeout(self.source.receive(room, wait)).await?;
+            // A worker that has stood by takes over only now.
+            if !deliveries.is_empty() && !self.has_received.load(Ordering::Relaxed) && self.keeps_order() {
+                let held = transitions::hold_retries(&self.binding.context.pool, self.binding.id).await;
+                if let Err(failure) = held {
+                    self.binding.reporter.statement_failed(&failure);
+                }
+            }
             Ok::<_, SourceError>(self.skip_parked(self.skip_processed(deliveries).await).await)
         };
         let received = tokio::select! {

@@ -166,8 +166,9 @@ impl World {
 
     fn park(&mut self, index: usize, id: BatchId, open: TransactionId, entry: usize) -> Option<StepResult> {
         let effect = self.effect(index, id, entry);
-        if let Some(key) = ordered(self.knobs.order, effect.key) {
-            let behind = self.processes[index].batches[&id].machine.is_blocked(entry);
+        let machine = &self.processes[index].batches[&id].machine;
+        if let Some(key) = ordered(self.knobs.order, effect.key).filter(|_| machine.holds_key(entry)) {
+            let behind = machine.is_blocked(entry);
             match self.database.block_order(open, (state::consumer(effect.lane), key), effect.place(), behind)
             {
                 None => return self.wait(),

@@ -122,9 +122,7 @@ mod tests {
             report += queue.report();
             report += recovery.report();
         }
-        let Report { holds_lost, retries_overtaken, recalls_applied, passes, witnesses_finished, .. } =
-            report;
-        let counts = [holds_lost, retries_overtaken, recalls_applied, passes, witnesses_finished];
+        let counts = [report.holds_lost, report.held_back, report.recovered];
         assert!(counts.iter().all(|count| *count >= 3), "{report:?}");
     }
 

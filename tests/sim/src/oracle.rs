@@ -157,7 +157,7 @@ impl Oracle {
         lane: LaneId,
         key: Option<u64>,
     ) -> Option<&'s BTreeSet<DeadLetter>> {
-        state.blocked.get(&(state::consumer(lane), key.filter(|_| self.order == Order::Key)?))
+        state.blocked.get(&(state::consumer(lane), key?))
     }
 
     /// Checks that no earlier record with the effect's Kafka key is an unresolved dead letter.
@@ -176,7 +176,7 @@ impl Oracle {
     fn check_order(&self, state: &State, of: &Effect, last: usize) -> CheckResult {
         let ordered = |other: &Effect| match self.order {
             Order::Partition => true,
-            Order::Key => of.key.is_some() && other.key == of.key,
+            Order::Key => other.key == of.key,
             _ => false,
         };
         let same =

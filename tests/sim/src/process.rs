@@ -1,9 +1,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use handstamp_flow::{
-    Action, BatchEntry, BatchId, BatchPart, BatchRecord, BatchReport, Epoch, Event, Fingerprint, Intent,
-    LaneId, LogBatch, LogScheduler, Millis, NextOffset, Offset, Order, Outcome, Place, Save, TopicPartition,
-    TransactionMachine, TransactionTask,
+    Action, BatchEntry, BatchId, BatchPart, BatchRecord, BatchReport, Epoch, Event, Fingerprint, HoldRule,
+    Intent, LaneId, LogBatch, LogScheduler, Millis, NextOffset, Offset, Order, Outcome, Place, Prospect,
+    Save, SourceOrder, TopicPartition, TransactionMachine, TransactionTask,
 };
 
 use super::database::TransactionId;
@@ -105,6 +105,11 @@ impl Run {
             Handlers::Together => TransactionMachine::together(entries),
             Handlers::Recording => TransactionMachine::new(entries).recorded(),
         };
+        let rule = HoldRule::of(knobs.order, false, SourceOrder { has_key: true, is_kept: true });
+        let prospect =
+            |kind| if matches!(kind, Kind::Keyless) { Prospect::Hopeless } else { Prospect::Replay };
+        let machine =
+            machine.holding(records.iter().map(|(_, record)| (rule, prospect(record.handle.kind))).collect());
         Self {
             batch,
             records,
@@ -121,7 +126,7 @@ impl Run {
 
 /// Returns the Kafka key if records are ordered by key.
 pub(super) fn ordered(order: Order, key: Option<u64>) -> Option<u64> {
-    key.filter(|_| order == Order::Key)
+    key.filter(|_| order != Order::None)
 }
 
 /// Simulates decoding a record.

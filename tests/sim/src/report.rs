@@ -60,21 +60,11 @@ pub struct Report {
     pub recovery_steps: u64,
     /// The dead letters that it applied.
     pub recovered: u64,
-    /// The retries that a later message overtook.
-    pub retries_overtaken: u64,
-    /// Transactions that tried an overtaken retry before a later message.
-    pub recalls: u64,
-    /// Those of them that applied it.
-    pub recalls_applied: u64,
-    /// Transactions that went ahead of overtaken retries without recalling them.
-    pub passes: u64,
-    /// Retries that were rehearsed, so that their witness ran again.
-    pub witness_checks: u64,
-    /// Witnesses that no longer failed then.
-    pub witnesses_finished: u64,
+    /// The messages that waited behind a dead letter with their key.
+    pub held_back: u64,
     /// Seeds in which overlapping calls lost an update.
     pub overlapped: u64,
-    /// Seeds in which a message was applied ahead of an earlier one that it was not allowed to overtake.
+    /// Seeds in which a message was applied ahead of an earlier one with its key.
     pub stale: u64,
     /// Steps of the simulation of jobs.
     pub job_steps: u64,
@@ -123,12 +113,7 @@ impl AddAssign for Report {
         self.holds_lost += other.holds_lost;
         self.recovery_steps += other.recovery_steps;
         self.recovered += other.recovered;
-        self.retries_overtaken += other.retries_overtaken;
-        self.recalls += other.recalls;
-        self.recalls_applied += other.recalls_applied;
-        self.passes += other.passes;
-        self.witness_checks += other.witness_checks;
-        self.witnesses_finished += other.witnesses_finished;
+        self.held_back += other.held_back;
         self.overlapped += other.overlapped;
         self.stale += other.stale;
         self.job_steps += other.job_steps;
@@ -171,13 +156,13 @@ pub enum Invariant {
     NoReceiveInOutage,
     /// No delivery expires while its worker and the broker are healthy.
     HoldsKept,
-    /// A worker stays within its limits for messages, bytes, batches, recalls, dead letters and calls in an outage.
+    /// A worker stays within its limits for messages, bytes, batches, dead letters and calls in an outage.
     Bounded,
     /// The queue driver can execute every action.
     DriverContract,
     /// An ordering unit has one call at a time, whether its messages are live or waiting.
     NoneOverlapped,
-    /// A key's retries apply in order and before its later messages, unless they keep failing while those succeed.
+    /// No message is applied ahead of an earlier one with its key.
     NoneStale,
     /// A process stops making external calls once more than the park limit were not recorded.
     UnrecordedBounded,

@@ -187,7 +187,11 @@ impl LogWaits {
                 self.lanes.extend(ids.map(|id| (id, Lane::new())));
             }
             Event::Record { tp, epoch, offset, key, .. } => {
-                let unit = if order == Order::Partition { Some(OrderKey(0)) } else { order.unit(None, key) };
+                let unit = if order == Order::Partition {
+                    Some(OrderKey(0))
+                } else {
+                    order.unit(Some(OrderKey(0)), key)
+                };
                 let unit = unit.map(|OrderKey(hash)| OrderKey(hash % SUB_LANES as u64));
                 let lanes = self.lanes.iter_mut().filter(|((lane, own), _)| (lane.tp, *own) == (tp, epoch));
                 lanes.for_each(|(_, lane)| lane.push(offset, unit));

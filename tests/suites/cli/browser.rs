@@ -7,6 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use handstamp::{Job, Outbox, Record, Timer};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::waiting::transitions::mark_dead;
+use handstamp_tests::passable;
 use handstamp_tests::{ChildProcess, Signal, eventually};
 use serde_json::{Value, json};
 use sqlx::PgPool;
@@ -186,7 +187,7 @@ async fn add_jobs_and_timers(pool: &PgPool) -> anyhow::Result<()> {
     let retry = Some(Duration::from_secs(40));
     let error = "`UPDATE accounts SET balance = balance - $1, updated = now() WHERE id = $2` failed: column \"updated\" of relation \
                  \"accounts\" does not exist (SQLSTATE 42703) (`failed` after a call that may have taken effect)";
-    mark_dead(pool, 8.into(), Reason::Failed, error, 5, retry, false).await?;
+    mark_dead(pool, passable(8), Reason::Failed, error, 5, retry).await?;
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use handstamp::{BoxError, Inbox, Job, Json, Outbox, Timer, idempotent};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::waiting::transitions::mark_dead;
 use handstamp_inbox::{dead_letters, timers};
+use handstamp_tests::passable;
 use serde_json::json;
 
 use crate::both_databases::{Fixture, on_both};
@@ -46,7 +47,7 @@ on_both! {
         let fixture = Fixture::<Db>::new().await;
         register::<pay>(&fixture.pool).await?;
         submit(&fixture, "a").await?;
-        mark_dead(&fixture.pool, 1.into(), Reason::Rejected, "declined", 1, None, false).await?;
+        mark_dead(&fixture.pool, passable(1), Reason::Rejected, "declined", 1, None).await?;
         Ok(fixture)
     }
 
@@ -60,7 +61,7 @@ on_both! {
                 "is postponed" => timers::postpone(pool, &dead_letters::show(pool, 2).await.unwrap(), HOUR).await.unwrap(),
                 _ => {
                     let retry_in = (state != "has failed").then_some(HOUR);
-                    mark_dead(pool, 2.into(), Reason::Failed, "down", 1, retry_in, false).await.unwrap();
+                    mark_dead(pool, passable(2), Reason::Failed, "down", 1, retry_in).await.unwrap();
                 }
             }
             if state == "was stopped" {
@@ -108,7 +109,7 @@ on_both! {
         let fixture = with_refund().await.unwrap();
         let cli = &fixture.cli;
         submit(&fixture, "b").await.unwrap();
-        mark_dead(&fixture.pool, 3.into(), Reason::Failed, "down", 1, Some(HOUR), false).await.unwrap();
+        mark_dead(&fixture.pool, passable(3), Reason::Failed, "down", 1, Some(HOUR)).await.unwrap();
         assert_has(cli.run(["dlq", "cancel", "3"]).await.done(), "only if you drop them");
         let timer = delay(&fixture, "b").await.unwrap();
         assert_eq!(cli.json(["timers", "cancel", &timer, "--yes", "--json"]).await["failure_jobs"], json!({}));
@@ -131,7 +132,7 @@ on_both! {
         assert!(page.contains("Drop 1…") && !page.contains("/letters/replay"), "{page}");
 
         submit(&fixture, "b").await.unwrap();
-        mark_dead(pool, 3.into(), Reason::Failed, "down", 1, Some(HOUR), false).await.unwrap();
+        mark_dead(pool, passable(3), Reason::Failed, "down", 1, Some(HOUR)).await.unwrap();
         assert_has(&cli.run(["doctor"]).await.stdout, "`handstamp dlq replay payouts`. That skips the 1 that");
         let page = console.send("GET /letters", &cookie, "").await;
         assert!(page.contains("Replay all 1<") && page.contains("Drop all 2…"), "{page}");

@@ -10,6 +10,7 @@ use handstamp_inbox::jobs::search::{self, JobLocation};
 use handstamp_inbox::jobs::{self, JobFilter};
 use handstamp_inbox::waiting::SUMMARY_BYTES;
 use handstamp_inbox::waiting::transitions::mark_dead;
+use handstamp_tests::passable;
 use serde_json::json;
 
 use crate::both_databases::{Fixture, on_both};
@@ -70,7 +71,7 @@ on_both! {
         register::<send>(pool).await.unwrap();
         let job = Job::untyped("mails", &format!("{}needle", "x".repeat(900_000)));
         outbox.submit(&mut *pool.acquire().await.unwrap(), job).await.unwrap();
-        mark_dead(pool, 1.into(), Reason::Rejected, "bounced", 1, None, false).await.unwrap();
+        mark_dead(pool, passable(1), Reason::Rejected, "bounced", 1, None).await.unwrap();
         let payloads = [
             jobs::list(pool, JobFilter::default(), 0, 9).await.unwrap()[0].payload.clone(),
             search::read(pool, &[JobLocation::Row(1)]).await.unwrap().0[0].payload.clone(),

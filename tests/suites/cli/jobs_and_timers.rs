@@ -7,6 +7,7 @@ use handstamp::{BoxError, Inbox, Job, Message, Outbox, Record, Schedule, Timer, 
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::waiting::transitions::mark_dead;
+use handstamp_tests::passable;
 use serde_json::json;
 
 use crate::both_databases::{Fixture, on_both};
@@ -134,8 +135,8 @@ on_both! {
     async fn a_failed_job_stays_a_job() {
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);
-        mark_dead(pool, 2.into(), Reason::Rejected, "declined", 1, None, false).await.unwrap();
-        mark_dead(pool, 3.into(), Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
+        mark_dead(pool, passable(2), Reason::Rejected, "declined", 1, None).await.unwrap();
+        mark_dead(pool, passable(3), Reason::Failed, "timeout", 5, Some(Duration::from_hours(1))).await.unwrap();
         let jobs = cli.json(["jobs", "list", "charges", "--json"]).await;
         let states = jobs.as_array().unwrap().iter().map(|job| job["state"].as_str().unwrap());
         assert!(states.eq(["failed", "retrying", "waiting"]), "{jobs}");
@@ -160,8 +161,8 @@ on_both! {
     async fn cancelling_skips_running_calls_and_names_those_that_may_have_acted() {
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);
-        mark_dead(pool, 3.into(), Reason::Failed, "timeout", 5, Some(Duration::from_hours(1)), false).await.unwrap();
-        mark_dead(pool, 4.into(), Reason::Rejected, "declined", 1, None, false).await.unwrap();
+        mark_dead(pool, passable(3), Reason::Failed, "timeout", 5, Some(Duration::from_hours(1))).await.unwrap();
+        mark_dead(pool, passable(4), Reason::Rejected, "declined", 1, None).await.unwrap();
         let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
         let response = console.send("POST /jobs/4/cancel", &console.unlock("sesame").await, "").await;
         assert!(response.starts_with("HTTP/1.1 409"), "{response}");
@@ -198,7 +199,7 @@ on_both! {
         const WARNING: &str = "may have taken effect";
         let fixture = populated().await.unwrap();
         let (cli, pool) = (&fixture.cli, &fixture.pool);
-        mark_dead(pool, 3.into(), Reason::Failed, "503", 5, Some(Duration::from_hours(1)), false).await.unwrap();
+        mark_dead(pool, passable(3), Reason::Failed, "503", 5, Some(Duration::from_hours(1))).await.unwrap();
         fixture.execute("
             INSERT INTO handstamp.leases (effect, consumer, open_calls, event_key, idempotency_key)
             SELECT event_key, consumer, 1, event_key, 'charges:lost' FROM handstamp.dead_letters WHERE id = 3").await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use handstamp::{BoxError, Inbox, Job, Message, Outbox, Record, Schedule, Timer, apply, idempotent};
 use handstamp_inbox::failure::Reason;
 use handstamp_inbox::waiting::transitions::mark_dead;
+use handstamp_tests::passable;
 
 use crate::both_databases::{Fixture, on_both};
 use crate::console_server::ConsoleServer;
@@ -97,7 +98,7 @@ on_both! {
             outbox.schedule(&mut transaction, timer).await?;
         }
         transaction.commit().await?;
-        mark_dead(&fixture.pool, 1.into(), Reason::Rejected, "no account", 1, None, false).await?;
+        mark_dead(&fixture.pool, passable(1), Reason::Rejected, "no account", 1, None).await?;
         let later = if fixture.url.starts_with("sqlite") { "4102444800" } else { "'2100-01-01'" };
         fixture.execute(&format!("
             UPDATE handstamp.dead_letters SET taken = 1, replay_at = {later} WHERE id = 3;

@@ -107,7 +107,7 @@ on_both! {
             outbox.submit(&mut transaction, Job::untyped("jobs", &0).key(*key)).await?;
         }
         transaction.commit().await?;
-        mark_dead(&fixture.pool, 2.into(), Reason::Failed, "timeout", 5, None, true).await?;
+        mark_dead(&fixture.pool, 2.into(), Reason::Failed, "timeout", 5, None).await?;
         Ok(fixture)
     }
 

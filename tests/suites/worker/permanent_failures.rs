@@ -81,7 +81,7 @@ async fn broken(EventId(_): EventId, _: &mut PgConnection) -> Result<(), BoxErro
 async fn the_park_limit_pauses_the_consumer_and_spares_the_topic() {
     let fixture = WorkerFixture::new(2).await;
     fixture.topic.produce_all(events(200)).await;
-    let mut worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
+    let worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
     fixture.until_paused("broken").await;
     worker.stop().await.expect("a clean stop");
     // What ran beside the one that was too much is parked as well.

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use handstamp::Disposition::{Applied, LateDuplicate, Stored};
-use handstamp::{
-    BoxError, Effects, EventId, Inbox, Job, Json, Notice, WorkerError, idempotent, reject, retry_after,
-};
+use handstamp::{BoxError, Effects, EventId, Inbox, Job, Json, Notice, idempotent, reject, retry_after};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::retention::{Window, now};
@@ -242,7 +240,7 @@ async fn broken(EventId(_): EventId, _: &mut Inbox<Postgres>) -> Result<(), BoxE
 async fn the_park_limit_pauses_the_consumer_and_spares_stored_messages() {
     let fixture = WorkerFixture::new(1).await;
     fixture.topic.produce_all(events(100)).await;
-    let mut worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
+    let worker = Running::start(fixture.worker().consume::<broken>(fixture.topic.name()));
     fixture.until_paused("broken-reports").await;
     worker.stop().await.expect("a clean stop");
     let letters = fixture.dead_letters().await.len();

@@ -83,6 +83,12 @@ pub(super) async fn replay<DB: Store>(
                 p { "Check each one, then replay or drop it on its own page:" @for id in &plan.undecided { " " (link(*id)) } }
             }
         }
+        @if !plan.overtaken.is_empty() {
+            p {
+                "These may have been overtaken, so they can overwrite the changes of later messages with their keys:"
+                @for id in &plan.overtaken { " " (link(*id)) }
+            }
+        }
         @if !plan.waiting.is_empty() {
             section.card {
                 h2 { (plan.waiting.len()) " skipped: an older dead letter has the same message key" }

@@ -223,7 +223,7 @@ fn describe_result(plan: &ReplayPlan, progress: &ReplayProgress) -> String {
     text
 }
 
-/// Describes the requested dead letters that the plan skips, or replays despite a failure job.
+/// Describes the requested dead letters that the plan skips, or replays despite a failure job or later messages.
 fn describe_exceptions(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     let undecided = (!plan.undecided.is_empty()).then(|| {
         format!(
@@ -249,7 +249,13 @@ fn describe_exceptions(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     let over_limit = (!plan.over_limit.is_empty()).then(|| {
         format!("\nskipped {} over the limit: {}", plan.over_limit.len(), output::ids(&plan.over_limit))
     });
-    undecided.into_iter().chain(waiting).chain(over_limit).chain(followed)
+    let overtaken = (!plan.overtaken.is_empty()).then(|| {
+        format!(
+            "\nthese may have been overtaken, so they can overwrite the changes of later messages with their keys: {}",
+            output::ids(&plan.overtaken)
+        )
+    });
+    undecided.into_iter().chain(waiting).chain(over_limit).chain(followed).chain(overtaken)
 }
 
 fn document(
@@ -275,6 +281,7 @@ fn document(
         "letters": plan.letters,
         "left_out": waiting,
         "undecided": plan.undecided,
+        "overtaken": plan.overtaken,
         "over_limit": plan.over_limit,
         "refusal": plan.refusal,
         "result": result,

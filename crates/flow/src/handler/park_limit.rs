@@ -2,8 +2,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum OnFailure {
-    /// Park it as a dead letter and continue. With [`Order::Key`](crate::Order), later messages with the same Kafka key
-    /// are blocked.
+    /// Park it as a dead letter and continue. [`HoldRule`](crate::HoldRule) says which later messages wait for it.
     Park,
     /// Retry it indefinitely. Messages ordered after it wait.
     Block,

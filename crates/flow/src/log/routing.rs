@@ -35,7 +35,7 @@ impl Routing {
     /// Returns the sub-lane that a record must run in, or `None` if it may run in any shared one.
     pub(crate) fn sub_lane(&self, key: Option<OrderKey>) -> Option<u16> {
         let shared = self.shared[usize::from(self.order.sub_lane(key)?)];
-        Some(key.and_then(|key| self.by_key.get(&key).copied()).unwrap_or(shared))
+        Some(self.order.key(key).and_then(|key| self.by_key.get(&key).copied()).unwrap_or(shared))
     }
 
     pub(crate) fn shared(&self) -> impl Iterator<Item = u16> {
@@ -60,7 +60,7 @@ impl Routing {
         let place = self.shared.iter().position(|shared| *shared == sub_lane)?;
         let replacement =
             self.unused.pop().or_else(|| (self.shared.len() + self.aside.len()).try_into().ok())?;
-        let key = key.filter(|_| self.order == Order::Key);
+        let key = self.order.key(key);
         self.shared[place] = replacement;
         self.aside.insert(sub_lane, key);
         self.by_key.extend(key.map(|key| (key, sub_lane)));

@@ -5,7 +5,6 @@ mod batches;
 mod blocked;
 mod both;
 mod call_guards;
-mod catch_up;
 mod collisions;
 mod contention;
 mod crashes;

@@ -2,9 +2,9 @@ use std::ops::Range;
 
 use super::version_form::LastVersions;
 use crate::{
-    AbortReason, BatchEntry, Cause, Claim, ClaimDecision, ClaimStatus, ClaimedRow, Disposition, Intent,
-    NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Step, StepResult, TransactionTask, Version,
-    VersionForm, Versions, WrittenVersion,
+    AbortReason, BatchEntry, Cause, Claim, ClaimDecision, ClaimStatus, ClaimedRow, Disposition, HoldRule,
+    Intent, NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Prospect, Step, StepResult,
+    TransactionTask, Version, VersionForm, Versions, WrittenVersion,
 };
 
 /// The most rejections per transaction. `park_limit` is checked only between transactions.
@@ -38,6 +38,8 @@ pub struct TransactionMachine {
     undated: Vec<usize>,
     /// Whether messages may become dead letters at all.
     parks: bool,
+    /// Each message's rule, and its prospect if its intent is to park it. Without them, every dead letter holds its key.
+    holds: Vec<(HoldRule, Prospect)>,
     /// The version rule, if the handler has one.
     versions: Option<Versions>,
     /// Whether a message that follows a sequence gap is parked, rather than returned to the caller.
@@ -106,6 +108,12 @@ impl TransactionMachine {
         Self { parks: false, ..self }
     }
 
+    /// Sets each message's rule, and its prospect if its intent is to park it.
+    #[must_use]
+    pub fn holding(self, holds: Vec<(HoldRule, Prospect)>) -> Self {
+        Self { holds, ..self }
+    }
+
     /// Applies events according to this version rule.
     #[must_use]
     pub fn versioned(self, versions: Versions) -> Self {
@@ -136,6 +144,7 @@ impl TransactionMachine {
             parks_expired: true,
             undated: Vec::new(),
             parks: true,
+            holds: Vec::new(),
             versions: None,
             keeps_early: true,
             decisions: Vec::new(),
@@ -215,6 +224,23 @@ impl TransactionMachine {
     #[must_use]
     pub fn is_blocked(&self, index: usize) -> bool {
         self.decisions.get(index) == Some(&ClaimDecision::Blocked)
+    }
+
+    /// Returns whether a message's dead letter makes the later messages with its ordering key wait.
+    #[must_use]
+    pub fn holds_key(&self, index: usize) -> bool {
+        // An early message must not block the predecessors that it waits for. Stored messages need no block, because
+        // workers process them in order.
+        if !self.is_parked(index) || self.is_early(index) || self.is_stored(index) {
+            return false;
+        }
+        let Some(&(rule, prospect)) = self.holds.get(index) else { return true };
+        match self.decisions[index] {
+            ClaimDecision::Blocked => true,
+            ClaimDecision::Collision => rule.holds(Prospect::Hopeless),
+            ClaimDecision::Fresh => rule.holds(prospect),
+            _ => rule.holds(Prospect::Replay),
+        }
     }
 
     /// Returns whether a message is to be parked because its version was applied with another event, or has another form.
@@ -410,10 +436,7 @@ impl TransactionMachine {
                 *taken = Some(index);
             }
             self.decisions.push(decision);
-            // An early message must not block the predecessors that it waits for. Stored messages need no block,
-            // because workers process them in order.
-            let waits = self.is_early(index) || self.is_stored(index);
-            if let Some(order) = entry.order.filter(|_| self.is_parked(index) && !waits) {
+            if let Some(order) = entry.order.filter(|_| self.holds_key(index)) {
                 blocked_orders[order] = true;
             }
         }
@@ -487,7 +510,7 @@ impl TransactionMachine {
             if abort_reason == AbortReason::Rejected && self.parks_in_place(index) {
                 self.rejections_left -= 1;
                 let step = self.release_keys(index..index + 1);
-                self.entries[index].intent = Intent::Park;
+                self.reject(index);
                 return step;
             }
             self.culprit = Some(index);
@@ -517,6 +540,8 @@ impl TransactionMachine {
     /// later decision assumed that it would be applied.
     fn parks_in_place(&self, index: usize) -> bool {
         let BatchEntry { key, order, .. } = self.entries[index];
+        let order =
+            order.filter(|_| self.holds.get(index).is_none_or(|(rule, _)| rule.holds(Prospect::Hopeless)));
         let depends = |later: &BatchEntry| {
             (key.is_some() && later.key == key) || (order.is_some() && later.order == order)
         };
@@ -564,10 +589,15 @@ impl TransactionMachine {
 
     /// Parks a rejected message in a new transaction, which contains none of the handler's writes.
     fn park_rejected(&mut self) -> Step {
-        for entry in self.entries.iter_mut().filter(|entry| entry.intent == Intent::Apply) {
-            entry.intent = Intent::Park;
-        }
+        self.reject(0);
         Step::Begin(TransactionTask::Park)
+    }
+
+    fn reject(&mut self, index: usize) {
+        self.entries[index].intent = Intent::Park;
+        if let Some((_, prospect)) = self.holds.get_mut(index) {
+            *prospect = Prospect::Hopeless;
+        }
     }
 }
 

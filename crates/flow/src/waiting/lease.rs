@@ -153,7 +153,7 @@ impl LeaseTransaction {
         for (rows, share) in found {
             let first = ids.len();
             let result = choose(&share, &rows, &mut ids, &mut bytes);
-            // Retries of one message key must run oldest first.
+            // A unit's retries run oldest first.
             ids[first..].sort_unstable();
             self.search.share_ended(self.began, share, result);
         }

@@ -20,23 +20,19 @@
 //!    `an_outage_gets_fewer_retries_as_it_lasts_however_many_are_due`.
 //! 6. **An ordering unit has one call at a time**, live or waiting, in any process. A handler that reads and then writes
 //!    would otherwise lose an update. [`UnitLocks`] chooses the locks. Checked by the simulation's `NoneOverlapped`.
-//! 7. **A key's retries apply in order, and before its later messages**, unless they keep failing while those succeed. An
-//!    outage must not reorder a key, and one bad message must not stop a partition. [`CatchUp`] tells the two apart. Checked
-//!    by `only_bad_messages_are_overtaken_whenever_an_outage_ends` and the simulation's `NoneStale`.
+//! 7. **No message passes a dead letter that holds its key.** A retry would otherwise overwrite a newer event.
+//!    [`HoldRule`](crate::HoldRule) says which do. Checked by the simulation's `NoneStale`.
 //!
 //! The tests are in this crate and in `tests/suites/transaction/both/dispatch`. The simulation is `tests/sim/src/recovery`.
 
 mod backoff;
-mod catch_up;
 mod deferred;
 mod dispatcher;
 mod failing_keys;
 mod lease;
 mod limits;
 mod permits;
-mod rank;
 mod read_ahead;
-mod recall;
 mod retry_limit;
 mod round_robin;
 mod search;
@@ -46,11 +42,8 @@ mod unit;
 
 pub(crate) use backoff::local_backoff;
 pub use backoff::unit_backoff;
-pub use catch_up::{CatchUp, CatchUpBatch, CatchUpStep, MessageResult, RetryPage, RetryResult};
 pub use dispatcher::{DispatchOptions, Dispatcher, LeaseEnd, NextLease, ParkCause};
 pub use lease::{Candidate, LeaseQuota, LeaseStep, LeaseTransaction, LeasedRow, MAX_LEASE_BYTES, ShareRows};
-pub use rank::Rank;
-pub use recall::{RecallBudget, RetryCost, RunMode};
 pub use round_robin::{DuePosition, KeyShare, ShareKey};
 pub use search::{Page, Scan};
 pub use state::{WaitingColumns, WaitingState};

@@ -11,7 +11,7 @@ pub enum WaitingState {
     Blocked,
     /// It is queued when the previous version is applied or dropped.
     Early,
-    /// It has failed, and runs on its schedule or before the next message with its key.
+    /// It has failed, and runs on its schedule.
     Retrying,
     /// It has failed, and runs once because a replay was requested.
     Replaying,

@@ -9,9 +9,9 @@ const SLOTS: u32 = u64::BITS;
 pub enum Route {
     /// From a broker, whose scheduler orders it.
     Live,
-    /// From the database, which holds back all other messages with its message key.
+    /// From the database, for a handler that orders only by message key, while it holds that key.
     WaitingWithItsKey,
-    /// From the database, while later messages continue.
+    /// From the database, while other messages of its unit continue.
     Waiting,
 }
 

@@ -4,13 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Tenure, WaitingOrigin, units};
+use super::{WaitingOrigin, units};
 use crate::api::HandlerSpec;
 use crate::failure::{CancelCause, Condition, Failure, FailureKind, Reason};
 use crate::transaction::Tracking;
-use crate::waiting::retries::EarlierRetries;
 use handstamp_core::key::{Key, KeySource};
-use handstamp_flow::waiting::{Rank, RunMode};
 use handstamp_flow::{AbortReason, BatchReport, Cause, Coordination, Disposition, Millis, Outcome};
 
 /// One attempt to process a message or a batch in a single transaction.
@@ -72,10 +70,6 @@ impl Origin {
 pub enum Task {
     /// Run the handler.
     Apply,
-    /// Run the handler ahead of its key's retries, and roll back. An external call cannot be undone, so it commits.
-    Rehearse,
-    /// Run the handler ahead of the retries that were overtaken before.
-    Pass,
     /// Park a message that its source could not unwrap, for this reason, without reading it.
     ParkMalformed(String),
     /// Park the message without calling the handler.
@@ -116,22 +110,7 @@ impl Batch {
 
     /// Returns the id of its first waiting message.
     pub(super) fn letter(&self) -> Option<i64> {
-        Some(self.waiting()?.rows.first()?.rank.id)
-    }
-
-    /// Returns the rank of the message at an index.
-    pub fn rank(&self, index: usize) -> Rank {
-        self.waiting().and_then(|waiting| waiting.rows.get(index)).map_or(Rank::LIVE, |row| row.rank)
-    }
-
-    /// Returns how it treats the retries that precede its messages, if it calls the handler.
-    pub(super) fn run_mode(&self) -> RunMode {
-        match self.task {
-            Task::Rehearse => RunMode::Rehearse,
-            _ if self.waiting().is_some_and(|waiting| waiting.tenure == Tenure::Preceding) => RunMode::Retry,
-            Task::Pass => RunMode::Pass,
-            _ => RunMode::Apply,
-        }
+        Some(self.waiting()?.rows.first()?.id)
     }
 
     /// Returns whether it stores its messages instead of calling the handler.
@@ -274,8 +253,6 @@ pub struct BatchFailure {
     pub in_handler: bool,
     /// The message whose handler call failed, if the failure belongs to one call.
     pub culprit: Option<usize>,
-    /// The ids of the scheduled retries that must run before the message `at`, oldest first.
-    pub earlier_retries: EarlierRetries,
     /// What it learned about sharing transactions and locks.
     pub sharing: SharingReport,
 }
@@ -300,14 +277,7 @@ impl BatchFailure {
 
     /// Wraps a failure that occurred outside the transaction's handler steps.
     pub fn elsewhere(failure: Failure) -> Self {
-        Self {
-            at: 0,
-            failure,
-            in_handler: false,
-            culprit: None,
-            earlier_retries: EarlierRetries::default(),
-            sharing: SharingReport::default(),
-        }
+        Self { at: 0, failure, in_handler: false, culprit: None, sharing: SharingReport::default() }
     }
 }
 

@@ -1,5 +1,5 @@
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use futures_util::future::{BoxFuture, maybe_done};
 use sqlx::{Pool, Transaction};
@@ -27,8 +27,7 @@ use crate::transaction::footprint::FootprintRecorder;
 use handstamp_core::escape::Escaped;
 use handstamp_core::message::{Arguments, Message, Provides, Span};
 use handstamp_flow::truncation::Hazard;
-use handstamp_flow::waiting::RecallBudget;
-use handstamp_flow::{Millis, UnrecordedCalls, Versions};
+use handstamp_flow::{UnrecordedCalls, Versions};
 
 /// A handler that is ready to run, with its types erased.
 pub struct Consumer<DB: Store>(HandlerInstance<DB>);
@@ -118,9 +117,15 @@ impl<DB: Store> Consumer<DB> {
         })
     }
 
-    /// Updates the budget for overtaken retries, given the time on its clock.
-    pub fn update_recalls(&self, update: impl FnOnce(&mut RecallBudget, Millis)) {
-        self.0.with_recalls(update);
+    /// Records whether a topic has several partitions, over which producers scatter the records without a key.
+    pub fn set_scattered(&self, topic: &str, is_scattered: bool) {
+        let mut topics = self.0.scattered.write().unwrap_or_else(PoisonError::into_inner);
+        topics.retain(|known| **known != *topic);
+        topics.extend(is_scattered.then(|| topic.into()));
+    }
+
+    pub(super) fn is_scattered(&self, topic: &str) -> bool {
+        self.0.is_scattered(topic)
     }
 
     /// Returns how many waiting messages may share a transaction.

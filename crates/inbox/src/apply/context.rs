@@ -7,7 +7,7 @@ use crate::api::Store;
 use crate::api::effects::PendingOutput;
 use crate::calls::Lease;
 use crate::transaction::Connections;
-use crate::transaction::claim::{ClaimItem, ClaimRequest, UnitEntry};
+use crate::transaction::claim::{ClaimItem, ClaimRequest};
 use handstamp_core::message::Message;
 use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::{Coordination, Intent, NextOffset, Offset, Place, RetrySchedule};
@@ -31,7 +31,7 @@ pub(super) struct BatchContext<'a, DB: Store> {
     /// The initial version of an entity with no applied events.
     pub(super) start: Option<i64>,
     pub(super) batch: &'a Batch,
-    pub(super) units: BatchUnits<'a>,
+    pub(super) units: BatchUnits,
 }
 
 impl<'a, DB: Store> BatchContext<'a, DB> {
@@ -57,7 +57,8 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
         ClaimItem {
             key: decoded.stored.as_deref(),
             place: self.place(decoded.message),
-            order_key: decoded.order_key.as_ref().or(decoded.unit_key.as_ref()).map(<[u8; 16]>::as_slice),
+            order_key: decoded.order_key.as_ref().map(<[u8; 16]>::as_slice),
+            unit_key: decoded.unit_key.as_ref().map(<[u8; 16]>::as_slice),
             fingerprint: decoded.fingerprint,
             event_time: decoded.prunable_time(),
             entity: decoded.version.as_ref().map(|version| &*version.entity),
@@ -65,11 +66,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
         }
     }
 
-    pub(super) fn request<'c>(
-        &'c self,
-        messages: &'c [ClaimItem<'c>],
-        units: Option<&'c UnitEntry<'c>>,
-    ) -> ClaimRequest<'c> {
+    pub(super) fn request<'c>(&'c self, messages: &'c [ClaimItem<'c>]) -> ClaimRequest<'c> {
         ClaimRequest {
             consumer: self.consumer,
             definition: self.key_definition,
@@ -82,7 +79,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
                 && messages.len() > 1
                 && messages.iter().all(|message| message.entity.is_none() && message.event_time.is_none()),
             start: self.start,
-            units,
+            units: self.units.shared(),
             messages,
         }
     }

@@ -1,8 +1,7 @@
 //! A handler's state in one process.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use super::ingest::IngestGate;
 use super::leased::{CallGroups, CallSupervisor, Renewals};
@@ -17,8 +16,7 @@ use crate::transaction::footprint::FootprintRecorder;
 use handstamp_core::format::Format;
 use handstamp_core::key::KeySource;
 use handstamp_core::message::Span;
-use handstamp_flow::waiting::RecallBudget;
-use handstamp_flow::{DuplicateForecast, Millis};
+use handstamp_flow::DuplicateForecast;
 
 /// A handler, and what its earlier batches have learned.
 pub(super) struct HandlerInstance<DB: Store> {
@@ -29,8 +27,8 @@ pub(super) struct HandlerInstance<DB: Store> {
     /// A cache of the daily tables known to exist, for `inbox = by_day`.
     pub(super) days: KnownDays,
     forecast: Mutex<DuplicateForecast>,
-    recalls: Mutex<RecallBudget>,
-    clock_origin: Instant,
+    /// The topics that are known to have several partitions.
+    pub(super) scattered: RwLock<Vec<Box<str>>>,
     pub(super) ingest: Arc<IngestGate>,
     pub(super) renewals: Arc<Renewals>,
     pub(super) call_groups: CallGroups<DB>,
@@ -58,8 +56,7 @@ impl<DB: Store> HandlerInstance<DB> {
             key_definition: key_definition(&spec.key, spec.format, &spec.options),
             days: KnownDays::default(),
             forecast: Mutex::default(),
-            recalls: Mutex::default(),
-            clock_origin: Instant::now(),
+            scattered: RwLock::default(),
             ingest: Arc::new(IngestGate::new()),
             renewals: Arc::default(),
             call_groups: CallGroups::new(&spec.options),
@@ -85,11 +82,8 @@ impl<DB: Store> HandlerInstance<DB> {
         self.predecessor.get().map(Arc::as_ref).filter(|claim| claim.is_open())
     }
 
-    pub(super) fn with_recalls<T>(&self, act: impl FnOnce(&mut RecallBudget, Millis) -> T) -> T {
-        act(
-            &mut self.recalls.lock().unwrap_or_else(PoisonError::into_inner),
-            self.clock_origin.elapsed().into(),
-        )
+    pub(super) fn is_scattered(&self, topic: &str) -> bool {
+        self.scattered.read().unwrap_or_else(PoisonError::into_inner).iter().any(|known| **known == *topic)
     }
 
     pub(super) fn forecast(&self) -> MutexGuard<'_, DuplicateForecast> {

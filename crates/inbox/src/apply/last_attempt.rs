@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
+use super::{BatchRow, Consumer};
 use crate::api::Store;
-use crate::api::handler::Options;
 use crate::calls;
 use crate::db::ConsumerId;
 use crate::failure::{Failure, Reason};
 use crate::waiting::{WaitingRow, transitions};
+use handstamp_flow::{HoldRule, SourceOrder};
 
 /// The failure that ends a waiting message's attempts.
 #[derive(Clone, Copy)]
@@ -32,12 +33,13 @@ pub struct RecordedFailure {
 /// Records a failure, and leaves the row open for a scheduled retry or an operator.
 pub async fn record_failure<DB: Store>(
     pool: &Pool<DB>,
-    options: &Options,
+    consumer: &Consumer<DB>,
     row: &WaitingRow,
     request: ParkRequest<'_>,
     on_dead: Option<ConsumerId>,
 ) -> Result<RecordedFailure, Failure> {
     let ParkRequest { reason, error, attempts, retry_after } = request;
+    let options = &consumer.spec().options;
     // An operator's replay starts no schedule.
     let age = row.retried_for.or((!row.has_failed()).then_some(Duration::ZERO));
     let delay = age
@@ -50,12 +52,18 @@ pub async fn record_failure<DB: Store>(
         None
     };
     let (reason, error) = doubt.as_deref().map_or((reason, error), |error| (Reason::Unknown, error));
-    let failed = transitions::FailedRow { id: row.id, on_dead };
-    if row.has_reason(Reason::Stored) {
-        let is_by_key =
-            row.is_job() || (row.message_key.is_some() && options.order.is_by_key(options.workers.is_some()));
-        let blocks = is_by_key && request.reason != Reason::Filter;
-        transitions::mark_dead(pool, failed, reason, error, attempts, retry_in, blocks).await?;
+    let is_stored = row.has_reason(Reason::Stored);
+    let has_key = row.message_key.is_some();
+    let is_kept = has_key || !row.topic.as_deref().is_some_and(|topic| consumer.is_scattered(topic));
+    let rule = HoldRule::of(options.order, options.workers.is_some(), SourceOrder { has_key, is_kept });
+    let holds = (row.began_as_job() || rule.holds(reason.prospect(retry_in.is_some())))
+        && !(is_stored && request.reason == Reason::Filter);
+    let failed = transitions::FailedRow { id: row.id, on_dead, holds };
+    if is_stored {
+        if let Some(own) = BatchRow::of(consumer.spec(), row).own_key.filter(|_| holds) {
+            transitions::leave_unit(pool, row.id, own).await?;
+        }
+        transitions::mark_dead(pool, failed, reason, error, attempts, retry_in).await?;
     } else if doubt.is_some() {
         transitions::replay_failed_in_doubt(pool, failed, request.reason, error).await?;
     } else {

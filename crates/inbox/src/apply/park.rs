@@ -141,7 +141,7 @@ pub(super) async fn store<DB: Store>(
             .as_ref()
             .filter(|_| context.start.is_some())
             .map(|version| (&*version.entity, version.number));
-        let order_key = order_key.as_ref().or(unit_key.as_ref()).map(<[u8; 16]>::as_slice);
+        let order_key = unit_key.as_ref().or(order_key.as_ref()).map(<[u8; 16]>::as_slice);
         let row = cause.letter(context, decoded, consumer, order_key, sequence);
         rows.push(NewRow { retry_in: delay, ..row });
     }

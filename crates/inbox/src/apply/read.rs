@@ -10,13 +10,13 @@ use crate::api::spec::Extracted;
 use crate::failure::Reason;
 use crate::retention::Window;
 use crate::waiting::NO_UNIT;
-use crate::waiting::order_keys::digest;
+use crate::waiting::order_keys::OrderDigest;
 use handstamp_core::filter::FilterNotes;
 use handstamp_core::key::{EventTime, Key, KeySource, event_time, uuid_timestamp};
 use handstamp_core::message::Message;
 use handstamp_core::version::EntityVersion;
 use handstamp_core::wrapper::sns_advice;
-use handstamp_flow::{Fingerprint, Intent};
+use handstamp_flow::{Fingerprint, HoldRule, Intent};
 
 /// A message's key and handler arguments, or the reason to skip or park it.
 pub(super) struct DecodedMessage<'a> {
@@ -27,7 +27,8 @@ pub(super) struct DecodedMessage<'a> {
     pub(super) stored: Option<Vec<u8>>,
     /// Identifies the messages that this one blocks if it is parked.
     pub(super) order_key: Option<OrderDigest>,
-    /// Without an `order_key`, identifies the messages that this one blocks while it is stored.
+    pub(super) hold: HoldRule,
+    /// Takes the place of `order_key` while it is stored, if it must keep its order among other keys.
     pub(super) unit_key: Option<OrderDigest>,
     /// The unit to store with it.
     pub(super) unit: i32,
@@ -68,7 +69,8 @@ impl<'a> DecodedMessage<'a> {
             intent: Intent::Skip,
             key: None,
             stored: None,
-            order_key: order_key(spec, message, batch),
+            order_key: None,
+            hold: HoldRule::Never,
             unit_key: None,
             unit: NO_UNIT,
             fingerprint: None,
@@ -238,20 +240,4 @@ fn dated(key: &Key, now: SystemTime) -> Result<(), String> {
         ));
     }
     Ok(())
-}
-
-/// The first 16 bytes of the SHA-256 of a message's topic and message key.
-pub(super) type OrderDigest = [u8; 16];
-
-/// Returns `None` unless the handler orders by key, and the message comes from a broker with a message key.
-fn order_key(spec: &HandlerSpec, message: &Message, batch: &Batch) -> Option<OrderDigest> {
-    let by_key = spec.options.order.is_by_key(spec.options.workers.is_some());
-    let key = message.key().filter(|_| by_key)?;
-    let source = match &batch.origin {
-        Origin::Log(_) => &message.position()?.topic,
-        Origin::Queue(queue) => &queue.name,
-        Origin::Direct | Origin::Waiting(_) => return None,
-    };
-    // NUL is a safe separator because topic names cannot contain it.
-    digest(source, 0, key)
 }

@@ -33,6 +33,14 @@ pub(super) async fn admit_and_execute<DB: Store>(
         };
         dropped.map_err(BatchFailure::elsewhere)?;
     }
+    if let Some(waiting) = batch.waiting().filter(|_| !matches!(phase, CallPhase::Made(_))) {
+        let followed = tokio::select! {
+            biased;
+            followed = waiting.follow_dead_letters(connections) => followed,
+            () = cancel.as_mut() => Err(cancelled()),
+        };
+        followed.map_err(BatchFailure::elsewhere)?;
+    }
     let is_direct = matches!(batch.origin, Origin::Direct);
     // Storing must not wait for handlers, and a worker's external calls wait for connections of its own.
     if !is_direct && (matches!(batch.task, Task::Store { .. }) || handler.spec.options.lease.is_some()) {

@@ -8,12 +8,13 @@ use super::rate_gate::Place;
 use crate::api::{HandlerSpec, Store};
 use crate::db::ConsumerId;
 use crate::failure::{Failure, FailureKind};
+use crate::transaction::Connections;
 use crate::waiting::may_run::LeaseToken;
-use crate::waiting::order_keys::UNIT_KEYS_END;
+use crate::waiting::order_keys::{self, OrderDigest};
 use crate::waiting::{
     APPLIED_ELSEWHERE, DIRECT_SOURCE, NO_UNIT, REPLAYED, STALE, WaitingRow, may_run, transitions,
 };
-use handstamp_flow::waiting::{Rank, Route, RunMode};
+use handstamp_flow::waiting::Route;
 use handstamp_flow::{Disposition, Order};
 
 /// The rows that a batch's messages were read from.
@@ -28,8 +29,6 @@ pub struct WaitingOrigin {
 pub enum Tenure {
     /// The worker has leased them for this long.
     Leased(Duration),
-    /// They run ahead of their schedule, because a later message waits for them.
-    Preceding,
     /// The caller runs them whatever their state.
     Unchecked,
 }
@@ -37,7 +36,7 @@ pub enum Tenure {
 /// What a transaction needs to know about a waiting message.
 #[derive(Clone, Debug)]
 pub struct BatchRow {
-    pub rank: Rank,
+    pub id: i64,
     pub source: Arc<str>,
     /// See [`WaitingRow::unit`].
     pub unit: Option<i32>,
@@ -47,7 +46,11 @@ pub struct BatchRow {
     pub successor: Option<i64>,
     /// Set if its handler has a rate limit.
     pub place: Option<Arc<Place>>,
-    replays: i32,
+    token: LeaseToken,
+    /// Its own order key, while it is stored under that of its unit.
+    pub(super) own_key: Option<OrderDigest>,
+    /// Whether it may take an order key while it runs.
+    may_take_key: bool,
     pub(super) has_failed: bool,
 }
 
@@ -62,14 +65,16 @@ impl BatchRow {
     pub fn of(spec: &HandlerSpec, row: &WaitingRow) -> Self {
         let is_stored = spec.options.workers.is_some();
         let by_key = spec.options.order.is_by_key(is_stored);
-        let source = row.topic.as_deref().or(row.source.as_deref()).unwrap_or_default();
-        let blocks_key = row.order_key.as_ref().is_some_and(|key| key[..] >= UNIT_KEYS_END[..]);
+        let source = row.source_name();
+        let is_rescued = row.order_key.as_deref().is_some_and(order_keys::is_of_unit);
+        // One that took its key late can have a lower id than the row that is running.
+        let blocks_key = row.order_key.is_some() && !is_rescued && row.overtaken == 0;
         let is_unordered = spec.options.order == Order::None
             || row.source.as_deref() == Some(DIRECT_SOURCE)
             || row.unit == Some(NO_UNIT)
-            || (by_key && row.message_key.is_none() && (is_stored || row.topic.is_some()));
+            || (is_stored && row.message_key.is_none() && row.order_key.is_none());
         Self {
-            rank: row.rank,
+            id: row.id,
             source: source.into(),
             unit: row.unit,
             route: (!is_unordered).then_some(if by_key && blocks_key {
@@ -79,7 +84,11 @@ impl BatchRow {
             }),
             successor: None,
             place: None,
-            replays: row.replays,
+            token: LeaseToken::of(row),
+            own_key: (is_rescued && !is_unordered)
+                .then(|| order_keys::of_message(source, row.message_key.as_deref(), row.unit))
+                .flatten(),
+            may_take_key: row.order_key.is_none() && row.message_key.is_some() && row.has_failed(),
             has_failed: row.has_failed(),
         }
     }
@@ -87,22 +96,23 @@ impl BatchRow {
 
 impl WaitingOrigin {
     pub(super) fn unchecked(id: i64) -> Self {
-        let rank = Rank { id, level: 0 };
         let row = BatchRow {
-            rank,
+            id,
             source: "".into(),
             unit: None,
             route: None,
             successor: None,
             place: None,
-            replays: 0,
+            token: LeaseToken::default(),
+            own_key: None,
+            may_take_key: true,
             has_failed: false,
         };
         Self { rows: vec![row], tenure: Tenure::Unchecked }
     }
 
     pub(super) fn ids(&self) -> Vec<i64> {
-        self.rows.iter().map(|row| row.rank.id).collect()
+        self.rows.iter().map(|row| row.id).collect()
     }
 
     /// Fails with `Superseded` if an operator or another worker has changed one of the rows since it was read, or
@@ -111,20 +121,28 @@ impl WaitingOrigin {
         &self,
         connection: &mut DB::Connection,
         consumer: ConsumerId,
-        mode: RunMode,
     ) -> Result<(), Failure> {
-        let tokens: Vec<_> = self.rows.iter().map(|row| LeaseToken::new(row.replays, row.rank)).collect();
-        let is_leased = self.tenure != Tenure::Preceding;
+        let tokens: Vec<_> = self.rows.iter().map(|row| row.token).collect();
         if self.tenure == Tenure::Unchecked {
             return Ok(());
         }
         let first = &self.rows[0];
-        // A batch that is passing a failed retry has caused the backoff itself.
-        let may_back_off =
-            is_leased && mode == RunMode::Apply && first.has_failed && first.route == Some(Route::Waiting);
-        let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tokens, is_leased).await?
-            && !(may_back_off && may_run::backs_off::<DB>(connection, consumer, first.rank.id).await?);
+        let may_back_off = first.has_failed && first.route == Some(Route::Waiting);
+        let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tokens).await?
+            && !(may_back_off && may_run::backs_off::<DB>(connection, consumer, first.id).await?);
         may_run.then_some(()).ok_or_else(superseded)
+    }
+
+    /// Fails with `Superseded` after moving rescued messages behind the dead letters that hold their keys.
+    pub(super) async fn follow_dead_letters<DB: Store>(
+        &self,
+        connections: &Connections<DB>,
+    ) -> Result<(), Failure> {
+        let rescued: Vec<_> = self.rows.iter().filter_map(|row| Some((row.id, row.own_key?))).collect();
+        if !rescued.is_empty() && Box::pin(transitions::follow_dead_letters(connections, &rescued)).await? {
+            return Err(superseded());
+        }
+        Ok(())
     }
 
     /// Closes the rows that have a disposition. Fails with `Superseded` if one is already closed.
@@ -142,10 +160,14 @@ impl WaitingOrigin {
             self.ids().into_iter().zip(dispositions.into_iter().map(outcome)).unzip();
         let mut kept = BTreeSet::new();
         for row in &self.rows[..ids.len()] {
-            kept.remove(&row.rank.id);
+            kept.remove(&row.id);
             kept.extend(row.successor);
         }
         let lease = if let Tenure::Leased(lease) = self.tenure { lease } else { Duration::ZERO };
+        if self.rows.iter().any(|row| row.may_take_key) {
+            // Closing must see a key that a row has taken, or that would stay blocked.
+            transitions::lock_for_closing::<DB>(connection, &ids).await?;
+        }
         let were_open =
             transitions::close_applied::<DB>(connection, &ids, &outcomes, &Vec::from_iter(kept), lease)
                 .await?;

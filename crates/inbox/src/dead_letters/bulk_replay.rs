@@ -24,6 +24,7 @@ pub async fn request<DB: TransactionStore>(pool: &Pool<DB>, ids: &[i64]) -> Resu
     let plan = ReplayPlan::of(&ids.iter().copied().collect(), &open, false);
     if !plan.letters.is_empty() {
         transitions::schedule_now::<DB>(connection, &plan.letters).await?;
+        transitions::take_keys::<DB>(connection, &plan.letters).await?;
         audit::record::<DB>(connection, "dlq replay", None, &json!({ "letters": plan.letters })).await?;
     }
     transaction.commit().await?;

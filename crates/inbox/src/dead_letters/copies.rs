@@ -17,7 +17,8 @@ pub struct Uncopied<DB: TransactionStore> {
 }
 
 impl<DB: TransactionStore> Uncopied<DB> {
-    /// Locks up to `limit` open dead letters of `consumers` with ids above `after`. Dropping the result unlocks them.
+    /// Locks up to `limit` open dead letters of `consumers` with ids above `after`, except those that only wait for another
+    /// message. Dropping the result unlocks them.
     pub async fn take(
         pool: &Pool<DB>,
         consumers: &[ConsumerId],
@@ -29,6 +30,7 @@ impl<DB: TransactionStore> Uncopied<DB> {
         prepare_search::<DB>(transaction.connection()).timed::<DB>("reading the dead letters").await?;
         let letters = sql(expand!(
             r#"{select_rows} WHERE d.relayed_at IS NULL AND d.closed_at IS NULL AND d.reason <> 'stored'
+                 AND d.reason NOT IN ('blocked', 'early')
                  AND d."offset" IS NOT NULL
                  AND (d.relay_at IS NULL OR d.relay_at <= {now})
                  AND d.consumer {in $1} AND d.id > $2

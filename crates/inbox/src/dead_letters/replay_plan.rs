@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Selection;
 use crate::db::{ConsumerId, Dialect, FromRow, Row};
 use crate::failure::Reason;
+use crate::waiting::order_keys;
 
 /// Returns whether a dead letter's effects may already exist, so that a replay could apply or charge twice. An operator
 /// must select such dead letters by id or reason.
@@ -15,12 +16,17 @@ pub fn may_be_done(reason: &str) -> bool {
 
 /// The properties of an open dead letter that determine when it can be replayed.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct ReplayCandidate {
     /// The dead letter's id.
     pub id: i64,
     pub consumer: ConsumerId,
     /// The order key, if messages that share it wait for each other.
     pub order_key: Option<Vec<u8>>,
+    /// Whether it gets that key only for its replay.
+    pub takes_key: bool,
+    /// Whether later messages with its message key may have run.
+    pub is_overtaken: bool,
     /// Whether it was parked behind an earlier dead letter.
     pub is_blocked: bool,
     /// Whether its effects may already exist.
@@ -40,6 +46,8 @@ pub struct ReplayPlan {
     pub undecided: Vec<i64>,
     /// Those of `letters` that already have a failure job.
     pub followed: Vec<i64>,
+    /// Those of `letters` that have not held their message key, so that later messages may have run.
+    pub overtaken: Vec<i64>,
     /// Dead letters that exceed [`ReplayLimits::count`].
     pub over_limit: Vec<i64>,
     /// Why the request would be refused as a whole. Only a preview sets this.
@@ -112,8 +120,12 @@ impl ReplayPlan {
             }
         }
         plan.letters.sort_unstable();
-        let followed = open.iter().filter(|letter| letter.has_failure_job).map(|letter| letter.id);
-        plan.followed = followed.filter(|id| plan.letters.binary_search(id).is_ok()).collect();
+        let planned = |wanted: fn(&&ReplayCandidate) -> bool| {
+            let ids = open.iter().filter(wanted).map(|letter| letter.id);
+            ids.filter(|id| plan.letters.binary_search(id).is_ok()).collect()
+        };
+        (plan.followed, plan.overtaken) =
+            (planned(|letter| letter.has_failure_job), planned(|letter| letter.is_overtaken));
         plan
     }
 
@@ -126,6 +138,7 @@ impl ReplayPlan {
     pub fn limit(&mut self, count: Option<usize>) {
         if let Some(count) = count.filter(|count| *count < self.letters.len()) {
             self.over_limit = self.letters.split_off(count);
+            self.overtaken.retain(|id| self.letters.binary_search(id).is_ok());
             self.followed.retain(|id| self.letters.binary_search(id).is_ok());
         }
     }
@@ -134,10 +147,14 @@ impl ReplayPlan {
 impl FromRow for ReplayCandidate {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         let reason: String = row.get("reason")?;
+        let (source, untaken): (String, Option<Vec<u8>>) = (row.get("source")?, row.get("untaken_key")?);
+        let taken = order_keys::of_message(&source, untaken.as_deref(), None);
         Ok(Self {
             id: row.get("id")?,
             consumer: ConsumerId(row.get("consumer")?),
-            order_key: row.get("order_key")?,
+            order_key: row.get::<Option<_>>("order_key")?.or(taken.map(Vec::from)),
+            takes_key: taken.is_some(),
+            is_overtaken: taken.is_some() || row.get::<i32>("overtaken")? > 0,
             is_blocked: reason == Reason::Blocked.as_str(),
             may_be_done: may_be_done(&reason),
             has_failure_job: row.get::<Option<String>>("failure_job")?.is_some(),
@@ -155,6 +172,8 @@ mod tests {
             id,
             consumer: ConsumerId(1),
             order_key,
+            takes_key: false,
+            is_overtaken: false,
             is_blocked,
             may_be_done: false,
             has_failure_job: false,

@@ -7,6 +7,8 @@
 //! Statements that look up one row are not cached (`persistent(false)`). The table grows from empty faster than its
 //! statistics are updated, so a cached plan would scan it.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use sqlx::Pool;
 
@@ -14,11 +16,14 @@ use super::failure_jobs::{FailureJobCounts, replay_refusal};
 use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
 use super::{SELECTION, Selection};
 use crate::calls;
+use crate::compact::CollectTree as _;
 use crate::db::{
-    ConsumerId, Statement, Syntax, Timed as _, acquire, audit, expand, prepare_search, seconds, sql,
+    ConsumerId, Fragments, Statement, Syntax, Timed as _, acquire, audit, expand, prepare_search, seconds,
+    sql,
 };
 use crate::failure::{Failure, FailureKind, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
+use crate::waiting::transitions::HOLDS;
 use crate::waiting::versions::{self, VersionStore};
 use crate::waiting::{APPLIED_ELSEWHERE, REPLAYED, STALE, STOPPED, transitions};
 
@@ -106,25 +111,51 @@ async fn open_ids<DB: TransactionStore>(
     .await
 }
 
-/// Returns the open dead letters among `letters`, and all other open ones with the same order keys.
+/// Returns the open dead letters among `letters`, and all other open ones with the order keys that these have, or take for
+/// a replay.
 pub(crate) async fn candidates<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<Vec<ReplayCandidate>, Failure> {
-    sql("
-        WITH asked AS (
-            SELECT id, consumer, order_key FROM handstamp.dead_letters WHERE id {in $1} AND closed_at IS NULL
-        )
-        SELECT id, consumer, order_key, reason, failure_job FROM handstamp.dead_letters
-        WHERE closed_at IS NULL
-          AND (id IN (SELECT id FROM asked)
-               OR (consumer, order_key) IN (SELECT consumer, order_key FROM asked
-                                            WHERE order_key IS NOT NULL))
-        ORDER BY id")
-    .bind_list(letters)
-    .fetch_all(connection)
-    .timed::<DB>("reading the dead letters")
-    .await
+    const SELECT: Fragments = &[(
+        "select_candidates",
+        "SELECT id, consumer, order_key, reason, failure_job, overtaken, coalesce(topic, source) AS source,
+                CASE WHEN {may_take_key} THEN message_key END AS untaken_key
+         FROM handstamp.dead_letters d",
+    )];
+    let step = "reading the dead letters";
+    let mut open: Vec<ReplayCandidate> =
+        sql(expand!("{select_candidates} WHERE id {in $1} AND closed_at IS NULL", SELECT, HOLDS))
+            .bind_list(letters)
+            .fetch_all(connection)
+            .timed::<DB>(step)
+            .await?;
+    let keys =
+        open.iter().filter_map(|letter| Some((letter.consumer.0, hex::encode(letter.order_key.as_ref()?))));
+    let keys: BTreeSet<_> = keys.collect_set();
+    for of_consumer in Vec::from_iter(keys).chunk_by(|one, other| one.0 == other.0) {
+        let others: Vec<ReplayCandidate> = sql(expand!(
+            "{select_candidates} WHERE consumer = $1 AND closed_at IS NULL
+               AND order_key IN (SELECT decode(unnest($2::text[]), 'hex'))",
+            SELECT,
+            HOLDS
+        ))
+        .sqlite(expand!(
+            "{select_candidates} WHERE consumer = $1 AND closed_at IS NULL
+               AND order_key IN (SELECT unhex(value) FROM json_each($2))",
+            SELECT,
+            HOLDS
+        ))
+        .bind(of_consumer[0].0)
+        .bind_list(of_consumer.iter().map(|(_, key)| key.clone()).collect::<Vec<_>>())
+        .fetch_all(connection)
+        .timed::<DB>(step)
+        .await?;
+        open.extend(others);
+    }
+    open.sort_by_key(|letter| letter.id);
+    open.dedup_by_key(|letter| letter.id);
+    Ok(open)
 }
 
 /// Returns those of `letters` that are scheduled, and the dead letters that would be replayed after them in key order.
@@ -132,9 +163,9 @@ async fn cancellable<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<Vec<i64>, Failure> {
-    sql("
+    sql(expand!("
         WITH scheduled AS (
-            SELECT id, consumer, order_key FROM handstamp.dead_letters
+            SELECT id, consumer, CASE WHEN NOT {holds_while_scheduled} THEN order_key END AS order_key FROM handstamp.dead_letters
             WHERE id {in $1} AND closed_at IS NULL AND replay_at IS NOT NULL
               AND reason NOT IN ('stored', 'early')
         )
@@ -144,7 +175,7 @@ async fn cancellable<DB: TransactionStore>(
         JOIN (SELECT consumer, order_key, min(id) AS id FROM scheduled GROUP BY consumer, order_key) AS head
           ON d.consumer = head.consumer AND d.order_key = head.order_key AND d.id > head.id
         WHERE d.closed_at IS NULL AND d.reason NOT IN ('stored', 'early')
-          AND (d.replay_at IS NOT NULL OR (d.reason = 'blocked' AND d.replay_error IS DISTINCT FROM $2))")
+          AND (d.replay_at IS NOT NULL OR (d.reason = 'blocked' AND d.replay_error IS DISTINCT FROM $2))", HOLDS))
     .bind_list(letters)
     .bind(STOPPED)
     .fetch_all(connection)
@@ -248,8 +279,7 @@ pub async fn cancel<DB: TransactionStore>(
     let connection = transaction.connection();
     let selected = open_ids::<DB>(connection, selection).await?;
     let scheduled = cancellable::<DB>(connection, &selected).await?;
-    let mut cancelled = transitions::stop::<DB>(connection, &scheduled).await?;
-    cancelled.sort_unstable();
+    let cancelled = transitions::stop::<DB>(connection, &scheduled).await?;
     if !cancelled.is_empty() {
         record::<DB>(connection, "dlq cancel", selection, &cancelled).await?;
     }
@@ -320,7 +350,11 @@ pub async fn request_applied<DB: TransactionStore>(
         transaction.commit().await?;
         return Ok(0);
     }
-    let open = candidates::<DB>(connection, &applied).await?;
+    let mut open = candidates::<DB>(connection, &applied).await?;
+    // Closing a duplicate needs no order.
+    for letter in open.iter_mut().filter(|letter| letter.takes_key) {
+        letter.order_key = None;
+    }
     let plan = ReplayPlan::of(&applied.iter().copied().collect(), &open, true);
     transitions::schedule_now::<DB>(connection, &plan.letters).await?;
     transaction.commit().await?;

@@ -15,8 +15,6 @@ pub enum CancelCause {
     OldSnapshot,
     /// The dead letter that blocked it has just closed.
     Unblocked,
-    /// A rehearsal succeeded, and was rolled back.
-    Rehearsed,
     /// An earlier version of its entity is missing.
     Gap,
     /// Its external call must run before the transaction.
@@ -42,7 +40,6 @@ impl CancelCause {
             Self::Interrupted
             | Self::Postponed
             | Self::Unblocked
-            | Self::Rehearsed
             | Self::Gap
             | Self::CallDue
             | Self::CallElsewhere

@@ -1,3 +1,5 @@
+use handstamp_flow::Prospect;
+
 /// Why a message is in the `dead_letters` table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -18,7 +20,7 @@ pub enum Reason {
     Collision,
     /// Its event is older than pruned keys, and `on_late = park`.
     Late,
-    /// An earlier message with the same message key is an open dead letter, and `order = key`.
+    /// An earlier message with the same message key is an open dead letter.
     Blocked,
     /// Its version is unreadable or conflicts with another event's (`newer`, `sequence`).
     Version,
@@ -37,6 +39,15 @@ pub enum Reason {
 }
 
 impl Reason {
+    /// Returns what can still become of a dead letter. `has_retries` says whether a `failed` one is retried.
+    pub(crate) fn prospect(self, has_retries: bool) -> Prospect {
+        match self {
+            Self::Key | Self::Rejected | Self::Collision => Prospect::Hopeless,
+            Self::Failed if has_retries => Prospect::Retry,
+            _ => Prospect::Replay,
+        }
+    }
+
     /// Returns the name stored in the database.
     #[must_use]
     pub const fn as_str(self) -> &'static str {

@@ -37,7 +37,7 @@ impl NewJob {
         Ok(Self {
             digest: digest(&message, Some(&event_key)),
             headers: [message.headers().as_encoded(), job.headers.as_encoded()].concat(),
-            order_key: job.key.as_deref().and_then(|key| order_keys::digest(DIRECT_SOURCE, 0, key)),
+            order_key: order_keys::of_message(DIRECT_SOURCE, job.key.as_deref(), None),
             key_hash: job.key.as_deref().map_or(-1, key_hash),
             key: job.key,
             event_key,

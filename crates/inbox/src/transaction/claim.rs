@@ -61,21 +61,8 @@ pub struct ClaimRequest<'a> {
     /// The initial version of an entity with no applied events.
     pub start: Option<i64>,
     pub messages: &'a [ClaimItem<'a>],
-    /// The units to enter in the same round trip, if nothing is in the way.
-    pub units: Option<&'a UnitEntry<'a>>,
-}
-
-/// The ordering units of messages from one source.
-#[derive(Clone, Debug)]
-pub struct UnitEntry<'a> {
-    pub locks: UnitLocks,
-    pub source: &'a str,
-    /// The message keys. An empty one stands for none.
-    pub keys: Vec<&'a [u8]>,
-    /// The units of the messages without a key.
-    pub keyless: Vec<i32>,
-    /// The highest level of a retry that can precede the messages.
-    pub level: i32,
+    /// The shared locks to take in the same round trip, if they are free.
+    pub units: Option<UnitLocks>,
 }
 
 /// How a request for unit locks ended.
@@ -96,6 +83,8 @@ pub struct ClaimItem<'a> {
     pub place: Option<Place>,
     /// The order key, if the message must wait behind a dead letter with the same one.
     pub order_key: Option<&'a [u8]>,
+    /// The order key of its unit, if the message must wait behind stored messages with the same one.
+    pub unit_key: Option<&'a [u8]>,
     /// The payload hash to compare with the stored one if the key already exists.
     pub fingerprint: Option<Fingerprint>,
     /// The event time in Unix milliseconds, if the event is old enough for its key to have been pruned.
@@ -107,7 +96,12 @@ pub struct ClaimItem<'a> {
 }
 
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
-impl ClaimItem<'_> {
+impl<'a> ClaimItem<'a> {
+    /// Returns the order keys that make it wait if they are blocked.
+    pub(crate) fn order_keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        self.unit_key.into_iter().chain(self.order_key)
+    }
+
     /// Returns the fingerprint to store if the key is new.
     pub(crate) fn remembered(&self) -> Option<Fingerprint> {
         self.fingerprint.filter(|_| self.applies)
@@ -132,7 +126,7 @@ pub struct Claim {
     pub rows: Vec<Option<ClaimedRow>>,
     /// Whether the transaction reads from one snapshot, and so fails if another updates the same progress row.
     pub uses_snapshot: bool,
-    /// Whether it has locked the request's units, and no failed message precedes its messages.
+    /// Whether it has locked the request's units.
     pub has_entered_units: bool,
 }
 

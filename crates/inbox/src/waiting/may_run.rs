@@ -16,7 +16,6 @@ use super::{STOPPED, WaitingRow};
 use crate::db::{ConsumerId, Fragments, Timed as _, expand, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
-use handstamp_flow::waiting::Rank;
 use handstamp_flow::waiting::WaitingState;
 
 /// Conditions on the row `d` of the consumer `:consumer`.
@@ -40,7 +39,7 @@ pub(crate) const MAY_RUN: Fragments = &[
         "CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
               ELSE coalesce(d.turn, -1) END",
     ),
-    ("backs_off", "({is_retry} AND d.order_key IS NULL AND {share_key} IN ({keys_in_backoff}))"),
+    ("backs_off", "({is_retry} AND (d.order_key IS NULL OR d.source IS DISTINCT FROM 'apply') AND {share_key} IN ({keys_in_backoff}))"),
     (
         "keys_in_backoff",
         "SELECT coalesce(m.turn, m.partition, m.unit, -1) FROM handstamp.dead_letters m {indexed dead_letters_resting}
@@ -103,12 +102,13 @@ pub(crate) async fn backs_off<DB: TransactionStore>(
 
 /// Shows whether another worker has tried a row since it was read.
 ///
-/// A lease has no token column. A failure raises `replays` and an overtaking raises `overtaken`, so their sum serves as one.
+/// A lease has no token column. A failure raises `replays` and taking an order key raises `overtaken`, so their sum serves as one.
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LeaseToken(i32);
 
 impl LeaseToken {
-    pub(crate) fn new(replays: i32, rank: Rank) -> Self {
-        Self(replays + rank.level)
+    pub(crate) fn of(row: &WaitingRow) -> Self {
+        Self(row.replays + row.overtaken)
     }
 }
 
@@ -117,19 +117,17 @@ pub(crate) async fn are_unchanged<DB: TransactionStore>(
     connection: &mut DB::Connection,
     ids: &[i64],
     tokens: &[LeaseToken],
-    is_leased: bool,
 ) -> Result<bool, Failure> {
-    let count: i64 = sql("SELECT handstamp.count_runnable($1, $2, $3, $4)")
+    let count: i64 = sql("SELECT handstamp.count_runnable($1, $2, true, $3)")
         .sqlite(
             "SELECT count(*) FROM json_each($1) AS expected CROSS JOIN handstamp.dead_letters d
          ON d.id = expected.value
          WHERE closed_at IS NULL AND replays + overtaken = $2 ->> expected.key
-           AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS NOT $4
-                    ELSE taken > 0 OR replay_at <= {now} OR NOT $3 END",
+           AND CASE WHEN replay_at IS NULL THEN reason IN ('blocked', 'early') AND replay_error IS NOT $3
+                    ELSE taken > 0 OR replay_at <= {now} END",
         )
         .bind_list(ids)
         .bind_list(tokens.iter().map(|token| token.0).collect::<Vec<_>>())
-        .bind(is_leased)
         .bind(STOPPED)
         .fetch_one(connection)
         .timed::<DB>("checking held messages")

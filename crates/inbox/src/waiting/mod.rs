@@ -12,7 +12,6 @@ pub(crate) mod job_status;
 pub mod key_names;
 pub(crate) mod order_keys;
 pub(crate) mod park;
-pub mod retries;
 mod row;
 pub mod transitions;
 pub mod versions;

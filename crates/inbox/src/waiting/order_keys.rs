@@ -18,7 +18,7 @@ pub(super) const FIRST_OPEN: Fragments = &[(
 
 /// A blocked order key that this transaction has locked.
 pub(crate) struct LockedKey {
-    consumer: ConsumerId,
+    pub(super) consumer: ConsumerId,
     order_key: Vec<u8>,
 }
 
@@ -73,11 +73,12 @@ pub(crate) enum KeyHead {
 /// How many seconds a key may be behind and count as nearly caught up. New messages then wait for at most that long.
 const NEARLY_CAUGHT_UP: f64 = 5.0;
 
+/// Returns `None` if the key has no open row.
 pub(crate) async fn head<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     order_key: &[u8],
-) -> Result<KeyHead, Failure> {
+) -> Result<Option<KeyHead>, Failure> {
     let head: Option<(bool, bool)> = sql("
         SELECT reason = 'stored' AND attempts = 0,
                reason = 'blocked' AND attempts = 0 AND taken > 0 AND parked_at > {now + $3}
@@ -91,11 +92,11 @@ pub(crate) async fn head<DB: TransactionStore>(
     .fetch_optional(connection)
     .timed::<DB>("looking for held messages")
     .await?;
-    Ok(match head {
-        Some((true, _)) => KeyHead::Stored,
-        Some((_, true)) => KeyHead::CatchingUp,
+    Ok(head.map(|head| match head {
+        (true, _) => KeyHead::Stored,
+        (_, true) => KeyHead::CatchingUp,
         _ => KeyHead::Other,
-    })
+    }))
 }
 
 /// Locks the blocked order key of an open row, if it has one, against workers that park behind it.
@@ -142,12 +143,34 @@ pub(crate) async fn release<DB: TransactionStore>(
     transitions::queue_blocked::<DB>(connection, consumer, &order_key).await
 }
 
-/// Returns the order key of a message key or unit from this source.
-pub(crate) fn digest(source: &str, separator: u8, key: &[u8]) -> Option<[u8; 16]> {
+/// The first 16 bytes of the SHA-256 of a source and of what orders its messages.
+pub(crate) type OrderDigest = [u8; 16];
+
+/// The order keys of a broker's ordering units sort below this, and those of messages above it.
+const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
+
+/// No source's name contains a separator.
+fn digest(source: &str, separator: u8, key: &[u8]) -> OrderDigest {
     let digest: [u8; 32] =
         Sha256::new().chain_update(source).chain_update([separator]).chain_update(key).finalize().into();
-    digest.first_chunk().copied()
+    std::array::from_fn(|index| digest[index])
 }
 
-/// The order keys of a broker's ordering units sort below this, and those of message keys above it.
-pub(crate) const UNIT_KEYS_END: [u8; 6] = [0, 0, 0, 0, 0, 1];
+/// Returns the order key of a message key. The messages of one unit that have none share another.
+pub(crate) fn of_message(source: &str, key: Option<&[u8]>, unit: Option<i32>) -> Option<OrderDigest> {
+    match key {
+        Some(key) => Some(digest(source, 0, key)),
+        None => unit.map(|unit| digest(source, 2, &unit.to_be_bytes())),
+    }
+}
+
+/// Returns the order key that the rescued messages of a queue's ordering unit share.
+pub(crate) fn of_unit(queue: &str, unit: &[u8]) -> OrderDigest {
+    let mut key = digest(queue, 1, unit);
+    key[..UNIT_KEYS_END.len()].fill(0);
+    key
+}
+
+pub(crate) fn is_of_unit(order_key: &[u8]) -> bool {
+    order_key < &UNIT_KEYS_END[..]
+}

@@ -10,7 +10,7 @@ use super::job_state::{IS_JOB, IS_STOPPED, JobState, ROW_STATE};
 use crate::db::{Dialect, Fragments, FromRow, Row};
 use crate::failure::Reason;
 use handstamp_core::message::{Headers, Message, Position};
-use handstamp_flow::waiting::{LeasedRow, Rank, WaitingColumns, WaitingState};
+use handstamp_flow::waiting::{LeasedRow, WaitingColumns, WaitingState};
 
 /// How much of a payload a list reads.
 pub const SUMMARY_BYTES: usize = 512;
@@ -95,8 +95,8 @@ pub struct WaitingRow {
     pub unit: Option<i32>,
     /// A hash of its key, if that only selects a round-robin share.
     pub key_hash: Option<i32>,
-    /// Its place among the failed messages with its message key.
-    pub rank: Rank,
+    /// Above 0 if later messages with its key may have run while it held none.
+    pub overtaken: i32,
     /// Its entity and version, if it belongs to a sequence.
     pub sequence: Option<(Vec<u8>, i64)>,
     /// The error of the last failed attempt to forward it to Kafka.
@@ -130,6 +130,12 @@ impl WaitingRow {
     pub fn job_id(&self) -> Option<&str> {
         let id = self.headers.get_all(handstamp_core::record::EVENT_ID).flatten().next()?;
         str::from_utf8(id).ok().filter(|_| self.began_as_job())
+    }
+
+    /// Returns its topic or queue, or [`DIRECT_SOURCE`](super::DIRECT_SOURCE).
+    #[must_use]
+    pub fn source_name(&self) -> &str {
+        self.topic.as_deref().or(self.source.as_deref()).unwrap_or_default()
     }
 
     /// Returns whether it was parked for a failure of its own, and not merely to wait.
@@ -254,7 +260,7 @@ impl FromRow for WaitingRow {
             is_due,
             unit: row.get("unit")?,
             key_hash: row.get("turn")?,
-            rank: Rank { id, level: row.get("overtaken")? },
+            overtaken: row.get("overtaken")?,
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,
             failure_job: row.get("failure_job")?,

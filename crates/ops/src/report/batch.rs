@@ -213,7 +213,6 @@ fn is_routine(cause: CancelCause) -> bool {
         | C::BehindWaiting
         | C::BehindFailed
         | C::OldSnapshot
-        | C::Rehearsed
         | C::RateLimited
         | C::LeftState(_) => true,
         C::Interrupted

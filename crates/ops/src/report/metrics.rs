@@ -120,7 +120,6 @@ pub(super) struct WaitingMetrics {
     pub(super) closed: Counter,
     pub(super) failed: Counter,
     pub(super) duplicates: Counter,
-    pub(super) overtaken: Counter,
 }
 
 impl WaitingMetrics {
@@ -130,7 +129,6 @@ impl WaitingMetrics {
             closed: names::REPLAYS.counter(&labels("result", "closed")),
             failed: names::REPLAYS.counter(&labels("result", "failed")),
             duplicates: names::DUPLICATES.counter(&labels("cause", "replay")),
-            overtaken: names::OVERTAKEN.counter(&[Label::new("consumer", consumer)]),
         }
     }
 }

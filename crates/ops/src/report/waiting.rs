@@ -48,19 +48,4 @@ impl BatchReporter {
         self.consumer.waiting.closed.increment(1);
         self.consumer.waiting.duplicates.increment(u64::from(disposition == Disposition::Duplicate));
     }
-
-    /// Reports that a dead letter was applied after a later message with its message key.
-    pub fn overtaken_applied(&self, letter: i64, key: Option<&str>) {
-        self.consumer.waiting.overtaken.increment(1);
-        if let Some(repeats) = self.should_log("overtaken") {
-            warn!(
-                consumer = self.consumer(),
-                key,
-                letter,
-                repeats,
-                "an overtaken message was applied after later ones with its message key, and may have overwritten \
-                 their changes; set `order = key` or `newer` if order matters"
-            );
-        }
-    }
 }

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use handstamp_flow::waiting::{
-    Candidate, DuePosition, KeyShare, Page, Rank, RetryPage, Scan, ShareKey, ShareRows,
-};
-use handstamp_flow::{Millis, Order, RetrySchedule};
+use handstamp_flow::waiting::{Candidate, DuePosition, KeyShare, Page, Scan, ShareKey, ShareRows};
+use handstamp_flow::{Millis, RetrySchedule};
 
 use super::handlers::Handlers;
 use super::scenario::{MessageId, Scenario};
@@ -19,55 +17,20 @@ fn micros(time: u64) -> i64 {
 }
 
 pub(super) fn share_key(scenario: &Scenario, id: MessageId) -> ShareKey {
-    let unit = scenario.unit(id);
-    if scenario.order == Order::Key {
-        ShareKey::Ordered(unit.to_be_bytes().into())
+    if scenario.holds_keys() {
+        ShareKey::Ordered(scenario.key(id).to_be_bytes().into())
     } else {
-        ShareKey::Unordered(unit.cast_signed())
+        ShareKey::Unordered(scenario.partition(id).cast_signed())
     }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Letter {
-    level: i32,
-    failures: i32,
+    pub(super) failures: i32,
     /// When it was first parked for a failure. `None` if it is only blocked.
     pub(super) failed_at: Option<u64>,
     pub(super) due: u64,
     pub(super) leased_by: Option<u32>,
-}
-
-impl Letter {
-    pub(super) fn rank(&self, id: MessageId) -> Rank {
-        Rank { id, level: self.level }
-    }
-
-    /// Returns a number that grows whenever a batch fails or overtakes it.
-    pub(super) fn tries(&self) -> i32 {
-        self.failures + self.level
-    }
-}
-
-/// Reads the dead letters that precede a message, in pages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Cursor {
-    message: MessageId,
-    rank: Rank,
-    /// The first id that has not been read.
-    next: MessageId,
-}
-
-impl Cursor {
-    pub(super) fn new(message: MessageId, rank: Rank) -> Self {
-        Self { message, rank, next: 0 }
-    }
-
-    /// Moves past the first `limit` of the dead letters that it has found.
-    pub(super) fn page(&mut self, mut ids: Vec<MessageId>, limit: usize) -> RetryPage {
-        ids.truncate(limit);
-        self.next = ids.last().map_or(self.next, |last| last + 1);
-        RetryPage { has_more: ids.len() == limit, ids }
-    }
 }
 
 #[derive(Debug, Default)]
@@ -82,31 +45,19 @@ impl Database {
         !self.handlers.unapplied.contains(&id) || self.letters.contains_key(&id)
     }
 
-    pub(super) fn rank(&self, id: MessageId) -> Rank {
-        self.letters.get(&id).map_or(Rank::LIVE, |letter| letter.rank(id))
-    }
-
-    /// Returns the unread dead letters with a message's key that must run before it.
-    pub(super) fn preceding(&self, scenario: &Scenario, cursor: Cursor) -> Vec<MessageId> {
-        let unread = self.letters.range(cursor.next..).map(|(id, letter)| letter.rank(*id));
-        let with_key = unread.filter(|rank| scenario.key(rank.id) == scenario.key(cursor.message));
-        with_key.filter(|rank| rank.precedes(cursor.rank)).map(|rank| rank.id).collect()
-    }
-
-    /// Records that `later` overtakes these dead letters. Returns how many had not been overtaken before.
-    pub(super) fn overtake(&mut self, ids: &[MessageId], later: Rank) -> u64 {
-        let mut new = 0;
-        for (_, letter) in self.letters.iter_mut().filter(|(id, _)| ids.contains(id)) {
-            new += u64::from(letter.level == 0);
-            letter.level = letter.level.max(later.overtaken_level());
-        }
-        new
+    /// Returns the dead letters that hold a message's key.
+    pub(super) fn holding(&self, scenario: &Scenario, message: MessageId) -> impl Iterator<Item = MessageId> {
+        let earlier = self.letters.range(..message).map(|(id, _)| *id);
+        earlier.filter(move |id| scenario.holds_keys() && scenario.key(*id) == scenario.key(message))
     }
 
     /// Postpones the retries of a message's unit that no worker has leased.
     pub(super) fn back_off_unit(&mut self, scenario: &Scenario, message: MessageId, until: u64) {
         for (id, letter) in &mut self.letters {
-            if scenario.unit(*id) == scenario.unit(message) && letter.leased_by.is_none() {
+            if scenario.unit(*id) == scenario.unit(message)
+                && letter.failed_at.is_some()
+                && letter.leased_by.is_none()
+            {
                 letter.due = letter.due.max(until);
             }
         }

@@ -16,8 +16,6 @@ pub(super) struct Handlers {
     balances: Balances,
     expected: Balances,
     pub(super) unapplied: BTreeSet<MessageId>,
-    /// The messages that would have failed when a later one of their key succeeded. A rehearsal overtakes no others.
-    pub(super) excused: BTreeSet<MessageId>,
 }
 
 impl Handlers {
@@ -25,23 +23,10 @@ impl Handlers {
         self.balances.clone()
     }
 
-    /// Returns the unapplied messages that were sent before one, with its key.
-    pub(super) fn earlier(&self, scenario: &Scenario, id: MessageId) -> impl Iterator<Item = MessageId> {
-        self.unapplied.range(..id).copied().filter(move |earlier| scenario.key(*earlier) == scenario.key(id))
-    }
-
-    /// Returns whether a call succeeds. Its transaction may still roll back.
-    pub(super) fn call(&mut self, scenario: &Scenario, now: u64, id: MessageId) -> bool {
-        let succeeds = !scenario.fails(now, id);
-        if succeeds {
-            let failing: Vec<_> = self.earlier(scenario, id).filter(|id| scenario.fails(now, *id)).collect();
-            self.excused.extend(failing);
-        }
-        succeeds
-    }
-
     /// Commits a call's writes.
     pub(super) fn save(&mut self, scenario: &Scenario, id: MessageId, loaded: &mut Balances) -> Checked {
+        let earlier = self.unapplied.range(..id).find(|earlier| scenario.key(**earlier) == scenario.key(id));
+        ensure(earlier.is_none(), Invariant::NoneStale, || format!("message {id} overtook {earlier:?}"))?;
         let unit = scenario.unit(id);
         let balance = loaded.entry(unit).or_default();
         let expected = self.expected.entry(unit).or_default();

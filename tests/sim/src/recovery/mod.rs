@@ -4,7 +4,6 @@
 
 mod database;
 mod handlers;
-mod order;
 mod runner;
 mod scenario;
 mod transaction;

@@ -2,15 +2,13 @@
 
 use std::ops::Range;
 
-use handstamp_flow::{Millis, Order};
+use handstamp_flow::{HoldRule, Millis, Order, Prospect, SourceOrder};
 
 use crate::random::Random;
 
 /// Traffic outlasts the last fault by more than the longest delay of a scheduled retry.
 const TRAFFIC_ENDS: u64 = 65_000;
 const FAULTS_END: u64 = 45_000;
-/// No batch takes this long from one failure of a retry to the next.
-const LONGEST_PROOF: u64 = 10_000;
 
 /// A message's place in the traffic. It is also its offset and the id of its dead letter.
 pub(super) type MessageId = i64;
@@ -30,10 +28,6 @@ pub(super) struct Scenario {
     pub(super) partitions: u32,
     pub(super) slots: usize,
     pub(super) batch_size: usize,
-    /// Whether the handler makes an external call, which cannot be rolled back.
-    pub(super) is_external: bool,
-    /// How many retries one search returns.
-    pub(super) page: usize,
     pub(super) attempts: u32,
     /// Without one, an outage parks every message, as a bad migration does.
     pub(super) circuit_breaker: bool,
@@ -42,7 +36,7 @@ pub(super) struct Scenario {
     pub(super) failure_time: u64,
     /// When a worker is killed and restarted, latest first.
     pub(super) kills: Vec<u64>,
-    /// When every call fails. They are far apart, because a retry that fails on both sides of a success counts as bad.
+    /// When every call fails.
     outages: [Range<u64>; 2],
     pub(super) messages: Vec<Message>,
 }
@@ -62,24 +56,18 @@ impl Scenario {
             // Bursts form batches, and half of the traffic has key 0.
             sent += if random.chance(500) { 0 } else { random.below(1_600) };
             let key = if random.chance(500) { 0 } else { random.pick(&[1, 2, 3, 4, 5, 6]) };
-            // Others have a brief cause of their own, so that healthy retries wait behind overtaken ones.
+            // Others have a brief cause of their own.
             let brief = FAULTS_END.min(sent + random.below(4_000));
             let repaired = if random.chance(400) { brief } else { random.pick(&repairs) };
-            // A repair just before an outage would also put a success between two failures.
-            let mut starts = outages.iter().map(|outage| outage.start);
-            let next = starts.find(|start| (repaired..repaired + LONGEST_PROOF).contains(start));
-            let repaired = if random.chance(bad_rate) { next.unwrap_or(repaired) } else { 0 };
+            let repaired = if random.chance(bad_rate) { repaired } else { 0 };
             messages.push(Message { sent, key, repaired });
         }
-        let is_external = random.chance(200);
         Self {
             order: random.pick(&[Order::Partition, Order::Partition, Order::Partition, Order::Key]),
             workers: random.pick(&[1, 2, 3]),
             partitions: random.pick(&[1, 2, 3]),
             slots: random.pick(&[1, 2, 8]),
-            batch_size: if is_external { 1 } else { random.pick(&[1, 4, 100]) },
-            is_external,
-            page: random.pick(&[1, 3, 256]),
+            batch_size: random.pick(&[1, 1, 4, 100]),
             attempts: random.pick(&[1, 2, 5]),
             circuit_breaker: random.chance(400),
             retry_after: random.chance(300).then_some(Millis(1_500)),
@@ -106,6 +94,11 @@ impl Scenario {
     /// Returns what the handler may assume that no other call uses at the same time.
     pub(super) fn unit(&self, id: MessageId) -> u32 {
         if self.order == Order::Key { self.key(id) } else { self.partition(id) }
+    }
+
+    /// Returns whether a failed message holds back its key.
+    pub(super) fn holds_keys(&self) -> bool {
+        HoldRule::of(self.order, false, SourceOrder { has_key: true, is_kept: true }).holds(Prospect::Retry)
     }
 
     pub(super) fn fails(&self, now: u64, id: MessageId) -> bool {

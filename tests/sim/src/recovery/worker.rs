@@ -236,7 +236,6 @@ impl Worker {
                         id: batch.id,
                         is_waiting: false,
                         task: batch.task,
-                        attempt: batch.attempt,
                         messages,
                     });
                 }
@@ -278,7 +277,6 @@ impl Worker {
                         id: batch.id,
                         is_waiting: true,
                         task,
-                        attempt: batch.attempt,
                         messages,
                     });
                 }

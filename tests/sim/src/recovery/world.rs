@@ -34,8 +34,7 @@ impl RecoveryWorld {
         }
         let mut database = Database::default();
         database.handlers.unapplied.extend((0..).take(scenario.messages.len()));
-        let recalls = vec![Default::default(); scenario.workers as usize];
-        let mut env = Environment { scenario, database, now: 0, recalls, report: Report::default() };
+        let mut env = Environment { scenario, database, now: 0, report: Report::default() };
         let workers =
             (0..env.scenario.workers).map(|number| Worker::new(&mut env, number, random.next())).collect();
         Self { env, random, workers, runs: Vec::new(), trace, steps: 0 }
@@ -57,7 +56,7 @@ impl RecoveryWorld {
             self.runs.extend(started.map(|request| Run::new(&self.env, request)));
             for index in 0..self.runs.len() {
                 let (earlier, rest) = self.runs.split_at_mut(index);
-                rest[0].try_lock(&mut self.env, earlier)?;
+                rest[0].try_lock(&self.env, earlier);
             }
         }
         Ok(())
@@ -81,19 +80,14 @@ impl RecoveryWorld {
             let number = random.pick(&[0, env.scenario.workers - 1]);
             runs.retain(|run| run.request.worker != number);
             env.database.abandon(env.now, number);
-            env.recalls[number as usize] = Default::default();
             workers[number as usize] = Worker::new(env, number, random.next());
         } else if let Some(index) = runs.iter().position(|run| run.transaction.ends <= env.now) {
             let mut run = runs.remove(index);
             if *trace {
                 println!("{} {run:?}", env.now);
             }
-            match run.end(env)? {
-                Some((outcome, report)) => {
-                    workers[run.request.worker as usize].finished(env, &run.request, outcome, report);
-                }
-                None => runs.push(run),
-            }
+            let (outcome, report) = run.end(env)?;
+            workers[run.request.worker as usize].finished(env, &run.request, outcome, report);
         } else if let Some((_, index)) = wakeup {
             workers[index].poll(env);
         }

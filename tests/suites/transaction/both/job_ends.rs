@@ -84,7 +84,7 @@ async fn one_id_follows_a_job_from_its_timer_to_its_corrected_payload() {
     let id = delay(&database, job("wrong").id("long".repeat(100))).await;
     assert_eq!(status(&database, &id).await.state, JobState::Waiting);
     skip_an_hour(&database).await;
-    mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 5, Some(HOUR), true).await.unwrap();
+    mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 5, Some(HOUR)).await.unwrap();
     assert_eq!(status(&database, &id).await.state, JobState::Retrying);
     replay_failed(&database.pool, 1.into(), Reason::Rejected, "declined", None).await.unwrap();
     let JobStatus { state, attempts, last_error, may_have_acted, .. } = status(&database, &id).await;
@@ -107,7 +107,7 @@ async fn one_id_follows_a_job_from_its_timer_to_its_corrected_payload() {
 async fn a_job_in_doubt_is_neither_replaced_nor_cancelled() {
     let database = prepared().await;
     submit(&database, job("5").id("a")).await;
-    mark_dead(&database.pool, 1.into(), Reason::Unknown, "lost", 1, None, true).await.unwrap();
+    mark_dead(&database.pool, 1.into(), Reason::Unknown, "lost", 1, None).await.unwrap();
     assert_refused(&database, job("999").id("a")).await;
     let answer = cancel(&database, JobRef::new::<note>("a")).await;
     assert!(matches!(answer, JobCancellation::TooLate(JobStatus { may_have_acted: true, .. })), "{answer:?}");
@@ -144,8 +144,8 @@ async fn a_cancellation_commits_with_its_transaction_and_ends_every_copy() {
 #[tokio::test]
 async fn a_worker_submits_one_failure_job_for_each_final_failure() {
     let database = with_payouts(&[("a", 1), ("b", 2), ("c", 3), ("d", 4), ("e", 5)]).await;
-    mark_dead(&database.pool, 4.into(), Reason::Crashed, "", 3, None, true).await.unwrap();
-    mark_dead(&database.pool, 5.into(), Reason::Unknown, "lost", 1, None, true).await.unwrap();
+    mark_dead(&database.pool, 4.into(), Reason::Crashed, "", 3, None).await.unwrap();
+    mark_dead(&database.pool, 5.into(), Reason::Unknown, "lost", 1, None).await.unwrap();
     let worker = Running::start(
         Worker::builder(database.pool.clone()).consume_enqueued::<pay>().consume_enqueued::<refund>(),
     );
@@ -162,7 +162,7 @@ async fn a_worker_submits_one_failure_job_for_each_final_failure() {
 async fn only_a_replay_by_id_runs_a_job_after_its_failure_job() {
     let database = with_payouts(&[("a", 5), ("a", 6)]).await;
     let pool = &database.pool;
-    mark_dead(pool, 1.into(), Reason::Failed, "down", 5, Some(HOUR), true).await.unwrap();
+    mark_dead(pool, 1.into(), Reason::Failed, "down", 5, Some(HOUR)).await.unwrap();
     assert_eq!(number(&database, "SELECT count(failure_job) FROM {dead_letters}").await, 0);
     replay_failed(pool, 1.into(), Reason::Failed, "down", None).await.unwrap();
     for cents in [5, 6, 7] {
@@ -187,7 +187,7 @@ async fn only_a_replay_by_id_runs_a_job_after_its_failure_job() {
 async fn a_stopped_job_stays_stopped_however_its_running_retry_fails() {
     let database = with_payouts(&[("a", 5)]).await;
     let pool = &database.pool;
-    mark_dead(pool, 1.into(), Reason::Failed, "down", 1, Some(HOUR), true).await.unwrap();
+    mark_dead(pool, 1.into(), Reason::Failed, "down", 1, Some(HOUR)).await.unwrap();
     replays::cancel(pool, &Selection::default()).await.unwrap();
     for (reason, retry_in) in
         [(Reason::Failed, Some(HOUR)), (Reason::Rejected, None), (Reason::Unknown, None)]
@@ -233,7 +233,7 @@ async fn a_confirmed_call_has_acted_although_its_handler_failed() {
     let in_doubt = handstamp_inbox::calls::rows_in_doubt(&database.pool, &[1]).await.unwrap().unwrap();
     assert_eq!(in_doubt[&1], "payouts:a");
     assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
-    mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 1, None, true).await.unwrap();
+    mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 1, None).await.unwrap();
     assert_eq!(run(&database).await, ["a 5 failed true"]);
 }
 
@@ -283,7 +283,7 @@ async fn a_copy_that_commits_after_the_failure_job_does_not_run() {
     OUTBOX.submit(&mut slow, Job::new::<pay>(&6).id("a")).await.unwrap();
     let give_up = async || {
         submit(&database, Job::new::<pay>(&5).id("a")).await;
-        mark_dead(&database.pool, 2.into(), Reason::Failed, "down", 1, None, true).await.unwrap();
+        mark_dead(&database.pool, 2.into(), Reason::Failed, "down", 1, None).await.unwrap();
     };
     if super::CONCURRENT_WRITERS {
         give_up().await;

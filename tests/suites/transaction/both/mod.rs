@@ -8,7 +8,6 @@ mod collisions;
 mod delivery;
 mod dispatch;
 mod duplicates;
-pub mod earlier_retries;
 mod failing_jobs;
 pub mod handlers;
 mod heartbeats;

@@ -13,6 +13,7 @@ use handstamp_inbox::timers::admin::{TimerEntry, TimerFilter};
 use handstamp_inbox::timers::declarations::{Declaration, declare};
 use handstamp_inbox::waiting::transitions::{mark_dead, replay_failed};
 use handstamp_ops::Intervals;
+use handstamp_tests::passable;
 use handstamp_tests::{Running, eventually};
 use sqlx::pool::PoolOptions;
 
@@ -403,7 +404,7 @@ async fn a_retrying_run_skips_periods_until_it_fails_permanently() {
     run_pending(&builder(&database).consume_enqueued::<skipping>()).await.unwrap();
     assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 1);
     let id = number(&database, "SELECT id FROM {dead_letters}").await;
-    mark_dead(pool, id.into(), Reason::Failed, "outage", 5, Some(DAY), false).await.unwrap();
+    mark_dead(pool, passable(id), Reason::Failed, "outage", 5, Some(DAY)).await.unwrap();
     assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 0);
     for (retry_in, jobs) in [(Some(DAY), 0), (None, 1)] {
         replay_failed(pool, id.into(), Reason::Failed, "outage", retry_in).await.unwrap();

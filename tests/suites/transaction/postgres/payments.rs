@@ -9,8 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use handstamp::testing::register;
 use handstamp::{
-    BoxError, Effects, Health, Inbox, Job, Json, Kafka, State, Worker, WorkerError, idempotent,
-    may_have_acted,
+    BoxError, Effects, Health, Inbox, Job, Json, Kafka, State, Worker, idempotent, may_have_acted,
 };
 use handstamp_inbox::consumers::pauses;
 use handstamp_ops::Intervals;

@@ -16,10 +16,10 @@ use handstamp_inbox::timers::schedules;
 use handstamp_inbox::transaction::{Connections, SharedConnection};
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
 use handstamp_inbox::waiting::{NewRow, backlog, transitions};
+use handstamp_tests::passable;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgConnection, PgPool};
 
-use super::both::earlier_retries::{park_many, retries_before};
 use super::both::handlers::Credits;
 use super::both::number;
 use super::faults::holding;
@@ -289,8 +289,7 @@ async fn releasing_a_key_reads_no_backlog() {
         if is_analysed {
             fixture.execute("VACUUM ANALYZE handstamp.dead_letters".to_owned()).await;
         }
-        let fail =
-            transitions::mark_dead(&fixture.pool, (ROWS + 1).into(), Reason::Rejected, "", 1, None, false);
+        let fail = transitions::mark_dead(&fixture.pool, passable(ROWS + 1), Reason::Rejected, "", 1, None);
         let read = fixture.reads(async { fail.await.unwrap() }).await;
         assert!(read < 100, "analysed: {is_analysed}, read: {read}");
         let queued = "SELECT count(*) FROM {dead_letters} WHERE reason = 'blocked' AND replay_at IS NOT NULL";
@@ -512,18 +511,26 @@ async fn large_jobs_are_leased_in_smaller_numbers() {
     }
 }
 
-#[tokio::test]
-async fn a_message_reads_few_of_many_failed_ones() {
-    for (change, first) in [("overtaken = 0", Some(1)), ("overtaken = 1", Some(1)), ("partition = 1", None)] {
-        let fixture = Fixture::new().await;
-        park_many(&fixture.database, &fixture.assigned, ROWS).await;
-        fixture.execute(format!("UPDATE handstamp.dead_letters SET {change}")).await;
-        fixture.execute("VACUUM handstamp.dead_letters".to_owned()).await;
-        let run =
-            async { assert_eq!(retries_before(&fixture.assigned, None).await.ids.first().copied(), first) };
-        let read = fixture.reads(run).await;
-        assert!(read < 1_000, "{change}: {read}");
-    }
+/// Parks messages without a key in partition 0, with the ids `1..=rows` and a scheduled retry.
+async fn park_many(database: &Database<Store>, assigned: &Assigned<Store>, rows: i64) {
+    let task = handstamp_inbox::apply::Task::park_crashed(3);
+    assigned
+        .run_task(
+            &handstamp_inbox::apply::Consumer::of::<super::handlers::Credits>(&()),
+            &message_at("first", 0),
+            task,
+        )
+        .await
+        .unwrap();
+    execute(database, "UPDATE {dead_letters} SET reason = 'failed', replay_at = parked_at").await;
+    let copy = format!(
+        r#"WITH RECURSIVE numbers (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM numbers WHERE n < {rows})
+           INSERT INTO {{dead_letters}}
+               (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", headers, replay_at)
+           SELECT consumer, reason, '', attempts, cluster, topic, topic_id, 0, 1000 + n, headers, replay_at
+           FROM numbers, {{dead_letters}}"#
+    );
+    execute(database, &copy).await;
 }
 
 #[tokio::test]

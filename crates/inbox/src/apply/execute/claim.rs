@@ -59,15 +59,13 @@ impl<DB: Store> Executor<'_, DB> {
         let units = &self.context.units;
         // A live batch with the same key would hold the unit and wait for the claim.
         let waited = units.locks.is_exclusive && self.lock_units(inbox).await?;
-        let entry = units.entry();
         let claimed: Vec<_> = self.members.iter().map(|decoded| self.context.claimed(decoded)).collect();
-        let mut claim =
-            inbox.claim(&self.context.request(&claimed, entry.as_ref())).await.inspect_err(|failure| {
-                self.monitor.report.mispredicted =
-                    self.context.expects_new && failure.condition() == Some(Condition::UniqueViolation);
-                // A cached daily table may have been dropped.
-                self.handler.days.forget();
-            })?;
+        let mut claim = inbox.claim(&self.context.request(&claimed)).await.inspect_err(|failure| {
+            self.monitor.report.mispredicted =
+                self.context.expects_new && failure.condition() == Some(Condition::UniqueViolation);
+            // A cached daily table may have been dropped.
+            self.handler.days.forget();
+        })?;
         let Some(consumer) = claim.consumer else { return Ok(None) };
         self.monitor.report.uses_snapshot |= claim.uses_snapshot;
         self.check_waiting(consumer, &mut claim, inbox).await?;
@@ -87,7 +85,7 @@ impl<DB: Store> Executor<'_, DB> {
                 _ => inbox.refused(self.context.batch.partitions(), &claim.rows),
             });
         } else if !claim.has_entered_units && !units.is_empty() {
-            self.enter_units(machine, consumer, waited, inbox).await?;
+            self.enter_units(machine, waited, inbox).await?;
         }
         Ok(Some(consumer))
     }

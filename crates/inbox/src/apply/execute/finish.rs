@@ -27,9 +27,6 @@ impl<DB: Store> Executor<'_, DB> {
         consumer: ConsumerId,
         inbox: &mut Inbox<DB>,
     ) -> StepResult {
-        if let Err(failure) = self.end_rehearsal(machine, inbox).await {
-            return self.failed(failure);
-        }
         // Recording a footprint leaves savepoints of its own.
         if self.savepoints == Savepoints::Refused && self.monitor.has_entered && self.footprint.is_none() {
             DB::refuse_savepoints(inbox.transaction().parts().1);

@@ -42,7 +42,6 @@ use crate::api::{Inbox, Store};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::footprint::Footprint;
 use crate::transaction::role::Role;
-use crate::waiting::retries::EarlierRetries;
 use handstamp_core::message::Span;
 use handstamp_flow::{AbortReason, Step, StepResult, TransactionMachine};
 
@@ -57,8 +56,6 @@ struct Executor<'a, DB: Store> {
     phase: &'a mut CallPhase<DB>,
     /// The error of the last failed step.
     failure: Option<Failure>,
-    /// See [`BatchFailure::earlier_retries`].
-    earlier_retries: EarlierRetries,
     /// The index of the most recently processed message.
     at: usize,
     /// Whether the last step that failed was a handler's.
@@ -109,7 +106,6 @@ impl<DB: Store> Executor<'_, DB> {
                         failure,
                         in_handler: self.in_handler,
                         culprit: is_postponed.then_some(self.at).or(machine.culprit()),
-                        earlier_retries: self.earlier_retries,
                     });
                 }
                 _ => machine.advance(self.failed(out_of_order())),

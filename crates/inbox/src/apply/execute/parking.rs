@@ -8,7 +8,7 @@ use crate::calls;
 use crate::db::ConsumerId;
 use crate::failure::{Failure, FailureKind, Reason, report};
 use crate::waiting::versions;
-use handstamp_flow::{StepResult, TransactionMachine};
+use handstamp_flow::{Prospect, StepResult, TransactionMachine};
 
 impl<DB: Store> Executor<'_, DB> {
     pub(super) async fn park(
@@ -28,19 +28,23 @@ impl<DB: Store> Executor<'_, DB> {
         let mut park_cause = self.park_cause(machine, index);
         let Some(decoded) = self.members.get(index) else { return self.failed(out_of_order()) };
         let order_key = decoded.order_key.as_ref().map(<[u8; 16]>::as_slice);
-        // An early message must not block later ones, which may include the versions that it is waiting for.
-        let order_key = order_key.filter(|_| !machine.is_early(index));
+        let (rule, mut holds) = (decoded.hold, machine.holds_key(index));
         let sequence = decoded.version.as_ref().filter(|_| machine.is_in_sequence(index));
         let sequence = sequence.map(|version| (&*version.entity, version.number));
         if self.handler.spec.options.lease.is_some() {
             let row = park_cause.letter(self.context, decoded, consumer, order_key, sequence);
             let doubt = calls::doubt_of_new_row::<DB>(inbox.transaction().connection(), &row).await;
             match doubt {
-                Ok(Some(error)) => (park_cause.reason, park_cause.error) = (Reason::Unknown, error),
+                Ok(Some(error)) => {
+                    (park_cause.reason, park_cause.error) = (Reason::Unknown, error);
+                    holds = machine.is_blocked(index)
+                        || (!machine.is_early(index) && rule.holds(Prospect::Replay));
+                }
                 Ok(None) => {}
                 Err(failure) => return self.failed(failure),
             }
         }
+        let order_key = order_key.filter(|_| holds);
         let letter = park_cause.letter(self.context, &self.members[index], consumer, order_key, sequence);
         let written = park::write_blocking(inbox.transaction(), &letter).await;
         let ParkCause { reason, error, .. } = park_cause;

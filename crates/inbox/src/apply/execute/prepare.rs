@@ -12,15 +12,15 @@ use crate::apply::call::Cancel;
 use crate::apply::context::{BatchContext, CallPhase};
 use crate::apply::instance::HandlerInstance;
 use crate::apply::learned::CHANGES_ROLE;
-use crate::apply::read::{DecodedMessage, OrderDigest};
+use crate::apply::read::DecodedMessage;
 use crate::apply::sharing::BatchMonitor;
 use crate::apply::units::BatchUnits;
-use crate::apply::{Batch, BatchDone, BatchFailure, Origin, Times, rescued};
+use crate::apply::{Batch, BatchDone, BatchFailure, Origin, Times, holding};
 use crate::transaction::Connections;
-use crate::waiting::retries::EarlierRetries;
+use crate::waiting::order_keys::OrderDigest;
 use handstamp_core::key::{EventTime, Key};
 use handstamp_core::message::{Message, Span};
-use handstamp_flow::{BatchEntry, OnFailure, TransactionMachine, Version};
+use handstamp_flow::{BatchEntry, OnFailure, Prospect, TransactionMachine, Version};
 
 pub(super) async fn execute_once<DB: Store>(
     handler: &HandlerInstance<DB>,
@@ -50,14 +50,12 @@ pub(super) async fn execute_once<DB: Store>(
         units: if matches!(phase, CallPhase::Made(_)) {
             BatchUnits::default()
         } else {
-            BatchUnits::of(spec, batch, messages).recalling_overtaken(
-                handler.with_recalls(|budget, now| batch.run_mode().recalls(*budget, now)),
-            )
+            BatchUnits::of(spec, batch, messages)
         },
     };
     let mut members: Vec<_> =
         messages.iter().map(|message| DecodedMessage::of(&handler.spec, message, batch)).collect();
-    rescued::assign_units(&mut members, &batch.origin);
+    holding::assign_keys(handler, &mut members, &batch.origin);
     if by_day {
         let stored = members.iter().filter_map(|decoded| decoded.stored.as_deref());
         let missing = handler.days.missing(stored);
@@ -68,6 +66,13 @@ pub(super) async fn execute_once<DB: Store>(
         Span::Many => TransactionMachine::together(entries),
         Span::One | Span::Any => TransactionMachine::new(entries),
     };
+    let prospect = |decoded: &DecodedMessage<'_>| {
+        decoded
+            .park_cause
+            .as_ref()
+            .map_or(Prospect::Replay, |cause| cause.reason.prospect(context.retries.is_some()))
+    };
+    let machine = machine.holding(members.iter().map(|decoded| (decoded.hold, prospect(decoded))).collect());
     let machine = if spec.records { machine.recorded() } else { machine };
     let machine = if context.only_stores { machine.without_claims() } else { machine };
     let machine = match spec.options.on_collision {
@@ -105,7 +110,6 @@ pub(super) async fn execute_once<DB: Store>(
         abandoned,
         phase,
         failure: None,
-        earlier_retries: EarlierRetries::default(),
         at: 0,
         in_handler: false,
         parked: Vec::new(),

@@ -140,12 +140,8 @@ async fn claim_any(
         .bind(places().map(|place| Some(place?.offset.0)).collect::<Vec<_>>())
         .bind(&raw)
         .bind(&canonical)
-        .bind(messages.iter().filter_map(|message| message.order_key).collect::<Vec<_>>())
-        .bind(request.units.map(|units| units::lock_ids(request.consumer, units.locks)))
-        .bind(request.units.map(|units| units.source))
-        .bind(request.units.map(|units| &units.keys))
-        .bind(request.units.map(|units| &units.keyless))
-        .bind(request.units.map(|units| units.level))
+        .bind(messages.iter().flat_map(ClaimItem::order_keys).collect::<Vec<_>>())
+        .bind(units::lock_ids(request.consumer, request.units.unwrap_or_default()))
         .fetch_one(&mut *connection)
         .await?;
     let claimed = Claimed::verify(connection, &row, request.by_day).await?;
@@ -158,7 +154,7 @@ async fn claim_any(
         inserted: message.key.is_some_and(|key| inserted.contains(key)),
         parked: parked.contains(&number),
         ahead: ahead.contains(&number),
-        blocked: message.order_key.is_some_and(|key| blocked.contains(key)),
+        blocked: message.order_keys().any(|key| blocked.contains(key)),
         ..ClaimStatus::default()
     });
     let mut rows = vec![None; partitions.len()];
@@ -178,7 +174,7 @@ async fn claim_any(
         ages: Vec::new(),
         rows,
         uses_snapshot: uses_snapshot(&row)?,
-        has_entered_units: row.try_get("has_entered")?,
+        has_entered_units: request.units.is_some() && row.try_get("has_entered")?,
     };
     Ok((claimed, claim))
 }
@@ -196,14 +192,14 @@ async fn claim_any(
 /// | `$4` to `$8` | Per partition: number, cluster, topic id, incarnation, offsets that its row must cover |
 /// | `$9` to `$13` | Per message: key, partition, offset, raw and canonical fingerprint |
 /// | `$14` | Order keys |
-/// | `$15` to `$19` | For `enter_units`: lock ids, source, message keys, keyless units, level |
+/// | `$15` | The ids of the units' shared locks |
 fn statement(table: &str, scans: Scans) -> String {
     let row = progress_row("(SELECT id FROM consumer)", "$3", "wanted");
-    let restore = scans.restore();
+    let (restore, enter) = (scans.restore(), units::try_lock("$15::int8[]", false));
     format!(
         r#"
 WITH consumer AS (
-    SELECT id, handstamp.enter_units(id, $15, $16, $17, $18, $19) AS has_entered
+    SELECT id, {enter} AS has_entered
     FROM handstamp.consumers WHERE name = $1 AND key_definition = $2
 ), tracked AS (
     SELECT part, partition, cluster, topic_id, next, passed, ahead,

@@ -4,7 +4,6 @@
 
 use std::collections::HashSet;
 
-use sha2::{Digest as _, Sha256};
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{Arguments as _, Encode, PgConnection, Postgres, Row as _, Type};
 
@@ -15,7 +14,7 @@ use crate::db::ConsumerId;
 use crate::db::citus::IS_CITUS;
 use crate::db::schema::in_schema;
 use crate::transaction::Tracking;
-use crate::transaction::claim::{Claim, ClaimRequest, UnitEntry};
+use crate::transaction::claim::{Claim, ClaimItem, ClaimRequest};
 use handstamp_flow::{ClaimStatus, ClaimedRow, NextOffset};
 
 /// Claims the keys, if each progress row is as expected, has no offset of the request and nothing in `ahead`, no order
@@ -78,7 +77,7 @@ fn read(request: &ClaimRequest<'_>, row: &PgRow, mut claimed: Claimed) -> sqlx::
 
 fn one(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
     let (table, conditions, message) =
-        (table(request), conditions(request, scans, parameters)?, request.messages[0]);
+        (table(request), conditions(request, parameters)?, request.messages[0]);
     let (key, fingerprint) = (parameters.add(message.key)?, message.remembered());
     let raw = parameters.add(fingerprint.map(handstamp_flow::Fingerprint::primary))?;
     let canonical = parameters.add(fingerprint.and_then(handstamp_flow::Fingerprint::distinct_canonical))?;
@@ -93,7 +92,7 @@ fn one(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) ->
 /// Keys are inserted in sorted order, so transactions that claim the same keys cannot deadlock. The aggregates make the
 /// batch's lock timeout start only after the last insert.
 fn many(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
-    let (table, conditions) = (table(request), conditions(request, scans, parameters)?);
+    let (table, conditions) = (table(request), conditions(request, parameters)?);
     let keyed = request.messages.iter().filter_map(|message| Some((message.key?, message.remembered())));
     let mut keyed: Vec<_> = keyed.collect();
     // Of an in-batch duplicate, the first fingerprint is stored.
@@ -127,59 +126,22 @@ fn many(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -
 }
 
 /// Returns the conditions on the consumer's row.
-fn conditions(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Parameters) -> sqlx::Result<String> {
+fn conditions(request: &ClaimRequest<'_>, parameters: &mut Parameters) -> sqlx::Result<String> {
     let (name, definition) = (parameters.add(request.consumer)?, parameters.add(request.definition)?);
     let mut conditions = vec![format!("name = {name} AND key_definition = {definition}")];
     conditions.extend(progress(request, parameters)?);
-    let order_keys: Vec<_> = request.messages.iter().filter_map(|message| message.order_key).collect();
+    let order_keys: Vec<_> = request.messages.iter().flat_map(ClaimItem::order_keys).collect();
     if !order_keys.is_empty() {
         let keys = parameters.add(order_keys)?;
         conditions.push(format!(
             "NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = id AND order_key = ANY ({keys}))"
         ));
     }
-    if let Some(units) = request.units {
-        let arguments = [
-            parameters.add(units::lock_ids(request.consumer, units.locks))?,
-            parameters.add(units.source)?,
-            parameters.add(&units.keys)?,
-            parameters.add(&units.keyless)?,
-            parameters.add(units.level)?,
-        ];
-        let enter = format!("handstamp.enter_units(id, {})", arguments.join(", "));
-        // A PL/pgSQL call costs more than the rest of a small claim, so its usual case is repeated here.
-        conditions.push(if scans == Scans::OffForClaim {
-            format!("CASE WHEN {} THEN true ELSE {enter} END", are_free(units, &arguments[0], parameters)?)
-        } else {
-            enter
-        });
+    if let Some(locks) = request.units {
+        let ids = parameters.add(units::lock_ids(request.consumer, locks))?;
+        conditions.push(units::try_lock(&ids, locks.slots.is_power_of_two()));
     }
     Ok(conditions.join(" AND "))
-}
-
-/// Returns the condition that takes the units' `locks`, and holds if no failed message can precede their keys.
-fn are_free(units: &UnitEntry<'_>, locks: &str, parameters: &mut Parameters) -> sqlx::Result<String> {
-    // The subquery hides the array's size, which could make PostgreSQL plan each execution again.
-    let locked = match units.locks.numbers().count() {
-        1 => format!("pg_try_advisory_xact_lock_shared({locks}[1])"),
-        _ => format!("true = ALL (SELECT pg_try_advisory_xact_lock_shared(unnest((SELECT {locks}))))"),
-    };
-    let none_failed = |condition: &str| {
-        format!(
-            " AND NOT EXISTS (SELECT FROM handstamp.dead_letters
-                              WHERE consumer = consumers.id AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
-                                AND (overtaken = 0 OR replay_at IS NOT NULL) {condition} OFFSET 0)"
-        )
-    };
-    // As in `enter_units`, a few keys are cheaper to look up than the rows that an old snapshot keeps in the index.
-    if units.keys.len() > 4 {
-        return Ok(locked + &none_failed(""));
-    }
-    // Before PostgreSQL 17, `= ANY` on this column of the index could read all of the consumer's entries.
-    units.keys.iter().try_fold(locked, |all, key| {
-        let digest = parameters.add(&Sha256::digest(key)[..])?;
-        Ok(all + &none_failed(&format!("AND sha256(coalesce(message_key, '')) = {digest}")))
-    })
 }
 
 /// Returns the condition on the progress rows, if there are any.

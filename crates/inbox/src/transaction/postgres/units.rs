@@ -14,6 +14,21 @@ pub(super) fn lock_ids(consumer: &str, locks: UnitLocks) -> Vec<i64> {
     locks.numbers().map(|number| first.wrapping_add(number.into())).collect()
 }
 
+/// Returns the condition that takes shared locks on the array `ids` without waiting, and holds if no attempt in this
+/// transaction has missed one. The setting tells `lock_units` that the snapshot is older than the lock's holder.
+pub(super) fn try_lock(ids: &str, is_single: bool) -> String {
+    // The subquery hides the array's size, which could make PostgreSQL plan each execution again.
+    let locked = if is_single {
+        format!("pg_try_advisory_xact_lock_shared({ids}[1])")
+    } else {
+        format!("true = ALL (SELECT pg_try_advisory_xact_lock_shared(unnest((SELECT {ids}))))")
+    };
+    format!(
+        "CASE WHEN {locked} THEN current_setting('handstamp.unit_was_busy', true) IS DISTINCT FROM 'on'
+              ELSE set_config('handstamp.unit_was_busy', 'on', true) IS NULL END"
+    )
+}
+
 impl UnitStore for Postgres {
     async fn lock_units(
         connection: &mut PgConnection,

@@ -81,7 +81,7 @@ impl ClaimStore for Sqlite {
             ages: Vec::new(),
             rows: Vec::new(),
             uses_snapshot: false,
-            has_entered_units: false,
+            has_entered_units: true,
         };
         let Some(id) = claim.consumer else { return Ok(claim) };
         let mut stored = Vec::new();
@@ -108,10 +108,10 @@ impl ClaimStore for Sqlite {
                     new.insert(key);
                 }
             }
-            let blocked = match asked.order_key {
-                Some(order_key) => keys::is_blocked::<Self>(connection, id, order_key).await?,
-                None => false,
-            };
+            let mut blocked = false;
+            for order_key in asked.order_keys() {
+                blocked |= keys::is_blocked::<Self>(connection, id, order_key).await?;
+            }
             found.push(ClaimStatus {
                 inserted: false,
                 parked,

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use super::submit_failure_jobs;
+use super::{HOLDS, give_up_keys, submit_failure_jobs, take_keys};
 use crate::db::{ConsumerId, Timed as _, expand, seconds, sql};
 use crate::failure::{Failure, Reason};
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_state::JOB_STATE;
 use crate::waiting::order_keys;
 use handstamp_core::error::storable;
-use handstamp_flow::waiting::Rank;
 
 /// Releases a message after a failed attempt, records `attempts` and `error`, and schedules a retry after `delay`.
 /// After an error, it becomes due when its lease expires, and the attempt is not counted.
@@ -50,34 +49,34 @@ pub struct FailedRow {
     pub id: i64,
     /// The worker's own failure handler. During a deploy, another worker can delete the database's record at any time.
     pub on_dead: Option<ConsumerId>,
+    /// Whether later messages with its order key wait behind it.
+    pub holds: bool,
 }
 
 impl From<i64> for FailedRow {
     fn from(id: i64) -> Self {
-        Self { id, on_dead: None }
+        Self { id, on_dead: None, holds: true }
     }
 }
 
-/// Turns a stored message into an ordinary dead letter. If it `blocks`, later messages with its order key wait
-/// behind it.
+/// Turns a stored message into an ordinary dead letter.
 pub async fn mark_dead<DB: TransactionStore>(
     pool: &Pool<DB>,
-    FailedRow { id, on_dead }: FailedRow,
+    FailedRow { id, on_dead, holds }: FailedRow,
     reason: Reason,
     error: &str,
     attempts: u32,
     retry_in: Option<Duration>,
-    blocks: bool,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let locked = order_keys::lock::<DB>(connection, id).await?;
     let parked = sql("
-        -- :id, :reason, :error, :attempts, :retry_in, :blocks
+        -- :id, :reason, :error, :attempts, :retry_in, :holds
         UPDATE handstamp.dead_letters
         SET reason = :reason, error = :error, attempts = :attempts, parked_at = {now}, taken = 0, was_stored = true,
             replay_at = {now + :retry_in::int4}, retrying_since = CASE WHEN :retry_in IS NOT NULL THEN {now} END,
-            order_key = CASE WHEN :blocks THEN order_key END
+            order_key = CASE WHEN :holds THEN order_key END
         WHERE id = :id AND reason = 'stored' AND closed_at IS NULL")
     .persistent(false)
     .bind(id)
@@ -85,7 +84,7 @@ pub async fn mark_dead<DB: TransactionStore>(
     .bind(storable(error))
     .bind(i32::try_from(attempts).unwrap_or(i32::MAX))
     .bind(retry_in.map(seconds))
-    .bind(blocks)
+    .bind(holds)
     .execute(connection)
     .timed::<DB>("parking a waiting message")
     .await?;
@@ -96,7 +95,7 @@ pub async fn mark_dead<DB: TransactionStore>(
     transaction.commit().await
 }
 
-/// Records a failed replay. The dead letter stays open, and the replays queued behind it are cancelled. Its reason
+/// Records a failed replay. The dead letter stays open. If it holds its key, the replays behind it are cancelled. Its reason
 /// changes only if it was `early` or `blocked`, or if its effects may now exist. It is retried after `retry_in`, unless
 /// an operator has stopped it meanwhile. It then stays stopped, and gets no failure job.
 pub async fn replay_failed<DB: TransactionStore>(
@@ -122,7 +121,7 @@ pub async fn replay_failed_in_doubt<DB: TransactionStore>(
 /// If the failure `is_retryable`, the row keeps the start of its retries, so that a longer `retry_for` resumes them.
 async fn record_replay<DB: TransactionStore>(
     pool: &Pool<DB>,
-    FailedRow { id, on_dead }: FailedRow,
+    FailedRow { id, on_dead, holds }: FailedRow,
     reason: Reason,
     error: &str,
     retry_in: Option<Duration>,
@@ -130,7 +129,8 @@ async fn record_replay<DB: TransactionStore>(
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let failed: Option<(i16, Option<Vec<u8>>)> = sql(expand!(
+    let locked = order_keys::lock::<DB>(connection, id).await?;
+    let failed: Option<(i16, Option<Vec<u8>>, bool)> = sql(expand!(
         "
         UPDATE handstamp.dead_letters AS d SET taken = 0, replays = replays + 1,
             replay_error = CASE WHEN {is_stopped} THEN replay_error ELSE $2 END,
@@ -141,8 +141,9 @@ async fn record_replay<DB: TransactionStore>(
             reason = CASE WHEN reason IN ('early', 'blocked')
               OR $3 IN ('unknown', 'transaction_ended_by_handler')
                           THEN $3 ELSE reason END
-        WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key",
-        JOB_STATE
+        WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key, replay_at IS NULL AND {holds_while_scheduled}",
+        JOB_STATE,
+        HOLDS
     ))
     .persistent(false)
     .bind(id)
@@ -156,23 +157,45 @@ async fn record_replay<DB: TransactionStore>(
     if failed.is_some() {
         submit_failure_jobs::<DB>(connection, &[id], on_dead).await?;
     }
-    if let Some((consumer, Some(order_key))) = failed {
-        // `IS TRUE` keeps the planner from walking the primary key, through other keys' backlogs.
-        sql("
-            UPDATE handstamp.dead_letters
-            SET replay_at = CASE WHEN retrying_since IS NOT NULL THEN replay_at END, replay_error = $2
-            WHERE consumer = $3 AND order_key = $4 AND closed_at IS NULL
-              AND (id > $1 AND replay_at IS NOT NULL AND reason <> 'stored') IS TRUE")
-        .persistent(false)
-        .bind(id)
-        .bind(format!("not tried: the replay of the earlier dead letter {id} failed"))
-        .bind(consumer)
-        .bind(&order_key[..])
-        .execute(connection)
-        .timed::<DB>("recording a failed replay")
-        .await?;
+    match failed {
+        Some((consumer, Some(order_key), false)) if holds => {
+            cancel_successors::<DB>(connection, ConsumerId(consumer), &order_key, id).await?;
+        }
+        Some((_, Some(_), _)) => {
+            give_up_keys::<DB>(connection, &[id]).await?;
+            order_keys::release::<DB>(connection, locked).await?;
+        }
+        Some((_, None, _)) if holds => take_keys::<DB>(connection, &[id]).await?,
+        _ => {}
     }
     transaction.commit().await
+}
+
+/// Cancels the replays that are queued behind a failed one. Automatic retries keep their schedules.
+async fn cancel_successors<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    order_key: &[u8],
+    id: i64,
+) -> Result<(), Failure> {
+    // `IS TRUE` keeps the planner from walking the primary key, through other keys' backlogs.
+    sql(expand!(
+        "UPDATE handstamp.dead_letters AS d
+         SET replay_at = CASE WHEN retrying_since IS NOT NULL THEN replay_at END, replay_error = $2,
+             order_key = CASE WHEN retrying_since IS NOT NULL OR NOT {holds_while_scheduled} THEN order_key END
+         WHERE consumer = $3 AND order_key = $4 AND closed_at IS NULL
+           AND (id > $1 AND replay_at IS NOT NULL AND reason <> 'stored') IS TRUE",
+        HOLDS
+    ))
+    .persistent(false)
+    .bind(id)
+    .bind(format!("not tried: the replay of the earlier dead letter {id} failed"))
+    .bind(consumer.0)
+    .bind(order_key)
+    .execute(connection)
+    .timed::<DB>("recording a failed replay")
+    .await
+    .map(drop)
 }
 
 /// Makes the retries of a dead letter's unit wait for `backoff`, in every process. They keep their due times.
@@ -194,24 +217,6 @@ pub async fn back_off_unit<DB: TransactionStore>(
         .timed::<DB>("postponing retries")
         .await?;
     transaction.commit().await
-}
-
-/// Records that `later` overtakes these failed messages. A row that is locked is found again by the next message.
-pub(crate) async fn overtake<DB: TransactionStore>(
-    connection: &mut DB::Connection,
-    ids: &[i64],
-    later: Rank,
-) -> Result<(), Failure> {
-    sql("
-        UPDATE handstamp.dead_letters SET overtaken = {greatest overtaken, $2}
-        WHERE id IN (SELECT id FROM handstamp.dead_letters WHERE id {in $1} {FOR UPDATE SKIP LOCKED})")
-    .persistent(false)
-    .bind_list(ids)
-    .bind(later.overtaken_level())
-    .execute(connection)
-    .timed::<DB>("overtaking a failed message")
-    .await
-    .map(drop)
 }
 
 /// Makes a row wait for the earlier versions of its entity.

@@ -9,6 +9,7 @@
 //! | `job` | Every open copy of a job | `Closed` |
 //! | `failure_job` | A job that is `Dead` or dropped | The same, and a new job to `Queued` |
 //! | `replay` | A dead letter | `Replaying`, `Stopped` |
+//! | `hold` | Any open state | The same, with another order key |
 //! | `details` | Any state | The same |
 //!
 //! Each statement's `WHERE` is its precondition, so a transition that lost a race changes nothing.
@@ -22,6 +23,7 @@ mod close;
 mod details;
 mod failure;
 mod failure_job;
+mod hold;
 mod job;
 mod lease;
 mod replay;
@@ -32,6 +34,7 @@ pub(crate) use close::*;
 pub use details::*;
 pub use failure::*;
 pub use failure_job::*;
+pub use hold::*;
 pub(crate) use job::*;
 pub use lease::*;
 pub use replay::*;

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::db::{ConsumerId, Timed as _, acquire, seconds, sql};
+use super::{HOLDS, give_up_keys, take_keys};
+use crate::db::{ConsumerId, Timed as _, acquire, expand, seconds, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
-use crate::waiting::STOPPED;
+use crate::waiting::{STOPPED, order_keys};
 
 /// Makes each dead letter due for replay after its delay in seconds. Unless they `are_named` by id, skips those that got a
 /// failure job after the replay was planned.
@@ -38,8 +39,8 @@ pub(crate) async fn schedule<DB: TransactionStore>(
     .bind(are_named)
     .execute(connection)
     .timed::<DB>("scheduling replays")
-    .await
-    .map(drop)
+    .await?;
+    take_keys::<DB>(connection, letters).await
 }
 
 /// Makes these dead letters due for replay now, unless they have a failure job.
@@ -95,7 +96,18 @@ pub(crate) async fn stop<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
 ) -> Result<Vec<i64>, Failure> {
-    sql("
+    let step = "cancelling replays";
+    let mut leaving: Vec<i64> = sql(expand!(
+        "SELECT id FROM handstamp.dead_letters WHERE id {in $1} AND (order_key IS NOT NULL AND {holds_while_scheduled}) IS TRUE",
+        HOLDS
+    ))
+    .persistent(false)
+    .bind_list(letters)
+    .fetch_all(connection)
+    .timed::<DB>(step)
+    .await?;
+    let locked = order_keys::lock_all::<DB>(connection, &leaving).await?;
+    let mut stopped: Vec<i64> = sql("
         UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0,
             retrying_since = NULL
         WHERE id IN (SELECT id FROM handstamp.dead_letters
@@ -105,8 +117,15 @@ pub(crate) async fn stop<DB: TransactionStore>(
     .bind_list(letters)
     .bind(STOPPED)
     .fetch_all(connection)
-    .timed::<DB>("cancelling replays")
-    .await
+    .timed::<DB>(step)
+    .await?;
+    stopped.sort_unstable();
+    leaving.retain(|id| stopped.binary_search(id).is_ok());
+    give_up_keys::<DB>(connection, &leaving).await?;
+    for key in locked {
+        order_keys::release::<DB>(connection, Some(key)).await?;
+    }
+    Ok(stopped)
 }
 
 /// Makes a scheduled retry due, and counts the skipped delay towards `retry_for`. Only the test kit does this.

@@ -1,0 +1,80 @@
+//! Decides whether a dead letter holds back the later messages with its key.
+
+use crate::Order;
+
+/// What can still become of a dead letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Prospect {
+    /// It has a retry scheduled.
+    Retry,
+    /// An operator can fix its cause, and replay it.
+    Replay,
+    /// It can never apply: it was rejected, is a collision, or has no event key.
+    Hopeless,
+}
+
+/// Which of a handler's dead letters hold back later messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HoldRule {
+    /// All of them, because the handler has asked for order by key.
+    Always,
+    UnlessHopeless,
+    /// For a message without a key. It holds back every other such message, so that must end without an operator.
+    WhileRetried,
+    Never,
+}
+
+/// What a message's source says about its order.
+#[derive(Clone, Copy, Debug)]
+pub struct SourceOrder {
+    pub has_key: bool,
+    /// Whether the broker keeps the producer's order of such messages. A topic with several partitions scatters those
+    /// without a key.
+    pub is_kept: bool,
+}
+
+impl HoldRule {
+    #[must_use]
+    pub fn of(order: Order, is_stored: bool, source: SourceOrder) -> Self {
+        match order {
+            Order::None => Self::Never,
+            _ if source.has_key && order.is_by_key(is_stored) => Self::Always,
+            _ if !source.is_kept => Self::Never,
+            _ if source.has_key => Self::UnlessHopeless,
+            _ => Self::WhileRetried,
+        }
+    }
+
+    #[must_use]
+    pub fn holds(self, prospect: Prospect) -> bool {
+        match self {
+            Self::Always => true,
+            Self::UnlessHopeless => prospect != Prospect::Hopeless,
+            Self::WhileRetried => prospect == Prospect::Retry,
+            Self::Never => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_order_holds_what_the_manual_says() {
+        for (order, is_stored, has_key, is_kept, expected) in [
+            (Order::Partition, false, true, true, [true, true, false]),
+            (Order::Partition, false, true, false, [false; 3]),
+            (Order::Partition, true, true, false, [true; 3]),
+            (Order::Key, false, true, true, [true; 3]),
+            (Order::Key, false, false, true, [true, false, false]),
+            (Order::Partition, false, false, true, [true, false, false]),
+            (Order::Partition, true, false, false, [false; 3]),
+            (Order::None, true, true, true, [false; 3]),
+        ] {
+            let rule = HoldRule::of(order, is_stored, SourceOrder { has_key, is_kept });
+            let holds = [Prospect::Retry, Prospect::Replay, Prospect::Hopeless].map(|it| rule.holds(it));
+            assert_eq!(holds, expected, "{order:?}, {is_stored}, {has_key}, {is_kept}");
+        }
+    }
+}
