@@ -1,6 +1,7 @@
 //! The background task that publishes outbox events.
 
 mod route;
+mod standby;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use self::route::RouteCheck;
+pub use self::standby::StandbyRelay;
 use crate::health::Health;
 use crate::limiter::Limiter;
 use crate::metrics::{OutboxMetrics, RelayResult};
@@ -45,6 +47,8 @@ pub struct OutboxRelay<DB: Store, S> {
     scheduler: RelayScheduler,
     position: RelayPosition,
     route: RouteCheck,
+    /// Whether the events may be another service's, so that it must not mark one as refused.
+    is_standby: bool,
     known: KnownWork,
     /// The origin of the scheduler's clock.
     started: Instant,
@@ -97,6 +101,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             scheduler: RelayScheduler::default(),
             position: RelayPosition::default(),
             route: RouteCheck::default(),
+            is_standby: false,
             known: KnownWork::default(),
             started: Instant::now(),
             acknowledged_at: Instant::now(),
@@ -179,6 +184,7 @@ impl<DB: Store, S: Sink> OutboxRelay<DB, S> {
             Ok(()) => self.send_own(&waiting).await,
             Err(error) => waiting.iter().map(|_| Sent::Unknown(error.clone())).collect(),
         };
+        let results = if self.is_standby { standby::without_failures(results) } else { results };
         let send_time = sending.elapsed().into();
         let is_blocked = self.record(&round, &locked.rows, &results);
         let (mut sent, mut refused, mut outcomes, mut failed) = (Vec::new(), Vec::new(), Vec::new(), None);

@@ -64,6 +64,15 @@ impl<DB: Store> WorkerConfig<DB> {
         self.has_outbox || self.consumers.iter().any(|consumer| consumer.publishes())
     }
 
+    /// Returns whether the worker has Kafka, and sends to it only what other parts of its process publish.
+    pub(super) fn has_standby_relay(&self) -> bool {
+        #[cfg(feature = "kafka")]
+        let has_kafka = self.log.kafka.is_some();
+        #[cfg(not(feature = "kafka"))]
+        let has_kafka = false;
+        has_kafka && !self.publishes()
+    }
+
     /// Validates the configuration without I/O. Returns how many batches may run concurrently per group or queue, and the
     /// connections that they share.
     pub(super) fn check(&self) -> Result<(usize, BatchResources<DB>), WorkerError> {

@@ -47,10 +47,9 @@ pub(super) async fn start<DB: Store>(
 ) -> Result<(), WorkerError> {
     let (max_running, resources) = config.check()?;
     let consumers = WorkerConsumer::all(&config);
-    if config.publishes() {
-        config
-            .writer
-            .register(&config.pool, consumers.iter().map(|consumer| consumer.handler.name()).collect());
+    if config.publishes() || config.has_standby_relay() {
+        let names = consumers.iter().map(|consumer| consumer.handler.name()).collect();
+        config.writer.register(&config.pool, names, config.publishes());
     }
     for consumer in consumers.iter() {
         for caveat in consumer.caveats() {
@@ -65,7 +64,8 @@ pub(super) async fn start<DB: Store>(
     let has_outbox = add_outbox(&mut config, &known, tasks);
     let polled = consumers.iter().map(|consumer| consumer.handler.name()).collect();
     let period = config.intervals.stored_poll.min(config.intervals.replay_poll);
-    tasks.maintain(Poller::new(&shared, &known, polled, has_outbox, period));
+    let standby = config.has_standby_relay().then(|| Arc::clone(&config.writer));
+    tasks.maintain(Poller::new(&shared, &known, polled, has_outbox, standby, period));
     let listened = consumers.iter().filter(|consumer| server.can_listen && consumer.workers > 0);
     if let Some(listener) =
         JobListener::new(&config.pool, &known, listened.map(|consumer| consumer.handler.name()))
@@ -125,6 +125,23 @@ pub(super) async fn start<DB: Store>(
 
 /// Returns whether the worker has an outbox.
 fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks: &mut Tasks) -> bool {
+    #[cfg(feature = "kafka")]
+    if let Some(kafka) = &config.log.kafka {
+        let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(kafka));
+        let relay = OutboxRelay::to_kafka(&config.pool, kafka.brokers(), sink);
+        let WorkerConfig { writer, health, intervals, .. } = &*config;
+        if config.has_standby_relay() {
+            tasks.maintain(handstamp_ops::outbox::StandbyRelay::new(
+                relay,
+                writer,
+                health,
+                known,
+                intervals.inspect,
+            ));
+        } else {
+            tasks.maintain(relay.woken_by(known).of_worker(health, writer));
+        }
+    }
     if !config.publishes() && config.sinks.is_empty() {
         tasks.maintain(OutboxMonitor::without_outbox(
             &config.pool,
@@ -134,12 +151,6 @@ fn add_outbox<DB: Store>(config: &mut WorkerConfig<DB>, known: &KnownWork, tasks
         return false;
     }
     tasks.maintain(OutboxMonitor::new(&config.pool, known, &config.health, config.intervals.inspect));
-    #[cfg(feature = "kafka")]
-    if let Some(kafka) = config.log.kafka.as_ref().filter(|_| config.publishes()) {
-        let sink = super::sink::AnySink::new(handstamp_kafka::Sender::new(kafka));
-        let relay = OutboxRelay::to_kafka(&config.pool, kafka.brokers(), sink);
-        tasks.maintain(relay.woken_by(known).of_worker(&config.health, &config.writer));
-    }
     for (destination, sink) in config.sinks.drain(..) {
         tasks.maintain(OutboxRelay::new(&config.pool, &destination, sink).woken_by(known));
     }

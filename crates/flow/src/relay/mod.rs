@@ -51,7 +51,7 @@ pub use self::cluster::{Admission, ClusterNames, cluster_of, on_one_line};
 pub use self::read::{EventRow, OutboxKey, Read, ReadKind, ReadPart, Readiness};
 pub use self::round::{Round, RoundResult, RoundShape, SendOutcome};
 pub use self::round_robin::RelayRoundRobin;
-pub use self::route::{RouteDecision, StoredRoute};
+pub use self::route::{RouteDecision, StoredRoute, standby_sends};
 pub use self::scheduler::RelayScheduler;
 pub use self::selection::Selection;
 pub use self::suspects::{Attempt, Suspects};

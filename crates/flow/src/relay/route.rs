@@ -34,3 +34,10 @@ impl StoredRoute {
         }
     }
 }
+
+/// Returns whether the relay of a process that has not published may send overdue events. They are its own, from before a
+/// restart, or it sends them as their own relay would. `names_own_cluster` says whether one was written for its cluster.
+#[must_use]
+pub fn standby_sends(stored: Option<StoredRoute>, own: &str, names_own_cluster: bool) -> bool {
+    stored.map_or(names_own_cluster, |stored| stored.decide(own, false) == RouteDecision::Send)
+}

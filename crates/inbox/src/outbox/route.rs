@@ -1,12 +1,15 @@
 //! A destination's route: the settings that all of its relays must share, because each sends every service's events.
 
+use std::time::Duration;
+
 use serde_json::json;
 use sqlx::Pool;
 
 use super::OutboxStore;
-use crate::db::{Dialect, FromRow, Row, Timed as _, audit, sql};
+use crate::db::{Dialect, FromRow, Row, Timed as _, audit, prepare_search, seconds, sql};
 use crate::failure::Failure;
-use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
+use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore, begin_reading};
+use handstamp_core::sink::KAFKA;
 use handstamp_flow::relay::{ClusterNames, RouteDecision, StoredRoute, cluster_of};
 
 const STEP: &str = "checking the outbox's route";
@@ -82,6 +85,50 @@ pub(super) async fn agree_on<DB: TransactionStore>(
     Ok(other.map_or_else(|| Agreement::Send(ClusterNames::new(own.route, &addresses)), Agreement::Conflict))
 }
 
+/// Events that no relay has sent for a while.
+#[derive(Debug)]
+pub struct Overdue {
+    /// The clusters that the oldest of them name.
+    pub clusters: Vec<String>,
+    pub route: Option<StoredRoute>,
+}
+
+/// Looks for events to Kafka that have waited for this long, and writes nothing.
+pub async fn overdue<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    age: Duration,
+) -> Result<Option<Overdue>, Failure> {
+    let mut transaction = begin_reading(pool).await.map_err(|error| Failure::environment(STEP, error))?;
+    let connection = &mut *transaction;
+    prepare_search::<DB>(connection).timed::<DB>(STEP).await?;
+    let clusters: Vec<String> = sql("
+        SELECT DISTINCT coalesce(first.cluster, '') FROM generate_series(0, 63) AS s (shard),
+             LATERAL (SELECT written_at, cluster FROM handstamp.outbox o WHERE o.shard = s.shard ORDER BY o.id LIMIT 1) AS first
+        WHERE first.written_at <= {now + $1::int4}")
+    .sqlite(
+        "SELECT DISTINCT coalesce(cluster, '') FROM (SELECT written_at, cluster FROM handstamp.outbox ORDER BY id LIMIT 64)
+         WHERE written_at <= {now + $1}",
+    )
+    .bind(-seconds(age))
+    .fetch_all(connection)
+    .timed::<DB>(STEP)
+    .await?;
+    let mut overdue = None;
+    if !clusters.is_empty() {
+        let stored: Option<RouteRow> =
+            sql(STORED).bind(KAFKA).fetch_optional(connection).timed::<DB>(STEP).await?;
+        overdue = Some(Overdue {
+            clusters: clusters.into_iter().filter(|name| !name.is_empty()).collect(),
+            route: stored.map(|row| row.0),
+        });
+    }
+    transaction.commit().timed::<DB>(STEP).await.map(|()| overdue)
+}
+
+const STORED: &str = "
+    SELECT route, is_claimed, CASE WHEN other_until > {now} THEN other_route END, addresses
+    FROM handstamp.relay_leases WHERE destination = $1 AND route IS NOT NULL";
+
 const CLAIM: &str = "
     UPDATE handstamp.relay_leases SET route = CASE WHEN is_claimed THEN route ELSE $2 END, is_claimed = true
     WHERE destination = $1 RETURNING route";
@@ -103,9 +150,7 @@ async fn read<DB: TransactionStore>(
     destination: &str,
     default: &str,
 ) -> Result<(StoredRoute, String), Failure> {
-    let stored = sql("
-        SELECT route, is_claimed, CASE WHEN other_until > {now} THEN other_route END, addresses
-        FROM handstamp.relay_leases WHERE destination = $1 AND route IS NOT NULL");
+    let stored = sql(STORED);
     let RouteRow(route, addresses) =
         match stored.bind(destination).fetch_optional(connection).timed::<DB>(STEP).await? {
             Some(row) => row,

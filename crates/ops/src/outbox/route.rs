@@ -8,9 +8,9 @@ use crate::health::{Health, Problem};
 use handstamp_core::error::report;
 use handstamp_core::escape::Escaped;
 use handstamp_core::sink::{RefusalScope, Sent, Sink};
-use handstamp_flow::relay::{Admission, ClusterNames, cluster_of, on_one_line};
+use handstamp_flow::relay::{Admission, ClusterNames, cluster_of, on_one_line, standby_sends};
 use handstamp_inbox::consumers::in_shell;
-use handstamp_inbox::outbox::route::{Agreement, OwnRoute};
+use handstamp_inbox::outbox::route::{Agreement, Overdue, OwnRoute};
 use handstamp_inbox::outbox::{EventWriter, WaitingEvent};
 
 #[derive(Default)]
@@ -51,6 +51,14 @@ impl RouteCheck {
             route: self.own.as_deref()?,
             address: &self.address,
             has_published: self.writer.has_published(),
+        })
+    }
+
+    /// Returns whether the relay of a process that has not published may send these events.
+    pub(super) fn admits_standby(&self, overdue: Overdue) -> bool {
+        self.own.as_deref().is_some_and(|own| {
+            let names = ClusterNames::new(own, &ClusterNames::line(own, &self.address));
+            standby_sends(overdue.route, own, overdue.clusters.iter().any(|cluster| names.contains(cluster)))
         })
     }
 

@@ -21,7 +21,7 @@ use handstamp_inbox::retention;
 const MAX_AGE: i64 = 60;
 const MAX_COUNT: i64 = 100_000;
 /// The delay after a denied read. Each one writes an error to the server's log.
-const DENIED_DELAY: Duration = Duration::from_hours(1);
+pub(crate) const DENIED_DELAY: Duration = Duration::from_hours(1);
 
 pub struct OutboxMonitor<DB: Store> {
     pool: Pool<DB>,
@@ -117,7 +117,7 @@ impl<DB: Store> MaintenanceTask for OutboxMonitor<DB> {
     }
 }
 
-fn is_denied(failure: &Failure) -> bool {
+pub(crate) fn is_denied(failure: &Failure) -> bool {
     const INSUFFICIENT_PRIVILEGE: &str = "42501";
     let first: &(dyn Error + 'static) = failure.get_ref();
     std::iter::successors(Some(first), |&error| error.source())

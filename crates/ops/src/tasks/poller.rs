@@ -15,6 +15,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::db::hints::HintListener;
 pub use handstamp_inbox::db::hints::WorkKind;
 use handstamp_inbox::db::id_sequences;
+use handstamp_inbox::outbox::EventWriter;
 use handstamp_inbox::server;
 use handstamp_inbox::status::poll;
 use handstamp_inbox::transaction::SharedConnection;
@@ -79,6 +80,8 @@ pub struct Poller<DB: Store> {
     hints: Arc<HintListener>,
     consumers: Vec<&'static str>,
     has_outbox: bool,
+    /// The writer of a standby relay, which needs the outbox polled once its process has published.
+    standby: Option<Arc<EventWriter>>,
     period: Duration,
     scan_backoff: ScanBackoff,
     clock_origin: Instant,
@@ -94,6 +97,7 @@ impl<DB: Store> Poller<DB> {
         known: &KnownWork,
         consumers: Vec<&'static str>,
         has_outbox: bool,
+        standby: Option<Arc<EventWriter>>,
         period: Duration,
     ) -> Self {
         Self {
@@ -103,10 +107,11 @@ impl<DB: Store> Poller<DB> {
                 server::address(connection.pool()),
                 DB::WRITERS,
                 consumers.clone(),
-                has_outbox,
+                has_outbox || standby.is_some(),
             ),
             consumers,
             has_outbox,
+            standby,
             period: period.min(RelayScheduler::POLL_INTERVAL.into()),
             scan_backoff: ScanBackoff::default(),
             clock_origin: Instant::now(),
@@ -117,6 +122,9 @@ impl<DB: Store> Poller<DB> {
 
     async fn poll(&mut self) -> Result<Findings, BoxError> {
         let started = Instant::now();
+        if self.standby.take_if(|writer| writer.needs_relay(self.connection.pool())).is_some() {
+            (self.has_outbox, self.scan_backoff) = (true, ScanBackoff::default());
+        }
         let recent = self.scan_backoff.start(self.clock_origin.elapsed().into());
         let polled = poll::run(&self.connection, &self.consumers, self.has_outbox, recent).await?;
         if recent.is_none() {

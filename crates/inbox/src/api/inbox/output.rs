@@ -94,7 +94,7 @@ impl<DB: Store> Inbox<DB> {
 
     /// Returns the cluster that events for Kafka name, and tells the worker that it has published.
     pub(super) fn cluster(&self, is_for_kafka: bool) -> Option<Arc<str>> {
-        is_for_kafka.then(|| EventWriter::of(self.transaction.pool(), self.consumer)?.publish()).flatten()
+        is_for_kafka.then(|| EventWriter::publish_for(self.transaction.pool(), self.consumer)).flatten()
     }
 
     /// Enqueues a job if and only if the transaction commits. Returns its id, which is derived as in
