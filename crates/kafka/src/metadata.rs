@@ -29,6 +29,10 @@ pub enum NotReady {
 /// Checks that the brokers answer and that the topics exist.
 pub fn check(kafka: &Kafka, topics: &[Arc<str>]) -> Result<(), NotReady> {
     kafka.check().map_err(|error| NotReady::Misconfigured(error.to_string()))?;
+    if kafka.get("isolation.level").is_some_and(|level| !level.eq_ignore_ascii_case("read_committed")) {
+        let text = "the worker would apply records of aborted transactions; remove the Kafka property `isolation.level`";
+        return Err(NotReady::Misconfigured(text.to_owned()));
+    }
     let client = lookup_client(kafka, None).map_err(NotReady::Misconfigured)?;
     for topic in topics {
         let deadline = Instant::now() + MISSING_TIMEOUT;

@@ -257,14 +257,7 @@ impl Reader {
 
     async fn reread(&self, suspect: (i32, Range<i64>), room: usize) -> Vec<Delivery<ShareReceipt>> {
         let (client, partition, offset) = (&self.member.client, suspect.0, suspect.1.start);
-        let (records, next) = match reread::read(
-            (client, self.member.topic_id),
-            suspect,
-            room,
-            self.settings.reads_committed,
-        )
-        .await
-        {
+        let (records, next) = match reread::read((client, self.member.topic_id), suspect, room).await {
             Ok(read) => read,
             // Failing the receive would close the source, and cost every in-flight record a delivery.
             Err(error) => {

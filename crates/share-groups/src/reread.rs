@@ -26,9 +26,8 @@ pub(crate) async fn read(
     (client, topic_id): (&Client, [u8; 16]),
     (partition, offsets): (i32, Range<i64>),
     room: usize,
-    reads_committed: bool,
 ) -> Result<(Vec<ConsumerRecord>, i64), KrafkaError> {
-    let response = fetch((client, topic_id), (partition, offsets.start), MAX_BYTES, reads_committed).await?;
+    let response = fetch((client, topic_id), (partition, offsets.start), MAX_BYTES, true).await?;
     let (mut batches, mut aborts) = (response.records.unwrap_or_default(), response.aborted_transactions);
     aborts.sort_unstable_by_key(|transaction| transaction.first_offset);
     let (mut aborts, mut aborting) = (aborts.into_iter().peekable(), BTreeSet::new());

@@ -39,7 +39,6 @@ pub(crate) struct Settings {
     pub lock: Duration,
     pub session_timeout: Duration,
     pub delivery_limit: u32,
-    pub reads_committed: bool,
     /// How many of a partition's records the broker keeps in flight.
     pub max_in_flight: i64,
     /// How far a delivered record can be ahead of the persisted start offset, apart from the rest of its batch.
@@ -94,10 +93,11 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
             "share group `{name}` forbids lock renewal; {remedy}"
         )));
     }
-    let reads_committed = group.is(ISOLATION, "read_committed");
-    if !reads_committed {
+    if !group.is(ISOLATION, "read_committed") {
         let remedy = command("share.isolation.level=read_committed");
-        warnings.push(format!("share group `{name}` delivers records of aborted transactions; {remedy}"));
+        return Err(SourceError::Misconfigured(format!(
+            "share group `{name}` would deliver records of aborted transactions; {remedy}"
+        )));
     }
     let topic = match describe(client, ConfigResource::topic(&*client.topic)).await {
         Err(error) if code(&error) == Some(ErrorCode::TopicAuthorizationFailed) => {
@@ -118,7 +118,6 @@ pub(crate) async fn prepare(client: &Client) -> Result<Settings, SourceError> {
         lock: milliseconds("share.record.lock.duration.ms", 30_000),
         session_timeout: milliseconds("share.session.timeout.ms", 60_000),
         delivery_limit: group.delivery_limit(),
-        reads_committed,
         max_in_flight: locks.unwrap_or(MIN_IN_FLIGHT),
         reach: locks.map_or(MAX_IN_FLIGHT, |locks| REACH_IN_WINDOWS * locks),
         has_gaps: policy != "delete" || locks.is_none(),

@@ -52,7 +52,7 @@ async fn survey_partition(
         offsets.diverged_at = Some(if end < 0 { offsets.log_end } else { end });
     }
     // Kafka 4.3 archives aborted records without moving the start offset or reducing the lag.
-    let has_stopped = settings.reads_committed && lock(audit).has_stopped(partition);
+    let has_stopped = lock(audit).has_stopped(partition);
     let next = offsets.progress().map(|next| next.max(offsets.log_start));
     if let Some(next) = next.filter(|next| has_stopped && offsets.stable_end - next >= settings.max_in_flight)
     {

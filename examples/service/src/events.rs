@@ -8,22 +8,9 @@ pub const TOPIC: &str = "orders";
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum OrderEvent {
-    Placed {
-        order_id: String,
-        sku: String,
-        quantity: i32,
-    },
-    Paid {
-        order_id: String,
-    },
-    Cancelled {
-        order_id: String,
-        sku: String,
-        quantity: i32,
-    },
-    /// A type that a newer producer added. Without this variant, such events would be parked.
-    #[serde(other)]
-    Unknown,
+    Placed { order_id: String, sku: String, quantity: i32 },
+    Paid { order_id: String },
+    Cancelled { order_id: String, sku: String, quantity: i32 },
 }
 
 impl OrderEvent {

@@ -99,7 +99,6 @@ pub async fn fulfil(
         OrderEvent::Cancelled { sku, quantity, .. } => {
             repository::reserve_stock(conn, &sku, -quantity).await?;
         }
-        OrderEvent::Unknown => {}
     }
     Ok(())
 }

@@ -184,7 +184,7 @@ impl<DB: Store> BrokerFeed<DB> {
 
     async fn try_open(&self, demand: &Demand) -> Result<(), SourceError> {
         let mut terms = with_request_timeout(self.source.open(demand)).await?;
-        terms.warnings.extend(terms::warnings(&terms, demand));
+        terms.warnings.extend(terms::warning(&terms));
         if let Err(reason) = terms::check(self.binding.consumer.spec(), &terms) {
             self.close().await;
             // A warning may say that the source had to assume the setting.

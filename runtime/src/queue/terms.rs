@@ -34,15 +34,11 @@ pub(super) fn demand(spec: &HandlerSpec, options: &Options, max_running: usize) 
     demand
 }
 
-/// Returns the warnings that apply to any broker with these terms.
-pub(super) fn warnings(terms: &Terms, demand: &Demand) -> impl Iterator<Item = String> + use<> {
-    let order = terms.unordered.as_ref().filter(|_| demand.ordered);
-    let order =
-        order.map(|remedy| format!("the broker delivers in any order; {remedy}, or set `order = none`"));
-    let limit = terms.delivery_limit.filter(|limit| *limit < MIN_DELIVERIES).map(|limit| {
+/// Returns the warning that applies to any broker with these terms.
+pub(super) fn warning(terms: &Terms) -> Option<String> {
+    terms.delivery_limit.filter(|limit| *limit < MIN_DELIVERIES).map(|limit| {
         format!("the broker removes a message after {limit} deliveries, which restarts can use up; allow at least 5")
-    });
-    order.into_iter().chain(limit)
+    })
 }
 
 /// Returns the reason if no queue can honour one of the handler's options.
@@ -66,6 +62,11 @@ pub(crate) fn check_handler(spec: &HandlerSpec) -> Result<(), String> {
 /// Returns the reason if this queue cannot honour one of the handler's options.
 pub(super) fn check(spec: &HandlerSpec, terms: &Terms) -> Result<(), String> {
     let options = &spec.options;
+    if let Some(remedy) = terms.unordered.as_ref().filter(|_| options.order == Order::Key) {
+        return Err(format!(
+            "the broker delivers in any order, so `order = key` cannot work; {remedy}, or remove `order`"
+        ));
+    }
     if let Some(limit) = terms.delivery_limit.filter(|_| options.failures.on_failure != OnFailure::Park) {
         return Err(format!(
             "the broker removes a message after {limit} deliveries, so `on_failure = block` or `stop` cannot keep it; \

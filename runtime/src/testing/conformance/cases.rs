@@ -275,11 +275,11 @@ pub async fn order_survives_retries_and_kills(queue: &impl TestQueue) {
     assert!(is_ordered || !queue.is_ordered(), "a unit was reordered: {numbers:?}");
 }
 
-/// With `order = key`, a message that keeps failing delays only its own key.
+/// With `order = key`, or on a queue without order, a message that keeps failing delays only its own key.
 pub async fn a_blocked_unit_blocks_no_other(queue: &impl TestQueue) {
     let sent = [vec![event("waits", "blocked"), event("behind", "blocked")], events(0..40, 40)].concat();
     let scene = Scene::new(queue, &sent).await;
-    let worker = Process::spawn(&scene.pool, erase(queue.source()), Fault::None, true);
+    let worker = Process::spawn(&scene.pool, erase(queue.source()), Fault::None, queue.is_ordered());
     scene.until_applied(40).await;
     worker.controls.lock().is_fixed = true;
     scene.verify(worker, &sent, &[]).await;

@@ -118,11 +118,14 @@ async fn a_new_group_gets_safe_settings() -> Result<()> {
 }
 
 #[tokio::test]
-async fn unsafe_settings_of_the_operator_are_reported_and_kept() -> Result<()> {
+async fn unsafe_settings_of_the_operator_are_refused_and_kept() -> Result<()> {
     let topic = topic_with(&[]).await?;
     topic.configure("share.isolation.level", "read_uncommitted").await?;
-    let terms = topic.source()?.open(&Demand::new("test")).await?;
-    assert!(terms.warnings[0].contains("share.isolation.level=read_committed"), "{terms:?}");
+    let error = topic.source()?.open(&Demand::new("test")).await;
+    assert!(
+        matches!(&error, Err(SourceError::Misconfigured(text)) if text.contains("=read_committed")),
+        "{error:?}"
+    );
     topic.configure("share.auto.offset.reset", "latest").await?;
     let error = topic.source()?.open(&Demand::new("test")).await;
     assert!(
