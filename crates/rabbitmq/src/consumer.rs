@@ -2,8 +2,8 @@
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::{OptionFuture, try_join, try_join_all};
@@ -13,22 +13,17 @@ use lapin::options::{
     BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{Channel, Queue};
+use lapin::{Channel, Connection, Queue};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, sleep_until};
 
 use crate::endpoint::{call, classify};
+use crate::reader_lock;
 use crate::tags::{Step, Tags};
 
-/// The longest wait for another consumer to leave. The broker returns a dead one's messages after three heartbeats, or
-/// a minute after it loses that consumer's node.
-const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(75);
 const PREDECESSOR_POLL: Duration = Duration::from_millis(250);
 
 pub(crate) type Deliveries = mpsc::UnboundedSender<Result<Delivery, SourceError>>;
-
-/// When a source began to wait for another consumer to leave. A reconnect does not restart the wait.
-pub(crate) type WaitingSince = Arc<tokio::sync::Mutex<Option<Instant>>>;
 
 pub(crate) struct Consumer {
     pub channel: Channel,
@@ -37,7 +32,6 @@ pub(crate) struct Consumer {
     /// Whether the queue has a single active consumer, if that is known.
     pub single_active: Option<bool>,
     pub is_version_3: bool,
-    waiting_since: WaitingSince,
     tags: Mutex<Tags>,
     tags_changed: Notify,
     is_paused: watch::Sender<bool>,
@@ -50,20 +44,13 @@ pub(crate) struct Consumer {
 }
 
 impl Consumer {
-    pub fn new(
-        channel: Channel,
-        queue: ShortString,
-        is_ordered: bool,
-        prefetch: u16,
-        waiting_since: WaitingSince,
-    ) -> Self {
+    pub fn new(channel: Channel, queue: ShortString, is_ordered: bool, prefetch: u16) -> Self {
         Self {
             channel,
             queue,
             is_ordered,
             single_active: None,
             is_version_3: false,
-            waiting_since,
             tags: Mutex::new(Tags::new(prefetch)),
             tags_changed: Notify::new(),
             is_paused: watch::Sender::default(),
@@ -118,11 +105,11 @@ impl Consumer {
     /// Forwards deliveries until an error. The caller keeps `stream`, because dropping it would cancel it.
     pub async fn run(
         &self,
+        connection: &Connection,
         stream: &mut Option<lapin::Consumer>,
         to: &Deliveries,
     ) -> Result<Infallible, SourceError> {
-        self.started_first.store(self.wait_for_predecessor().await?, Ordering::Relaxed);
-        *self.waiting_since.lock().await = None;
+        self.started_first.store(self.wait_for_predecessor(connection).await?, Ordering::Relaxed);
         loop {
             let count = self.tags().start_consumer();
             self.acknowledge(Vec::new()).await;
@@ -140,13 +127,23 @@ impl Consumer {
         }
     }
 
-    /// A consumer whose connection broke holds earlier messages until the broker notices. Returns whether none is left.
-    async fn wait_for_predecessor(&self) -> Result<bool, SourceError> {
-        let waits = self.is_ordered && self.single_active != Some(true);
-        while self.inspect().await?.consumer_count() > 0 {
-            let started = *self.waiting_since.lock().await.get_or_insert_with(Instant::now);
-            if !waits || started.elapsed() >= PREDECESSOR_TIMEOUT {
-                return Ok(false);
+    /// Stands by while another consumer reads an ordered queue, unless the broker does that. One whose connection broke
+    /// holds earlier messages until the broker notices. Returns whether no other is left.
+    async fn wait_for_predecessor(&self, connection: &Connection) -> Result<bool, SourceError> {
+        let is_alone = async || Ok::<_, SourceError>(self.inspect().await?.consumer_count() == 0);
+        if !self.is_ordered || self.single_active == Some(true) {
+            return is_alone().await;
+        }
+        let mut has_waited = false;
+        while !(is_alone().await?
+            && reader_lock::take(connection, self.queue.as_str()).await?
+            && is_alone().await?)
+        {
+            if !std::mem::replace(&mut has_waited, true) {
+                tracing::info!(
+                    queue = self.queue.as_str(),
+                    "standing by while another consumer reads the queue; set `order = none` to read beside it"
+                );
             }
             sleep(PREDECESSOR_POLL).await;
         }

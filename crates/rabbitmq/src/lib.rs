@@ -8,6 +8,7 @@ mod consumer;
 mod delivery;
 mod endpoint;
 mod management;
+mod reader_lock;
 mod repair;
 mod session;
 mod sink;

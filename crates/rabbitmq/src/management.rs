@@ -85,7 +85,7 @@ impl QueueInfo {
         }
     }
 
-    pub fn terms(&self, demand: &Demand) -> Result<Terms, SourceError> {
+    pub fn terms(&self) -> Result<Terms, SourceError> {
         if self.0["type"] == "stream" {
             return Err(SourceError::Misconfigured(
                 "a RabbitMQ stream does not redeliver unacknowledged messages; use a classic or quorum queue"
@@ -130,11 +130,6 @@ impl QueueInfo {
                     || self.setting("expires").is_some(),
                 "the broker can delete the queue with its messages; declare it durable, without auto-delete or `expires`",
             ),
-            (
-                demand.ordered && !self.has_single_active_consumer(),
-                "a second worker would apply messages out of order; declare the queue with \
-                 `x-single-active-consumer`, or set `order = none`",
-            ),
         ];
         terms
             .warnings
@@ -149,11 +144,9 @@ pub(crate) fn assumed_terms(demand: &Demand, cause: &str) -> Terms {
     terms.max_hold = Some(CONSUMER_TIMEOUT);
     // It may be a quorum queue, which would delete the messages of a handler that stays paused.
     terms.delivery_limit = Some(DELIVERY_LIMIT + 1);
-    let order =
-        if demand.ordered { ", and order across workers needs `x-single-active-consumer`" } else { "" };
     terms.warnings.push(format!(
         "cannot check the queue's settings: {cause}. Assuming a default quorum queue, which needs a \
-         `dead-letter-exchange`{order}"
+         `dead-letter-exchange`"
     ));
     if demand.prunes {
         terms.warnings.push(

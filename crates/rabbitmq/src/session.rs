@@ -22,7 +22,7 @@ const STATISTICS_LAG: Duration = Duration::from_mins(2);
 type Received = mpsc::UnboundedReceiver<Result<Delivery, SourceError>>;
 
 pub(crate) struct Session {
-    connection: Connection,
+    connection: Arc<Connection>,
     wire: Wire,
     pub consumer: Arc<Consumer>,
     max_bytes: usize,
@@ -49,15 +49,16 @@ impl Session {
         max_bytes: usize,
     ) -> Self {
         let (consumer, (received, progress)) = (Arc::new(consumer), Default::default());
-        Self { connection, wire, consumer, max_bytes, management, received, progress }
+        Self { connection: Arc::new(connection), wire, consumer, max_bytes, management, received, progress }
     }
 
     fn start(&self) -> Mutex<Received> {
         let (consumer, (sender, received)) = (Arc::clone(&self.consumer), mpsc::unbounded_channel());
+        let connection = Arc::clone(&self.connection);
         tokio::spawn(async move {
             let mut stream = None;
             let running = async {
-                let Err(error) = consumer.run(&mut stream, &sender).await;
+                let Err(error) = consumer.run(&connection, &mut stream, &sender).await;
                 let _closed = sender.send(Err(error));
                 std::future::pending::<()>().await;
             };

@@ -10,7 +10,7 @@ use handstamp_core::source::{
 };
 use tokio::sync::Mutex;
 
-use crate::consumer::{Consumer, WaitingSince};
+use crate::consumer::Consumer;
 use crate::delivery::{deliveries, message};
 use crate::endpoint::{Endpoint, call, short};
 use crate::management::{Management, assumed_terms};
@@ -24,7 +24,6 @@ pub struct RabbitMq {
     management: Option<String>,
     key_header: String,
     max_prefetch: Option<u16>,
-    waiting_since: WaitingSince,
     session: Mutex<Option<Arc<Session>>>,
 }
 
@@ -44,7 +43,6 @@ impl RabbitMq {
             management: None,
             key_header: KEY_HEADER.to_owned(),
             max_prefetch: None,
-            waiting_since: Arc::default(),
             session: Mutex::default(),
         }
     }
@@ -106,7 +104,7 @@ async fn read_terms(
     match management.queue().await {
         Ok(queue) => {
             consumer.single_active = Some(queue.has_single_active_consumer());
-            queue.terms(demand)
+            queue.terms()
         }
         Err(error) => Ok(assumed_terms(
             demand,
@@ -136,13 +134,8 @@ impl Source for RabbitMq {
         let wire = Wire::new(demand.max_bytes / 8);
         let connection = self.endpoint.connect(&demand.consumer, Some(&wire)).await?;
         let channel = call(connection.create_channel()).await?;
-        let mut consumer = Consumer::new(
-            channel,
-            queue,
-            demand.ordered,
-            self.prefetch_count(demand.prefetch),
-            Arc::clone(&self.waiting_since),
-        );
+        let mut consumer =
+            Consumer::new(channel, queue, demand.ordered, self.prefetch_count(demand.prefetch));
         consumer.is_version_3 = wire.lock().is_version_3;
         consumer.inspect().await?;
         let management = self

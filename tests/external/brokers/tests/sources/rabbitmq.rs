@@ -125,7 +125,31 @@ async fn done_until_waits_for_prefetched_and_held_messages() -> Result<()> {
 }
 
 #[tokio::test]
-async fn settings_that_lose_or_reorder_are_reported() -> Result<()> {
+async fn of_workers_that_start_together_one_reads_until_it_closes() -> Result<()> {
+    for kind in ["classic", "quorum"] {
+        let queue = RabbitQueue::with_arguments(kind, &[]).await?;
+        queue.publish(&numbered(0..2)).await?;
+        let sources = [opened(&queue).await?, opened(&queue).await?];
+        let (one, other) =
+            tokio::try_join!(sources[0].receive(1, 4 * WAIT), sources[1].receive(1, 4 * WAIT))?;
+        assert_eq!(one.len() + other.len(), 1);
+        let (reader, standby) = (&sources[other.len()], &sources[one.len()]);
+        // The reader has no consumer while it changes its prefetch count.
+        for count in [1, 50, 2, 100] {
+            reader.set_prefetch(count).await;
+            assert!(standby.receive(1, WAIT).await?.is_empty());
+        }
+        assert_eq!(queue.declare().await?.consumer_count(), 1);
+        reader.close().await;
+        assert_eq!(take(standby, 2).await?.len(), 2);
+        standby.close().await;
+        queue.delete().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn settings_that_lose_messages_are_reported() -> Result<()> {
     let risky = RabbitQueue::with_arguments(
         "quorum",
         &[("x-message-ttl", 60_000.into()), ("x-max-length", 9.into())],
@@ -133,7 +157,7 @@ async fn settings_that_lose_or_reorder_are_reported() -> Result<()> {
     .await?;
     let terms = risky.source()?.open(&demand()).await?;
     assert_eq!((terms.delivery_limit, terms.window), (Some(21), Some(Duration::from_mins(1))));
-    for setting in ["delivery-limit", "message-ttl", "overflow", "x-single-active-consumer"] {
+    for setting in ["delivery-limit", "message-ttl", "overflow"] {
         assert!(terms.warnings.concat().contains(setting), "{terms:?}");
     }
     let safe = RabbitQueue::create("classic").await?;
