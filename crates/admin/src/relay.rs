@@ -50,8 +50,14 @@ impl database::Command for Relay {
             eprintln!("relaying to {}", kafka.summary());
             let (stop, stopping) = watch::channel(false);
             let known = KnownWork::default();
-            let poller =
-                Poller::new(&SharedConnection::new(pool), &known, Vec::new(), true, std::time::Duration::MAX);
+            let poller = Poller::new(
+                &SharedConnection::new(pool),
+                &known,
+                Vec::new(),
+                true,
+                None,
+                std::time::Duration::MAX,
+            );
             let mut others = JoinSet::new();
             others.spawn(handstamp_ops::tasks::run(poller, stopping.clone()));
             others.spawn(handstamp_ops::tasks::run(

@@ -57,7 +57,7 @@ async fn survey_partition(
     if let Some(next) = next.filter(|next| has_stopped && offsets.stable_end - next >= settings.max_in_flight)
     {
         offsets.is_aborted =
-            reread::read(topic, (partition, next..next + ABORTED_RUN), 1, true).await?.0.is_empty();
+            reread::read(topic, (partition, next..next + ABORTED_RUN), 1).await?.0.is_empty();
     }
     let known_reach = lock(audit).reach(partition).filter(|_| offsets.diverged_at.is_none());
     let reach = offsets.completed() + settings.reach;

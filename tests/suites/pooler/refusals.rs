@@ -138,3 +138,48 @@ async fn c19_session_pooling_works() {
         assert_eq!(fixture.effects().await, ["evt-1"], "{version}");
     }
 }
+
+async fn refusal_of(fixture: &PoolerFixture, pool: sqlx::PgPool) -> String {
+    let worker = Worker::builder(pool).kafka(Kafka::new(kafka_brokers())).group(&*fixture.group);
+    let run = worker.consume::<credit>(fixture.topic.name()).with_graceful_shutdown(pending()).run();
+    timeout(SOON, run).await.expect("it does not start").expect_err("it does not start").to_string()
+}
+
+#[tokio::test]
+async fn the_refusal_holds_for_a_pool_whose_connections_use_different_names() {
+    let settings = ["pool_mode = transaction", "default_pool_size = 1", "max_prepared_statements = 0"];
+    let fixture = PoolerFixture::behind("1.24", &settings).await;
+    fixture.migrate().await;
+    let pool = PgPoolOptions::new().max_connections(3).connect_lazy_with(fixture.database.options());
+    let mut connections = [pool.acquire().await.unwrap(), pool.acquire().await.unwrap()];
+    for number in 0..20 {
+        sqlx::query(sqlx::AssertSqlSafe(format!("SELECT {number}")))
+            .execute(&mut *connections[0])
+            .await
+            .unwrap();
+    }
+    connections[0].clear_cached_statements().await.unwrap();
+    for connection in &mut connections {
+        connection.return_to_pool().await;
+    }
+    let refused = handstamp_inbox::server::examine(&pool).await.expect_err("it is refused");
+    assert_names_what_to_do(&refused.to_string());
+}
+
+#[tokio::test]
+async fn the_refusal_holds_for_a_pool_of_one_connection() {
+    let settings = ["pool_mode = transaction", "default_pool_size = 3", "max_prepared_statements = 0"];
+    let fixture = PoolerFixture::behind("1.24", &settings).await;
+    let pool = PgPoolOptions::new().max_connections(1).connect_lazy_with(fixture.database.options());
+    let refused = handstamp_inbox::server::examine(&pool).await.expect_err("it is refused");
+    assert_names_what_to_do(&refused.to_string());
+}
+
+#[tokio::test]
+async fn a_pool_without_a_statement_cache_is_refused_behind_a_transaction_pooler() {
+    let fixture = PoolerFixture::behind("1.24", &["pool_mode = transaction", "default_pool_size = 3"]).await;
+    fixture.migrate().await;
+    let pool = PgPoolOptions::new().connect_lazy_with(fixture.database.options().statement_cache_capacity(0));
+    let text = refusal_of(&fixture, pool).await;
+    assert!(text.contains("remove `statement_cache_capacity(0)`"), "{text}");
+}

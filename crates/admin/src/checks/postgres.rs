@@ -130,6 +130,12 @@ fn pooling(pooling: &Pooling) -> Finding {
             "prepared statements work. Handlers must not rely on session state (SET, LISTEN, session \
              advisory locks, temporary tables)",
         ),
+        Pooling::WithoutStatementCache => Finding::danger(
+            CHECK,
+            "a pooler in transaction mode, and no statement cache",
+            "another client's statement could be executed, so workers will not start",
+            "Remove `statement-cache-capacity=0` from the URL",
+        ),
         Pooling::ByStatement(error) => Finding::danger(
             CHECK,
             "a pooler in statement mode",

@@ -8,9 +8,9 @@ use sqlx::Pool;
 
 use super::begin::provider_key;
 use super::{OpenCalls, with_calls};
-use crate::db::{Timed as _, acquire, sql};
+use crate::db::{FromRow, Statement, Timed as _, acquire, sql};
 use crate::failure::{Failure, Reason, unless_denied};
-use crate::transaction::TransactionStore;
+use crate::transaction::{TransactionStore, begin_reading};
 use crate::waiting::NewRow;
 use handstamp_core::key::Key;
 
@@ -91,27 +91,30 @@ pub(crate) async fn jobs_in_doubt<DB: TransactionStore>(
     if keys.is_empty() {
         return Ok(Some(keys));
     }
-    let found: Result<Vec<String>, Failure> = sql("
+    let search = sql("
         SELECT idempotency_key FROM handstamp.leases WHERE idempotency_key {in $1} AND (open_calls > 0 OR confirmed)")
-    .persistent(false)
-    .bind_list(keys)
-    .fetch_all(&mut *acquire(pool).await?)
-    .timed::<DB>(STEP)
-    .await;
-    unless_denied(found)
+    .bind_list(keys);
+    unless_denied(fetch_uncached(pool, search).await)
 }
 
 async fn idempotency_keys<DB: TransactionStore>(
     pool: &Pool<DB>,
     ids: &[i64],
 ) -> Result<Vec<(i64, String)>, Failure> {
-    sql("
+    let search = sql("
         SELECT d.id, l.idempotency_key FROM handstamp.dead_letters d
         JOIN handstamp.leases l ON l.consumer = d.consumer AND l.event_key = d.event_key
         WHERE d.id {in $1} AND (l.open_calls > 0 OR l.confirmed)")
-    .persistent(false)
-    .bind_list(ids)
-    .fetch_all(&mut *acquire(pool).await?)
-    .timed::<DB>(STEP)
-    .await
+    .bind_list(ids);
+    fetch_uncached(pool, search).await
+}
+
+/// An uncached statement takes two round trips, and only a transaction keeps both on one backend of a pooler.
+async fn fetch_uncached<DB: TransactionStore, T: FromRow + Send + Unpin>(
+    pool: &Pool<DB>,
+    statement: Statement<DB>,
+) -> Result<Vec<T>, Failure> {
+    let mut transaction = begin_reading(pool).await.map_err(|error| Failure::environment(STEP, error))?;
+    let rows = statement.persistent(false).fetch_all(&mut *transaction).timed::<DB>(STEP).await?;
+    transaction.commit().timed::<DB>(STEP).await.map(|()| rows)
 }

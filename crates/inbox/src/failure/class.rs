@@ -105,6 +105,10 @@ impl Class {
                 ("XX000", _) if error.message().starts_with("cache lookup failed for type") => {
                     return Self::BROKEN;
                 }
+                // The backend's statements are not those that this connection prepared, so the next may be another's.
+                ("26000" | "42P05", _) if error.message().contains(failure::NAME_PREFIX) => {
+                    return Self { breaks_connection: true, ..Self::new(FailureKind::Configuration) };
+                }
                 // Parameters of the wrong number or encoding. PgBouncer reports outages with this code, but no routine.
                 ("08P01", Some(routine)) if routine == "exec_bind_message" || routine.starts_with("pq_") => {
                     return Self::HANDLER;
@@ -254,7 +258,11 @@ impl Failure {
         Self {
             kind,
             cancel_cause: (kind == FailureKind::Cancelled).then_some(failure::CancelCause::Postponed),
-            error: error.into(),
+            error: if kind == FailureKind::Configuration {
+                std::sync::Arc::new(failure::WrongStatement(error))
+            } else {
+                error.into()
+            },
             breaks_connection,
             uncertain: class.is_none(),
             retry_after,

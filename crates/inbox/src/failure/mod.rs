@@ -156,7 +156,14 @@ impl Failure {
 
     pub(crate) fn at(kind: FailureKind, step: &'static str, source: sqlx::Error) -> Self {
         // An unrecognised error may mean a lost response, which would leave the connection out of sync.
-        let breaks_connection = Class::of_sqlx(&source).is_none_or(|class| class.breaks_connection);
+        let class = Class::of_sqlx(&source);
+        let breaks_connection = class.is_none_or(|class| class.breaks_connection);
+        if kind == FailureKind::Environment
+            && class.is_some_and(|class| class.kind == FailureKind::Configuration)
+        {
+            let error = WrongStatement(AtStep { step, source }.into());
+            return Self { breaks_connection, ..Self::new(FailureKind::Configuration, error) };
+        }
         let uncertain = false;
         Self {
             kind,
@@ -301,6 +308,17 @@ struct CannotConnect {
     cause: String,
     source: sqlx::Error,
 }
+
+/// How sqlx's names for prepared statements begin.
+#[cfg(feature = "postgres")]
+pub(crate) const NAME_PREFIX: &str = "sqlx_s_";
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the server has lost or confused this connection's prepared statements, so the wrong one could run: use PgBouncer \
+     1.21 or newer with `max_prepared_statements` above 0, and do not run `DEALLOCATE` or `DISCARD` on the pool ({0})"
+)]
+struct WrongStatement(#[source] BoxError);
 
 /// The worker rolled back a handler call because of its lock waits.
 #[derive(Debug, thiserror::Error)]

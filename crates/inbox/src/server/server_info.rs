@@ -112,6 +112,9 @@ pub enum Pooling {
     ByStatement(String),
     /// The pooler does not support prepared statements. Contains the error.
     WithoutPreparedStatements(String),
+    /// A transaction pooler, and a pool without a statement cache. sqlx then prepares and runs a statement in two round
+    /// trips, which can reach different backends.
+    WithoutStatementCache,
 }
 
 /// Information about an SQLite file.

@@ -513,13 +513,9 @@ async fn large_jobs_are_leased_in_smaller_numbers() {
 
 /// Parks messages without a key in partition 0, with the ids `1..=rows` and a scheduled retry.
 async fn park_many(database: &Database<Store>, assigned: &Assigned<Store>, rows: i64) {
-    let task = handstamp_inbox::apply::Task::park_crashed(3);
+    let task = Task::park_crashed(3);
     assigned
-        .run_task(
-            &handstamp_inbox::apply::Consumer::of::<super::handlers::Credits>(&()),
-            &message_at("first", 0),
-            task,
-        )
+        .run_task(&Consumer::of::<super::both::handlers::Credits>(&()), &message_at("first", 0), task)
         .await
         .unwrap();
     execute(database, "UPDATE {dead_letters} SET reason = 'failed', replay_at = parked_at").await;

@@ -31,9 +31,12 @@ impl ServerStore for Postgres {
                 "the server is a read-only standby: connect to the primary, or restart after a promotion";
             return Err(Failure::new(FailureKind::Environment, text));
         }
-        // The pooler probe needs two connections.
-        let pooling =
-            if pool.options().get_max_connections() > 1 { Some(pooler::detect(pool).await?) } else { None };
+        let has_two = pool.options().get_max_connections() > 1;
+        let pooling = if has_two {
+            Some(pooler::detect(pool).await?)
+        } else {
+            Box::pin(pooler::detect_beside(pool)).await
+        };
         if let Some(refusal) = pooling.as_ref().and_then(pooler::refusal) {
             return Err(refusal);
         }
@@ -41,7 +44,7 @@ impl ServerStore for Postgres {
         let warning =
             "fsync is off: a crash of the database host can lose committed transactions; turn it on";
         let warnings = if fsync { Vec::new() } else { vec![warning.to_owned()] };
-        Ok(ServerCheck { warnings, can_listen: matches!(pooling, Some(Pooling::Own)) })
+        Ok(ServerCheck { warnings, can_listen: has_two && matches!(pooling, Some(Pooling::Own)) })
     }
 
     async fn examine_for_days(pool: &Pool<Postgres>) -> Result<(), Failure> {

@@ -1,13 +1,14 @@
 use std::error::Error;
+use std::hash::{BuildHasher as _, RandomState};
 use std::pin::pin;
 use std::time::Duration;
 
-use sqlx::{PgConnection, Pool, Postgres};
+use sqlx::pool::PoolOptions;
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Pool, Postgres};
 use tokio::time::timeout;
 
-use crate::db::schema::query_as;
 use crate::db::{Dialect as _, within};
-use crate::failure::{Failure, FailureKind, describe};
+use crate::failure::{Failure, FailureKind, NAME_PREFIX, describe};
 use crate::server::server_info::Pooling;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
 
@@ -18,9 +19,16 @@ const ROUNDS: i64 = 4;
 /// one.
 const HELD: Duration = Duration::from_secs(1);
 
-/// Each connection's statement, and what it adds to its parameter. They differ, because sqlx can give them the same name.
-const FIRST: (&str, i64) = ("SELECT pg_backend_pid(), $1::int8", 0);
-const SECOND: (&str, i64) = ("SELECT pg_backend_pid(), $1::int8 + 1", 1);
+/// What the first connection's statement adds to its parameter. The second's adds one more, because sqlx can give them the
+/// same name. It is random, because another process's probe may have left its statement under that name.
+#[derive(Clone, Copy)]
+struct Addend(i64);
+
+impl Addend {
+    fn statement(self) -> String {
+        format!("SELECT pg_backend_pid(), $1::int8 + {}", self.0)
+    }
+}
 
 /// Detects the pooling mode. A pooler without support for prepared statements can run the wrong statement for a name.
 ///
@@ -29,12 +37,14 @@ const SECOND: (&str, i64) = ("SELECT pg_backend_pid(), $1::int8 + 1", 1);
 pub(crate) async fn detect(pool: &Pool<Postgres>) -> Result<Pooling, Failure> {
     let home = Connections::of(pool);
     let mut first = home.acquire().await?;
+    let addend = Addend((RandomState::new().hash_one(()) >> 34).cast_signed());
     let mut pooling = Pooling::Own;
     for round in 0..ROUNDS {
-        match try_once(&home, &mut first, 3 * round).await {
+        match try_once(&home, &mut first, addend, 3 * round).await {
+            Ok(Ran::AtHome) => {}
+            Ok(_) if first.cached_statements_size() == 0 => return Ok(Pooling::WithoutStatementCache),
             Ok(Ran::Elsewhere) => return Ok(Pooling::ByTransaction),
             Ok(Ran::WithOthers) => pooling = Pooling::ByTransaction,
-            Ok(Ran::AtHome) => {}
             Err(why) => {
                 // sqlx's statement cache for this connection may not match the server's.
                 first.close_on_drop();
@@ -45,6 +55,15 @@ pub(crate) async fn detect(pool: &Pool<Postgres>) -> Result<Pooling, Failure> {
     Ok(pooling)
 }
 
+/// Like [`detect`], for a pool that has one connection. The probe needs two, which the server may not allow.
+pub(super) async fn detect_beside(pool: &Pool<Postgres>) -> Option<Pooling> {
+    let options = PoolOptions::new().max_connections(2).acquire_timeout(HOUSEKEEPING);
+    let own = options.connect_lazy_with(pool.connect_options().as_ref().clone());
+    let pooling = detect(&own).await.ok();
+    own.close().await;
+    pooling
+}
+
 /// Which backend ran a statement the second time.
 enum Ran {
     AtHome,
@@ -53,12 +72,22 @@ enum Ran {
     Elsewhere,
 }
 
-async fn try_once(home: &Connections<Postgres>, first: &mut PgConnection, number: i64) -> Result<Ran, Probe> {
-    let before = within(Postgres::STATEMENT_TIMEOUT, probe(first, FIRST, number)).await?;
+async fn try_once(
+    home: &Connections<Postgres>,
+    first: &mut PgConnection,
+    addend: Addend,
+    number: i64,
+) -> Result<Ran, Probe> {
+    let before = within(Postgres::STATEMENT_TIMEOUT, probe(first, addend, number)).await?;
     let second = home.acquire().await.map_err(Probe::Begin)?;
     let mut second = Transaction::begin_on(second, home, HOUSEKEEPING).await.map_err(Probe::Begin)?;
-    let held = within(Postgres::STATEMENT_TIMEOUT, probe(second.connection(), SECOND, number + 1)).await?;
-    let again = within(Postgres::STATEMENT_TIMEOUT, probe(first, FIRST, number + 2));
+    let held =
+        within(Postgres::STATEMENT_TIMEOUT, probe(second.connection(), Addend(addend.0 + 1), number + 1))
+            .await?;
+    if held == before {
+        within(Postgres::STATEMENT_TIMEOUT, refuse_shared_name(second.connection(), addend)).await?;
+    }
+    let again = within(Postgres::STATEMENT_TIMEOUT, probe(first, addend, number + 2));
     let mut again = pin!(again);
     let early = timeout(HELD, &mut again).await;
     second.rollback().await?;
@@ -87,16 +116,27 @@ pub(super) fn advice(refused: &sqlx::Error) -> Option<&'static str> {
 }
 
 /// Runs a named prepared statement and returns the backend's process id.
-async fn probe(
-    connection: &mut PgConnection,
-    (statement, added): (&'static str, i64),
-    number: i64,
-) -> sqlx::Result<i32> {
-    let (backend, answered): (i32, i64) = query_as(statement).bind(number).fetch_one(connection).await?;
-    if answered == number + added {
+async fn probe(connection: &mut PgConnection, addend: Addend, number: i64) -> sqlx::Result<i32> {
+    let statement = sqlx::query_as(AssertSqlSafe(addend.statement()));
+    let (backend, answered): (i32, i64) = statement.bind(number).fetch_one(connection).await?;
+    if answered == number + addend.0 {
         Ok(backend)
     } else {
         Err(sqlx::Error::Decode("the server ran a different prepared statement".into()))
+    }
+}
+
+/// Fails if this connection's backend has the other connection's statement under the name that sqlx gave it. A pooler that
+/// supports prepared statements renames them. Connections that were used before need not reuse a name within the probe.
+async fn refuse_shared_name(connection: &mut PgConnection, addend: Addend) -> sqlx::Result<()> {
+    let search = format!(
+        "SELECT FROM pg_catalog.pg_prepared_statements WHERE starts_with(name, '{NAME_PREFIX}') AND statement = '{}'",
+        addend.statement()
+    );
+    if sqlx::raw_sql(AssertSqlSafe(search)).fetch_all(connection).await?.is_empty() {
+        Ok(())
+    } else {
+        Err(sqlx::Error::Decode("one connection can run another's prepared statement".into()))
     }
 }
 
@@ -132,6 +172,9 @@ impl Probe {
 pub(super) fn refusal(pooling: &Pooling) -> Option<Failure> {
     let text = match pooling {
         Pooling::Own | Pooling::ByTransaction => return None,
+        Pooling::WithoutStatementCache => "the pool's statement cache is off, so behind a transaction pooler another client's \
+             statement could run: remove `statement_cache_capacity(0)`, or `statement-cache-capacity=0` from the URL"
+            .to_owned(),
         Pooling::ByStatement(error) => format!(
             "the connection pooler refuses transactions: set `pool_mode = transaction` (or `session`) in \
              PgBouncer, or connect to the server directly ({error})"
