@@ -187,7 +187,7 @@ CREATE TABLE handstamp.dead_letters (
     retrying_since timestamptz,
     -- A hash of its ordering unit at a queue broker, -1 if it has none, or null if unknown.
     unit integer,
-    -- 0 until a later message overtakes it. It precedes only later rows with at least this level.
+    -- Positive if later messages may have passed it. It then holds its order key only while it is scheduled.
     overtaken integer NOT NULL DEFAULT 0,
     -- When its contents were erased. Only closed rows are erased.
     erased_at timestamptz,
@@ -215,9 +215,7 @@ CREATE INDEX dead_letters_early ON handstamp.dead_letters
     (consumer)
     WHERE reason = 'early'::text AND closed_at IS NULL;
 
--- `handstamp.enter_units`, `handstamp.sample_failed` and `handstamp.oldest_failed` find the failed messages that
--- precede a message with the same key. Messages without a key must share an ordering unit: -2 is an unknown unit, and
--- -3 is any.
+-- `transitions::hold_retries` finds the retries that hold no order key. Workers of 0.1 search it by message key.
 CREATE INDEX dead_letters_failed ON handstamp.dead_letters
     (consumer, sha256(COALESCE(message_key, '\x'::bytea)), overtaken, COALESCE(topic, source),
      (CASE WHEN message_key IS NULL THEN COALESCE(partition, unit, '-2'::integer) ELSE '-3'::integer END), (id + 0))
@@ -1115,7 +1113,7 @@ BEGIN
 END $function$;
 
 -- Takes shared locks on ordering units without waiting. Returns whether it got them and no failed message precedes
--- these message keys. Called by the claim statements.
+-- these message keys. Only workers of 0.1 call it.
 CREATE OR REPLACE FUNCTION handstamp.enter_units(
     owner smallint,
     locks bigint[],
@@ -1708,7 +1706,7 @@ BEGIN
 END $function$;
 
 -- Returns a message key's oldest failed messages between two ids: `max_rows` for each unit and each `overtaken` level
--- up to `level`. Called by `next_page` and `handstamp.enter_units`.
+-- up to `level`. Only workers of 0.1 call it.
 CREATE OR REPLACE FUNCTION handstamp.oldest_failed(
     owner smallint,
     one_key bytea,
@@ -2124,7 +2122,7 @@ BEGIN
 END $function$;
 
 -- Returns up to `max_rows` failed messages per message key, up to an `overtaken` level and an id. An empty key stands
--- for none. Called by `retries::sample` and `handstamp.enter_units`.
+-- for none. Only workers of 0.1 call it.
 CREATE OR REPLACE FUNCTION handstamp.sample_failed(
     owner smallint,
     keys bytea[],

@@ -187,7 +187,7 @@ CREATE TABLE handstamp_dead_letters (
     retrying_since INTEGER,
     -- A hash of its ordering unit at a queue broker, -1 if it has none, or null if unknown.
     unit INTEGER,
-    -- 0 until a later message overtakes it. It precedes only later rows with at least this level.
+    -- Positive if later messages may have passed it. It then holds its order key only while it is scheduled.
     overtaken INTEGER NOT NULL DEFAULT 0,
     -- When its contents were erased. Only closed rows are erased.
     erased_at INTEGER,
@@ -211,8 +211,7 @@ CREATE INDEX handstamp_dead_letters_due ON handstamp_dead_letters (consumer, rep
 CREATE INDEX handstamp_dead_letters_early ON handstamp_dead_letters (consumer)
     WHERE reason = 'early' AND closed_at IS NULL;
 
--- `retries::sample` and `next_page` find the failed messages that precede a message with the same key. Messages without
--- a key must share an ordering unit: -2 is an unknown unit, and -3 is any.
+-- `transitions::hold_retries` finds the retries that hold no order key. Workers of 0.1 search it by message key.
 CREATE INDEX handstamp_dead_letters_failed ON handstamp_dead_letters
     (consumer, coalesce(message_key, x''), overtaken, coalesce(topic, source),
      (CASE WHEN message_key IS NULL THEN coalesce(partition, unit, -2) ELSE -3 END), id)

@@ -55,7 +55,7 @@ impl RabbitMq {
         self
     }
 
-    /// Sets the header that holds the key for `order = key`, such as `amqp.routing_key`. The default is `key`.
+    /// Sets the header that holds the message key, such as `amqp.routing_key`. The default is `key`.
     #[must_use]
     pub fn key_header(mut self, name: impl Into<String>) -> Self {
         self.key_header = name.into();

@@ -72,7 +72,7 @@ impl RedisStream {
         self
     }
 
-    /// Sets the field that holds the key for `order = key`. The default is `key`.
+    /// Sets the field that holds the message key. The default is `key`.
     #[must_use]
     pub fn key_field(mut self, name: impl Into<String>) -> Self {
         self.fields.key = name.into();

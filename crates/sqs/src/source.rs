@@ -83,7 +83,7 @@ impl Sqs {
         self
     }
 
-    /// Sets the message attribute that holds the key for `order = key`. The default is `key`. On a FIFO queue, a message
+    /// Sets the message attribute that holds the message key. The default is `key`. On a FIFO queue, a message
     /// without it has its `MessageGroupId` as the key.
     #[must_use]
     pub fn key_attribute(mut self, name: impl Into<String>) -> Self {

@@ -84,7 +84,7 @@ async fn retry_or_park<DB: Store>(
         return Ok(AttemptEnd::Retrying);
     }
     let request = ParkRequest { reason, error: &error, attempts, retry_after: failure.retry_after() };
-    if !record_failure(pool, consumer, row, request, None).await?.will_retry {
+    if !record_failure(pool, consumer.spec(), row, request, None).await?.will_retry {
         return Ok(AttemptEnd::Waiting);
     }
     transitions::skip_retry_delay(pool, row.id).await?;

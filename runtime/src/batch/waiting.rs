@@ -175,7 +175,7 @@ impl<DB: Store> BatchRunner<DB> {
         };
         let WaitingMessage { row, message, .. } = waiting;
         let RecordedFailure { reason, error, will_retry } =
-            record_failure(&self.context.pool, &*self.consumer, row, request, on_dead).await?;
+            record_failure(&self.context.pool, self.consumer.spec(), row, request, on_dead).await?;
         let key = self.consumer.logged_key(message);
         let failure =
             WaitingFailure { letter: row.id, key: key.as_deref(), reason, error: &error, will_retry };

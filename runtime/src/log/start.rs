@@ -139,14 +139,10 @@ impl<DB: Store> StartResolver<DB> {
                 if let std::collections::btree_map::Entry::Vacant(entry) = rows.entry((tp.topic, handler)) {
                     let topic = self.topics.name(*tp);
                     entry.insert(progress::read(&self.pool, *id, topic).await?);
-                    if consumer.spec().options.order != Order::None {
-                        transitions::hold_retries(&self.pool, *id).await?;
-                        let is_scattered =
-                            tps.iter().any(|other| other.topic == tp.topic && other.partition > 0)
-                                || self.broker.partitions(tp.topic).await?.len() > 1;
-                        consumer.set_scattered(topic, is_scattered);
+                    if consumer.options().order == Order::None {
+                        continue;
                     }
-                    if consumer.options().workers.is_none() && consumer.options().order != Order::None {
+                    if consumer.options().workers.is_none() {
                         let stored = pending::stored_partitions(&self.pool, *id, topic).await?;
                         draining.extend(
                             stored
@@ -154,6 +150,10 @@ impl<DB: Store> StartResolver<DB> {
                                 .map(|partition| (TopicPartition { partition, ..*tp }, consumer.name())),
                         );
                     }
+                    transitions::hold_retries(&self.pool, *id).await?;
+                    let is_scattered = tps.iter().any(|other| other.topic == tp.topic && other.partition > 0)
+                        || self.broker.partitions(tp.topic).await?.len() > 1;
+                    consumer.set_scattered(topic, is_scattered);
                 }
             }
         }

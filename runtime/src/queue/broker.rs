@@ -72,6 +72,7 @@ pub(crate) struct BrokerFeed<DB: Store> {
     /// Set once the first receive may begin.
     may_receive: OnceCell<()>,
     start_gate: StartGate,
+    retries_held_at: Mutex<Option<Instant>>,
     own_slot: Semaphore,
     hasher: RandomState,
     pub(super) metrics: QueueMetrics,
@@ -103,6 +104,7 @@ impl<DB: Store> BrokerFeed<DB> {
             unrestored: Mutex::default(),
             may_receive: OnceCell::new(),
             start_gate: StartGate::default(),
+            retries_held_at: Mutex::default(),
             own_slot: Semaphore::new(1),
             hasher: RandomState::new(),
             metrics: QueueMetrics::new(consumer, &name),
@@ -258,6 +260,20 @@ impl<DB: Store> BrokerFeed<DB> {
         }
     }
 
+    /// Makes retries hold their keys, now and then. A worker that parks them without may read the same queue.
+    async fn hold_retries(&self) {
+        let Binding { context, id, reporter, .. } = &self.binding;
+        let is_recent =
+            lock(&self.retries_held_at).is_some_and(|at| at.elapsed() < context.intervals.inspect);
+        if is_recent || !self.keeps_order() {
+            return;
+        }
+        match transitions::hold_retries(&context.pool, *id).await {
+            Ok(()) => *lock(&self.retries_held_at) = Some(Instant::now()),
+            Err(failure) => reporter.statement_failed(&failure),
+        }
+    }
+
     fn has_limit(&self) -> bool {
         self.limits().deliveries.is_some()
     }
@@ -408,12 +424,8 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
             self.may_receive.get_or_try_init(prepare).await?;
             self.wait_for_rescued().await;
             let deliveries = with_request_timeout(self.source.receive(room, wait)).await?;
-            // A worker that has stood by takes over only now.
-            if !deliveries.is_empty() && !self.has_received.load(Ordering::Relaxed) && self.keeps_order() {
-                let held = transitions::hold_retries(&self.binding.context.pool, self.binding.id).await;
-                if let Err(failure) = held {
-                    self.binding.reporter.statement_failed(&failure);
-                }
+            if !deliveries.is_empty() {
+                self.hold_retries().await;
             }
             Ok::<_, SourceError>(self.skip_parked(self.skip_processed(deliveries).await).await)
         };

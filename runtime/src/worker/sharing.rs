@@ -30,7 +30,7 @@ pub(super) async fn check<DB: Store>(
                 "a row-security policy on {table} reads `{setting}`, which a message would inherit from the one before it; \
                  set it in an `around` hook, or set `batch = 1`"
             ),
-            (.., Some(trigger)) => format!(
+            (true, _, Some(trigger)) => format!(
                 "the deferred trigger {trigger} would run under the last message's custom settings; set `batch = 1`"
             ),
             _ => continue,

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Ask running workers to replay dead letters
 ///
-/// Replays go through the inbox, so duplicates are skipped. With `order = key`, messages blocked behind a
+/// Replays go through the inbox, so duplicates are skipped. Messages blocked behind a
 /// dead letter are replayed after it, and stay open if it fails.
 ///
 /// --consumer skips dead letters that may already have taken effect (`late`, `unknown`,

@@ -174,7 +174,7 @@ WITH due AS (
                                     SELECT g.id FROM handstamp.dead_letters g
                                     WHERE g.consumer = :consumer AND g.gained_order_key AND g.order_key IS NOT NULL AND g.closed_at IS NULL
                                     ORDER BY g.id + 0 LIMIT 1)) END))
-                    ORDER BY b.order_key, b.id LIMIT 1))) AND NOT ((d.attempts > 0 OR d.replays > 0) AND d.order_key IS NULL AND CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
+                    ORDER BY b.order_key, b.id LIMIT 1))) AND NOT ((d.attempts > 0 OR d.replays > 0) AND (d.order_key IS NULL OR d.source IS DISTINCT FROM 'apply') AND CASE WHEN d.attempts > 0 OR d.replays > 0 THEN coalesce(d.turn, d.partition, d.unit, -1)
             ELSE coalesce(d.turn, -1) END IN (SELECT coalesce(m.turn, m.partition, m.unit, -1) FROM handstamp.dead_letters m
                 WHERE m.consumer = :consumer AND m.unit_rests_until > now() ORDER BY m.unit_rests_until))) IS TRUE FOR UPDATE OF d SKIP LOCKED
     ), leased AS (

@@ -46,7 +46,7 @@ pub(super) fn late(event_time: Option<&EventTime>, attempts: u32) -> ParkCause {
 
 /// Describes a message blocked by an earlier dead letter with the same message key.
 pub(super) fn blocked() -> ParkCause {
-    let error = "blocked by an earlier dead letter with the same message key (`order = key`); replay that \
+    let error = "blocked by an earlier dead letter with the same message key; replay that \
                  dead letter first";
     ParkCause { reason: Reason::Blocked, error: error.to_owned(), attempts: 0 }
 }

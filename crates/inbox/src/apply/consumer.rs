@@ -124,10 +124,6 @@ impl<DB: Store> Consumer<DB> {
         topics.extend(is_scattered.then(|| topic.into()));
     }
 
-    pub(super) fn is_scattered(&self, topic: &str) -> bool {
-        self.0.is_scattered(topic)
-    }
-
     /// Returns how many waiting messages may share a transaction.
     pub fn waiting_batch_size(&self) -> usize {
         let options = self.options();

@@ -47,22 +47,22 @@ pub(super) fn assign_keys<DB: Store>(
     }
 }
 
-/// Returns the first message that must wait for stored ones. Only a message key can make it a `blocked` dead letter.
+/// Returns the first message that must wait at the worker: for stored ones, or for a dead letter unless the handler `parks`.
 pub(super) async fn first_waiting<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    origin: &Origin,
+    (origin, parks): (&Origin, bool),
     batch: &mut [DecodedMessage<'_>],
     found: &mut [ClaimStatus],
 ) -> Result<Option<(usize, CancelCause)>, Failure> {
-    let mut heads = BTreeMap::new();
+    let mut heads: BTreeMap<_, Option<(KeyHead, _)>> = BTreeMap::new();
     for (index, (decoded, found)) in batch.iter_mut().zip(found).enumerate() {
         if !found.blocked {
             continue;
         }
         let runs = decoded.intent == Intent::Apply && (found.inserted || decoded.stored.is_none());
         if let Some(unit_key) = decoded.unit_key {
-            if let Some(head) =
+            if let Some((head, _)) =
                 order_keys::head::<DB>(connection, consumer, &unit_key).await?.filter(|_| runs)
             {
                 let has_failed = head == KeyHead::Other;
@@ -79,16 +79,24 @@ pub(super) async fn first_waiting<DB: Store>(
         }
         let head = match decoded.order_key.map(|key| heads.entry(key)) {
             None => None,
-            Some(Entry::Occupied(known)) => *known.get(),
+            Some(Entry::Occupied(known)) => known.into_mut().as_ref(),
             Some(Entry::Vacant(unknown)) => {
                 let head = order_keys::head::<DB>(connection, consumer, unknown.key()).await?;
-                *unknown.insert(head)
+                unknown.insert(head).as_ref()
             }
         };
+        // A producer that resends the first dead letter's event takes that event's place in the order.
+        let is_resend = |event_key: &Option<Vec<u8>>| {
+            decoded.intent == Intent::Apply && event_key.is_some() && *event_key == decoded.stored
+        };
+        let head = head.filter(|(_, event_key)| !is_resend(event_key)).map(|(head, _)| *head);
         let follows_stored = head == Some(KeyHead::Stored) && matches!(origin, Origin::Queue(_));
         // If every new message were parked, a busy key would never be unblocked.
         if runs && (follows_stored || head == Some(KeyHead::CatchingUp)) {
             return Ok(Some((index, CancelCause::BehindWaiting)));
+        }
+        if runs && head.is_some() && !parks {
+            return Ok(Some((index, CancelCause::BehindFailed)));
         }
         found.blocked = head.is_some() && !(follows_stored && decoded.intent == Intent::Store);
     }

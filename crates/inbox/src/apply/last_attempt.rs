@@ -1,11 +1,11 @@
 //! Parks a waiting message that has no attempts left, for workers and the test kit alike.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use sqlx::Pool;
 
-use super::{BatchRow, Consumer};
-use crate::api::Store;
+use super::BatchRow;
+use crate::api::{HandlerSpec, Store};
 use crate::calls;
 use crate::db::ConsumerId;
 use crate::failure::{Failure, Reason};
@@ -33,13 +33,13 @@ pub struct RecordedFailure {
 /// Records a failure, and leaves the row open for a scheduled retry or an operator.
 pub async fn record_failure<DB: Store>(
     pool: &Pool<DB>,
-    consumer: &Consumer<DB>,
+    spec: &HandlerSpec,
     row: &WaitingRow,
     request: ParkRequest<'_>,
     on_dead: Option<ConsumerId>,
 ) -> Result<RecordedFailure, Failure> {
     let ParkRequest { reason, error, attempts, retry_after } = request;
-    let options = &consumer.spec().options;
+    let options = &spec.options;
     // An operator's replay starts no schedule.
     let age = row.retried_for.or((!row.has_failed()).then_some(Duration::ZERO));
     let delay = age
@@ -53,14 +53,11 @@ pub async fn record_failure<DB: Store>(
     };
     let (reason, error) = doubt.as_deref().map_or((reason, error), |error| (Reason::Unknown, error));
     let is_stored = row.has_reason(Reason::Stored);
-    let has_key = row.message_key.is_some();
-    let is_kept = has_key || !row.topic.as_deref().is_some_and(|topic| consumer.is_scattered(topic));
-    let rule = HoldRule::of(options.order, options.workers.is_some(), SourceOrder { has_key, is_kept });
-    let holds = (row.began_as_job() || rule.holds(reason.prospect(retry_in.is_some())))
+    let holds = holds::<DB>(pool, spec, row, reason, retry_in.is_some()).await?
         && !(is_stored && request.reason == Reason::Filter);
     let failed = transitions::FailedRow { id: row.id, on_dead, holds };
     if is_stored {
-        if let Some(own) = BatchRow::of(consumer.spec(), row).own_key.filter(|_| holds) {
+        if let Some(own) = BatchRow::of(spec, row).own_key.filter(|_| holds) {
             transitions::leave_unit(pool, row.id, own).await?;
         }
         transitions::mark_dead(pool, failed, reason, error, attempts, retry_in).await?;
@@ -70,4 +67,26 @@ pub async fn record_failure<DB: Store>(
         transitions::replay_failed(pool, failed, reason, error, retry_in).await?;
     }
     Ok(RecordedFailure { reason, error: error.to_owned(), will_retry: retry_in.is_some() })
+}
+
+/// Returns whether a row that has failed for this reason holds back the later ones with its order key.
+async fn holds<DB: Store>(
+    pool: &Pool<DB>,
+    spec: &HandlerSpec,
+    row: &WaitingRow,
+    reason: Reason,
+    will_retry: bool,
+) -> Result<bool, Failure> {
+    if row.began_as_job() {
+        return Ok(true);
+    }
+    let has_key = row.message_key.is_some();
+    let may_scatter = !has_key && row.topic.is_some() && row.order_key.is_some();
+    let is_kept = !(may_scatter && transitions::is_scattered(pool, row.id).await?);
+    // Its retries begin only once it is first, so the waits behind several bad messages would add up.
+    let parked_at = UNIX_EPOCH + Duration::from_secs(row.parked_at.unsigned_abs());
+    let is_recent = spec.options.failures.retry_for > Some(parked_at.elapsed().unwrap_or_default().into());
+    let rule =
+        HoldRule::of(spec.options.order, spec.options.workers.is_some(), SourceOrder { has_key, is_kept });
+    Ok(rule.holds(reason.prospect(will_retry && is_recent)))
 }

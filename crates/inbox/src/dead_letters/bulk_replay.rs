@@ -23,8 +23,11 @@ pub async fn request<DB: TransactionStore>(pool: &Pool<DB>, ids: &[i64]) -> Resu
     let open = replays::candidates::<DB>(connection, ids).await?;
     let plan = ReplayPlan::of(&ids.iter().copied().collect(), &open, false);
     if !plan.letters.is_empty() {
+        let (taking, keys) = plan.taking(&open, false);
+        keys.block::<DB>(connection).await?;
         transitions::schedule_now::<DB>(connection, &plan.letters).await?;
-        transitions::take_keys::<DB>(connection, &plan.letters).await?;
+        transitions::take_keys::<DB>(connection, &taking).await?;
+        keys.release::<DB>(connection).await?;
         audit::record::<DB>(connection, "dlq replay", None, &json!({ "letters": plan.letters })).await?;
     }
     transaction.commit().await?;

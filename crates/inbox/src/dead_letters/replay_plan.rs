@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Selection;
 use crate::db::{ConsumerId, Dialect, FromRow, Row};
 use crate::failure::Reason;
+use crate::waiting::key_set::KeySet;
 use crate::waiting::order_keys;
 
 /// Returns whether a dead letter's effects may already exist, so that a replay could apply or charge twice. An operator
@@ -134,6 +135,26 @@ impl ReplayPlan {
         self.letters.iter().copied().filter(|id| !self.followed.contains(id)).collect()
     }
 
+    /// Returns the planned dead letters that take their keys for the replay, and those keys. A replay that `is_slow` would
+    /// hold each key until its turn, so there only a key with several dead letters is taken.
+    pub(super) fn taking(&self, open: &[ReplayCandidate], is_slow: bool) -> (Vec<i64>, KeySet) {
+        let mut letters = BTreeMap::<_, usize>::new();
+        for letter in open {
+            *letters.entry((letter.consumer, &letter.order_key)).or_default() += 1;
+        }
+        let (mut ids, mut keys) = (Vec::new(), KeySet::default());
+        for letter in
+            open.iter().filter(|letter| letter.takes_key && self.letters.binary_search(&letter.id).is_ok())
+        {
+            let is_needed = !is_slow || letters[&(letter.consumer, &letter.order_key)] > 1;
+            if let Some(order_key) = letter.order_key.as_ref().filter(|_| is_needed) {
+                ids.push(letter.id);
+                keys.insert(letter.consumer, order_key);
+            }
+        }
+        (ids, keys)
+    }
+
     /// Moves all but the first `count` dead letters to `over_limit`.
     pub fn limit(&mut self, count: Option<usize>) {
         if let Some(count) = count.filter(|count| *count < self.letters.len()) {
@@ -154,7 +175,7 @@ impl FromRow for ReplayCandidate {
             consumer: ConsumerId(row.get("consumer")?),
             order_key: row.get::<Option<_>>("order_key")?.or(taken.map(Vec::from)),
             takes_key: taken.is_some(),
-            is_overtaken: taken.is_some() || row.get::<i32>("overtaken")? > 0,
+            is_overtaken: row.get("is_overtaken")?,
             is_blocked: reason == Reason::Blocked.as_str(),
             may_be_done: may_be_done(&reason),
             has_failure_job: row.get::<Option<String>>("failure_job")?.is_some(),

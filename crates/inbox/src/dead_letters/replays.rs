@@ -119,7 +119,8 @@ pub(crate) async fn candidates<DB: TransactionStore>(
 ) -> Result<Vec<ReplayCandidate>, Failure> {
     const SELECT: Fragments = &[(
         "select_candidates",
-        "SELECT id, consumer, order_key, reason, failure_job, overtaken, coalesce(topic, source) AS source,
+        "SELECT id, consumer, order_key, reason, failure_job, coalesce(topic, source, '') AS source,
+                (overtaken > 0 OR {may_be_passed}) IS TRUE AS is_overtaken,
                 CASE WHEN {may_take_key} THEN message_key END AS untaken_key
          FROM handstamp.dead_letters d",
     )];
@@ -195,7 +196,7 @@ pub async fn plan<DB: TransactionStore>(
         refusal @ Some(_) => return Ok(ReplayPlan { refusal, ..ReplayPlan::default() }),
         None => {}
     }
-    let mut plan = planned::<DB>(&mut connection, selection).await?;
+    let (mut plan, _) = planned::<DB>(&mut connection, selection).await?;
     plan.limit(limits.count);
     Ok(plan)
 }
@@ -207,7 +208,7 @@ fn refused(cause: &str) -> Failure {
 async fn planned<DB: TransactionStore>(
     connection: &mut DB::Connection,
     selection: &Selection,
-) -> Result<ReplayPlan, Failure> {
+) -> Result<(ReplayPlan, Vec<ReplayCandidate>), Failure> {
     let requested = open_ids::<DB>(connection, selection).await?;
     let mut open = candidates::<DB>(connection, &requested).await?;
     if selection.reason.is_some() {
@@ -216,7 +217,7 @@ async fn planned<DB: TransactionStore>(
             letter.may_be_done = false;
         }
     }
-    Ok(ReplayPlan::of(&requested.into_iter().collect(), &open, !selection.letters.is_empty()))
+    Ok((ReplayPlan::of(&requested.into_iter().collect(), &open, !selection.letters.is_empty()), open))
 }
 
 /// Schedules the selected dead letters for replay.
@@ -237,10 +238,14 @@ pub async fn request_limited<DB: TransactionStore>(
 ) -> Result<ReplayPlan, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
-    let mut plan = planned::<DB>(connection, selection).await?;
+    let (mut plan, open) = planned::<DB>(connection, selection).await?;
     plan.limit(limits.count);
+    let (taking, keys) = plan.taking(&open, limits.rate.is_some());
+    keys.block::<DB>(connection).await?;
     let delays: Vec<_> = (0..).map(|index| seconds(limits.delay(index))).take(plan.letters.len()).collect();
     transitions::schedule::<DB>(connection, &plan.letters, &delays, !selection.letters.is_empty()).await?;
+    transitions::take_keys::<DB>(connection, &taking).await?;
+    keys.release::<DB>(connection).await?;
     // The rows are locked now, so none gets a failure job after this check.
     if let Some(cause) =
         replay_refusal::<DB>(connection, &selection.letters, limits.despite_failure_job).await?

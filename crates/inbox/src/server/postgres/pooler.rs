@@ -4,10 +4,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use sqlx::pool::PoolOptions;
-use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Pool, Postgres};
+use sqlx::{Connection as _, FromRow as _, PgConnection, Pool, Postgres};
 use tokio::time::timeout;
 
-use crate::db::{Dialect as _, within};
+use crate::db::{Dialect as _, schema, within};
 use crate::failure::{Failure, FailureKind, NAME_PREFIX, describe};
 use crate::server::server_info::Pooling;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction};
@@ -117,8 +117,8 @@ pub(super) fn advice(refused: &sqlx::Error) -> Option<&'static str> {
 
 /// Runs a named prepared statement and returns the backend's process id.
 async fn probe(connection: &mut PgConnection, addend: Addend, number: i64) -> sqlx::Result<i32> {
-    let statement = sqlx::query_as(AssertSqlSafe(addend.statement()));
-    let (backend, answered): (i32, i64) = statement.bind(number).fetch_one(connection).await?;
+    let row = schema::assembled(addend.statement()).bind(number).fetch_one(connection).await?;
+    let (backend, answered) = <(i32, i64)>::from_row(&row)?;
     if answered == number + addend.0 {
         Ok(backend)
     } else {
@@ -133,7 +133,7 @@ async fn refuse_shared_name(connection: &mut PgConnection, addend: Addend) -> sq
         "SELECT FROM pg_catalog.pg_prepared_statements WHERE starts_with(name, '{NAME_PREFIX}') AND statement = '{}'",
         addend.statement()
     );
-    if sqlx::raw_sql(AssertSqlSafe(search)).fetch_all(connection).await?.is_empty() {
+    if schema::assembled_raw(search).fetch_all(connection).await?.is_empty() {
         Ok(())
     } else {
         Err(sqlx::Error::Decode("one connection can run another's prepared statement".into()))

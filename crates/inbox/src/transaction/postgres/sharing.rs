@@ -197,8 +197,8 @@ SELECT EXISTS (SELECT FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON pg_cl
                WHERE pid = pg_backend_pid() AND relnamespace = pg_my_temp_schema())";
 
 /// Finds the policies that bind the current role and the deferred triggers that it can fire, with the custom settings
-/// that they read. It searches a policy's expressions and the functions that they call directly. A trigger's statements
-/// are subject to every such policy. A trigger's row has no setting.
+/// that they read. It searches a policy's expressions and the functions that they call directly. An owner or a superuser
+/// can write to other applications' tables too, so only its search path counts. A trigger's row has no setting.
 const SETTING_READERS: &str = r"
 WITH binding AS (
     SELECT policy.* FROM pg_catalog.pg_policy policy JOIN pg_catalog.pg_class ON pg_class.oid = polrelid
@@ -222,5 +222,6 @@ SELECT format('%I on %s', tgname, tgrelid::regclass), NULL
 FROM pg_catalog.pg_trigger JOIN pg_catalog.pg_class ON pg_class.oid = tgrelid JOIN pg_catalog.pg_proc ON pg_proc.oid = tgfoid, custom
 WHERE tginitdeferred AND NOT tgisinternal AND tgenabled <> 'D' AND has_schema_privilege(relnamespace, 'USAGE')
   AND (has_any_column_privilege(tgrelid, 'INSERT, UPDATE') OR has_table_privilege(tgrelid, 'DELETE'))
-  AND (prosrc ~* pattern OR EXISTS (SELECT FROM policies))
+  AND (pg_table_is_visible(tgrelid) OR NOT pg_has_role(relowner, 'USAGE'))
+  AND (prosrc ~* pattern OR tgrelid::regclass::text IN (SELECT object FROM policies))
 ORDER BY 1, 2";

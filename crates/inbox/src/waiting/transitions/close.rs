@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::db::{ConsumerId, Syntax, Timed as _, expand, seconds, sql};
+use crate::db::{ConsumerId, Fragments, Syntax, Timed as _, expand, seconds, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
+use crate::waiting::key_set::{FIRST_OF_EACH, ON_POSTGRES, ON_SQLITE};
 use crate::waiting::may_run::MAY_RUN;
 use crate::waiting::{STOPPED, order_keys};
 
@@ -154,6 +155,30 @@ pub(crate) async fn queue_blocked<DB: TransactionStore>(
     .timed::<DB>("unblocking a message key")
     .await
     .map(drop)
+}
+
+/// The same for several keys, in hexadecimal.
+pub(crate) async fn queue_all_blocked<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    keys: &[String],
+) -> Result<(), Failure> {
+    const QUEUE: Fragments = &[(
+        "queue",
+        "UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL, taken = 0
+         WHERE id IN (SELECT {first_of_each} FROM {keys})
+           AND (reason = 'blocked' AND replay_at IS NULL AND replay_error IS DISTINCT FROM $3) IS TRUE",
+    )];
+    sql(expand!("{queue}", QUEUE, FIRST_OF_EACH, ON_POSTGRES))
+        .sqlite(expand!("{queue}", QUEUE, FIRST_OF_EACH, ON_SQLITE))
+        .persistent(false)
+        .bind(consumer.0)
+        .bind_list(keys)
+        .bind(STOPPED)
+        .execute(connection)
+        .timed::<DB>("unblocking message keys")
+        .await
+        .map(drop)
 }
 
 /// Deletes a job that has become a timer.

@@ -21,11 +21,13 @@ const PAGE: usize = 1_000;
 
 /// Conditions on the row `d`.
 pub(crate) const HOLDS: Fragments = &[
+    ("may_take_key", "(d.message_key IS NOT NULL AND {may_be_passed}) IS TRUE"),
+    // A dead letter of a consumer and a source that keep order, which holds nothing back.
     (
-        "may_take_key",
-        "(d.order_key IS NULL AND d.closed_at IS NULL AND d.message_key IS NOT NULL AND d.reason NOT IN ('stored', 'early')
+        "may_be_passed",
+        "(d.order_key IS NULL AND d.closed_at IS NULL AND d.reason NOT IN ('stored', 'early')
           AND d.source IS DISTINCT FROM 'apply' AND coalesce(d.partition, d.unit, 0) <> -1
-          AND (SELECT orders_jobs FROM handstamp.consumers WHERE id = d.consumer)) IS TRUE",
+          AND (SELECT orders_jobs FROM handstamp.consumers WHERE id = d.consumer))",
     ),
     // The second case is `HoldRule::WhileRetried`.
     (
@@ -41,7 +43,7 @@ pub(crate) async fn take_keys<DB: TransactionStore>(
     ids: &[i64],
 ) -> Result<(), Failure> {
     let rows: Vec<(i64, String, Vec<u8>)> = sql(expand!(
-        "SELECT id, coalesce(topic, source), message_key FROM handstamp.dead_letters d
+        "SELECT id, coalesce(topic, source, ''), message_key FROM handstamp.dead_letters d
          WHERE id {in $1} AND (replay_at IS NOT NULL) IS TRUE AND {may_take_key} ORDER BY id {FOR UPDATE SKIP LOCKED}",
         HOLDS
     ))
@@ -86,7 +88,18 @@ pub(crate) async fn take_keys<DB: TransactionStore>(
     .map(drop)
 }
 
-/// Makes a consumer's scheduled retries hold their keys, before this worker reads messages that another has been reading.
+/// Returns whether a row's topic has several partitions, as far as its consumer has read them.
+pub(crate) async fn is_scattered<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<bool, Failure> {
+    sql("
+        SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters d JOIN handstamp.progress p USING (consumer, topic)
+                       WHERE d.id = $1 AND p.partition > 0)")
+    .bind(id)
+    .fetch_one(&mut *acquire(pool).await?)
+    .timed::<DB>(STEP)
+    .await
+}
+
+/// Makes a consumer's scheduled retries hold their keys. A worker of 0.1 may have parked them without.
 pub async fn hold_retries<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,

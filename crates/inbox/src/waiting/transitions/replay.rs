@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use super::{HOLDS, give_up_keys, take_keys};
+use super::{HOLDS, give_up_keys};
 use crate::db::{ConsumerId, Timed as _, acquire, expand, seconds, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
-use crate::waiting::{STOPPED, order_keys};
+use crate::waiting::STOPPED;
+use crate::waiting::key_set::KeySet;
 
 /// Makes each dead letter due for replay after its delay in seconds. Unless they `are_named` by id, skips those that got a
 /// failure job after the replay was planned.
@@ -39,8 +40,8 @@ pub(crate) async fn schedule<DB: TransactionStore>(
     .bind(are_named)
     .execute(connection)
     .timed::<DB>("scheduling replays")
-    .await?;
-    take_keys::<DB>(connection, letters).await
+    .await
+    .map(drop)
 }
 
 /// Makes these dead letters due for replay now, unless they have a failure job.
@@ -97,8 +98,8 @@ pub(crate) async fn stop<DB: TransactionStore>(
     letters: &[i64],
 ) -> Result<Vec<i64>, Failure> {
     let step = "cancelling replays";
-    let mut leaving: Vec<i64> = sql(expand!(
-        "SELECT id FROM handstamp.dead_letters WHERE id {in $1} AND (order_key IS NOT NULL AND {holds_while_scheduled}) IS TRUE",
+    let holding: Vec<(i64, i16, Vec<u8>)> = sql(expand!(
+        "SELECT id, consumer, order_key FROM handstamp.dead_letters WHERE id {in $1} AND (order_key IS NOT NULL AND {holds_while_scheduled}) IS TRUE",
         HOLDS
     ))
     .persistent(false)
@@ -106,7 +107,12 @@ pub(crate) async fn stop<DB: TransactionStore>(
     .fetch_all(connection)
     .timed::<DB>(step)
     .await?;
-    let locked = order_keys::lock_all::<DB>(connection, &leaving).await?;
+    let (mut leaving, mut keys) = (Vec::new(), KeySet::default());
+    for (id, consumer, order_key) in holding {
+        leaving.push(id);
+        keys.insert(ConsumerId(consumer), &order_key);
+    }
+    keys.block::<DB>(connection).await?;
     let mut stopped: Vec<i64> = sql("
         UPDATE handstamp.dead_letters SET replay_at = NULL, replay_error = $2, asked_at = NULL, taken = 0,
             retrying_since = NULL
@@ -122,9 +128,7 @@ pub(crate) async fn stop<DB: TransactionStore>(
     stopped.sort_unstable();
     leaving.retain(|id| stopped.binary_search(id).is_ok());
     give_up_keys::<DB>(connection, &leaving).await?;
-    for key in locked {
-        order_keys::release::<DB>(connection, Some(key)).await?;
-    }
+    keys.release::<DB>(connection).await?;
     Ok(stopped)
 }
 
