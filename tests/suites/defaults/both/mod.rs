@@ -1,0 +1,5 @@
+mod failures;
+mod order;
+mod relay;
+mod replays;
+pub mod shop;
