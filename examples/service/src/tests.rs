@@ -126,12 +126,12 @@ async fn a_paid_order_is_reserved_and_shipped_once(pool: PgPool) -> Result<(), B
 }
 
 #[sqlx::test]
-async fn a_new_event_type_is_ignored(pool: PgPool) -> Result<(), BoxError> {
+async fn a_new_event_type_is_parked(pool: PgPool) -> Result<(), BoxError> {
     handstamp::migrate(&pool).await?;
     let event = json_message("1", &json!({ "type": "gift_wrapped", "order_id": "a" }));
     assert_eq!(
         apply_with_state::<fulfil>(&pool, &Warehouse("north".into()), &event).await?,
-        Disposition::Applied
+        Disposition::Parked
     );
     Ok(())
 }

@@ -154,7 +154,7 @@ fn options_cfgs_and_raw_identifiers_are_expanded() {
             ) -> Result<(), BoxError> {}
         },
         &expect![[r#"
-            /// The handler `r#type` of the consumer `audit`: key `(uuid(header("id")), json("/a"), json("/b"), with(keys::tenant))`, keys retained indefinitely, `order = key`, `attempts = 3`, `timeout = "2 minutes"`, `on_tombstone = park`.
+            /// The handler `r#type` of the consumer `audit`: key `(uuid(header("id")), json("/a"), json("/b"), with(keys::tenant))`, keys retained indefinitely, `order = key`, `attempts = 3`, `retry_for = off`, `timeout = "2 minutes"`, `on_tombstone = park`.
             #[allow(non_camel_case_types, dead_code, unreachable_pub, missing_debug_implementations)]
             pub struct r#type {}
             #[cfg(all(feature = "audit"))]
@@ -195,6 +195,7 @@ fn options_cfgs_and_raw_identifiers_are_expanded() {
                 const OPTIONS: ::handstamp::__private::Options = ::handstamp::__private::Options::new()
                     .order(::handstamp::__private::Order::Key)
                     .attempts(3u32)
+                    .retry_for_ms(0u64)
                     .timeout_ms(120000u64)
                     .on_tombstone(::handstamp::__private::OnTombstone::Park);
                 type Arguments = (

@@ -53,7 +53,7 @@ impl Oracle {
         let dead_letters =
             committed.dead_letters.iter().filter(|(lane, topic, _)| *topic == kafka.topic(lane.tp));
         for effect in effects.clone() {
-            self.check_not_blocked(state, effect)?;
+            Self::check_not_blocked(state, effect)?;
             self.check_order(state, effect, committed.effects.len())?;
         }
         for (lane, _, offset) in dead_letters.clone() {
@@ -64,7 +64,7 @@ impl Oracle {
                 (is_unapplied || state.applied(*lane, record.id) > 0) && !state.applied_as(*lane, record)
             };
             let waits = |record: &Record| {
-                self.blockers(state, *lane, record.key).is_some() || state.is_expired(*lane, record.id)
+                Self::blockers(state, *lane, record.key).is_some() || state.is_expired(*lane, record.id)
             };
             let seems_lethal = self.interrupted.get(&(*lane, *offset)) >= Some(&MAX_CRASHES);
             let is_good =
@@ -151,19 +151,14 @@ impl Oracle {
     }
 
     /// Returns the unresolved dead letters that block this Kafka key.
-    fn blockers<'s>(
-        &self,
-        state: &'s State,
-        lane: LaneId,
-        key: Option<u64>,
-    ) -> Option<&'s BTreeSet<DeadLetter>> {
+    fn blockers(state: &State, lane: LaneId, key: Option<u64>) -> Option<&BTreeSet<DeadLetter>> {
         state.blocked.get(&(state::consumer(lane), key?))
     }
 
     /// Checks that no earlier record with the effect's Kafka key is an unresolved dead letter.
-    fn check_not_blocked(&self, state: &State, effect: &Effect) -> CheckResult {
+    fn check_not_blocked(state: &State, effect: &Effect) -> CheckResult {
         let first = (effect.lane, effect.topic, Offset(0));
-        let blockers = self.blockers(state, effect.lane, effect.key);
+        let blockers = Self::blockers(state, effect.lane, effect.key);
         match blockers.and_then(|dead_letters| dead_letters.range(first..effect.place()).next()) {
             Some((.., offset)) => {
                 Err((Invariant::Order, format!("{effect:?} did not wait for the one at {offset}")))

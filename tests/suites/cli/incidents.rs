@@ -33,7 +33,9 @@ async fn an_open_breaker_and_then_a_dead_worker_are_reported() {
     let (database, topic) = (migrated().await, TestTopic::create(1).await);
     let earlier = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap() - 3 * 3_600_000 - 600_000;
     topic
-        .produce_all((0..50).map(|id| Record::new("1").header("event_id", id.to_string()).timestamp(earlier)))
+        .produce_all((0..50).map(|id| {
+            Record::new("1").key(id.to_string()).header("event_id", id.to_string()).timestamp(earlier)
+        }))
         .await;
     let builder = Worker::builder(database.pool().clone()).kafka(Kafka::new(kafka_brokers()));
     let worker = Running::start(builder.group(&*unique("group")).consume::<order>(topic.name()));

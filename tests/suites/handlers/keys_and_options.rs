@@ -146,6 +146,8 @@ fn keys_and_options_expand_as_written() {
     let expected = Options::new()
         .order(Order::None)
         .attempts(3)
+        .retry_for_ms(0)
+        .without_breaker()
         .park_limit(7)
         .on_late(OnLate::Skip)
         .on_stuck(OnStuck::Park)

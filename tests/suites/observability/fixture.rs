@@ -43,7 +43,7 @@ pub struct Asked {
 /// Whether handlers that are asked to wait may continue.
 pub type Gate = watch::Receiver<bool>;
 
-#[idempotent(consumer = "observed", key = header("event_id"), attempts = 2, retry_for = off, breaker = off)]
+#[idempotent(consumer = "observed", key = header("event_id"), batch = 500, attempts = 2, retry_for = off, breaker = off)]
 pub async fn observed(
     EventId(event): EventId,
     Json(asked): Json<Asked>,

@@ -125,7 +125,6 @@ async fn exactly_the_listed_metrics_are_emitted() {
     run_once(crate::health::refusal).await;
     run_once(crate::queues::sources).await;
     run_once(crate::outcomes::unfinished).await;
-    run_once(crate::outcomes::overtaken).await;
     run_once(crate::requests_and_timers::requests).await;
     run_once(crate::requests_and_timers::timers).await;
     let listed: BTreeSet<String> = ALL.iter().map(|metric| metric.name.to_owned()).collect();

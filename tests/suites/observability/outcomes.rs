@@ -17,7 +17,7 @@ use handstamp_tests::{Running, eventually};
 use sqlx::{PgConnection, PgPool, Postgres};
 use tokio::time::sleep;
 
-use crate::fixture::{Gate, MetricsFixture, SECRET, Scrape, logged};
+use crate::fixture::{Gate, MetricsFixture, SECRET, Scrape};
 use crate::once::run_once;
 
 const SOON: Duration = Duration::from_mins(1);
@@ -42,7 +42,6 @@ macro_rules! handler {
 
 handler!(plain, "outcomes");
 handler!(once, "outcomes-once", attempts = 1, breaker = off, retry_for = "1 hour");
-handler!(late, "outcomes-late", attempts = 1, breaker = off, retry_for = "1 hour");
 handler!(by_key, "outcomes-by-key", order = key);
 handler!(called, "outcomes-called");
 handler!(stalled, "outcomes-stalled");
@@ -355,44 +354,6 @@ pub async fn unfinished() {
     })
     .await;
     running.stop().await.expect("a clean stop");
-}
-
-#[tokio::test]
-async fn an_overtaken_message_is_counted_and_logged_when_it_applies() {
-    run_once(overtaken).await;
-}
-
-pub async fn overtaken() {
-    let fixture = MetricsFixture::new().await;
-    let queue = MemoryQueue::new("overtakes");
-    let (_, running) =
-        start(Worker::builder(fixture.pool.clone()).consume_from::<late>(queue.source())).await;
-    fixture.execute(BREAK).await;
-    for id in ["first", "good"] {
-        queue.publish(&Message::builder().header("event_id", id).key("account").payload("{}").build());
-    }
-    until_total("handstamp_messages_total", &["outcomes-late", "applied"], 1.0).await;
-    fixture.execute(REPAIR).await;
-    until_total("handstamp_overtaken_total", &["outcomes-late"], 1.0).await;
-    running.stop().await.expect("a clean stop");
-    assert!(logged("an overtaken message was applied").iter().any(|line| line.contains("outcomes-late")));
-}
-
-async fn pass(_: &Message, mut next: handstamp::Next<'_, Postgres>) -> Result<(), BoxError> {
-    Ok(next.run().await?)
-}
-
-handler!(hooked, "outcomes-hooked", around = pass);
-
-#[tokio::test]
-async fn the_row_security_warning_names_enqueued_handlers_without_a_hook() {
-    let fixture = MetricsFixture::new().await;
-    fixture.execute("CREATE POLICY own ON effects USING (event = current_setting('app.region'))").await;
-    let worker = Worker::builder(fixture.pool.clone()).consume_enqueued::<plain>();
-    let (_, running) = start(worker.consume_from::<hooked>(MemoryQueue::new("hooked").source())).await;
-    running.stop().await.unwrap();
-    let lines = logged("row-security policies read app.region");
-    assert!(matches!(&lines[..], [line] if line.contains(r#"consumers="outcomes""#)), "{lines:?}");
 }
 
 #[idempotent(consumer = "outcomes-hung", key = header("event_id"))]

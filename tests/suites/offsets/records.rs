@@ -31,7 +31,7 @@ changes! {
         [key = header("event_id")];
 }
 
-/// A deleted row's event and its tombstone, a payload of no bytes, and a later event.
+/// A deleted row's event and its tombstone, and two other rows: a payload of no bytes, and an event.
 async fn run_changes<H>(fixture: &OffsetsFixture) -> Vec<Disposition>
 where
     H: Handler<Arguments: handstamp::__private::Arguments>,
@@ -43,8 +43,8 @@ where
         Record::new(payload)
     };
     let records = [change("d", 34_213_136), Record::tombstone(), Record::new(""), change("u", 34_213_137)];
-    let records = records.into_iter().zip(["1", "2", "3", "4"]);
-    let records = records.map(|(record, id)| record.partition(0).key("{\"id\":7}").header("event_id", id));
+    let records = records.into_iter().zip([("1", "7"), ("2", "7"), ("3", "8"), ("4", "9")]);
+    let records = records.map(|(record, (id, row))| record.partition(0).key(row).header("event_id", id));
     fixture.topic.produce_all(records).await;
     let mut running = Running::start(fixture.builder(fixture.kafka()).consume::<H>(fixture.topic.name()));
     let done = running.until_done(4).await;

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use handstamp_tests::eventually;
 
 use crate::fixture::{Broker, Fixture, SOON};
-use crate::handlers::{ONCE_BY_KEY, SEQUENCE, STORED, UNBATCHED_ONCE_BY_KEY, UNBATCHED_UNORDERED, UNORDERED};
+use crate::handlers::{BATCHED_ONCE_BY_KEY, BATCHED_STORED, ONCE_BY_KEY, SEQUENCE, UNORDERED};
 use crate::own_process::tests;
 use crate::script::Behaviour::{self, Defer, Fail, FailSlowly, Hang, Succeed};
 use crate::worker::TestWorker;
@@ -26,7 +26,7 @@ tests! {
 
 /// Blocks a backlog behind a failure, and then ends the failure.
 async fn recovering_key(fixture: &mut Fixture) -> TestWorker {
-    let worker = fixture.start(ONCE_BY_KEY).await;
+    let worker = fixture.start(BATCHED_ONCE_BY_KEY).await;
     fixture.send_keyed(&["a"], Fail).await;
     fixture.send_keyed(&["a"; BACKLOG], Succeed).await;
     fixture.until_waiting("reason = 'blocked'", BACKLOG).await;
@@ -64,7 +64,7 @@ async fn under_traffic() {
 
 async fn concurrent_keys() {
     let (mut fixture, keys) = (Fixture::kafka().await, ["a", "b", "c"]);
-    let _worker = fixture.start(UNBATCHED_ONCE_BY_KEY).await;
+    let _worker = fixture.start(ONCE_BY_KEY).await;
     let failed = fixture.send_keyed(&keys, Fail).await;
     let blocked = fixture.send_keyed(&keys, Hang).await;
     fixture.until_waiting("reason = 'blocked'", keys.len()).await;
@@ -81,7 +81,7 @@ async fn concurrent_keys() {
 async fn concurrent_rescues() {
     let mut fixture = Fixture::queue_with(|terms| terms.delivery_limit = Some(1)).await;
     let events = fixture.send_unrelated(3, Hang).await;
-    let _worker = fixture.start(UNBATCHED_UNORDERED).await;
+    let _worker = fixture.start(UNORDERED).await;
     fixture.until_waiting("reason = 'stored'", events.len()).await;
     fixture.until_running(&events).await;
     fixture.script.set_all(Succeed);
@@ -91,10 +91,10 @@ async fn concurrent_rescues() {
 
 async fn failing_tenant(failure: Behaviour) {
     let mut fixture = Fixture::new(Broker::None).await;
-    fixture.start(STORED).await.stop().await;
+    fixture.start(BATCHED_STORED).await.stop().await;
     fixture.send_unrelated(BACKLOG, failure).await;
     let behind = fixture.send_unrelated(1, Succeed).await;
-    let _worker = fixture.start(STORED).await;
+    let _worker = fixture.start(BATCHED_STORED).await;
     fixture.until_applied(&behind).await;
     let earlier = fixture.script.calls().iter().take_while(|number| **number != behind[0].number).count();
     assert!(earlier < 2 * BACKLOG, "an untried job waited for {earlier} calls of {BACKLOG} failing ones");
@@ -126,10 +126,10 @@ async fn after_a_gap() {
 
 async fn slow_among_fast() {
     let mut fixture = Fixture::new(Broker::None).await;
-    fixture.start(STORED).await.stop().await;
+    fixture.start(BATCHED_STORED).await.stop().await;
     let mut fast = fixture.send_unrelated(BACKLOG, Succeed).await;
     fixture.script.set(&fast.remove(BACKLOG / 2), Hang);
-    let _worker = fixture.start(STORED).await;
+    let _worker = fixture.start(BATCHED_STORED).await;
     fixture.until_applied(&fast).await;
     assert_eq!(fixture.waiting("attempts = 0").await, 1, "the others waited for its timeout");
     fixture.script.set_all(Succeed);

@@ -185,11 +185,6 @@ impl Cell {
         }
     }
 
-    pub async fn restarted(self) -> Self {
-        self.worker.stop().await;
-        Self { worker: self.fixture.start(self.row.handler).await, ..self }
-    }
-
     pub async fn crash_and_restart(&mut self) {
         self.worker.crash();
         self.has_crashed = true;
@@ -208,22 +203,21 @@ impl Cell {
         })
     }
 
-    /// Checks the state, health and metrics that every fault must end in. Only `overtaken` may be applied late.
-    pub async fn assert_recovered(&mut self, overtaken: Option<&Event>) {
+    /// Checks the state, health and metrics that every fault must end in. Only `rejected` may be applied late.
+    pub async fn assert_recovered(&mut self, rejected: Option<&Event>) {
         let Row { path, order, .. } = self.row;
         self.fixture.assert_applied_once().await;
         let mut ordered = self.fixture.events.clone();
-        ordered.retain(|event| overtaken.is_none_or(|late| late.number != event.number));
+        ordered.retain(|event| rejected.is_none_or(|late| late.number != event.number));
         if order == Order::Partition && path == Path::Replayed {
             // Live events do not wait for an operator's replay.
-            let (replayed, live) = ordered.split_at(self.first.len() - usize::from(overtaken.is_some()));
+            let (replayed, live) = ordered.split_at(self.first.len() - usize::from(rejected.is_some()));
             self.fixture.assert_order_of(replayed).await;
             self.fixture.assert_order_of(live).await;
-        } else if order == Order::Partition && overtaken.is_some() {
+        } else if order == Order::Partition && rejected.is_some() {
             self.fixture.assert_order_of(&ordered).await;
         } else {
             self.fixture.assert_applied_in_order().await;
-            self.until_metric("handstamp_overtaken_total", 0..=0).await;
         }
         assert_eq!(self.failed_requests().await, 0, "direct calls failed after the fault");
         self.worker.until_ready(true).await;

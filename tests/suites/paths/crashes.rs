@@ -1,4 +1,4 @@
-//! A crash counts against the retry that caused it, and not against the live event that waits for that retry.
+//! A crash counts against the retry that caused it, and not against a live event of its partition or queue.
 
 use std::env;
 
@@ -17,8 +17,8 @@ const WORKER: &str = "PATHS_CRASHING_WORKER";
 const MAX_STARTS: usize = 10;
 
 tests! {
-    a_crashing_retry_spares_its_successor_on_kafka: on_kafka();
-    a_crashing_retry_spares_its_successor_on_a_queue: on_a_queue();
+    a_crashing_retry_spares_other_keys_on_kafka: on_kafka();
+    a_crashing_retry_spares_other_keys_on_a_queue: on_a_queue();
 }
 
 /// Kafka's crash detection ignores restarts within a process, so these workers are real ones.
@@ -31,7 +31,7 @@ async fn on_kafka() {
     let Input::Topic(topic) = fixture.input() else { unreachable!("the fixture has a topic") };
     let settings = serde_json::to_string(&(fixture.database.url(), topic, retry)).expect("JSON");
     restart_until_parked(&fixture, async || {
-        let mut command = rerun(concat!(module_path!(), "::a_crashing_retry_spares_its_successor_on_kafka"));
+        let mut command = rerun(concat!(module_path!(), "::a_crashing_retry_spares_other_keys_on_kafka"));
         command.env(WORKER, &settings);
         let mut process = ChildProcess::spawn(command.into());
         until_crashed_or_settled(&fixture, || process.output().contains(CRASHING)).await;
@@ -68,14 +68,14 @@ async fn on_a_queue() {
     .await;
 }
 
-/// The retry is not due, so its successor is what first runs it.
+/// Leaves a retry that is not due, and then an event with another key.
 async fn retry_with_successor(fixture: &mut Fixture) -> Event {
     let worker = fixture.start(ONCE).await;
     let retry = fixture.send_keyed(&["a"], Fail).await.remove(0);
     fixture.until_waiting("reason = 'failed'", 1).await;
     worker.stop().await;
     fixture.postpone_retries().await;
-    fixture.send_keyed(&["a"], Succeed).await;
+    fixture.send_keyed(&["b"], Succeed).await;
     retry
 }
 

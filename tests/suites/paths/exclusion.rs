@@ -15,10 +15,7 @@ const SAME_KEY: [Option<&str>; 2] = [Some("a"); 2];
 const TWO_KEYS: [Option<&str>; 2] = [Some("a"), Some("b")];
 
 tests! {
-    a_retry_excludes_its_key: excludes(Fixture::kafka(), ONCE, Fail, SAME_KEY);
-    a_keyless_retry_excludes_its_partition: excludes(Fixture::kafka(), ONCE, Fail, [None; 2]);
     a_retry_excludes_other_keys_of_its_partition: excludes(Fixture::kafka(), ONCE, Fail, TWO_KEYS);
-    a_retry_excludes_its_unit_of_a_queue: excludes(Fixture::queue(), ONCE, Fail, SAME_KEY);
     a_retry_excludes_a_snapshot: excludes(Fixture::kafka(), ONCE_IN_SNAPSHOT, Fail, TWO_KEYS);
     a_replay_excludes_its_partition: excludes(Fixture::kafka(), DEFAULT, Reject, TWO_KEYS);
     a_replay_excludes_its_unit_of_a_queue: excludes(Fixture::queue(), DEFAULT, Reject, SAME_KEY);

@@ -81,10 +81,10 @@ handlers! { in_transaction, PgConnection:
     ONCE = once(attempts = 1, breaker = off, retry_for = "1 day");
     ONCE_BY_KEY = once_by_key(attempts = 1, breaker = off, retry_for = "1 day", order = key);
     ONCE_UNORDERED = once_unordered(attempts = 1, breaker = off, retry_for = "1 day", order = none);
-    UNBATCHED_ONCE_BY_KEY = unbatched_once_by_key(batch = 1, attempts = 1, breaker = off, retry_for = "1 day", order = key);
+    BATCHED_ONCE_BY_KEY = batched_once_by_key(batch = 500, attempts = 1, breaker = off, retry_for = "1 day", order = key);
     ONCE_IN_SNAPSHOT = once_in_snapshot(attempts = 1, breaker = off, retry_for = "1 day", isolation = repeatable_read);
-    SEQUENCE = in_sequence(order = key, sequence(json("/number"), per = json("/account"), first = 0));
-    UNBATCHED_UNORDERED = unbatched_unordered(batch = 1, order = none);
+    SEQUENCE = in_sequence(batch = 500, order = key, sequence(json("/number"), per = json("/account"), first = 0));
+    BATCHED_STORED = batched_stored(batch = 500, mode = stored);
 }
 
 handlers! { under_lease, Effects:

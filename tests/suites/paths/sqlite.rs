@@ -46,11 +46,11 @@ async fn after_a_bad_migration(has_further_event: bool) {
         publish(state);
     }
     let worker = start();
-    until_rows(&pool, "SELECT id FROM handstamp_dead_letters WHERE reason = 'failed'", 4).await;
+    until_rows(&pool, "SELECT id FROM handstamp_dead_letters", 4).await;
     worker.stop().await.expect("a graceful shutdown");
     execute(
         "ALTER TABLE states DROP COLUMN region; \
-         UPDATE handstamp_dead_letters SET replay_at = unixepoch() + 3600",
+         UPDATE handstamp_dead_letters SET replay_at = unixepoch() + 3600 WHERE replay_at IS NOT NULL",
     )
     .await;
 
@@ -59,7 +59,7 @@ async fn after_a_bad_migration(has_further_event: bool) {
     if has_further_event {
         publish("5");
         expected.push(5);
-        until_rows(&pool, "SELECT state FROM states WHERE state = 5", 1).await;
+        until_rows(&pool, "SELECT id FROM handstamp_dead_letters", 5).await;
     } else {
         execute("UPDATE handstamp_dead_letters SET replay_at = unixepoch() WHERE id > 2").await;
         tokio::time::sleep(WATCH * 2).await;

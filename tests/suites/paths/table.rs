@@ -77,7 +77,7 @@ async fn reject(row: Row) {
     assert_eq!(cell.failed_requests().await, usize::from(is_request));
     cell.fixture.until_waiting(NEEDS_OPERATOR, (!is_request).into()).await;
     cell.send(&KEYS).await;
-    assert_contained(&cell, row).await;
+    assert_contained(&cell, row.order == Order::Key).await;
 
     cell.fixture.script.set_all(Behaviour::Succeed);
     if is_request {
@@ -126,38 +126,31 @@ async fn slow_failure(row: Row) {
 async fn recover_from_one_failure(mut cell: Cell, row: Row) {
     let (bad, is_replay) = (cell.first[0].clone(), row.path == Path::Replayed);
     let parked = if is_replay { NEEDS_OPERATOR } else { WILL_BE_RETRIED };
-    assert_contained(&cell, row).await;
+    // The replayed messages were rejected, so by default they hold nothing once their replay has ended.
+    let holds = row.order == Order::Key || (row.order == Order::Partition && !is_replay);
+    assert_contained(&cell, holds).await;
     cell.fixture.until_waiting(parked, (!row.path.is_direct()).into()).await;
     cell.worker.until_ready(true).await;
     assert_eq!(cell.failed_requests().await, usize::from(row.path.is_direct()));
-    if row.order == Order::Partition && !is_replay {
-        // Live messages pass an overtaken one untried for a while, which a slow machine prolongs and a restart ends.
-        cell = cell.restarted().await;
-    }
 
     cell.fixture.script.set_all(Behaviour::Succeed);
     cell.resend().await;
-    let mut after = cell.send(&KEYS).await;
+    cell.send(&KEYS).await;
     if is_replay {
         cell.fixture.replay().await;
-    } else if row.order != Order::Partition {
+    } else {
         cell.fixture.make_retries_due().await;
     }
-    cell.assert_recovered(Some(&bad)).await;
-    if row.order == Order::Partition && !is_replay {
-        after.push(bad);
-        cell.fixture.assert_order_of(&after).await;
-        cell.until_metric("handstamp_overtaken_total", 1..=1).await;
-    }
+    cell.assert_recovered((!holds).then_some(&bad)).await;
     let new_letters = u64::from(!row.path.is_direct() && !row.path.starts_parked());
     cell.until_metric(PARKED_AS_FAILED, new_letters..=new_letters).await;
     cell.until_metric(HANDLER_FAILURES, 1..).await;
 }
 
 /// Checks that the first event's fault blocks only what is ordered behind it, and is no outage.
-async fn assert_contained(cell: &Cell, row: Row) {
+async fn assert_contained(cell: &Cell, holds_key: bool) {
     let mut unaffected = cell.fixture.events[1..].to_vec();
-    unaffected.retain(|event| row.order != Order::Key || event.key != cell.first[0].key);
+    unaffected.retain(|event| !holds_key || event.key != cell.first[0].key);
     cell.fixture.until_applied(&unaffected).await;
     sleep(intervals().retrying + intervals().inspect).await;
     cell.worker.until_ready(true).await;

@@ -77,7 +77,7 @@ async fn a_failure_of_either_side_stops_the_other() {
 #[tokio::test]
 async fn an_unhealthy_consumer_leaves_the_process_in_service() {
     let fixture = QueueFixture::new().await;
-    (0..50).for_each(|number| fixture.publish(&format!("down-{number}"), "key"));
+    (0..50).for_each(|number| fixture.publish(&format!("down-{number}"), &number.to_string()));
     let builder = fixture.worker().consume_from::<plain>(fixture.queue.source());
     let health = builder.health();
     assert!(!health.is_serving());

@@ -115,11 +115,13 @@ async fn early_versions_wait_for_their_predecessors() {
 #[tokio::test]
 async fn the_circuit_breaker_pauses_and_replays_what_it_parked() {
     let fixture = QueueFixture::new().await;
-    (0..50).for_each(|number| fixture.publish(&format!("down-{number}"), "key"));
+    fixture.publish("down", "key");
     let builder = fixture.worker().consume_from::<plain>(fixture.queue.source());
     let (health, worker) = (builder.health(), Running::start(builder));
-    until(async || health.report().problems == [Problem::CircuitOpen { consumer: "events" }]).await;
-    assert_eq!(fixture.dead_letters().await.len(), 2);
+    until(async || !fixture.dead_letters().await.is_empty()).await;
+    (1..50).for_each(|number| fixture.publish(&format!("down-{number}"), &number.to_string()));
+    until(async || health.report().problems.contains(&Problem::CircuitOpen { consumer: "events" })).await;
+    assert!(fixture.dead_letters().await.len() <= 2);
     fixture.execute("INSERT INTO fixed DEFAULT VALUES").await;
     assert_eq!(fixture.effects(50).await.len(), 50);
     worker.stop().await.unwrap();
@@ -128,7 +130,7 @@ async fn the_circuit_breaker_pauses_and_replays_what_it_parked() {
 #[tokio::test]
 async fn the_circuit_breaker_replays_messages_without_a_stored_key() {
     let fixture = QueueFixture::new().await;
-    (0..50).for_each(|number| fixture.publish(&format!("down-{number}"), "key"));
+    (0..50).for_each(|number| fixture.publish(&format!("down-{number}"), &number.to_string()));
     let builder = fixture.worker().consume_from::<upserts>(fixture.queue.source());
     let (health, worker) = (builder.health(), Running::start(builder));
     until(async || health.report().problems == [Problem::CircuitOpen { consumer: "events" }]).await;

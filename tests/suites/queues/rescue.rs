@@ -92,13 +92,13 @@ async fn a_filter_parks_unreadable_messages() {
         ("sent", r#"{"type":"sent"}"#),
         ("paid", r#"{"type":"paid"}"#),
     ] {
-        fixture.queue.publish(&Message::builder().header("event_id", id).key("key").payload(payload).build());
+        fixture.queue.publish(&Message::builder().header("event_id", id).key(id).payload(payload).build());
     }
     let worker = Running::start(fixture.worker().consume_from::<paid>(fixture.queue.source()));
     assert_eq!(fixture.effects(1).await, ["paid"]);
     let letters = fixture.dead_letters().await;
     assert_eq!(letters.iter().map(|letter| &letter.reason).collect::<Vec<_>>(), ["filter", "filter"]);
-    assert!(letters[0].error.contains("sns_envelope"), "{}", letters[0].error);
+    assert!(letters.iter().any(|letter| letter.error.contains("sns_envelope")), "{letters:?}");
     worker.stop().await.unwrap();
 }
 

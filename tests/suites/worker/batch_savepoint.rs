@@ -53,12 +53,12 @@ struct Entry {
     fault: Fault,
 }
 
-#[idempotent(consumer = "entries", key = header("event_id"), order = key, attempts = 5, retry_for = off, breaker = off, timeout = "10 minutes")]
+#[idempotent(consumer = "entries", key = header("event_id"), batch = 500, order = key, attempts = 5, retry_for = off, breaker = off, timeout = "10 minutes")]
 async fn post(Json(entry): Json<Entry>, transaction: &mut PgTransaction<'_>) -> Result<(), BoxError> {
     write(entry, transaction).await
 }
 
-#[idempotent(consumer = "entries", key = header("event_id"), order = key, attempts = 5, retry_for = off, breaker = off)]
+#[idempotent(consumer = "entries", key = header("event_id"), batch = 500, order = key, attempts = 5, retry_for = off, breaker = off)]
 async fn post_on_connection(Json(entry): Json<Entry>, connection: &mut PgConnection) -> Result<(), BoxError> {
     write(entry, connection).await
 }

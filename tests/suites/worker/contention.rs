@@ -18,7 +18,7 @@ async fn credit(account: i32, conn: &mut PgConnection) -> sqlx::Result<()> {
         .map(drop)
 }
 
-#[idempotent(consumer = "transfers", key = header("event_id"))]
+#[idempotent(consumer = "transfers", key = header("event_id"), batch = 500)]
 async fn transfer(
     EventId(event): EventId,
     Json((accounts, pause_ms)): Json<(Vec<i32>, u64)>,
@@ -135,7 +135,7 @@ async fn a_deferred_trigger_that_catches_every_error_loses_no_write() {
 }
 
 /// For one event, locks account 1 and later writes to `audit`.
-#[idempotent(consumer = "audited", key = header("event_id"))]
+#[idempotent(consumer = "audited", key = header("event_id"), batch = 500)]
 async fn audited(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
     if event == event_id(40) {
         credit(1, conn).await?;
@@ -174,7 +174,7 @@ async fn a_deferred_trigger_that_is_created_during_a_batch_cannot_swallow_a_dead
 }
 
 /// Writes its transaction's id in each of two savepoints.
-#[idempotent(consumer = "savepoints", key = header("event_id"))]
+#[idempotent(consumer = "savepoints", key = header("event_id"), batch = 500)]
 async fn with_savepoints(conn: &mut PgConnection) -> sqlx::Result<()> {
     let write =
         "SAVEPOINT s; INSERT INTO effects (event, attempt) VALUES (pg_current_xact_id(), 1); RELEASE s";

@@ -32,7 +32,12 @@ async fn stored(event: EventId, order: Json<Order>, conn: &mut PgConnection) -> 
     orders(event, order, conn).await
 }
 
-#[idempotent(consumer = "audit", key = header("event_id"))]
+#[idempotent(consumer = "orders", key = header("event_id"), batch = 500)]
+async fn batched(event: EventId, order: Json<Order>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    orders(event, order, conn).await
+}
+
+#[idempotent(consumer = "audit", key = header("event_id"), batch = 500)]
 async fn audit(conn: &mut PgConnection) -> sqlx::Result<()> {
     write_effect(conn, "audited", 1).await
 }
@@ -164,7 +169,7 @@ async fn a_paused_handler_neither_blocks_its_group_nor_misses_a_record() {
     let worker =
         Worker::builder(fixture.database.pool().clone()).kafka(fixture.kafka()).group(fixture.group.clone());
     let (health, _worker) =
-        start(worker.consume::<orders>(fixture.topic.name()).consume::<audit>(fixture.topic.name()));
+        start(worker.consume::<batched>(fixture.topic.name()).consume::<audit>(fixture.topic.name()));
     fixture.topic.produce(record("first", KNOWN)).await;
     until_counted(&fixture, "first", 1).await;
     pauses::set(fixture.database.pool(), "orders", Some("a test")).await.expect("the consumer exists");

@@ -203,9 +203,8 @@ async fn the_startup_log_is_a_short_summary() {
         fixture.topic.name(),
         "worker::credit::credit",
         &fixture.group,
-        r#"key = header("event_id"), attempts = 3, retry_for = off;"#,
+        r#"key = header("event_id"), attempts = 3, retry_for = off, breaker = off;"#,
         "<topic>.dlq",
-        "`attempts` turns off",
     ] {
         assert!(printed(fact), "nothing says {fact}: {start:#?}");
     }

@@ -10,7 +10,7 @@ use crate::gate::{GATE, Gate};
 
 const PARTITIONS: i32 = 24;
 
-#[idempotent(consumer = "sleeper", key = header("event_id"), timeout = "10 minutes")]
+#[idempotent(consumer = "sleeper", key = header("event_id"), batch = 500, timeout = "10 minutes")]
 async fn sleeper(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
     if event == "12-3" {
         sqlx::query("SELECT pg_sleep(500)").execute(&mut *conn).await?;
@@ -18,12 +18,12 @@ async fn sleeper(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Resu
     write_effect(conn, &event, 1).await
 }
 
-#[idempotent(consumer = "writer", key = header("event_id"), timeout = "10 minutes")]
+#[idempotent(consumer = "writer", key = header("event_id"), batch = 500, timeout = "10 minutes")]
 async fn writer(EventId(event): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
     write_effect(conn, &event, 1).await
 }
 
-#[idempotent(consumer = "later", key = header("event_id"), mode = stored, workers = 1, timeout = "10 minutes")]
+#[idempotent(consumer = "later", key = header("event_id"), batch = 500, mode = stored, workers = 1, timeout = "10 minutes")]
 async fn later(conn: &mut PgConnection) -> sqlx::Result<()> {
     pass(conn, GATE).await
 }

@@ -204,7 +204,7 @@ async fn patient(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result
 async fn a_stored_message_honours_a_requested_retry_delay() {
     let fixture = WorkerFixture::new(1).await;
     // More than are worked at a time.
-    fixture.topic.produce_all((0..20).map(|number| event(&format!("busy-{number}")))).await;
+    fixture.topic.produce_all((0..20).map(|number| format!("busy-{number}")).map(|id| of(&id, &id))).await;
     fixture.topic.produce(event("evt-1")).await;
     let mut worker = Running::start(fixture.worker().consume::<patient>(fixture.topic.name()));
     assert_eq!(effects(&fixture, 1).await, ["evt-1"]);
@@ -307,7 +307,7 @@ async fn a_message_waiting_for_a_lease_blocks_no_other() {
     .execute(fixture.database.pool())
     .await
     .expect("it is registered");
-    fixture.topic.produce_all([event("evt-1"), event("evt-2"), event("evt-3")]).await;
+    fixture.topic.produce_all(["evt-1", "evt-2", "evt-3"].map(|id| of(id, id))).await;
     let mut done = effects(&fixture, 2).await;
     worker.stop().await.expect("a clean stop");
     done.sort();

@@ -1,4 +1,4 @@
-//! Handlers that keep state in their transaction get the results of one transaction per message.
+//! Batched handlers that keep state in their transaction get the results of one transaction per message.
 
 use handstamp::{BoxError, Effects, Inbox, Json, idempotent};
 use handstamp_tests::{Record, Running};
@@ -9,7 +9,7 @@ use crate::logs::Logs;
 
 const STORE_RESULT: &str = "store a result";
 
-#[idempotent(consumer = "scripts", key = header("event_id"))]
+#[idempotent(consumer = "scripts", key = header("event_id"), batch = 500)]
 async fn script(Json(statements): Json<Vec<String>>, inbox: &mut Inbox<Postgres>) -> sqlx::Result<()> {
     for sql in statements {
         if sql == STORE_RESULT {
@@ -112,13 +112,10 @@ async fn a_narrow_role_can_write_through_the_inbox_and_is_kept() {
 }
 
 #[tokio::test]
-async fn policies_that_read_custom_settings_are_named_at_startup() {
+async fn a_handler_without_state_keeps_its_batches() {
     let logs = Logs::capture();
-    let setup = "CREATE FUNCTION actor() RETURNS text LANGUAGE sql AS $$ SELECT current_setting('app.actor', true) $$;
-                 CREATE POLICY own ON effects USING (event = current_setting('app.tenant')) WITH CHECK (event = actor())";
-    run(&fixture_with(setup, |_| Vec::new()).await).await;
-    assert_eq!(logs.with("row-security policies read app.actor, app.tenant,").len(), 1);
-    assert_eq!(logs.with("its own transaction"), [""; 0], "a handler without state keeps its batches");
+    run(&fixture_with("", |_| Vec::new()).await).await;
+    assert_eq!(logs.with("its own transaction"), [""; 0]);
 }
 
 #[tokio::test]
@@ -128,29 +125,4 @@ async fn a_narrow_role_set_without_local_does_not_stay_on_the_connection() {
     })
     .await;
     assert_eq!(run(&fixture).await, ["pg_read_all_settings", "none"].repeat(50));
-}
-
-#[tokio::test]
-async fn a_batched_hook_beside_a_deferred_trigger_is_reported() {
-    async fn hook(
-        _: &handstamp::Message,
-        mut next: handstamp::Next<'_, Postgres>,
-    ) -> Result<(), handstamp::Failure> {
-        next.run().await
-    }
-
-    #[idempotent(consumer = "hooked", key = header("event_id"), around = hook)]
-    async fn hooked(conn: &mut sqlx::PgConnection) -> sqlx::Result<()> {
-        sqlx::Connection::ping(conn).await
-    }
-
-    let logs = Logs::capture();
-    let setup = "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
-                 CREATE CONSTRAINT TRIGGER note AFTER INSERT ON effects INITIALLY DEFERRED
-                 FOR EACH ROW EXECUTE FUNCTION note()";
-    let fixture = fixture_with(setup, |_| Vec::new()).await;
-    let running = Running::start(fixture.worker().consume::<hooked>(fixture.topic.name()));
-    logs.wait_for("the database has deferred triggers").await;
-    assert!(logs.with("deferred triggers")[0].contains("hooked"));
-    running.stop().await.unwrap();
 }

@@ -163,6 +163,7 @@ fn the_park_limit_pauses_the_handler_after_the_parked_records() {
     assert!(driver.has(&Action::ParkLimitReached { lane: LANE }));
     driver.record(3);
     assert!(driver.started().is_empty());
+    driver.sleep();
     assert_eq!(driver.complete_commit(true), 3, "what is parked is not read again");
 }
 

@@ -62,9 +62,9 @@ fn a_record_that_is_parked_lets_those_of_its_key_pass() {
 }
 
 #[test]
-fn records_without_a_key_are_unordered() {
+fn records_without_a_key_run_one_at_a_time() {
     let mut driver = driver(Order::Key, &[Some(1), None, None, Some(1)]);
-    assert_eq!(offsets(&driver.started()), [0, 1, 2]);
+    assert_eq!(offsets(&driver.started()), [0, 1]);
 }
 
 #[test]

@@ -21,7 +21,7 @@ pub async fn messages_arrive_unchanged(queue: &impl TestQueue) {
         headers.key("unit").payload(payload).build()
     };
     let sent: Vec<_> = queue.payloads().into_iter().enumerate().map(message).collect();
-    let scene = Scene::new(queue, &[&[event("malformed", "unit")], &*sent].concat()).await;
+    let scene = Scene::new(queue, &[&[event("malformed", "other")], &*sent].concat()).await;
     let worker = scene.start(Fault::None);
     let controls = Arc::clone(&worker.controls);
     scene.verify(worker, &sent, &["decode"]).await;
@@ -220,10 +220,10 @@ pub async fn a_bad_message_alone_is_parked(queue: &impl TestQueue) {
     scene.verify(worker, &sent, &[]).await;
 }
 
-/// A message that kills every worker is parked by its fifth delivery, and its neighbours are applied.
+/// A message that kills every worker is parked by its fifth delivery, and those with other keys are applied.
 pub async fn a_crashing_message_is_parked(queue: &impl TestQueue) {
     let good = events(0..20, 2);
-    let scene = Scene::new(queue, &[&good[..10], &[event("hangs", "unit-0")], &good[10..]].concat()).await;
+    let scene = Scene::new(queue, &[&good[..10], &[event("hangs", "unit-2")], &good[10..]].concat()).await;
     for _ in 0..5 {
         let worker = scene.start(Fault::None);
         let hangs = || worker.controls.lock().hangs > 0;

@@ -21,6 +21,8 @@ const LONG_POLL: u64 = 10_000;
 const TIMEOUT: u64 = 5_000;
 /// How long a slow handler call takes, which is more than one hold.
 const SLOW_CALL: u64 = 40_000;
+/// How long an operator takes to resume a handler that its park limit has paused.
+const UNTIL_RESUMED: u64 = 3_000;
 
 /// Everything outside the worker processes.
 pub(super) struct Environment {
@@ -278,9 +280,7 @@ impl Driver {
                 self.send(env, delay, Input::Event(QueueEvent::Probed(works)));
             }
             QueueAction::Stop(_, reason) => {
-                ensure(env.scenario.config.park_limit.is_some(), Invariant::Liveness, || {
-                    format!("stopped: {reason:?}")
-                })?;
+                ensure(false, Invariant::Liveness, || format!("stopped: {reason:?}"))?;
             }
             QueueAction::Prefetch(messages) => {
                 let is_valid =
@@ -289,7 +289,10 @@ impl Driver {
                 self.prefetch = Some(messages);
             }
             QueueAction::Pause => self.is_paused = true,
-            QueueAction::ParkLimitReached => unreachable!("this handler stops at its park limit"),
+            QueueAction::ParkLimitReached => {
+                self.reply(env, Input::Event(QueueEvent::Paused(true)));
+                self.send(env, UNTIL_RESUMED, Input::Event(QueueEvent::Paused(false)));
+            }
             QueueAction::BatchMode(_) | QueueAction::Circuit { .. } | QueueAction::RetryParked => {}
         }
         Ok(())

@@ -54,7 +54,8 @@ use super::{
 
 /// Ends the scheduled retries, which a worker would run before any later message with their key.
 async fn end_retries(database: &crate::database::Database<Store>) {
-    execute(database, "UPDATE {dead_letters} SET replay_at = NULL").await;
+    execute(database, "UPDATE {dead_letters} SET replay_at = NULL, order_key = NULL").await;
+    execute(database, "DELETE FROM {blocked}").await;
 }
 
 /// Reads one number, with the inbox's tables in braces.

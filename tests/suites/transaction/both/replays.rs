@@ -325,7 +325,7 @@ async fn close_resent(database: &Database<Store>, consumer: &Consumer<Store>, id
 }
 
 fn resent(event: &str, payload: &str, offset: i64) -> Message {
-    let message = Message::builder().header("event_id", event).payload(payload);
+    let message = Message::builder().header("event_id", event).key(event).payload(payload);
     message.position(Position::new(TOPIC, 0, offset)).build()
 }
 

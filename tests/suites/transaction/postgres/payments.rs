@@ -181,11 +181,11 @@ impl Shop {
         execute(&self.database, deploy).await;
         self.send(BACKLOG).await;
         let (worker, health) = self.start();
-        eventually(WAIT_TIMEOUT, async || reached(self.charges().min(100), 100)).await;
         eventually(WAIT_TIMEOUT, async || {
             assert!(self.charges() <= BOUND, "{} payments were charged", self.charges());
             let problems = format!("{:?}", health.report().problems);
-            ensure!(problems.contains("Paused") && problems.contains(cause), "{problems}");
+            let is_paused = problems.contains("Paused") && problems.contains(cause);
+            ensure!(is_paused, "after {} charges: {problems}", self.charges());
             Ok(())
         })
         .await;

@@ -305,7 +305,7 @@ async fn a_failed_replay_reads_no_other_keys_backlog() {
         fixture
             .execute(format!(
                 "UPDATE handstamp.dead_letters
-                 SET reason = 'blocked', order_key = CASE WHEN id > 2 THEN order_key ELSE {order_key} END"
+                 SET reason = 'blocked', message_key = 'key', order_key = CASE WHEN id > 2 THEN order_key ELSE {order_key} END"
             ))
             .await;
         fixture.execute("VACUUM ANALYZE handstamp.dead_letters".to_owned()).await;
@@ -514,10 +514,7 @@ async fn large_jobs_are_leased_in_smaller_numbers() {
 /// Parks messages without a key in partition 0, with the ids `1..=rows` and a scheduled retry.
 async fn park_many(database: &Database<Store>, assigned: &Assigned<Store>, rows: i64) {
     let task = Task::park_crashed(3);
-    assigned
-        .run_task(&Consumer::of::<super::both::handlers::Credits>(&()), &message_at("first", 0), task)
-        .await
-        .unwrap();
+    assigned.run_task(&Consumer::of::<Credits>(&()), &message_at("first", 0), task).await.unwrap();
     execute(database, "UPDATE {dead_letters} SET reason = 'failed', replay_at = parked_at").await;
     let copy = format!(
         r#"WITH RECURSIVE numbers (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM numbers WHERE n < {rows})

@@ -6,7 +6,7 @@ use sqlx::AssertSqlSafe;
 
 use super::{Connection, effects, execute, new_database};
 
-#[idempotent(consumer = "scripts", key = header("event_id"))]
+#[idempotent(consumer = "scripts", key = header("event_id"), batch = 500)]
 async fn script(Json(sql): Json<String>, conn: &mut Connection) -> sqlx::Result<()> {
     sqlx::raw_sql(AssertSqlSafe(format!("{sql}; INSERT INTO effect VALUES ('x')")))
         .execute(conn)
