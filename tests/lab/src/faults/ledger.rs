@@ -6,6 +6,7 @@ use handstamp_tests::Record;
 use rdkafka::Offset;
 
 use super::defect::Defect;
+use super::load::ACCOUNTS;
 use super::worker::{ATTEMPTS, Deposit, HandlerFault};
 
 /// The records written to a topic: the ground truth for the oracle.
@@ -29,8 +30,6 @@ pub struct LedgerState {
     pub truncated: BTreeSet<(i32, i64, usize)>,
     /// Valid events that were already reported as left parked, and so are not counted again as lost.
     pub left_parked: BTreeSet<usize>,
-    /// The number of events that existed when the dependency's outage ended; 0 if there was none.
-    pub events_before_repair: usize,
     /// Whether order is required only per account, which is the message key.
     pub keyed: bool,
 }
@@ -64,10 +63,16 @@ impl Ledger {
     }
 
     /// Adds an event, and returns its number.
-    pub fn add(&self, event: Event) -> usize {
+    ///
+    /// One that stays parked gets an account of its own, because it may hold back the later events of its account.
+    pub fn add(&self, mut event: Event) -> usize {
         let mut state = self.state();
+        let number = state.events.len();
+        if matches!(event.fate, Fate::Parked(_) | Fate::Unreadable(_)) {
+            event.account = i64::try_from(number).expect("numbers fit") + ACCOUNTS.cast_signed();
+        }
         state.events.push(event);
-        state.events.len() - 1
+        number
     }
 
     pub fn event(&self, number: usize) -> Event {
@@ -112,12 +117,6 @@ impl Ledger {
     /// Records that these events were reported as left parked.
     pub fn left_parked(&self, events: impl IntoIterator<Item = usize>) {
         self.state().left_parked.extend(events);
-    }
-
-    /// Records that the dependency's outage has ended.
-    pub fn repaired(&self) {
-        let mut state = self.state();
-        state.events_before_repair = state.events.len();
     }
 
     pub fn not_written(&self) {

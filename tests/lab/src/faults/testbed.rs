@@ -393,7 +393,8 @@ impl Testbed {
     /// Writes a record of a new event outside the load. Returns the event's number and the record's offset.
     pub async fn write(&self, event: Event, partition: i32) -> (usize, i64) {
         let number = self.ledger.add(event);
-        let (_, offset) = self.topic.produce(event.record(number).partition(partition)).await;
+        let (_, offset) =
+            self.topic.produce(self.ledger.event(number).record(number).partition(partition)).await;
         self.ledger.written(number, partition, offset);
         (number, offset)
     }

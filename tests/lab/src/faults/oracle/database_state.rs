@@ -4,7 +4,7 @@ use sqlx::PgConnection;
 
 use super::Verdict;
 use crate::faults::ledger::{Fate, LedgerState};
-use crate::faults::worker::{CONSUMER, HandlerFault, Receipts};
+use crate::faults::worker::{CONSUMER, Receipts};
 
 /// One consumer's contents of the database at the end of a testbed.
 #[derive(Clone, Debug, Default)]
@@ -116,13 +116,9 @@ impl DatabaseState {
         verdict
     }
 
-    /// Without `order = key`, later events overtake one that an outage parked. No other fault excuses that.
+    /// The other accounts of a partition continue while one waits in the database. `ordering` checks that account.
     fn may_land_late(&self, effect: &Effect, state: &LedgerState) -> bool {
-        let is_dependent =
-            |number: usize| state.events[number].fate == Fate::Applied(HandlerFault::NeedsDependency);
-        !state.keyed
-            && self.closed.contains(&(effect.partition, effect.position))
-            && state.number_at(effect.partition, effect.position).is_some_and(is_dependent)
+        !state.keyed && self.closed.contains(&(effect.partition, effect.position))
     }
 
     fn evaluate_fates(&self, state: &LedgerState, applied: &BTreeMap<i64, u64>, verdict: &mut Verdict) {
@@ -210,7 +206,7 @@ fn count(items: impl Iterator) -> u64 {
 mod tests {
     use super::*;
     use crate::faults::ledger::Event;
-    use crate::faults::worker::TransactionMisuse;
+    use crate::faults::worker::{HandlerFault, TransactionMisuse};
 
     /// One partition: a good event, a poison one, another good one, and the first once more.
     fn state() -> LedgerState {
@@ -343,20 +339,15 @@ mod tests {
     }
 
     #[test]
-    fn only_an_event_that_an_outage_parked_may_land_late_and_never_with_key_order() {
-        let overtaken = |trouble, was_parked: bool, keyed| {
-            let mut state = LedgerState { keyed, ..state() };
-            state.events[0].fate = Fate::Applied(trouble);
-            let verdict = judged_by(&state, |database_state| {
+    fn only_an_event_that_waited_may_land_late_and_never_with_key_order() {
+        let late = |has_waited: bool, keyed| {
+            let verdict = judged_by(&LedgerState { keyed, ..state() }, |database_state| {
                 database_state.effects.reverse();
-                database_state.closed.extend(was_parked.then_some((0, 0)));
+                database_state.closed.extend(has_waited.then_some((0, 0)));
             });
             verdict.out_of_order
         };
-        assert_eq!(overtaken(HandlerFault::NeedsDependency, true, false), 0);
-        assert_eq!(overtaken(HandlerFault::NeedsDependency, true, true), 1);
-        assert_eq!(overtaken(HandlerFault::NeedsDependency, false, false), 1);
-        assert_eq!(overtaken(HandlerFault::None, true, false), 1);
+        assert_eq!([late(true, false), late(true, true), late(false, false)], [0, 1, 1]);
     }
 
     #[test]

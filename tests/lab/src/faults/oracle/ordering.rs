@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 
 use sqlx::PgConnection;
 
-use crate::faults::ledger::{Fate, LedgerState};
-use crate::faults::worker::HandlerFault;
+use crate::faults::ledger::LedgerState;
 
 /// Partition, account, offset and event.
 type Write = (i32, i64, i64, i64);
@@ -34,26 +33,20 @@ fn stale_among(writes: &[Write], state: &LedgerState) -> Vec<String> {
     let (mut newest, mut overwritten) = (BTreeMap::new(), BTreeMap::new());
     for &(partition, account, offset, event) in writes {
         // After log truncation, the offset belongs to another event and says nothing about order.
-        let is_event = |number: &usize| usize::try_from(event) == Ok(*number);
-        let Some(number) = state.number_at(partition, offset).filter(is_event) else { continue };
+        let is_event = |number: usize| usize::try_from(event) == Ok(number);
+        if !state.number_at(partition, offset).is_some_and(is_event) {
+            continue;
+        }
         let newer = newest.entry((partition, account)).or_insert(-1);
         if offset < *newer {
             let text =
                 format!("stale: {partition}@{offset} overwrote {partition}@{newer} in account {account}");
             overwritten.insert((partition, account), text);
-        } else if !may_overtake(number, state) {
+        } else {
             *newer = offset;
         }
     }
     overwritten.into_values().collect()
-}
-
-/// Whether an event could succeed while an earlier one of its key still failed. One that shares the cause cannot, nor
-/// can one that was published after the repair. This needs no clock, so a slow worker cannot change the result.
-fn may_overtake(number: usize, state: &LedgerState) -> bool {
-    !state.keyed
-        && number < state.events_before_repair
-        && state.events[number].fate != Fate::Applied(HandlerFault::NeedsDependency)
 }
 
 #[cfg(test)]
@@ -61,14 +54,10 @@ mod tests {
     use super::*;
     use crate::faults::ledger::Event;
 
-    /// Events 0 and 1 need the dependency. Event 3 follows its repair.
     fn state() -> LedgerState {
-        let dependent = Event { fate: Fate::Applied(HandlerFault::NeedsDependency), ..Event::valid(1) };
-        let events = vec![dependent, dependent, Event::valid(1), Event::valid(1)];
         LedgerState {
-            events,
+            events: vec![Event::valid(1); 4],
             logs: vec![vec![0, 1, 2, 3]],
-            events_before_repair: 3,
             ..LedgerState::default()
         }
     }
@@ -81,13 +70,6 @@ mod tests {
     fn swapped_retries_are_stale_although_the_key_ends_on_its_newest_value() {
         assert_eq!(stale([0, 1, 2, 3], &state()), 0);
         assert_eq!(stale([1, 0, 2, 3], &state()), 1);
-    }
-
-    #[test]
-    fn an_event_may_overtake_only_before_the_repair_and_without_key_order() {
-        assert_eq!(stale([2, 0, 1, 3], &state()), 0);
-        assert_eq!(stale([2, 0, 3, 1], &state()), 1);
-        assert_eq!(stale([2, 0, 1, 3], &LedgerState { keyed: true, ..state() }), 1);
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub struct Violations {
     pub out_of_order: u64,
     /// Updates that a load-change-save handler lost, because two calls of one ordering unit overlapped.
     pub overlapped: u64,
-    /// Message keys in which an older event overwrote a newer one that had no reason to overtake it.
+    /// Message keys in which an older event overwrote a newer one.
     pub stale: u64,
     /// Blocked message keys whose backlog did not drain while their events kept arriving.
     pub unrecovered: u64,

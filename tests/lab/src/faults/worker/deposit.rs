@@ -53,7 +53,10 @@ pub enum HandlerFault {
 }
 
 /// The handler of most scenarios.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s")]
+#[idempotent(
+    consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
+    batch = 500
+)]
 pub async fn deposit(
     Json(deposit): Json<Deposit>,
     position: Position,
@@ -97,7 +100,7 @@ async fn inject_fault(
     }
 }
 
-/// Like `deposit`, with default options. An explicit `attempts` disables the worker's own handling of outages.
+/// Like `deposit`, with default options.
 #[idempotent(consumer = "laboratory", key = header("event_id"))]
 pub async fn defaults(
     message: Json<Deposit>,
@@ -118,7 +121,7 @@ pub async fn defaults_keyed(
 }
 
 /// Like `deposit`, with one transaction per message.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s", batch = 1)]
+#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s")]
 pub async fn alone(
     message: Json<Deposit>,
     position: Position,
@@ -153,7 +156,8 @@ pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effec
 
 /// Like `deposit`, with `order = key`.
 #[idempotent(
-    consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off, timeout = "10 s"
+    consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
+    batch = 500
 )]
 pub async fn keyed(
     message: Json<Deposit>,
@@ -166,6 +170,7 @@ pub async fn keyed(
 /// Also prunes keys after a retention window.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
+    batch = 500,
     retention = "8 days"
 )]
 pub async fn kept(
@@ -178,7 +183,8 @@ pub async fn kept(
 
 /// Like `deposit`, with `mode = stored`.
 #[idempotent(
-    consumer = "laboratory", key = header("event_id"), mode = stored, workers = 2, attempts = 3, retry_for = off, breaker = off, timeout = "10 s"
+    consumer = "laboratory", key = header("event_id"), mode = stored, workers = 2, attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
+    batch = 500
 )]
 pub async fn stored(
     message: Json<Deposit>,

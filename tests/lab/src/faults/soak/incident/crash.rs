@@ -6,7 +6,6 @@ use anyhow::{Result, ensure};
 use tokio::time::sleep;
 
 use crate::faults::ledger::{Event, Fate};
-use crate::faults::load::ACCOUNTS;
 use crate::faults::oracle::DatabaseState;
 use crate::faults::soak::inject::Injector;
 use crate::faults::testbed::Testbed;
@@ -21,8 +20,7 @@ const MAX_POLLS: u32 = 240;
 /// Restarts the workers, as a supervisor would, until the first handler's message is parked as `crashed`.
 pub async fn inject(testbed: &Testbed, injector: &Injector<'_>) -> Result<()> {
     let mut connection = testbed.connect().await?;
-    // No other event has its account, or `order = key` would rightly block that one.
-    let event = Event { fate: Fate::Parked(HandlerFault::Crashes), ..Event::valid(ACCOUNTS.cast_signed()) };
+    let event = Event { fate: Fate::Parked(HandlerFault::Crashes), ..Event::valid(0) };
     let (_, offset) = testbed.write(event, 0).await;
     let (mut crashes, mut polls) = (0, 0);
     while !DatabaseState::read(&mut connection).await?.crashed.contains(&(0, offset)) {

@@ -12,22 +12,7 @@ use crate::faults::testbed::Testbed;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BREAK: &str = "ALTER TABLE effects ADD COLUMN region text NOT NULL DEFAULT '';
                      ALTER TABLE effects ALTER COLUMN region DROP DEFAULT";
-/// An event may overtake a retry that has just failed, so the repair must not fall between those two calls. While the
-/// repair locks the table, only each partition's next record can be at that point. Its first call still fails, once.
-const REPAIR: &str = "
-DO $$
-DECLARE head record;
-BEGIN
-    ALTER TABLE effects ALTER COLUMN region SET DEFAULT '';
-    FOR head IN SELECT p.partition AS part, p.next AS pos
-                FROM handstamp.progress p JOIN handstamp.consumers c ON c.id = p.consumer WHERE c.name = 'laboratory'
-    LOOP
-        EXECUTE format('CREATE SEQUENCE %I', 'first_calls_' || head.part);
-        EXECUTE format('ALTER TABLE effects ADD CHECK (CASE WHEN (partition, position, attempt) = (%s, %s, 1)
-                                                       THEN nextval(%L) > 1 ELSE true END) NOT VALID',
-                       head.part, head.pos, 'first_calls_' || head.part);
-    END LOOP;
-END $$";
+const REPAIR: &str = "ALTER TABLE effects ALTER COLUMN region SET DEFAULT ''";
 const FAILING_PARTITIONS: &str =
     "SELECT DISTINCT partition FROM handstamp.dead_letters WHERE error LIKE '%region%'";
 

@@ -22,7 +22,6 @@ pub async fn inject(
     let outage = async {
         sleep(duration).await;
         Dependency::set_up(&mut connection, true).await?;
-        testbed.ledger.repaired();
         anyhow::Ok(())
     };
     let restarted = async {

@@ -5,17 +5,9 @@ use handstamp_tests::TestDatabase;
 
 use crate::faults::soak::report::Violations;
 
-/// `failed_once` has the events that were parked with a retry. Without `order = key`, later ones may overtake them.
 const SCHEMA: &str = "
     CREATE TABLE effects (id bigserial PRIMARY KEY, event int8 NOT NULL, account int8 NOT NULL);
-    CREATE TABLE failed_once (event int8 PRIMARY KEY);
     CREATE FUNCTION event(payload bytea) RETURNS jsonb RETURN convert_from(payload, 'UTF8')::jsonb;
-    CREATE FUNCTION record_failure() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-        INSERT INTO public.failed_once VALUES ((public.event(NEW.payload) -> 'number')::int8) ON CONFLICT DO NOTHING;
-        RETURN NULL;
-    END $$;
-    CREATE TRIGGER record_failure AFTER INSERT OR UPDATE ON handstamp.dead_letters
-        FOR EACH ROW WHEN (NEW.reason = 'failed' AND NEW.payload IS NOT NULL) EXECUTE FUNCTION record_failure();
     CREATE VIEW parked AS
         SELECT DISTINCT (event(payload) -> 'number')::int8 AS event, reason,
             (event(payload) -> 'crashes')::bool AND coalesce(replay_error, error) LIKE '%crashed%' AS is_convicted
@@ -56,19 +48,12 @@ impl Ledger {
     }
 
     /// Counts the violations among the first `published` events, and describes some of the dead letters.
-    pub async fn audit(
-        &self,
-        published: u64,
-        is_keyed: bool,
-        violations: &mut Violations,
-    ) -> Result<Vec<String>> {
+    pub async fn audit(&self, published: u64, violations: &mut Violations) -> Result<Vec<String>> {
         let Progress { finished, taken } = self.progress().await?;
         let (twice, overtaken): (i64, i64) = sqlx::query_as(
             "SELECT (SELECT count(*) - count(DISTINCT event) FROM effects), count(*) FILTER (WHERE event < newest)
-             FROM (SELECT event, max(event) OVER (PARTITION BY account ORDER BY id) AS newest FROM effects) applied
-             WHERE $1 OR event NOT IN (SELECT event FROM failed_once)",
+             FROM (SELECT event, max(event) OVER (PARTITION BY account ORDER BY id) AS newest FROM effects) applied",
         )
-        .bind(is_keyed)
         .fetch_one(self.database.pool())
         .await?;
         (violations.lost, violations.left_parked) =

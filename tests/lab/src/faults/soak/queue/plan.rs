@@ -60,7 +60,12 @@ impl Plan {
         let wave = (0..3).map(|_| faults.swap_remove(random.index(faults.len()))).collect();
         Self {
             theme: themes[usize::try_from(seed.wrapping_sub(1) % 5).expect("themes are few")],
-            handler: if seed % 2 == 1 { Handler::Defaults } else { Handler::DefaultsKeyed },
+            // A share group keeps no order, so the worker would refuse `order = key`.
+            handler: if seed % 2 == 1 || broker.name == "share-groups" {
+                Handler::Defaults
+            } else {
+                Handler::DefaultsKeyed
+            },
             protocol: broker.name.clone(),
             workers: random.pick(&[1, 2]),
             backlog: random.between(500, 2_000),

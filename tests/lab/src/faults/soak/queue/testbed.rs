@@ -33,7 +33,6 @@ pub struct QueueTestbed<'a> {
     broker: &'a Broker,
     pub ledger: Ledger,
     queue: Mutex<QueueFixture>,
-    is_keyed: bool,
     /// Each supervisor with the command of its worker.
     workers: Vec<(Supervisor, Command)>,
     published: AtomicU64,
@@ -60,16 +59,7 @@ impl<'a> QueueTestbed<'a> {
             ));
         }
         let (published, is_bad_deploy) = Default::default();
-        Ok(Self {
-            broker,
-            ledger,
-            queue: queue.into(),
-            is_keyed,
-            workers,
-            published,
-            is_bad_deploy,
-            outage_file,
-        })
+        Ok(Self { broker, ledger, queue: queue.into(), workers, published, is_bad_deploy, outage_file })
     }
 
     fn supervisors(&self) -> impl Iterator<Item = &Supervisor> {
@@ -188,9 +178,7 @@ impl<'a> QueueTestbed<'a> {
             self.supervisors().map(|worker| worker.deliveries.load(Ordering::Relaxed)).sum();
         (report.events, report.redeliveries) =
             (self.published(), deliveries.saturating_sub(self.published()));
-        report
-            .failures
-            .extend(self.ledger.audit(report.events, self.is_keyed, &mut report.violations).await?);
+        report.failures.extend(self.ledger.audit(report.events, &mut report.violations).await?);
         for supervisor in self.supervisors() {
             report.failures.extend(supervisor.false_alarm()?);
         }
