@@ -8,14 +8,14 @@ use serde_json::Value;
 fn a_small_throughput_run_reports_its_ratios() {
     let output = Command::new(env!("CARGO_BIN_EXE_lab"))
         .args(["throughput", "--messages=4000", "--rounds=1", "--latency-seconds=0", "--json"])
-        .arg("--only=seed_loop,adaptive,write_only,bulk")
+        .arg("--only=seed_loop,batched,write_only,bulk")
         .output()
         .expect("the laboratory starts");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
     let report: Value =
         serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}; it said: {said}"));
-    for ratio in ["adaptive_vs_seed_loop", "write_only_vs_seed_loop", "bulk_vs_seed_loop"] {
+    for ratio in ["batched_vs_seed_loop", "write_only_vs_seed_loop", "bulk_vs_seed_loop"] {
         assert!(report["ratios"][ratio].as_f64() > Some(0.0), "no {ratio} in {report:#}");
     }
 }

@@ -3,12 +3,12 @@ use sqlx::PgConnection;
 
 use crate::{CREDIT, Deposit, RECORD, Work};
 
-/// Uses the default options.
+/// Shares a transaction among up to 500 messages.
 ///
 /// # Errors
 ///
 /// Fails if a write fails, or if the workload rejects the deposit.
-#[idempotent(consumer = "wallet-credits", key = header("event_id"))]
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 500)]
 pub async fn credit(
     EventId(event): EventId,
     Json(deposit): Json<Deposit>,
@@ -20,8 +20,8 @@ pub async fn credit(
     Ok(work.credit(conn, &event, &deposit).await?)
 }
 
-/// Runs each message in its own transaction.
-#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 1)]
+/// Uses the default options, so each message has its own transaction.
+#[idempotent(consumer = "wallet-credits", key = header("event_id"))]
 pub async fn credit_alone(
     EventId(event): EventId,
     Json(deposit): Json<Deposit>,
@@ -33,12 +33,12 @@ pub async fn credit_alone(
     Ok(work.credit(conn, &event, &deposit).await?)
 }
 
-/// Keeps order per message key, as the guide's handler does.
+/// Batches as [`credit()`] does, and keeps order per message key.
 ///
 /// # Errors
 ///
 /// Fails as [`credit()`] does.
-#[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 500, order = key)]
 pub async fn credit_by_key(
     event: EventId,
     deposit: Json<Deposit>,
@@ -48,8 +48,8 @@ pub async fn credit_by_key(
     credit(event, deposit, work, conn).await
 }
 
-/// Stores each message first, and applies it from the database.
-#[idempotent(consumer = "wallet-credits", key = header("event_id"), mode = stored)]
+/// Stores each message first, and applies it from the database in batches.
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 500, mode = stored)]
 pub async fn credit_stored(
     EventId(event): EventId,
     Json(deposit): Json<Deposit>,

@@ -6,7 +6,7 @@ use sqlx::Postgres;
 use crate::handlers::{credit, credit_all, record};
 use crate::{Deposit, Work};
 
-#[idempotent(consumer = "wallet-credits", key = header("event_id"))]
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 500)]
 pub async fn credit_and_publish(
     event: EventId,
     Json(deposit): Json<Deposit>,

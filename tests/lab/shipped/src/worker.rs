@@ -21,17 +21,17 @@ pub struct Source {
 /// How messages are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handling {
-    /// The default: one call per message, batched into transactions when there is a backlog.
-    Adaptive,
-    /// One transaction per message.
-    Batch1,
+    /// Default options: one transaction per message.
+    Default,
+    /// With `batch = 500`: one call per message, batched into transactions when there is a backlog.
+    Batched,
     /// One call per batch.
     Bulk,
     /// An `Effects` handler.
     WriteOnly,
-    /// With `mode = stored`.
+    /// With `batch = 500` and `mode = stored`.
     Stored,
-    /// With `order = key`.
+    /// With `batch = 500` and `order = key`.
     OrderKey,
 }
 
@@ -66,11 +66,11 @@ pub async fn run(
         }
     });
     let worker = match handling {
-        Handling::Adaptive if publishes => worker.consume::<credit_and_publish>(source.topic),
+        Handling::Batched if publishes => worker.consume::<credit_and_publish>(source.topic),
         Handling::Bulk if publishes => worker.consume::<credit_and_publish_all>(source.topic),
         Handling::WriteOnly if publishes => worker.consume::<record_and_publish>(source.topic),
-        Handling::Adaptive => worker.consume::<credit>(source.topic),
-        Handling::Batch1 => worker.consume::<credit_alone>(source.topic),
+        Handling::Batched => worker.consume::<credit>(source.topic),
+        Handling::Default => worker.consume::<credit_alone>(source.topic),
         Handling::OrderKey => worker.consume::<credit_by_key>(source.topic),
         Handling::Bulk => worker.consume::<credit_all>(source.topic),
         Handling::WriteOnly => worker.consume::<record>(source.topic),
@@ -79,7 +79,7 @@ pub async fn run(
     worker.run().await
 }
 
-/// Applies enqueued deposits with default options, until SIGTERM.
+/// Applies enqueued deposits with `batch = 500`, until SIGTERM.
 ///
 /// # Errors
 /// Those of the worker.

@@ -16,9 +16,9 @@ use super::launch::{Launch, warm_up};
 use super::output::{Output, Progress};
 use crate::services;
 
-const VARIANTS: [&str; 4] = ["batch1", "stored", "large_topic", "large_table"];
+const VARIANTS: [&str; 4] = ["default", "stored", "large_topic", "large_table"];
 const TARGETS: [Target; 3] =
-    [("stored", "batch1", 0.5), ("large_topic", "stored", 0.8), ("large_table", "stored", 0.8)];
+    [("stored", "default", 0.5), ("large_topic", "stored", 0.8), ("large_table", "stored", 0.8)];
 const PRODUCE_CHUNK: u64 = 50_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -88,14 +88,14 @@ async fn produce(messages: u64) -> Result<Feed> {
 }
 
 async fn run_rounds(arguments: &Arguments, small: &Feed, large: &Feed) -> Result<Vec<Sample>> {
-    let [batch1, stored, large_topic, large_table] = VARIANTS;
+    let [default, stored, large_topic, large_table] = VARIANTS;
     let line = Progress::default().line("stored", arguments.rounds);
     let mut filled = Case::new(arguments, Consumer::Stored, large).await?;
     filled.fill().await.context("failed to fill the large table")?;
     let mut samples = Vec::new();
     for _ in 0..arguments.rounds {
         for (variant, consumer, feed) in [
-            (batch1, Consumer::Batch1, small),
+            (default, Consumer::C, small),
             (stored, Consumer::Stored, small),
             (large_topic, Consumer::Stored, large),
         ] {

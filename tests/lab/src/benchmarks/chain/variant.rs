@@ -20,7 +20,7 @@ pub enum Stage {
 
 pub const VARIANTS: [Variant; 7] = [
     Variant::new("handwritten_batch", Consumer::HandwrittenBatch, Stage::Relay, None),
-    Variant::new("default", Consumer::C, Stage::Relay, Some("handwritten_batch")),
+    Variant::new("batched", Consumer::Batched, Stage::Relay, Some("handwritten_batch")),
     Variant::new("effects", Consumer::WriteOnly, Stage::Relay, Some("handwritten_batch")),
     Variant::new("handwritten_bulk", Consumer::HandwrittenBulk, Stage::Relay, None),
     Variant::new("vec", Consumer::Bulk, Stage::Relay, Some("handwritten_bulk")),
@@ -40,6 +40,6 @@ impl Variant {
 
     /// Whether each message takes several round trips.
     pub fn is_slow(self) -> bool {
-        matches!(self.consumer, Consumer::C | Consumer::HandwrittenBatch)
+        matches!(self.consumer, Consumer::Batched | Consumer::HandwrittenBatch)
     }
 }

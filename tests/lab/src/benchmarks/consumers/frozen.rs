@@ -12,7 +12,7 @@ use super::Task;
 
 static FROZEN_FOR: Mutex<Option<Duration>> = Mutex::new(None);
 
-#[idempotent(consumer = "wallet-credits", key = header("event_id"))]
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 500)]
 async fn credit(
     EventId(event): EventId,
     Json(deposit): Json<Deposit>,

@@ -33,18 +33,19 @@ pub enum Consumer {
     A1,
     A2,
     B,
+    /// handstamp with default options.
     C,
-    /// c with a poll thread that stalls together with the handler.
+    /// `batched` with a poll thread that stalls together with the handler.
     Frozen,
-    /// c with each message in a transaction of its own.
-    Batch1,
+    /// c with `batch = 500`.
+    Batched,
     /// c with a handler that takes all messages of a transaction.
     Bulk,
     /// c with a handler that records what it writes.
     WriteOnly,
-    /// c with `mode = stored`.
+    /// `batched` with `mode = stored`.
     Stored,
-    /// c with `order = key`.
+    /// `batched` with `order = key`.
     OrderKey,
     SeedLoop,
     Handwritten,
@@ -57,10 +58,10 @@ pub enum Consumer {
     RawEach,
     Raw,
     BulkRaw,
-    /// c for enqueued messages.
+    /// `batched` for enqueued messages.
     Jobs,
     HandwrittenJobs,
-    /// c for a backlog that the process enqueues itself.
+    /// `batched` for a backlog that the process enqueues itself.
     Backlog,
     HandwrittenBacklog,
     /// c through `apply`.
@@ -133,8 +134,8 @@ impl Consumer {
     /// Returns the handling mode, for variants that use unmodified handstamp.
     pub fn handling(self) -> Option<Handling> {
         match self {
-            Self::C => Some(Handling::Adaptive),
-            Self::Batch1 => Some(Handling::Batch1),
+            Self::C => Some(Handling::Default),
+            Self::Batched => Some(Handling::Batched),
             Self::Bulk => Some(Handling::Bulk),
             Self::WriteOnly => Some(Handling::WriteOnly),
             Self::Stored => Some(Handling::Stored),

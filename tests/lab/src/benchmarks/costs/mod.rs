@@ -28,12 +28,12 @@ const COUNTED: u32 = 200;
 /// Each client, and the messages in its transactions. A row's ratios are to the last baseline.
 const VARIANTS: [(Client, u32); 15] = [
     (Client::Handwritten, 1),
-    (Client::Default, 1),
-    (Client::Guide, 1),
+    (Client::Batched, 1),
+    (Client::BatchedByKey, 1),
     (Client::OutOfOrder, 1),
     (Client::Handwritten, 3),
-    (Client::Default, 3),
-    (Client::Guide, 3),
+    (Client::Batched, 3),
+    (Client::BatchedByKey, 3),
     (Client::HandwrittenApply, 1),
     (Client::Apply, 1),
     (Client::Submit, 1),

@@ -28,9 +28,10 @@ const TOPIC: &str = "deposits";
 pub enum Client {
     /// An inbox, on a connection that it keeps.
     Handwritten,
-    Default,
-    /// With `order = key`.
-    Guide,
+    /// With `batch = 500`.
+    Batched,
+    /// The same with `order = key`.
+    BatchedByKey,
     /// The same, ahead of an unfinished message of its partition.
     OutOfOrder,
     /// An inbox, on a connection from the pool.
@@ -104,10 +105,15 @@ pub async fn run(&Arguments { client, messages, transactions }: &Arguments) -> R
                 transaction.commit().await?;
             }
         }
-        Client::Default => consume(&pool, &Consumer::of::<shipped::credit>(&work), batches, true).await?,
-        Client::Guide | Client::OutOfOrder => {
-            consume(&pool, &Consumer::of::<shipped::credit_by_key>(&work), batches, client == Client::Guide)
-                .await?;
+        Client::Batched => consume(&pool, &Consumer::of::<shipped::credit>(&work), batches, true).await?,
+        Client::BatchedByKey | Client::OutOfOrder => {
+            consume(
+                &pool,
+                &Consumer::of::<shipped::credit_by_key>(&work),
+                batches,
+                client == Client::BatchedByKey,
+            )
+            .await?;
         }
     }
     ensure!(backend().await? == first_backend, "the connection was replaced");

@@ -39,7 +39,7 @@ pub struct Arguments {
 enum Path {
     /// A hand-written inbox and outbox.
     Handwritten,
-    /// An `Inbox` handler with default options, and the relay of its worker.
+    /// An `Inbox` handler with `batch = 500`, and the relay of its worker.
     Events,
     /// Jobs that the worker's process submits.
     Jobs,
@@ -86,7 +86,7 @@ pub async fn run(Arguments { rates, seconds, only, remote, output }: &Arguments)
     for &path in Path::value_variants().iter().filter(|path| only.is_empty() || only.contains(path)) {
         let samples = match path {
             Path::Handwritten => Box::pin(events::run(Consumer::HandwrittenBatch, *remote, &loads)).await?,
-            Path::Events => Box::pin(events::run(Consumer::C, *remote, &loads)).await?,
+            Path::Events => Box::pin(events::run(Consumer::Batched, *remote, &loads)).await?,
             Path::Jobs => Box::pin(jobs::run(*remote, &loads)).await?,
         };
         points.extend(rates.iter().zip(samples).map(|(rate, sample)| Point::new(path, *rate, sample)));

@@ -17,6 +17,8 @@ use super::output::{Output, Table};
 use super::statistics::median;
 use crate::services;
 
+const BATCHED: &str = "handstamp, batch = 500";
+
 #[derive(Debug, Args)]
 #[command(mut_arg("charts", |argument| argument.hide(true)))]
 pub struct Arguments {
@@ -70,9 +72,12 @@ enum Measurement {
 struct Results {
     queue: &'static str,
     backlog_per_second: Option<f64>,
-    /// handstamp's backlog rate against this queue's.
+    /// handstamp's backlog rate with default options, against this queue's.
     #[serde(skip_serializing_if = "Option::is_none")]
     backlog_ratio: Option<f64>,
+    /// The same with `batch = 500`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    batched_backlog_ratio: Option<f64>,
     calls_per_second: Option<f64>,
     calls_peak_mb: Option<f64>,
     submitted_per_second: Option<f64>,
@@ -110,7 +115,8 @@ async fn compare(arguments: &Arguments) -> Result<()> {
     let mut table = Table::with_head([
         "queue",
         "backlog/s",
-        "handstamp ÷ this",
+        "default ÷ this",
+        "batched ÷ this",
         "calls/s",
         "peak MB",
         "submitted/s",
@@ -125,6 +131,7 @@ async fn compare(arguments: &Arguments) -> Result<()> {
             results.queue.to_owned(),
             cell(results.backlog_per_second, 0),
             cell(results.backlog_ratio, 2),
+            cell(results.batched_backlog_ratio, 2),
             cell(results.calls_per_second, 0),
             cell(results.calls_peak_mb, 0),
             cell(results.submitted_per_second, 0),
@@ -138,11 +145,8 @@ async fn compare(arguments: &Arguments) -> Result<()> {
 
 fn queues(arguments: &Arguments) -> Result<Vec<JobQueue>> {
     let mut queues = vec![JobQueue::handstamp(["credit", "call"])?];
-    if arguments.selects(Measurement::Calls) {
-        queues.push(JobQueue {
-            name: "handstamp, calls with batch",
-            ..JobQueue::handstamp(["credit", "batched-call"])?
-        });
+    if arguments.selects(Measurement::Backlog) || arguments.selects(Measurement::Calls) {
+        queues.push(JobQueue { name: BATCHED, ..JobQueue::handstamp(["batched-credit", "batched-call"])? });
     }
     for (program, names) in [
         (&arguments.river, ["River", "River, not atomic"]),
@@ -196,6 +200,7 @@ fn medians(queue: &'static str, rounds: &[Results]) -> Results {
         queue,
         backlog_per_second: backlog(queue),
         backlog_ratio: backlog("handstamp").zip(backlog(queue)).map(|(ours, theirs)| ours / theirs),
+        batched_backlog_ratio: backlog(BATCHED).zip(backlog(queue)).map(|(ours, theirs)| ours / theirs),
         calls_per_second: median(own().map(|results| results.calls_per_second)),
         calls_peak_mb: median(own().map(|results| results.calls_peak_mb)),
         submitted_per_second: median(own().map(|results| results.submitted_per_second)),

@@ -34,7 +34,9 @@ enum Action {
 pub enum Kind {
     /// Two statements.
     Credit,
-    /// The same, after an external call of 100 ms.
+    /// The same with `batch`.
+    BatchedCredit,
+    /// The two statements, after an external call of 100 ms.
     Call,
     /// Such calls with `batch`.
     BatchedCall,
@@ -54,6 +56,11 @@ struct Credit {
 async fn credit(Json(job): Json<Credit>, conn: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query(CREDIT).bind(1_i64).bind(job.account_id).execute(&mut *conn).await?;
     sqlx::query(RECORD).bind(job.n.to_string()).bind(job.account_id).bind(1_i64).execute(conn).await.map(drop)
+}
+
+#[idempotent(consumer = "credits", key = header("event_id"), batch = 500)]
+async fn batched_credit(job: Json<Credit>, conn: &mut PgConnection) -> sqlx::Result<()> {
+    credit(job, conn).await
 }
 
 #[idempotent(consumer = "calls", key = header("event_id"), effect = lease("60 seconds"), on_unknown = retry, workers = 500)]
@@ -90,6 +97,9 @@ pub async fn run(&Arguments { action, kind, silent }: &Arguments) -> Result<()> 
     match (action, kind) {
         (Action::Submit, _) => submit(&pool, kind, silent).await,
         (Action::Work, Kind::Credit) => Ok(Worker::builder(pool).consume_enqueued::<credit>().run().await?),
+        (Action::Work, Kind::BatchedCredit) => {
+            Ok(Worker::builder(pool).consume_enqueued::<batched_credit>().run().await?)
+        }
         (Action::Work, Kind::Call) => Ok(Worker::builder(pool).consume_enqueued::<call>().run().await?),
         (Action::Work, Kind::BatchedCall) => {
             Ok(Worker::builder(pool).consume_enqueued::<batched_call>().run().await?)

@@ -28,7 +28,7 @@ const VARIANTS: [Variant; 4] = [
     Variant { name: "a1", consumer: Consumer::A1, published: Published { duplicates: 3_648, lost: 0 } },
     Variant { name: "a2", consumer: Consumer::A2, published: Published { duplicates: 2_881, lost: 63 } },
     Variant { name: "b", consumer: Consumer::B, published: Published { duplicates: 5, lost: 0 } },
-    Variant { name: "c", consumer: Consumer::C, published: Published { duplicates: 0, lost: 0 } },
+    Variant { name: "c", consumer: Consumer::Batched, published: Published { duplicates: 0, lost: 0 } },
 ];
 
 struct Variant {
@@ -80,7 +80,7 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
     let chosen: Vec<_> = VARIANTS
         .iter()
         .filter(|variant| ["all", variant.name].contains(&&*arguments.variant))
-        .filter(|variant| arguments.is_kafka() || matches!(variant.consumer, Consumer::B | Consumer::C))
+        .filter(|variant| arguments.is_kafka() || matches!(variant.consumer, Consumer::B | Consumer::Batched))
         .collect();
     ensure!(!chosen.is_empty(), "variant {} needs Kafka; use b, c or all", arguments.variant);
     services::require_for(&[&arguments.source])?;
@@ -118,7 +118,7 @@ async fn run_variant(
         let name = variant.name;
         let of = format!("kill {name}, run {run}, seed {seed}, {messages} messages, {kills} kills");
         trials.push(if let Some(program) = queue_program {
-            let has_inbox = variant.consumer == Consumer::C;
+            let has_inbox = variant.consumer == Consumer::Batched;
             let plan = QueuePlan { program, broker: source, has_inbox, messages, kills: kills as u64, seed };
             record.get_or_make(format!("{of}, {source}"), async || plan.run(run, &line).await).await?
         } else {

@@ -18,13 +18,15 @@ use super::launch::warm_up;
 use super::output::{Output, Progress};
 use crate::services;
 
-const VARIANTS: [&str; 4] = ["default", "handwritten", "order_key", "handwritten_concurrent"];
-/// `default` and `handwritten` keep the queue's order, and so run one transaction at a time. The others run six.
-/// A share group keeps no order, so `default` runs six there too.
+/// Adds `order = key`, which a worker refuses on a source without order.
+const BY_KEY: &str = "batched_by_key";
+const VARIANTS: [&str; 4] = ["batched", "handwritten", BY_KEY, "handwritten_concurrent"];
+/// `batched` and `handwritten` keep the queue's order, and so run one transaction at a time. The others run six.
+/// A share group keeps no order, so `batched` runs six there too.
 const TARGETS: [Target; 3] = [
-    ("default", "handwritten", 3.0),
-    ("order_key", "handwritten_concurrent", 3.0),
-    ("default", "handwritten_concurrent", 3.0),
+    ("batched", "handwritten", 3.0),
+    (BY_KEY, "handwritten_concurrent", 3.0),
+    ("batched", "handwritten_concurrent", 3.0),
 ];
 const PUBLISH_CHUNK: u64 = 20_000;
 const LARGE_MESSAGES: u64 = 600;
@@ -71,21 +73,24 @@ pub async fn run(arguments: &Arguments) -> Result<Vec<String>> {
 
 async fn compare(arguments: &Arguments, program: &Path, source: &str) -> Result<()> {
     let Arguments { messages, seconds, rounds, .. } = *arguments;
-    let mut queue = QueueFixture::create(program, source, rounds * VARIANTS.len() as u64).await?;
+    let is_supported = |variant: &str| variant != BY_KEY || source != "share-groups";
+    let variants: Vec<_> = VARIANTS.into_iter().filter(|variant| is_supported(variant)).collect();
+    let targets: Vec<_> = TARGETS.into_iter().filter(|target| is_supported(target.0)).collect();
+    let mut queue = QueueFixture::create(program, source, rounds * variants.len() as u64).await?;
     let line = Progress::default().line(source, messages);
     for chunk in 0..messages.div_ceil(PUBLISH_CHUNK) {
         line.inc(queue.publish(PUBLISH_CHUNK.min(messages - chunk * PUBLISH_CHUNK)).await?.len() as u64);
     }
     let mut samples = Vec::new();
     for round in 1..=rounds {
-        for variant in VARIANTS {
+        for &variant in &variants {
             let title = format!("{source}, {variant}, round {round}");
             line.set_message(title.clone());
             samples.push(measure(&mut queue, variant, Duration::from_secs(seconds)).await.context(title)?);
         }
     }
     line.finish_and_clear();
-    let report = Comparison { experiment: "queues", source, variants: &VARIANTS, targets: &TARGETS, samples };
+    let report = Comparison { experiment: "queues", source, variants: &variants, targets: &targets, samples };
     arguments.output.print(&[report.json()], &report)?;
     queue.delete().await
 }
@@ -97,7 +102,7 @@ async fn measure_large(mut queue: QueueFixture, bytes: usize) -> Result<f64> {
         queue.publish_padded(20, bytes).await?;
     }
     let (mut bench_db, started) = (BenchDatabase::open().await?, Instant::now());
-    let member = ChildProcess::spawn(queue.consumer("default", &bench_db.url()));
+    let member = ChildProcess::spawn(queue.consumer("batched", &bench_db.url()));
     while bench_db.credited().await? < PUBLISH_CHUNK + LARGE_MESSAGES {
         ensure!(started.elapsed() < Duration::from_mins(5), "the worker did not finish the large messages");
         sleep(Duration::from_millis(200)).await;

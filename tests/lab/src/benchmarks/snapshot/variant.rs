@@ -39,7 +39,7 @@ impl Variant {
 
     pub fn consumer(self) -> Consumer {
         match (self.workload, self.is_handwritten) {
-            (Workload::Kafka, false) => Consumer::C,
+            (Workload::Kafka, false) => Consumer::Batched,
             (Workload::Kafka, true) => Consumer::HandwrittenBatch,
             (Workload::Jobs, false) => Consumer::Jobs,
             (Workload::Jobs, true) => Consumer::HandwrittenJobs,

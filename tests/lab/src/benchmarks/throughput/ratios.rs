@@ -15,21 +15,21 @@ struct Claim {
 }
 
 const CLAIMS: [Claim; 16] = [
-    claim("batch1_vs_handwritten", "batch1", "handwritten", 0.95),
-    claim("batch1_vs_handwritten_kept", "batch1", "handwritten_kept", 0.8),
-    Claim { limit: Some("raw"), ..claim("adaptive_vs_seed_loop", "adaptive", "seed_loop", 10.0) },
-    claim("adaptive_vs_handwritten_batch", "adaptive", "handwritten_batch", 0.95),
+    claim("default_vs_handwritten", "default", "handwritten", 0.95),
+    claim("default_vs_handwritten_kept", "default", "handwritten_kept", 0.8),
+    Claim { limit: Some("raw"), ..claim("batched_vs_seed_loop", "batched", "seed_loop", 10.0) },
+    claim("batched_vs_handwritten_batch", "batched", "handwritten_batch", 0.95),
     claim("remote_vs_handwritten_remote", "remote", "handwritten_remote", 0.95),
-    claim("guide_vs_adaptive", "guide", "adaptive", 0.85),
+    claim("batched_by_key_vs_batched", "batched_by_key", "batched", 0.85),
     claim("apply_vs_handwritten_apply", "apply", "handwritten_apply", 0.75),
     claim("jobs_vs_handwritten_jobs", "jobs", "handwritten_jobs", 0.7),
-    claim("guide_vs_handwritten_batch", "guide", "handwritten_batch", 1.0),
-    claim("adaptive_vs_raw", "adaptive", "raw", 0.85),
+    claim("batched_by_key_vs_handwritten_batch", "batched_by_key", "handwritten_batch", 1.0),
+    claim("batched_vs_raw", "batched", "raw", 0.85),
     Claim { limit: Some("bulk_raw"), ..claim("bulk_vs_seed_loop", "bulk", "seed_loop", 100.0) },
     claim("bulk_vs_handwritten_bulk", "bulk", "handwritten_bulk", 1.05),
     claim("bulk_vs_raw", "bulk", "bulk_raw", 0.8),
     claim("write_only_vs_seed_loop", "write_only", "seed_loop", 30.0),
-    claim("adaptive_vs_no_inbox", "adaptive", "no_inbox", 0.95),
+    claim("batched_vs_no_inbox", "batched", "no_inbox", 0.95),
     claim("bulk_vs_no_inbox", "bulk", "bulk_no_inbox", 0.5),
 ];
 
@@ -160,16 +160,16 @@ mod tests {
     fn ratios_compare_samples_of_one_round() {
         // Both were slow in the first round, and the third failed on one side.
         let summaries = [
-            summary("adaptive", &[(1, 100), (2, 1_000), (3, 9_000)]),
+            summary("batched", &[(1, 100), (2, 1_000), (3, 9_000)]),
             summary("seed_loop", &[(1, 10), (2, 100)]),
         ];
-        assert_eq!(ratio(&summaries, "adaptive", "seed_loop").map(rounded), Some(10.0));
+        assert_eq!(ratio(&summaries, "batched", "seed_loop").map(rounded), Some(10.0));
     }
 
     #[test]
     fn a_skipped_variant_has_no_ratio() {
-        let summaries = [summary("adaptive", &[(1, 1_000)]), summary("seed_loop", &[])];
-        assert_eq!(ratio(&summaries, "adaptive", "seed_loop"), None);
-        assert_eq!(ratio(&summaries, "adaptive", "raw"), None);
+        let summaries = [summary("batched", &[(1, 1_000)]), summary("seed_loop", &[])];
+        assert_eq!(ratio(&summaries, "batched", "seed_loop"), None);
+        assert_eq!(ratio(&summaries, "batched", "raw"), None);
     }
 }

@@ -46,7 +46,7 @@ pub const VARIANTS: [Variant; 25] = [
         40,
         "the same, on a connection that the lane keeps",
     ),
-    variant("batch1", Consumer::Batch1, Kind::Each, 40, "handstamp with batch = 1"),
+    variant("default", Consumer::C, Kind::Each, 40, "handstamp with default options"),
     variant("raw_each", Consumer::RawEach, Kind::Each, 40, "statements only, from memory"),
     variant(
         "handwritten_batch",
@@ -57,8 +57,8 @@ pub const VARIANTS: [Variant; 25] = [
     ),
     variant("pipelined", Consumer::Pipelined, Kind::Batch, 4, "500 per transaction, statements pipelined"),
     variant("no_inbox", Consumer::NoInbox, Kind::Batch, 4, "500 per transaction, no inbox"),
-    variant("adaptive", Consumer::C, Kind::Batch, 4, "handstamp with default options"),
-    variant("guide", Consumer::OrderKey, Kind::Batch, 4, "handstamp with order = key"),
+    variant("batched", Consumer::Batched, Kind::Batch, 4, "handstamp with batch = 500"),
+    variant("batched_by_key", Consumer::OrderKey, Kind::Batch, 4, "the same, with order = key"),
     variant("write_only", Consumer::WriteOnly, Kind::Batch, 4, "handstamp with an Effects handler"),
     variant("raw", Consumer::Raw, Kind::Batch, 4, "statements only, 500 per transaction, from memory"),
     variant(
@@ -72,7 +72,7 @@ pub const VARIANTS: [Variant; 25] = [
     variant("bulk", Consumer::Bulk, Kind::Bulk, 1, "handstamp with a Vec handler"),
     variant("bulk_raw", Consumer::BulkRaw, Kind::Bulk, 1, "set-based statements only, from memory"),
     remote("handwritten_remote", Consumer::HandwrittenBatch, "handwritten_batch over a 1 ms link"),
-    remote("remote", Consumer::C, "default options over a 1 ms link"),
+    remote("remote", Consumer::Batched, "batched over a 1 ms link"),
     variant("handwritten_apply", Consumer::HandwrittenApply, Kind::Each, 20, "inbox, four callers on a pool"),
     variant("apply", Consumer::Apply, Kind::Each, 20, "handstamp's apply, four callers on a pool"),
     variant(
@@ -82,7 +82,7 @@ pub const VARIANTS: [Variant; 25] = [
         20,
         "inbox, one lane, SKIP LOCKED, 100 per transaction",
     ),
-    variant("jobs", Consumer::Backlog, Kind::Batch, 20, "handstamp on an enqueued backlog"),
+    variant("jobs", Consumer::Backlog, Kind::Batch, 20, "batched on an enqueued backlog"),
 ];
 
 const fn variant(

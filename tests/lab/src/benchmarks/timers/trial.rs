@@ -1,4 +1,4 @@
-//! One variant: a database, its waiting timers, and a worker with default options.
+//! One variant: a database, its waiting timers, and a worker with `batch = 500`.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -31,7 +31,7 @@ const FILL: &str = "
     FROM generate_series($2 + 1, $2 + $1) AS due";
 
 /// A timer's number is its due time.
-#[idempotent(consumer = "timed", key = header("event_id"))]
+#[idempotent(consumer = "timed", key = header("event_id"), batch = 500)]
 async fn record_call(Json(number): Json<i64>, connection: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::query("INSERT INTO calls VALUES ($1)").bind(number).execute(connection).await.map(drop)
 }

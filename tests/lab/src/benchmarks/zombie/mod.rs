@@ -30,7 +30,7 @@ const VARIANTS: [Variant; 3] = [
         evicted: true,
         published: Some(Published { evictions: 50, duplicates: 0 }),
     },
-    Variant { name: "c_handler", consumer: Consumer::C, evicted: false, published: None },
+    Variant { name: "c_handler", consumer: Consumer::Batched, evicted: false, published: None },
 ];
 
 struct Variant {

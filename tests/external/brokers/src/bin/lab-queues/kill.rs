@@ -17,7 +17,7 @@ const ACK_DELAY: Duration = Duration::from_millis(100);
 /// The number of messages that the consumer without an inbox receives and acknowledges at once. It is SQS's maximum.
 const RECEIVE: usize = 10;
 
-#[idempotent(consumer = "wallet-credits", key = header("event_id"))]
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 500)]
 async fn credit(EventId(event): EventId, Json(deposit): Json<Value>, conn: &mut PgConnection) -> Result<()> {
     apply(conn, &event, &deposit).await
 }

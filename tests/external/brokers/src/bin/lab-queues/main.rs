@@ -77,8 +77,10 @@ async fn consume(broker: &str, queue: &str, variant: &str) -> Result<()> {
 
 async fn run(source: impl Source, pool: PgPool, variant: &str) -> Result<()> {
     match variant {
-        "default" => Ok(Worker::builder(pool).consume_from::<wallet::credit>(source).run().await?),
-        "order_key" => Ok(Worker::builder(pool).consume_from::<wallet::credit_by_key>(source).run().await?),
+        "batched" => Ok(Worker::builder(pool).consume_from::<wallet::credit>(source).run().await?),
+        "batched_by_key" => {
+            Ok(Worker::builder(pool).consume_from::<wallet::credit_by_key>(source).run().await?)
+        }
         "soak" => soak::run(source, pool, false).await,
         "soak_by_key" => soak::run(source, pool, true).await,
         "kill_inbox" => kill::with_inbox(source, pool).await,

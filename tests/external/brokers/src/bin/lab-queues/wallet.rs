@@ -22,7 +22,7 @@ pub async fn apply(conn: &mut PgConnection, event: &str, deposit: &Value) -> Res
     Ok(())
 }
 
-#[idempotent(consumer = "wallet-credits", key = header("event_id"))]
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 500)]
 pub async fn credit(
     EventId(event): EventId,
     Json(deposit): Json<Value>,
@@ -31,7 +31,7 @@ pub async fn credit(
     apply(conn, &event, &deposit).await
 }
 
-#[idempotent(consumer = "wallet-credits", key = header("event_id"), order = key)]
+#[idempotent(consumer = "wallet-credits", key = header("event_id"), batch = 500, order = key)]
 pub async fn credit_by_key(
     EventId(event): EventId,
     Json(deposit): Json<Value>,

@@ -1,4 +1,4 @@
-//! Default options and the guide's handler against the hand-written consumer, under each load.
+//! Default options and `batch = 500` against the hand-written consumer, under each load.
 
 use anyhow::{Context, Result};
 use serde::Serialize;
@@ -26,8 +26,9 @@ struct Runs {
     name: &'static str,
     #[serde(skip)]
     load: Load,
-    handstamp: Vec<Latency>,
-    guide: Vec<Latency>,
+    /// Empty unless the load is light.
+    default: Vec<Latency>,
+    batched: Vec<Latency>,
     handwritten: Vec<Latency>,
 }
 
@@ -40,8 +41,8 @@ impl Runs {
 
     fn sides(&self) -> [(&'static str, &[Latency]); 3] {
         [
-            ("README's handler", &self.handstamp),
-            ("guide's handler", &self.guide),
+            ("default options", &self.default),
+            ("batch = 500", &self.batched),
             ("hand-written", &self.handwritten),
         ]
     }
@@ -60,20 +61,23 @@ impl Comparison {
             .map(|load| Runs {
                 name: load.name,
                 load,
-                handstamp: Vec::new(),
-                guide: Vec::new(),
+                default: Vec::new(),
+                batched: Vec::new(),
                 handwritten: Vec::new(),
             })
             .collect();
         for round in 0..arguments.rounds {
-            for Runs { load, handstamp, guide, handwritten, .. } in &mut all {
+            for Runs { load, default, batched, handwritten, .. } in &mut all {
                 let mut sides = [
-                    (Consumer::C, handstamp),
-                    (Consumer::OrderKey, guide),
+                    (Consumer::C, default),
+                    (Consumer::Batched, batched),
                     (Consumer::HandwrittenBatch, handwritten),
                 ];
                 sides.rotate_left(usize::try_from(round % 3)?);
                 for (consumer, runs) in sides {
+                    if consumer == Consumer::C && !load.is_light() {
+                        continue;
+                    }
                     let measured = measure(&mut BenchDatabase::open().await?, consumer, *load, seconds).await;
                     runs.push(measured.with_context(|| format!("{}, {}", load.name, consumer.name()))?);
                 }
@@ -85,9 +89,10 @@ impl Comparison {
     /// Returns each ratio with its name and its upper limit.
     pub fn ratios(&self) -> impl Iterator<Item = (String, Option<f64>, f64)> {
         self.0.iter().flat_map(|runs| {
-            [("", &runs.handstamp), ("_guide", &runs.guide)].into_iter().flat_map(move |(suffix, side)| {
+            let sides = [("default", &runs.default), ("batched", &runs.batched)];
+            sides.into_iter().filter(|(_, side)| !side.is_empty()).flat_map(move |(variant, side)| {
                 TARGETS.map(|(name, measure, at_most)| {
-                    (format!("{}{suffix}_{name}", runs.name), runs.ratio(side, measure), at_most)
+                    (format!("{}_{variant}_{name}", runs.name), runs.ratio(side, measure), at_most)
                 })
             })
         })
@@ -104,7 +109,7 @@ impl Comparison {
             "p99 of each round",
         ]);
         for runs in &self.0 {
-            for (side, rounds) in runs.sides() {
+            for (side, rounds) in runs.sides().into_iter().filter(|(_, rounds)| !rounds.is_empty()) {
                 let middle = |measure: Measure| {
                     let values: Option<Vec<_>> = rounds.iter().map(measure).collect();
                     values.map_or_else(|| "-".to_owned(), |values| format!("{:.1}", median(values)))
@@ -126,6 +131,9 @@ impl Comparison {
         let mut curves = first.sides().map(|(name, _)| Curve { name, points: Vec::new() });
         for runs in steady() {
             for (curve, (_, rounds)) in curves.iter_mut().zip(runs.sides()) {
+                if rounds.is_empty() {
+                    continue;
+                }
                 let p50 = median(rounds.iter().map(|round| round.p50_ms));
                 let p99 = median(rounds.iter().map(|round| round.p99_ms));
                 curve.points.push((quotient(runs.load.messages_per_second, 1), [p50, p99]));

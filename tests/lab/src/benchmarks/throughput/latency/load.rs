@@ -28,6 +28,12 @@ impl Load {
         Self { name, messages_per_second, partitions: PARTITIONS, is_remote: false }
     }
 
+    /// Whether a consumer with one transaction per message keeps up on two cores. If it does not, its latency
+    /// measures only the length of the run.
+    pub fn is_light(self) -> bool {
+        self.messages_per_second <= 500
+    }
+
     pub fn is_wide(self) -> bool {
         self.partitions > PARTITIONS
     }

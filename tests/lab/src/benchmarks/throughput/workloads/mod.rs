@@ -1,4 +1,4 @@
-//! Compares the default handler, the guide's and `Effects` with `batch = 1`, on workloads that are not batching's best case.
+//! Compares `batch = 500`, its `order = key` variant and `Effects` with default options, on workloads that are not batching's best case.
 
 mod trial;
 mod workload;
@@ -29,10 +29,9 @@ struct WorkloadResult {
 /// Messages per second in one round.
 #[derive(Deserialize, Serialize)]
 struct Rates {
-    batch1: f64,
     default: f64,
-    /// `None` in a `--record` file that lacks it.
-    guide: Option<f64>,
+    batched: f64,
+    batched_by_key: f64,
     /// `None` if the handler sleeps, which one that takes `Effects` cannot.
     effects: Option<f64>,
 }
@@ -50,9 +49,9 @@ impl Workloads {
             for round in 1..=rounds {
                 let measure = async || {
                     Ok(Rates {
-                        batch1: backlog.consume(Consumer::Batch1, limit).await?,
                         default: backlog.consume(Consumer::C, limit).await?,
-                        guide: Some(backlog.consume(Consumer::OrderKey, limit).await?),
+                        batched: backlog.consume(Consumer::Batched, limit).await?,
+                        batched_by_key: backlog.consume(Consumer::OrderKey, limit).await?,
                         effects: match workload.pause_ms {
                             0 => Some(backlog.consume(Consumer::WriteOnly, limit).await?),
                             _ => None,
@@ -73,16 +72,20 @@ impl Workloads {
     /// Returns the name, value and target of each ratio.
     pub fn ratios(&self) -> [(&'static str, Option<f64>, f64); 5] {
         let find = |name| self.0.iter().find(|result| result.name == name);
-        let rate = |name| find(name)?.median(|rates| Some(rates.default));
+        let rate = |name| find(name)?.median(|rates| Some(rates.batched));
         [
             (
-                "worst_default_vs_batch1",
-                self.0.iter().filter_map(WorkloadResult::default_ratio).reduce(f64::min),
+                "worst_batched_vs_default",
+                self.0.iter().filter_map(WorkloadResult::batched_ratio).reduce(f64::min),
                 0.95,
             ),
-            ("transfers_default_vs_batch1", find("transfers").and_then(WorkloadResult::default_ratio), 1.5),
-            ("transfers_effects_vs_batch1", find("transfers").and_then(WorkloadResult::effects_ratio), 6.0),
-            ("guide_vs_default", find("spare_connections").and_then(WorkloadResult::guide_ratio), 0.85),
+            ("transfers_batched_vs_default", find("transfers").and_then(WorkloadResult::batched_ratio), 1.5),
+            ("transfers_effects_vs_default", find("transfers").and_then(WorkloadResult::effects_ratio), 6.0),
+            (
+                "batched_by_key_vs_batched",
+                find("spare_connections").and_then(WorkloadResult::by_key_ratio),
+                0.85,
+            ),
             (
                 "rejects_vs_wallet",
                 rate("rejects").zip(rate("wallet")).map(|(rejects, wallet)| rejects / wallet),
@@ -94,13 +97,13 @@ impl Workloads {
     pub fn table(&self) -> Table {
         let mut table = Table::with_head([
             "workload",
-            "batch = 1",
             "default",
-            "guide",
+            "batched",
+            "batched_by_key",
             "Effects",
-            "default / batch = 1",
-            "guide / default",
-            "Effects / batch = 1",
+            "batched / default",
+            "batched_by_key / batched",
+            "Effects / default",
         ]);
         let cell = |value: Option<f64>, digits| {
             value.map_or_else(|| "-".to_owned(), |value| format!("{value:.digits$}"))
@@ -108,12 +111,12 @@ impl Workloads {
         for result in &self.0 {
             table.add([
                 result.name.to_owned(),
-                cell(result.median(|rates| Some(rates.batch1)), 0),
                 cell(result.median(|rates| Some(rates.default)), 0),
-                cell(result.median(|rates| rates.guide), 0),
+                cell(result.median(|rates| Some(rates.batched)), 0),
+                cell(result.median(|rates| Some(rates.batched_by_key)), 0),
                 cell(result.median(|rates| rates.effects), 0),
-                cell(result.default_ratio(), 2),
-                cell(result.guide_ratio(), 2),
+                cell(result.batched_ratio(), 2),
+                cell(result.by_key_ratio(), 2),
                 cell(result.effects_ratio(), 2),
             ]);
         }
@@ -130,16 +133,16 @@ impl WorkloadResult {
         Some(self.median(rate)? / median(self.rounds.iter().map(baseline)))
     }
 
-    fn guide_ratio(&self) -> Option<f64> {
-        self.ratio(|rates| rates.guide, |rates| rates.default)
+    fn by_key_ratio(&self) -> Option<f64> {
+        self.ratio(|rates| Some(rates.batched_by_key), |rates| rates.batched)
     }
 
-    fn default_ratio(&self) -> Option<f64> {
-        self.ratio(|rates| Some(rates.default), |rates| rates.batch1)
+    fn batched_ratio(&self) -> Option<f64> {
+        self.ratio(|rates| Some(rates.batched), |rates| rates.default)
     }
 
     fn effects_ratio(&self) -> Option<f64> {
-        self.ratio(|rates| rates.effects, |rates| rates.batch1)
+        self.ratio(|rates| rates.effects, |rates| rates.default)
     }
 }
 
@@ -149,7 +152,7 @@ mod tests {
 
     #[test]
     fn a_run_of_every_workload_has_every_ratio() {
-        let rates = || Rates { batch1: 1.0, default: 4.0, guide: Some(3.0), effects: Some(8.0) };
+        let rates = || Rates { default: 1.0, batched: 4.0, batched_by_key: 3.0, effects: Some(8.0) };
         let results = WORKLOADS.map(|workload| WorkloadResult { name: workload.name, rounds: vec![rates()] });
         let ratios = Workloads(results.into()).ratios().map(|(_, ratio, _)| ratio);
         assert_eq!(ratios, [4.0, 4.0, 8.0, 0.75, 1.0].map(Some));
