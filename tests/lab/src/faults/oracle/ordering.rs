@@ -31,18 +31,25 @@ pub async fn stale_keys(state: &LedgerState, connection: &mut PgConnection) -> s
 
 fn stale_among(writes: &[Write], state: &LedgerState) -> Vec<String> {
     let (mut newest, mut overwritten) = (BTreeMap::new(), BTreeMap::new());
+    let mut first_offsets: BTreeMap<usize, BTreeMap<i32, i64>> = BTreeMap::new();
+    for (partition, log) in (0..).zip(&state.logs) {
+        for (offset, number) in (0..).zip(log) {
+            first_offsets.entry(*number).or_default().entry(partition).or_insert(offset);
+        }
+    }
     for &(partition, account, offset, event) in writes {
         // After log truncation, the offset belongs to another event and says nothing about order.
-        let is_event = |number: usize| usize::try_from(event) == Ok(number);
-        if !state.number_at(partition, offset).is_some_and(is_event) {
-            continue;
-        }
+        let is_event = |number: &usize| usize::try_from(event) == Ok(*number);
+        let Some(number) = state.number_at(partition, offset).filter(is_event) else { continue };
+        // A resend of a parked event is applied in that event's place, which may be in another partition.
+        let copies = &first_offsets[&number];
+        let offset = copies[&partition];
         let newer = newest.entry((partition, account)).or_insert(-1);
         if offset < *newer {
             let text =
                 format!("stale: {partition}@{offset} overwrote {partition}@{newer} in account {account}");
             overwritten.insert((partition, account), text);
-        } else {
+        } else if copies.len() == 1 {
             *newer = offset;
         }
     }
@@ -70,6 +77,14 @@ mod tests {
     fn swapped_retries_are_stale_although_the_key_ends_on_its_newest_value() {
         assert_eq!(stale([0, 1, 2, 3], &state()), 0);
         assert_eq!(stale([1, 0, 2, 3], &state()), 1);
+    }
+
+    #[test]
+    fn a_resend_has_the_place_of_its_event() {
+        let state = LedgerState { logs: vec![vec![0, 1, 0]], ..state() };
+        let (resend, successor) = ((0, 1, 2, 0), (0, 1, 1, 1));
+        assert!(stale_among(&[resend, successor], &state).is_empty());
+        assert_eq!(stale_among(&[successor, resend], &state).len(), 1);
     }
 
     #[test]
