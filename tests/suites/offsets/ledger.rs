@@ -52,7 +52,7 @@ impl Gate {
     }
 }
 
-#[idempotent(consumer = "ledger", key = header("event_id"), timeout = "5 minutes")]
+#[idempotent(consumer = "ledger", key = header("event_id"), timeout = "5 minutes", batch = 500)]
 pub async fn ledger(
     EventId(id): EventId,
     position: Position,

@@ -12,7 +12,7 @@ pub async fn write(handler: &str, id: &str, conn: &mut PgConnection) -> sqlx::Re
     sqlx::query("INSERT INTO effects VALUES ($1, $2)").bind(handler).bind(id).execute(conn).await.map(drop)
 }
 
-#[idempotent(consumer = "billing", key = header("event_id"))]
+#[idempotent(consumer = "billing", key = header("event_id"), batch = 500)]
 pub async fn bill(EventId(id): EventId, conn: &mut PgConnection) -> sqlx::Result<()> {
     write("billing", &id, conn).await
 }
@@ -22,7 +22,7 @@ fn event_id(message: &Message) -> Result<Key, KeyError> {
     Key::bytes(message.headers().get_all("event_id").flatten().next().unwrap_or_default())
 }
 
-#[idempotent(consumer = "counters", key = with(event_id), order = key)]
+#[idempotent(consumer = "counters", key = with(event_id), order = key, batch = 500)]
 pub async fn count(message: Message, conn: &mut PgConnection) -> sqlx::Result<()> {
     let id = message.headers().get_all("event_id").flatten().next().unwrap_or_default().to_vec();
     write("counters", &String::from_utf8_lossy(&id), conn).await
