@@ -56,7 +56,13 @@ impl Probes {
     }
 
     pub(crate) fn restart(&mut self, now: Millis) {
-        *self = Self { next: self.next.min(now + FIRST_PROBE_DELAY), ..Self::new(now) };
+        self.refund(now);
+        self.delay = FIRST_PROBE_DELAY;
+    }
+
+    /// Brings the next probe forward, because the last one made no call.
+    pub(crate) fn refund(&mut self, now: Millis) {
+        self.next = self.next.min(now + FIRST_PROBE_DELAY);
     }
 
     pub(crate) fn started(&mut self, now: Millis) {

@@ -39,6 +39,10 @@ impl FailingKeys {
         self.0.get_mut(&key).into_iter().flat_map(|key| &mut key.untried).for_each(Trials::refund);
     }
 
+    pub(super) fn refund_probe(&mut self, now: Millis, key: i32) {
+        self.0.get_mut(&key).into_iter().for_each(|key| key.retries.refund(now));
+    }
+
     pub(super) fn succeeded(&mut self, key: i32) {
         self.0.remove(&key);
     }

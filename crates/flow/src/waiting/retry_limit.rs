@@ -93,6 +93,9 @@ impl RetryLimit {
     /// returns one, and the running ones may take hours.
     pub(super) fn returned(&mut self, now: Millis) {
         (self.window, self.busy_until) = (self.slots, now + BUSY_FOR);
+        if let Some(probes) = &mut self.probes {
+            probes.refund(now);
+        }
     }
 
     /// Returns whether the last retry failed.
@@ -134,6 +137,18 @@ mod tests {
         limit.leased = 4;
         assert_eq!(limit.available_at(), Some(Millis(3_000)));
         assert_eq!(limit.available(Millis(3_000), 64), 4);
+    }
+
+    #[test]
+    fn a_probe_that_makes_no_call_is_soon_repeated() {
+        let mut limit = RetryLimit::new(8, 1_000);
+        limit.set_circuit(Millis(0), true);
+        (0..10).for_each(|_| limit.found(Millis(1_000)));
+        assert_eq!(limit.available_at(), Some(Millis(6_000)));
+        limit.returned(Millis(1_000));
+        assert_eq!(limit.available_at(), Some(Millis(1_100)));
+        limit.found(Millis(1_100));
+        assert_eq!(limit.available_at(), Some(Millis(6_100)));
     }
 
     #[test]

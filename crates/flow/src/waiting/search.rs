@@ -305,7 +305,12 @@ impl WaitingSearch {
     pub(super) fn record(&mut self, now: Millis, event: WaitingEvent) {
         match event {
             WaitingEvent::Finished { order_key, was_retry } => self.finished(order_key, was_retry),
-            WaitingEvent::Returned { key, was_retry } => self.class(was_retry).keys.add_first(key),
+            WaitingEvent::Returned { key, was_retry } => {
+                if let (ShareKey::Unordered(key), true) = (&key, was_retry) {
+                    self.failing.refund_probe(now, *key);
+                }
+                self.class(was_retry).keys.add_first(key);
+            }
             WaitingEvent::Applied(key) => {
                 (self.has_failed, self.outage) = (false, None);
                 key.inspect(|key| self.failing.succeeded(*key));
