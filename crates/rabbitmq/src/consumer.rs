@@ -15,7 +15,7 @@ use lapin::options::{
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, Queue};
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::endpoint::{call, classify};
 use crate::reader_lock;
@@ -134,11 +134,22 @@ impl Consumer {
         if !self.is_ordered || self.single_active == Some(true) {
             return is_alone().await;
         }
-        let mut has_waited = false;
-        while !(is_alone().await?
-            && reader_lock::take(connection, self.queue.as_str()).await?
-            && is_alone().await?)
-        {
+        let (mut has_waited, mut unread_since) = (false, Instant::now());
+        loop {
+            let is_unread = is_alone().await?;
+            if !is_unread {
+                unread_since = Instant::now();
+            }
+            if is_unread && reader_lock::take(connection, self.queue.as_str()).await? && is_alone().await? {
+                return Ok(true);
+            }
+            if unread_since.elapsed() > reader_lock::MAX_IDLE && is_alone().await? {
+                tracing::warn!(
+                    queue = self.queue.as_str(),
+                    "reading without the reader's lock, whose holder has no consumer; its node may be down"
+                );
+                return Ok(true);
+            }
             if !std::mem::replace(&mut has_waited, true) {
                 tracing::info!(
                     queue = self.queue.as_str(),
@@ -147,7 +158,6 @@ impl Consumer {
             }
             sleep(PREDECESSOR_POLL).await;
         }
-        Ok(true)
     }
 
     async fn consume(&self, count: u16) -> Result<lapin::Consumer, SourceError> {

@@ -3,6 +3,8 @@
 //! A count of consumers is not enough: two workers can both see none, and a reader has none while it changes its prefetch
 //! count. The lock is an exclusive queue, so it ends with the connection that holds the unacknowledged messages.
 
+use std::time::Duration;
+
 use handstamp_core::source::SourceError;
 use lapin::Connection;
 use lapin::options::QueueDeclareOptions;
@@ -10,6 +12,9 @@ use lapin::types::{AMQPValue, FieldTable};
 
 use crate::endpoint::{call, reply_code, short};
 
+/// How long a lock keeps workers from a queue that has no consumer. A cluster with Khepri keeps the exclusive queues of a
+/// node that is down: <https://github.com/rabbitmq/rabbitmq-server/pull/14573>.
+pub(crate) const MAX_IDLE: Duration = Duration::from_secs(75);
 const SUFFIX: &str = ".handstamp-reader";
 const ACCESS_REFUSED: u16 = 403;
 const RESOURCE_LOCKED: u16 = 405;

@@ -149,6 +149,20 @@ async fn of_workers_that_start_together_one_reads_until_it_closes() -> Result<()
 }
 
 #[tokio::test]
+async fn a_lock_whose_holder_never_reads_is_ignored() -> Result<()> {
+    let queue = RabbitQueue::with_arguments("quorum", &[]).await?;
+    queue.publish(&numbered(0..1)).await?;
+    let exclusive = lapin::options::QueueDeclareOptions { exclusive: true, ..Default::default() };
+    let lock = format!("{}.handstamp-reader", queue.name);
+    queue.channel.queue_declare(lock.into(), exclusive, lapin::types::FieldTable::default()).await?;
+    let source = opened(&queue).await?;
+    assert!(source.receive(1, 4 * WAIT).await?.is_empty());
+    assert_eq!(source.receive(1, Duration::from_mins(2)).await?.len(), 1);
+    source.close().await;
+    queue.delete().await
+}
+
+#[tokio::test]
 async fn settings_that_lose_messages_are_reported() -> Result<()> {
     let risky = RabbitQueue::with_arguments(
         "quorum",
