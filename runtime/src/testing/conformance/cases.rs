@@ -11,6 +11,7 @@ use super::tap::{Fault, event_id};
 use crate::queue::erase;
 use crate::{Message, WorkerError};
 use handstamp_core::source::{Delivery, Settle, Source};
+use handstamp_flow::Order;
 use handstamp_inbox::dead_letters::{Selection, replays};
 
 /// Payloads and headers arrive as published, and a malformed message is parked whole.
@@ -275,11 +276,12 @@ pub async fn order_survives_retries_and_kills(queue: &impl TestQueue) {
     assert!(is_ordered || !queue.is_ordered(), "a unit was reordered: {numbers:?}");
 }
 
-/// With `order = key`, or on a queue without order, a message that keeps failing delays only its own key.
+/// With `order = key`, or `order = none` on a queue without order, a message that keeps failing delays only its own key.
 pub async fn a_blocked_unit_blocks_no_other(queue: &impl TestQueue) {
     let sent = [vec![event("waits", "blocked"), event("behind", "blocked")], events(0..40, 40)].concat();
     let scene = Scene::new(queue, &sent).await;
-    let worker = Process::spawn(&scene.pool, erase(queue.source()), Fault::None, queue.is_ordered());
+    let order = if queue.is_ordered() { Order::Key } else { Order::None };
+    let worker = Process::spawn(&scene.pool, erase(queue.source()), Fault::None, order);
     scene.until_applied(40).await;
     worker.controls.lock().is_fixed = true;
     scene.verify(worker, &sent, &[]).await;
@@ -382,7 +384,7 @@ pub async fn misconfiguration_is_named(queue: &impl TestQueue) {
     assert!(!sources.is_empty(), "`misconfigured` must return at least one source");
     for source in sources {
         let name = source.name();
-        let error = Process::spawn(&scene.pool, erase(source), Fault::None, false)
+        let error = Process::spawn(&scene.pool, erase(source), Fault::None, Order::Partition)
             .stop()
             .await
             .expect_err("the worker started with a misconfigured source");

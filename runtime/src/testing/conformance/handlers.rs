@@ -26,6 +26,15 @@ pub(super) async fn by_key(
     handle(&event, &controls, inbox).await
 }
 
+#[idempotent(consumer = "conformance", key = header("event_id"), batch = 500, attempts = 1000, retry_for = off, breaker = off, order = none)]
+pub(super) async fn unordered(
+    EventId(event): EventId,
+    State(controls): State<Arc<Controls>>,
+    inbox: &mut Inbox<Sqlite>,
+) -> Result<(), BoxError> {
+    handle(&event, &controls, inbox).await
+}
+
 async fn handle(event: &str, controls: &Controls, inbox: &mut Inbox<Sqlite>) -> Result<(), BoxError> {
     sqlx::query("INSERT INTO effects (event) VALUES (?)").bind(event).execute(&mut **inbox).await?;
     let is_broken = || !controls.lock().is_fixed;

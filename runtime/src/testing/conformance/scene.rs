@@ -9,11 +9,12 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::TestQueue;
-use super::handlers::{by_key, in_order};
+use super::handlers::{by_key, in_order, unordered};
 use super::tap::{Controls, Fault, TICK, Tap, event_id};
 use crate::queue::{AnySource, erase};
 use crate::{Message, Worker, WorkerError};
 use handstamp_core::source::{Delivery, Demand, Source, SourceError, Terms};
+use handstamp_flow::Order;
 use handstamp_inbox::dead_letters;
 use handstamp_inbox::waiting::WaitingRow;
 use handstamp_ops::Intervals;
@@ -46,7 +47,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn spawn(database: &SqlitePool, source: AnySource, fault: Fault, orders_by_key: bool) -> Self {
+    pub(super) fn spawn(database: &SqlitePool, source: AnySource, fault: Fault, order: Order) -> Self {
         let controls = Arc::new(Controls::default());
         controls.lock().fault = fault;
         let ((stop, stopped), (kill, killed), (end, ended)) =
@@ -63,10 +64,10 @@ impl Process {
                     ..Intervals::default()
                 })
                 .with_graceful_shutdown(async { stopped.await.unwrap_or_default() });
-            let worker = if orders_by_key {
-                worker.consume_from::<by_key>(tap)
-            } else {
-                worker.consume_from::<in_order>(tap)
+            let worker = match order {
+                Order::Key => worker.consume_from::<by_key>(tap),
+                Order::None => worker.consume_from::<unordered>(tap),
+                _ => worker.consume_from::<in_order>(tap),
             };
             tokio::select! {
                 result = worker.run() => result,
@@ -142,7 +143,7 @@ impl<'a, Q: TestQueue> Scene<'a, Q> {
     }
 
     pub(super) fn start(&self, fault: Fault) -> Process {
-        Process::spawn(&self.pool, erase(self.queue.source()), fault, false)
+        Process::spawn(&self.pool, erase(self.queue.source()), fault, Order::Partition)
     }
 
     pub(super) async fn execute(&self, sql: String) {

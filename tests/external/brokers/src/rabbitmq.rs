@@ -14,7 +14,7 @@ use crate::{Queue, unique_name, variable};
 pub struct RabbitQueue {
     /// A channel in confirm mode.
     pub channel: Channel,
-    name: String,
+    pub name: String,
     arguments: FieldTable,
 }
 

@@ -37,6 +37,8 @@ impl Secured {
         let admin = AuthConfig::ssl(tls.with_client_cert_pem(read("admin.pem")?, read("admin.key")?));
         let topic =
             ShareTopic::create_at(&server.variable("SECURED_MUTUAL_TLS_BROKERS")?, admin, 1, LIMIT).await?;
+        // The source may not alter its group.
+        topic.configure("share.isolation.level", "read_committed").await?;
         Ok(Self { server, topic, tls_dir })
     }
 
