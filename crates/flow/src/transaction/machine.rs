@@ -436,7 +436,8 @@ impl TransactionMachine {
                 *taken = Some(index);
             }
             self.decisions.push(decision);
-            if let Some(order) = entry.order.filter(|_| self.holds_key(index)) {
+            // Behind a dead letter, each claim says for itself whether it waits. A resend of that dead letter does not.
+            if let Some(order) = entry.order.filter(|_| self.holds_key(index) && !status.blocked) {
                 blocked_orders[order] = true;
             }
         }

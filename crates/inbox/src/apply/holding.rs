@@ -4,17 +4,19 @@
 //! behind it. A message that is rescued from a queue blocks the order key of its unit instead. A later message then
 //! waits at the worker until the stored ones have run, whichever process stored them.
 
+use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::{Origin, units};
 use crate::api::Store;
-use crate::db::{ConsumerId, Timed as _};
+use crate::api::handler::Options;
+use crate::db::{ConsumerId, Timed as _, sql};
 use crate::failure::{CancelCause, Failure};
 use crate::keys;
 use crate::waiting::order_keys::{self, KeyHead};
-use handstamp_flow::{ClaimStatus, HoldRule, Intent, Order, SourceOrder};
+use handstamp_flow::{ClaimStatus, HoldRule, Intent, OnFailure, Order, SourceOrder};
 
 /// Sets the unit, the order keys and the hold rule of a broker's messages.
 pub(super) fn assign_keys<DB: Store>(
@@ -47,15 +49,17 @@ pub(super) fn assign_keys<DB: Store>(
     }
 }
 
-/// Returns the first message that must wait at the worker: for stored ones, or for a dead letter unless the handler `parks`.
+/// Returns the first message that must wait at the worker: for stored ones, or for a dead letter unless the handler parks.
 pub(super) async fn first_waiting<DB: Store>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
-    (origin, parks): (&Origin, bool),
+    (origin, options): (&Origin, &Options),
     batch: &mut [DecodedMessage<'_>],
     found: &mut [ClaimStatus],
 ) -> Result<Option<(usize, CancelCause)>, Failure> {
     let mut heads: BTreeMap<_, Option<(KeyHead, _)>> = BTreeMap::new();
+    // The claim stores the fingerprint of the first message with an event key.
+    let mut waiting_keys = BTreeSet::new();
     for (index, (decoded, found)) in batch.iter_mut().zip(found).enumerate() {
         if !found.blocked {
             continue;
@@ -85,17 +89,25 @@ pub(super) async fn first_waiting<DB: Store>(
                 unknown.insert(head).as_ref()
             }
         };
-        // A producer that resends the first dead letter's event takes that event's place in the order.
-        let is_resend = |event_key: &Option<Vec<u8>>| {
-            decoded.intent == Intent::Apply && event_key.is_some() && *event_key == decoded.stored
-        };
-        let head = head.filter(|(_, event_key)| !is_resend(event_key)).map(|(head, _)| *head);
+        if let Some((_, Some((id, event_key)))) = head
+            && decoded.intent == Intent::Apply
+            && decoded.stored.as_ref() == Some(event_key)
+            && options.lease.is_none()
+            && !waiting_keys.contains(event_key)
+            && has_payload::<DB>(connection, *id, decoded.message.payload()).await?
+        {
+            // A resend takes its event's place in the order. One with a call waits, because only one row may record its doubt.
+            (decoded.resends, found.blocked) = (Some(*id), false);
+            continue;
+        }
+        waiting_keys.extend(decoded.stored.clone());
+        let head = head.map(|(head, _)| *head);
         let follows_stored = head == Some(KeyHead::Stored) && matches!(origin, Origin::Queue(_));
         // If every new message were parked, a busy key would never be unblocked.
         if runs && (follows_stored || head == Some(KeyHead::CatchingUp)) {
             return Ok(Some((index, CancelCause::BehindWaiting)));
         }
-        if runs && head.is_some() && !parks {
+        if runs && head.is_some() && options.failures.on_failure != OnFailure::Park {
             return Ok(Some((index, CancelCause::BehindFailed)));
         }
         found.blocked = head.is_some() && !(follows_stored && decoded.intent == Intent::Store);
@@ -107,4 +119,18 @@ pub(super) async fn first_waiting<DB: Store>(
         }
     }
     Ok(None)
+}
+
+async fn has_payload<DB: Store>(
+    connection: &mut DB::Connection,
+    id: i64,
+    payload: Option<&[u8]>,
+) -> Result<bool, Failure> {
+    sql("SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE id = $1 AND payload IS NOT DISTINCT FROM $2)")
+        .persistent(false)
+        .bind(id)
+        .bind(payload)
+        .fetch_one(connection)
+        .timed::<DB>("looking for held messages")
+        .await
 }

@@ -28,6 +28,8 @@ pub(super) struct DecodedMessage<'a> {
     /// Identifies the messages that this one blocks if it is parked.
     pub(super) order_key: Option<OrderDigest>,
     pub(super) hold: HoldRule,
+    /// The dead letter that holds its key, if that is the same event.
+    pub(super) resends: Option<i64>,
     /// Takes the place of `order_key` while it is stored, if it must keep its order among other keys.
     pub(super) unit_key: Option<OrderDigest>,
     /// The unit to store with it.
@@ -71,6 +73,7 @@ impl<'a> DecodedMessage<'a> {
             stored: None,
             order_key: None,
             hold: HoldRule::Never,
+            resends: None,
             unit_key: None,
             unit: NO_UNIT,
             fingerprint: None,

@@ -73,16 +73,16 @@ pub(crate) enum KeyHead {
 /// How many seconds a key may be behind and count as nearly caught up. New messages then wait for at most that long.
 const NEARLY_CAUGHT_UP: f64 = 5.0;
 
-/// Returns `None` if the key has no open row. A dead letter comes with its event key.
+/// Returns `None` if the key has no open row. A dead letter comes with its id and its event key.
 pub(crate) async fn head<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: ConsumerId,
     order_key: &[u8],
-) -> Result<Option<(KeyHead, Option<Vec<u8>>)>, Failure> {
-    let head: Option<(bool, bool, Option<Vec<u8>>)> = sql("
+) -> Result<Option<(KeyHead, Option<(i64, Vec<u8>)>)>, Failure> {
+    let head: Option<(bool, bool, i64, Option<Vec<u8>>)> = sql("
         SELECT reason = 'stored' AND attempts = 0,
                reason = 'blocked' AND attempts = 0 AND taken > 0 AND parked_at > {now + $3},
-               CASE WHEN reason NOT IN ('stored', 'blocked') THEN event_key END
+               id, CASE WHEN reason NOT IN ('stored', 'blocked') THEN event_key END
         FROM handstamp.dead_letters
         WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL
         ORDER BY order_key, id LIMIT 1")
@@ -95,8 +95,8 @@ pub(crate) async fn head<DB: TransactionStore>(
     .await?;
     Ok(head.map(|head| match head {
         (true, ..) => (KeyHead::Stored, None),
-        (_, true, _) => (KeyHead::CatchingUp, None),
-        (.., event_key) => (KeyHead::Other, event_key),
+        (_, true, ..) => (KeyHead::CatchingUp, None),
+        (.., id, event_key) => (KeyHead::Other, event_key.map(|key| (id, key))),
     }))
 }
 

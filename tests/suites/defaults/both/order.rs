@@ -213,3 +213,50 @@ async fn a_withdrawal_waits_for_a_deposit_that_fails_for_a_while() {
     }))
     .await;
 }
+
+#[tokio::test]
+async fn only_an_equal_resend_takes_the_place_of_its_dead_letter() {
+    let paths: [(Source, Consume, bool); 4] = [
+        (Kafka(1), DEFAULT, true),
+        (Kafka(1), BATCHED, false),
+        (Kafka(1), BY_KEY, true),
+        (Queue, DEFAULT, true),
+    ];
+    join_all(paths.map(async |(source, handler, is_reused)| {
+        let mut shop = Shop::new(source).await;
+        let first = |city: &str| {
+            (Some("0".into()), Some("0".into()), format!(r#"{{"number":0,"customer":0,"city":"{city}"}}"#))
+        };
+        shop.send([(0, NEW)]).await;
+        let worker = shop.start(handler);
+        shop.until_open("reason = 'failed'", 1).await;
+        worker.stop().await.unwrap();
+        shop.execute("UPDATE {}dead_letters SET replay_at = NULL, retrying_since = NULL, replays = 1").await;
+        shop.add_city().await;
+        shop.send([(0, KNOWN)]).await;
+        shop.send_raw(&[first(KNOWN), first(NEW)][usize::from(!is_reused)..]).await;
+        let worker = shop.start(handler);
+        shop.until("moves", 2).await;
+        assert_eq!(shop.applied().await, [0, 1], "{source:?}");
+        assert_eq!(shop.count(&format!("moves WHERE number = 0 AND city = '{NEW}'")).await, 1);
+        shop.until_open("reason = 'collision'", is_reused.into()).await;
+        shop.until_open("true", is_reused.into()).await;
+        worker.stop().await.unwrap();
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn a_last_retry_that_an_older_worker_ran_does_not_keep_keyless_messages_waiting() {
+    let mut shop = Shop::new(Kafka(1)).await;
+    shop.send_keyless([(0, NEW), (1, KNOWN)]).await;
+    let worker = shop.start(DEFAULT);
+    shop.until_open("reason = 'blocked'", 1).await;
+    worker.stop().await.unwrap();
+    shop.execute("UPDATE {}dead_letters SET replay_at = NULL, reason = 'decode' WHERE reason = 'failed'")
+        .await;
+    let worker = shop.start(DEFAULT);
+    shop.until("moves", 1).await;
+    shop.until("{}blocked", 0).await;
+    worker.stop().await.unwrap();
+}

@@ -16,6 +16,7 @@ use crate::db::ConsumerId;
 use crate::failure::{Condition, FailureKind, Reason};
 use crate::transaction::guard::{Guard, GuardedPartition};
 use crate::transaction::role::Role;
+use crate::waiting::transitions;
 use crate::waiting::versions::Reached;
 use handstamp_core::version::VersionGuard;
 use handstamp_flow::{Cause, StepResult, TransactionMachine};
@@ -63,6 +64,12 @@ impl<DB: Store> Executor<'_, DB> {
         self.times.commit += begun.elapsed();
         if let (Ok(()), Some(waiting)) = (&guarded, self.context.batch.waiting()) {
             guarded = waiting.close::<DB>(inbox.transaction().connection(), self.dispositions(machine)).await;
+        }
+        let applied = self.members.iter().enumerate().filter(|(index, _)| machine.is_handled(*index));
+        let resent: Vec<_> = applied.filter_map(|(_, decoded)| decoded.resends).collect();
+        if guarded.is_ok() && !resent.is_empty() {
+            guarded =
+                Box::pin(transitions::schedule_resent::<DB>(inbox.transaction().connection(), &resent)).await;
         }
         self.answer(guarded)
     }

@@ -8,7 +8,7 @@ use crate::db::ConsumerId;
 use crate::failure::{CancelCause, Failure};
 use crate::transaction::claim::{Claim, UnitWait};
 use crate::waiting::transitions;
-use handstamp_flow::{OnFailure, TransactionMachine};
+use handstamp_flow::TransactionMachine;
 
 impl<DB: Store> Executor<'_, DB> {
     fn must_wait(&mut self, index: usize, cause: CancelCause) -> Failure {
@@ -47,7 +47,7 @@ impl<DB: Store> Executor<'_, DB> {
             && let Some((first, cause)) = holding::first_waiting::<DB>(
                 connection,
                 consumer,
-                (&batch.origin, self.handler.spec.options.failures.on_failure == OnFailure::Park),
+                (&batch.origin, &self.handler.spec.options),
                 &mut self.members,
                 &mut claim.found,
             )

@@ -198,7 +198,7 @@ SELECT EXISTS (SELECT FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON pg_cl
 
 /// Finds the policies that bind the current role and the deferred triggers that it can fire, with the custom settings
 /// that they read. It searches a policy's expressions and the functions that they call directly. An owner or a superuser
-/// can write to other applications' tables too, so only its search path counts. A trigger's row has no setting.
+/// can fire other applications' triggers too, so for those only its search path counts. A trigger's row has no setting.
 const SETTING_READERS: &str = r"
 WITH binding AS (
     SELECT policy.* FROM pg_catalog.pg_policy policy JOIN pg_catalog.pg_class ON pg_class.oid = polrelid

@@ -29,6 +29,7 @@ pub(crate) const HOLDS: Fragments = &[
           AND d.source IS DISTINCT FROM 'apply' AND coalesce(d.partition, d.unit, 0) <> -1
           AND (SELECT orders_jobs FROM handstamp.consumers WHERE id = d.consumer))",
     ),
+    ("has_ended", "(order_key IS NOT NULL AND replay_at IS NULL AND {holds_while_scheduled}) IS TRUE"),
     // The second case is `HoldRule::WhileRetried`.
     (
         "holds_while_scheduled",
@@ -99,7 +100,8 @@ pub(crate) async fn is_scattered<DB: TransactionStore>(pool: &Pool<DB>, id: i64)
     .await
 }
 
-/// Makes a consumer's scheduled retries hold their keys. A worker of 0.1 may have parked them without.
+/// Makes a consumer's scheduled retries hold their keys, and those whose schedule has ended give up the keys that they held
+/// only for it. A worker of 0.1 does neither.
 pub async fn hold_retries<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
@@ -119,6 +121,29 @@ pub async fn hold_retries<DB: TransactionStore>(
     for page in ids.chunks(PAGE) {
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         take_keys::<DB>(transaction.connection(), page).await?;
+        transaction.commit().await?;
+    }
+    let select = expand!(
+        "SELECT id FROM handstamp.dead_letters {indexed dead_letters_key}
+         WHERE consumer = $1 AND closed_at IS NULL AND reason <> 'stored' AND event_key IS NOT NULL AND {has_ended}",
+        HOLDS
+    );
+    let ended: Vec<i64> =
+        sql(select).bind(consumer.0).fetch_all(&mut *acquire(pool).await?).timed::<DB>(STEP).await?;
+    for id in ended {
+        let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+        let connection = transaction.connection();
+        let locked = order_keys::lock::<DB>(connection, id).await?;
+        sql(expand!(
+            "UPDATE handstamp.dead_letters SET order_key = NULL WHERE id = $1 AND {has_ended}",
+            HOLDS
+        ))
+        .persistent(false)
+        .bind(id)
+        .execute(connection)
+        .timed::<DB>(STEP)
+        .await?;
+        order_keys::release::<DB>(connection, locked).await?;
         transaction.commit().await?;
     }
     Ok(())

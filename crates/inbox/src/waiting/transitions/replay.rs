@@ -14,6 +14,24 @@ use crate::transaction::TransactionStore;
 use crate::waiting::STOPPED;
 use crate::waiting::key_set::KeySet;
 
+/// Makes these dead letters due, because the transaction applies their events. Each then closes as a duplicate, which
+/// releases its key. Skips one that a worker has.
+pub(crate) async fn schedule_resent<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    letters: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL
+        WHERE id IN (SELECT id FROM handstamp.dead_letters
+                     WHERE id {in $1} AND (closed_at IS NULL AND taken = 0) IS TRUE {FOR UPDATE SKIP LOCKED})")
+    .persistent(false)
+    .bind_list(letters)
+    .execute(connection)
+    .timed::<DB>("requesting replays")
+    .await
+    .map(drop)
+}
+
 /// Makes each dead letter due for replay after its delay in seconds. Unless they `are_named` by id, skips those that got a
 /// failure job after the replay was planned.
 pub(crate) async fn schedule<DB: TransactionStore>(
