@@ -176,8 +176,8 @@ pub use handstamp_inbox::apply::{Disposition, stored_result};
 pub use handstamp_inbox::calls::confirm_call;
 #[doc(inline)]
 pub use handstamp_inbox::failure::{
-    BoxError, Failure, FailureKind, MayHaveActed, Postponed, Rejection, RetryAfter, may_have_acted, postpone,
-    reject, retry_after,
+    BoxError, Failure, FailureKind, NotSent, Postponed, Rejection, RetryAfter, not_sent, postpone, reject,
+    retry_after,
 };
 #[doc(inline)]
 pub use handstamp_inbox::jobs::{

@@ -10,6 +10,9 @@ use crate::OnUnknown;
 /// An unrecorded call counts until this many times the limit have been recorded, so rare ones never add up.
 const WINDOW: u64 = 10;
 
+/// The fewest unanswered calls in a row that are an outage. A higher limit raises that to a tenth of itself.
+const OUTAGE: u32 = 10;
+
 /// How an attempt at an external call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallEnd {
@@ -29,6 +32,8 @@ pub struct UnrecordedCalls {
     limit: u32,
     on_unknown: OnUnknown,
     recorded: u64,
+    /// How many calls have been counted since the last recorded one.
+    run: u32,
     /// For each counted call, the value of `recorded` at which it stops counting.
     expiries: VecDeque<u64>,
 }
@@ -36,16 +41,16 @@ pub struct UnrecordedCalls {
 impl UnrecordedCalls {
     #[must_use]
     pub fn new(park_limit: u32, on_unknown: OnUnknown) -> Self {
-        Self { limit: park_limit, on_unknown, recorded: 0, expiries: VecDeque::new() }
+        Self { limit: park_limit, on_unknown, recorded: 0, run: 0, expiries: VecDeque::new() }
     }
 
-    /// Records a call's end, and returns whether the count exceeds the limit. It then starts again from zero.
+    /// Records a call's end, and returns whether the calls must stop. The count then starts again from zero.
     /// `is_repeat` says that an earlier call for the same message may have acted.
     pub fn trips(&mut self, end: CallEnd, is_repeat: bool) -> bool {
         let parks = self.on_unknown == OnUnknown::Park;
         let counts = match end {
             CallEnd::Recorded => {
-                self.recorded += 1;
+                (self.recorded, self.run) = (self.recorded + 1, 0);
                 // Any process may have made the earlier call, so the entries name no message.
                 if is_repeat {
                     self.expiries.pop_front();
@@ -60,7 +65,10 @@ impl UnrecordedCalls {
             CallEnd::Other => false,
         };
         self.expiries.extend(counts.then_some(self.recorded + WINDOW * u64::from(self.limit)));
-        let trips = self.expiries.len() > self.limit as usize;
+        self.run += u32::from(counts);
+        // In an outage, every further call would leave another message to an operator.
+        let is_outage = parks && end == CallEnd::Unanswered && self.run > OUTAGE.max(self.limit / 10);
+        let trips = is_outage || self.expiries.len() > self.limit as usize;
         if trips {
             self.reset();
         }
@@ -70,6 +78,7 @@ impl UnrecordedCalls {
     /// Starts the count again from zero.
     pub fn reset(&mut self) {
         self.expiries.clear();
+        self.run = 0;
     }
 }
 
@@ -121,6 +130,8 @@ mod tests {
     fn an_outage_trips_it_only_if_each_unanswered_call_needs_an_operator() {
         let outage = [(Unanswered, false), (Other, false)];
         assert_eq!(tripping_round(OnUnknown::Retry, &outage), None);
-        assert_eq!(tripping_round(OnUnknown::Park, &outage), Some(101));
+        assert_eq!(tripping_round(OnUnknown::Park, &outage), Some(11));
+        let partial = [vec![(Unanswered, false); 10], vec![(Recorded, false)]].concat();
+        assert_eq!(tripping_round(OnUnknown::Park, &partial), Some(11), "at its 101st call");
     }
 }

@@ -17,6 +17,15 @@ pub enum OnUnknown {
     Check,
 }
 
+impl OnUnknown {
+    /// Returns whether to retry a message whose call has succeeded, and whose statements have failed. Only a check does that
+    /// without calling again.
+    #[must_use]
+    pub fn retries_failed_writes(self) -> bool {
+        self == Self::Check
+    }
+}
+
 /// The earlier external calls for a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CallHistory {

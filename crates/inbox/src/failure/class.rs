@@ -22,26 +22,27 @@ pub(crate) struct Class {
     pub(crate) breaks_connection: bool,
     /// The retry delay that the handler requested.
     pub retry_after: Option<Duration>,
-    /// Whether the handler reported that its external call may have taken effect.
-    pub may_have_acted: bool,
+    /// Whether the handler gave an instruction, which says that its external call had no effect.
+    pub had_no_effect: bool,
 }
 
 impl Class {
     const HANDLER: Self = Self::new(FailureKind::Handler);
-    const REJECTED: Self = Self::new(FailureKind::Rejected);
+    const NOT_SENT: Self = Self { had_no_effect: true, ..Self::HANDLER };
+    const REJECTED: Self = Self { kind: FailureKind::Rejected, ..Self::NOT_SENT };
     const CONTENTION: Self = Self::new(FailureKind::Environment);
     const BROKEN: Self = Self { breaks_connection: true, ..Self::CONTENTION };
 
     const fn new(kind: FailureKind) -> Self {
-        Self { kind, breaks_connection: false, retry_after: None, may_have_acted: false }
+        Self { kind, breaks_connection: false, retry_after: None, had_no_effect: false }
     }
 
     /// Classifies a chain of errors. The outermost recognised link decides the kind, and any link can add a delay or
-    /// `may_have_acted`.
+    /// say that the call had no effect.
     fn of(error: &(dyn Error + 'static)) -> Option<Self> {
         chain(error).filter_map(Self::of_link).reduce(|outer, inner| Self {
             retry_after: outer.retry_after.or(inner.retry_after),
-            may_have_acted: outer.may_have_acted || inner.may_have_acted,
+            had_no_effect: outer.had_no_effect || inner.had_no_effect,
             ..outer
         })
     }
@@ -56,11 +57,11 @@ impl Class {
         if let Some(marker) = error.downcast_ref::<Marker>() {
             return Some(match marker.instruction {
                 Instruction::Reject => Self::REJECTED,
-                Instruction::RetryAfter(delay) => Self { retry_after: Some(delay), ..Self::HANDLER },
+                Instruction::RetryAfter(delay) => Self { retry_after: Some(delay), ..Self::NOT_SENT },
                 Instruction::Postpone(delay) => {
-                    Self { retry_after: Some(delay), ..Self::new(FailureKind::Cancelled) }
+                    Self { kind: FailureKind::Cancelled, retry_after: Some(delay), ..Self::NOT_SENT }
                 }
-                Instruction::MayHaveActed => Self { may_have_acted: true, ..Self::HANDLER },
+                Instruction::NotSent => Self::NOT_SENT,
             });
         }
         if let Some(error) = error.downcast_ref::<sqlx::Error>() {
@@ -254,7 +255,7 @@ impl Failure {
     pub(crate) fn from_handler(error: impl Into<BoxError>) -> Self {
         let error = error.into();
         let class = Class::of(&*error);
-        let Class { kind, breaks_connection, retry_after, may_have_acted } = class.unwrap_or(Class::HANDLER);
+        let Class { kind, breaks_connection, retry_after, had_no_effect } = class.unwrap_or(Class::HANDLER);
         Self {
             kind,
             cancel_cause: (kind == FailureKind::Cancelled).then_some(failure::CancelCause::Postponed),
@@ -266,7 +267,7 @@ impl Failure {
             breaks_connection,
             uncertain: class.is_none(),
             retry_after,
-            may_have_acted,
+            had_no_effect,
             needs_breaker: false,
             reason: None,
             key: None,
@@ -282,7 +283,7 @@ mod tests {
     use sqlx::error::ErrorKind;
 
     use super::*;
-    use crate::failure::{Rejection, may_have_acted, reject, retry_after};
+    use crate::failure::{Rejection, not_sent, reject, retry_after};
 
     /// An error from a server with a non-English locale.
     #[derive(Debug)]
@@ -421,17 +422,12 @@ mod tests {
     #[test]
     fn every_class_survives_every_wrapper() {
         let delay = Duration::from_secs(9);
-        let acted = Class { may_have_acted: true, ..Class::HANDLER };
-        let both = Class { retry_after: Some(delay), ..acted };
-        assert_survives_wrapping(|| may_have_acted("timeout"), acted);
-        assert_survives_wrapping(|| may_have_acted(io()), acted);
-        assert_survives_wrapping(|| retry_after(delay, may_have_acted("timeout")), both);
-        assert_survives_wrapping(|| may_have_acted(retry_after(delay, "timeout")), both);
+        let delayed = Class { retry_after: Some(delay), ..Class::NOT_SENT };
+        assert_survives_wrapping(|| not_sent("refused"), Class::NOT_SENT);
+        assert_survives_wrapping(|| not_sent(io()), Class::NOT_SENT);
+        assert_survives_wrapping(|| retry_after(delay, "busy"), delayed);
+        assert_survives_wrapping(|| not_sent(retry_after(delay, "busy")), delayed);
         assert_survives_wrapping(|| reject("negative"), Class::REJECTED);
-        assert_survives_wrapping(
-            || reject(may_have_acted("timeout")),
-            Class { may_have_acted: true, ..Class::REJECTED },
-        );
         assert_survives_wrapping(|| database("40P01"), Class::CONTENTION);
         assert_survives_wrapping(io, Class::BROKEN);
         assert_survives_wrapping(|| sqlx::Error::Tls("alert".into()), Class::BROKEN);

@@ -22,7 +22,7 @@ pub(super) enum Instruction {
     Reject,
     RetryAfter(Duration),
     Postpone(Duration),
-    MayHaveActed,
+    NotSent,
 }
 
 /// Creates an error that parks the message immediately instead of retrying it.
@@ -104,33 +104,33 @@ impl Error for RetryAfter {
     }
 }
 
-/// Creates an error for an external call that failed but may have taken effect, such as a timeout.
+/// Creates an error for an external call that certainly had no effect, such as a refused connection.
 ///
-/// Use it in handlers with `effect = lease(…)`. `on_unknown` then decides what happens to the message. Any other error
-/// means that the call had no effect.
+/// With `effect = lease(…)`, the worker then retries the message whatever `on_unknown` says. It takes every other error for
+/// a call that may have acted, except [`reject`], [`retry_after`] and [`postpone`].
 ///
 /// ```
-/// # fn answered() -> Result<(), std::io::Error> { Err(std::io::ErrorKind::TimedOut.into()) }
+/// # fn connect() -> Result<(), std::io::Error> { Err(std::io::ErrorKind::ConnectionRefused.into()) }
 /// # fn charge() -> Result<(), handstamp::BoxError> {
-/// answered().map_err(handstamp::may_have_acted)?;
+/// connect().map_err(handstamp::not_sent)?;
 /// # Ok(()) }
 /// # assert!(charge().is_err());
 /// ```
-pub fn may_have_acted(error: impl Into<BoxError>) -> MayHaveActed {
-    MayHaveActed(Marker { instruction: Instruction::MayHaveActed, source: error.into() })
+pub fn not_sent(error: impl Into<BoxError>) -> NotSent {
+    NotSent(Marker { instruction: Instruction::NotSent, source: error.into() })
 }
 
-/// The error returned by [`may_have_acted`].
+/// The error returned by [`not_sent`].
 #[derive(Debug)]
-pub struct MayHaveActed(Marker);
+pub struct NotSent(Marker);
 
-impl fmt::Display for MayHaveActed {
+impl fmt::Display for NotSent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
     }
 }
 
-impl Error for MayHaveActed {
+impl Error for NotSent {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         Some(&self.0)
     }

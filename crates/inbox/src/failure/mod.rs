@@ -18,9 +18,7 @@ pub use self::cancel_cause::CancelCause;
 pub(crate) use self::class::sqlstate;
 pub(crate) use self::class::{Class, outcome_is_open};
 pub(crate) use self::condition::{Condition, unless_denied};
-pub use self::marker::{
-    MayHaveActed, Postponed, Rejection, RetryAfter, may_have_acted, postpone, reject, retry_after,
-};
+pub use self::marker::{NotSent, Postponed, Rejection, RetryAfter, not_sent, postpone, reject, retry_after};
 pub use self::reason::Reason;
 pub use self::text::{describe, report};
 pub use handstamp_core::error::{BoxError, storable};
@@ -39,7 +37,7 @@ pub struct Failure {
     breaks_connection: bool,
     uncertain: bool,
     retry_after: Option<Duration>,
-    may_have_acted: bool,
+    had_no_effect: bool,
     /// See [`handstamp_flow::CallEnd::needs_breaker`].
     pub(crate) needs_breaker: bool,
     /// The reason for a dead letter, where the kind does not imply it.
@@ -135,7 +133,7 @@ impl Failure {
             breaks_connection: false,
             uncertain: false,
             retry_after: None,
-            may_have_acted: false,
+            had_no_effect: false,
             needs_breaker: false,
             reason: None,
             key: None,
@@ -172,7 +170,7 @@ impl Failure {
             breaks_connection,
             uncertain,
             retry_after: None,
-            may_have_acted: false,
+            had_no_effect: false,
             needs_breaker: false,
             reason: None,
             key: None,
@@ -220,9 +218,9 @@ impl Failure {
         self.uncertain
     }
 
-    /// Returns whether the handler marked the error with [`may_have_acted`].
-    pub(crate) fn may_have_acted(&self) -> bool {
-        self.may_have_acted
+    /// Returns whether the handler said that its external call had no effect, as with [`not_sent`].
+    pub(crate) fn had_no_effect(&self) -> bool {
+        self.had_no_effect
     }
 
     /// Returns the delay that the handler requested with [`retry_after`] or [`postpone`], up to a day.

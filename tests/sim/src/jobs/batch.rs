@@ -2,7 +2,7 @@
 
 use handstamp_flow::queue::{QueueBatch, QueueEvent};
 use handstamp_flow::waiting::ParkCause;
-use handstamp_flow::{BatchReport, CallDecision, CallEnd, CallHistory, Millis, OnUnknown, Outcome};
+use handstamp_flow::{BatchReport, CallDecision, CallEnd, CallHistory, Millis, Outcome};
 
 use super::permits::{PermitRequest, PermitStep};
 use super::process::{Job, Process, ROUND_TRIP};
@@ -111,7 +111,7 @@ impl Process {
             Fault::Rejections => self.fail(batch, row, Some(ParkCause::Other), false),
             Fault::Writes => {
                 self.harm.unrecorded(&env.scenario, row)?;
-                let parks = env.scenario.on_unknown == OnUnknown::Park;
+                let parks = !env.scenario.on_unknown.retries_failed_writes();
                 self.fail(batch, row, parks.then_some(ParkCause::Unknown), true);
             }
             _ => {

@@ -48,8 +48,8 @@ pub struct Call {
     pub idempotency_key: String,
     /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// With `effect = lease(…)`, whether an earlier call may have taken effect because its process crashed or was
-    /// stopped. `false` if a `check` found that it had not.
+    /// With `effect = lease(…)`, whether an earlier call may have taken effect, because it failed or was
+    /// interrupted. `false` if a `check` found that it had not.
     pub may_have_acted: bool,
 }
 

@@ -68,17 +68,16 @@ impl<DB: Store> Leased<'_, DB> {
             log_failure(calls::release(self.connections, self.lease, false).await);
             return Err(cancelled());
         }
-        let mut is_running = false;
+        let mut may_have_acted = false;
         let handler = async {
-            is_running = true;
-            let result = code.call(arguments()?, Target::Recording(&mut effects)).await;
-            is_running = false;
+            let arguments = arguments()?;
+            // An interrupted call leaves this set.
+            may_have_acted = true;
+            let result = code.call(arguments, Target::Recording(&mut effects)).await;
+            may_have_acted = !result.as_ref().is_err_and(Failure::had_no_effect);
             result
         };
         let Err(mut failure) = self.waiting(handler, cancel).await else { return Ok(effects) };
-        // A returned error means no effect unless it is marked `may_have_acted`. An interrupted call's
-        // outcome is unknown.
-        let may_have_acted = is_running || failure.may_have_acted();
         if let Some(supervisor) = self.handler.supervisor.get().filter(|_| may_have_acted) {
             let (end, options) = (end_of_handler(&failure), &self.handler.spec.options);
             supervisor.ended(end, is_repeat, Some(&failure));

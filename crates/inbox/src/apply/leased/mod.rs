@@ -27,7 +27,7 @@ use super::context::{CallPhase, MadeCall};
 use super::instance::HandlerInstance;
 use super::read::DecodedMessage;
 use super::units::BatchUnits;
-use super::{Batch, BatchDone, BatchFailure, BatchRow, Task, slot};
+use super::{Batch, BatchDone, BatchFailure, BatchRow, Origin, Task, slot};
 use crate::api::Store;
 use crate::api::effects::Call;
 use crate::api::spec::Input;
@@ -95,7 +95,19 @@ async fn check_and_call<DB: Store>(call_batch: &CallBatch<'_, DB>, mut cancel: C
                 let failure = result.as_ref().err().map(|failed| &failed.failure);
                 supervisor.ended(supervisor::end_of_write(&result), is_repeat, failure);
             }
-            result
+            match result {
+                Err(mut failed)
+                    if failed.failure.kind() == FailureKind::Handler
+                        && !handler.spec.options.on_unknown.retries_failed_writes() =>
+                {
+                    if let Origin::Direct = batch.origin {
+                        failed.failure = failed.failure.with_reason(Reason::Unknown);
+                        return Err(failed);
+                    }
+                    park(handler, connections, message, batch, &unrecorded(&failed.failure)).await
+                }
+                result => result,
+            }
         }
         CallOutcome::Obsolete => call_batch.execute(None, cancel).await.ended,
         CallOutcome::UnitBusy => Err(BatchFailure::waiting()),
@@ -262,8 +274,16 @@ impl<DB: Store> CallBatch<'_, DB> {
 fn unknown_outcome(idempotency_key: &str) -> Failure {
     let text = format!(
         "the outcome of an earlier external call is unknown; look up idempotency key `{idempotency_key}` at \
-         the provider, then use `handstamp dlq replay` to call again or `handstamp dlq drop` to discard the \
-         message"
+         the provider, then use `handstamp dlq replay` to call again, or `handstamp dlq drop` with `--acted` or \
+         `--not-acted`"
+    );
+    Failure::new(FailureKind::Rejected, text).with_reason(Reason::Unknown)
+}
+
+fn unrecorded(failure: &Failure) -> Failure {
+    let text = format!(
+        "the external call succeeded, but its statements failed: {failure}; fix that, and replay the message by its ID, \
+         which calls again"
     );
     Failure::new(FailureKind::Rejected, text).with_reason(Reason::Unknown)
 }

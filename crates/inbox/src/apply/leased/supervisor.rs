@@ -37,6 +37,8 @@ pub(super) fn end_of_handler(failure: &Failure) -> CallEnd {
         FailureKind::Handler if !failure.describes_data() && failure.find::<Panicked>().is_none() => {
             CallEnd::Unanswered
         }
+        // The provider may be a database.
+        FailureKind::Environment => CallEnd::Unanswered,
         _ => CallEnd::Unrecorded,
     }
 }
