@@ -74,6 +74,9 @@ pub(crate) async fn cancel<DB: Store>(
         (JobState::Cancelled, _) if rows.is_empty() => format!("{name} was already cancelled"),
         (JobState::Cancelled, _) => format!("cancelled {name}"),
         (JobState::Applied, _) => return Err(CliError::failed(format!("{name} has already applied"))),
+        (JobState::Failed, Some(row)) if !rows.is_empty() => format!(
+            "stopped {name}; it gets no failure job until you run `handstamp dlq drop {row}` with --acted or --not-acted"
+        ),
         (state @ (JobState::Failed | JobState::Stopped), Some(row)) => {
             return Err(CliError::failed(format!(
                 "{name} has {}, and is a dead letter; see `handstamp dlq show {row}`, then replay or drop it",

@@ -15,6 +15,7 @@ use super::letter;
 use super::timers::GONE;
 use crate::dlq::Submission;
 use handstamp_inbox::api::Store;
+use handstamp_inbox::calls::Verdict;
 use handstamp_inbox::consumers::pauses;
 use handstamp_inbox::dead_letters::replay_plan::ReplayLimits;
 use handstamp_inbox::dead_letters::{Selection, erasure, replays};
@@ -202,7 +203,14 @@ pub(super) async fn change_letter<DB: Store>(
                 return Err(Page::error(StatusCode::CONFLICT, &message));
             }
         }
-        "drop" => drop(replays::drop_letters(&context.pool, &selection).await?),
+        "drop" => {
+            let verdict = form_urlencoded::parse(&form).find_map(|(name, value)| match (&*name, &*value) {
+                ("acted", "yes") => Some(Verdict::Acted),
+                ("acted", "no") => Some(Verdict::NotActed),
+                _ => None,
+            });
+            replays::drop_with_verdict(&context.pool, &selection, verdict).await?;
+        }
         "erase" => {
             let letter = letter::find(&context.pool, id).await?;
             if letter.closed_at.is_none() {

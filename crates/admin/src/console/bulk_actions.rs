@@ -107,7 +107,7 @@ pub(super) async fn discard<DB: Store>(
     authorize(&context, &headers)?;
     let (selection, is_confirmed) =
         (Selection { letters: form.ids()?, ..Selection::default() }, form.confirm.is_some());
-    let report = DropReport::of(&context.pool, &selection, is_confirmed).await?;
+    let report = DropReport::of(&context.pool, &selection, None, is_confirmed).await?;
     let letters = count(report.letters.len(), "dead letter");
     let title = if is_confirmed { format!("{letters} dropped") } else { format!("Drop {letters}?") };
     let warning = |text: &str, ids: &[i64]| {
@@ -119,7 +119,7 @@ pub(super) async fn discard<DB: Store>(
             p { "A dropped message is never applied, and any that are blocked behind it run next. This cannot be undone." }
             (failure_job_notice(Submission::of(is_confirmed), report.failure_jobs.as_ref()))
             @if let Some(in_doubt) = &report.in_doubt {
-                (warning("The external calls of these may have taken effect. Check with the provider:", in_doubt))
+                (warning("The external calls of these may have taken effect. Check with the provider, and drop a job with `on_dead` on its own page:", in_doubt))
             } @else {
                 p.warning { "This role cannot read " code { "leases" } ", so external calls were not checked." }
             }

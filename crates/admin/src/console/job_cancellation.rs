@@ -29,7 +29,8 @@ use handstamp_inbox::timers::{self, admin::TimerFilter};
 const MAX_JOBS: u16 = 10_000;
 /// A job in one of these states loses only its delayed copy.
 const STAYING: [JobState; 3] = [JobState::Applied, JobState::Stopped, JobState::Failed];
-const IN_DOUBT: &str = "The external calls of these jobs may have taken effect. Check with the provider:";
+const IN_DOUBT: &str = "The external calls of these jobs may have taken effect. Check with the provider. \
+                        A job with `on_dead` stays a dead letter until you say so on its page:";
 
 /// Lists the previewed jobs, separated by commas, so that it never cancels one that arrived later.
 #[derive(Deserialize)]

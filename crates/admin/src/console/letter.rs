@@ -16,7 +16,7 @@ use crate::printable::printable;
 use crate::utc::RelativeTime;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::dead_letters::failure_jobs;
-use handstamp_inbox::failure::{Failure, FailureKind};
+use handstamp_inbox::failure::{Failure, FailureKind, Reason};
 use handstamp_inbox::waiting::{WaitingRow, key_names};
 use handstamp_inbox::{dead_letters, jobs};
 
@@ -67,7 +67,13 @@ async fn page<DB: Store>(pool: &Pool<DB>, letter: &WaitingRow, permission: Permi
                             button.primary { "Replay" }
                         }
                     }
-                    form method="post" action={ "/letters/" (id) "/drop" } { button.error { "Drop permanently" } }
+                    form method="post" action={ "/letters/" (id) "/drop" } {
+                        @if states.open_call(letter).is_some() || letter.has_reason(Reason::TransactionEnded) {
+                            label { input type="radio" name="acted" value="yes" required; " It took effect" }
+                            label { input type="radio" name="acted" value="no"; " It had no effect" }
+                        }
+                        button.error { "Drop permanently" }
+                    }
                 }
             }
         }

@@ -7,18 +7,26 @@ use super::{Submission, doubt_warning, ids_in_doubt};
 use crate::error::CliError;
 use crate::{database, output};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::calls;
+use handstamp_inbox::calls::{self, Verdict};
 use handstamp_inbox::dead_letters::failure_jobs::{self, FailureJobCounts};
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_inbox::failure::Failure;
 
 /// Close dead letters permanently, without applying their messages
 ///
-/// A job whose handler has `on_dead` gets its failure job, unless it already has one.
+/// A job whose handler has `on_dead` gets its failure job, unless it already has one. If it may have taken effect,
+/// look it up at the provider, and add --acted or --not-acted.
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 pub(crate) struct Discard {
     #[command(flatten)]
     args: SelectionArgs,
+    /// The calls in doubt took effect. Their messages count as applied, but no handler records that in your tables
+    #[arg(long, conflicts_with = "not_acted")]
+    acted: bool,
+    /// The calls in doubt had no effect, so their jobs get their failure jobs
+    #[arg(long)]
+    not_acted: bool,
     /// Apply the change instead of previewing it
     #[arg(long)]
     yes: bool,
@@ -41,26 +49,30 @@ impl DropReport {
     pub(crate) async fn of<DB: Store>(
         pool: &Pool<DB>,
         selection: &Selection,
+        verdict: Option<Verdict>,
         is_confirmed: bool,
     ) -> Result<Self, Failure> {
         let (letters, calling, failure_jobs) = if is_confirmed {
-            let dropped = replays::drop_letters(pool, selection).await?;
+            let dropped = replays::drop_with_verdict(pool, selection, verdict).await?;
             (dropped.ids, Vec::new(), Some(dropped.failure_jobs))
         } else {
             let letters = replays::selected(pool, selection).await?;
             let calling = calls::rows_calling(pool, &letters).await?;
-            let expected = failure_jobs::expected(pool, &letters).await?;
+            let expected = failure_jobs::expected_with_verdict(pool, &letters, verdict).await?;
             (letters, calling, expected)
         };
-        Ok(Self { in_doubt: ids_in_doubt(pool, &letters).await?, letters, calling, failure_jobs })
+        let in_doubt =
+            if verdict.is_some() { Some(Vec::new()) } else { ids_in_doubt(pool, &letters).await? };
+        Ok(Self { in_doubt, letters, calling, failure_jobs })
     }
 }
 
 impl database::Command for Discard {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
         let selection = self.args.resolve(pool).await?;
+        let verdict = self.acted.then_some(Verdict::Acted).or(self.not_acted.then_some(Verdict::NotActed));
         let DropReport { letters, calling, in_doubt, failure_jobs } =
-            DropReport::of(pool, &selection, self.yes).await?;
+            DropReport::of(pool, &selection, verdict, self.yes).await?;
         if self.json {
             return output::json(&json!({
                 "dropped": self.yes,
@@ -75,6 +87,12 @@ impl database::Command for Discard {
         let (count, ids) = (letters.len(), output::ids(&letters));
         if letters.is_empty() {
             output::text("no open dead letters match")
+        } else if self.acted && calling.is_empty() {
+            let (verb, advice) =
+                if self.yes { ("recorded", "") } else { ("would record", "; add --yes to confirm") };
+            output::text(format_args!(
+                "{verb} {count} dead letter(s) as applied: {ids}. No handler writes their results to your tables{advice}"
+            ))
         } else if self.yes {
             output::text(format_args!(
                 "dropped {count} dead letter(s): {ids}. Any that were blocked behind them run next{warning}"

@@ -6,6 +6,9 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::calls;
 use handstamp_inbox::failure::Failure;
 
+const VERDICT: &str =
+    "\nsuch a job with `on_dead` stays a dead letter until `handstamp dlq drop` says --acted or --not-acted";
+
 /// Returns those of `ids` that have such a call, or `None` if the role cannot tell.
 pub(crate) async fn ids_in_doubt<DB: Store>(
     pool: &Pool<DB>,
@@ -19,7 +22,7 @@ pub(crate) fn doubt_warning<T: std::fmt::Debug>(nouns: &str, ids: Option<&[T]>) 
     match ids {
         Some([]) => String::new(),
         Some(ids) => format!(
-            "\nthe external calls of these {nouns} may have taken effect; check with the provider: {ids:?}"
+            "\nthe external calls of these {nouns} may have taken effect; check with the provider: {ids:?}{VERDICT}"
         ),
         None => "\nthis role cannot read `leases`, so external calls were not checked".to_owned(),
     }

@@ -113,6 +113,11 @@ impl Batch {
         Some(self.waiting()?.rows.first()?.id)
     }
 
+    /// Returns whether its first message is a dead letter with the reason `unknown`.
+    pub(super) fn is_unknown(&self) -> bool {
+        self.waiting().and_then(|waiting| waiting.rows.first()).is_some_and(|row| row.is_unknown)
+    }
+
     /// Returns whether it stores its messages instead of calling the handler.
     pub(super) fn only_stores(&self, spec: &HandlerSpec) -> bool {
         matches!(self.task, Task::Store { .. }) || (spec.options.workers.is_some() && self.origin.is_broker())

@@ -284,6 +284,14 @@ impl<DB: Store> Consumer<DB> {
         batch: &Batch,
         cancel: Cancel<'_>,
     ) -> Result<BatchDone, BatchFailure> {
+        if let Some(at) =
+            batch.waiting().and_then(|waiting| waiting.rows.iter().position(|row| row.follows_doubt))
+        {
+            let text = "this is the failure job of a job that may have taken effect; look that one up at the provider, then \
+                        drop this job if it did, or replay it by its ID";
+            let failure = Failure::new(FailureKind::Rejected, text).with_reason(Reason::Unknown);
+            return Err(BatchFailure { at, culprit: Some(at), ..BatchFailure::elsewhere(failure) });
+        }
         // A batch can begin another transaction after it was cancelled, which must then see the cancellation too.
         let mut cancel: Cancel<'_> = Box::pin(maybe_done(cancel));
         let decoded = format::decode_all(self.spec().format, messages, batch, cancel.as_mut()).await;

@@ -10,7 +10,7 @@ use crate::calls;
 use crate::db::ConsumerId;
 use crate::failure::{Failure, Reason};
 use crate::waiting::{WaitingRow, transitions};
-use handstamp_flow::{HoldRule, SourceOrder};
+use handstamp_flow::{HoldRule, OnUnknown, SourceOrder};
 
 /// The failure that ends a waiting message's attempts.
 #[derive(Clone, Copy)]
@@ -42,6 +42,8 @@ pub async fn record_failure<DB: Store>(
     let options = &spec.options;
     // An operator's replay starts no schedule.
     let age = row.retried_for.or((!row.has_failed()).then_some(Duration::ZERO));
+    let (checks, was_unknown) = (options.on_unknown == OnUnknown::Check, row.has_reason(Reason::Unknown));
+    let age = age.filter(|_| !(checks && was_unknown));
     let delay = age
         .filter(|_| reason == Reason::Failed)
         .and_then(|age| options.failures.retry_schedule()?.delay(age.into()));
@@ -52,17 +54,26 @@ pub async fn record_failure<DB: Store>(
         None
     };
     let (reason, error) = doubt.as_deref().map_or((reason, error), |error| (Reason::Unknown, error));
+    // The check runs once more after the last call's lease, so that an operator need not ask the provider.
+    let last_check = options.lease.filter(|_| checks && doubt.is_some() && !was_unknown);
+    let retry_in = retry_in.or(last_check);
+    let is_settled =
+        was_unknown && options.lease.is_some() && retry_in.is_none() && reason != Reason::Unknown;
+    // The failure job needs the cause of the failure, not the check's answer.
+    let last_error = row.replay_error.as_deref().filter(|_| row.retried_for.is_some()).unwrap_or(&row.error);
+    let is_checked = is_settled && checks && reason == Reason::Failed && row.retried_for.is_some();
+    let error = if is_checked { calls::without_doubt(last_error) } else { error };
     let is_stored = row.has_reason(Reason::Stored);
     let holds = holds::<DB>(pool, spec, row, reason, retry_in.is_some()).await?
         && !(is_stored && request.reason == Reason::Filter);
-    let failed = transitions::FailedRow { id: row.id, on_dead, holds };
+    let failed = transitions::FailedRow { id: row.id, on_dead, holds, is_settled };
     if is_stored {
         if let Some(own) = BatchRow::of(spec, row).own_key.filter(|_| holds) {
             transitions::leave_unit(pool, row.id, own).await?;
         }
         transitions::mark_dead(pool, failed, reason, error, attempts, retry_in).await?;
     } else if doubt.is_some() {
-        transitions::replay_failed_in_doubt(pool, failed, request.reason, error).await?;
+        transitions::replay_failed_in_doubt(pool, failed, request.reason, error, last_check).await?;
     } else {
         transitions::replay_failed(pool, failed, reason, error, retry_in).await?;
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::rate_gate::Place;
 use crate::api::{HandlerSpec, Store};
 use crate::db::ConsumerId;
-use crate::failure::{Failure, FailureKind};
+use crate::failure::{Failure, FailureKind, Reason};
 use crate::transaction::Connections;
 use crate::waiting::may_run::LeaseToken;
 use crate::waiting::order_keys::{self, OrderDigest};
@@ -35,6 +35,7 @@ pub enum Tenure {
 
 /// What a transaction needs to know about a waiting message.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they do not depend on each other")]
 pub struct BatchRow {
     pub id: i64,
     pub source: Arc<str>,
@@ -52,6 +53,13 @@ pub struct BatchRow {
     /// Whether it may take an order key while it runs.
     may_take_key: bool,
     pub(super) has_failed: bool,
+    pub(super) is_unknown: bool,
+    /// Whether it is a failure job that only an operator may run, and none has been asked yet.
+    pub(super) follows_doubt: bool,
+    /// The row whose key it releases, if it is a failure job.
+    failed_row: Option<i64>,
+    /// When it was submitted or last parked, in Unix seconds, if it is a job.
+    pub(super) submitted_at: Option<i64>,
 }
 
 impl BatchRow {
@@ -90,6 +98,10 @@ impl BatchRow {
                 .flatten(),
             may_take_key: row.order_key.is_none() && row.message_key.is_some() && row.has_failed(),
             has_failed: row.has_failed(),
+            is_unknown: row.has_reason(Reason::Unknown),
+            follows_doubt: transitions::follows_doubt(row) && !row.has_reason(Reason::Unknown),
+            failed_row: transitions::failed_row(row),
+            submitted_at: row.began_as_job().then_some(row.parked_at),
         }
     }
 }
@@ -107,6 +119,10 @@ impl WaitingOrigin {
             own_key: None,
             may_take_key: true,
             has_failed: false,
+            is_unknown: false,
+            follows_doubt: false,
+            failed_row: None,
+            submitted_at: None,
         };
         Self { rows: vec![row], tenure: Tenure::Unchecked }
     }
@@ -162,6 +178,9 @@ impl WaitingOrigin {
         for row in &self.rows[..ids.len()] {
             kept.remove(&row.id);
             kept.extend(row.successor);
+            if let Some(failed) = row.failed_row {
+                Box::pin(transitions::release_failed_job::<DB>(connection, failed, row.id)).await?;
+            }
         }
         let lease = if let Tenure::Leased(lease) = self.tenure { lease } else { Duration::ZERO };
         if self.rows.iter().any(|row| row.may_take_key) {

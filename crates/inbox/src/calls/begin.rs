@@ -37,7 +37,7 @@ pub struct CallTerms<'a> {
 pub struct CallLeaseRequest {
     /// The key of its message, as the inbox stores it.
     pub key: Vec<u8>,
-    /// `consumer:key`, for the provider.
+    /// `consumer:key`, from which the key for the provider derives.
     pub idempotency_key: String,
     /// The id of its waiting row.
     pub row: Option<i64>,
@@ -60,6 +60,8 @@ pub struct CallLeaseResult {
     pub lease: Option<Lease>,
     /// The number of earlier calls that may have taken effect.
     pub open: u32,
+    /// Whether an operator has requested the replay since the last of those.
+    pub is_requested: bool,
     /// Whether it must wait because another message of its unit is being called.
     pub is_unit_busy: bool,
     /// The rate limit's answer, if nothing else kept the call from starting.
@@ -219,6 +221,9 @@ async fn lock_rows<DB: TransactionStore>(
 
 /// Creates or locks each request's lease row. Also locks the consumer's name and key definition, on which idempotency keys
 /// depend, and returns no rows if they have changed.
+///
+/// The microsecond of a consumer's registration tells its keys from those of another database. One that is older than
+/// migration 62 has no such prefix, because providers may know its keys.
 async fn lock_leases<DB: TransactionStore>(
     connection: &mut DB::Connection,
     terms: &CallTerms<'_>,
@@ -228,8 +233,11 @@ async fn lock_leases<DB: TransactionStore>(
     // The settings keep the next statements from caching a scan while their tables are still small.
     let locked: Vec<LockedLease> = sql("
         INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
-        SELECT effect, id, key, provider_key
-        FROM (SELECT id FROM handstamp.consumers WHERE name = $1 AND key_definition = $2 FOR SHARE) AS consumer,
+        SELECT effect, id, key, prefix || CASE WHEN octet_length(prefix || provider_key) <= 255 THEN provider_key
+                                               ELSE 'sha256=' || encode(effect, 'hex') END
+        FROM (SELECT id, CASE WHEN registered_at > (SELECT applied_at FROM handstamp.migrations WHERE version = 62)
+                              THEN 'db=' || to_hex({micros registered_at}) || ':' ELSE '' END AS prefix
+              FROM handstamp.consumers WHERE name = $1 AND key_definition = $2 FOR SHARE) AS consumer,
              unnest($3::bytea[], $4::bytea[], $5::text[]) AS asked (effect, key, provider_key)
         ORDER BY effect
         ON CONFLICT (effect) DO UPDATE SET token = held.token
@@ -287,6 +295,7 @@ async fn decide<DB: TransactionStore>(
         decision,
         lease: matches!(decision, CallDecision::Make | CallDecision::Skip).then_some(lease),
         open: calls.open,
+        is_requested,
         is_unit_busy,
         rate,
         since,

@@ -21,6 +21,7 @@ mod begin;
 mod doubt;
 mod open;
 mod rate_limits;
+mod verdict;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -33,6 +34,8 @@ pub(crate) use self::doubt::{doubt_of_new_row, jobs_in_doubt};
 pub use self::doubt::{doubt_of_row, rows_calling, rows_in_doubt, without_doubt};
 pub use self::open::{AbandonedCall, abandoned, confirm_call};
 pub(crate) use self::open::{OpenCalls, drop_calls, has_open_calls, with_calls};
+pub use self::verdict::Verdict;
+pub(crate) use self::verdict::{DOUBT, settle};
 use crate::db::{Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::{Connections, TransactionStore};
@@ -48,6 +51,12 @@ pub struct Lease {
 
 /// The prefix of an idempotency key that was replaced by its hash. No consumer name contains `=`.
 const HASHED: &str = "sha256=";
+
+/// Splits off the prefix `db=…:`, which tells a consumer from those of other databases.
+fn split_prefix(idempotency_key: &str) -> (&str, &str) {
+    let end = idempotency_key.find(':').filter(|_| idempotency_key.starts_with("db="));
+    idempotency_key.split_at(end.map_or(0, |end| end + 1))
+}
 
 /// Returns the id of a lease, which is the same for a key and for its hashed form.
 fn effect(idempotency_key: &str) -> [u8; 32] {
@@ -144,6 +153,16 @@ pub async fn release<DB: TransactionStore>(
     update(connections, lease, &[release, delete]).await
 }
 
+/// Releases the lease of a call that has succeeded, and whose message was not applied.
+pub(crate) async fn release_unrecorded<DB: TransactionStore>(
+    connections: &Connections<DB>,
+    lease: Lease,
+) -> Result<(), Failure> {
+    let release =
+        "UPDATE handstamp.leases SET locked_until = NULL, succeeded = true WHERE effect = $1 AND token = $2";
+    update(connections, lease, &[release]).await
+}
+
 /// Ends the lease of a waiting row's call, and leaves the call open. Only the test kit does this, while no worker runs.
 pub async fn expire_lease_of_row<DB: TransactionStore>(pool: &Pool<DB>, id: i64) -> Result<(), Failure> {
     sql("
@@ -156,12 +175,12 @@ pub async fn expire_lease_of_row<DB: TransactionStore>(pool: &Pool<DB>, id: i64)
     .map(drop)
 }
 
-/// Records that no earlier call took effect.
+/// Records that no earlier call took effect. One that has succeeded stays open.
 pub async fn clear<DB: TransactionStore>(connections: &Connections<DB>, lease: Lease) -> Result<(), Failure> {
     update(
         connections,
         lease,
-        &["UPDATE handstamp.leases SET open_calls = 1 WHERE effect = $1 AND token = $2"],
+        &["UPDATE handstamp.leases SET open_calls = 1 WHERE effect = $1 AND token = $2 AND NOT succeeded"],
     )
     .await
 }

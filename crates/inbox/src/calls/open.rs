@@ -2,7 +2,8 @@
 
 use sqlx::Pool;
 
-use super::effect;
+use super::{effect, split_prefix};
+use crate::api::follow_up::AsTransaction;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
@@ -24,32 +25,33 @@ impl FromRow for AbandonedCall {
     }
 }
 
-/// Records that the call with this idempotency key took effect. Returns whether such a call is open.
+/// Records that the call with this idempotency key took effect, if and only if `transaction` commits. Returns whether such a
+/// call is open.
 ///
 /// A provider's webhook may report success before the calling process learns of it. If that process crashed, the
 /// message is then applied without another call and without the statements that its handler would have recorded.
-/// Perform those writes in the code that confirms the call.
+/// Perform those writes in the same transaction.
 ///
 /// ```no_run
-/// # async fn f(pool: &sqlx::PgPool, event: &serde_json::Value) -> Result<(), handstamp::Failure> {
+/// # async fn f(conn: &mut sqlx::PgConnection, event: &serde_json::Value) -> sqlx::Result<()> {
 /// if let Some(key) = event["data"]["object"]["metadata"]["idempotency_key"].as_str() {
-///     handstamp::confirm_call(pool, key).await?;
+///     handstamp::confirm_call(conn, key).await?;
 /// }
 /// # Ok(()) }
 /// ```
 ///
 /// # Errors
-/// `Environment`. Retry the confirmation.
-pub async fn confirm_call<DB: TransactionStore>(
-    pool: &Pool<DB>,
+/// Fails if the database does.
+pub async fn confirm_call<C: AsTransaction>(
+    transaction: &mut C,
     idempotency_key: &str,
-) -> Result<bool, Failure> {
-    let confirmed = sql("UPDATE handstamp.leases SET confirmed = true WHERE effect = $1")
-        .bind(effect(idempotency_key).as_slice())
-        .execute(&mut *acquire(pool).await?)
-        .timed::<DB>("confirming a call")
-        .await?;
-    Ok(confirmed == 1)
+) -> sqlx::Result<bool> {
+    // A provider's account can serve several databases, and each gets the webhooks of all.
+    const CONFIRM: &str = "
+        UPDATE handstamp.leases SET confirmed = true
+        WHERE effect = $1 AND substr(idempotency_key, 1, length($2)) = $2 RETURNING ''";
+    let (prefix, key) = split_prefix(idempotency_key);
+    transaction.session().has_rows(CONFIRM, &[effect(key)[..].into(), prefix.into()]).await
 }
 
 /// Returns up to 100 open calls whose lease has ended, oldest first. Omits calls whose waiting rows were dropped.

@@ -6,7 +6,8 @@ use std::fmt::{self, Display, Formatter};
 use sqlx::Pool;
 
 use super::replay_plan::ReplayPlan;
-use crate::db::{SqlxSession, Timed as _, acquire, expand, sql};
+use crate::calls::{DOUBT, Verdict};
+use crate::db::{Fragments, SqlxSession, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, unless_denied};
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
 use crate::waiting::job_copies::{FoundJob, JobKeys, KEYED_BY_ID};
@@ -74,9 +75,24 @@ pub async fn expected<DB: TransactionStore>(
     pool: &Pool<DB>,
     rows: &[i64],
 ) -> Result<Option<FailureJobCounts>, Failure> {
-    const LACKS_ONE: &str =
-        "closed_at IS NULL AND {is_job} AND failure_job IS NULL AND reason <> 'collision'";
-    count(pool, expand!(COUNT, JOB_STATE, &[("is_counted", LACKS_ONE)]), rows).await
+    expected_with_verdict(pool, rows, None).await
+}
+
+/// Like [`expected`], for a drop that settles the calls in doubt.
+pub async fn expected_with_verdict<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    rows: &[i64],
+    verdict: Option<Verdict>,
+) -> Result<Option<FailureJobCounts>, Failure> {
+    const LACKS_ONE: Fragments = &[(
+        "is_counted",
+        "closed_at IS NULL AND {is_job} AND failure_job IS NULL AND reason <> 'collision' AND NOT ({stays_in_doubt})",
+    )];
+    let text = match verdict {
+        Some(Verdict::NotActed) => expand!(COUNT, JOB_STATE, LACKS_ONE, &[("stays_in_doubt", "false")]),
+        _ => expand!(COUNT, JOB_STATE, LACKS_ONE, DOUBT, &[("stays_in_doubt", "{is_in_doubt}")]),
+    };
+    count(pool, text, rows).await
 }
 
 /// Like [`expected`], for a replay that workers may already have run.

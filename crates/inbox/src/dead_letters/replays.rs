@@ -15,7 +15,7 @@ use sqlx::Pool;
 use super::failure_jobs::{FailureJobCounts, replay_refusal};
 use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
 use super::{SELECTION, Selection};
-use crate::calls;
+use crate::calls::{self, Verdict};
 use crate::compact::CollectTree as _;
 use crate::db::{
     ConsumerId, Fragments, Statement, Syntax, Timed as _, acquire, audit, expand, prepare_search, seconds,
@@ -420,6 +420,15 @@ pub async fn drop_letters<DB: VersionStore>(
     pool: &Pool<DB>,
     selection: &Selection,
 ) -> Result<DroppedRows, Failure> {
+    drop_with_verdict(pool, selection, None).await
+}
+
+/// As [`drop_letters`], with what the operator has found out about the calls in doubt. A job that has `on_dead` needs that.
+pub async fn drop_with_verdict<DB: VersionStore>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    verdict: Option<Verdict>,
+) -> Result<DroppedRows, Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let mut dropped = DroppedRows::default();
@@ -434,11 +443,25 @@ pub async fn drop_letters<DB: VersionStore>(
             );
             return Err(Failure::new(FailureKind::Configuration, text));
         }
-        let DroppedRows { ids, failure_jobs } = drop_locked::<DB>(connection, ids).await?;
+        calls::settle::<DB>(connection, ids, verdict).await?;
+        let ids = transitions::drop_rows::<DB>(connection, ids).await?;
+        if verdict == Some(Verdict::Acted) {
+            transitions::count_as_applied::<DB>(connection, &ids).await?;
+            versions::skip_dropped::<DB>(connection, &ids).await?;
+            calls::drop_calls::<DB>(connection, &ids).await?;
+            dropped.ids.extend(ids);
+            continue;
+        }
+        let DroppedRows { ids, failure_jobs } = finish_drop::<DB>(connection, ids).await?;
         dropped.ids.extend(ids);
         dropped.failure_jobs.extend(failure_jobs.0);
     }
-    record::<DB>(connection, "dlq drop", selection, &dropped.ids).await?;
+    let action = match verdict {
+        None => "dlq drop",
+        Some(Verdict::Acted) => "dlq drop --acted",
+        Some(Verdict::NotActed) => "dlq drop --not-acted",
+    };
+    record::<DB>(connection, action, selection, &dropped.ids).await?;
     transaction.commit().await.map(|()| dropped)
 }
 
@@ -454,14 +477,15 @@ pub(crate) async fn drop_locked<DB: VersionStore>(
     finish_drop::<DB>(connection, dropped).await
 }
 
-/// Does what follows when an operator has closed these rows.
+/// Does what follows when an operator has closed these rows. A job whose failure job needs a verdict stays, as a dead letter.
 pub(crate) async fn finish_drop<DB: VersionStore>(
     connection: &mut DB::Connection,
     ids: Vec<i64>,
 ) -> Result<DroppedRows, Failure> {
-    versions::skip_dropped::<DB>(connection, &ids).await?;
-    let failure_jobs = transitions::submit_failure_jobs::<DB>(connection, &ids, None).await?;
-    calls::drop_calls::<DB>(connection, &ids).await?;
+    let closed = transitions::keep_in_doubt::<DB>(connection, &ids).await?;
+    versions::skip_dropped::<DB>(connection, &closed).await?;
+    let failure_jobs = transitions::submit_failure_jobs::<DB>(connection, &closed, None).await?;
+    calls::drop_calls::<DB>(connection, &closed).await?;
     Ok(DroppedRows { ids, failure_jobs })
 }
 

@@ -79,6 +79,7 @@ macro_rules! include_migrations {
             "0059_key_history"
             "0060_unused_objects"
             "0061_jobs_foreign_key"
+            "0062_known_calls"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

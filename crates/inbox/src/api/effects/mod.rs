@@ -42,9 +42,8 @@ pub trait EffectsStore: Dialect {
 /// Information about the current message, for a handler that takes `&mut Effects`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Call {
-    /// `consumer:key`, which is the same on every delivery. Pass it to the provider so that it acts only once. With
-    /// `effect = lease(…)`, a key longer than 255 bytes is replaced by `sha256=` and its hash. Empty in a batch
-    /// handler.
+    /// A text that is the same on every delivery. Pass it to the provider so that it acts only once. It is `consumer:key`,
+    /// and empty in a batch handler. With `effect = lease(…)`, it has at most 255 bytes, and a prefix for its database.
     pub idempotency_key: String,
     /// The attempt number, starting at 1.
     pub attempt: u32,

@@ -13,7 +13,7 @@ use crate::api::spec::{Input, Target};
 use crate::apply::call::{Cancel, cancelled, limited};
 use crate::apply::instance::HandlerInstance;
 use crate::calls::{self, Lease};
-use crate::failure::{CancelCause, Failure, Reason};
+use crate::failure::{CancelCause, Failure, FailureKind, Reason};
 use crate::transaction::Connections;
 use handstamp_flow::OnUnknown;
 
@@ -26,6 +26,8 @@ pub(super) struct Leased<'a, DB: Store> {
     /// A lower bound on when the lease was last acquired or renewed.
     pub(super) since: Instant,
     pub(super) call: Call,
+    /// Whether the message has no attempt left, and runs only for its `check`.
+    pub(super) only_checks: bool,
     pub(super) is_cancelled: &'a AtomicBool,
 }
 
@@ -47,6 +49,11 @@ impl<DB: Store> Leased<'_, DB> {
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
                     log_failure(calls::clear(self.connections, self.lease).await);
+                    if self.only_checks {
+                        calls::release(self.connections, self.lease, false).await?;
+                        let text = "`check` found that the last call had no effect";
+                        return Err(Failure::new(FailureKind::Rejected, text).with_reason(Reason::Failed));
+                    }
                     // The check has used the permit, and may have taken long.
                     if let Some(gate) = self.handler.enforced_gate() {
                         log_failure(calls::release(self.connections, self.lease, false).await);

@@ -174,8 +174,16 @@ impl<DB: Store> CallBatch<'_, DB> {
             None => self.begin(&terms, &request).await,
         };
         batch.waiting().into_iter().flat_map(|waiting| &waiting.rows).for_each(BatchRow::leave_place);
-        let Some(CallLeaseResult { idempotency_key, decision, lease, open, is_unit_busy, since, .. }) =
-            taken?
+        let Some(CallLeaseResult {
+            idempotency_key,
+            decision,
+            lease,
+            open,
+            is_requested,
+            is_unit_busy,
+            since,
+            ..
+        }) = taken?
         else {
             return if is_cancelled.load(Ordering::Relaxed) {
                 Err(cancelled())
@@ -190,7 +198,9 @@ impl<DB: Store> CallBatch<'_, DB> {
             }
             (CallDecision::Make, Some(lease)) => {
                 let call = Call { idempotency_key, attempt: batch.attempt, may_have_acted: open > 0 };
-                let leased = Leased { handler, connections, lease, duration, since, call, is_cancelled };
+                let only_checks = batch.is_unknown() && !is_requested;
+                let leased =
+                    Leased { handler, connections, lease, duration, since, call, only_checks, is_cancelled };
                 match leased.make(arguments, cancel).await {
                     Ok(effects) => Ok(CallOutcome::Made { lease, effects, is_repeat: open > 0 }),
                     Err(failure) if failure.kind() == FailureKind::Rejected && !batch.origin.is_broker() => {
@@ -248,7 +258,7 @@ impl<DB: Store> CallBatch<'_, DB> {
                     () = sleep(outage_delay(failures, seed).into()) => true,
                 };
             if !retries {
-                log_failure(calls::release(connections, lease, true).await);
+                log_failure(calls::release_unrecorded(connections, lease).await);
                 return result;
             }
             failures = failures.saturating_add(1);
@@ -303,7 +313,7 @@ async fn leave<DB: Store>(connections: &Connections<DB>, lease: Lease, done: Opt
         Some(Disposition::Applied) => Ok(()),
         // The call is also finished if the message became a duplicate or stale while it ran.
         Some(Disposition::Duplicate | Disposition::Stale) => calls::finish(connections, lease).await,
-        _ => calls::release(connections, lease, true).await,
+        _ => calls::release_unrecorded(connections, lease).await,
     });
 }
 

@@ -7,7 +7,7 @@ use crate::failure::Failure;
 use crate::transaction::TransactionStore;
 use crate::waiting::key_set::{FIRST_OF_EACH, ON_POSTGRES, ON_SQLITE};
 use crate::waiting::may_run::MAY_RUN;
-use crate::waiting::{STOPPED, order_keys};
+use crate::waiting::{APPLIED_ELSEWHERE, STOPPED, order_keys};
 
 /// Closes applied messages, each with its outcome. Returns `false` if one was already closed.
 ///
@@ -98,6 +98,21 @@ pub(crate) async fn drop_rows<DB: TransactionStore>(
     }
     dropped.sort_unstable();
     Ok(dropped)
+}
+
+/// Records that these rows, which the transaction has dropped, took effect elsewhere.
+pub(crate) async fn count_as_applied<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<(), Failure> {
+    sql("UPDATE handstamp.dead_letters SET outcome = $2 WHERE id {in $1}")
+        .persistent(false)
+        .bind_list(ids)
+        .bind(APPLIED_ELSEWHERE)
+        .execute(connection)
+        .timed::<DB>("closing waiting messages")
+        .await
+        .map(drop)
 }
 
 /// Returns whether all rows were open. A stored message is deleted once it is applied.

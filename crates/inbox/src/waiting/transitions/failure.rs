@@ -51,18 +51,20 @@ pub struct FailedRow {
     pub on_dead: Option<ConsumerId>,
     /// Whether later messages with its order key wait behind it.
     pub holds: bool,
+    /// Whether it was in doubt, and is now known to have had no effect.
+    pub is_settled: bool,
 }
 
 impl From<i64> for FailedRow {
     fn from(id: i64) -> Self {
-        Self { id, on_dead: None, holds: true }
+        Self { id, on_dead: None, holds: true, is_settled: false }
     }
 }
 
 /// Turns a stored message into an ordinary dead letter.
 pub async fn mark_dead<DB: TransactionStore>(
     pool: &Pool<DB>,
-    FailedRow { id, on_dead, holds }: FailedRow,
+    FailedRow { id, on_dead, holds, .. }: FailedRow,
     reason: Reason,
     error: &str,
     attempts: u32,
@@ -96,7 +98,7 @@ pub async fn mark_dead<DB: TransactionStore>(
 }
 
 /// Records a failed replay. The dead letter stays open. If it holds its key, the replays behind it are cancelled. Its reason
-/// changes only if it was `early` or `blocked`, or if its effects may now exist. It is retried after `retry_in`, unless
+/// changes only if it was `early` or `blocked`, if it is now rejected, or if doubt begins or ends. It is retried after `retry_in`, unless
 /// an operator has stopped it meanwhile. It then stays stopped, and gets no failure job.
 pub async fn replay_failed<DB: TransactionStore>(
     pool: &Pool<DB>,
@@ -114,14 +116,15 @@ pub async fn replay_failed_in_doubt<DB: TransactionStore>(
     row: FailedRow,
     cause: Reason,
     error: &str,
+    check_in: Option<Duration>,
 ) -> Result<(), Failure> {
-    record_replay(pool, row, Reason::Unknown, error, None, cause == Reason::Failed).await
+    record_replay(pool, row, Reason::Unknown, error, check_in, cause == Reason::Failed).await
 }
 
 /// If the failure `is_retryable`, the row keeps the start of its retries, so that a longer `retry_for` resumes them.
 async fn record_replay<DB: TransactionStore>(
     pool: &Pool<DB>,
-    FailedRow { id, on_dead, holds }: FailedRow,
+    FailedRow { id, on_dead, holds, is_settled }: FailedRow,
     reason: Reason,
     error: &str,
     retry_in: Option<Duration>,
@@ -139,7 +142,8 @@ async fn record_replay<DB: TransactionStore>(
                                   THEN coalesce(retrying_since, CASE WHEN $4 IS NOT NULL THEN {now} END) END,
             error = CASE WHEN reason IN ('early', 'blocked') OR {is_stopped} THEN $2 ELSE error END,
             reason = CASE WHEN reason IN ('early', 'blocked')
-              OR $3 IN ('unknown', 'transaction_ended_by_handler')
+              OR $3 IN ('unknown', 'transaction_ended_by_handler') OR $6
+              OR $3 = 'rejected' AND reason NOT IN ('unknown', 'transaction_ended_by_handler')
                           THEN $3 ELSE reason END
         WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key, replay_at IS NULL AND {holds_while_scheduled}",
         JOB_STATE,
@@ -150,7 +154,8 @@ async fn record_replay<DB: TransactionStore>(
     .bind(storable(error))
     .bind(reason.as_str())
     .bind(retry_in.map(seconds))
-    .bind(is_retryable)
+    .bind(is_retryable && !is_settled)
+    .bind(is_settled)
     .fetch_optional(connection)
     .timed::<DB>("recording a failed replay")
     .await?;

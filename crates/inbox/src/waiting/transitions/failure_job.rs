@@ -8,13 +8,16 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::{Closer, close_job, drop_rows};
+use super::{Closer, close_job, drop_rows, give_up_keys, wake_head};
+use crate::calls::DOUBT;
 use crate::db::{ConsumerId, SqlxSession, Syntax, Timed as _, expand, sql};
 use crate::failure::{Failure, Reason};
+use crate::keys::layout::BY_DAY;
+use crate::outbox;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_copies::JobKeys;
 use crate::waiting::job_state::{JOB_STATE, JobState};
-use crate::waiting::{DIRECT_SOURCE, NO_UNIT, NewRow, ROW, WaitingRow, park};
+use crate::waiting::{DIRECT_SOURCE, NO_UNIT, NewRow, ROW, WaitingRow, order_keys, park};
 use handstamp_core::error::BoxError;
 use handstamp_core::key::Key;
 use handstamp_core::message::{FromMessage, Message};
@@ -24,21 +27,22 @@ const STEP: &str = "submitting a failure job";
 const ID: &str = "failed_job_id";
 const REASON: &str = "failed_job_reason";
 const ERROR: &str = "failed_job_error";
+/// The row of the job that failed.
+const ROW_ID: &str = "failed_job_row";
+/// A worker of 0.1 requires this header, and also submits failure jobs in which it is true.
 const MAY_HAVE_ACTED: &str = "failed_job_may_have_acted";
 
-/// Why a job ended without applying. The handler that `on_dead` names can take it as an argument.
+/// Why a job ended without taking effect. The handler that `on_dead` names can take it as an argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobFailure {
     /// The id of the job that failed.
     pub id: String,
-    /// Its dead letter's reason, such as `failed`, `rejected`, `crashed` or `unknown`. It is `cancelled` if an operator
+    /// Its dead letter's reason, such as `failed`, `rejected` or `crashed`. It is `cancelled` if an operator
     /// cancelled or dropped it.
     pub reason: String,
     /// The error of its last attempt, or an empty string.
     pub error: String,
-    /// Whether it may have taken effect all the same. Ask the provider before you compensate for such a job.
-    pub may_have_acted: bool,
 }
 
 impl FromMessage for JobFailure {
@@ -50,20 +54,21 @@ impl FromMessage for JobFailure {
                 format!("`JobFailure` needs the header `{name}`, which only the jobs of `on_dead` have")
             })
         };
-        let may_have_acted = text(MAY_HAVE_ACTED)? != "false";
-        Ok(Self { id: text(ID)?, reason: text(REASON)?, error: text(ERROR)?, may_have_acted })
+        Ok(Self { id: text(ID)?, reason: text(REASON)?, error: text(ERROR)? })
     }
 }
 
 impl JobFailure {
     /// Returns a message with the failed job's payload, key and headers.
     fn message(&self, own_id: &str, failed: &WaitingRow) -> Message {
+        let row_id = failed.id.to_string();
         let own = [
             (EVENT_ID, own_id),
             (ID, self.id.as_str()),
             (REASON, self.reason.as_str()),
             (ERROR, self.error.as_str()),
-            (MAY_HAVE_ACTED, if self.may_have_acted { "true" } else { "false" }),
+            (ROW_ID, row_id.as_str()),
+            (MAY_HAVE_ACTED, "false"),
         ];
         let mut message = Message::builder().payload(failed.payload.as_deref().unwrap_or_default());
         if let Some(key) = &failed.message_key {
@@ -79,6 +84,80 @@ impl JobFailure {
         }
         message.build()
     }
+}
+
+/// Returns whether this is the failure job of a job that may have taken effect.
+pub(crate) fn follows_doubt(job: &WaitingRow) -> bool {
+    job.began_as_job() && job.headers.get_all(MAY_HAVE_ACTED).flatten().next() == Some(b"true")
+}
+
+/// Returns the row whose failure job this is, if that may hold its key.
+pub(crate) fn failed_row(job: &WaitingRow) -> Option<i64> {
+    job.message_key.as_ref().filter(|_| job.began_as_job())?;
+    str::from_utf8(job.headers.get_all(ROW_ID).flatten().next()?).ok()?.parse().ok()
+}
+
+/// Lets the jobs behind a failed one run, in the transaction that applies its failure job, whose row is `by`.
+pub(crate) async fn release_failed_job<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    id: i64,
+    by: i64,
+) -> Result<(), Failure> {
+    let step = "releasing a failed job's key";
+    let locked = order_keys::lock::<DB>(connection, id).await?;
+    let held: Option<(i16, Vec<u8>)> = sql("
+        SELECT d.consumer, d.order_key FROM handstamp.dead_letters d, handstamp.dead_letters own
+        WHERE d.id = $1 AND own.id = $2
+          AND (d.order_key IS NOT NULL AND d.closed_at IS NULL AND d.replay_at IS NULL
+               AND d.failure_job IS NOT NULL AND d.message_key = own.message_key) IS TRUE {FOR UPDATE OF d}")
+    .persistent(false)
+    .bind(id)
+    .bind(by)
+    .fetch_optional(connection)
+    .timed::<DB>(step)
+    .await?;
+    let Some((consumer, order_key)) = held else { return Ok(()) };
+    give_up_keys::<DB>(connection, &[id]).await?;
+    wake_head(&mut SqlxSession::<DB>(connection), consumer.into(), &order_key).timed::<DB>(step).await?;
+    order_keys::release::<DB>(connection, locked).await
+}
+
+/// Reopens those of these dropped jobs whose failure job needs an operator's verdict, as dead letters. Returns the others.
+pub(crate) async fn keep_in_doubt<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    let kept: Vec<i64> = sql(expand!(
+        "UPDATE handstamp.dead_letters AS d
+         SET closed_at = NULL, outcome = NULL, was_stored = true, taken = 0, retrying_since = NULL, asked_at = NULL,
+             error = CASE WHEN error = '' THEN 'an operator cancelled it after a call that may have taken effect' ELSE error END,
+             reason = CASE WHEN reason = 'transaction_ended_by_handler' THEN reason ELSE 'unknown' END
+         WHERE id {in $1} AND {needs_verdict} RETURNING id",
+        DOUBT,
+        JOB_STATE
+    ))
+    .persistent(false)
+    .bind_list(ids)
+    .fetch_all(connection)
+    .timed::<DB>(STEP)
+    .await?;
+    Ok(ids.iter().copied().filter(|id| !kept.contains(id)).collect())
+}
+
+/// Makes those of these rows that were in doubt ordinary failures.
+pub(crate) async fn end_doubt<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<(), Failure> {
+    sql("
+        UPDATE handstamp.dead_letters SET reason = 'failed'
+        WHERE id {in $1} AND (closed_at IS NULL AND reason IN ('unknown', 'transaction_ended_by_handler')) IS TRUE")
+    .persistent(false)
+    .bind_list(ids)
+    .execute(connection)
+    .timed::<DB>(STEP)
+    .await
+    .map(drop)
 }
 
 /// How many failure jobs each consumer gets.
@@ -140,7 +219,13 @@ async fn submit<DB: TransactionStore>(
     let read = sql(expand!("{select_rows} WHERE d.id = $1", ROW)).persistent(false).bind(row_id);
     let row: WaitingRow = read.fetch_one(connection).await?;
     let Some(failure) = end_job::<DB>(connection, &row).await? else { return Ok(false) };
-    let id = Uuid::now_v7().to_string();
+    // After a restore, the job must get the same failure job. Daily tables need a time in the id.
+    let definition: String = sql("SELECT key_definition FROM handstamp.consumers WHERE id = $1")
+        .bind(handler.0)
+        .fetch_one(connection)
+        .await?;
+    let derived = outbox::event_id(&format!("{} failed", row.consumer), failure.id.as_bytes(), 0);
+    let id = if definition.ends_with(BY_DAY) { Uuid::now_v7() } else { derived }.to_string();
     let key = Key::text(&id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
     let message = failure.message(&id, &row);
     let job = NewRow {
@@ -168,7 +253,7 @@ async fn submit<DB: TransactionStore>(
         .map(|_| true)
 }
 
-/// Closes the job's other copies, which could otherwise apply after its failure job. Returns `None` if it needs no such job.
+/// Closes the job's other copies, which could otherwise apply after its failure job. Returns `None` if it gets no such job.
 async fn end_job<DB: TransactionStore>(
     connection: &mut DB::Connection,
     row: &WaitingRow,
@@ -176,17 +261,21 @@ async fn end_job<DB: TransactionStore>(
     let session = &mut SqlxSession::<DB>(connection);
     let Some(id) = row.job_id() else { return Ok(None) };
     let Some(job) = JobKeys::read(session, &row.consumer, id).await? else { return Ok(None) };
+    if job.find(session).await?.is_some_and(|found| found.status.may_have_acted) {
+        return Ok(None);
+    }
     close_job(session, &job, Closer::Failure(row.id)).await?;
     let status = job.find(session).await?.map(|found| found.status);
     // A copy that is making its call stays open, and its own end decides.
     let status = status.filter(|status| {
-        matches!(status.state, JobState::Failed | JobState::Cancelled) && status.failure_job.is_none()
+        matches!(status.state, JobState::Failed | JobState::Cancelled)
+            && status.failure_job.is_none()
+            && !status.may_have_acted
     });
     Ok(status.map(|status| JobFailure {
         id: id.to_owned(),
         reason: if row.closed_at.is_some() { "cancelled".to_owned() } else { row.reason.clone() },
         error: status.last_error.unwrap_or_default(),
-        may_have_acted: status.may_have_acted,
     }))
 }
 

@@ -64,3 +64,20 @@ pub(crate) async fn close_job(
     };
     Ok(ids.iter().filter_map(|id| id.parse().ok()).collect())
 }
+
+/// Gives an order key's first job a new due time, so that a scan finds it soon.
+pub(crate) async fn wake_head(
+    session: &mut dyn Session,
+    consumer: i64,
+    order_key: &[u8],
+) -> sqlx::Result<()> {
+    const WAKE: &str = "
+        UPDATE handstamp.dead_letters SET replay_at = {statement_time}
+        WHERE id = (SELECT id FROM handstamp.dead_letters
+                    WHERE id = (SELECT id FROM handstamp.dead_letters
+                                WHERE consumer = $1 AND order_key BETWEEN $2 AND $2 AND closed_at IS NULL
+                                ORDER BY order_key, id LIMIT 1)
+                      AND (replay_at <= {now} AND taken = 0) IS TRUE {FOR UPDATE SKIP LOCKED})
+        RETURNING ''";
+    session.fetch(WAKE, &[Value::Integer(consumer), order_key.into()]).await.map(drop)
+}
