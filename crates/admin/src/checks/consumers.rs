@@ -183,7 +183,7 @@ fn dead_letters(stats: &StatsReport) -> Option<Finding> {
         format!("; dead letter {id} blocks {}{others}", stats.format_waiting(rows))
     });
     let total = counts.letters.values().sum::<u64>();
-    let replay = format!("fix the cause, then run `handstamp dlq replay {consumer}`");
+    let replay = format!("fix the cause, then run `handstamp dlq replay {consumer} --yes`");
     let decide =
         "may have taken effect or have a failure job, so check each, then drop it or replay it by ID";
     let remedy = match counts.undecided {

@@ -11,7 +11,7 @@ use super::format::{count, failure_job_notice, number};
 use super::layout::Page;
 use crate::dlq::{DropReport, LetterStates, Submission};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::dead_letters::replay_plan::may_be_done;
+use handstamp_inbox::dead_letters::replay_plan::needs_request;
 use handstamp_inbox::dead_letters::{Selection, bulk_replay, failure_jobs};
 use handstamp_inbox::waiting::WaitingRow;
 
@@ -38,7 +38,7 @@ pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], states: &LetterStat
     let open = letters.iter().copied().filter(|letter| letter.closed_at.is_none());
     let idle = open.clone().filter(|letter| letter.replay_at.is_none() || letter.retry_at().is_some());
     let decided: Vec<_> =
-        idle.filter(|letter| letter.failure_job.is_none() && !may_be_done(&letter.reason)).collect();
+        idle.filter(|letter| letter.failure_job.is_none() && !needs_request(&letter.reason)).collect();
     let follows = |letter: &&&WaitingRow| {
         states
             .blocking(letter)
@@ -79,7 +79,7 @@ pub(super) async fn replay<DB: Store>(
         (failure_job_notice(Submission::OnFailure, expected.as_ref()))
         @if !plan.undecided.is_empty() {
             section.card {
-                h2 { (plan.undecided.len()) " skipped: the effect may already have happened, or a failure job was submitted" }
+                h2 { (plan.undecided.len()) " skipped: they were rejected, may have taken effect, or have a failure job" }
                 p { "Check each one, then replay or drop it on its own page:" @for id in &plan.undecided { " " (link(*id)) } }
             }
         }

@@ -122,7 +122,7 @@ pub(super) async fn show<DB: Store>(
         @if is_truncated {
             p.warning {
                 "Only the newest " (number(MAX_LETTERS)) " were searched. Filter by consumer or reason, or use "
-                code { "handstamp dlq replay --consumer NAME" } " to replay more at once."
+                code { "handstamp dlq replay --consumer NAME --yes" } " to replay more at once."
             }
         }
         @for group in &groups {

@@ -26,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Replays go through the inbox, so duplicates are skipped. Messages blocked behind a
 /// dead letter are replayed after it, and stay open if it fails.
 ///
-/// --consumer skips dead letters that may already have taken effect (`late`, `unknown`,
-/// `transaction_ended_by_handler`). Check those first, then select them by ID or --reason. A job whose
+/// Without IDs, this only previews the replay until you add --yes. It then skips dead letters that were `rejected`, or
+/// may already have taken effect (`late`, `unknown`, `transaction_ended_by_handler`). Check those first, then select them by ID or --reason. A job whose
 /// failure job (`on_dead`) was submitted needs its ID and --despite-failure-job, and is refused until that job has ended.
 ///
 /// Ctrl-C cancels the replays that have not started, as does `handstamp dlq cancel`.
@@ -48,6 +48,9 @@ pub(crate) struct Replay {
     /// Show what would be replayed, without scheduling it
     #[arg(long)]
     dry_run: bool,
+    /// Confirm a replay that selects a consumer instead of IDs
+    #[arg(long, conflicts_with = "dry_run")]
+    yes: bool,
     /// Schedule the replay and exit without waiting
     #[arg(long, conflicts_with = "dry_run")]
     no_wait: bool,
@@ -61,9 +64,11 @@ pub(crate) struct Replay {
 
 impl database::Command for Replay {
     async fn run<DB: Store>(self, pool: &Pool<DB>) -> Result<(), CliError> {
-        let Self { args, limit, rate, despite_failure_job, dry_run, no_wait, patience, json } = self;
+        let Self { args, limit, rate, despite_failure_job, dry_run, yes, no_wait, patience, json } = self;
         let limits = ReplayLimits { count: limit.map(NonZeroUsize::get), rate, despite_failure_job };
         let selection = args.resolve(pool).await?;
+        let is_unconfirmed = selection.letters.is_empty() && !yes && !dry_run;
+        let dry_run = dry_run || is_unconfirmed;
         let mut interrupt = pin!(tokio::signal::ctrl_c());
         // The first poll installs the handler, so no replay is scheduled that Ctrl-C would leave behind.
         if !dry_run
@@ -84,6 +89,10 @@ impl database::Command for Replay {
                 output::json(&document(&plan, None, expected.as_ref()))?;
             } else {
                 output::text(describe_plan(&plan, dry_run) + &Submission::OnFailure.line(expected.as_ref()))?;
+            }
+            // A script that used to replay must not appear to succeed.
+            if is_unconfirmed && !plan.letters.is_empty() {
+                return Err(CliError::failed("nothing was scheduled; add --yes to confirm"));
             }
             return if dry_run { Ok(()) } else { fail_if_skipped(&plan) };
         }
@@ -227,8 +236,8 @@ fn describe_result(plan: &ReplayPlan, progress: &ReplayProgress) -> String {
 fn describe_exceptions(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     let undecided = (!plan.undecided.is_empty()).then(|| {
         format!(
-            "\nskipped {} that may already have taken effect, or have a failure job: {}. Check them with `handstamp dlq show`, \
-             then replay them by ID or drop them",
+            "\nskipped {} that were rejected, may already have taken effect, or have a failure job: {}. Check them with \
+             `handstamp dlq show`, then replay them by ID or --reason, or drop them",
             plan.undecided.len(),
             output::ids(&plan.undecided)
         )

@@ -43,7 +43,7 @@ pub async fn require_no_early<DB: TransactionStore>(
     let text = format!(
         "`{name}` has events that wait for earlier versions, and without `sequence` they would never be applied. Keep the \
          option, or stop the old workers and schedule the events in arrival order with \
-         `handstamp dlq replay --consumer {name} --reason early --no-wait`"
+         `handstamp dlq replay --consumer {name} --reason early --no-wait --yes`"
     );
     Err(Failure::new(FailureKind::Configuration, text))
 }

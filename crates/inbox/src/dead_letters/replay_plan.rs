@@ -11,8 +11,14 @@ use crate::waiting::order_keys;
 
 /// Returns whether a dead letter's effects may already exist, so that a replay could apply or charge twice. An operator
 /// must select such dead letters by id or reason.
-pub fn may_be_done(reason: &str) -> bool {
+fn may_be_done(reason: &str) -> bool {
     [Reason::Late, Reason::Unknown, Reason::TransactionEnded].map(Reason::as_str).contains(&reason)
+}
+
+/// Returns whether a replay leaves a dead letter alone unless it selects that by id or reason. A rejection is the handler's
+/// final answer, such as a declined payment.
+pub fn needs_request(reason: &str) -> bool {
+    may_be_done(reason) || reason == Reason::Rejected.as_str()
 }
 
 /// The properties of an open dead letter that determine when it can be replayed.
@@ -30,8 +36,8 @@ pub struct ReplayCandidate {
     pub is_overtaken: bool,
     /// Whether it was parked behind an earlier dead letter.
     pub is_blocked: bool,
-    /// Whether its effects may already exist.
-    pub may_be_done: bool,
+    /// See [`needs_request`].
+    pub needs_request: bool,
     /// Whether `on_dead` has submitted a job for it.
     pub has_failure_job: bool,
 }
@@ -43,7 +49,7 @@ pub struct ReplayPlan {
     pub letters: Vec<i64>,
     /// Requested dead letters that must wait, each paired with the earlier, unrequested one that blocks it.
     pub waiting: Vec<(i64, i64)>,
-    /// Matching dead letters whose effects may already exist, or that have a failure job. They need an explicit request.
+    /// Matching dead letters that were rejected, may have taken effect, or have a failure job. They need an explicit request.
     pub undecided: Vec<i64>,
     /// Those of `letters` that already have a failure job.
     pub followed: Vec<i64>,
@@ -90,7 +96,7 @@ impl ReplayPlan {
     #[must_use]
     pub fn of(requested: &BTreeSet<i64>, open: &[ReplayCandidate], decided: bool) -> Self {
         let is_undecided = |letter: &&ReplayCandidate| {
-            (letter.may_be_done || letter.has_failure_job) && !decided && requested.contains(&letter.id)
+            (letter.needs_request || letter.has_failure_job) && !decided && requested.contains(&letter.id)
         };
         let undecided: Vec<_> = open.iter().filter(is_undecided).map(|letter| letter.id).collect();
         let requested: BTreeSet<_> = requested.iter().copied().filter(|id| !undecided.contains(id)).collect();
@@ -177,7 +183,7 @@ impl FromRow for ReplayCandidate {
             takes_key: taken.is_some(),
             is_overtaken: row.get("is_overtaken")?,
             is_blocked: reason == Reason::Blocked.as_str(),
-            may_be_done: may_be_done(&reason),
+            needs_request: needs_request(&reason),
             has_failure_job: row.get::<Option<String>>("failure_job")?.is_some(),
         })
     }
@@ -196,7 +202,7 @@ mod tests {
             takes_key: false,
             is_overtaken: false,
             is_blocked,
-            may_be_done: false,
+            needs_request: false,
             has_failure_job: false,
         }
     }
@@ -240,7 +246,7 @@ mod tests {
 
     #[test]
     fn possible_repeat_needs_an_explicit_request() {
-        let late = ReplayCandidate { may_be_done: true, ..letter(1, Some(7), false) };
+        let late = ReplayCandidate { needs_request: true, ..letter(1, Some(7), false) };
         let open = [late, letter(2, Some(7), true), letter(3, None, false)];
         let requested = BTreeSet::from([1, 2, 3]);
         let unnamed = ReplayPlan::of(&requested, &open, false);

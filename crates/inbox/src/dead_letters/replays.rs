@@ -214,7 +214,7 @@ async fn planned<DB: TransactionStore>(
     if selection.reason.is_some() {
         // A reason says whether an effect may exist, but not whether a failure job has compensated for its absence.
         for letter in &mut open {
-            letter.may_be_done = false;
+            letter.needs_request = false;
         }
     }
     Ok((ReplayPlan::of(&requested.into_iter().collect(), &open, !selection.letters.is_empty()), open))
