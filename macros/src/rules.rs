@@ -366,7 +366,8 @@ mod tests {
         for (attribute, error) in [
             (r#"schedule = "0 2 * * *""#, "with a time zone"),
             (r#"schedule = cron("0 2 * * *")"#, "with a time zone"),
-            (r#"schedule = every("1 h").skip()"#, "only `.without_overlap()`"),
+            (r#"schedule = every("1 h").skip()"#, "`schedule` must be"),
+            (r#"schedule = every("1 h").without_overlap()"#, "never overlap"),
             (r#"schedule = every("5")"#, "has no unit"),
             (r#"schedule = every("10 ms")"#, "between 1 second and"),
             (r#"schedule = every("1 h"), key = content_hash"#, "differs for each period"),

@@ -1,4 +1,4 @@
-//! Parses `schedule = every("…")` and `schedule = cron("…", "…")`, with an optional `.without_overlap()`.
+//! Parses `schedule = every("…")` and `schedule = cron("…", "…")`.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use syn::{Error, Ident, LitStr, Result, Token};
 use crate::duration;
 
 const SHAPE: &str = "`schedule` must be `every(\"5 minutes\")`, or a cron expression with a time zone, as in \
-                     `cron(\"0 2 * * *\", \"Europe/Berlin\")`; only `.without_overlap()` may follow";
+                     `cron(\"0 2 * * *\", \"Europe/Berlin\")`";
 
 /// A valid schedule.
 #[derive(Clone)]
@@ -49,7 +49,9 @@ pub fn parse(input: ParseStream) -> Result<Declared> {
     };
     let schedule = match suffix.as_str() {
         "" => schedule,
-        ".without_overlap()" => schedule.map(Schedule::without_overlap),
+        ".without_overlap()" => {
+            Err("a schedule's runs never overlap; remove `.without_overlap()`".to_owned())
+        }
         _ => Err(SHAPE.to_owned()),
     };
     let encoded = schedule
@@ -58,5 +60,5 @@ pub fn parse(input: ParseStream) -> Result<Declared> {
         })
         .map_err(|message| Error::new_spanned(&tokens, message))?;
     let arguments: Vec<_> = arguments.iter().map(|argument| format!("{argument:?}")).collect();
-    Ok(Declared { encoded, source: format!("{word}({}){suffix}", arguments.join(", ")) })
+    Ok(Declared { encoded, source: format!("{word}({})", arguments.join(", ")) })
 }

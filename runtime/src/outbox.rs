@@ -135,7 +135,7 @@ impl Outbox {
         &self,
         transaction: &mut C,
         timer: TimerName,
-    ) -> sqlx::Result<bool> {
+    ) -> sqlx::Result<JobCancellation> {
         follow_up::cancel(&mut *transaction.session(), &timer).await
     }
 
@@ -150,6 +150,17 @@ impl Outbox {
         job: JobRef,
     ) -> sqlx::Result<Option<JobStatus>> {
         by_id::status(&mut *transaction.session(), &job).await
+    }
+
+    /// Runs a job again that has failed or was cancelled, with its own payload, job key and headers.
+    ///
+    /// Returns `false` for any other job, and for one that may have taken effect, has a failure job, was stopped by an operator,
+    /// or whose contents were erased.
+    ///
+    /// # Errors
+    /// As [`job_status`](Self::job_status).
+    pub async fn retry_job<C: AsTransaction>(&self, transaction: &mut C, job: JobRef) -> sqlx::Result<bool> {
+        by_id::retry(&mut *transaction.session(), &job).await
     }
 
     /// Cancels a job if and only if `transaction` commits, and returns whether that came in time. It submits no failure job.

@@ -139,7 +139,7 @@ impl database::Command for ShowTimer {
 
 /// Run a timer now, instead of at its time
 ///
-/// A repeating timer runs once more, and keeps its schedule.
+/// A repeating timer runs once more, unless it has an unfinished run, and keeps its schedule.
 #[derive(Debug, Args)]
 pub(super) struct RunTimer {
     /// Timer ID, from `timers list`
@@ -177,7 +177,7 @@ pub(super) async fn refusal<DB: Store>(
 ) -> Result<Option<&'static str>, Failure> {
     let (Some(consumer), None) = (&timer.consumer, &timer.schedule) else { return Ok(None) };
     Ok(by_id::is_refused(pool, &JobRef::untyped(consumer, &timer.event_id)).await?.then_some(
-        "Its job is refused when it fires, because a job with that id has a failure job, was stopped, or may have taken effect.",
+        "Its job is parked as a collision when it fires, because a job with that id has failed or was stopped.",
     ))
 }
 
@@ -260,12 +260,11 @@ pub(super) fn due_at(timer: &TimerEntry) -> String {
 
 pub(super) fn state(timer: &TimerEntry) -> String {
     let time = span(timer.remaining_ms.abs() / 1000);
-    let state = match timer.remaining_ms {
+    match timer.remaining_ms {
         1.. => format!("fires in {time}"),
         _ if timer.is_overdue() => format!("overdue by {time}"),
         _ => "due".to_owned(),
-    };
-    if timer.missed > 0 { format!("{state}; {} missed", timer.missed) } else { state }
+    }
 }
 
 fn document(timer: &TimerEntry) -> Value {
@@ -283,7 +282,6 @@ fn document(timer: &TimerEntry) -> Value {
         "due_at": due_at(timer),
         "overdue": timer.is_overdue(),
         "schedule": timer.schedule,
-        "missed": timer.missed,
         "declared": timer.is_declared,
     })
 }

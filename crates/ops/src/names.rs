@@ -344,7 +344,6 @@ pub const ALL: &[Metric] = &[
     OUTBOX_OLDEST,
     TIMERS_FIRED,
     TIMERS_OVERDUE,
-    PERIODS_MISSED,
     REQUESTS,
     WEBHOOKS,
     WEBHOOK_VERIFICATIONS,
@@ -386,11 +385,6 @@ pub(super) const TIMERS_FIRED: Metric = define_counter(
     "handstamp_timers_fired_total",
     &[],
     "Timers that this process turned into jobs or outbox events.",
-);
-pub(super) const PERIODS_MISSED: Metric = define_counter(
-    "handstamp_periods_missed_total",
-    &["consumer"],
-    "Periods of schedules that never ran, because no worker fired them in time or an earlier run was unfinished.",
 );
 pub(super) const TIMERS_OVERDUE: Metric = define_gauge(
     "handstamp_timers_overdue_seconds",

@@ -28,10 +28,8 @@ pub struct Occurrence {
 /// What a due schedule does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Firing {
-    /// The latest period whose time has come, which runs.
+    /// The period that runs.
     pub due: i64,
-    /// How many earlier ones do not.
-    pub missed: i64,
     pub next: Occurrence,
 }
 
@@ -69,18 +67,22 @@ impl Calendar {
         }
     }
 
-    /// Fires a schedule whose period at `due` has not run by `now`.
+    /// Fires the period at `due`, however many later ones are due.
+    #[must_use]
+    pub fn fire_first(&self, due: Occurrence) -> Firing {
+        Firing { due: due.at, next: self.following(due) }
+    }
+
+    /// Fires the periods from `due` until `now` as one, the latest.
     #[must_use]
     pub fn fire(&self, due: Occurrence, now: i64) -> Firing {
-        let (due, missed) = match &self.0 {
+        self.fire_first(match &self.0 {
             Periods::Every(interval) => {
-                let missed = (now - due.at).max(0) / interval;
-                (Occurrence { at: due.at + missed * interval, local: 0 }, missed)
+                Occurrence { at: due.at + (now - due.at).max(0) / interval * interval, local: 0 }
             }
             #[cfg(feature = "cron")]
             Periods::Cron(cron) => cron.latest(due, now),
-        };
-        Firing { due: due.at, missed, next: self.following(due) }
+        })
     }
 }
 

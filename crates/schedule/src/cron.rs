@@ -7,8 +7,8 @@ use jiff::{Timestamp, ZonedDateTime};
 
 use crate::{InvalidSchedule, Occurrence};
 
-/// The most missed periods that are counted, because each takes a search.
-const MAX_MISSED: i64 = 1_000;
+/// The most periods that are searched for one at a time.
+const MAX_STEPS: i64 = 1_000;
 /// Stands for a period that never comes. It is in the year 5000, where searches end.
 const NEVER: Occurrence = Occurrence { at: 95_617_584_000_000, local: 0 };
 
@@ -54,16 +54,16 @@ impl ZonedCron {
         }
     }
 
-    /// Returns the last period from `due` to `now`, and how many precede it.
-    pub(crate) fn latest(&self, mut due: Occurrence, now: i64) -> (Occurrence, i64) {
-        for missed in 0..MAX_MISSED {
+    /// Returns the last period from `due` to `now`.
+    pub(crate) fn latest(&self, mut due: Occurrence, now: i64) -> Occurrence {
+        for _ in 0..MAX_STEPS {
             match self.following(due) {
                 next if next.at <= now => due = next,
-                _ => return (due, missed),
+                _ => return due,
             }
         }
         let last = self.zoned(now).and_then(|now| self.cron.find_previous_occurrence(&now, true).ok());
-        (last.map(|last| self.occurrence(&last)).filter(|last| last.at > due.at).unwrap_or(due), MAX_MISSED)
+        last.map(|last| self.occurrence(&last)).filter(|last| last.at > due.at).unwrap_or(due)
     }
 
     fn occurrence(&self, time: &ZonedDateTime) -> Occurrence {

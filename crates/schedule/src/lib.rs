@@ -12,29 +12,7 @@ pub use calendar::{Calendar, Firing, Occurrence};
 
 /// The times at which a repeating timer fires.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Schedule(Definition);
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Definition {
-    rule: Rule,
-    overlap: Overlap,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Overlap {
-    Allow,
-    Skip,
-}
-
-impl Overlap {
-    /// Ends a schedule's text. A release that cannot skip fails to read that text, and leaves the timer to other workers.
-    fn suffix(self) -> &'static str {
-        match self {
-            Self::Allow => "",
-            Self::Skip => " without overlap",
-        }
-    }
-}
+pub struct Schedule(Rule);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Rule {
@@ -48,10 +26,7 @@ impl Schedule {
     /// Setting it fails unless the interval is between a second and ten years.
     #[must_use]
     pub fn every(interval: Duration) -> Self {
-        Self(Definition {
-            rule: Rule::Every { milliseconds: i64::try_from(interval.as_millis()).unwrap_or(i64::MAX) },
-            overlap: Overlap::Allow,
-        })
+        Self(Rule::Every { milliseconds: i64::try_from(interval.as_millis()).unwrap_or(i64::MAX) })
     }
 
     /// Creates a schedule from a five-field cron expression and an IANA time zone, such as `Europe/Berlin` or `UTC`.
@@ -61,42 +36,24 @@ impl Schedule {
     #[cfg(feature = "cron")]
     pub fn cron(expression: &str, zone: &str) -> Result<Self, InvalidSchedule> {
         let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
-        let schedule = Self(Definition {
-            rule: Rule::Cron { expression, zone: zone.to_owned() },
-            overlap: Overlap::Allow,
-        });
+        let schedule = Self(Rule::Cron { expression, zone: zone.to_owned() });
         schedule.calendar().map(|_| schedule)
-    }
-
-    /// Skips a period while an earlier run is waiting, running, retrying or postponed, but not once it has failed
-    /// permanently. A skipped period counts as missed.
-    #[must_use]
-    pub fn without_overlap(self) -> Self {
-        Self(Definition { overlap: Overlap::Skip, ..self.0 })
-    }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn skips_overlap(&self) -> bool {
-        self.0.overlap == Overlap::Skip
     }
 
     /// Returns the text that the database stores.
     #[doc(hidden)]
     #[must_use]
     pub fn encode(&self) -> String {
-        let suffix = self.0.overlap.suffix();
-        match &self.0.rule {
-            Rule::Every { milliseconds } => format!("every {milliseconds}{suffix}"),
-            Rule::Cron { expression, zone } => format!("cron {zone} {expression}{suffix}"),
+        match &self.0 {
+            Rule::Every { milliseconds } => format!("every {milliseconds}"),
+            Rule::Cron { expression, zone } => format!("cron {zone} {expression}"),
         }
     }
 
     #[doc(hidden)]
     pub fn decode(text: &str) -> Result<Self, InvalidSchedule> {
-        let (rule, overlap) = text
-            .strip_suffix(Overlap::Skip.suffix())
-            .map_or((text, Overlap::Allow), |rule| (rule, Overlap::Skip));
+        // Release 0.1 stored this option, which now holds for every schedule.
+        let rule = text.trim_end_matches(" without overlap");
         let rule = match rule.split_once(' ') {
             Some(("every", number)) => number.parse().ok().map(|milliseconds| Rule::Every { milliseconds }),
             Some(("cron", rest)) => rest.split_once(' ').map(|(zone, expression)| Rule::Cron {
@@ -105,25 +62,24 @@ impl Schedule {
             }),
             _ => None,
         };
-        rule.map(|rule| Self(Definition { rule, overlap }))
+        rule.map(Self)
             .ok_or_else(|| InvalidSchedule(format!("this release cannot read the schedule {text:?}")))
     }
 
     /// Describes it for people, with a function that formats an interval.
     #[doc(hidden)]
     pub fn describe(&self, format: impl FnOnce(Duration) -> String) -> String {
-        let suffix = self.0.overlap.suffix();
-        match &self.0.rule {
+        match &self.0 {
             Rule::Every { milliseconds } => {
-                format!("every {}{suffix}", format(Duration::from_millis(milliseconds.unsigned_abs())))
+                format!("every {}", format(Duration::from_millis(milliseconds.unsigned_abs())))
             }
-            Rule::Cron { expression, zone } => format!("at {expression} in {zone}{suffix}"),
+            Rule::Cron { expression, zone } => format!("at {expression} in {zone}"),
         }
     }
 
     #[doc(hidden)]
     pub fn calendar(&self) -> Result<Calendar, InvalidSchedule> {
-        Calendar::of(&self.0.rule)
+        Calendar::of(&self.0)
     }
 }
 

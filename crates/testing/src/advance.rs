@@ -93,7 +93,7 @@ pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, duration: Duration)
 /// Brings every timer forward by `duration`, fires those that are then due, and returns their number.
 ///
 /// A fired timer is a waiting job or an event in the outbox, which `run_pending` processes. The clocks do not change.
-/// A schedule submits only its latest due period, as after downtime, so advance once for each period.
+/// A schedule submits one job, as after downtime. If its handler takes `Period`, `run_pending` then runs the other due periods.
 ///
 /// # Errors
 /// Fails if the database does.

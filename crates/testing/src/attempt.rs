@@ -50,7 +50,9 @@ pub(crate) async fn attempt_job<DB: Store>(
     let tenure = if retries && row.is_due { Tenure::Leased(Duration::ZERO) } else { Tenure::Unchecked };
     let origin = WaitingOrigin { rows: vec![BatchRow::of(consumer.spec(), row)], tenure };
     let batch = Batch { attempt, origin: Origin::Waiting(origin), ..Batch::direct() };
+    transitions::set_running(pool, row.id, true).await?;
     let result = consumer.run(&Connections::of(pool), &[&row.message()], &batch, Box::pin(pending())).await;
+    transitions::set_running(pool, row.id, false).await?;
     let Err(BatchFailure { failure, .. }) = result else { return Ok(AttemptEnd::Closed) };
     let is_rejected =
         failure.kind() == FailureKind::Rejected && options.failures.on_failure == OnFailure::Park;

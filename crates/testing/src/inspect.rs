@@ -55,14 +55,15 @@ pub fn json_message(event_id: &str, payload: &impl Serialize) -> Message {
 ///
 /// # Errors
 /// Fails if the database does, or the consumer is registered with another key.
-pub async fn register<H: Handler>(pool: &Pool<DatabaseOf<H>>) -> Result<(), Failure> {
+pub async fn register<H: Handler<Arguments: handstamp_core::message::Arguments>>(
+    pool: &Pool<DatabaseOf<H>>,
+) -> Result<(), Failure> {
     migrate::migrate(pool).await?;
     let key_definition = &key_definition(&H::KEY, H::FORMAT, &H::OPTIONS);
     let registration =
         Registration { name: H::CONSUMER, key_definition, handler: H::path(), group: None, topics: &[] };
     let id = consumers::register(pool, &registration).await?;
-    let versions = H::VERSIONS.map(|guard| guard.versions);
-    consumers::declare_job_order(pool, id, H::OPTIONS.order, versions).await?;
+    handstamp_inbox::jobs::options::declare_of::<H, _>(pool, id).await?;
     handstamp_inbox::apply::declare_on_dead(pool, id, H::ON_DEAD.as_ref()).await?;
     retention::declare_option(pool, id, H::OPTIONS.retention).await
 }

@@ -45,8 +45,7 @@ pub async fn run_until_idle<DB: Store>(
     migrate::migrate(pool).await?;
     for Subscriber { consumer, .. } in subscribers {
         let id = consumers::register(pool, &consumer.registration(None, &[])).await?;
-        let versions = consumer.spec().versions.map(|guard| guard.versions);
-        consumers::declare_job_order(pool, id, consumer.spec().options.order, versions).await?;
+        handstamp_inbox::jobs::options::declare(pool, id, consumer.spec()).await?;
         handstamp_inbox::apply::declare_on_dead(pool, id, consumer.spec().on_dead.as_ref()).await?;
         retention::declare_option(pool, id, consumer.options().retention).await?;
         let own = Declaration::new(id, consumer.name(), consumer.options().schedule);
@@ -102,8 +101,7 @@ impl<DB: Store> PendingRun<'_, DB> {
 
     fn is_ready(&self, row: &WaitingRow) -> bool {
         if row.is_job() {
-            // A key's job that was postponed stays in its place.
-            row.is_due || row.order_key.is_none()
+            row.is_due || !row.keeps_its_row()
         } else {
             self.on_failure == OnJobFailure::Retry
                 && row.began_as_job()

@@ -81,7 +81,6 @@ pub(super) async fn preview<DB: Store>(
             }
             p { "This cannot be undone. Failed and stopped jobs stay, as do those that are making an external call." }
             (failure_job_notice(Submission::Previewed, expected.as_ref()))
-            p { "A cancelled job can still run if the application submits its id again." }
             p {
                 "If a handler has " code { "sequence" } " and " code { "key = job_id" } ", its delayed jobs stay too. "
                 "In any sequence, later versions wait for a cancelled job that never ran, until you run "

@@ -9,6 +9,7 @@ mod debezium;
 mod definition;
 mod display;
 mod document;
+mod envelope;
 mod error;
 mod event_time;
 mod field;
@@ -33,6 +34,7 @@ use ::uuid::Uuid;
 
 pub(crate) use binding::Binding;
 pub(crate) use cloudevents::{ContentMode, content_mode, is_json};
+pub use envelope::Envelope;
 pub use error::KeyError;
 pub use event_time::{EventTime, event_time, uuid_timestamp};
 pub(crate) use field::Field;

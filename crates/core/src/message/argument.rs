@@ -25,6 +25,8 @@ pub trait Argument: Sized + Send {
     const NEEDS_PAYLOAD: bool;
     /// As [`FromMessage::NEEDS_POSITION`].
     const NEEDS_POSITION: bool = false;
+    /// Whether it reads a schedule's period.
+    const TAKES_PERIOD: bool = false;
     /// As [`FromMessage::NEEDS_MESSAGE_KEY`].
     const NEEDS_MESSAGE_KEY: bool = false;
     /// As `FromMessage::WANTS_TOMBSTONES`.
@@ -69,6 +71,7 @@ impl<T: FromMessage> Argument for T {
     const SPAN: Span = Span::One;
     const NEEDS_PAYLOAD: bool = <T as FromMessage>::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = <T as FromMessage>::NEEDS_POSITION;
+    const TAKES_PERIOD: bool = <T as FromMessage>::TAKES_PERIOD;
     const NEEDS_MESSAGE_KEY: bool = <T as FromMessage>::NEEDS_MESSAGE_KEY;
     const WANTS_TOMBSTONES: bool = <T as FromMessage>::WANTS_TOMBSTONES;
 
@@ -91,6 +94,7 @@ impl<T: FromMessage> Argument for Vec<T> {
     const SPAN: Span = Span::Many;
     const NEEDS_PAYLOAD: bool = <T as FromMessage>::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = <T as FromMessage>::NEEDS_POSITION;
+    const TAKES_PERIOD: bool = <T as FromMessage>::TAKES_PERIOD;
     const NEEDS_MESSAGE_KEY: bool = <T as FromMessage>::NEEDS_MESSAGE_KEY;
     const WANTS_TOMBSTONES: bool = <T as FromMessage>::WANTS_TOMBSTONES;
 
@@ -158,6 +162,8 @@ pub trait Arguments: Sized + Send {
     const NEEDS_PAYLOAD: bool;
     /// As [`FromMessage::NEEDS_POSITION`].
     const NEEDS_POSITION: bool = false;
+    /// Whether it reads a schedule's period.
+    const TAKES_PERIOD: bool = false;
     /// As [`FromMessage::NEEDS_MESSAGE_KEY`].
     const NEEDS_MESSAGE_KEY: bool = false;
     /// As `FromMessage::WANTS_TOMBSTONES`.
@@ -202,6 +208,7 @@ impl<A: Argument, R: Arguments> Arguments for (A, R) {
     const SPAN: Span = A::SPAN.and(R::SPAN);
     const NEEDS_PAYLOAD: bool = A::NEEDS_PAYLOAD || R::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = A::NEEDS_POSITION || R::NEEDS_POSITION;
+    const TAKES_PERIOD: bool = A::TAKES_PERIOD || R::TAKES_PERIOD;
     const NEEDS_MESSAGE_KEY: bool = A::NEEDS_MESSAGE_KEY || R::NEEDS_MESSAGE_KEY;
     const WANTS_TOMBSTONES: bool = A::WANTS_TOMBSTONES || R::WANTS_TOMBSTONES;
 

@@ -47,6 +47,10 @@ pub trait FromMessage: Sized + Send {
     /// Whether the extractor requires a Kafka position. If so, a worker refuses to read a queue with the handler.
     const NEEDS_POSITION: bool = false;
 
+    /// Whether it reads a [`Period`](super::Period). If so, a schedule runs every period.
+    #[doc(hidden)]
+    const TAKES_PERIOD: bool = false;
+
     /// Whether the extractor reads a [`MessageKey`](super::MessageKey). If so, `format = avro` also decodes the key.
     const NEEDS_MESSAGE_KEY: bool = false;
 
@@ -157,6 +161,7 @@ macro_rules! tuple {
         impl<$($value: FromMessage),*> FromMessage for ($($value),*) {
             const NEEDS_PAYLOAD: bool = $($value::NEEDS_PAYLOAD)||*;
             const NEEDS_POSITION: bool = $($value::NEEDS_POSITION)||*;
+            const TAKES_PERIOD: bool = $($value::TAKES_PERIOD)||*;
             const NEEDS_MESSAGE_KEY: bool = $($value::NEEDS_MESSAGE_KEY)||*;
             const WANTS_TOMBSTONES: bool = $($value::WANTS_TOMBSTONES)||*;
 
@@ -175,6 +180,7 @@ tuple!(A B C D);
 impl<T: FromMessage> FromMessage for Option<T> {
     const WANTS_TOMBSTONES: bool = T::NEEDS_PAYLOAD;
     const NEEDS_POSITION: bool = T::NEEDS_POSITION;
+    const TAKES_PERIOD: bool = T::TAKES_PERIOD;
     const NEEDS_MESSAGE_KEY: bool = T::NEEDS_MESSAGE_KEY;
 
     fn from_message(message: &Message, key: &Key) -> Result<Self, BoxError> {

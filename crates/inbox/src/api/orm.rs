@@ -101,7 +101,7 @@ impl<'c, DB: Store> SeaOrmConnection<'c, DB> {
     ///
     /// # Errors
     /// As that method, and while a nested transaction is open.
-    pub async fn cancel_timer(&self, timer: TimerName) -> Result<bool, DbErr> {
+    pub async fn cancel_timer(&self, timer: TimerName) -> Result<JobCancellation, DbErr> {
         self.lock().await?.cancel_timer(timer).await.map_err(exec_error)
     }
 
@@ -111,6 +111,14 @@ impl<'c, DB: Store> SeaOrmConnection<'c, DB> {
     /// As that method, and while a nested transaction is open.
     pub async fn job_status(&self, job: JobRef) -> Result<Option<JobStatus>, DbErr> {
         self.lock().await?.job_status(job).await.map_err(exec_error)
+    }
+
+    /// Runs a job again, as [`Inbox::retry_job`] does.
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn retry_job(&self, job: JobRef) -> Result<bool, DbErr> {
+        self.lock().await?.retry_job(job).await.map_err(exec_error)
     }
 
     /// Cancels a job, as [`Inbox::cancel_job`] does.

@@ -40,6 +40,7 @@ pub struct HandlerSpec {
     pub(crate) needs_payload: bool,
     pub(crate) wants_tombstones: bool,
     pub needs_position: bool,
+    pub(crate) takes_period: bool,
     /// Whether its statements are written after all calls of a transaction.
     pub(crate) records: bool,
     pub has_hook: bool,
@@ -72,6 +73,7 @@ impl HandlerSpec {
             needs_payload: H::Arguments::NEEDS_PAYLOAD,
             wants_tombstones: H::Arguments::WANTS_TOMBSTONES,
             needs_position: H::Arguments::NEEDS_POSITION,
+            takes_period: H::Arguments::TAKES_PERIOD,
             records: H::Access::RECORDS && H::AROUND.is_none(),
             has_hook: H::AROUND.is_some(),
             // A hook needs the connection between calls. SQLite has no round trips to save.

@@ -118,6 +118,10 @@ impl Batch {
         self.waiting().and_then(|waiting| waiting.rows.first()).is_some_and(|row| row.is_unknown)
     }
 
+    pub(super) fn has_only_jobs(&self) -> bool {
+        self.waiting().is_some_and(|waiting| waiting.rows.iter().all(|row| row.submitted_at.is_some()))
+    }
+
     /// Returns whether it stores its messages instead of calling the handler.
     pub(super) fn only_stores(&self, spec: &HandlerSpec) -> bool {
         matches!(self.task, Task::Store { .. }) || (spec.options.workers.is_some() && self.origin.is_broker())

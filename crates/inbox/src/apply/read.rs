@@ -12,7 +12,7 @@ use crate::retention::Window;
 use crate::waiting::NO_UNIT;
 use crate::waiting::order_keys::OrderDigest;
 use handstamp_core::filter::FilterNotes;
-use handstamp_core::key::{EventTime, Key, KeySource, event_time, uuid_timestamp};
+use handstamp_core::key::{Envelope, EventTime, Key, KeySource, event_time, uuid_timestamp};
 use handstamp_core::message::Message;
 use handstamp_core::version::EntityVersion;
 use handstamp_core::wrapper::sns_advice;
@@ -145,8 +145,14 @@ impl<'a> DecodedMessage<'a> {
         let keyed = if spec.options.upsert {
             Self { key: Some(key.clone()), ..nothing }
         } else {
-            let fingerprint =
-                (spec.options.on_collision != OnCollision::Off).then(|| spec.fingerprint(message));
+            let fingerprint = (spec.options.on_collision != OnCollision::Off).then(|| {
+                // A later submission of the id is compared with this.
+                let (payload, is_job) = (spec.fingerprint(message), batch.has_only_jobs());
+                is_job
+                    .then(|| Envelope::of(message))
+                    .flatten()
+                    .map_or(payload, |envelope| envelope.seal(payload))
+            });
             let event_time = checked_time(spec, message, &key, batch);
             Self { stored: Some(key.stored()), key: Some(key.clone()), fingerprint, event_time, ..nothing }
         };

@@ -272,37 +272,6 @@ pub async fn get<DB: TransactionStore>(pool: &Pool<DB>, name: &str) -> Result<Co
     find::<DB>(&mut *acquire(pool).await?, name).await
 }
 
-/// Records whether the jobs that are submitted from now on are ordered by their keys, and whether they form sequences.
-pub async fn declare_job_order<DB: TransactionStore>(
-    pool: &Pool<DB>,
-    id: ConsumerId,
-    order: Order,
-    versions: Option<Versions>,
-) -> Result<(), Failure> {
-    let (step, is_ordered) = ("registering the consumer", order != Order::None);
-    let has_sequence = matches!(versions, Some(Versions::Sequence { .. }));
-    let connection = &mut *acquire(pool).await?;
-    let (was_ordered, was_sequenced): (bool, bool) = sql("
-        SELECT orders_jobs, coalesce(has_sequence, false)
-        FROM handstamp.consumers LEFT JOIN handstamp.job_options ON consumer = id WHERE id = $1")
-    .bind(id.0)
-    .fetch_one(connection)
-    .timed::<DB>(step)
-    .await?;
-    // A write would wait for SQLite's writer even if it changed nothing.
-    if was_ordered != is_ordered {
-        let update = sql("UPDATE handstamp.consumers SET orders_jobs = $2 WHERE id = $1").bind(id.0);
-        update.bind(is_ordered).execute(connection).timed::<DB>(step).await?;
-    }
-    if was_sequenced != has_sequence {
-        let upsert = sql("
-            INSERT INTO handstamp.job_options (consumer, has_sequence) VALUES ($1, $2)
-            ON CONFLICT (consumer) DO UPDATE SET has_sequence = excluded.has_sequence");
-        upsert.bind(id.0).bind(has_sequence).execute(connection).timed::<DB>(step).await?;
-    }
-    Ok(())
-}
-
 /// Blocks other registrations until this transaction ends. SQLite's write lock already does.
 async fn lock_consumers<DB: Dialect>(connection: &mut DB::Connection) -> sqlx::Result<()> {
     match DB::SYNTAX {

@@ -2,8 +2,9 @@
 
 use sqlx::Pool;
 
-use super::submit::require_consumer;
-use super::{FoundJob, JobState, JobStatus};
+use super::submit::{NewJob, require_consumer};
+use super::{FoundJob, JobState, JobStatus, comparison, insert};
+use crate::db::hints::{self, WorkKind};
 use crate::db::{Session, SqlxSession, Syntax, Timed as _, acquire};
 use crate::dead_letters::Selection;
 use crate::dead_letters::replays::{self, DroppedRows};
@@ -12,6 +13,8 @@ use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_copies::JobKeys;
 use crate::waiting::transitions::{Closer, close_job};
 use crate::waiting::versions::VersionStore;
+use handstamp_core::message::Headers;
+use handstamp_core::record::NewEvent;
 
 const STEP: &str = "looking up a job";
 
@@ -22,7 +25,7 @@ pub struct JobRef {
     id: String,
 }
 
-/// Whether a job's cancellation came in time.
+/// Whether the cancellation of a job or a timer came in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the job may have run, or may still run"]
 pub enum JobCancellation {
@@ -30,7 +33,7 @@ pub enum JobCancellation {
     Cancelled,
     /// The job is unchanged. It has applied, may have taken effect, has a failure job, or was already cancelled.
     TooLate(JobStatus),
-    /// No such job has committed, or it applied and its key was pruned.
+    /// No such job has committed, or it applied and its key was pruned. A timer is not found once it has done its work.
     NotFound,
 }
 
@@ -105,6 +108,24 @@ pub async fn cancel(session: &mut dyn Session, job: &JobRef) -> sqlx::Result<Job
     })
 }
 
+/// Runs a job again for the application, if it has failed or was cancelled.
+pub async fn retry(session: &mut dyn Session, job: &JobRef) -> sqlx::Result<bool> {
+    let is_due = if let Syntax::Postgres = session.syntax() {
+        job.keys(session).await?;
+        let retry = "SELECT '' WHERE handstamp.retry_job($1, $2)";
+        session.has_rows(retry, &[job.consumer.as_str().into(), job.id.as_str().into()]).await?
+    } else {
+        let headers = Headers::default();
+        let event =
+            NewEvent { event_id: job.id.clone(), topic: String::new(), key: None, payload: None, headers };
+        let row = comparison::ended_row(session, &job.consumer, NewJob::new(event, 0)?).await?;
+        job.keys(session).await?;
+        if let Some(row) = row { insert::reopen(session, row).await? } else { false }
+    };
+    hints::send(WorkKind::Due, &job.consumer, false);
+    Ok(is_due)
+}
+
 /// Looks up a job of a registered consumer for an operator. Fails with `Configuration` if that has another key than the id.
 pub async fn find<DB: TransactionStore>(pool: &Pool<DB>, job: &JobRef) -> Result<Option<FoundJob>, Failure> {
     let mut connection = acquire(pool).await?;
@@ -120,10 +141,8 @@ pub async fn is_refused<DB: TransactionStore>(pool: &Pool<DB>, job: &JobRef) -> 
         Err(other_key) if other_key.kind() == FailureKind::Configuration => None,
         found => unless_denied(found)?.flatten(),
     };
-    Ok(found.is_some_and(|FoundJob { status, .. }| match status.state {
-        JobState::Stopped => true,
-        JobState::Failed if status.may_have_acted => true,
-        _ => status.failure_job.is_some(),
+    Ok(found.is_some_and(|FoundJob { status, .. }| {
+        matches!(status.state, JobState::Stopped | JobState::Failed) || status.failure_job.is_some()
     }))
 }
 

@@ -3,8 +3,10 @@
 mod admin;
 pub mod by_id;
 mod cancellation;
+mod comparison;
 pub(crate) mod failure_handlers;
 mod insert;
+pub mod options;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 mod refusal;

@@ -25,8 +25,8 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The name of the notification channel. It differs between schemas, and fits whatever their names.
 const CHANNEL: &str = "'hs_jobs_' || 'handstamp.consumers'::regclass::oid";
 
-/// Notifies other processes once the job with this digest has committed, unless this process is busy.
-pub(super) fn announce(consumer: &str, digest: [u8; 32]) {
+/// Notifies other processes once the job with one of these digests has committed, unless this process is busy.
+pub(super) fn announce(consumer: &str, digests: [[u8; 32]; 2]) {
     static SENT: LazyLock<(Instant, Mutex<Announcements>)> =
         LazyLock::new(|| (Instant::now(), Mutex::default()));
 
@@ -37,15 +37,15 @@ pub(super) fn announce(consumer: &str, digest: [u8; 32]) {
             .unwrap_or_else(PoisonError::into_inner)
             .submitted(consumer, clock_origin.elapsed().into())
     {
-        tokio::spawn(notify_after_commit(pool, consumer.to_owned(), digest));
+        tokio::spawn(notify_after_commit(pool, consumer.to_owned(), digests));
     }
 }
 
-async fn notify_after_commit(shared: Arc<SharedPool>, consumer: String, digest: [u8; 32]) {
+async fn notify_after_commit(shared: Arc<SharedPool>, consumer: String, digests: [[u8; 32]; 2]) {
     for delay in Announcements::COMMIT_CHECKS {
         sleep(delay.into()).await;
         let Some((pool, _permit)) = shared.for_notification() else { continue };
-        match notify_of_job(pool, &consumer, &digest).await {
+        match notify_of_job(pool, &consumer, &digests).await {
             Ok(false) => {}
             Ok(true) => return,
             Err(error) => {
@@ -56,16 +56,17 @@ async fn notify_after_commit(shared: Arc<SharedPool>, consumer: String, digest: 
 }
 
 /// Notifies the listeners if the job is committed and unfinished, and returns whether it did.
-async fn notify_of_job(pool: &PgPool, consumer: &str, digest: &[u8]) -> sqlx::Result<bool> {
+async fn notify_of_job(pool: &PgPool, consumer: &str, digests: &[[u8; 32]; 2]) -> sqlx::Result<bool> {
     // One implicit transaction, which cannot conflict with a serializable one and waits for no disk. Such a query has no
     // parameters, so the values are written in hexadecimal.
     let statements = format!(
         "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL synchronous_commit = off;
          SELECT pg_notify({CHANNEL}, consumer)::text
          FROM convert_from(decode('{}', 'hex'), 'UTF8') AS consumer,
-              handstamp.find_open(consumer, '{DIRECT_SOURCE}', decode('{}', 'hex'))",
+              unnest(ARRAY['{}', '{}']) AS digest, handstamp.find_open(consumer, '{DIRECT_SOURCE}', decode(digest, 'hex'))",
         hex::encode(consumer),
-        hex::encode(digest)
+        hex::encode(digests[0]),
+        hex::encode(digests[1])
     );
     let mut connection = match pool.try_acquire() {
         Some(idle) => idle,

@@ -1,18 +1,26 @@
-//! The answer to submitting a job that only an operator may run again.
+//! The answer to a submission that neither creates a job nor repeats one.
 
 /// Who submits jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Submitter {
-    /// Code with an `Outbox`, which can handle a refusal.
+    /// Code with an `Outbox`.
     Application,
-    /// A handler. It may already have made its external call, so another job's state must not fail it.
+    /// A handler with an `Inbox`.
     Handler,
+    /// A handler with `Effects`. It has returned, and may have made its external call.
+    Recorded,
     /// A timer that fires. The code that set it has long returned.
     Timer,
 }
 
-/// `Outbox` did not submit a job again, because its earlier run may have taken effect, an operator stopped it, or
-/// its failure job was submitted.
+impl Submitter {
+    /// Returns whether it can handle a refusal. Otherwise its job is parked as a collision.
+    pub(super) fn is_waiting(self) -> bool {
+        matches!(self, Self::Application | Self::Handler)
+    }
+}
+
+/// A job was not submitted, because another has its id. That one has other contents, has failed, or was cancelled.
 ///
 /// The transaction stays usable, and has the other jobs of a `submit_all`.
 ///
@@ -27,13 +35,8 @@ pub enum Submitter {
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "a job was not submitted again, because its earlier run may have taken effect or an operator stopped it; see \
-     `handstamp dlq show {row_id}`, then replay or drop it. If its failure job was submitted, use a new id"
-)]
-pub struct ResubmissionRefused {
-    row_id: String,
-}
+#[error("a job was not submitted, because the job with its id {0}")]
+pub struct ResubmissionRefused(String);
 
 impl ResubmissionRefused {
     /// Returns the refusal, if that is the cause of `error`.
@@ -41,17 +44,24 @@ impl ResubmissionRefused {
     pub fn of(error: &sqlx::Error) -> Option<&Self> {
         if let sqlx::Error::Encode(cause) = error { cause.downcast_ref() } else { None }
     }
-}
 
-impl Submitter {
-    /// Reports the rows that a submission left alone.
-    pub(super) fn report_refusals(self, row_ids: Vec<String>) -> sqlx::Result<()> {
-        for refusal in row_ids.into_iter().rev().map(|row_id| ResubmissionRefused { row_id }) {
-            match self {
-                Self::Application => return Err(sqlx::Error::Encode(refusal.into())),
-                Self::Handler | Self::Timer => tracing::warn!(letter = %refusal.row_id, "{refusal}"),
-            }
-        }
-        Ok(())
+    pub(super) fn reused() -> Self {
+        Self("has another payload, job key or headers; use a new id".to_owned())
+    }
+
+    pub(super) fn ended(row: i64) -> Self {
+        Self(format!(
+            "has failed or was cancelled (row {row}); run that again with `retry_job`, or use a new id"
+        ))
+    }
+
+    pub(super) fn decided(row: i64) -> Self {
+        Self(format!(
+            "may have taken effect, has a failure job, or was stopped; see `handstamp dlq show {row}`, or use a new id"
+        ))
+    }
+
+    pub(super) fn into_error(self) -> sqlx::Error {
+        sqlx::Error::Encode(self.into())
     }
 }

@@ -1,12 +1,16 @@
 //! Inserts jobs. Each function starts with a write, because SQLite may refuse one after a read.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::{Submitter, insert, unattended, wakeups};
+use sha2::{Digest as _, Sha256};
+
+use super::comparison::{self, Submission};
+use super::{ResubmissionRefused, Submitter, insert, unattended, wakeups};
 use crate::db::{self, Dialect, Session, SqlxSession, Syntax, id_sequences};
 use crate::failure::{Condition, Failure, FailureKind};
 use crate::waiting::{DIRECT_SOURCE, digest, key_hash, order_keys};
-use handstamp_core::key::Key;
+use handstamp_core::key::{Envelope, Key};
 use handstamp_core::message::Message;
 use handstamp_core::record::{EVENT_ID, NewEvent};
 
@@ -14,7 +18,10 @@ use handstamp_core::record::{EVENT_ID, NewEvent};
 const ATTEMPTS: usize = 20;
 
 /// The columns of a job's row.
+#[derive(Clone)]
 pub(crate) struct NewJob {
+    pub(super) id: String,
+    /// The hash of its contents. It identifies the job unless [`Self::id_digest`] does.
     pub(super) digest: [u8; 32],
     pub(super) event_key: Vec<u8>,
     pub(super) payload: Vec<u8>,
@@ -26,15 +33,21 @@ pub(crate) struct NewJob {
     /// -1 without a key.
     pub(super) key_hash: i32,
     /// Whether its id was generated for this submission, so that it cannot have a row yet.
-    pub(crate) has_fresh_id: bool,
+    pub(super) has_fresh_id: bool,
+    /// The name of its timer.
+    pub(super) name: Option<String>,
 }
 
 impl NewJob {
     pub(crate) fn new(job: NewEvent, attempts: i32) -> sqlx::Result<Self> {
+        Self::with_id(job, attempts, false)
+    }
+
+    pub(crate) fn with_id(job: NewEvent, attempts: i32, has_fresh_id: bool) -> sqlx::Result<Self> {
         let event_key = Key::text(&job.event_id).map_err(|error| sqlx::Error::Encode(error.into()))?.stored();
         let payload = job.payload.unwrap_or_default();
         let message = Message::builder().header(EVENT_ID, &job.event_id).payload(&payload).build();
-        Ok(Self {
+        let mut job = Self {
             digest: digest(&message, Some(&event_key)),
             headers: [message.headers().as_encoded(), job.headers.as_encoded()].concat(),
             order_key: order_keys::of_message(DIRECT_SOURCE, job.key.as_deref(), None),
@@ -43,8 +56,40 @@ impl NewJob {
             event_key,
             payload,
             attempts,
-            has_fresh_id: false,
-        })
+            has_fresh_id,
+            id: job.event_id,
+            name: None,
+        };
+        let may_have_envelope = job.key.is_some() || job.headers.len() > message.headers().as_encoded().len();
+        if !has_fresh_id
+            && may_have_envelope
+            && let Some(Envelope(envelope)) =
+                Envelope::of(&comparison::message(&[], job.key.as_deref(), &job.headers))
+        {
+            job.digest = Sha256::digest([job.digest, envelope].as_flattened()).into();
+        }
+        Ok(job)
+    }
+
+    /// Gives it its timer's name, unless that is empty.
+    pub(crate) fn named(self, name: &str) -> Self {
+        Self { name: (!name.is_empty()).then(|| name.to_owned()), ..self }
+    }
+
+    pub(super) fn message(&self) -> Message {
+        comparison::message(&self.payload, self.key.as_deref(), &self.headers)
+    }
+
+    /// Returns the digest of its row if its id was chosen, and identifies its consumer's jobs. The unique index on digests
+    /// then decides between concurrent submissions.
+    pub(super) fn id_digest(&self) -> [u8; 32] {
+        Sha256::digest(&self.event_key).into()
+    }
+
+    /// Makes its row conflict with no other.
+    fn make_unique(&mut self) {
+        self.digest[16..].copy_from_slice(uuid::Uuid::now_v7().as_bytes());
+        self.has_fresh_id = true;
     }
 
     fn size(&self) -> usize {
@@ -66,7 +111,7 @@ impl NewJobs {
         // SQLite has one writer.
         let Syntax::Postgres = session.syntax() else { return Ok(()) };
         for (consumer, jobs) in &self.0 {
-            let mut digests: Vec<_> = jobs.iter().map(|job| job.digest).collect();
+            let mut digests: Vec<_> = jobs.iter().map(NewJob::id_digest).collect();
             digests.sort_unstable();
             for digests in digests.chunks(db::MAX_ROWS) {
                 let values = [consumer.as_str().into(), digests.as_flattened().into()];
@@ -89,11 +134,7 @@ impl NewJobs {
             for job in jobs {
                 let mut one = Self([(consumer.clone(), vec![job])].into());
                 if !one.try_insert::<DB>(connection).await? {
-                    for job in one.0.values_mut().flatten() {
-                        job.digest[16..].copy_from_slice(uuid::Uuid::now_v7().as_bytes());
-                        // Replacing the locked row would wait for it.
-                        job.has_fresh_id = true;
-                    }
+                    one.0.values_mut().flatten().for_each(NewJob::make_unique);
                     one.submit(&mut SqlxSession::<DB>(connection), Submitter::Timer).await?;
                 }
             }
@@ -114,57 +155,127 @@ impl NewJobs {
         }
     }
 
-    /// Stores the jobs. One that has a row already keeps it, and runs again if it has failed or was postponed. Reports those
-    /// that only an operator may run again.
+    /// Stores the jobs that are new. Returns the first refusal, or parks the refused jobs if the submitter cannot hear it.
     pub(crate) async fn submit(&self, session: &mut dyn Session, submitter: Submitter) -> sqlx::Result<()> {
-        let mut in_doubt = Vec::new();
+        let mut first_refusal = None;
         for (consumer, jobs) in &self.0 {
             for jobs in db::chunks(jobs, NewJob::size) {
-                let is_bulk = match session.syntax() {
-                    Syntax::Postgres => jobs.len() > 1,
-                    // It has no round trips to save.
-                    Syntax::Sqlite => false,
-                };
-                if is_bulk && let Some(ids) = insert::insert_jobs(session, consumer, jobs).await? {
-                    in_doubt.extend(ids);
-                } else {
-                    for job in jobs {
-                        in_doubt.extend(insert_one(session, consumer, job).await?);
+                for (job, refusal) in insert_all(session, consumer, jobs).await? {
+                    if submitter.is_waiting() {
+                        first_refusal.get_or_insert(refusal);
+                    } else {
+                        park_collision(session, consumer, job, &refusal).await?;
                     }
                 }
             }
             if let Some(last) = jobs.last() {
+                let by_handler = matches!(submitter, Submitter::Handler | Submitter::Recorded);
                 wakeups::announce_jobs(
                     session.syntax(),
                     consumer,
-                    last.digest,
-                    matches!(submitter, Submitter::Handler),
+                    [last.digest, last.id_digest()],
+                    by_handler,
                 );
             }
             unattended::check(session, consumer).await?;
         }
-        submitter.report_refusals(in_doubt)
+        first_refusal.map_or(Ok(()), |refusal| Err(refusal.into_error()))
     }
 }
 
-async fn insert_one(session: &mut dyn Session, consumer: &str, job: &NewJob) -> sqlx::Result<Vec<String>> {
-    let identity = [consumer.into(), DIRECT_SOURCE.into(), job.digest[..].into()];
+/// Fails if a timer's job would be refused now. The timer replaces the one with this name.
+pub(crate) async fn check_delayed(
+    session: &mut dyn Session,
+    consumer: &str,
+    job: &NewEvent,
+    name: Option<&str>,
+) -> sqlx::Result<()> {
+    match comparison::classify(session, consumer, &[NewJob::new(job.clone(), 0)?], name).await?.pop() {
+        Some(Submission::Refused(refusal)) => Err(refusal.into_error()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the refused jobs.
+async fn insert_all<'a>(
+    session: &mut dyn Session,
+    consumer: &str,
+    jobs: &'a [NewJob],
+) -> sqlx::Result<Vec<(&'a NewJob, ResubmissionRefused)>> {
+    let (mut new, mut refused) = (Vec::from_iter(jobs), Vec::new());
+    // SQLite has no round trips to save.
+    if matches!(session.syntax(), Syntax::Postgres) && jobs.len() > 1 {
+        if jobs.iter().any(|job| !job.has_fresh_id) {
+            new.clear();
+            for (job, submission) in
+                jobs.iter().zip(comparison::classify(session, consumer, jobs, None).await?)
+            {
+                match submission {
+                    Submission::New => new.push(job),
+                    Submission::Repeat(postponed) => insert::wake(session, postponed).await?,
+                    Submission::Refused(refusal) => refused.push((job, refusal)),
+                }
+            }
+        }
+        if new.is_empty() || insert::insert_jobs(session, consumer, &new).await? {
+            return Ok(refused);
+        }
+    }
+    for job in new {
+        refused.extend(insert_one(session, consumer, job).await?.map(|refusal| (job, refusal)));
+    }
+    Ok(refused)
+}
+
+async fn insert_one(
+    session: &mut dyn Session,
+    consumer: &str,
+    job: &NewJob,
+) -> sqlx::Result<Option<ResubmissionRefused>> {
+    let checks_itself = job.has_fresh_id || matches!(session.syntax(), Syntax::Postgres);
+    if checks_itself && insert::insert_job(session, consumer, job, !job.has_fresh_id).await? {
+        return Ok(None);
+    }
+    let mut row = Cow::Borrowed(job);
     for attempt in 0..ATTEMPTS {
-        let checks_id = attempt == 0 && !job.has_fresh_id;
-        if insert::insert_job(session, consumer, job, checks_id).await? {
-            return Ok(Vec::new());
+        match comparison::classify(session, consumer, std::slice::from_ref(job), None).await?.pop() {
+            Some(Submission::Repeat(postponed)) => {
+                return insert::wake(session, postponed).await.map(|()| None);
+            }
+            Some(Submission::Refused(refusal)) => return Ok(Some(refusal)),
+            Some(Submission::New) | None => {}
         }
-        if let Some(in_doubt) = insert::resubmit(session, consumer, &job.digest).await? {
-            return Ok(in_doubt);
+        if attempt > 0 {
+            require_consumer(session, consumer).await?;
+            if !insert::remove_closed_job(session, consumer, job).await? {
+                id_sequences::repair_in(session).await?;
+            }
         }
-        require_consumer(session, consumer).await?;
-        let refusing = insert::replace(session, consumer, job).await?;
-        if !refusing.is_empty() {
-            return Ok(refusing);
+        // A row that is no copy of the job may hold its digest, such as a collision.
+        if attempt == 2 {
+            row.to_mut().make_unique();
         }
-        if !checks_id && !insert::remove_closed_job(session, &identity).await? {
-            id_sequences::repair_in(session).await?;
+        if insert::insert_job(session, consumer, &row, false).await? {
+            return Ok(None);
         }
+    }
+    Err(id_sequences::unwritten("dead_letters"))
+}
+
+async fn park_collision(
+    session: &mut dyn Session,
+    consumer: &str,
+    job: &NewJob,
+    refusal: &ResubmissionRefused,
+) -> sqlx::Result<()> {
+    let mut job = job.clone();
+    job.make_unique();
+    for _ in 0..ATTEMPTS {
+        if let Some(letter) = insert::insert_collision(session, consumer, &job, &refusal.to_string()).await? {
+            tracing::warn!(consumer, letter, "parked a collision: {refusal}");
+            return Ok(());
+        }
+        id_sequences::repair_in(session).await?;
     }
     Err(id_sequences::unwritten("dead_letters"))
 }

@@ -8,12 +8,12 @@ use sqlx::{Database, Pool};
 use crate::db::Syntax;
 use crate::db::hints::{self, WorkKind};
 
-/// Announces a consumer's new jobs, given the digest of one of them. It does no I/O.
-pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digest: [u8; 32], by_handler: bool) {
+/// Announces a consumer's new jobs, given the digests that one of them may have. It does no I/O.
+pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digests: [[u8; 32]; 2], by_handler: bool) {
     hints::send(WorkKind::Due, consumer, by_handler);
     #[cfg(feature = "postgres")]
     if let Syntax::Postgres = syntax {
-        super::postgres::announce(consumer, digest);
+        super::postgres::announce(consumer, digests);
     }
 }
 

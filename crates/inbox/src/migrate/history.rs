@@ -80,6 +80,9 @@ macro_rules! include_migrations {
             "0060_unused_objects"
             "0061_jobs_foreign_key"
             "0062_known_calls"
+            "0063_job_options"
+            "0064_timer_jobs"
+            "0065_submissions"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

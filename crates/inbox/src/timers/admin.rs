@@ -55,8 +55,6 @@ pub struct TimerEntry {
     pub remaining_ms: i64,
     /// A description of its schedule, if it repeats.
     pub schedule: Option<String>,
-    /// How many of its periods never ran.
-    pub missed: i64,
     /// Whether a running worker declares it in an attribute. It then cannot be cancelled.
     pub is_declared: bool,
 }
@@ -93,7 +91,6 @@ impl FromRow for TimerEntry {
             due_ms: row.get("fires_ms")?,
             remaining_ms: row.get("remaining_ms")?,
             schedule: row.get::<Option<String>>("schedule")?.as_deref().map(describe_schedule),
-            missed: row.get("missed")?,
             is_declared: row.get("is_declared")?,
         })
     }
@@ -170,13 +167,13 @@ pub async fn cancel<DB: VersionStore>(
 /// Selects a page of the timers that fire once, and of those that repeat.
 const PAGE: &str = "
     -- :ids, :name, :consumer, :key, :named_key, :topic, :within_ms, :after_ms, :after_id, :limit
-    SELECT * FROM ({select due_ms, <, NULL::text AS schedule, 0::int8 AS missed}) AS page
-    UNION ALL SELECT * FROM ({select next_ms, =, schedule, missed}) AS page
+    SELECT * FROM ({select due_ms, <, NULL::text AS schedule}) AS page
+    UNION ALL SELECT * FROM ({select next_ms, =, schedule}) AS page
     ORDER BY fires_ms, id LIMIT :limit";
 const SELECT: Fragments = &[(
-    "select fires, compared, schedule, missed",
+    "select fires, compared, schedule",
     "SELECT id, name, consumer, destination, topic, event_id, {fires} AS fires_ms, {fires} - {unix_ms} AS remaining_ms,
-            coalesce(length(payload), 0)::int8 AS payload_bytes, {schedule}, {missed},
+            coalesce(length(payload), 0)::int8 AS payload_bytes, {schedule},
             declared_until >= {unix_ms} AS is_declared,
             (SELECT c.name FROM handstamp.consumers c WHERE c.id = t.consumer) AS recipient
      FROM handstamp.timers t WHERE {is_named} AND due_ms {compared} {repeats}

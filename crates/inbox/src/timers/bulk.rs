@@ -31,14 +31,17 @@ static RUN: Template = Template::new(
          LOOP
              IF change.id IS NULL THEN
                  PERFORM handstamp.cancel_timer(change.name, change.consumer, change.destination, change.topic);
-                 CONTINUE;
+             ELSE
+                 {upsert};
+                 IF NOT FOUND THEN
+                     PERFORM handstamp.find_timer(change.name, change.consumer, change.destination, change.topic);
+                     CONTINUE WHEN FOUND;
+                     RAISE 'an insert into timers wrote no row; remove any trigger or rule that was added to it';
+                 END IF;
              END IF;
-             {upsert};
-             CONTINUE WHEN FOUND;
-             PERFORM handstamp.find_timer(change.name, change.consumer, change.destination, change.topic);
-             IF NOT FOUND THEN
-                 RAISE 'an insert into timers wrote no row; remove any trigger or rule that was added to it';
-             END IF;
+             CONTINUE WHEN change.name IS NULL OR change.consumer IS NULL;
+             PERFORM handstamp.withdraw_timer_jobs(change.name, change.consumer, (change.if_absent = 1) IS TRUE,
+                                                   change.schedule IS NOT NULL);
          END LOOP;
      END $$",
     &[SET_TIMER, &[("new field", "change.{field}")]],
@@ -62,7 +65,7 @@ pub(crate) async fn change_all(session: &mut dyn Session, changes: Vec<TimerChan
                 write::set(session, origin, &recipient, *event, &timing).await?;
             }
             TimerChange::Cancel(timer) => {
-                write::cancel(session, &timer).await?;
+                drop(write::cancel(session, &timer).await?);
             }
         }
     }

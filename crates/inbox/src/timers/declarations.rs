@@ -9,19 +9,18 @@ use sqlx::Pool;
 use tracing::info;
 
 use super::timing::{Due, Recipient, Timing};
-use super::write::{NewTimer, period_id};
-use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, acquire, expand, sql};
+use super::write::NewTimer;
+use crate::db::{ConsumerId, Dialect, FromRow, Row, SqlxSession, Timed as _, acquire, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::outbox::publish::EventOrigin;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use handstamp_core::message::Message;
 use handstamp_core::record::NewEvent;
 use handstamp_flow::{DeclarationStep, DeclarationWatch, Millis, StoredDeclaration};
-use handstamp_schedule::{Firing, Occurrence, Schedule};
+use handstamp_schedule::Schedule;
 
 const STEP: &str = "declaring a schedule";
-const SELECT: &str =
-    "SELECT consumer, schedule, declared_until, next_ms, local_ms, ahead_ms, {unix_ms} AS now_ms
+const SELECT: &str = "SELECT consumer, schedule, declared_until, {unix_ms} AS now_ms
                       FROM handstamp.timers WHERE name = ''";
 
 /// A consumer, and its attribute's schedule as the database stores it.
@@ -31,13 +30,11 @@ pub struct Declaration {
     pub name: &'static str,
     pub schedule: Option<&'static str>,
     watch: DeclarationWatch,
-    /// The periods that were missed because their schedule ended. The caller takes and reports them.
-    pub missed: u64,
 }
 
 impl Declaration {
     pub fn new(id: ConsumerId, name: &'static str, schedule: Option<&'static str>) -> Self {
-        Self { id, name, schedule, watch: DeclarationWatch::default(), missed: 0 }
+        Self { id, name, schedule, watch: DeclarationWatch::default() }
     }
 
     /// Returns whether it has a schedule to renew, or another version's to watch.
@@ -77,19 +74,19 @@ pub async fn declare<DB: TransactionStore>(
         }
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
-        let missed: i64 = match step {
-            DeclarationStep::Keep | DeclarationStep::Set { .. } => 0,
-            DeclarationStep::Replace { .. } => {
-                skip_to_latest::<DB>(connection, own.id).timed::<DB>(STEP).await?
-            }
-            DeclarationStep::Remove => remove::<DB>(connection, own.id).timed::<DB>(STEP).await?,
-        };
+        if step == DeclarationStep::Remove {
+            sql("DELETE FROM handstamp.timers WHERE name = '' AND consumer = $1 AND declared_until < {unix_ms}")
+                .persistent(false)
+                .bind(own.id.0)
+                .execute(connection)
+                .timed::<DB>(STEP)
+                .await?;
+        }
         if let DeclarationStep::Set { schedule, lease } | DeclarationStep::Replace { schedule, lease } = step
         {
             set::<DB>(connection, own, schedule, lease.into()).await?;
         }
         transaction.commit().await?;
-        own.missed += missed.unsigned_abs();
     }
     Ok(())
 }
@@ -118,57 +115,10 @@ async fn set<DB: TransactionStore>(
     timer.write(&mut SqlxSession::<DB>(connection)).timed::<DB>(STEP).await.map(drop)
 }
 
-async fn lock_expired<DB: TransactionStore>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-) -> sqlx::Result<Option<StoredSchedule>> {
-    let select = expand!(
-        "{select} AND consumer = $1 AND declared_until < {unix_ms} {FOR UPDATE}",
-        &[("select", SELECT)]
-    );
-    sql(select).persistent(false).bind(consumer.0).fetch_optional(connection).await
-}
-
-/// Moves an expired schedule to its latest due period, because its successor cannot count the earlier ones. Returns their number.
-async fn skip_to_latest<DB: TransactionStore>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-) -> sqlx::Result<i64> {
-    let stored = lock_expired::<DB>(connection, consumer).await?;
-    let Some(firing) = stored.as_ref().and_then(StoredSchedule::firing) else { return Ok(0) };
-    sql("UPDATE handstamp.timers SET next_ms = $2 - ahead_ms, event_id = $3, missed = missed + $4, attempts = attempts + $4
-         WHERE name = '' AND consumer = $1")
-    .persistent(false)
-    .bind(consumer.0)
-    .bind(firing.due)
-    .bind(period_id("", firing.due))
-    .bind(firing.missed)
-    .execute(connection)
-    .await?;
-    Ok(firing.missed)
-}
-
-/// Removes an expired schedule. Returns how many of its periods were due.
-async fn remove<DB: TransactionStore>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-) -> sqlx::Result<i64> {
-    let Some(stored) = lock_expired::<DB>(connection, consumer).await? else { return Ok(0) };
-    sql("DELETE FROM handstamp.timers WHERE name = '' AND consumer = $1")
-        .persistent(false)
-        .bind(consumer.0)
-        .execute(connection)
-        .await?;
-    Ok(i64::from(stored.is_due()) + stored.firing().map_or(0, |firing| firing.missed))
-}
-
 struct StoredSchedule {
     consumer: i16,
     text: String,
     declared_until: i64,
-    next_ms: i64,
-    local_ms: i64,
-    ahead_ms: i64,
     now_ms: i64,
 }
 
@@ -176,17 +126,6 @@ impl StoredSchedule {
     fn declaration(&self) -> StoredDeclaration<'_> {
         let [until, now] = [self.declared_until, self.now_ms].map(|time| Millis(time.unsigned_abs()));
         StoredDeclaration { schedule: &self.text, until, now }
-    }
-
-    fn is_due(&self) -> bool {
-        self.next_ms <= self.now_ms
-    }
-
-    /// Returns `None` unless it is due and this program can read it.
-    fn firing(&self) -> Option<Firing> {
-        let calendar = Schedule::decode(&self.text).ok()?.calendar().ok()?;
-        let next = Occurrence { at: self.next_ms + self.ahead_ms, local: self.local_ms };
-        self.is_due().then(|| calendar.fire(next, self.now_ms + self.ahead_ms))
     }
 }
 
@@ -196,9 +135,6 @@ impl FromRow for StoredSchedule {
             consumer: row.get("consumer")?,
             text: row.get("schedule")?,
             declared_until: row.get("declared_until")?,
-            next_ms: row.get("next_ms")?,
-            local_ms: row.get("local_ms")?,
-            ahead_ms: row.get("ahead_ms")?,
             now_ms: row.get("now_ms")?,
         })
     }

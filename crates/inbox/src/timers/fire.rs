@@ -58,11 +58,13 @@ pub async fn fire<DB: TransactionStore>(pool: &Pool<DB>, from: i64) -> Result<Ve
     };
     let session = &mut SqlxSession::<DB>(transaction.connection());
     let (due, mut jobs) = (timers.iter().map(|timer| timer.order.0).collect(), NewJobs::default());
-    for TimerRow { consumer, destination, publisher, cluster, attempts, event, .. } in timers {
+    for TimerRow { name, consumer, destination, publisher, cluster, attempts, event, .. } in timers {
         if let Some(consumer) = consumer {
             jobs.push(
                 consumer,
-                NewJob::new(event, attempts).map_err(|error| Failure::environment(STEP, error))?,
+                NewJob::new(event, attempts)
+                    .map_err(|error| Failure::environment(STEP, error))?
+                    .named(&name.unwrap_or_default()),
             );
         } else {
             let origin = EventOrigin { consumer: publisher, cluster: cluster.as_deref() };
@@ -143,7 +145,7 @@ const OUT_OF_ORDER: &str = "
 
 const DELETE: &str = "
     DELETE FROM handstamp.timers WHERE id {in $1}
-    RETURNING id, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers, cluster,
+    RETURNING id, name, due_ms, publisher, attempts, destination, topic, event_id, message_key, payload, headers, cluster,
               (SELECT c.name FROM handstamp.consumers c WHERE c.id = consumer) AS recipient";
 
 /// Deletes a batch of due timers, and adds those that must wait for an earlier one to `blocked`.
@@ -197,6 +199,7 @@ async fn take<DB: TransactionStore>(
 struct TimerRow {
     /// Its due time and id.
     order: (i64, String),
+    name: Option<String>,
     /// `None` for an event.
     consumer: Option<String>,
     destination: String,
@@ -210,6 +213,7 @@ impl FromRow for TimerRow {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         Ok(Self {
             order: (row.get("due_ms")?, row.get("id")?),
+            name: row.get("name")?,
             consumer: row.get("recipient")?,
             destination: row.get("destination")?,
             publisher: ConsumerId(row.get("publisher")?),

@@ -7,7 +7,7 @@ mod backdate;
 mod bulk;
 pub mod declarations;
 mod fire;
-mod overlap;
+mod named_jobs;
 mod run_now;
 pub mod schedules;
 pub(crate) mod timing;

@@ -6,11 +6,12 @@ use sha2::{Digest as _, Sha256};
 use sqlx::Pool;
 use uuid::Uuid;
 
-use super::TimerName;
 use super::timing::{Due, DueTime, Recipient, Timing, invalid};
+use super::{TimerName, named_jobs};
+use crate::calls;
 use crate::db::{Fragments, REPEATS, Session, Syntax, Template, Timed as _, Value, id_sequences, sql};
 use crate::failure::Failure;
-use crate::jobs::{submit, unattended};
+use crate::jobs::{JobCancellation, JobState, submit, unattended};
 use crate::outbox::publish::EventOrigin;
 use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::{self, WaitingRow, transitions};
@@ -92,8 +93,6 @@ const UPSERT: &str = "
          event_id = CASE WHEN {period_stays} THEN t.event_id ELSE excluded.event_id END,
          next_ms = CASE WHEN {period_stays} THEN t.next_ms ELSE excluded.next_ms END,
          ahead_ms = CASE WHEN {period_stays} THEN t.ahead_ms ELSE excluded.ahead_ms END,
-         missed = CASE WHEN {period_stays} THEN t.missed ELSE excluded.missed END,
-         attempts = CASE WHEN {period_stays} THEN t.attempts ELSE 0 END,
          local_ms = CASE WHEN {period_stays} THEN CASE WHEN t.schedule = excluded.schedule THEN t.local_ms ELSE 0 END
                          ELSE excluded.local_ms END,
          due_ms = excluded.due_ms, publisher = excluded.publisher, message_key = excluded.message_key,
@@ -170,7 +169,7 @@ impl<'a> NewTimer<'a> {
     }
 
     pub(super) async fn write(self, session: &mut dyn Session) -> sqlx::Result<String> {
-        let recipient = self.recipient;
+        let (recipient, timing) = (self.recipient, self.timing);
         let now = if self.timing.repeats() { now(session).await? } else { 0 };
         let resolved = self.resolve(now)?;
         let values = resolved.values();
@@ -183,10 +182,16 @@ impl<'a> NewTimer<'a> {
         };
         // The consumer may be registered between the statements.
         for _ in 0..2 {
-            for (statement, values) in [(SET_ONE.text(), &values[..]), (find, &values[..4])] {
-                if let Some(event_id) = session.fetch(statement, values).await?.pop() {
+            if let Some(event_id) = session.fetch(SET_ONE.text(), &values).await?.pop() {
+                let name = timing.name.as_deref().filter(|name| !name.is_empty());
+                let (Recipient::Consumer(consumer), Some(name)) = (recipient, name) else {
                     return Ok(event_id);
-                }
+                };
+                let waiting = named_jobs::withdraw(session, consumer, name, Some(timing)).await?.pop();
+                return Ok(waiting.filter(|_| timing.if_absent).unwrap_or(event_id));
+            }
+            if let Some(event_id) = session.fetch(find, &values[..4]).await?.pop() {
+                return Ok(event_id);
             }
             if let Recipient::Consumer(consumer) = recipient {
                 submit::require_consumer(session, consumer).await?;
@@ -208,8 +213,8 @@ pub(super) fn period_id(name: &str, due_ms: i64) -> String {
     uuid::Builder::from_unix_timestamp_millis(due_ms.unsigned_abs(), &hash).into_uuid().to_string()
 }
 
-/// Returns whether the timer was still waiting.
-pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx::Result<bool> {
+/// Deletes a timer, and its job while that waits.
+pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx::Result<JobCancellation> {
     let delete = match session.syntax() {
         Syntax::Postgres => "SELECT * FROM handstamp.cancel_timer($1, $2, $3, $4)",
         Syntax::Sqlite => {
@@ -218,7 +223,17 @@ pub(crate) async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx
         }
     };
     let [consumer, destination, topic] = columns(&timer.recipient);
-    session.has_rows(delete, &[timer.name.as_str().into(), consumer, destination, topic]).await
+    let mut was_waiting =
+        session.has_rows(delete, &[timer.name.as_str().into(), consumer, destination, topic]).await?;
+    if let Recipient::Consumer(consumer) = &timer.recipient {
+        was_waiting |= !named_jobs::withdraw(session, consumer, &timer.name, None).await?.is_empty();
+        let left = named_jobs::unfinished(session, consumer, &timer.name).await?;
+        // The failure of an earlier job with the name must not keep its successor from being cancelled.
+        if let Some(status) = left.filter(|status| !was_waiting || status.state != JobState::Failed) {
+            return Ok(JobCancellation::TooLate(status));
+        }
+    }
+    Ok(if was_waiting { JobCancellation::Cancelled } else { JobCancellation::NotFound })
 }
 
 /// Spreads a recipient's keys over a few groups, so that a search can visit them all.
@@ -235,14 +250,16 @@ pub(super) fn columns(recipient: &Recipient) -> [Value<'_>; 3] {
     }
 }
 
-/// Turns a job into a timer, unless an operator or another worker has ended it. An ordered job stays, so that its
-/// successors wait. See [`WaitingRow::is_job`].
+/// Turns a job into a timer, unless an operator or another worker has ended it. A job stays if its key, its name or its
+/// call must find it. See [`WaitingRow::is_job`].
 pub async fn postpone<DB: TransactionStore>(
     pool: &Pool<DB>,
     job: &WaitingRow,
     delay: Duration,
 ) -> Result<(), Failure> {
-    if job.order_key.is_some() {
+    if job.keeps_its_row()
+        || calls::rows_in_doubt(pool, &[job.id]).await?.is_some_and(|rows| !rows.is_empty())
+    {
         return transitions::postpone(pool, job.id, delay).await;
     }
     let event_id =

@@ -1,7 +1,7 @@
 //! Finds a job by its id.
 //!
-//! A job usually has one row or one timer. It has several *copies* if it was submitted again with other payload bytes, or
-//! while it was a timer. The inbox applies only one of them.
+//! A job usually has one row or one timer. It has several *copies* if it was submitted again while it was a timer, or by
+//! a program of 0.1. The inbox applies only one of them.
 
 use super::job_state::{JOB_STATE, JobState};
 use super::job_status::JobStatus;
@@ -80,8 +80,18 @@ impl JobKeys {
         consumer: &str,
         id: &str,
     ) -> sqlx::Result<Option<Self>> {
+        let found = Self::read_any(session, consumer, id).await?;
+        Ok(found.and_then(|(keys, is_keyed)| is_keyed.then_some(keys)))
+    }
+
+    /// Like [`Self::read`], for any consumer. Also returns whether its key is the id.
+    pub(crate) async fn read_any(
+        session: &mut dyn Session,
+        consumer: &str,
+        id: &str,
+    ) -> sqlx::Result<Option<(Self, bool)>> {
         let select = expand!(
-            "SELECT id || ' ' || key_definition FROM handstamp.consumers WHERE name = $1 AND {is_keyed_by_id}",
+            "SELECT id || CASE WHEN {is_keyed_by_id} THEN ' ' || key_definition ELSE ' ' END FROM handstamp.consumers WHERE name = $1",
             KEYED_BY_ID
         );
         let found = session.fetch(select, &[consumer.into()]).await?.concat();
@@ -89,11 +99,14 @@ impl JobKeys {
         let (id, event_key) = Key::text(id).map(|key| (id, key.stored())).unwrap_or_default();
         let inbox_key = KeyShape::of(layout::split(definition).0).and_then(|shape| shape.key(id).ok());
         let inbox_key = inbox_key.map_or_else(|| event_key.clone(), |key| key.stored());
-        Ok(owner.parse().ok().map(|owner| Self { owner, id: id.to_owned(), event_key, inbox_key }))
+        Ok(owner
+            .parse()
+            .ok()
+            .map(|owner| (Self { owner, id: id.to_owned(), event_key, inbox_key }, !definition.is_empty())))
     }
 
     /// Returns `:owner, :event_key, :inbox_key, :id`.
-    pub(super) fn values(&self) -> [Value<'_>; 4] {
+    pub(crate) fn values(&self) -> [Value<'_>; 4] {
         [Value::Integer(self.owner), self.event_key[..].into(), self.inbox_key[..].into(), self.id[..].into()]
     }
 

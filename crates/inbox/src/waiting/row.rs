@@ -9,7 +9,7 @@ use super::STOPPED;
 use super::job_state::{IS_JOB, IS_STOPPED, JobState, ROW_STATE};
 use crate::db::{Dialect, Fragments, FromRow, Row};
 use crate::failure::Reason;
-use handstamp_core::message::{Headers, Message, Position};
+use handstamp_core::message::{Headers, Message, Period, Position};
 use handstamp_flow::waiting::{LeasedRow, WaitingColumns, WaitingState};
 
 /// How much of a payload a list reads.
@@ -29,6 +29,7 @@ pub(crate) const ROW: Fragments = &[
               {unix d.replay_at} AS replay_at, d.replays, d.replay_error, d.relay_error,
               {unix {now} - d.retrying_since} AS retried_for, coalesce(d.replay_at <= {now}, false) AS is_due,
               coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+              d.timer_name IS NOT NULL AS is_named,
               CASE WHEN {is_job} THEN {row_state} END AS job_state
        FROM handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer"#,
     ),
@@ -105,6 +106,8 @@ pub struct WaitingRow {
     pub failure_job: Option<String>,
     /// Its state, if it was submitted as a job.
     pub job_state: Option<JobState>,
+    /// Whether it is the job of a named timer.
+    is_named: bool,
 }
 
 impl WaitingRow {
@@ -123,6 +126,12 @@ impl WaitingRow {
     #[must_use]
     pub fn began_as_job(&self) -> bool {
         self.job_state.is_some()
+    }
+
+    /// Returns whether a job stays in this table while it is postponed.
+    #[must_use]
+    pub fn keeps_its_row(&self) -> bool {
+        self.order_key.is_some() || self.is_named || self.headers.get_all(Period::DUE).next().is_some()
     }
 
     /// Returns the id that `submit` returned, unless it is no job or was erased.
@@ -264,6 +273,7 @@ impl FromRow for WaitingRow {
             sequence: row.get::<Option<_>>("entity")?.zip(row.get("version")?),
             relay_error: row.get("relay_error")?,
             failure_job: row.get("failure_job")?,
+            is_named: row.get("is_named")?,
             job_state: row
                 .get::<Option<String>>("job_state")?
                 .as_deref()

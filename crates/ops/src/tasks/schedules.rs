@@ -1,10 +1,10 @@
 //! Declares and fires the schedules of this worker's consumers.
 //!
-//! No other worker fires them, so the periods of a consumer that is down are missed, and do not pile up as jobs.
+//! No other worker fires them, so the periods of a consumer that is down do not pile up as jobs.
 
 use std::time::{Duration, Instant};
 
-use metrics::{Counter, Label};
+use metrics::Counter;
 use sqlx::Pool;
 use tracing::warn;
 
@@ -35,32 +35,14 @@ pub struct ScheduleTask<DB: Store> {
 struct ConsumerSchedules {
     cursor: DueCursor,
     unreadable: Unreadable,
-    missed: Counter,
     log: Limiter,
-}
-
-impl ConsumerSchedules {
-    fn report_missed(&mut self, consumer: &str, missed: u64) {
-        self.missed.increment(missed);
-        if missed > 0
-            && let Some(repeats) = self.log.should_log("missed", Instant::now())
-        {
-            warn!(
-                consumer,
-                missed,
-                repeats,
-                "a schedule has missed periods, because no worker fired them in time or an earlier run is unfinished"
-            );
-        }
-    }
 }
 
 impl<DB: Store> ScheduleTask<DB> {
     pub fn new(pool: &Pool<DB>, known: &KnownWork, scopes: &[ConsumerScope], interval: Duration) -> Self {
-        let consumer = |scope: &ConsumerScope| ConsumerSchedules {
+        let consumer = |_: &ConsumerScope| ConsumerSchedules {
             cursor: DueCursor::default(),
             unreadable: Unreadable::new(),
-            missed: names::PERIODS_MISSED.counter(&[Label::new("consumer", scope.name)]),
             log: Limiter::default(),
         };
         let declaration =
@@ -79,7 +61,7 @@ impl<DB: Store> ScheduleTask<DB> {
     /// Fires a batch for one consumer. Returns whether more may be due.
     async fn fire(&mut self, index: usize) -> Result<bool, Failure> {
         let Declaration { id, name: consumer, schedule, .. } = self.declarations[index];
-        let ConsumerSchedules { cursor, unreadable, log, .. } = &mut self.consumers[index];
+        let ConsumerSchedules { cursor, unreadable, log } = &mut self.consumers[index];
         let started = self.clock_origin.elapsed().into();
         let from = cursor.start(started);
         let fired = schedules::fire(&self.pool, id, from, schedule.is_some(), unreadable).await?;
@@ -93,7 +75,6 @@ impl<DB: Store> ScheduleTask<DB> {
         {
             warn!(consumer, "this worker cannot fire a repeating timer: {}", Escaped(error));
         }
-        self.consumers[index].report_missed(consumer, fired.missed);
         Ok(fired.has_more)
     }
 }
@@ -105,8 +86,7 @@ impl<DB: Store> MaintenanceTask for ScheduleTask<DB> {
         declarations::declare(&self.pool, &mut self.declarations, self.interval).await?;
         let mut has_more = false;
         for index in 0..self.declarations.len() {
-            let own = &mut self.declarations[index];
-            self.consumers[index].report_missed(own.name, std::mem::take(&mut own.missed));
+            let own = &self.declarations[index];
             if self.known.has(WorkKind::Schedules, Some(own.name)) {
                 has_more |= self.fire(index).await?;
             }

@@ -61,11 +61,8 @@ impl Job {
 
     /// Sets its id, which becomes its `event_id`. A handler with `key = job_id` applies it once, however often it is submitted.
     ///
-    /// That holds for as long as the consumer retains keys. A later job with the same id and another payload is a
-    /// collision, which is parked unless the handler has `on_collision = skip`.
-    ///
-    /// Submitting a failed or postponed job again runs it, and a failed one gets the new payload. That returns an error
-    /// instead if its external call may have taken effect, or its failure job was submitted.
+    /// That holds for as long as the consumer retains keys. Submitting the id fails with `ResubmissionRefused` if its job has
+    /// another payload, job key or headers, has failed, or was cancelled.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.record = self.record.map(|record| record.event_id(id));
         self
@@ -75,10 +72,8 @@ impl Job {
     ///
     /// A key's jobs run one at a time, in the order of their submission, and wait behind one that is failing, postponed or
     /// parked. If the handler has `order = none`, the key only selects a round-robin share.
-    ///
-    /// A `Uuid` becomes its 16 bytes, not its text. In SQL, pass `uuid_send(id)` to `handstamp.submit_bytes` for the same key.
-    pub fn key<M>(mut self, key: impl RecordBytes<M>) -> Self {
-        self.record = self.record.map(|record| record.key(key));
+    pub fn key(mut self, key: impl JobKey) -> Self {
+        self.record = self.record.map(|record| record.key(key.into_job_key()));
         self
     }
 
@@ -93,6 +88,31 @@ impl Job {
         self
     }
 }
+
+/// Text or bytes. It is not implemented for `Uuid`, whose bytes and text would be different keys.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a job key",
+    label = "expected a string or bytes",
+    note = "convert a number or a `Uuid` with `.to_string()`, which is the key that `id::text` gives in SQL",
+    note = "a `Uuid`'s `.as_bytes()` is the key that handstamp 0.1 used"
+)]
+pub trait JobKey {
+    #[doc(hidden)]
+    fn into_job_key(self) -> Vec<u8>;
+}
+
+macro_rules! job_keys {
+    ($([$($generics:tt)*] $key:ty),*) => {$(
+        #[diagnostic::do_not_recommend]
+        impl<$($generics)*> JobKey for $key {
+            fn into_job_key(self) -> Vec<u8> {
+                AsRef::<[u8]>::as_ref(&self).to_vec()
+            }
+        }
+    )*};
+}
+
+job_keys!([] String, [] &String, [] &str, [] Vec<u8>, [] &[u8], [] bytes::Bytes, [const N: usize] [u8; N], [const N: usize] &[u8; N]);
 
 impl JobRef {
     /// Identifies a job for the handler `H`.

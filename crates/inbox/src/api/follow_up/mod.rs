@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 pub use self::failure_handler::FailureHandler;
-pub use self::job::{Job, JobArgument, JobHandler};
+pub use self::job::{Job, JobArgument, JobHandler, JobKey};
 pub use self::timer::{Timer, TimerAction};
 pub use self::transaction::{AsConnection, AsTransaction};
 use crate::db::Session;
-use crate::jobs::Submitter;
-use crate::jobs::submit::{NewJob, NewJobs};
+use crate::jobs::submit::{NewJob, NewJobs, check_delayed};
+use crate::jobs::{JobCancellation, Submitter};
 use crate::outbox::publish::{self, EventOrigin};
 use crate::timers::timing::{self, Recipient, Timing, invalid};
 use crate::timers::{self, TimerChange, TimerName};
@@ -72,7 +72,11 @@ impl FollowUp {
     ) -> sqlx::Result<String> {
         let Self { recipient, record, timing } = self;
         if let Some(timing) = timing {
+            let has_id = record.as_ref().is_ok_and(Record::has_event_id);
             let event = recipient.timer_event(record, &timing, derived_id)?;
+            if let (true, Recipient::Consumer(consumer)) = (has_id, &recipient) {
+                check_delayed(session, consumer, &event, timing.name.as_deref()).await?;
+            }
             return timers::set(session, origin, &recipient, event, &timing).await;
         }
         let has_fresh_id = derived_id.is_none() && !record.as_ref().is_ok_and(Record::has_event_id);
@@ -81,9 +85,7 @@ impl FollowUp {
         match recipient {
             Recipient::Consumer(consumer) => {
                 let mut jobs = NewJobs::default();
-                let mut job = NewJob::new(event, 0)?;
-                job.has_fresh_id = has_fresh_id;
-                jobs.push(consumer, job);
+                jobs.push(consumer, NewJob::with_id(event, 0, has_fresh_id)?);
                 let submitter = if origin.consumer == publish::APPLICATION {
                     Submitter::Application
                 } else {
@@ -136,9 +138,7 @@ pub async fn submit_all(
         let event = Recipient::Consumer(consumer.clone())
             .event(record, || derived_id.unwrap_or_else(Uuid::now_v7))?;
         ids.push(event.event_id.clone());
-        let mut row = NewJob::new(event, 0)?;
-        row.has_fresh_id = has_fresh_id;
-        rows.push(consumer, row);
+        rows.push(consumer, NewJob::with_id(event, 0, has_fresh_id)?);
     }
     if chosen > 1 {
         rows.reserve(session).await?;
@@ -168,8 +168,8 @@ pub async fn publish_all(
     Ok(ids)
 }
 
-/// Cancels a timer, and returns whether it was still waiting.
-pub async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx::Result<bool> {
+/// Cancels a timer, or its job while that waits.
+pub async fn cancel(session: &mut dyn Session, timer: &TimerName) -> sqlx::Result<JobCancellation> {
     timing::check_name(&timer.name)?;
     timers::cancel(session, timer).await
 }

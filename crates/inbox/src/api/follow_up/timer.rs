@@ -61,13 +61,13 @@ impl Timer {
     }
 
     /// Names the timer, with 1 to 512 bytes, so that a [`TimerName`] can cancel it. It replaces a waiting timer that has
-    /// the same name and the same handler or topic.
+    /// the same name and the same handler or topic, and that timer's job unless it is running.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.0.timing = self.0.timing.map(|timing| Timing { name: Some(name.into()), ..timing });
         self
     }
 
-    /// Keeps a waiting timer with the same name, instead of replacing it. Setting this one then returns that one's id.
+    /// Keeps a waiting timer with the same name, or its waiting job, instead of replacing it. Setting this one then returns that one's id.
     pub fn if_absent(mut self) -> Self {
         self.0.timing = self.0.timing.map(|timing| Timing { if_absent: true, ..timing });
         self

@@ -1,4 +1,4 @@
-//! A handler reads and cancels jobs.
+//! A handler reads, retries and cancels jobs.
 
 use crate::api::{Inbox, Store};
 use crate::db::SqlxSession;
@@ -14,6 +14,19 @@ impl<DB: Store> Inbox<DB> {
         self.switch_role(Role::Worker).await?;
         let status = by_id::status(&mut SqlxSession::<DB>(self.transaction.connection()), &job).await;
         self.return_to_handler(status).await
+    }
+
+    /// Runs a job again that has failed or was cancelled, with its own payload, job key and headers.
+    ///
+    /// Returns `false` for any other job, and for one that may have taken effect, has a failure job, was stopped by an operator,
+    /// or whose contents were erased.
+    ///
+    /// # Errors
+    /// As [`job_status`](Self::job_status).
+    pub async fn retry_job(&mut self, job: JobRef) -> sqlx::Result<bool> {
+        self.switch_role(Role::Worker).await?;
+        let is_due = by_id::retry(&mut SqlxSession::<DB>(self.transaction.connection()), &job).await;
+        self.return_to_handler(is_due).await
     }
 
     /// Cancels a job if and only if the transaction commits, and returns whether that came in time. It submits no failure job.

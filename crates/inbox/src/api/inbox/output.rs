@@ -9,7 +9,7 @@ use crate::api::follow_up::{self, FollowUp, Job, Timer};
 use crate::api::request::Identity;
 use crate::api::{HandlerSpec, Inbox, Store};
 use crate::db::SqlxSession;
-use crate::jobs::Submitter;
+use crate::jobs::{JobCancellation, Submitter};
 use crate::outbox::publish::EventOrigin;
 use crate::outbox::{self, EventWriter};
 use crate::retention::results::{self, CallerHash, NewResult};
@@ -101,11 +101,11 @@ impl<DB: Store> Inbox<DB> {
     /// [`publish`](Self::publish).
     ///
     /// A worker that has the job's handler (`WorkerBuilder::consume_enqueued`) runs it through that consumer's inbox, with its
-    /// own retries and dead letters. If an earlier job with this id may have taken effect, or an operator stopped it, this
-    /// leaves that job alone, logs a warning and succeeds.
+    /// own retries and dead letters.
     ///
     /// # Errors
-    /// Fails if no worker has registered the consumer, the job is invalid, or the database fails.
+    /// Fails if no worker has registered the consumer, the job is invalid, [another job has its id](Job::id), or the
+    /// database fails.
     pub async fn submit(&mut self, job: Job) -> sqlx::Result<String> {
         self.add(job.into()).await
     }
@@ -121,17 +121,18 @@ impl<DB: Store> Inbox<DB> {
             (job.inherit(&self.forwarded), id)
         });
         let jobs = jobs.collect();
-        self.write_jobs(jobs).await
+        self.write_jobs(jobs, Submitter::Handler).await
     }
 
-    pub(super) async fn write_jobs(&mut self, jobs: Vec<(Job, Option<Uuid>)>) -> sqlx::Result<Vec<String>> {
+    pub(super) async fn write_jobs(
+        &mut self,
+        jobs: Vec<(Job, Option<Uuid>)>,
+        submitter: Submitter,
+    ) -> sqlx::Result<Vec<String>> {
         self.switch_role(Role::Worker).await?;
-        let written = follow_up::submit_all(
-            &mut SqlxSession::<DB>(self.transaction.connection()),
-            jobs,
-            Submitter::Handler,
-        )
-        .await;
+        let written =
+            follow_up::submit_all(&mut SqlxSession::<DB>(self.transaction.connection()), jobs, submitter)
+                .await;
         self.return_to_handler(written).await
     }
 
@@ -143,12 +144,14 @@ impl<DB: Store> Inbox<DB> {
         self.add(timer.into()).await
     }
 
-    /// Cancels a timer if and only if the transaction commits. Returns `false` if none was waiting. It may then have fired,
-    /// so its handler must check that the work is still wanted.
+    /// Cancels a timer if and only if the transaction commits. That includes its job, while it waits for a worker or a retry.
+    ///
+    /// Returns `TooLate` if the job is running, may have taken effect or has failed, and leaves that alone. Returns `NotFound`
+    /// if the timer was never set, its job has applied, or its event has reached the outbox.
     ///
     /// # Errors
     /// Fails if the name is invalid or the database fails.
-    pub async fn cancel_timer(&mut self, timer: TimerName) -> sqlx::Result<bool> {
+    pub async fn cancel_timer(&mut self, timer: TimerName) -> sqlx::Result<JobCancellation> {
         self.switch_role(Role::Worker).await?;
         let cancelled =
             follow_up::cancel(&mut SqlxSession::<DB>(self.transaction.connection()), &timer).await;

@@ -8,6 +8,7 @@ use crate::api::request::Reply;
 use crate::api::{Inbox, Store};
 use crate::db::{SqlxSession, chunks, within};
 use crate::failure::{Condition, Failure};
+use crate::jobs::Submitter;
 use crate::outbox::publish::EventOrigin;
 use crate::retention::results::NewResult;
 use crate::transaction::role::Role;
@@ -92,7 +93,7 @@ impl<DB: Store> Inbox<DB> {
         }
         // Jobs are divided only by count, because each call locks its ids in one order.
         for next in divide(jobs, |_| 0) {
-            within(DB::STATEMENT_TIMEOUT, self.write_jobs(next)).await?;
+            within(DB::STATEMENT_TIMEOUT, self.write_jobs(next, Submitter::Recorded)).await?;
         }
         Ok(())
     }

@@ -130,7 +130,7 @@ pub async fn postpone<DB: TransactionStore>(
     transaction.commit().await
 }
 
-/// Brings the postponed ordered jobs of one consumer, or of all, forward.
+/// Brings the postponed jobs of one consumer, or of all, forward.
 pub(crate) async fn backdate<DB: TransactionStore>(
     connection: &mut DB::Connection,
     consumer: Option<ConsumerId>,
@@ -139,7 +139,7 @@ pub(crate) async fn backdate<DB: TransactionStore>(
     // SQLite rounds a postponement up to the next second.
     sql("
         UPDATE handstamp.dead_letters SET replay_at = {greatest replay_at - ({now + $1::int4} - {now}), {now}}
-        WHERE reason = 'stored' AND source = 'apply' AND order_key IS NOT NULL AND taken = 0 AND replay_at > {now}
+        WHERE reason = 'stored' AND source = 'apply' AND taken = 0 AND replay_at > {now}
           AND consumer = coalesce($2, consumer)")
     .bind(seconds(duration).saturating_add(1))
     .bind(consumer.map(|consumer| consumer.0))
@@ -147,4 +147,21 @@ pub(crate) async fn backdate<DB: TransactionStore>(
     .timed::<DB>("backdating timers")
     .await
     .map(drop)
+}
+
+/// Marks a job as running or not. Only the test kit does this, which runs jobs without a lease.
+pub async fn set_running<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    id: i64,
+    is_running: bool,
+) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    sql("UPDATE handstamp.dead_letters SET taken = $2 WHERE id = $1")
+        .persistent(false)
+        .bind(id)
+        .bind(i32::from(is_running))
+        .execute(transaction.connection())
+        .timed::<DB>("leasing a job")
+        .await?;
+    transaction.commit().await
 }

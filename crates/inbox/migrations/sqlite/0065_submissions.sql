@@ -1,0 +1,3 @@
+-- Only PostgreSQL changes in this version.
+
+INSERT INTO handstamp_migrations (version, name, oldest_program) VALUES (65, 'submissions', 57);
