@@ -118,6 +118,11 @@ impl Batch {
         self.waiting().and_then(|waiting| waiting.rows.first()).is_some_and(|row| row.is_unknown)
     }
 
+    /// See [`BatchRow::submitted_at`](super::BatchRow).
+    pub(super) fn submitted_at(&self, index: usize) -> Option<i64> {
+        self.waiting()?.rows.get(index)?.submitted_at
+    }
+
     pub(super) fn has_only_jobs(&self) -> bool {
         self.waiting().is_some_and(|waiting| waiting.rows.iter().all(|row| row.submitted_at.is_some()))
     }

@@ -175,8 +175,8 @@ impl<DB: Store> Inbox<DB> {
     }
 
     /// Takes from a message what the output of its call inherits.
-    pub(crate) fn inherit(&mut self, spec: &HandlerSpec, message: &Message) {
-        self.id_seed = IdSeed::of(spec, message);
+    pub(crate) fn inherit(&mut self, spec: &HandlerSpec, message: &Message, submitted_at: Option<i64>) {
+        self.id_seed = IdSeed::of(spec, message, self.key.as_ref(), submitted_at);
         self.defers_results = spec.records;
         if spec.options.is_request {
             self.request = Identity::of(message, spec.options.volatile);

@@ -73,7 +73,11 @@ impl<DB: Store> Executor<'_, DB> {
                 let key = self.members.get(index).and_then(|decoded| decoded.key.clone());
                 let Some(key) = key else { return self.failed(out_of_order()) };
                 inbox.select_message(key);
-                inbox.inherit(&self.handler.spec, self.members[index].message);
+                inbox.inherit(
+                    &self.handler.spec,
+                    self.members[index].message,
+                    self.context.batch.submitted_at(index),
+                );
                 if !(0..index).any(|earlier| machine.is_handled(earlier)) {
                     let leases: Vec<_> = handled_calls(self.phase, machine).map(|call| call.lease).collect();
                     if let Err(failure) = inbox.finish_calls(&leases).await {
@@ -127,7 +131,11 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     async fn call_handler(&mut self, arguments: Input, inbox: &mut Inbox<DB>) -> Result<(), Failure> {
-        inbox.inherit(&self.handler.spec, self.members[self.at].message);
+        inbox.inherit(
+            &self.handler.spec,
+            self.members[self.at].message,
+            self.context.batch.submitted_at(self.at),
+        );
         let work = Work {
             handler: self.handler,
             step: HandlerStep::Call(arguments),
