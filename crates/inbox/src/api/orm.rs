@@ -52,6 +52,8 @@ pub struct SeaOrmConnection<'c, DB: Store> {
     /// How many savepoints are open, and how many of them enclose this handle's statements.
     open: Arc<AtomicUsize>,
     depth: usize,
+    /// How many events the handler had published when this savepoint began.
+    events: usize,
     /// Whether it is a savepoint that has been neither released nor rolled back.
     is_open: bool,
 }
@@ -155,7 +157,13 @@ impl<'c, DB: Store> Adapter<'c> for SeaOrmConnection<'c, DB> {
 
     fn open(inbox: &'c mut Inbox<DB>) -> BoxFuture<'c, sqlx::Result<Self>> {
         Box::pin(async {
-            Ok(Self { inbox: Arc::new(Mutex::new(inbox)), open: Arc::default(), depth: 0, is_open: false })
+            Ok(Self {
+                inbox: Arc::new(Mutex::new(inbox)),
+                open: Arc::default(),
+                depth: 0,
+                events: 0,
+                is_open: false,
+            })
         })
     }
 
@@ -170,6 +178,7 @@ impl<DB: Store> Drop for SeaOrmConnection<'_, DB> {
         if self.is_open
             && let Ok(mut inbox) = self.inbox.try_lock()
         {
+            inbox.events.truncate(self.events);
             nesting::start_rollback::<DB>(&mut inbox);
             self.open.fetch_sub(1, Ordering::Relaxed);
         }
@@ -239,6 +248,7 @@ impl<DB: Store> TransactionSession for SeaOrmConnection<'_, DB> {
     }
 
     async fn rollback(mut self) -> Result<(), DbErr> {
+        self.lock().await?.events.truncate(self.events);
         nesting::rollback::<DB>(*self.lock().await?).await.map_err(query_error)?;
         self.ended();
         Ok(())
@@ -258,7 +268,13 @@ where
         let mut inbox = self.lock().await?;
         nesting::begin::<DB>(&mut inbox, None).await.map_err(query_error)?;
         let depth = self.open.fetch_add(1, Ordering::Relaxed) + 1;
-        Ok(Self { inbox: Arc::clone(&self.inbox), open: Arc::clone(&self.open), depth, is_open: true })
+        Ok(Self {
+            inbox: Arc::clone(&self.inbox),
+            open: Arc::clone(&self.open),
+            depth,
+            events: inbox.events.len(),
+            is_open: true,
+        })
     }
 
     async fn begin_with_config(

@@ -152,20 +152,34 @@ pub async fn publish_all(
     origin: EventOrigin<'_>,
     records: Vec<(Record, Option<Uuid>)>,
 ) -> sqlx::Result<Vec<String>> {
+    let events = into_events(records)?;
+    let ids = events.iter().map(|(_, event)| event.event_id.clone()).collect();
+    write_events(session, origin, events).await.map(|()| ids)
+}
+
+/// Validates records, and returns each event with its destination.
+pub(crate) fn into_events(records: Vec<(Record, Option<Uuid>)>) -> sqlx::Result<Vec<(String, NewEvent)>> {
+    let event = |(record, derived_id): (Record, Option<Uuid>)| {
+        let destination = record.destination().to_owned();
+        let event = record.into_event(|| derived_id.unwrap_or_else(Uuid::now_v7).to_string());
+        Ok((destination, event.map_err(|error| sqlx::Error::Encode(error.into()))?))
+    };
+    records.into_iter().map(event).collect()
+}
+
+pub(crate) async fn write_events(
+    session: &mut dyn Session,
+    origin: EventOrigin<'_>,
+    events: Vec<(String, NewEvent)>,
+) -> sqlx::Result<()> {
     let mut destinations = BTreeMap::<String, Vec<NewEvent>>::new();
-    let mut ids = Vec::with_capacity(records.len());
-    for (record, derived_id) in records {
-        let events = destinations.entry(record.destination().to_owned()).or_default();
-        let event = record
-            .into_event(|| derived_id.unwrap_or_else(Uuid::now_v7).to_string())
-            .map_err(|error| sqlx::Error::Encode(error.into()))?;
-        ids.push(event.event_id.clone());
-        events.push(event);
+    for (destination, event) in events {
+        destinations.entry(destination).or_default().push(event);
     }
     for (destination, events) in destinations {
         publish::publish_all(session, origin, &destination, &events).await?;
     }
-    Ok(ids)
+    Ok(())
 }
 
 /// Cancels a timer, or its job while that waits.

@@ -33,6 +33,7 @@ use crate::transaction::{Connections, Tracking, Transaction, setup_failed};
 use crate::waiting::versions::{self, Reached};
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::key::Key;
+use handstamp_core::record::NewEvent;
 use handstamp_core::version::other_kind;
 use handstamp_flow::{ClaimedRow, Interruption, Versions};
 
@@ -66,6 +67,8 @@ pub struct Inbox<DB: Store> {
     effects: DB::Effects,
     /// The number of events published or enqueued for the current message.
     published: u32,
+    /// The events that the running call has published, each with its destination.
+    pub(crate) events: Vec<(String, NewEvent)>,
     unwritten: RecordedOutput,
     /// Whether a result waits for [`Self::write`].
     defers_results: bool,
@@ -119,6 +122,7 @@ impl<DB: Store> Inbox<DB> {
             claimed: None,
             effects,
             published: 0,
+            events: Vec::new(),
             unwritten: RecordedOutput::default(),
             defers_results: false,
             forwarded: Vec::new(),
@@ -259,6 +263,7 @@ impl<DB: Store> Inbox<DB> {
     /// Discards what the last handler call recorded.
     pub(crate) fn discard_call(&mut self) {
         DB::discard_call(&mut self.effects);
+        self.events.clear();
     }
 
     /// Deletes the leases of the handler's calls in this transaction.

@@ -17,12 +17,13 @@ use crate::timers::TimerName;
 use crate::transaction::role::Role;
 use handstamp_core::key::Key;
 use handstamp_core::message::Message;
-use handstamp_core::record::{KAFKA, Record};
+use handstamp_core::record::{KAFKA, NewEvent, Record};
 
 impl<DB: Store> Inbox<DB> {
     /// Publishes an event if and only if the transaction commits. Returns the event's id.
     ///
-    /// The event is written to the outbox in this transaction. After the commit, it is sent to Kafka by a worker whose
+    /// The event is written to the outbox after the handler returns, so that the handler's row locks order it.
+    /// After the commit, it is sent to Kafka by a worker whose
     /// handlers take an `Inbox` or `Effects`, or by `handstamp relay`. All of these need write access to the topics.
     /// [`Record::via`] selects another broker.
     /// Delivery is at least once. Events with the same topic and key are sent in the order they were written, except
@@ -51,9 +52,9 @@ impl<DB: Store> Inbox<DB> {
     /// ```
     ///
     /// # Errors
-    /// Fails if the record is invalid or the database fails.
+    /// Fails if the record is invalid.
     pub async fn publish(&mut self, record: Record) -> sqlx::Result<String> {
-        self.add(record.into()).await
+        Ok(self.publish_all([record]).await?.concat())
     }
 
     /// Publishes events as [`publish`](Self::publish) does, in their order, with one statement for every thousand. Returns
@@ -61,6 +62,7 @@ impl<DB: Store> Inbox<DB> {
     ///
     /// # Errors
     /// As [`publish`](Self::publish). It writes none if a record is invalid.
+    #[expect(clippy::unused_async, reason = "it is awaited like the other methods")]
     pub async fn publish_all(
         &mut self,
         records: impl IntoIterator<Item = Record>,
@@ -71,23 +73,19 @@ impl<DB: Store> Inbox<DB> {
             (record, self.take_id())
         });
         let records = records.collect();
-        let written = self.write_events(records).await;
-        if written.is_err() {
-            self.published = before;
-        }
-        written
+        let events = follow_up::into_events(records).inspect_err(|_| self.published = before)?;
+        let ids = events.iter().map(|(_, event)| event.event_id.clone()).collect();
+        self.events.extend(events);
+        Ok(ids)
     }
 
-    pub(super) async fn write_events(
-        &mut self,
-        records: Vec<(Record, Option<Uuid>)>,
-    ) -> sqlx::Result<Vec<String>> {
+    pub(super) async fn write_events(&mut self, events: Vec<(String, NewEvent)>) -> sqlx::Result<()> {
         let consumer = self.claimed.ok_or(sqlx::Error::RowNotFound)?;
         self.switch_role(Role::Worker).await?;
-        let cluster = self.cluster(records.iter().any(|(record, _)| record.destination() == KAFKA));
+        let cluster = self.cluster(events.iter().any(|(destination, _)| destination == KAFKA));
         let origin = EventOrigin { consumer, cluster: cluster.as_deref() };
         let written =
-            follow_up::publish_all(&mut SqlxSession::<DB>(self.transaction.connection()), origin, records)
+            follow_up::write_events(&mut SqlxSession::<DB>(self.transaction.connection()), origin, events)
                 .await;
         self.return_to_handler(written).await
     }

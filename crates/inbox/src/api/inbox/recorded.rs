@@ -24,8 +24,12 @@ pub(super) struct RecordedOutput {
 }
 
 impl<DB: Store> Inbox<DB> {
-    /// Passes on the last call's reply, and what it recorded if the handler takes `Effects`.
+    /// Writes the last call's events. Passes on its reply, and what it recorded if the handler takes `Effects`.
     pub(crate) async fn write_output(&mut self, reply: Option<Reply>) -> Result<(), Failure> {
+        let events = std::mem::take(&mut self.events);
+        if !events.is_empty() {
+            Box::pin(self.write_events(events)).await.map_err(|error| self.output_failed(error))?;
+        }
         let mut output = DB::take_output(&mut self.effects);
         output.result =
             reply.clone().map(|reply| reply.encode(self.request.clone())).transpose()?.or(output.result);
@@ -86,7 +90,7 @@ impl<DB: Store> Inbox<DB> {
     async fn write_recorded(&mut self, output: RecordedOutput) -> sqlx::Result<()> {
         let RecordedOutput { events, timers, jobs, .. } = output;
         for next in divide(events, Record::content_size) {
-            within(DB::STATEMENT_TIMEOUT, self.write_events(next)).await?;
+            within(DB::STATEMENT_TIMEOUT, self.write_events(follow_up::into_events(next)?)).await?;
         }
         for next in divide(timers, RecordedStep::content_size) {
             within(DB::STATEMENT_TIMEOUT, self.write_timers(next)).await?;
