@@ -17,24 +17,24 @@ pub(crate) enum Events {
     One(Message),
     /// The elements of an array. Each message copies the headers, so the endpoint builds one at a time.
     Many(MessageHeaders, Vec<Bytes>),
+    /// A request without a usable event, and the text of its 400 response.
+    Unreadable(Message, String),
 }
 
 impl Events {
-    /// Fails with the text of a 400 response if the request has no usable event.
     pub(crate) fn read(
         target: &dyn Target,
         mut headers: MessageHeaders,
         body: &Bytes,
         body_limit: usize,
-    ) -> Result<Self, String> {
+    ) -> Self {
         let whole = headers.message(body);
         // The limit also bounds the number of events, so a body that expands beyond it is never split.
         let body = &match whole.decompressed() {
             Some(content) if content.len() <= body_limit => content,
             Some(_) if !target.has_key(&whole) => {
-                return Err(format!(
-                    "the decompressed body is too large; `body_limit` is {body_limit} bytes"
-                ));
+                let error = format!("the decompressed body is too large; `body_limit` is {body_limit} bytes");
+                return Self::Unreadable(whole, error);
             }
             _ => body.clone(),
         };
@@ -51,10 +51,7 @@ impl Events {
             let messages = || elements.iter().map(|element| headers.message(element));
             let is_empty_batch = elements.is_empty() && (is_batch || target.spec().key.needs_payload());
             if is_empty_batch || messages().any(|message| target.has_key(&message)) {
-                return Ok(Self::Many(
-                    headers,
-                    elements.iter().map(|element| body.slice_ref(element)).collect(),
-                ));
+                return Self::Many(headers, elements.iter().map(|element| body.slice_ref(element)).collect());
             }
             // `when` can match an element without matching the array. Do not acknowledge that event as filtered.
             error = messages().find_map(|message| target.unreadable(&message)).or(error);
@@ -67,16 +64,16 @@ impl Events {
                 Some(payload) if !target.is_usable(&whole) => {
                     Self::read_field(target, headers, payload, body_limit)
                 }
-                _ => Ok(Self::One(whole)),
+                _ => Self::One(whole),
             };
         };
         if !is_form {
-            return Err(error);
+            return Self::Unreadable(whole, error);
         }
         let Some(payload) = form_payload(body) else {
-            return Err(format!(
-                "{error}; the content type is {FORM}, so send JSON in exactly one `payload` field"
-            ));
+            let error =
+                format!("{error}; the content type is {FORM}, so send JSON in exactly one `payload` field");
+            return Self::Unreadable(whole, error);
         };
         Self::read_field(target, headers, payload, body_limit)
     }
@@ -87,9 +84,13 @@ impl Events {
         mut headers: MessageHeaders,
         payload: Vec<u8>,
         body_limit: usize,
-    ) -> Result<Self, String> {
+    ) -> Self {
         headers.replace_media_type("application/json");
-        Self::read(target, headers, &payload.into(), body_limit)
-            .map_err(|error| format!("{error} (after decoding the `payload` field of {FORM})"))
+        match Self::read(target, headers, &payload.into(), body_limit) {
+            Self::Unreadable(field, error) => {
+                Self::Unreadable(field, format!("{error} (after decoding the `payload` field of {FORM})"))
+            }
+            events => events,
+        }
     }
 }

@@ -76,36 +76,26 @@ impl WebhookReceiver {
             return self.verification_failed(&error);
         }
         self.metrics.verified(Verification::Valid);
-        let events =
-            match Events::read(&*self.target, self.headers.select(head.headers), &body, self.body_limit) {
-                Ok(events) => events,
-                Err(error) => {
-                    warn!(
-                        consumer = self.consumer,
-                        "rejected an unreadable webhook request: {}",
-                        Escaped(&error)
-                    );
-                    return self.refuse(StatusCode::BAD_REQUEST, error);
-                }
-            };
+        let events = Events::read(&*self.target, self.headers.select(head.headers), &body, self.body_limit);
         // A disconnect drops this future, so spawn a task to let the transactions finish.
         let receiver = Arc::clone(&self);
         let task = async move {
-            match events {
+            let result = match events {
                 Events::One(message) => receiver.record(receiver.apply(&message).await).map(str::to_owned),
                 Events::Many(headers, payloads) => receiver.apply_each(&headers, &payloads).await,
-            }
+                Events::Unreadable(message, error) => return receiver.park(&message, error).await,
+            };
+            respond(result)
         };
         let panicked = |panic| self.record(Err(Failure::new(FailureKind::Handler, panic))).map(str::to_owned);
-        match tokio::spawn(task.in_current_span()).await.unwrap_or_else(panicked) {
-            Ok(summary) => summary.into_response(),
-            Err(FailureKind::Environment | FailureKind::CommitUnknown | FailureKind::Cancelled) => {
-                unavailable()
-            }
-            Err(_) => {
-                (StatusCode::INTERNAL_SERVER_ERROR, "processing failed; retry the request").into_response()
-            }
+        tokio::spawn(task.in_current_span()).await.unwrap_or_else(|panic| respond(panicked(panic)))
+    }
+
+    async fn park(&self, message: &Message, error: String) -> Response {
+        if let Err(failure) = self.target.park(message, error.clone()).await {
+            return respond(self.record(Err(failure)).map(str::to_owned));
         }
+        self.refuse(StatusCode::BAD_REQUEST, error)
     }
 
     async fn apply(&self, message: &Message) -> Result<Disposition, Failure> {
@@ -139,11 +129,7 @@ impl WebhookReceiver {
     fn record(&self, result: Result<Disposition, Failure>) -> Result<&'static str, FailureKind> {
         let result = result.map(Disposition::as_str).map_err(|failure| {
             let error = Escaped(&failure);
-            warn!(
-                consumer = self.consumer,
-                key = failure.key(),
-                "failed to apply a webhook event; the sender must retry: {error}"
-            );
+            warn!(consumer = self.consumer, key = failure.key(), "failed to apply a webhook event: {error}");
             failure.kind()
         });
         self.metrics.ended(result.unwrap_or("failed"));
@@ -192,6 +178,14 @@ pub(crate) fn is_too_large(error: &(dyn Error + 'static)) -> bool {
     std::iter::successors(Some(error), |&cause| cause.source()).any(<dyn Error>::is::<LengthLimitError>)
 }
 
+fn respond(result: Result<String, FailureKind>) -> Response {
+    match result {
+        Ok(summary) => summary.into_response(),
+        Err(FailureKind::Environment | FailureKind::CommitUnknown | FailureKind::Cancelled) => unavailable(),
+        Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "processing failed; retry the request").into_response(),
+    }
+}
+
 fn unavailable() -> Response {
     let text = "temporarily unavailable; retry the request";
     (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, RETRY_AFTER_SECONDS)], text).into_response()
@@ -210,7 +204,7 @@ impl ArrayOutcome {
         use FailureKind::{Cancelled, Decode, Handler, Key, Rejected};
         match result {
             Ok(disposition) => *self.counts.entry(disposition).or_default() += 1,
-            // Senders stop retrying eventually, so an element that keeps failing must not block the others.
+            // A failing element must not keep the others from being applied or kept.
             Err(kind @ (Handler | Key | Decode | Rejected | Cancelled)) => {
                 self.first_failure.get_or_insert(kind);
             }

@@ -28,6 +28,9 @@ pub(crate) trait Target: Send + Sync {
     fn has_arguments(&self, message: &Message, key: &Key) -> bool;
 
     fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>>;
+
+    fn park<'a>(&'a self, message: &'a Message, error: String)
+    -> BoxFuture<'a, Result<Disposition, Failure>>;
 }
 
 pub(crate) struct BoundTarget<DB: Store> {
@@ -70,7 +73,19 @@ impl<DB: Store> Target for BoundTarget<DB> {
     fn apply<'a>(&'a self, message: &'a Message) -> BoxFuture<'a, Result<Disposition, Failure>> {
         Box::pin(async {
             let started = Instant::now();
-            let result = self.consumer.apply(&Connections::of(&self.pool), message).await;
+            let result = self.consumer.receive(&Connections::of(&self.pool), message).await;
+            self.reporter.call_ended(&self.pool, message, started, result)
+        })
+    }
+
+    fn park<'a>(
+        &'a self,
+        message: &'a Message,
+        error: String,
+    ) -> BoxFuture<'a, Result<Disposition, Failure>> {
+        Box::pin(async {
+            let started = Instant::now();
+            let result = self.consumer.park_unreadable(&Connections::of(&self.pool), message, error).await;
             self.reporter.call_ended(&self.pool, message, started, result)
         })
     }

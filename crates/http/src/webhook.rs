@@ -46,7 +46,7 @@ pub struct Webhook<H: Handler<Arguments: Arguments>> {
 /// ```
 ///
 /// The response is 200 once every event in the request is applied, skipped or parked. After any other status, the
-/// sender can safely resend the request. A verified request is applied even if its sender disconnects.
+/// sender can safely resend the request. An event that fails is also kept, and a worker retries it. A verified request is applied even if its sender disconnects.
 ///
 /// The manual's page `handstamp::docs::webhooks` covers senders, statuses, arrays, forms and CloudEvents.
 ///

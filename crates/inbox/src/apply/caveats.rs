@@ -110,11 +110,6 @@ fn on_direct_calls(options: &Options) -> impl Iterator<Item = Caveat> {
     let own = [
         (options.has_explicit_order && options.order != Order::None, "order", "they run in any order"),
         (failures.attempts != default.attempts, "attempts", SENDER_RETRIES),
-        (
-            failures.retry_for.is_some() && failures.retry_for != default.retry_for,
-            "retry_for",
-            SENDER_RETRIES,
-        ),
         (!failures.breaker, "breaker", SENDER_RETRIES),
         (failures.parks_stuck, "on_stuck", SENDER_RETRIES),
         (

@@ -349,7 +349,7 @@ impl<DB: Store> Consumer<DB> {
             .ok_or_else(|| BatchFailure::elsewhere(self.unregistered()))
     }
 
-    async fn register(&self, connections: &Connections<DB>) -> Result<(), Failure> {
+    pub(super) async fn register(&self, connections: &Connections<DB>) -> Result<(), Failure> {
         let (pool, registration, options) =
             (connections.pool(), self.registration(None, &[]), self.spec().options);
         // The application may hold the pool's last connection, or SQLite's write lock.

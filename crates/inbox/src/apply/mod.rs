@@ -28,6 +28,7 @@ mod slot;
 mod startup;
 mod units;
 mod waiting;
+mod webhook;
 
 use serde::de::DeserializeOwned;
 use sqlx::Pool;

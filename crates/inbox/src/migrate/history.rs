@@ -83,6 +83,7 @@ macro_rules! include_migrations {
             "0063_job_options"
             "0064_timer_jobs"
             "0065_submissions"
+            "0066_kept_webhooks"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

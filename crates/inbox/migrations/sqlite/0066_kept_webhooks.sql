@@ -1,0 +1,3 @@
+-- Only PostgreSQL changes in this version.
+
+INSERT INTO handstamp_migrations (version, name, oldest_program) VALUES (66, 'kept_webhooks', 57);
