@@ -12,7 +12,7 @@ use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
 use http_body_util::LengthLimitError;
-use tracing::{Instrument as _, error, warn};
+use tracing::{Instrument as _, warn};
 
 use crate::events::Events;
 use crate::headers::{HeaderPolicy, MessageHeaders};
@@ -44,13 +44,6 @@ pub(crate) struct WebhookReceiver {
 impl WebhookReceiver {
     pub(crate) fn new(target: Arc<dyn Target>, signature: Signature) -> Self {
         let consumer = target.spec().consumer;
-        match signature.invalid_secret() {
-            Some(error) if signature.keys().next().is_none() => {
-                error!(consumer, "every webhook request will get a 401: {error}");
-            }
-            Some(error) => warn!(consumer, "using the other secrets only: {error}"),
-            None => {}
-        }
         Self {
             consumer,
             headers: HeaderPolicy::new(target.named_headers(), &signature),

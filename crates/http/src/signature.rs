@@ -23,7 +23,8 @@ const TOLERANCE: Duration = Duration::from_mins(5);
 #[derive(Clone)]
 pub struct Signature {
     method: Method,
-    secrets: Vec<Vec<u8>>,
+    /// The HMAC keys of its secrets.
+    keys: Vec<Vec<u8>>,
     tolerance: Duration,
 }
 
@@ -36,28 +37,36 @@ enum Method {
 
 impl Signature {
     /// Verifies Stripe webhooks with the endpoint's signing secret, including its `whsec_` prefix.
-    #[must_use]
-    pub fn stripe(secret: impl Into<Vec<u8>>) -> Self {
+    ///
+    /// # Errors
+    /// As [`or`](Self::or).
+    pub fn stripe(secret: impl Into<Vec<u8>>) -> Result<Self, InvalidSecret> {
         Self::new(Method::Hmac(Scheme::Stripe)).or(secret)
     }
 
     /// Verifies Shopify webhooks with the app's client secret. Shopify signs the body but no header.
-    #[must_use]
-    pub fn shopify(secret: impl Into<Vec<u8>>) -> Self {
+    ///
+    /// # Errors
+    /// As [`or`](Self::or).
+    pub fn shopify(secret: impl Into<Vec<u8>>) -> Result<Self, InvalidSecret> {
         Self::new(Method::Hmac(Scheme::Shopify)).or(secret)
     }
 
     /// Verifies GitHub webhooks with the secret configured for the webhook. GitHub signs the body but no header.
-    #[must_use]
-    pub fn github(secret: impl Into<Vec<u8>>) -> Self {
+    ///
+    /// # Errors
+    /// As [`or`](Self::or).
+    pub fn github(secret: impl Into<Vec<u8>>) -> Result<Self, InvalidSecret> {
         Self::new(Method::Hmac(Scheme::GitHub)).or(secret)
     }
 
     /// Verifies `v1` signatures of Standard Webhooks and Svix with a base64 secret, whose `whsec_` prefix is optional.
     ///
     /// Use `key = http_header("webhook-id")`. The endpoint also provides Svix's `svix-id` under that name.
-    #[must_use]
-    pub fn standard_webhooks(secret: impl Into<Vec<u8>>) -> Self {
+    ///
+    /// # Errors
+    /// As [`or`](Self::or).
+    pub fn standard_webhooks(secret: impl Into<Vec<u8>>) -> Result<Self, InvalidSecret> {
         Self::new(Method::Hmac(Scheme::StandardWebhooks)).or(secret)
     }
 
@@ -68,14 +77,18 @@ impl Signature {
     }
 
     fn new(method: Method) -> Self {
-        Self { method, secrets: Vec::new(), tolerance: TOLERANCE }
+        Self { method, keys: Vec::new(), tolerance: TOLERANCE }
     }
 
     /// Accepts an additional secret, for use during secret rotation.
-    #[must_use]
-    pub fn or(mut self, secret: impl Into<Vec<u8>>) -> Self {
-        self.secrets.push(secret.into());
-        self
+    ///
+    /// # Errors
+    /// Fails if the secret is empty or not in the scheme's encoding.
+    pub fn or(mut self, secret: impl Into<Vec<u8>>) -> Result<Self, InvalidSecret> {
+        if let Some(scheme) = self.scheme() {
+            self.keys.extend(scheme.keys(&secret.into())?);
+        }
+        Ok(self)
     }
 
     /// Sets how far a signature's timestamp may be from the current time. The default is 5 minutes. Only Stripe and
@@ -84,24 +97,6 @@ impl Signature {
     pub fn tolerance(mut self, tolerance: Duration) -> Self {
         self.tolerance = tolerance;
         self
-    }
-
-    /// Checks the secrets, so that a service can refuse to start without them. [`webhook`](crate::webhook()) only logs
-    /// an unusable secret and ignores it.
-    ///
-    /// # Errors
-    /// Fails if any secret is empty or not in the scheme's encoding.
-    pub fn validate(self) -> Result<Self, InvalidSecret> {
-        self.invalid_secret().map_or(Ok(self), Err)
-    }
-
-    pub(crate) fn invalid_secret(&self) -> Option<InvalidSecret> {
-        self.secrets.iter().find_map(|secret| self.scheme()?.keys(secret).err())
-    }
-
-    /// Returns the HMAC keys of the usable secrets.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.secrets.iter().filter_map(|secret| self.scheme()?.keys(secret).ok()).flatten()
     }
 
     /// Returns `None` for a custom verifier.
@@ -117,11 +112,12 @@ impl Signature {
         now: SystemTime,
     ) -> Result<(), VerifyError> {
         let SignatureHeaders { prefix, timestamp, signatures } = scheme.parse(headers)?;
-        let matches = self.keys().filter_map(|key| Hmac::<Sha256>::new_from_slice(&key).ok()).any(|mac| {
-            // Hash the body once per key: an unauthenticated caller chooses the number of signatures.
-            let mac = mac.chain_update(&prefix).chain_update(body);
-            signatures.iter().any(|signature| mac.clone().verify_slice(signature).is_ok())
-        });
+        let matches =
+            self.keys.iter().filter_map(|key| Hmac::<Sha256>::new_from_slice(key).ok()).any(|mac| {
+                // Hash the body once per key: an unauthenticated caller chooses the number of signatures.
+                let mac = mac.chain_update(&prefix).chain_update(body);
+                signatures.iter().any(|signature| mac.clone().verify_slice(signature).is_ok())
+            });
         if !matches {
             return Err(VerifyError::invalid(
                 "the signature does not match; check the secret, and that no proxy alters the body",
@@ -137,18 +133,18 @@ impl Signature {
     }
 }
 
-/// Returns the headers with which a sender would sign `body` now, using the first usable secret.
+/// Returns the headers with which a sender would sign `body` now, using the first secret.
 ///
 /// Standard Webhooks also signs a `webhook-id`. It is derived from the body, so the same body is a redelivery. Add the
 /// unsigned delivery id of GitHub or Shopify yourself.
 ///
 /// # Panics
-/// Panics if the signature has a custom verifier, or no usable secret.
+/// Panics if the signature has a custom verifier.
 #[must_use]
 pub fn sign_webhook(signature: &Signature, body: impl AsRef<[u8]>) -> HeaderMap {
     let scheme = signature.scheme().expect("`sign_webhook` cannot sign for a custom verifier");
-    let key = signature.keys().next().expect("`sign_webhook` needs a usable secret");
-    let mac = Hmac::<Sha256>::new_from_slice(&key).expect("HMAC takes a key of any length");
+    let key = &signature.keys[0];
+    let mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes a key of any length");
     let (body, now) = (body.as_ref(), UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
     let sign =
         |prefix: &str| mac.clone().chain_update(prefix).chain_update(body).finalize().into_bytes().to_vec();

@@ -40,8 +40,9 @@ pub struct Webhook<H: Handler<Arguments: Arguments>> {
 ///     Ok(())
 /// }
 ///
-/// # fn routes(pool: PgPool, secret: String) -> Router {
-/// Router::new().route("/webhooks/stripe", post(webhook::<paid>(&pool, Signature::stripe(secret))))
+/// # fn routes(pool: PgPool, secret: String) -> Result<Router, handstamp::BoxError> {
+/// let router = Router::new().route("/webhooks/stripe", post(webhook::<paid>(&pool, Signature::stripe(secret)?)));
+/// # Ok(router)
 /// # }
 /// ```
 ///
