@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use handstamp::{BoxError, Effects, Json, Message, State, apply_with_state, idempotent, may_have_acted};
+use handstamp::{BoxError, Effects, Json, Message, State, apply_with_state, idempotent};
 use serde::Deserialize;
 use sqlx::PgPool;
 
@@ -40,7 +40,7 @@ async fn welcome(
     State(server): State<MailServer>,
     fx: &mut Effects,
 ) -> Result<(), BoxError> {
-    server.send(&new.address).await.map_err(may_have_acted)?;
+    server.send(&new.address).await?;
     fx.execute("INSERT INTO example_welcomes (address) VALUES ($1)", (new.address,));
     Ok(())
 }

@@ -1,4 +1,6 @@
-//! Pays sellers through a provider without idempotency keys. Each payout ends once, as paid, failed, cancelled or in doubt.
+//! Pays sellers through a provider that takes idempotency keys. Each payout ends once, as paid, failed or cancelled.
+//!
+//! A payout whose calls all go unanswered stays pending, as a dead letter. Replay that once the provider is back.
 //!
 //! Set `DATABASE_URL`, then: `cargo run -p examples --example payouts`
 //!
@@ -21,7 +23,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use handstamp::{
     BoxError, Effects, Job, JobCancellation, JobFailure, JobRef, Json, Outbox, State, Timer, Worker,
-    idempotent, may_have_acted, postpone, reject,
+    idempotent, postpone, reject, retry_after,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -43,21 +45,21 @@ struct Payout {
 
 #[idempotent(
     consumer = "payouts", key = job_id, workers = 4, attempts = 3, retry_for = off, on_dead = record_failure,
-    effect = lease("30 seconds"), on_unknown = park
+    effect = lease("30 seconds"), on_unknown = retry
 )]
 async fn pay(
     Json(payout): Json<Payout>,
     State(provider): State<Provider>,
     fx: &mut Effects,
 ) -> Result<(), BoxError> {
-    match provider.transfer(&payout).await?.trim() {
+    match provider.transfer(&payout, &fx.call().idempotency_key).await?.trim() {
         "paid" => {
             fx.execute(END_PAYOUT, (payout.id, "paid".to_owned()));
             Ok(())
         }
         "declined" => Err(reject("the provider declined the payout").into()),
-        "busy" => Err("the provider is busy".into()),
-        _ => Err(may_have_acted("the provider's answer was lost").into()),
+        "busy" => Err(retry_after(Duration::from_millis(500), "the provider is busy").into()),
+        other => Err(format!("the provider answered {other:?}").into()),
     }
 }
 
@@ -68,7 +70,6 @@ async fn record_failure(
     conn: &mut PgConnection,
 ) -> sqlx::Result<()> {
     let state = match failure.reason.as_str() {
-        _ if failure.may_have_acted => "in doubt",
         // By an operator. The route below submits no failure job.
         "cancelled" => "cancelled",
         _ => "failed",
@@ -174,15 +175,15 @@ impl IntoResponse for ApiError {
 struct Provider(Option<String>);
 
 impl Provider {
-    async fn transfer(&self, payout: &Payout) -> Result<String, BoxError> {
+    async fn transfer(&self, payout: &Payout, key: &str) -> Result<String, BoxError> {
         let Some(address) = &self.0 else {
             return Ok(if payout.cents == 0 { "declined" } else { "paid" }.to_owned());
         };
-        let (request, mut answer) = (serde_json::to_string(payout)? + "\n", String::new());
-        // Only a failure to connect proves that no money has moved.
+        let request = json!({ "id": payout.id, "cents": payout.cents, "idempotency_key": key });
+        let (request, mut answer) = (format!("{request}\n"), String::new());
         let mut stream = TcpStream::connect(address.as_str()).await?;
-        stream.write_all(request.as_bytes()).await.map_err(may_have_acted)?;
-        stream.read_to_string(&mut answer).await.map_err(may_have_acted)?;
+        stream.write_all(request.as_bytes()).await?;
+        stream.read_to_string(&mut answer).await?;
         Ok(answer)
     }
 }

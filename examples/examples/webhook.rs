@@ -44,7 +44,7 @@ async fn main() -> anyhow::Result<()> {
     // No unique key: a second payment would show.
     sqlx::raw_sql("CREATE TABLE payments (invoice TEXT NOT NULL)").execute(&pool).await?;
     let app =
-        Router::new().route("/webhooks/stripe", post(webhook::<paid>(&pool, Signature::stripe(SECRET))));
+        Router::new().route("/webhooks/stripe", post(webhook::<paid>(&pool, Signature::stripe(SECRET)?)));
 
     // Simulate Stripe's deliveries.
     for attempt in ["first", "second"] {

@@ -159,7 +159,7 @@ pub use handstamp_inbox::api::effects::Call;
 pub use handstamp_inbox::api::effects::{Effect, EffectArguments, Effects};
 #[doc(inline)]
 pub use handstamp_inbox::api::follow_up::{
-    AsConnection, AsTransaction, InvalidSchedule, Job, JobHandler, Schedule, Timer, TimerAction,
+    AsConnection, AsTransaction, InvalidSchedule, Job, JobHandler, JobKey, Schedule, Timer, TimerAction,
 };
 #[doc(inline)]
 pub use handstamp_inbox::api::handler::Handler;

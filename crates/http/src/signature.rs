@@ -213,15 +213,15 @@ mod tests {
     fn a_signature_is_valid_only_for_its_body_and_secret() {
         let by_github = "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17";
         for (signature, value) in [
-            (Signature::github("It's a Secret to Everybody"), by_github),
-            (Signature::shopify("hush"), "eWqogvoUoHfxGozoOur/6mK8fpong0+pPgXKo6qlu0Q="),
-            (Signature::stripe("whsec_test"), BY_STRIPE),
+            (Signature::github("It's a Secret to Everybody").unwrap(), by_github),
+            (Signature::shopify("hush").unwrap(), "eWqogvoUoHfxGozoOur/6mK8fpong0+pPgXKo6qlu0Q="),
+            (Signature::stripe("whsec_test").unwrap(), BY_STRIPE),
         ] {
             assert_eq!(result(&signature, value, BODY, NOW), Valid, "{signature:?}");
             assert_eq!(result(&signature, value, b"Hello, World?", NOW), Invalid);
-            let other = Signature { secrets: vec![b"another".to_vec()], ..signature.clone() };
+            let other = Signature { keys: vec![b"another".to_vec()], ..signature.clone() };
             assert_eq!(result(&other, value, BODY, NOW), Invalid, "{signature:?}");
-            assert_eq!(result(&other.or(signature.secrets[0].clone()), value, BODY, NOW), Valid);
+            assert_eq!(result(&other.or(signature.keys[0].clone()).unwrap(), value, BODY, NOW), Valid);
             let unsigned =
                 signature.verify_hmac(signature.scheme().unwrap(), &HeaderMap::new(), BODY, UNIX_EPOCH);
             assert_eq!(unsigned.unwrap_err().result, Missing);
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_timestamp_is_valid_for_five_minutes_in_either_direction() {
-        let stripe = Signature::stripe("whsec_test");
+        let stripe = Signature::stripe("whsec_test").unwrap();
         for (now, expected) in
             [(NOW - 301, Expired), (NOW - 300, Valid), (NOW + 300, Valid), (NOW + 301, Expired)]
         {
@@ -242,12 +242,12 @@ mod tests {
     #[test]
     fn errors_distinguish_malformed_headers_from_wrong_signatures() {
         for (signature, value, expected) in [
-            (Signature::github("s"), "757107", "malformed"),
-            (Signature::github("s"), "sha256=xy", "malformed"),
-            (Signature::shopify("s"), "not in base64", "malformed"),
-            (Signature::stripe("s"), "v1=00", "malformed"),
-            (Signature::stripe("s"), "t=x,v1=00", "malformed"),
-            (Signature::stripe("s"), "t=1", "does not match"),
+            (Signature::github("s").unwrap(), "757107", "malformed"),
+            (Signature::github("s").unwrap(), "sha256=xy", "malformed"),
+            (Signature::shopify("s").unwrap(), "not in base64", "malformed"),
+            (Signature::stripe("s").unwrap(), "v1=00", "malformed"),
+            (Signature::stripe("s").unwrap(), "t=x,v1=00", "malformed"),
+            (Signature::stripe("s").unwrap(), "t=1", "does not match"),
         ] {
             let error = verify(&signature, value, BODY, 0).unwrap_err().to_string();
             assert!(error.contains(expected), "{value}: {error}");
@@ -255,21 +255,18 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_secret_verifies_nothing() {
-        let with_empty_key = "sha256=2bbcfa9524f3218c7a34b30e6936f8b1a4516cb097f1a85a1c7d98b5977ec769";
-        assert_eq!(result(&Signature::github("s").or("").or("\n"), with_empty_key, BODY, 0), Invalid);
-    }
-
-    #[test]
     fn every_scheme_accepts_a_signed_body_and_no_other() {
-        let standard = Signature::standard_webhooks("whsec_c2VjcmV0");
+        let standard = Signature::standard_webhooks("whsec_c2VjcmV0").unwrap();
         let id = |body: &str| sign_webhook(&standard, body)["webhook-id"].clone();
         let first = id("a");
         assert_eq!(id("a"), first);
         assert_ne!(id("b"), first);
-        for signature in
-            [Signature::stripe("s"), Signature::shopify("s\n"), Signature::github("").or("s"), standard]
-        {
+        for signature in [
+            Signature::stripe("s").unwrap(),
+            Signature::shopify("s\n").unwrap(),
+            Signature::github("s").unwrap(),
+            standard,
+        ] {
             let (scheme, headers) = (signature.scheme().unwrap(), sign_webhook(&signature, BODY));
             signature.verify_hmac(scheme, &headers, BODY, SystemTime::now()).unwrap();
             let altered = signature.verify_hmac(scheme, &headers, b"other", SystemTime::now());
@@ -280,11 +277,11 @@ mod tests {
     #[test]
     #[should_panic(expected = "cannot sign for a custom verifier")]
     fn a_custom_verifier_cannot_sign() {
-        drop(sign_webhook(&Signature::custom(Signature::github("s")), BODY));
+        drop(sign_webhook(&Signature::custom(Signature::github("s").unwrap()), BODY));
     }
 
     #[test]
     fn secrets_are_not_printed() {
-        assert!(!format!("{:?}", Signature::stripe("whsec_test")).contains("whsec"));
+        assert!(!format!("{:?}", Signature::stripe("whsec_test").unwrap()).contains("whsec"));
     }
 }

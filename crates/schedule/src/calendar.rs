@@ -96,12 +96,10 @@ mod tests {
     #[test]
     fn an_interval_keeps_its_phase_and_runs_only_its_latest_period() {
         let calendar = Schedule::every(Duration::from_secs(10)).calendar().unwrap();
-        for (now, due, missed) in
-            [(3_000, 3_000, 0), (12_999, 3_000, 0), (13_000, 13_000, 1), (47_000, 43_000, 4)]
-        {
+        for (now, due) in [(3_000, 3_000), (12_999, 3_000), (13_000, 13_000), (47_000, 43_000)] {
             assert_eq!(
                 calendar.fire(calendar.after(-7_000), now),
-                Firing { due, missed, next: Occurrence { at: due + 10_000, local: 0 } }
+                Firing { due, next: Occurrence { at: due + 10_000, local: 0 } }
             );
         }
     }
@@ -115,9 +113,10 @@ mod tests {
 
     #[test]
     fn stored_schedules_stay_readable() {
-        for text in ["every 60000", "every 60000 without overlap", "cron Europe/Berlin 0 2 * * MON-FRI"] {
+        for text in ["every 60000", "cron Europe/Berlin 0 2 * * MON-FRI"] {
             assert_eq!(Schedule::decode(text).unwrap().encode(), text);
         }
+        assert_eq!(Schedule::decode("every 60000 without overlap"), Schedule::decode("every 60000"));
         assert!(Schedule::decode("solar dawn").is_err());
     }
 }

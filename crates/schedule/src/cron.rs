@@ -92,7 +92,7 @@ mod tests {
         let mut due = calendar.after(at(start));
         for time in expected {
             let firing = calendar.fire(due, due.at + 1_500);
-            assert_eq!((firing.due, firing.missed), (at(time), 0), "{expression}: {time}");
+            assert_eq!(firing.due, at(time), "{expression}: {time}");
             due = firing.next;
         }
     }
@@ -159,13 +159,13 @@ mod tests {
 
     #[test]
     fn only_the_latest_missed_period_runs() {
-        for (expression, now, due, missed, next) in [
-            ("0 2 * * *", "2027-01-04T09:00", "2027-01-04T02:00", 3, "2027-01-05T02:00"),
-            ("*/5 * * * *", "2028-01-01T00:07", "2028-01-01T00:05", MAX_MISSED, "2028-01-01T00:10"),
+        for (expression, now, due, next) in [
+            ("0 2 * * *", "2027-01-04T09:00", "2027-01-04T02:00", "2027-01-05T02:00"),
+            ("*/5 * * * *", "2028-01-01T00:07", "2028-01-01T00:05", "2028-01-01T00:10"),
         ] {
             let calendar = Schedule::cron(expression, "UTC").unwrap().calendar().unwrap();
             let firing = calendar.fire(calendar.after(at("2027-01-01T00:00")), at(now));
-            assert_eq!((firing.due, firing.missed, firing.next.at), (at(due), missed, at(next)));
+            assert_eq!((firing.due, firing.next.at), (at(due), at(next)));
         }
     }
 

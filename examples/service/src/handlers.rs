@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use handstamp::{
-    BoxError, Caller, Effects, Inbox, Job, Json, Period, State, Timer, TimerName, idempotent, may_have_acted,
-    reject,
+    BoxError, Caller, Effects, Inbox, Job, Json, Period, State, Timer, TimerName, idempotent, reject,
 };
 use serde_json::{Value, json};
 use sqlx::{PgConnection, PgPool, Postgres};
@@ -63,7 +62,7 @@ pub async fn charge(
     if repository::is_cancelled(&billing.pool, &id).await? {
         return Ok(());
     }
-    let charge_id = billing.provider.charge(&id, &fx.call().idempotency_key).await.map_err(may_have_acted)?;
+    let charge_id = billing.provider.charge(&id, &fx.call().idempotency_key).await?;
     fx.execute("UPDATE orders SET charge_id = $1 WHERE id = $2", (charge_id, id));
     Ok(())
 }
@@ -117,7 +116,8 @@ pub async fn record_payment(Json(event): Json<Value>, inbox: &mut Inbox<Postgres
         // An operator must refund or assign this payment.
         return Err(reject(format!("order {order_id} is unknown, cancelled or already paid")).into());
     }
-    inbox.cancel_timer(TimerName::job::<expire_order>(order_id)).await?;
+    // An expiry that is already running finds the order paid.
+    let _ = inbox.cancel_timer(TimerName::job::<expire_order>(order_id)).await?;
     inbox.publish(OrderEvent::Paid { order_id: order_id.to_owned() }.record(order_id)?).await?;
     Ok(())
 }

@@ -35,7 +35,7 @@ async fn main() -> Result<(), BoxError> {
     // Clients connect from outside a container. Elsewhere, set BIND_ADDRESS=127.0.0.1.
     let address = setting("BIND_ADDRESS", IpAddr::from([0, 0, 0, 0]))?;
     PrometheusBuilder::new().with_http_listener((address, setting("METRICS_PORT", 9000)?)).install()?;
-    let signature = Signature::stripe(required("STRIPE_WEBHOOK_SECRET")?).validate()?;
+    let signature = Signature::stripe(required("STRIPE_WEBHOOK_SECRET")?)?;
 
     // The worker plans with half of these connections.
     let pool = PgPoolOptions::new().max_connections(20).connect(&required("DATABASE_URL")?).await?;

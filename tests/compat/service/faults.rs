@@ -49,7 +49,7 @@ macro_rules! fault_handlers {
                 "repeat" => {
                     let schedule = match id {
                         "cron" => Schedule::cron("0 0 29 2 *", "Europe/Berlin")?,
-                        _ => Schedule::every(7 * DAY).without_overlap(),
+                        _ => Schedule::every(7 * DAY),
                     };
                     outbox.schedule(&mut transaction, Timer::repeating(id, schedule, job)).await?
                 }

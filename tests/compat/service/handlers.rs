@@ -116,7 +116,7 @@ macro_rules! shared_handlers {
         }
 
         pub async fn run(pool: &Pool<$db>, arguments: &[&str]) -> Result<(), BoxError> {
-            let signature = handstamp::Signature::github("test-secret");
+            let signature = handstamp::Signature::github("test-secret").expect("a usable secret");
             let webhook = || {
                 let webhook = handstamp::webhook::<by_github>(pool, signature);
                 axum::Router::new().route("/webhook", axum::routing::post(webhook))
@@ -136,7 +136,7 @@ macro_rules! shared_handlers {
                     let result = handstamp::stored_result::<orders, String>(pool, &parse_message(message)?).await?;
                     println!("{}", result.ok_or("no stored result")?);
                 }
-                ["confirm", key] => println!("{}", handstamp::confirm_call(pool, key).await?),
+                ["confirm", key] => println!("{}", handstamp::confirm_call(&mut *pool.acquire().await?, key).await?),
                 ["worker", topic] => {
                     let worker = Worker::builder(pool.clone()).kafka(Kafka::from_env()?).group(topic);
                     Box::pin(crate::serve(pool, subscribe(worker.copy_dead_letters(), topic), webhook)).await?;

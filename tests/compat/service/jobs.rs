@@ -130,7 +130,11 @@ macro_rules! job_handlers {
                         TimerName::event("deadlines", "order 1"),
                         TimerName::event_via("alerts", "deadlines", "order 1"),
                     ] {
-                        println!("{}", outbox.cancel_timer(&mut transaction, name).await?);
+                        println!(
+                            "{}",
+                            outbox.cancel_timer(&mut transaction, name).await?
+                                == handstamp::JobCancellation::Cancelled
+                        );
                     }
                 }
                 _ => return Err(format!("unknown command `{command}`").into()),

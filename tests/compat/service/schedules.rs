@@ -26,7 +26,7 @@ macro_rules! schedule_handlers {
 
         async fn record_period(label: &str, period: Period, inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
             let due = period.due.duration_since(std::time::UNIX_EPOCH)?.as_millis();
-            let effect = format!("{label} due={due} missed={}", period.missed);
+            let effect = format!("{label} due={due}");
             sqlx::query(RECORD).bind(effect).bind(crate::build_label()).execute(&mut **inbox).await?;
             Ok(())
         }

@@ -17,7 +17,7 @@ async fn wires(
     tokio::task::yield_now().await;
     match (is_outage(), &*id) {
         (true, "calling") => std::process::exit(0),
-        (true, _) => return Err(handstamp::may_have_acted("the bank did not answer").into()),
+        (true, _) => return Err("the bank did not answer".into()),
         (false, _) => {}
     }
     let key = effects.call().idempotency_key.clone();
@@ -31,7 +31,7 @@ async fn recalls(
     failure: JobFailure,
     conn: &mut PgConnection,
 ) -> sqlx::Result<()> {
-    let effect = format!("recalls:{} may_have_acted={}", failure.id, failure.may_have_acted);
+    let effect = format!("recalls:{}", failure.id);
     sqlx::query(RECORD).bind(effect).bind(crate::build_label()).execute(conn).await.map(drop)
 }
 

@@ -105,7 +105,7 @@ async fn schedules_keep_their_rules(release: Release, dialect: Dialect) {
     let timers = timers.as_array().expect("a list").iter();
     let mut rules: Vec<_> = timers.filter_map(|timer| timer["schedule"].as_str()).collect();
     rules.sort_unstable();
-    assert_eq!(rules, ["at 0 0 29 2 * in Europe/Berlin", "every 7 days without overlap"]);
+    assert_eq!(rules, ["at 0 0 29 2 * in Europe/Berlin", "every 7 days"]);
 }
 
 async fn calls_stay_in_doubt(release: Release) {
@@ -116,7 +116,13 @@ async fn calls_stay_in_doubt(release: Release) {
             .wait_for_count(&format!("{} AND replay_at IS NOT NULL", Database::open_rows(consumer)), 0)
             .await;
     }
-    worker.stop().await;
     assert_eq!(database.applied(Current, "wires").await, ["wires:calling"]);
-    assert_eq!(database.applied(Current, "recalls").await, ["recalls:in-doubt may_have_acted=true"]);
+    assert_eq!(database.applied(Current, "recalls").await, [""; 0]);
+
+    // The release has submitted the failure job, which now waits for an operator.
+    let rows = format!("{} AND reason = 'unknown'", Database::open_rows("recalls"));
+    let id = database.column("id", &rows).await.concat();
+    Current.cli_json(&database, &format!("dlq replay {id}")).await;
+    worker.stop().await;
+    assert_eq!(database.applied(Current, "recalls").await, ["recalls:in-doubt"]);
 }

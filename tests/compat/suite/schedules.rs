@@ -48,19 +48,19 @@ async fn schedules_fire_once_and_keep_their_phase(release: Release, dialect: Dia
     let (released, next) =
         (database.column(state, SCHEDULES).await, database.column("next_ms", SCHEDULES).await);
     assert_eq!(released.len(), 2);
-    // Two periods are then due, of which only the later runs.
+    // Two periods are then due, and both run.
     let rewind = format!(
         "UPDATE handstamp.timers SET next_ms = next_ms - {} WHERE schedule = 'every {DAY_MS}'",
         2 * DAY_MS
     );
     database.execute(&rewind).await;
     let worker = Current.schedule_worker(&database).await;
-    database.wait_for_count("applied WHERE idempotency_key LIKE '% due=%'", 2).await;
+    database.wait_for_count("applied WHERE idempotency_key LIKE '% due=%'", 4).await;
     worker.stop().await;
 
     for (label, next) in ["digests", "renewals:north"].into_iter().zip(next) {
-        let due = next.parse::<i64>().expect("a time") - DAY_MS;
-        assert_eq!(database.applied(Current, label).await, [format!("{label} due={due} missed=1")]);
+        let due = [2, 1].map(|days| next.parse::<i64>().expect("a time") - days * DAY_MS);
+        assert_eq!(database.applied(Current, label).await, due.map(|due| format!("{label} due={due}")));
     }
     assert_eq!(database.column(state, SCHEDULES).await, released);
     run(Current.service(&database, &["repeat"])).await;

@@ -23,7 +23,7 @@ fn run(bytes: &[u8]) {
     assert!(form_payload(bytes).is_none_or(|payload| payload.len() + "payload=".len() <= bytes.len()));
 
     for new in [Signature::stripe, Signature::shopify, Signature::github, Signature::standard_webhooks] {
-        let signature = new("c2VjcmV0").tolerance(Duration::MAX);
+        let signature = new("c2VjcmV0").expect("a usable secret").tolerance(Duration::MAX);
         let request = Request::post("/").header("webhook-id", "1").header("webhook-timestamp", "1");
         let Ok(request) = request.header(signature.secret_headers()[0], bytes).body(()) else { return };
         // The input is also the body, and cannot contain its own signature.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use handstamp::testing::register;
 use handstamp::{
     BoxError, Effects, EventId, Inbox, Job, JobCancellation, JobFailure, JobRef, JobState, Kafka, Outbox,
-    Period, Record, State, Timer, TimerName, Worker, apply, idempotent, may_have_acted, reject,
+    Period, Record, State, Timer, TimerName, Worker, apply, idempotent, reject,
 };
 use handstamp_tests::{Running, TestTopic, kafka_brokers, unique};
 use sqlx::{PgConnection, Postgres};
@@ -131,7 +131,7 @@ async fn charge(
 ) -> Result<(), BoxError> {
     tokio::task::yield_now().await;
     if calls.fetch_add(1, Ordering::Relaxed) == 0 {
-        return Err(may_have_acted("no response").into());
+        return Err("no response".into());
     }
     fx.execute(INSERT, (event,));
     Ok(())

@@ -47,11 +47,10 @@ on_both! {
             let timer = Timer::repeating(name, Schedule::every(Duration::from_mins(minutes)), Job::untyped("charges", &0));
             outbox.schedule(&mut *fixture.pool.acquire().await.unwrap(), timer).await.unwrap();
         }
-        fixture.execute("UPDATE handstamp.timers SET name = '', declared_until = next_ms, missed = 3 WHERE name = 'declared'").await;
+        fixture.execute("UPDATE handstamp.timers SET name = '', declared_until = next_ms WHERE name = 'declared'").await;
         let all = cli.json(["timers", "list", "--json"]).await;
         let schedules = all.as_array().unwrap().iter().map(|timer| timer["schedule"].as_str());
         assert!(schedules.eq([None, Some("every 90 minutes"), None, Some("every 3 hours")]), "{all}");
-        assert!(cli.run(["timers", "list"]).await.done().contains("; 3 missed"));
 
         fixture.execute("UPDATE handstamp.timers SET next_ms = 1 WHERE name = 'digest'").await;
         assert!(cli.run(["doctor"]).await.stdout.contains("a schedule of `charges` is overdue"));

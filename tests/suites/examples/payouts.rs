@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use handstamp_inbox::calls::Verdict;
+use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_tests::{ChildProcess, TestDatabase, eventually, reached};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -30,9 +32,11 @@ struct Ledger {
     calls: usize,
     /// A payout's id for each transfer of money.
     transfers: Vec<String>,
+    /// The number of calls with each idempotency key.
+    keys: BTreeMap<String, usize>,
 }
 
-/// A provider that never deduplicates. A payout's id selects its answer.
+/// A provider that deduplicates by key. A payout's id selects its answer.
 struct Provider {
     address: String,
     ledger: watch::Receiver<Ledger>,
@@ -58,18 +62,21 @@ impl Provider {
         let payout: Value = serde_json::from_str(&line)?;
         let id = payout["id"].as_str().context("no id")?;
         let kind = id.split_once('-').map_or(id, |(kind, _)| kind);
+        let (key, mut calls) = (payout["idempotency_key"].as_str().context("no key")?, 0);
         ledger.send_modify(|ledger| {
             ledger.calls += 1;
-            if !matches!(kind, "declined" | "busy") {
+            calls = *ledger.keys.entry(key.to_owned()).and_modify(|calls| *calls += 1).or_insert(1);
+            if calls == 1 && !matches!(kind, "declined" | "busy" | "dropped") {
                 ledger.transfers.push(id.to_owned());
             }
         });
         // The latency spreads the kills over the phases of a call.
         sleep(Duration::from_millis(random_below(30).into())).await;
-        match kind {
-            "lost" => {}
-            "hanging" => stream.read_to_string(&mut line).await.map(drop)?,
-            _ => stream.write_all(kind.as_bytes()).await?,
+        match (kind, calls) {
+            ("lost", 1) | ("silent", ..=3) | ("dropped", _) => {}
+            ("hanging", 1) => stream.read_to_string(&mut line).await.map(drop)?,
+            ("declined" | "busy", _) => stream.write_all(kind.as_bytes()).await?,
+            _ => stream.write_all(b"paid").await?,
         }
         Ok(())
     }
@@ -159,7 +166,10 @@ async fn each_payout_ends_once_under_random_kills() {
     for run in 0..6 {
         services.swap(0, random_below(2).into());
         let [victim, survivor] = &mut services;
-        let kinds = ["paid", "declined", "paid", "lost", "paid", "busy"].repeat(2);
+        let kinds = [
+            "paid", "declined", "silent", "lost", "paid", "busy", "paid", "paid", "dropped", "lost", "paid",
+            "busy",
+        ];
         let ids: Vec<_> =
             kinds.iter().enumerate().map(|(index, kind)| format!("{kind}-{run}-{index}")).collect();
         // Nine payouts are never cancelled, so these calls are certain.
@@ -181,15 +191,32 @@ async fn each_payout_ends_once_under_random_kills() {
     }
 
     // Once no job can run, no second ending can follow the audit.
-    let runnable = "SELECT count(*) FROM handstamp.unfinished_jobs WHERE state <> 'failed'";
+    let runnable = "SELECT count(*) FROM handstamp.unfinished_jobs WHERE state <> 'failed' OR may_have_acted";
     eventually(MAX_STALL, async || {
         // The leases take long to expire, and frequent polls would waste CPU time.
         sleep(Duration::from_millis(100)).await;
+        settle_doubts(&database, &provider).await;
         reached(sqlx::query_scalar(runnable).fetch_one(database.pool()).await?, 0_i64)
     })
     .await;
-    assert_eq!(services[0].payout("hanging").await["state"], "in doubt");
+    assert_eq!(services[0].payout("hanging").await["state"], "paid");
     audit(&database, &provider, &services[1], &cancelled).await;
+}
+
+/// Acts as an operator, who looks each payout in doubt up at the provider.
+async fn settle_doubts(database: &TestDatabase, provider: &Provider) {
+    let select =
+        "SELECT id, row_number FROM handstamp.unfinished_jobs WHERE state = 'failed' AND may_have_acted";
+    let doubts: Vec<(String, i64)> = sqlx::query_as(select).fetch_all(database.pool()).await.unwrap();
+    for (id, row) in doubts {
+        let selection = Selection { letters: vec![row], ..Selection::default() };
+        assert!(replays::drop_letters(database.pool(), &selection).await.is_err(), "{id} needs a verdict");
+        if provider.ledger.borrow().transfers.contains(&id) {
+            replays::request(database.pool(), &selection).await.unwrap();
+        } else {
+            replays::drop_with_verdict(database.pool(), &selection, Some(Verdict::NotActed)).await.unwrap();
+        }
+    }
 }
 
 /// Runs before the kills, which can put any call in doubt.
@@ -198,7 +225,7 @@ async fn force_each_ending(service: &Service) {
         ("paid", "paid"),
         ("declined", "failed"),
         ("busy", "failed"),
-        ("lost", "in doubt"),
+        ("lost", "paid"),
         ("delayed", "cancelled"),
     ];
     service.start_run("undisturbed", &endings.map(|(id, _)| id)).await;
@@ -228,12 +255,13 @@ async fn audit(database: &TestDatabase, provider: &Provider, service: &Service, 
         let transfers = provider.ledger.borrow().transfers.iter().filter(|paid| *paid == id).count();
         let job_state = match (ending.as_str(), transfers) {
             ("paid", 1) => "applied",
-            ("failed", 0) | ("in doubt", 0 | 1) => "failed",
+            ("failed", 0) => "failed",
             ("cancelled", 0) => "cancelled",
             _ => panic!("{id} has {transfers} transfers: {payout}"),
         };
         assert_eq!(payout["job"]["state"], job_state, "{id} is {payout}");
-        assert_eq!(ending == "cancelled", cancelled.contains(id), "{id} is {payout}");
+        let is_unpayable = ["declined", "busy", "dropped"].iter().any(|kind| id.starts_with(kind));
+        assert_eq!(ending != "paid", is_unpayable || cancelled.contains(id), "{id} is {payout}");
         *runs.entry(run).or_default().entry(ending).or_default() += 1;
     }
     for (run, counts) in runs {

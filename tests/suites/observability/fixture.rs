@@ -232,7 +232,8 @@ impl MetricsFixture {
         mac.update(body.as_bytes());
         let signature = format!("sha256={}", hex::encode(mac.finalize().into_bytes()));
         let request = Request::post("/").header("X-Hub-Signature-256", signature).body(Body::from(body));
-        let webhook = handstamp::webhook::<hooked>(&self.pool, Signature::github(SECRET));
+        let webhook =
+            handstamp::webhook::<hooked>(&self.pool, Signature::github(SECRET).expect("a usable secret"));
         webhook.call(request.expect("a request"), ()).await;
     }
 

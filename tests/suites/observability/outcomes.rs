@@ -141,7 +141,9 @@ async fn failing_direct_calls_end_the_readiness_of_workers_on_their_database() {
         apply::<called>(&pool, &event("resent")).await.unwrap_err();
         let unsigned =
             Request::post("/").header("event_id", uuid::Uuid::now_v7().to_string()).body(Body::from("{}"));
-        let response = webhook::<called>(&pool, Signature::github(SECRET)).call(unsigned.unwrap(), ()).await;
+        let response = webhook::<called>(&pool, Signature::github(SECRET).expect("a usable secret"))
+            .call(unsigned.unwrap(), ())
+            .await;
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
     })
     .await;

@@ -57,11 +57,5 @@ pub async fn timers() {
     fixture.execute("UPDATE handstamp.timers SET consumer = 0").await;
     fixture.until_some("handstamp_timers_fired_total", &[]).await;
     fixture.until_that(|_| warns(false)).await;
-
-    let missed = "INSERT INTO handstamp.timers
-                      (id, name, schedule, due_ms, next_ms, consumer, publisher, destination, topic, event_id, headers)
-                  SELECT 'b', 'b', 'every 86400000', 253402300799000, 1, min(id), 0, '', '', 'b', '' FROM handstamp.consumers";
-    fixture.execute(missed).await;
-    fixture.until_some("handstamp_periods_missed_total", &[("consumer", "observed")]).await;
     running.stop().await.expect("a clean stop");
 }

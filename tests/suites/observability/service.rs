@@ -101,7 +101,7 @@ impl Service {
         let data = json!({ "object": { "metadata": { "order_id": id } } });
         let body = json!({ "id": format!("evt_{id}"), "type": "payment_intent.succeeded", "data": data })
             .to_string();
-        let signed = sign_webhook(&Signature::stripe(SECRET), &body);
+        let signed = sign_webhook(&Signature::stripe(SECRET).expect("a usable secret"), &body);
         let headers = format!("stripe-signature: {}\r\n", signed["stripe-signature"].to_str().expect("text"));
         join_all([0, 1].map(|instance| self.retry(instance, "POST /webhooks/stripe", &headers, &body))).await;
     }

@@ -25,7 +25,7 @@ async fn each_webhook_event_has_a_span_in_the_senders_trace() {
     let request = Request::post("/")
         .header("X-Hub-Signature-256", format!("sha256={}", hex::encode(mac.finalize().into_bytes())))
         .header("traceparent", format!("00-{TRACE}-{PARENT}-01"));
-    let endpoint = webhook::<logs>(&fixture.pool, Signature::github(SECRET));
+    let endpoint = webhook::<logs>(&fixture.pool, Signature::github(SECRET).expect("a usable secret"));
     endpoint.call(request.body(Body::from(body)).unwrap(), ()).instrument(info_span!("http_request")).await;
 
     let lines = logged("inside the webhook's handler");
@@ -43,11 +43,10 @@ async fn each_webhook_event_has_a_span_in_the_senders_trace() {
 }
 
 #[tokio::test]
-async fn an_empty_webhook_secret_is_logged_at_startup_and_401s_at_a_limited_rate() {
+async fn refused_requests_are_logged_at_a_limited_rate() {
     let fixture = MetricsFixture::new().await;
     let count = |text| logged(text).iter().filter(|line| line.contains("traced-webhook")).count();
-    let endpoint = webhook::<logs>(&fixture.pool, Signature::github(""));
-    assert_eq!(count("every webhook request will get a 401: a webhook signing secret is empty"), 1);
+    let endpoint = webhook::<logs>(&fixture.pool, Signature::github(SECRET).expect("a usable secret"));
     for _ in 0..5 {
         let response = endpoint.clone().call(Request::new(Body::empty()), ()).await;
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);

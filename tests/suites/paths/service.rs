@@ -336,7 +336,10 @@ async fn post(router: Router, letter: &Letter) -> Result<(), String> {
     let mut request =
         Request::post("/accounts/7").header("Idempotency-Key", letter.event.number).header("tenant", "north");
     request = request.header("event_id", letter.event.number);
-    request.headers_mut().expect("a request").extend(sign_webhook(&Signature::github(SECRET), &body));
+    request
+        .headers_mut()
+        .expect("a request")
+        .extend(sign_webhook(&Signature::github(SECRET).expect("a usable secret"), &body));
     let Ok(response) = router.oneshot(request.body(Body::from(body)).expect("a request")).await;
     if response.status().is_success() { Ok(()) } else { Err(response.status().to_string()) }
 }

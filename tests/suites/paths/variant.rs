@@ -77,7 +77,7 @@ macro_rules! variant {
                 Input::Database => worker.consume_enqueued::<$name>(),
             },
             http: |pool, script| {
-                let signature = handstamp::Signature::github(crate::variant::SECRET);
+                let signature = handstamp::Signature::github(crate::variant::SECRET).expect("a usable secret");
                 axum::routing::post(handstamp::webhook_with_state::<$name>(pool, script, signature))
             },
             apply: Some(|pool, script, message, is_joined| {

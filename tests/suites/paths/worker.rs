@@ -121,7 +121,9 @@ impl TestWorker {
             .header("X-Hub-Signature-256", format!("sha256={}", hex::encode(mac.finalize().into_bytes())))
             .body(Body::from(body))
             .expect("a request");
-        let create = || webhook_with_state(&self.pool, &self.service, Signature::github(SECRET));
+        let create = || {
+            webhook_with_state(&self.pool, &self.service, Signature::github(SECRET).expect("a usable secret"))
+        };
         let webhook = self.webhook.get_or_init(create).clone();
         self.spawn(async move { webhook.call(request, ()).await.status().is_success() })
     }

@@ -1,7 +1,7 @@
 //! One purchase handler of each kind. `shop.sql` has their tables and their provider.
 
 use handstamp::{BoxError, Effects, EventId, Inbox, Job, State, WorkerBuilder};
-use handstamp::{idempotent, may_have_acted, reject};
+use handstamp::{idempotent, reject};
 use sqlx::{PgPool, Postgres};
 
 use crate::shop::{Kind, Source};
@@ -22,7 +22,7 @@ impl Provider {
         match &*answer {
             "done" => Ok(true),
             "not found" => Ok(false),
-            "lost" => Err(may_have_acted("the provider did not answer").into()),
+            "lost" => Err("the provider did not answer".into()),
             "declined" => Err(reject("the provider declined").into()),
             _ => Err(answer.into()),
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use handstamp::{BoxError, Effects, WorkerError, idempotent, may_have_acted, retry_after};
+use handstamp::{BoxError, Effects, WorkerError, idempotent, retry_after};
 use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_tests::{Running, eventually};
 use sqlx::PgConnection;
@@ -13,7 +13,7 @@ use crate::fixture::{SOON, WorkerFixture, event};
 #[idempotent(consumer = "credits", key = header("event_id"), effect = lease("60 seconds"), on_unknown = park, attempts = 1, retry_for = off, breaker = off)]
 #[expect(clippy::unused_async, reason = "handlers are async")]
 async fn unanswered(_: &mut Effects) -> Result<(), BoxError> {
-    Err(anyhow::Error::from(may_have_acted("timeout")).into())
+    Err(anyhow::anyhow!("timeout").into())
 }
 
 #[idempotent(consumer = "credits", key = header("event_id"), mode = stored)]

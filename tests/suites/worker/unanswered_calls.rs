@@ -1,6 +1,6 @@
 //! A call goes unanswered, and later attempts fail for certain.
 
-use handstamp::{BoxError, Effects, Job, Json, Outbox, idempotent, may_have_acted, reject};
+use handstamp::{BoxError, Effects, Job, Json, Outbox, idempotent, reject};
 use handstamp_tests::{Record, Running, eventually};
 
 use crate::fixture::{SOON, WorkerFixture};
@@ -10,7 +10,7 @@ const PAYOUTS: [&str; 3] = ["lost-then-down", "lost-then-rejected", "down"];
 async fn call_bank(payout: &str, is_repeat: bool) -> Result<(), BoxError> {
     tokio::task::yield_now().await;
     if payout.starts_with("lost") && !is_repeat {
-        Err(may_have_acted("no answer").into())
+        Err("no answer".into())
     } else if payout.ends_with("rejected") {
         Err(reject("the bank answered 400").into())
     } else {

@@ -184,8 +184,7 @@ fn dead_letters(stats: &StatsReport) -> Option<Finding> {
     });
     let total = counts.letters.values().sum::<u64>();
     let replay = format!("fix the cause, then run `handstamp dlq replay {consumer} --yes`");
-    let decide =
-        "may have taken effect or have a failure job, so check each, then drop it or replay it by ID";
+    let decide = "were rejected, may have taken effect or have a failure job, so check each, then drop it or replay it by ID";
     let remedy = match counts.undecided {
         0 => replay,
         // A blocked message follows its dead letter.

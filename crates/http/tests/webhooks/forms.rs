@@ -18,7 +18,7 @@ async fn takes_text(Text(form): Text, conn: &mut SqliteConnection) -> sqlx::Resu
 #[tokio::test]
 async fn githubs_form_and_json_encodings_are_the_same_event() {
     let pool = database().await;
-    let endpoint = webhook::<takes_json>(&pool, Signature::github(SECRET));
+    let endpoint = webhook::<takes_json>(&pool, Signature::github(SECRET).expect("a usable secret"));
     assert_eq!(Delivery::recorded("github-form").to(&endpoint).await, "200 applied");
     assert_eq!(Delivery::recorded("github-json").to(&endpoint).await, "200 duplicate");
     assert_eq!(effects(&pool).await, [NOTE]);
@@ -45,7 +45,10 @@ async fn a_filter_function_sees_the_payload_of_a_form() {
 #[tokio::test]
 async fn a_handler_that_can_read_the_raw_form_receives_it() {
     let (pool, form) = (database().await, Delivery::recorded("github-form"));
-    assert_eq!(form.to(&webhook::<takes_text>(&pool, Signature::github(SECRET))).await, "200 applied");
+    assert_eq!(
+        form.to(&webhook::<takes_text>(&pool, Signature::github(SECRET).expect("a usable secret"))).await,
+        "200 applied"
+    );
     assert_eq!(effects(&pool).await, [form.body]);
 }
 

@@ -13,7 +13,7 @@ async fn standard(EventId(id): EventId, message: Message, conn: &mut SqliteConne
 }
 
 fn of_any_age(secret: &str) -> Signature {
-    Signature::standard_webhooks(secret).tolerance(Duration::MAX)
+    Signature::standard_webhooks(secret).unwrap().tolerance(Duration::MAX)
 }
 
 #[tokio::test]
@@ -44,7 +44,7 @@ async fn a_standard_webhook_that_is_altered_or_old_is_unauthorized() {
     ] {
         assert_starts(&altered.to(&endpoint).await, "401 ");
     }
-    let strict = webhook::<standard>(&pool, Signature::standard_webhooks(SECRET));
+    let strict = webhook::<standard>(&pool, Signature::standard_webhooks(SECRET).unwrap());
     assert_starts(&original().to(&strict).await, "401 the signature's timestamp");
     assert!(effects(&pool).await.is_empty());
 }
@@ -53,26 +53,26 @@ async fn a_standard_webhook_that_is_altered_or_old_is_unauthorized() {
 async fn a_secret_works_in_each_common_spelling() {
     let (pool, from_file) = (database().await, format!("{SECRET}\r\n"));
     for (name, signature) in [
-        ("github-json", Signature::github(&*from_file)),
+        ("github-json", Signature::github(&*from_file).unwrap()),
         ("standard", of_any_age(&from_file)),
         ("standard", of_any_age(SECRET.trim_start_matches("whsec_"))),
         ("standard", of_any_age(SECRET.trim_end_matches('='))),
-        ("standard", of_any_age("whsec_AAAB").or(SECRET)),
+        ("standard", of_any_age("whsec_AAAB").or(SECRET).unwrap()),
     ] {
-        let endpoint = webhook::<by_id>(&pool, signature.validate().unwrap());
+        let endpoint = webhook::<by_id>(&pool, signature);
         assert_starts(&Delivery::recorded(name).to(&endpoint).await, "200 ");
     }
 }
 
 #[test]
-fn validate_reports_an_unusable_secret() {
+fn an_unusable_secret_is_refused() {
     for (signature, expected) in [
         (Signature::stripe(""), InvalidSecret::Empty),
-        (Signature::github("s").or("\n"), InvalidSecret::Empty),
+        (Signature::github("s").unwrap().or("\n"), InvalidSecret::Empty),
         (Signature::standard_webhooks("whsec_"), InvalidSecret::Empty),
         (Signature::standard_webhooks("whsec_not base64"), InvalidSecret::NotBase64),
     ] {
-        assert_eq!(signature.validate().unwrap_err(), expected);
+        assert_eq!(signature.unwrap_err(), expected);
     }
 }
 

@@ -25,7 +25,6 @@ use crate::failure::{Failure, FailureKind};
 use crate::keys::layout;
 use crate::server::ServerStore;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore, setup_failed};
-use handstamp_flow::{Order, Versions};
 
 /// An operator's change to a consumer.
 #[derive(Clone, Copy, Debug)]

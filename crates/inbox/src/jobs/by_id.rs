@@ -115,7 +115,7 @@ pub async fn retry(session: &mut dyn Session, job: &JobRef) -> sqlx::Result<bool
         let retry = "SELECT '' WHERE handstamp.retry_job($1, $2)";
         session.has_rows(retry, &[job.consumer.as_str().into(), job.id.as_str().into()]).await?
     } else {
-        let headers = Headers::default();
+        let headers = Headers::from_encoded(bytes::Bytes::new());
         let event =
             NewEvent { event_id: job.id.clone(), topic: String::new(), key: None, payload: None, headers };
         let row = comparison::ended_row(session, &job.consumer, NewJob::new(event, 0)?).await?;

@@ -6,7 +6,7 @@ use sqlx::Pool;
 
 use super::StatusStore;
 use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, expand, sql};
-use crate::dead_letters::replay_plan::may_be_done;
+use crate::dead_letters::replay_plan::needs_request;
 use crate::failure::{Failure, Reason};
 use crate::keys::ProcessedAt;
 use crate::transaction::HOUSEKEEPING;
@@ -33,7 +33,7 @@ pub struct ConsumerStats {
     pub letters: BTreeMap<String, u64>,
     /// How many of those will be retried automatically.
     pub retrying: u64,
-    /// How many of them a bulk replay skips, because they may have taken effect or have a failure job.
+    /// How many of them a bulk replay skips, because they were rejected, may have taken effect or have a failure job.
     pub undecided: u64,
     /// The number of jobs, and of messages stored for background processing (`mode = stored`).
     pub stored: u64,
@@ -133,7 +133,7 @@ pub async fn inbox_stats<DB: StatusStore>(pool: &Pool<DB>, pages: u32) -> Result
         stats.jobs += jobs;
         stats.waiting += waiting;
         stats.retrying += retrying;
-        stats.undecided += if may_be_done(&reason) { count } else { with_failure_job };
+        stats.undecided += if needs_request(&reason) { count } else { with_failure_job };
         if reason == Reason::Stored.as_str() {
             (stats.stored, stats.stored_jobs) = (count, jobs);
         } else {

@@ -73,7 +73,7 @@ pub async fn run_now<DB: TransactionStore>(pool: &Pool<DB>, id: &str, run: Uuid)
                 "the schedule has an unfinished run, and runs never overlap; see `handstamp jobs list`";
             return Err(Failure::new(FailureKind::Configuration, text));
         }
-        let due = uuid_timestamp(&Key::uuid(run)).unwrap_or(now_ms);
+        let due = Key::uuid(run).ok().as_ref().and_then(uuid_timestamp).unwrap_or(now_ms);
         let name = name.unwrap_or_default();
         let event_id = period_id(&name, due);
         (event.event_id, event.headers) = (event_id.clone(), with_period(&event.headers, due));

@@ -31,7 +31,7 @@ async fn pay(Json(cents): Json<u32>, conn: &mut Connection) -> Result<(), BoxErr
 
 #[idempotent(consumer = "refunds", key = header("event_id"))]
 async fn refund(Json(cents): Json<u32>, failure: JobFailure, conn: &mut Connection) -> sqlx::Result<()> {
-    record(&format!("{} {cents} {} {}", failure.id, failure.reason, failure.may_have_acted), conn).await
+    record(&format!("{} {cents} {}", failure.id, failure.reason), conn).await
 }
 
 async fn with_payouts(jobs: &[(&str, u32)]) -> Database<Store> {
@@ -79,9 +79,9 @@ async fn assert_refused(database: &Database<Store>, job: Job) {
 }
 
 #[tokio::test]
-async fn one_id_follows_a_job_from_its_timer_to_its_corrected_payload() {
+async fn one_id_follows_a_job_from_its_timer_to_its_retry() {
     let database = prepared().await;
-    let id = delay(&database, job("wrong").id("long".repeat(100))).await;
+    let id = delay(&database, job("right").id("long".repeat(100))).await;
     assert_eq!(status(&database, &id).await.state, JobState::Waiting);
     skip_an_hour(&database).await;
     mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 5, Some(HOUR)).await.unwrap();
@@ -93,7 +93,9 @@ async fn one_id_follows_a_job_from_its_timer_to_its_corrected_payload() {
         (JobState::Failed, 6, Some("declined"), false)
     );
 
-    submit(&database, job("right").id(&id)).await;
+    let mut connection = database.pool.acquire().await.unwrap();
+    assert!(OUTBOX.retry_job(&mut *connection, JobRef::new::<note>(&id)).await.unwrap());
+    drop(connection);
     assert_eq!(run(&database).await, ["right"]);
     assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters}").await, 0);
     let applied = status(&database, &id).await;
@@ -154,7 +156,7 @@ async fn a_worker_submits_one_failure_job_for_each_final_failure() {
     replays::drop_letters(&database.pool, &Selection::default()).await.unwrap();
     assert_eq!(
         run(&database).await,
-        ["a 1 failed false", "b 2 rejected false", "d 4 crashed false", "e 5 unknown true", "paid"]
+        ["a 1 failed", "b 2 rejected", "d 4 crashed", "e 5 unknown true", "paid"]
     );
 }
 
@@ -173,7 +175,7 @@ async fn only_a_replay_by_id_runs_a_job_after_its_failure_job() {
     assert_eq!(replays::request(pool, &by_reason).await.unwrap().undecided, [1]);
     assert_eq!(bulk_replay::request(pool, &[1]).await.unwrap().undecided, [1]);
     assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
-    assert_eq!(run(&database).await, ["a 5 failed false"]);
+    assert_eq!(run(&database).await, ["a 5 failed"]);
     assert_eq!(number(&database, "SELECT count(replay_at) FROM {dead_letters}").await, 0);
 
     let by_id = Selection { letters: vec![1], ..Selection::default() };
@@ -217,7 +219,7 @@ async fn only_an_operators_cancellation_of_an_unapplied_job_submits_the_failure_
     let rows = jobs::list(pool, jobs::JobFilter::default(), 0, 10).await.unwrap();
     jobs::cancel(pool, rows.iter().map(|row| row.id).collect()).await.unwrap();
     assert_eq!(timers::admin::cancel(pool, &TimerFilter::default(), false).await.unwrap().count, 1);
-    assert_eq!(run(&database).await, ["paid", "row 4 cancelled false", "timer 4 cancelled false"]);
+    assert_eq!(run(&database).await, ["paid", "row 4 cancelled", "timer 4 cancelled"]);
     assert_refused(&database, Job::new::<pay>(&4).id("row")).await;
 }
 
@@ -252,7 +254,7 @@ async fn a_job_that_keeps_timing_out_gets_a_failure_job() {
     );
     until_count(&database, "effect", 1).await;
     worker.stop().await.unwrap();
-    assert_eq!(effects(&database).await, ["a 5 failed false"]);
+    assert_eq!(effects(&database).await, ["a 5 failed"]);
 }
 
 #[tokio::test]
@@ -272,7 +274,7 @@ async fn a_worker_without_on_dead_cannot_suppress_the_failure_job_of_one_with_it
     );
     until_count(&database, "effect", 1).await;
     worker.stop().await.unwrap();
-    assert_eq!(effects(&database).await, ["a 2 rejected false"]);
+    assert_eq!(effects(&database).await, ["a 2 rejected"]);
     assert_eq!(number(&database, "SELECT count(*) FROM {failure_handlers}").await, 0);
 }
 
@@ -292,7 +294,7 @@ async fn a_copy_that_commits_after_the_failure_job_does_not_run() {
         slow.commit().await.unwrap();
         give_up().await;
     }
-    assert_eq!(run(&database).await, ["a 5 failed false"]);
+    assert_eq!(run(&database).await, ["a 5 failed"]);
 }
 
 #[idempotent(consumer = "entries", key = job_id, sequence(json("/version"), per = json("/account")))]

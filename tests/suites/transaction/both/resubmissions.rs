@@ -1,11 +1,11 @@
-//! Submitting an id again runs its job, unless that has applied.
+//! `retry_job` runs a failed job, and submitting its id again wakes a postponed one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use handstamp::testing::run_pending;
-use handstamp::{BoxError, Job, Json, State, Worker, idempotent, postpone, reject};
+use handstamp::{BoxError, Job, JobRef, Json, State, Worker, idempotent, postpone, reject};
 
 use super::handlers::record;
 use super::number;
@@ -26,7 +26,7 @@ async fn repaired(
 }
 
 #[tokio::test]
-async fn a_rejected_or_postponed_job_runs_once_when_it_is_submitted_again() {
+async fn a_rejected_or_postponed_job_runs_once_when_it_is_retried_or_submitted_again() {
     let job = |waits: bool, id: &str| Job::new::<repaired>(&waits).id(id);
     let jobs = [job(false, "a"), job(true, "b"), job(false, "c").key("c"), job(true, "d").key("d")];
     for together in [1, 4] {
@@ -35,6 +35,12 @@ async fn a_rejected_or_postponed_job_runs_once_when_it_is_submitted_again() {
             Worker::builder(database.pool.clone()).state(Arc::clone(&works)).consume_enqueued::<repaired>();
         run_pending(&worker).await.unwrap();
         for applied in [0, 4, 4] {
+            for id in ["a", "c"] {
+                OUTBOX
+                    .retry_job(&mut *database.pool.acquire().await.unwrap(), JobRef::new::<repaired>(id))
+                    .await
+                    .unwrap();
+            }
             for jobs in jobs.chunks(together) {
                 OUTBOX.submit_all(&mut *database.pool.acquire().await.unwrap(), jobs.to_vec()).await.unwrap();
             }

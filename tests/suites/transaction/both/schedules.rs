@@ -25,8 +25,7 @@ use crate::database::{Database, WAIT_TIMEOUT};
 const DAY: Duration = Duration::from_hours(24);
 
 async fn record_period(period: Period, conn: &mut Connection) -> sqlx::Result<()> {
-    record(&format!("{} {}", period.due.duration_since(UNIX_EPOCH).unwrap().as_millis(), period.missed), conn)
-        .await
+    record(&period.due.duration_since(UNIX_EPOCH).unwrap().as_millis().to_string(), conn).await
 }
 
 /// Declares one version of the consumer `reports`.
@@ -42,7 +41,6 @@ macro_rules! version {
 version!(each_second, every("1 second"));
 version!(hourly, every("1 hour"));
 version!(nightly, cron("30 2 * * *", "Asia/Kolkata"));
-version!(skipping, every("1 hour").without_overlap());
 version!(unscheduled);
 
 fn builder(database: &Database<Store>) -> WorkerBuilder<Store, ()> {
@@ -56,17 +54,11 @@ fn start(worker: WorkerBuilder<Store, ()>) -> Running {
     Running::with_intervals(worker, Intervals { inspect: Duration::from_millis(500), ..Intervals::default() })
 }
 
-/// Returns the due time and the missed periods of each run, and checks that they account for every period once.
-async fn periods(database: &Database<Store>, interval: Duration) -> Vec<(u128, u128)> {
-    let parse = |text: &String| {
-        text.split_once(' ').map(|(due, missed)| (due.parse().unwrap(), missed.parse().unwrap()))
-    };
-    let mut periods: Vec<(u128, u128)> = effects(database).await.iter().filter_map(parse).collect();
+/// Returns the due time of each run, and checks that no period is missing or repeated.
+async fn periods(database: &Database<Store>, interval: Duration) -> Vec<u128> {
+    let mut periods: Vec<u128> = effects(database).await.iter().filter_map(|due| due.parse().ok()).collect();
     periods.sort_unstable();
-    assert!(
-        periods.is_sorted_by(|before, (due, missed)| due - before.0 == (missed + 1) * interval.as_millis()),
-        "{periods:?}"
-    );
+    assert!(periods.is_sorted_by(|before, due| due - before == interval.as_millis()), "{periods:?}");
     periods
 }
 
@@ -112,14 +104,14 @@ async fn each_period_runs_once_through_restarts_of_several_workers() {
 }
 
 #[tokio::test]
-async fn after_downtime_only_the_latest_period_runs_whoever_else_was_up() {
+async fn after_downtime_every_period_runs_whoever_else_was_up() {
     let database = prepared().await;
     let other = start(builder(&database).consume_enqueued::<note>());
     run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
     execute(&database, "UPDATE {timers} SET next_ms = next_ms - 4 * 3600000").await;
     schedule(&database, Timer::after(Duration::ZERO, job("other"))).await.unwrap();
     until_count(&database, "effect", 1).await;
-    let due = u128::try_from(timers(&database).await[0].due_ms).unwrap() + 3 * HOUR.as_millis();
+    let due = u128::try_from(timers(&database).await[0].due_ms).unwrap();
     assert_eq!(
         timers::admin::list(&database.pool, &TimerFilter { overdue_only: true, ..TimerFilter::default() }, 9)
             .await
@@ -129,14 +121,14 @@ async fn after_downtime_only_the_latest_period_runs_whoever_else_was_up() {
     );
 
     let worker = start(builder(&database).consume_enqueued::<hourly>());
-    until_count(&database, "effect", 2).await;
+    until_count(&database, "effect", 5).await;
     worker.stop().await.unwrap();
     other.stop().await.unwrap();
-    assert_eq!((periods(&database, HOUR).await, timers(&database).await[0].missed), (vec![(due, 3)], 3));
+    assert_eq!(periods(&database, HOUR).await, [0, 1, 2, 3].map(|hours| due + hours * HOUR.as_millis()));
 }
 
 #[tokio::test]
-async fn a_paused_consumer_misses_its_periods() {
+async fn a_paused_consumer_catches_up() {
     let database = new_database().await;
     run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
     execute(&database, "UPDATE {consumers} SET paused = 'by a test'").await;
@@ -144,8 +136,8 @@ async fn a_paused_consumer_misses_its_periods() {
         assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), 0);
     }
     execute(&database, "UPDATE {consumers} SET paused = NULL").await;
-    assert_eq!(run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap(), 1);
-    assert_eq!(periods(&database, HOUR).await[0].1, 2);
+    assert_eq!(run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap(), 3);
+    assert_eq!(periods(&database, HOUR).await.len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,14 +164,14 @@ async fn a_test_advances_a_cron_schedule_period_by_period() {
     let database = new_database().await;
     let worker = builder(&database).consume_enqueued::<nightly>();
     assert_eq!(run_pending(&worker).await.unwrap(), 0);
-    for steps in [&[DAY][..], &[DAY / 2, DAY / 2], &[3 * DAY]] {
+    for (steps, runs) in [(&[DAY][..], 1), (&[DAY / 2, DAY / 2], 1), (&[3 * DAY], 3)] {
         for step in steps {
             advance::<nightly>(&database.pool, *step).await.unwrap();
         }
-        assert_eq!(run_pending(&worker).await.unwrap(), 1);
+        assert_eq!(run_pending(&worker).await.unwrap(), runs);
     }
-    let runs = periods(&database, DAY).await.into_iter().map(|(due, missed)| (due % DAY.as_millis(), missed));
-    assert!(runs.eq([0, 0, 2].map(|missed| (21 * HOUR.as_millis(), missed))));
+    let runs = periods(&database, DAY).await.into_iter().map(|due| due % DAY.as_millis());
+    assert!(runs.eq([21 * HOUR.as_millis(); 5]));
 }
 
 #[idempotent(consumer = "digests", key = header("event_id"))]
@@ -216,7 +208,10 @@ async fn setting_a_repeating_timer_again_loses_and_repeats_no_period() {
     assert_eq!(periods(&database, DAY).await.len(), 2);
 
     let name = TimerName::job::<digest>("account-7");
-    assert!(OUTBOX.cancel_timer(&mut *database.pool.acquire().await.unwrap(), name).await.unwrap());
+    assert_eq!(
+        OUTBOX.cancel_timer(&mut *database.pool.acquire().await.unwrap(), name).await.unwrap(),
+        handstamp::JobCancellation::Cancelled
+    );
     assert_eq!(advance_timers(&database.pool, 7 * DAY).await.unwrap(), 0);
 }
 
@@ -247,6 +242,7 @@ async fn a_move_to_the_west_skips_no_period() {
     set("Pacific/Honolulu").await;
     for period in [Duration::ZERO, 2 * HOUR] {
         assert_eq!(advance_timers(&database.pool, period).await.unwrap(), 1);
+        execute(&database, "DELETE FROM {dead_letters}").await;
     }
 }
 
@@ -290,12 +286,15 @@ async fn a_name_is_shared_with_timers_that_fire_once() {
         assert_eq!(schedule(&database, timer.if_absent()).await.unwrap(), first);
     }
     skip_an_hour(&database).await;
+    assert_eq!(schedule(&database, repeating("ignored").if_absent()).await.unwrap(), first);
+    assert_eq!(notes(&database).await, ["kept"]);
+    execute(&database, "DELETE FROM {dead_letters}").await;
     schedule(&database, repeating("replaced").if_absent()).await.unwrap();
     schedule(&database, Timer::after(HOUR, job("once")).name("a")).await.unwrap();
     for _ in 0..2 {
         advance_timers(&database.pool, HOUR + Duration::from_secs(1)).await.unwrap();
     }
-    assert_eq!(notes(&database).await, ["kept", "once"]);
+    assert_eq!(notes(&database).await, ["once"]);
 }
 
 #[tokio::test]
@@ -358,19 +357,32 @@ async fn a_version_without_the_schedule_leaves_its_due_period_after_an_outage() 
     assert_eq!(run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap(), 1);
 }
 
+#[idempotent(consumer = "sweeps", key = job_id, schedule = every("1 hour"))]
+async fn sweep(conn: &mut Connection) -> sqlx::Result<()> {
+    record("swept", conn).await
+}
+
 #[tokio::test]
-async fn periods_are_missed_while_a_run_is_unfinished() {
-    let database = new_database().await;
-    let worker = builder(&database).consume_enqueued::<skipping>();
-    run_pending(&worker).await.unwrap();
-    for steps in [&[1, 0, 0][..], &[1], &[1]] {
-        for jobs in steps {
-            assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), *jobs);
+async fn periods_wait_for_an_unfinished_run_and_merge_unless_the_handler_takes_them() {
+    for (takes_period, runs) in [(true, 4), (false, 2)] {
+        let database = new_database().await;
+        let worker = builder(&database);
+        let worker = if takes_period {
+            worker.consume_enqueued::<hourly>()
+        } else {
+            worker.consume_enqueued::<sweep>()
+        };
+        run_pending(&worker).await.unwrap();
+        for jobs in [1, 0, 0, 0] {
+            assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), jobs);
         }
-        assert_eq!(run_pending(&worker).await.unwrap(), 1);
+        assert_eq!(timers::schedules::overdue(&database.pool).await.unwrap(), []);
+        let id = timers(&database).await.remove(0).id;
+        let refusal = timers::run_now(&database.pool, &id, uuid::Uuid::now_v7()).await.unwrap_err();
+        assert!(refusal.to_string().contains("unfinished run"), "{refusal}");
+        assert_eq!(run_pending(&worker).await.unwrap(), runs);
+        assert_eq!(periods(&database, HOUR).await.len(), if takes_period { 4 } else { 0 });
     }
-    assert!(periods(&database, HOUR).await.iter().map(|(_, missed)| *missed).eq([0, 2, 0]));
-    assert_eq!(timers(&database).await[0].missed, 2);
 }
 
 #[idempotent(consumer = "exports", key = header("event_id"))]
@@ -380,12 +392,12 @@ async fn export(Json(waits): Json<bool>, _: &mut Connection) -> Result<(), BoxEr
 }
 
 #[tokio::test]
-async fn a_postponed_run_skips_periods_and_a_dead_letter_does_not() {
+async fn a_postponed_run_holds_its_schedule_and_a_dead_letter_does_not() {
     let database = new_database().await;
     let worker = builder(&database).consume_enqueued::<export>();
     run_pending(&worker).await.unwrap();
     for waits in [true, false] {
-        let hours = Schedule::every(HOUR).without_overlap();
+        let hours = Schedule::every(HOUR);
         schedule(&database, Timer::repeating(waits.to_string(), hours, Job::new::<export>(&waits)))
             .await
             .unwrap();
@@ -394,14 +406,13 @@ async fn a_postponed_run_skips_periods_and_a_dead_letter_does_not() {
         assert_eq!(advance_timers(&database.pool, HOUR).await.unwrap(), jobs);
         run_pending(&worker).await.unwrap();
     }
-    assert_eq!(number(&database, "SELECT missed FROM {timers} WHERE name = 'true'").await, 2);
 }
 
 #[tokio::test]
-async fn a_retrying_run_skips_periods_until_it_fails_permanently() {
+async fn a_retrying_run_holds_its_schedule_until_it_fails_permanently() {
     let database = new_database().await;
     let pool = &database.pool;
-    run_pending(&builder(&database).consume_enqueued::<skipping>()).await.unwrap();
+    run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
     assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 1);
     let id = number(&database, "SELECT id FROM {dead_letters}").await;
     mark_dead(pool, passable(id), Reason::Failed, "outage", 5, Some(DAY)).await.unwrap();
@@ -410,21 +421,17 @@ async fn a_retrying_run_skips_periods_until_it_fails_permanently() {
         replay_failed(pool, id.into(), Reason::Failed, "outage", retry_in).await.unwrap();
         assert_eq!(advance_timers(pool, HOUR).await.unwrap(), jobs);
     }
-    assert_eq!(timers(&database).await[0].missed, 2);
 }
 
 #[tokio::test]
-async fn the_due_periods_of_a_replaced_or_removed_schedule_run_or_are_missed() {
+async fn a_due_period_survives_a_new_schedule_but_not_its_removal() {
     let database = new_database().await;
-    for (successor, missed, jobs) in [(None, 3, 0), (Some("every 86400000"), 2, 1)] {
+    for (successor, jobs) in [(None, 0), (Some("every 86400000"), 1)] {
         run_pending(&builder(&database).consume_enqueued::<hourly>()).await.unwrap();
         execute(&database, "UPDATE {timers} SET next_ms = next_ms - 3 * 3600000, declared_until = 1").await;
         let id = handstamp_inbox::consumers::list(&database.pool).await.unwrap()[0].id;
         let mut own = [Declaration::new(id, "reports", successor)];
         declare(&database.pool, &mut own, Duration::ZERO).await.unwrap();
-        assert_eq!(
-            (own[0].missed, advance_timers(&database.pool, Duration::ZERO).await.unwrap()),
-            (missed, jobs)
-        );
+        assert_eq!(advance_timers(&database.pool, Duration::ZERO).await.unwrap(), jobs);
     }
 }

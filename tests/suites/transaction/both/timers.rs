@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use handstamp::testing::{enqueued, published, register};
 use handstamp::{
-    BoxError, EventId, Job, Json, Outbox, Record, SeaOrmConnection, Timer, TimerName, Worker, apply,
-    idempotent,
+    BoxError, EventId, Job, JobCancellation, Json, Outbox, Record, SeaOrmConnection, Timer, TimerName,
+    Worker, apply, idempotent,
 };
 use handstamp_tests::{Running, eventually};
 use sea_orm::{DatabaseConnection, TransactionTrait as _};
@@ -42,7 +42,7 @@ async fn schedule(database: &Database<Store>, timer: Timer) -> sqlx::Result<Stri
 }
 
 async fn cancel(database: &Database<Store>, timer: TimerName) -> sqlx::Result<bool> {
-    OUTBOX.cancel_timer(&mut *database.pool.acquire().await?, timer).await
+    Ok(OUTBOX.cancel_timer(&mut *database.pool.acquire().await?, timer).await? == JobCancellation::Cancelled)
 }
 
 /// Moves the timers an hour and a second closer, and fires those that are then due.
@@ -143,7 +143,10 @@ async fn a_rollback_undoes_setting_replacing_and_cancelling() {
         schedule(&database, Timer::after(HOUR, job(name)).name(name)).await.unwrap();
     }
     let mut transaction = database.pool.begin().await.unwrap();
-    assert!(OUTBOX.cancel_timer(&mut transaction, TimerName::job::<note>("a")).await.unwrap());
+    assert_eq!(
+        OUTBOX.cancel_timer(&mut transaction, TimerName::job::<note>("a")).await.unwrap(),
+        JobCancellation::Cancelled
+    );
     for name in ["b", "c"] {
         OUTBOX.schedule(&mut transaction, Timer::after(HOUR, job("undone")).name(name)).await.unwrap();
     }
@@ -205,7 +208,10 @@ async fn follow_up_work_commits_with_sea_orms_transaction() {
         OUTBOX.submit(&mut &transaction, job("now")).await.unwrap();
         OUTBOX.schedule(&mut transaction, Timer::after(HOUR, job("later"))).await.unwrap();
         OUTBOX.schedule(&mut transaction, Timer::after(HOUR, Record::to("events"))).await.unwrap();
-        assert!(OUTBOX.cancel_timer(&mut transaction, TimerName::job::<note>("a")).await.unwrap());
+        assert_eq!(
+            OUTBOX.cancel_timer(&mut transaction, TimerName::job::<note>("a")).await.unwrap(),
+            JobCancellation::Cancelled
+        );
         if commits { transaction.commit().await } else { transaction.rollback().await }.unwrap();
     }
     skip_an_hour(&database).await;
@@ -215,7 +221,7 @@ async fn follow_up_work_commits_with_sea_orms_transaction() {
 
 #[idempotent(consumer = "plans", key = header("event_id"))]
 async fn plan(EventId(id): EventId, db: &SeaOrmConnection<'_, Store>) -> Result<(), BoxError> {
-    let was_waiting = db.cancel_timer(TimerName::job::<note>("a")).await?;
+    let was_waiting = db.cancel_timer(TimerName::job::<note>("a")).await? == JobCancellation::Cancelled;
     db.submit(job(&was_waiting.to_string())).await?;
     db.schedule(Timer::after(HOUR, job(&id)).name(&id)).await?;
     if id == "failing" { Err("no".into()) } else { Ok(()) }

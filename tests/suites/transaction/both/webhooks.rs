@@ -4,15 +4,16 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use axum::routing::post;
 use axum::{Router, body};
-use handstamp::{Disposition, EventId, Json, Message, Signature, apply, idempotent, webhook};
+use handstamp::{Disposition, EventId, Json, Message, Signature, Worker, apply, idempotent, webhook};
 use handstamp_inbox::dead_letters;
+use handstamp_tests::Running;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 use sqlx::Pool;
 use tower::ServiceExt as _;
 
 use super::handlers::{Deposit, Obeys, record};
-use super::{Connection, Store, effects, keys, new_database};
+use super::{Connection, Store, effects, execute, keys, new_database, until_count};
 use crate::database::Database;
 
 const SECRET: &str = "hush";
@@ -24,7 +25,7 @@ async fn hooked(_: Json<Deposit>, EventId(id): EventId, conn: &mut Connection) -
 }
 
 fn app(pool: &Pool<Store>) -> Router {
-    let signature = || Signature::github(SECRET);
+    let signature = || Signature::github(SECRET).expect("a usable secret");
     Router::new()
         .route("/obeys", post(webhook::<Obeys>(pool, signature())))
         .route("/hooked", post(webhook::<hooked>(pool, signature()).body_limit(100)))
@@ -108,7 +109,7 @@ async fn a_failure_requests_a_retry_without_leaking_the_error() {
     let (status, printed) = deliver(&app(&database.pool), "fail-a").await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(printed, "processing failed; retry the request");
-    assert_eq!((keys(&database).await, letters(&database).await), (0, 0));
+    assert_eq!((keys(&database).await, letters(&database).await), (0, 1));
 }
 
 #[tokio::test]
@@ -124,7 +125,7 @@ async fn an_unsigned_webhook_never_reaches_the_inbox() {
 }
 
 #[tokio::test]
-async fn an_unreadable_webhook_is_refused_and_not_stored() {
+async fn an_unreadable_webhook_is_refused_and_parked() {
     let database = new_database().await;
     let app = app(&database.pool);
     let headers = [("x-event-id", "a"), ("x-kind", "deposit")];
@@ -134,7 +135,7 @@ async fn an_unreadable_webhook_is_refused_and_not_stored() {
     assert_eq!(status, StatusCode::BAD_REQUEST, "{printed}");
     let long = format!(r#"{{"amount": 5, "note": "{}"}}"#, "x".repeat(100));
     assert_eq!(answer(&app, signed("/hooked", &headers, &long)).await.0, StatusCode::PAYLOAD_TOO_LARGE);
-    assert_eq!((keys(&database).await, letters(&database).await), (0, 0));
+    assert_eq!((keys(&database).await, letters(&database).await), (0, 2));
 }
 
 #[tokio::test]
@@ -151,7 +152,8 @@ async fn c32_webhook_headers_are_case_insensitive() {
 #[tokio::test]
 async fn a_dead_letter_stores_no_credential_header() {
     let database = new_database().await;
-    let handler = webhook::<Obeys>(&database.pool, Signature::github(SECRET)).omit_header("X-Api-Key");
+    let handler = webhook::<Obeys>(&database.pool, Signature::github(SECRET).expect("a usable secret"))
+        .omit_header("X-Api-Key");
     let secrets = ["Authorization", "Cookie", "X-Hub-Signature", "X-Forwarded-Access-Token", "X-Api-Key"];
     let headers = [&secrets.map(|name| (name, "canary"))[..], &[("event_id", "reject-a")]].concat();
     let app = Router::new().route("/", post(handler));
@@ -159,4 +161,53 @@ async fn a_dead_letter_stores_no_credential_header() {
     let id = dead_letters::list(&database.pool, None, false, 1).await.unwrap()[0].id;
     let headers = dead_letters::show(&database.pool, id).await.unwrap().headers;
     assert_eq!(headers, Message::builder().header("event_id", "reject-a").build().headers());
+}
+
+#[idempotent(consumer = "pushes", key = header("event_id"))]
+async fn push(EventId(id): EventId, conn: &mut Connection) -> sqlx::Result<()> {
+    sqlx::query("DELETE FROM repositories").execute(&mut *conn).await?;
+    record(&id, conn).await
+}
+
+fn pushes(pool: &Pool<Store>) -> Router {
+    Router::new().route("/obeys", post(webhook::<push>(pool, Signature::github(SECRET).unwrap())))
+}
+
+#[tokio::test]
+async fn failed_events_apply_although_their_sender_never_retries() {
+    let database = new_database().await;
+    let app = pushes(&database.pool);
+    for event in (0..10).chain([0]) {
+        assert_eq!(deliver(&app, &event.to_string()).await.0, StatusCode::INTERNAL_SERVER_ERROR);
+    }
+    until_count(&database, "{dead_letters} WHERE replay_at IS NOT NULL", 10).await;
+    execute(&database, "CREATE TABLE repositories (id int)").await;
+    // A sender's retry closes its dead letter without a worker.
+    assert_eq!(deliver(&app, "0").await, ok("applied"));
+    until_count(&database, "{dead_letters} WHERE closed_at IS NULL", 9).await;
+
+    execute(&database, "UPDATE {dead_letters} SET replay_at = parked_at WHERE closed_at IS NULL").await;
+    let worker = Running::start(Worker::builder(database.pool.clone()).consume_enqueued::<push>());
+    until_count(&database, "{dead_letters} WHERE closed_at IS NULL", 0).await;
+    worker.stop().await.unwrap();
+    assert_eq!(effects(&database).await.len(), 10);
+}
+
+#[tokio::test]
+async fn a_paused_consumer_stores_events_and_accepts_them_only_with_a_worker() {
+    let database = new_database().await;
+    execute(&database, "CREATE TABLE repositories (id int)").await;
+    let app = pushes(&database.pool);
+    assert_eq!(deliver(&app, "before").await, ok("applied"));
+    execute(&database, "UPDATE {consumers} SET paused = 'by a test'").await;
+    assert_eq!(deliver(&app, "before").await, ok("duplicate"));
+    assert_eq!(deliver(&app, "alone").await.0, StatusCode::SERVICE_UNAVAILABLE);
+
+    let worker = Running::start(Worker::builder(database.pool.clone()).consume_enqueued::<push>());
+    until_count(&database, r#"{heartbeats} WHERE status NOT LIKE '%"direct":true%'"#, 1).await;
+    assert_eq!(deliver(&app, "attended").await, ok("stored"));
+    assert_eq!(effects(&database).await, ["before"]);
+    execute(&database, "UPDATE {consumers} SET paused = NULL").await;
+    until_count(&database, "effect", 3).await;
+    worker.stop().await.unwrap();
 }

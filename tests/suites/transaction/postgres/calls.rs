@@ -79,7 +79,7 @@ async fn c29_a_lease_is_exclusive_and_records_the_call_outcome() {
     assert!(third.token > second.token && !is_renewed(&database, second).await);
     release(&Connections::of(&database.pool), second, false).await.unwrap();
     assert_eq!(ask(&database, OnUnknown::Park).await.decision, CallDecision::Wait, "the lease is another's");
-    assert!(confirm_call(&database.pool, "Credits:a").await.unwrap());
+    assert!(confirm_call(&mut *database.pool.acquire().await.unwrap(), "Credits:a").await.unwrap());
     release(&Connections::of(&database.pool), third, true).await.unwrap();
     assert_eq!(ask(&database, OnUnknown::Park).await.decision, CallDecision::Skip);
 }

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::testing::register;
-use handstamp::{
-    BoxError, Effects, Health, Job, Json, Problem, State, Timer, Worker, idempotent, may_have_acted,
-};
+use handstamp::{BoxError, Effects, Health, Job, Json, Problem, State, Timer, Worker, idempotent};
 use handstamp_inbox::consumers::pauses;
 use handstamp_inbox::{jobs, timers};
 use handstamp_tests::{Running, eventually, reached};
@@ -39,7 +37,7 @@ async fn mail(
     match &*text {
         "slow" => answer.await,
         "fails" => return Err("unavailable".into()),
-        "unanswered" => return Err(may_have_acted("no response").into()),
+        "unanswered" => return Err("no response".into()),
         _ => {}
     }
     fx.execute("INSERT INTO effect (event) VALUES ($1)", (text,));

@@ -1,7 +1,7 @@
 //! The test kit takes a job with an unanswered call to its end.
 
 use handstamp::testing::{parked, run_with_retries};
-use handstamp::{BoxError, Effects, Job, Worker, idempotent, may_have_acted};
+use handstamp::{BoxError, Effects, Job, Worker, idempotent};
 use tokio::task::yield_now;
 
 use super::both::timers::OUTBOX;
@@ -10,13 +10,13 @@ use super::new_database;
 #[idempotent(consumer = "repeated", key = job_id, effect = lease("5 minutes"), on_unknown = retry, attempts = 3, retry_for = off, breaker = off)]
 async fn repeated(_: &mut Effects) -> Result<(), BoxError> {
     yield_now().await;
-    Err(may_have_acted("no answer").into())
+    Err("no answer".into())
 }
 
 #[idempotent(consumer = "checked", key = job_id, effect = lease("5 minutes"), check = has_acted)]
 async fn checked(_: &mut Effects) -> Result<(), BoxError> {
     yield_now().await;
-    Err(may_have_acted("no answer").into())
+    Err("no answer".into())
 }
 
 async fn has_acted(_: &mut Effects) -> Result<bool, BoxError> {

@@ -108,7 +108,10 @@ async fn an_open_cancellation_delays_only_its_own_timer() {
         OUTBOX.schedule(&mut *database.pool.acquire().await.unwrap(), timer).await.unwrap();
     }
     let mut transaction = database.pool.begin().await.unwrap();
-    assert!(OUTBOX.cancel_timer(&mut transaction, TimerName::job::<note>("a")).await.unwrap());
+    assert_eq!(
+        OUTBOX.cancel_timer(&mut transaction, TimerName::job::<note>("a")).await.unwrap(),
+        handstamp::JobCancellation::Cancelled
+    );
     fire(&database.pool, 0).await.unwrap();
     transaction.rollback().await.unwrap();
     fire(&database.pool, 0).await.unwrap();

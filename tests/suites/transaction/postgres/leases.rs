@@ -11,7 +11,7 @@ use axum::{Json as Body, Router};
 use handstamp::Disposition::{Applied, Duplicate, Parked, Stale};
 use handstamp::{
     BoxError, Disposition, Effects, EventId, Failure, FailureKind, Message, Record, State, apply_with_state,
-    confirm_call, idempotent, may_have_acted, reject, stored_result,
+    confirm_call, idempotent, reject, stored_result,
 };
 use handstamp_inbox::apply::{Batch, Consumer, Origin};
 use handstamp_inbox::calls::abandoned;
@@ -145,7 +145,7 @@ macro_rules! charges {
             let again = if fx.call().may_have_acted { " again" } else { "" };
             match client.charge(&fx.call().idempotency_key).await? {
                 200 => {}
-                504 => return Err(may_have_acted("no answer in time").into()),
+                504 => return Err("no answer in time".into()),
                 status => return Err(format!("refused with {status}").into()),
             }
             fx.execute("INSERT INTO effect (event) VALUES ($1)", (format!("{id}{again}"),));
@@ -167,7 +167,7 @@ async fn looks_up(
     assert!(!fx.call().may_have_acted, "it was found out");
     match client.charge(&fx.call().idempotency_key).await? {
         200 => {}
-        status => return Err(may_have_acted(format!("status {status}")).into()),
+        status => return Err(format!("status {status}").into()),
     }
     fx.execute("INSERT INTO effect (event) VALUES ($1)", (format!("{id} charged"),));
     fx.store_result(&"charged")?;
@@ -467,8 +467,8 @@ async fn a_handler_can_report_an_unknown_outcome() {
 async fn a_confirmed_call_is_not_repeated() {
     let (database, payments, client) = fixture().await;
     die(&database.pool, &payments, client, "a").await;
-    assert!(!confirm_call(&database.pool, "charges:b").await.unwrap());
-    assert!(confirm_call(&database.pool, "charges:a").await.unwrap());
+    assert!(!confirm_call(&mut *database.pool.acquire().await.unwrap(), "charges:b").await.unwrap());
+    assert!(confirm_call(&mut *database.pool.acquire().await.unwrap(), "charges:a").await.unwrap());
     // The caller may still finish.
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     for expected in [Applied, Duplicate] {
@@ -548,6 +548,6 @@ async fn a_long_idempotency_key_is_hashed_and_can_be_confirmed() {
     retry(&database.pool, client, &id).await.unwrap_err();
     let (key, _) = payments.charges.lock().unwrap().pop_first().unwrap();
     assert!(key.len() <= 255, "{key}");
-    assert!(confirm_call(&database.pool, &key).await.unwrap());
+    assert!(confirm_call(&mut *database.pool.acquire().await.unwrap(), &key).await.unwrap());
     assert_eq!(retry(&database.pool, client, &id).await.unwrap(), Applied);
 }

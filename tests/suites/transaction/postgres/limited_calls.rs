@@ -6,7 +6,6 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use handstamp::testing::{MemoryQueue, register, run_pending};
 use handstamp::{
     BoxError, Effects, FailureKind, Job, Json, State, Worker, WorkerBuilder, apply_with_state, idempotent,
-    may_have_acted,
 };
 use handstamp_inbox::apply::{self, Consumer};
 use handstamp_inbox::transaction::Connections;
@@ -80,7 +79,7 @@ async fn mail(
     provider.start(&text);
     match (&*text, fx.call().attempt) {
         ("flaky", 1) => return Err("try again".into()),
-        ("unanswered", 1) => return Err(may_have_acted("no response").into()),
+        ("unanswered", 1) => return Err("no response".into()),
         _ => fx.execute("INSERT INTO effect (event) VALUES ($1)", (text,)),
     };
     Ok(())

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::testing::register;
-use handstamp::{
-    BoxError, Effects, Health, Inbox, Job, Json, Kafka, State, Worker, idempotent, may_have_acted,
-};
+use handstamp::{BoxError, Effects, Health, Inbox, Job, Json, Kafka, State, Worker, idempotent};
 use handstamp_inbox::consumers::pauses;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Record, Running, TestTopic, eventually, reached};
@@ -62,22 +60,16 @@ async fn was_charged(
 static ARE_ANSWERS_READABLE: AtomicBool = AtomicBool::new(false);
 
 fn read_answer() -> Result<(), BoxError> {
-    if ARE_ANSWERS_READABLE.load(Ordering::Relaxed) {
-        Ok(())
-    } else {
-        Err(may_have_acted("unreadable").into())
-    }
+    if ARE_ANSWERS_READABLE.load(Ordering::Relaxed) { Ok(()) } else { Err("unreadable".into()) }
 }
 
 payment!(parks, [on_unknown = park, workers = 16, order = none]);
 payment!(retries, [on_unknown = retry, workers = 16]);
 payment!(checks, [check = was_charged, workers = 16, batch = 16]);
 payment!(panics, [on_unknown = park, workers = 16], |_| panic!("bad_deploy"));
-payment!(writes_itself, [on_unknown = park, workers = 16], |_| Err(
-    may_have_acted(sqlx::Error::RowNotFound).into()
-));
-payment!(times_out, [on_unknown = retry, workers = 16], |_| Err(may_have_acted("no answer").into()));
-payment!(loses_answers, [on_unknown = park, workers = 16], |_| Err(may_have_acted("no answer").into()));
+payment!(writes_itself, [on_unknown = park, workers = 16], |_| Err(sqlx::Error::RowNotFound.into()));
+payment!(times_out, [on_unknown = retry, workers = 16], |_| Err("no answer".into()));
+payment!(loses_answers, [on_unknown = park, workers = 16], |_| Err("no answer".into()));
 payment!(
     limited,
     [on_unknown = retry, workers = 16, park_limit = 10, attempts = 50, retry_for = off, breaker = off]

@@ -322,7 +322,7 @@ async fn the_size_limit_covers_topics_ids_keys_and_headers() {
 async fn sql_writes_the_same_uuid_key_as_rust() {
     let (database, key) = (prepared().await, Uuid::now_v7());
     let mut transaction = database.pool.begin().await.unwrap();
-    OUTBOX.submit(&mut *transaction, job("a").id("a").key(key)).await.unwrap();
+    OUTBOX.submit(&mut *transaction, job("a").id("a").key(key.as_bytes())).await.unwrap();
     OUTBOX.publish(&mut *transaction, Record::to("orders").event_id("a").key(key)).await.unwrap();
     let expected = rows(transaction).await;
 

@@ -470,8 +470,9 @@ async fn timers_pass_neither_waiting_ones_nor_those_that_a_snapshot_keeps() {
             let timer = Timer::after(Duration::ZERO, Record::to("events")).name(name);
             outbox.schedule(&mut *connection, timer).await.unwrap();
         }
-        assert!(
-            outbox.cancel_timer(&mut *connection, TimerName::event("events", "cancelled")).await.unwrap()
+        assert_eq!(
+            outbox.cancel_timer(&mut *connection, TimerName::event("events", "cancelled")).await.unwrap(),
+            handstamp::JobCancellation::Cancelled
         );
         drop(connection);
         let oldest = timers::oldest_due(pool, from).await.unwrap().oldest.unwrap();

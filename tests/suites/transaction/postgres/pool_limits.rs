@@ -65,7 +65,7 @@ async fn a_burst_on_every_path_finishes_beside_a_worker() {
         Running::start(Worker::builder(pool.clone()).state(pool.clone()).consume_enqueued::<reading_job>());
     until_count(&database, "(SELECT FROM effect LIMIT 1) AS first", 1).await;
 
-    let signature = Signature::github("hush");
+    let signature = Signature::github("hush").expect("a usable secret");
     let app: Router =
         Router::new().route("/", post(webhook_with_state::<reads>(pool, pool, signature.clone())));
     let webhooks = (0..BURST).map(async |number| {

@@ -64,11 +64,11 @@ fn recording(EventId(event): EventId, fx: &mut Effects) -> Result<(), BoxError> 
 async fn writing(EventId(event): EventId, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     inbox.publish(record(&event)).await?;
     inbox.submit(job(&event)).await?;
-    inbox.cancel_timer(TimerName::event("orders", "cancelled before")).await?;
+    let _ = inbox.cancel_timer(TimerName::event("orders", "cancelled before")).await?;
     for timer in timers(&event) {
         inbox.schedule(timer).await?;
     }
-    inbox.cancel_timer(TimerName::event("orders", "cancelled after")).await?;
+    let _ = inbox.cancel_timer(TimerName::event("orders", "cancelled after")).await?;
     Ok(inbox.store_result(&event).await?)
 }
 

@@ -56,7 +56,10 @@ async fn a_timer_that_is_being_cancelled_holds_back_only_its_key() {
     let long: String = (0..300).map(|_| uuid::Uuid::now_v7().to_string()).collect();
     let database = overdue(["a", "a", "a", "b"].map(|key| long.clone() + key)).await;
     let mut cancelling = database.pool.begin().await.unwrap();
-    assert!(OUTBOX.cancel_timer(&mut cancelling, TimerName::event("reminders", "1")).await.unwrap());
+    assert_eq!(
+        OUTBOX.cancel_timer(&mut cancelling, TimerName::event("reminders", "1")).await.unwrap(),
+        handstamp::JobCancellation::Cancelled
+    );
     fire(&database.pool, 0).await.unwrap();
     assert_eq!(fired(&database).await, [[0], [3]]);
     cancelling.rollback().await.unwrap();
@@ -68,7 +71,10 @@ async fn a_timer_that_is_being_cancelled_holds_back_only_its_key() {
 async fn a_key_that_is_held_back_does_not_fill_every_batch() {
     let database = overdue((0..=500).map(|place| if place < 500 { "a" } else { "b" }.to_owned())).await;
     let mut cancelling = database.pool.begin().await.unwrap();
-    assert!(OUTBOX.cancel_timer(&mut cancelling, TimerName::event("reminders", "0")).await.unwrap());
+    assert_eq!(
+        OUTBOX.cancel_timer(&mut cancelling, TimerName::event("reminders", "0")).await.unwrap(),
+        handstamp::JobCancellation::Cancelled
+    );
     fire(&database.pool, 0).await.unwrap();
     assert_eq!(fired(&database).await, [[500]]);
 }

@@ -154,7 +154,7 @@ async fn a_lock_whose_holder_never_reads_is_ignored() -> Result<()> {
     queue.publish(&numbered(0..1)).await?;
     let exclusive = lapin::options::QueueDeclareOptions { exclusive: true, ..Default::default() };
     let lock = format!("{}.handstamp-reader", queue.name);
-    queue.channel.queue_declare(lock.into(), exclusive, lapin::types::FieldTable::default()).await?;
+    queue.channel.queue_declare(lock.into(), exclusive, FieldTable::default()).await?;
     let source = opened(&queue).await?;
     assert!(source.receive(1, 4 * WAIT).await?.is_empty());
     assert_eq!(source.receive(1, Duration::from_mins(2)).await?.len(), 1);

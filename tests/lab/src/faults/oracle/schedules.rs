@@ -1,4 +1,4 @@
-//! Checks that each period of a schedule ran or was reported as missed, and that its calls kept to their rate limit.
+//! Checks that each period of a schedule ran once, and that its calls kept to their rate limit.
 
 use sqlx::PgConnection;
 use tokio::time::{Instant, sleep};
@@ -11,11 +11,11 @@ const MAX_STARTS: usize = 4 + 2;
 
 /// The periods up to the first that is due after `$1`.
 const PERIODS: &str = "
-    SELECT due, missed, calls, (SELECT count(*) FROM limited_calls c WHERE c.due = p.due) FROM periods p
+    SELECT due, calls, (SELECT count(*) FROM limited_calls c WHERE c.due = p.due) FROM periods p
     WHERE due <= (SELECT min(due) FROM periods WHERE due > $1) ORDER BY due";
 
-/// A period's due time, the periods missed before it, and its calls as submitted and as applied.
-type PeriodRow = (i64, i64, i64, i64);
+/// A period's due time, and its calls as submitted and as applied.
+type PeriodRow = (i64, i64, i64);
 
 /// Waits for the periods that are due by now. Returns their number, and what is wrong.
 pub async fn audit_schedules(connection: &mut PgConnection) -> sqlx::Result<(usize, Option<String>)> {
@@ -36,11 +36,10 @@ fn fault(periods: &[PeriodRow], starts: &[i64]) -> Option<String> {
     if periods.is_empty() {
         return Some("the schedule has stopped".to_owned());
     }
-    if let Some(pair) = periods.windows(2).find(|pair| pair[1].0 - pair[0].0 != (pair[1].1 + 1) * INTERVAL_MS)
-    {
+    if let Some(pair) = periods.windows(2).find(|pair| pair[1].0 - pair[0].0 != INTERVAL_MS) {
         return Some(format!("a period was lost or repeated: {pair:?}"));
     }
-    if let Some(period) = periods.iter().find(|(_, _, submitted, applied)| submitted != applied) {
+    if let Some(period) = periods.iter().find(|(_, submitted, applied)| submitted != applied) {
         return Some(format!("a limited call was lost or repeated: {period:?}"));
     }
     let crowded = starts.windows(MAX_STARTS + 1).find(|starts| starts[MAX_STARTS] - starts[0] < 1_000);
@@ -53,9 +52,9 @@ mod tests {
 
     #[test]
     fn each_fault_is_found() {
-        let first = (1_000, 0, 0, 0);
-        assert_eq!(fault(&[first, (4_000, 2, 10, 10)], &[0, 1, 2, 3, 4, 5, 1_000]), None);
-        for periods in [&[][..], &[first, first], &[first, (3_000, 0, 0, 0)], &[(1_000, 0, 10, 11)]] {
+        let first = (1_000, 0, 0);
+        assert_eq!(fault(&[first, (2_000, 10, 10)], &[0, 1, 2, 3, 4, 5, 1_000]), None);
+        for periods in [&[][..], &[first, first], &[first, (3_000, 0, 0)], &[(1_000, 10, 11)]] {
             assert!(fault(periods, &[]).is_some(), "{periods:?}");
         }
         assert!(fault(&[first], &[0, 1, 2, 3, 4, 5, 999]).is_some());

@@ -45,7 +45,8 @@ async fn set_and_change(pool: PgPool, turn: usize) -> sqlx::Result<()> {
         sqlx::query(REPLACE).bind(number).execute(&mut *transaction).await?;
     } else {
         let was_waiting =
-            Outbox::without_relay().cancel_timer(&mut *transaction, TimerName::job::<on_timer>(name)).await?;
+            Outbox::without_relay().cancel_timer(&mut *transaction, TimerName::job::<on_timer>(name)).await?
+                == handstamp::JobCancellation::Cancelled;
         sqlx::query(CANCEL).bind(number).bind(was_waiting).execute(&mut *transaction).await?;
     }
     transaction.commit().await

@@ -1,4 +1,4 @@
-use handstamp::{BoxError, Effects, Json, Position, State, idempotent, may_have_acted, reject};
+use handstamp::{BoxError, Effects, Json, Position, State, idempotent, reject};
 use handstamp_core::failpoint::{Point, reached};
 use sqlx::PgPool;
 
@@ -52,7 +52,7 @@ pub async fn charge(
     // A kill at the first failpoint precedes the charge. At the second, the charge has happened but is unrecorded.
     reached(Point::InHandler);
     let charged = provider.charge(deposit.event, &call.idempotency_key, call.may_have_acted).await;
-    charged.map_err(may_have_acted)?;
+    charged?;
     reached(Point::InHandler);
     deposit.record(&position, call.attempt, fx);
     Ok(())

@@ -31,7 +31,7 @@ impl Service {
         "CREATE TABLE jobs (number int8 NOT NULL); CREATE TABLE webhooks (number int8 NOT NULL);
          CREATE TABLE requests (number int8 NOT NULL, transaction int8 NOT NULL DEFAULT txid_current());
          CREATE TABLE timer_calls (number int8 NOT NULL, at timestamptz NOT NULL DEFAULT clock_timestamp());
-         CREATE TABLE periods (due int8 NOT NULL, missed int8 NOT NULL, calls int8 NOT NULL);
+         CREATE TABLE periods (due int8 NOT NULL, calls int8 NOT NULL);
          CREATE TABLE limited_calls (due int8 NOT NULL, started int8 NOT NULL);
          CREATE TABLE timer_ledger (number int8 PRIMARY KEY, due timestamptz NOT NULL, state text NOT NULL)";
     /// The key of the webhooks' signatures.
@@ -52,7 +52,10 @@ impl Service {
     ) -> Result<WorkerBuilder<Postgres, ()>> {
         let listener = UnixListener::bind(Self::socket(sockets, std::process::id()))?;
         let routes = Router::new()
-            .route("/", post(webhook::<receive>(pool, Signature::github(Self::SECRET))))
+            .route(
+                "/",
+                post(webhook::<receive>(pool, Signature::github(Self::SECRET).expect("a usable secret"))),
+            )
             .route("/requests", post(endpoint::<answer>(pool, |_| Some(Scope::new("laboratory")))));
         tokio::spawn(axum::serve(listener, routes).into_future());
         IS_RUNNING.store(true, Ordering::Relaxed);
@@ -94,8 +97,7 @@ pub async fn on_timer(Json(number): Json<i64>, connection: &mut PgConnection) ->
 async fn tick(period: Period, inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
     let due = unix_ms(period.due)?;
     let calls: i64 = if due / 1_000 % 8 == 0 { 10 } else { 0 };
-    let insert =
-        sqlx::query("INSERT INTO periods VALUES ($1, $2, $3)").bind(due).bind(i64::try_from(period.missed)?);
+    let insert = sqlx::query("INSERT INTO periods VALUES ($1, $2)").bind(due);
     insert.bind(calls).execute(&mut **inbox).await?;
     Ok(inbox.submit_all((0..calls).map(|_| Job::new::<limited_call>(&due))).await.map(drop)?)
 }

@@ -1,13 +1,13 @@
 //! Random histories against a naive model: a job runs unless it is stuck itself, or follows such a job of its key.
 //! The same holds for stored messages. A cancelled job never applies, and a paused consumer starts nothing.
 //!
-//! Meanwhile, each period of a schedule runs or is counted as missed, and external calls stay within their rate limit.
+//! Meanwhile, each period of a schedule runs once, and external calls stay within their rate limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::ensure;
-use handstamp::{Job, Problem, Schedule, Timer, TimerName};
+use handstamp::{Job, Problem, Schedule, Timer};
 use handstamp_inbox::consumers::{self, pauses};
 use handstamp_inbox::dead_letters::{self, Selection, replays};
 use handstamp_inbox::jobs;
@@ -237,11 +237,11 @@ impl Model {
     async fn check_timed_work(&self) {
         let database = &self.service.database;
         until_count(database, "(SELECT 1 FROM ticks LIMIT 2) AS first", 2).await;
-        let name = TimerName::job::<tick>("tick");
-        assert!(OUTBOX.cancel_timer(&mut *database.pool.acquire().await.unwrap(), name).await.unwrap());
+        execute(database, "DELETE FROM {timers} WHERE name = 'tick'").await;
         until_count(database, "{dead_letters} WHERE consumer > 3", 0).await;
-        let irregular = "SELECT count(*) FROM (SELECT missed, due - lag(due) OVER (ORDER BY due) AS gap FROM ticks) AS gaps
-                         WHERE gap <> 1000 * (missed + 1)";
+        let irregular =
+            "SELECT count(*) FROM (SELECT due - lag(due) OVER (ORDER BY due) AS gap FROM ticks) AS gaps
+                         WHERE gap <> 1000";
         assert_eq!(number(database, irregular).await, 0, "a period was lost or repeated");
         assert_eq!(number(database, "SELECT count(*) FROM starts").await, self.limited_calls);
         // A busy machine can delay a start in each process after its permit.

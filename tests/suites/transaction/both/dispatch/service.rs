@@ -133,14 +133,8 @@ async fn stored(
 
 #[idempotent(consumer = "ticks", key = header("event_id"))]
 pub async fn tick(period: Period, conn: &mut Connection) -> Result<(), BoxError> {
-    let (due, missed) =
-        (i64::try_from(period.due.duration_since(UNIX_EPOCH)?.as_millis())?, i64::try_from(period.missed)?);
-    Ok(sqlx::query("INSERT INTO ticks VALUES ($1, $2)")
-        .bind(due)
-        .bind(missed)
-        .execute(conn)
-        .await
-        .map(drop)?)
+    let due = i64::try_from(period.due.duration_since(UNIX_EPOCH)?.as_millis())?;
+    Ok(sqlx::query("INSERT INTO ticks VALUES ($1)").bind(due).execute(conn).await.map(drop)?)
 }
 
 pub struct Service {
@@ -157,7 +151,7 @@ impl Service {
         register::<ordered>(&database.pool).await.unwrap();
         register::<unordered>(&database.pool).await.unwrap();
         register::<stored>(&database.pool).await.unwrap();
-        execute(&database, "CREATE TABLE ticks (due int8, missed int8); CREATE TABLE starts (at int8)").await;
+        execute(&database, "CREATE TABLE ticks (due int8); CREATE TABLE starts (at int8)").await;
         Self { database, script: Shared::default(), health: Vec::new(), workers: Vec::new(), next: 0 }
     }
 
