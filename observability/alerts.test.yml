@@ -537,7 +537,7 @@ tests:
               summary: "c has 2 external calls with an unknown outcome"
               description: >-
                 `handstamp stats c` lists their idempotency keys. Check each with the provider, then replay its dead
-                letter to call again, or drop it.
+                letter to call again, or drop it with --acted or --not-acted.
               runbook: docs/operations/runbook.md#handstampcallsabandoned
 
   - name: a consumer receives values that its options cannot use

@@ -291,7 +291,7 @@ groups:
           summary: "{{ $labels.consumer }} has {{ $value }} external calls with an unknown outcome"
           description: >-
             `handstamp stats {{ $labels.consumer }}` lists their idempotency keys. Check each with the provider, then
-            replay its dead letter to call again, or drop it.
+            replay its dead letter to call again, or drop it with --acted or --not-acted.
           runbook: docs/operations/runbook.md#handstampcallsabandoned
 
       - alert: HandstampUnusableValues
