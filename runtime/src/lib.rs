@@ -153,6 +153,8 @@ pub use handstamp_http::{
 #[doc(inline)]
 pub use handstamp_inbox::api::Next;
 #[doc(inline)]
+pub use handstamp_inbox::api::confirm_call;
+#[doc(inline)]
 pub use handstamp_inbox::api::effects::Call;
 #[cfg(feature = "postgres")]
 #[doc(inline)]
@@ -172,8 +174,6 @@ pub use handstamp_inbox::api::request::{Caller, PathParams, Reply, Request, Requ
 pub use handstamp_inbox::api::{Access, Inbox, Store};
 #[doc(inline)]
 pub use handstamp_inbox::apply::{Disposition, stored_result};
-#[doc(inline)]
-pub use handstamp_inbox::calls::confirm_call;
 #[doc(inline)]
 pub use handstamp_inbox::failure::{
     BoxError, Failure, FailureKind, NotSent, Postponed, Rejection, RetryAfter, not_sent, postpone, reject,

@@ -97,7 +97,7 @@ pub(crate) async fn register<DB: Store>(
         if let Some(schedule) = options.failures.retry_schedule() {
             handstamp_inbox::waiting::transitions::resume_retries(pool, id, schedule.window.into()).await?;
         }
-        handstamp_inbox::jobs::options::declare(pool, id, consumer.spec()).await?;
+        handstamp_inbox::api::job_options::declare(pool, id, consumer.spec()).await?;
         handstamp_inbox::waiting::transitions::hold_retries(pool, id).await?;
         handstamp_inbox::apply::declare_on_dead(pool, id, consumer.spec().on_dead.as_ref()).await?;
         if options.upsert {

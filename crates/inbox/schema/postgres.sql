@@ -201,6 +201,8 @@ CREATE TABLE handstamp.dead_letters (
     was_stored boolean NOT NULL DEFAULT false,
     -- The id of the job that `on_dead` submitted for it. Only a replay by id runs it again.
     failure_job text,
+    -- The name of the timer that submitted it.
+    timer_name text,
     PRIMARY KEY (id)
 );
 
@@ -233,7 +235,7 @@ CREATE INDEX dead_letters_head ON handstamp.dead_letters
     (consumer, order_key, id)
     WHERE order_key IS NOT NULL AND closed_at IS NULL;
 
--- `JobKeys::find`, `close_job` and `insert::replace` find a job by its id. The condition on the length keeps other
+-- `JobKeys::find`, `close_job` and `comparison::find` find a job by its id. The condition on the length keeps other
 -- statements from using this index.
 CREATE INDEX dead_letters_job ON handstamp.dead_letters
     (consumer, event_key)
@@ -270,6 +272,12 @@ CREATE INDEX dead_letters_sequence ON handstamp.dead_letters
     (consumer, entity, version)
     WHERE entity IS NOT NULL;
 
+-- `schedules::fire` finds a schedule's unfinished run. A period's job has the headers `event_id` and `period_due` first,
+-- and the ids of one schedule share their last 22 bytes.
+CREATE INDEX dead_letters_series ON handstamp.dead_letters
+    (consumer, substr(headers, 31, 22))
+    WHERE replay_at IS NOT NULL AND substr(headers, 53, 14) = decode('0000000a706572696f645f647565'::text, 'hex'::text);
+
 -- Makes `arrival::insert` and `insert_job` skip a duplicate that has no position. `open_id`, `handstamp.find_open` and
 -- `rereads::candidates` find its row.
 CREATE UNIQUE INDEX dead_letters_source ON handstamp.dead_letters
@@ -280,6 +288,11 @@ CREATE UNIQUE INDEX dead_letters_source ON handstamp.dead_letters
 CREATE INDEX dead_letters_taken ON handstamp.dead_letters
     (consumer, order_key, (id + 0))
     WHERE taken > 0 AND source = 'apply'::text AND order_key IS NOT NULL AND closed_at IS NULL;
+
+-- `named_jobs` finds the jobs that a named timer has become.
+CREATE INDEX dead_letters_timer ON handstamp.dead_letters
+    (consumer, timer_name)
+    WHERE timer_name IS NOT NULL AND closed_at IS NULL;
 
 -- `search::unordered` and `handstamp.poll` find due rows without an order key, by round-robin share. A retry without a
 -- key hash uses its ordering unit's share.
@@ -356,10 +369,17 @@ CREATE TABLE handstamp.inbox_by_day (
     PRIMARY KEY (consumer, key)
 ) PARTITION BY LIST (consumer);
 
--- Whether a consumer's handler has `sequence`, so that its jobs cannot be cancelled by id. No row means that it does not.
+-- The options of a consumer's handler that other programs need. With `has_sequence`, its jobs cannot be cancelled by id.
 CREATE TABLE handstamp.job_options (
     consumer smallint NOT NULL,
     has_sequence boolean NOT NULL,
+    -- Whether its schedules run every period.
+    takes_period boolean NOT NULL DEFAULT false,
+    -- What becomes of a submission that reuses an id with other contents: 'refuse', 'skip' or 'run'. Null until a worker
+    -- has declared it.
+    on_reuse text,
+    -- The handler's `volatile` pointers, as a JSON array.
+    volatile text NOT NULL DEFAULT '[]'::text,
     PRIMARY KEY (consumer)
 );
 
@@ -400,6 +420,8 @@ CREATE TABLE handstamp.leases (
     is_exclusive boolean,
     -- Until when live messages leave those units to this retry.
     reserved_until timestamptz,
+    -- Whether a call has succeeded, although its message was not applied.
+    succeeded boolean NOT NULL DEFAULT false,
     PRIMARY KEY (effect),
     FOREIGN KEY (consumer) REFERENCES handstamp.consumers(id)
 ) WITH (fillfactor=70);
@@ -653,7 +675,7 @@ CREATE TABLE handstamp.sweeps (
 CREATE TABLE handstamp.timers (
     -- When it fires. A schedule has 253402300799000, in the year 9999, and fires at `next_ms`.
     due_ms bigint NOT NULL,
-    -- The failed attempts of a postponed job, or the periods that a schedule has missed since its last run.
+    -- The failed attempts of a postponed job.
     attempts integer NOT NULL DEFAULT 0,
     -- A job's consumer, or 0 for an event.
     consumer smallint NOT NULL,
@@ -682,7 +704,7 @@ CREATE TABLE handstamp.timers (
     local_ms bigint NOT NULL DEFAULT 0,
     -- How far a test has moved the schedule's clock ahead of the database's.
     ahead_ms bigint NOT NULL DEFAULT 0,
-    -- How many periods never ran.
+    -- Only workers of 0.1 count the periods that never ran.
     missed bigint NOT NULL DEFAULT 0,
     -- Until when no other schedule may replace a declared one. The workers that declare it renew this.
     declared_until bigint NOT NULL DEFAULT 0,
@@ -833,6 +855,36 @@ BEGIN
     RETURN QUERY DELETE FROM handstamp.timers
                  WHERE name = of_name AND consumer = target AND destination = of_destination AND topic = of_topic
                  RETURNING id;
+END $function$;
+
+-- As `canonical::write`. Called by `handstamp.payload_hash`.
+CREATE OR REPLACE FUNCTION handstamp.canonical_json(document jsonb)
+ RETURNS text
+ LANGUAGE plpgsql
+ IMMUTABLE STRICT
+AS $function$
+DECLARE
+    plain pg_catalog.text;
+    digits pg_catalog.text;
+BEGIN
+    CASE jsonb_typeof(document)
+    WHEN 'object' THEN
+        RETURN (SELECT concat('{', string_agg(to_jsonb(key)::text || ':' || handstamp.canonical_json(value), ',' ORDER BY key COLLATE "C"), '}')
+                FROM jsonb_each(document));
+    WHEN 'array' THEN
+        RETURN (SELECT concat('[', string_agg(handstamp.canonical_json(value), ',' ORDER BY place), ']')
+                FROM jsonb_array_elements(document) WITH ORDINALITY AS element (value, place));
+    WHEN 'number' THEN
+        plain := trim_scale(abs(document::numeric))::text;
+        digits := btrim(replace(plain, '.', ''), '0');
+        IF abs(document::numeric) >= 1e21 OR starts_with(plain, '0.000000') THEN
+            plain := rtrim(overlay(digits PLACING '.' FROM 2 FOR 0), '.')
+                || CASE WHEN starts_with(plain, '0.') THEN 'e-' || (length(plain) - length(digits) - 1)
+                        ELSE 'e+' || (length(split_part(plain, '.', 1)) - 1) END;
+        END IF;
+        RETURN CASE WHEN document::numeric < 0 THEN '-' || plain ELSE plain END;
+    ELSE RETURN document::text;
+    END CASE;
 END $function$;
 
 -- Locks a daily table against claims. Returns its key count and latest claim time, or no row if a key was claimed at or
@@ -1161,6 +1213,112 @@ BEGIN
                                             0, 9223372036854775807, 1));
 END $function$;
 
+-- Returns the rows, timers and inbox keys that are stored under these jobs' ids or digests. Called by `comparison::find`,
+-- `insert_job` and `handstamp.is_new_job`.
+CREATE OR REPLACE FUNCTION handstamp.find_jobs(of_consumer text, job_ids text[], digests bytea)
+ RETURNS TABLE(place bigint, state text, row_id bigint, name text, payload bytea, job_key bytea, headers bytea, fingerprint bigint, canonical bigint)
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+ SET plan_cache_mode TO 'force_generic_plan'
+AS $function$
+#variable_conflict use_column
+DECLARE
+    owner pg_catalog.int2;
+    definition pg_catalog.text;
+    by_id boolean;
+    keys pg_catalog.bytea[];
+    inbox_keys pg_catalog.bytea[];
+    copy pg_catalog.record;
+    is_called boolean;
+BEGIN
+    -- A role that may only insert leaves the comparison to the inbox.
+    IF NOT has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT') THEN RETURN; END IF;
+    SELECT c.id, c.key_definition INTO owner, definition FROM handstamp.consumers c WHERE c.name = of_consumer;
+    by_id := handstamp.has_job_ids(owner, definition);
+    -- Until a worker has declared the handler's options, the id also finds the rows that 0.1 stored under other digests.
+    IF by_id OR definition LIKE '%header("event_id")%' AND definition NOT LIKE '(%'
+                AND NOT EXISTS (SELECT FROM handstamp.job_options WHERE consumer = owner AND on_reuse IS NOT NULL) THEN
+        keys := ARRAY(SELECT CASE WHEN length(key) > 65 THEN E'\\005'::bytea || sha256(key) ELSE key END
+                      FROM unnest(job_ids) AS id, LATERAL (SELECT E'\\002'::bytea || convert_to(id, 'UTF8') AS key) AS k);
+        inbox_keys := keys;
+        IF starts_with(definition, 'uuid(') THEN
+            inbox_keys := ARRAY(SELECT handstamp.job_inbox_key(definition, key) FROM unnest(keys) AS key);
+        END IF;
+    END IF;
+    FOR copy IN
+        SELECT j.place, d.* FROM unnest(keys, inbox_keys) WITH ORDINALITY AS j (key, inbox_key, place), LATERAL (
+            SELECT * FROM handstamp.dead_letters
+            WHERE consumer = owner AND event_key = ANY (ARRAY[j.key, j.inbox_key]) AND source = 'apply' AND length(event_key) > 0
+              AND (reason = 'stored' OR was_stored AND reason <> 'collision') IS TRUE OFFSET 0) AS d
+        UNION ALL
+        SELECT j.place, d.* FROM generate_series(1, length(digests)::int8 / 32) AS j (place), LATERAL (
+            SELECT * FROM handstamp.dead_letters
+            WHERE consumer = owner AND source = 'apply' AND payload_digest = substr(digests, j.place::int4 * 32 - 31, 32)
+              AND "offset" IS NULL OFFSET 0) AS d
+        WHERE NOT by_id
+    LOOP
+        is_called := false;
+        IF copy.replay_at IS NULL AND has_table_privilege('handstamp.leases'::regclass, 'SELECT') THEN
+            is_called := EXISTS (SELECT FROM handstamp.leases
+                                 WHERE consumer = owner AND event_key = copy.event_key AND (open_calls > 0 OR confirmed));
+        END IF;
+        state := CASE
+            WHEN copy.failure_job IS NOT NULL AND copy.replay_at IS NULL THEN 'decided'
+            WHEN copy.outcome <> 'dropped' THEN CASE WHEN is_called THEN 'waiting' END
+            WHEN copy.replay_at IS NOT NULL THEN
+                CASE WHEN copy.taken + copy.attempts = 0 AND copy.replay_at > clock_timestamp() THEN 'postponed' ELSE 'waiting' END
+            WHEN is_called THEN 'decided'
+            WHEN copy.outcome = 'dropped' THEN 'cancelled'
+            WHEN copy.reason IN ('unknown', 'transaction_ended_by_handler') OR copy.replay_error = 'stopped by an operator' THEN 'decided'
+            WHEN copy.reason IN ('blocked', 'early') THEN 'waiting' ELSE 'failed' END;
+        IF state = 'cancelled' AND has_table_privilege('handstamp.sweeps'::regclass, 'SELECT') THEN
+            CONTINUE WHEN EXISTS (SELECT FROM handstamp.sweeps
+                                  WHERE consumer = owner AND copy.closed_at < now() - make_interval(secs => window_seconds));
+        END IF;
+        CONTINUE WHEN state IS NULL;
+        place := copy.place; row_id := copy.id; name := copy.timer_name;
+        payload := copy.payload; job_key := copy.message_key; headers := copy.headers;
+        RETURN NEXT;
+    END LOOP;
+    IF by_id IS NOT TRUE THEN RETURN; END IF;
+    IF has_table_privilege('handstamp.timers'::regclass, 'SELECT') THEN
+        RETURN QUERY SELECT j.place, 'timer', NULL::int8, t.name, t.payload, t.message_key, t.headers, NULL::int8, NULL::int8
+        FROM unnest(job_ids) WITH ORDINALITY AS j (job_id, place), LATERAL (
+            SELECT * FROM handstamp.timers
+            WHERE substr(event_id, 1, 256) COLLATE "C" = substr(job_id, 1, 256) COLLATE "C" AND consumer <> 0 AND schedule IS NULL
+              AND (consumer = owner AND event_id = job_id COLLATE "default") IS TRUE OFFSET 0) AS t;
+    END IF;
+    IF NOT has_table_privilege('handstamp.inbox'::regclass, 'SELECT') THEN RETURN; END IF;
+    -- Citus cannot join a distributed inbox with other tables.
+    IF definition LIKE '%, by day' THEN
+        FOR copy IN SELECT key, fingerprint, canonical FROM handstamp.inbox_by_day WHERE consumer = owner AND key = ANY (inbox_keys) LOOP
+            RETURN QUERY SELECT unnest(array_positions(inbox_keys, copy.key))::int8, 'applied', NULL::int8, NULL, NULL::bytea,
+                                NULL::bytea, NULL::bytea, copy.fingerprint, copy.canonical;
+        END LOOP;
+    ELSE
+        FOR copy IN SELECT key, fingerprint, canonical FROM handstamp.inbox WHERE consumer = owner AND key = ANY (inbox_keys) LOOP
+            RETURN QUERY SELECT unnest(array_positions(inbox_keys, copy.key))::int8, 'applied', NULL::int8, NULL, NULL::bytea,
+                                NULL::bytea, NULL::bytea, copy.fingerprint, copy.canonical;
+        END LOOP;
+    END IF;
+END $function$;
+
+-- Returns the open row in which a webhook's event is kept. Called by `Consumer::receive`.
+CREATE OR REPLACE FUNCTION handstamp.find_kept(owner smallint, digest bytea)
+ RETURNS bigint
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+BEGIN
+    RETURN (SELECT id FROM handstamp.dead_letters
+            WHERE consumer = owner AND source = 'apply' AND payload_digest = digest AND "offset" IS NULL
+              AND (closed_at IS NULL AND reason <> 'transaction_ended_by_handler') IS TRUE);
+END $function$;
+
 -- Returns a row if each of the concatenated 32-byte digests has an open row in `dead_letters`. Called by `resubmit` and
 -- `notify_of_job`.
 CREATE OR REPLACE FUNCTION handstamp.find_open(of_consumer text, of_source text, digests bytea)
@@ -1384,8 +1542,18 @@ BEGIN
                                     ARRAY[new_anchor], ARRAY[ARRAY['{}', '{}', applied]::text], true);
 END $function$;
 
--- Returns whether one of these jobs has a row with another payload or a failure job. Called by `insert_jobs` and
--- `has_other_copy`.
+-- Returns whether an id identifies a consumer's jobs. Otherwise their contents do, and the inbox decides which apply.
+CREATE OR REPLACE FUNCTION handstamp.has_job_ids(owner smallint, definition text)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ STABLE
+AS $function$
+BEGIN
+    RETURN definition LIKE '%header("event_id")%' AND definition NOT LIKE '(%'
+        AND EXISTS (SELECT FROM handstamp.job_options WHERE consumer = owner AND on_reuse <> 'run');
+END $function$;
+
+-- Returns whether an id has a row with another payload. Only programs of 0.1 call it.
 CREATE OR REPLACE FUNCTION handstamp.has_other_copies(
     owner smallint,
     definition text,
@@ -1409,7 +1577,7 @@ BEGIN
     RETURN FOUND;
 END $function$;
 
--- A cheaper `has_other_copies` for one job. Called by `insert_job` and `write_job`.
+-- The same for one job. Only programs of 0.1 call it.
 CREATE OR REPLACE FUNCTION handstamp.has_other_copy(owner smallint, definition text, job_key bytea, digest bytea)
  RETURNS boolean
  LANGUAGE plpgsql
@@ -1465,6 +1633,93 @@ CREATE OR REPLACE FUNCTION handstamp.insert_event(
 AS $function$
 BEGIN
     RETURN handstamp.publish_encoded(topic, payload, id, convert_to(key, 'UTF8'), headers, via);
+END $function$;
+
+-- As `comparison::classify`. Raises an error for a refused job. Called by `handstamp.write_job`.
+CREATE OR REPLACE FUNCTION handstamp.is_new_job(
+    of_consumer text,
+    job_id text,
+    digest bytea,
+    payload bytea,
+    job_key bytea,
+    headers bytea,
+    is_due boolean
+)
+ RETURNS boolean
+ LANGUAGE plpgsql
+AS $function$
+DECLARE
+    copy pg_catalog.record;
+    options pg_catalog.record;
+    envelope pg_catalog.bytea;
+    contents pg_catalog.int8;
+    plain pg_catalog.int8[];
+    is_same boolean;
+BEGIN
+    SELECT * INTO copy FROM handstamp.find_jobs(of_consumer, ARRAY[job_id], digest) AS found_job
+    WHERE EXISTS (SELECT FROM handstamp.consumers c JOIN handstamp.job_options o ON o.consumer = c.id
+                  WHERE c.name = of_consumer AND o.on_reuse IS NOT NULL)
+       OR found_job.payload IS NULL OR found_job.payload = is_new_job.payload
+          AND handstamp.job_envelope(found_job.job_key, found_job.headers)
+              IS NOT DISTINCT FROM handstamp.job_envelope(is_new_job.job_key, is_new_job.headers)
+    ORDER BY array_position('{decided,applied,waiting,postponed,failed,timer,cancelled}', found_job.state),
+             found_job.payload IS DISTINCT FROM is_new_job.payload LIMIT 1;
+    IF NOT FOUND THEN RETURN true; END IF;
+    IF copy.state = 'decided' THEN
+        RAISE object_not_in_prerequisite_state USING CONSTRAINT = 'job_needs_operator', MESSAGE = format(
+            'a job was not submitted, because the job with its id may have taken effect, has a failure job, or was stopped; '
+            'see row %s with `handstamp dlq show`, or use a new id', copy.row_id);
+    ELSIF copy.state IN ('failed', 'cancelled') THEN
+        RAISE object_not_in_prerequisite_state USING CONSTRAINT = 'job_has_ended', MESSAGE = format(
+            'a job was not submitted, because the job with its id has failed or was cancelled (row %s); '
+            'use a new id, or run that again with `handstamp.retry_job` (`handstamp dlq replay` without `key = job_id`)', copy.row_id);
+    END IF;
+    SELECT o.on_reuse, coalesce(o.volatile, '[]')::jsonb AS volatile INTO options
+    FROM handstamp.consumers c LEFT JOIN handstamp.job_options o ON o.consumer = c.id WHERE c.name = of_consumer;
+    envelope := handstamp.job_envelope(job_key, headers);
+    contents := handstamp.payload_hash(payload, options.volatile);
+    IF copy.state = 'applied' THEN
+        plain := ARRAY[handstamp.short_hash(payload), handstamp.payload_hash(payload, '[]'), contents];
+        is_same := copy.fingerprint IS NULL OR copy.fingerprint = ANY (plain)
+            OR CASE WHEN envelope IS NULL THEN copy.canonical = plain[2]
+                    ELSE copy.fingerprint = handstamp.short_hash(int8send(contents) || envelope) END;
+    ELSE
+        is_same := copy.payload IS NULL OR contents = handstamp.payload_hash(copy.payload, options.volatile)
+            AND envelope IS NOT DISTINCT FROM handstamp.job_envelope(copy.job_key, copy.headers);
+    END IF;
+    IF is_same IS NOT TRUE AND options.on_reuse = 'refuse' THEN
+        RAISE unique_violation USING CONSTRAINT = 'job_id_reused', MESSAGE =
+            'a job was not submitted, because the job with its id has another payload, job key or headers; use a new id';
+    END IF;
+    IF is_same AND is_due AND copy.state = 'postponed' THEN PERFORM handstamp.wake_job(copy.row_id); END IF;
+    RETURN is_same IS TRUE AND copy.state = 'timer';
+END $function$;
+
+-- As `Envelope::of`.
+CREATE OR REPLACE FUNCTION handstamp.job_envelope(job_key bytea, headers bytea)
+ RETURNS bytea
+ LANGUAGE plpgsql
+ IMMUTABLE
+AS $function$
+DECLARE
+    parts pg_catalog.bytea[] := '{}';
+    name_length pg_catalog.int4;
+    size pg_catalog.int4;
+BEGIN
+    WHILE length(headers) > 0 LOOP
+        name_length := ('x' || encode(substr(headers, 1, 4), 'hex'))::bit(32)::int4;
+        size := name_length + 8 + greatest(('x' || encode(substr(headers, name_length + 5, 4), 'hex'))::bit(32)::int4, 0);
+        IF encode(substr(headers, 5, name_length), 'escape') COLLATE "C" !~* (
+            '^(event_id$|traceparent|tracestate|baggage|b3|x-b3-|uber-trace-id|uberctx-|x-amzn-trace-id|x-cloud-trace-context'
+            '|x-datadog-|sentry-trace)')
+        THEN
+            parts := array_append(parts, substr(headers, 1, size));
+        END IF;
+        headers := substr(headers, size + 1);
+    END LOOP;
+    IF parts = '{}' AND job_key IS NULL THEN RETURN NULL; END IF;
+    RETURN sha256(coalesce((SELECT string_agg(part, '' ORDER BY part) FROM unnest(parts) AS part), '')
+                  || coalesce(E'\\377'::bytea || job_key, ''));
 END $function$;
 
 -- Returns the key that a handler reads from a job's id. An external call stores it in the job's row.
@@ -1751,6 +2006,28 @@ BEGIN
     END LOOP;
 END $function$;
 
+-- Hashes a payload in canonical form, without its volatile members. Called by `handstamp.is_new_job`.
+CREATE OR REPLACE FUNCTION handstamp.payload_hash(payload bytea, ignored jsonb)
+ RETURNS bigint
+ LANGUAGE plpgsql
+ STABLE STRICT
+AS $function$
+DECLARE
+    document pg_catalog.jsonb;
+    pointer pg_catalog.text;
+BEGIN
+    document := convert_from(payload, 'UTF8')::jsonb;
+    IF jsonb_typeof(document) NOT IN ('object', 'array') THEN RETURN handstamp.short_hash(payload); END IF;
+    -- Removing an element moves the later ones.
+    FOR pointer IN SELECT value FROM jsonb_array_elements_text(ignored) ORDER BY length(value) DESC, value DESC LOOP
+        document := document #- ARRAY(SELECT replace(replace(token, '~1', '/'), '~0', '~')
+                                      FROM unnest((string_to_array(pointer, '/'))[2:]) AS token);
+    END LOOP;
+    RETURN handstamp.short_hash(convert_to(handstamp.canonical_json(document), 'UTF8'));
+EXCEPTION WHEN data_exception OR statement_too_complex THEN
+    RETURN handstamp.short_hash(payload);
+END $function$;
+
 -- Reports pauses, waiting rows and outbox events, so that an idle worker needs one statement. With `recent`, it reads
 -- only rows that just became due or follow those ids of `dead_letters`, `outbox` and `sink_outbox`. Called by
 -- `poll::run`.
@@ -2025,8 +2302,7 @@ BEGIN
     END LOOP;
 END $function$;
 
--- Gives a failed job a new payload, or returns the rows that forbid its submission. Called by `insert::replace` and
--- `handstamp.write_job`.
+-- Gives a failed job a new payload. Only programs of 0.1 call it.
 CREATE OR REPLACE FUNCTION handstamp.replace_job(
     of_consumer text,
     job_key bytea,
@@ -2091,7 +2367,7 @@ BEGIN
     DELETE FROM handstamp.dead_letters WHERE id = ANY (ids);
 END $function$;
 
--- Makes failed and postponed jobs due, and returns the ids of those that only an operator may run. Called by `resubmit`.
+-- Makes failed and postponed jobs due. Only programs of 0.1 call it.
 CREATE OR REPLACE FUNCTION handstamp.resubmit_jobs(of_consumer text, digests bytea)
  RETURNS SETOF text
  LANGUAGE plpgsql
@@ -2119,6 +2395,29 @@ BEGIN
     WHERE id = ANY (ids) AND (id <> ALL (kept) AND closed_at IS NULL AND (replay_at IS NULL OR taken + attempts = 0)
                               AND reason NOT IN ('collision', 'early', 'blocked')) IS TRUE;
     RETURN QUERY SELECT unnest(kept)::text;
+END $function$;
+
+-- Public: runs a job again that has failed or was cancelled, and returns whether it does.
+CREATE OR REPLACE FUNCTION handstamp.retry_job(consumer text, id text)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+AS $function$
+#variable_conflict use_variable
+DECLARE
+    consumer_name pg_catalog.text COLLATE "default" := consumer;
+    ids pg_catalog.int8[];
+    copy pg_catalog.record;
+BEGIN
+    ids := ARRAY(SELECT row_id FROM handstamp.find_jobs(consumer_name, ARRAY[id], '') WHERE state IN ('failed', 'cancelled'));
+    PERFORM FROM handstamp.dead_letters d WHERE d.id = ANY (ids) ORDER BY d.id FOR UPDATE;
+    SELECT * INTO copy FROM handstamp.find_jobs(consumer_name, ARRAY[id], '')
+    ORDER BY array_position('{decided,applied,waiting,postponed,timer,failed,cancelled}', state), row_id DESC LIMIT 1;
+    UPDATE handstamp.dead_letters d
+    SET reason = 'stored', replay_at = statement_timestamp(), attempts = 0, replays = 0, taken = 0, replay_error = NULL,
+        retrying_since = NULL, gained_order_key = gained_order_key OR closed_at IS NOT NULL, closed_at = NULL, outcome = NULL
+    WHERE d.id = copy.row_id AND d.id = ANY (ids) AND copy.state IN ('failed', 'cancelled') AND erased_at IS NULL;
+    RETURN FOUND;
 END $function$;
 
 -- Returns up to `max_rows` failed messages per message key, up to an `overtaken` level and an id. An empty key stands
@@ -2149,6 +2448,15 @@ BEGIN
           AND d.overtaken <= level AND d.id + 0 <= last
         ORDER BY d.overtaken LIMIT max_rows) AS failed;
 END $function$;
+
+-- As `fingerprint::hash`.
+CREATE OR REPLACE FUNCTION handstamp.short_hash(bytes bytea)
+ RETURNS bigint
+ LANGUAGE sql
+ IMMUTABLE STRICT
+AS $function$
+    SELECT ('x' || encode(sha256(bytes), 'hex'))::bit(64)::int8
+$function$;
 
 -- Public: writes a job or its timer as `Outbox` does, and returns its id. Each payload type has an overload.
 CREATE OR REPLACE FUNCTION handstamp.submit(
@@ -2247,6 +2555,8 @@ BEGIN
     IF has_function_privilege('handstamp.submit_as_owner'::regproc, 'EXECUTE') AND NOT (
         has_table_privilege('handstamp.consumers'::regclass, 'SELECT')
         AND has_table_privilege('handstamp.leases'::regclass, 'SELECT')
+        AND has_table_privilege('handstamp.inbox'::regclass, 'SELECT')
+        AND has_table_privilege('handstamp.timers'::regclass, 'SELECT')
         AND has_table_privilege('handstamp.timers'::regclass, 'INSERT')
         AND has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT')
         AND has_table_privilege('handstamp.dead_letters'::regclass, 'INSERT')
@@ -2260,6 +2570,21 @@ BEGIN
     RETURN handstamp.write_job(consumer, payload, id, key, headers, run_at);
 END $function$;
 
+-- Returns the unfinished jobs of a timer's name. Called by `named_jobs::unfinished`.
+CREATE OR REPLACE FUNCTION handstamp.timer_jobs(of_name text, of_consumer text)
+ RETURNS SETOF handstamp.dead_letters
+ LANGUAGE plpgsql
+ STABLE
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    target pg_catalog.int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
+BEGIN
+    IF NOT has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT') THEN RETURN; END IF;
+    RETURN QUERY SELECT * FROM handstamp.dead_letters WHERE consumer = target AND timer_name = of_name AND closed_at IS NULL;
+END $function$;
+
 -- Returns a version 7 UUID. Called by `handstamp.write_job` and `handstamp.write_event`.
 CREATE OR REPLACE FUNCTION handstamp.uuid_at(unix_ms bigint)
  RETURNS text
@@ -2267,6 +2592,63 @@ CREATE OR REPLACE FUNCTION handstamp.uuid_at(unix_ms bigint)
 AS $function$
     SELECT overlay(lpad(to_hex(unix_ms), 12, '0') PLACING '-' FROM 9 FOR 0) || '-7' || substr(gen_random_uuid()::text, 16)
 $function$;
+
+-- Makes a postponed job due. Called by `insert::wake` and `handstamp.is_new_job`.
+CREATE OR REPLACE FUNCTION handstamp.wake_job(row_id bigint)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+AS $function$
+BEGIN
+    UPDATE handstamp.dead_letters SET replay_at = statement_timestamp()
+    WHERE id = row_id AND (taken + attempts = 0 AND replay_at > clock_timestamp()) IS TRUE;
+END $function$;
+
+-- Deletes the waiting jobs of a timer's name or, with `if_absent`, the new timer. Called by `named_jobs::withdraw`.
+CREATE OR REPLACE FUNCTION handstamp.withdraw_timer_jobs(
+    of_name text,
+    of_consumer text,
+    if_absent boolean,
+    keeps_periods boolean
+)
+ RETURNS SETOF text
+ LANGUAGE plpgsql
+ SET enable_seqscan TO 'off'
+ SET jit TO 'off'
+AS $function$
+DECLARE
+    target pg_catalog.int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
+    ids pg_catalog.int8[];
+    keys pg_catalog.bytea[];
+BEGIN
+    IF NOT (has_table_privilege('handstamp.dead_letters'::regclass, 'UPDATE')
+            AND has_table_privilege('handstamp.dead_letters'::regclass, 'DELETE')) THEN RETURN; END IF;
+    ids := ARRAY(SELECT id FROM handstamp.dead_letters
+                 WHERE consumer = target AND timer_name = of_name AND closed_at IS NULL
+                   AND (replay_at IS NOT NULL AND taken = 0 AND failure_job IS NULL
+                        AND NOT (keeps_periods AND substr(headers, 53, 14) = decode('0000000a706572696f645f647565', 'hex'))) IS TRUE
+                 FOR UPDATE);
+    IF ids = '{}' THEN RETURN; END IF;
+    -- No call can begin now.
+    ids := ARRAY(SELECT id FROM handstamp.dead_letters
+                 WHERE id = ANY (ids) AND (if_absent OR (consumer, event_key) NOT IN (
+                     SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0 OR confirmed)));
+    RETURN QUERY SELECT convert_from(substr(headers, 17, get_byte(headers, 14) * 256 + get_byte(headers, 15)), 'UTF8') COLLATE "default"
+                 FROM handstamp.dead_letters WHERE id = ANY (ids);
+    IF if_absent THEN
+        PERFORM handstamp.cancel_timer(of_name, of_consumer, '', '');
+        RETURN;
+    END IF;
+    WITH deleted AS (DELETE FROM handstamp.dead_letters WHERE id = ANY (ids) RETURNING order_key)
+    SELECT array_agg(order_key) INTO keys FROM deleted;
+    -- As `wake_head`.
+    ids := ARRAY(SELECT (SELECT id FROM handstamp.dead_letters
+                         WHERE consumer = target AND order_key BETWEEN key AND key AND closed_at IS NULL
+                         ORDER BY order_key, id LIMIT 1) FROM unnest(keys) AS key);
+    UPDATE handstamp.dead_letters SET replay_at = statement_timestamp()
+    WHERE id = ANY (ARRAY(SELECT id FROM handstamp.dead_letters WHERE id = ANY (ids) AND (replay_at <= now() AND taken = 0) IS TRUE
+                          FOR UPDATE SKIP LOCKED));
+END $function$;
 
 -- Validates and writes an event. Called by `handstamp.publish_encoded` and `handstamp.publish_as_owner`.
 CREATE OR REPLACE FUNCTION handstamp.write_event(
@@ -2344,7 +2726,6 @@ DECLARE
     digest pg_catalog.bytea;
     due_ms pg_catalog.int8;
     clock_us pg_catalog.int8;
-    in_doubt pg_catalog.text;
     definition pg_catalog.text;
     has_fresh_id boolean := id IS NULL;
 BEGIN
@@ -2374,6 +2755,8 @@ BEGIN
             RAISE invalid_parameter_value USING MESSAGE = 'run_at is many centuries away; check the unit of its time';
         END IF;
         due_ms := greatest(ceil(extract(epoch FROM run_at) * 1000), floor(extract(epoch FROM statement_timestamp()) * 1000));
+        IF NOT has_fresh_id AND handstamp.has_job_ids(target, definition)
+           AND NOT handstamp.is_new_job(consumer_name, id, '', payload, key_bytes, encoded, false) THEN RETURN id; END IF;
         id := coalesce(id, handstamp.uuid_at(due_ms));
         -- Timers with one due time fire in the order of their ids, so those include the microseconds.
         clock_us := extract(epoch FROM clock_timestamp()) * 1000000;
@@ -2394,33 +2777,32 @@ BEGIN
         event_key := E'\\005'::bytea || sha256(event_key);
     END IF;
     digest := sha256(E'\\001'::bytea || sha256(payload) || E'\\001'::bytea || sha256(event_key));
+    IF NOT has_fresh_id THEN
+        digest := CASE WHEN handstamp.has_job_ids(target, definition) THEN sha256(event_key)
+                       ELSE coalesce(sha256(digest || handstamp.job_envelope(key_bytes, encoded)), digest) END;
+    END IF;
     encoded := int4send(8) || 'event_id'::bytea || int4send(length(id_bytes)) || id_bytes || encoded;
 
     -- As `insert_one`. Each attempt can meet another submission of the job, which finishes before the next check.
     FOR attempt IN 1 .. 20 LOOP
-        IF NOT has_fresh_id AND handstamp.has_other_copy(target, definition, event_key, digest) THEN
-            SELECT * INTO in_doubt FROM handstamp.replace_job(consumer_name, event_key, digest, payload);
+        IF NOT has_fresh_id AND NOT handstamp.is_new_job(consumer_name, id, digest, payload, key_bytes, encoded, true) THEN
+            RETURN id;
         END IF;
-        IF in_doubt IS NULL THEN
-            INSERT INTO handstamp.dead_letters
-                (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at,
-                 message_key, order_key, turn)
-            VALUES (target, 'apply', digest, event_key, payload, encoded, 0, -1, 'stored', '', statement_timestamp(),
-                    key_bytes, order_key, key_hash)
-            ON CONFLICT DO NOTHING;
-            IF FOUND THEN RETURN id; END IF;
-            SELECT * INTO in_doubt FROM handstamp.resubmit_jobs(consumer_name, digest);
+        IF attempt > 1 THEN
+            -- A cached plan may date from an empty table, and EXECUTE keeps none.
+            EXECUTE 'DELETE FROM handstamp.dead_letters WHERE consumer = $1 AND source = ''apply'' AND payload_digest = $2
+                       AND "offset" IS NULL AND closed_at IS NOT NULL AND failure_job IS NULL' USING target, digest;
+            PERFORM handstamp.repair_sequences();
         END IF;
-        IF in_doubt IS NOT NULL THEN
-            RAISE object_not_in_prerequisite_state USING CONSTRAINT = 'job_needs_operator', MESSAGE = format(
-                'a job was not submitted again, because its earlier run may have taken effect or an operator stopped it; '
-                'replay or drop dead letter %s. If its failure job was submitted, use a new id', in_doubt);
-        END IF;
-        IF EXISTS (SELECT FROM handstamp.find_open(consumer_name, 'apply', digest)) THEN RETURN id; END IF;
-        -- A cached plan may date from an empty table, and EXECUTE keeps none.
-        EXECUTE 'DELETE FROM handstamp.dead_letters WHERE consumer = $1 AND source = ''apply'' AND payload_digest = $2
-                   AND "offset" IS NULL AND closed_at IS NOT NULL AND failure_job IS NULL' USING target, digest;
-        PERFORM handstamp.repair_sequences();
+        INSERT INTO handstamp.dead_letters
+            (consumer, source, payload_digest, event_key, payload, headers, attempts, unit, reason, error, replay_at,
+             message_key, order_key, turn)
+        VALUES (target, 'apply', digest, event_key, payload, encoded, 0, -1, 'stored', '', statement_timestamp(),
+                key_bytes, order_key, key_hash)
+        ON CONFLICT DO NOTHING;
+        IF FOUND THEN RETURN id; END IF;
+        -- A collision may hold the id's digest.
+        IF attempt > 2 THEN digest := sha256(digest); END IF;
     END LOOP;
     RAISE 'an insert into dead_letters wrote no row; remove any trigger, rule or unique index that was added to it';
 END $function$;

@@ -200,7 +200,9 @@ CREATE TABLE handstamp_dead_letters (
     -- Whether it was a job or stored message before it was parked.
     was_stored INTEGER NOT NULL DEFAULT 0,
     -- The id of the job that `on_dead` submitted for it. Only a replay by id runs it again.
-    failure_job TEXT
+    failure_job TEXT,
+    -- The name of the timer that submitted it.
+    timer_name TEXT
 ) STRICT;
 
 -- `search::scan` and `poll::run` find due retries.
@@ -217,7 +219,7 @@ CREATE INDEX handstamp_dead_letters_failed ON handstamp_dead_letters
      (CASE WHEN message_key IS NULL THEN coalesce(partition, unit, -2) ELSE -3 END), id)
     WHERE reason = 'failed' AND order_key IS NULL AND closed_at IS NULL AND (overtaken = 0 OR replay_at IS NOT NULL);
 
--- `JobKeys::find`, `close_job` and `insert::replace` find a job by its id. The condition on the length keeps other
+-- `JobKeys::find`, `close_job` and `comparison::find` find a job by its id. The condition on the length keeps other
 -- statements from using this index.
 CREATE INDEX handstamp_dead_letters_job ON handstamp_dead_letters (consumer, event_key)
     WHERE source = 'apply' AND length(event_key) > 0;
@@ -253,6 +255,11 @@ CREATE INDEX handstamp_dead_letters_resting ON handstamp_dead_letters (consumer,
 CREATE INDEX handstamp_dead_letters_sequence ON handstamp_dead_letters (consumer, entity, version)
     WHERE entity IS NOT NULL;
 
+-- `schedules::fire` finds a schedule's unfinished run. A period's job has the headers `event_id` and `period_due` first,
+-- and the ids of one schedule share their last 22 bytes.
+CREATE INDEX handstamp_dead_letters_series ON handstamp_dead_letters (consumer, substr(headers, 31, 22))
+    WHERE replay_at IS NOT NULL AND substr(headers, 53, 14) = x'0000000a706572696f645f647565';
+
 -- Makes `arrival::insert` and `insert_job` skip a duplicate that has no position. `open_id` and `rereads::candidates`
 -- find its row.
 CREATE UNIQUE INDEX handstamp_dead_letters_source ON handstamp_dead_letters
@@ -261,6 +268,10 @@ CREATE UNIQUE INDEX handstamp_dead_letters_source ON handstamp_dead_letters
 -- `search::ordered` and `lease` find an order key's running job, which stays first even if a lower id commits later.
 CREATE INDEX handstamp_dead_letters_taken ON handstamp_dead_letters (consumer, order_key, (id + 0))
     WHERE taken > 0 AND source = 'apply' AND order_key IS NOT NULL AND closed_at IS NULL;
+
+-- `named_jobs` finds the jobs that a named timer has become.
+CREATE INDEX handstamp_dead_letters_timer ON handstamp_dead_letters (consumer, timer_name)
+    WHERE timer_name IS NOT NULL AND closed_at IS NULL;
 
 -- `search::unordered` and `poll::run` find due rows without an order key, by round-robin share. A retry without a key
 -- hash uses its ordering unit's share.
@@ -318,10 +329,17 @@ CREATE TABLE handstamp_inbox (
     PRIMARY KEY (consumer, key)
 ) STRICT;
 
--- Whether a consumer's handler has `sequence`, so that its jobs cannot be cancelled by id. No row means that it does not.
+-- The options of a consumer's handler that other programs need. With `has_sequence`, its jobs cannot be cancelled by id.
 CREATE TABLE handstamp_job_options (
     consumer INTEGER PRIMARY KEY,
-    has_sequence INTEGER NOT NULL
+    has_sequence INTEGER NOT NULL,
+    -- Whether its schedules run every period.
+    takes_period INTEGER NOT NULL DEFAULT 0,
+    -- What becomes of a submission that reuses an id with other contents: 'refuse', 'skip' or 'run'. Null until a worker
+    -- has declared it.
+    on_reuse TEXT,
+    -- The handler's `volatile` pointers, as a JSON array.
+    volatile TEXT NOT NULL DEFAULT '[]'
 ) STRICT;
 
 -- What can have left a consumer's processed events without their keys. `progress apply-filtered` decides by it.
@@ -355,7 +373,9 @@ CREATE TABLE handstamp_leases (
     -- The key for the external provider.
     idempotency_key TEXT NOT NULL,
     -- When the oldest open call began, because providers expire their keys. If null, called_at is used.
-    first_called_at INTEGER
+    first_called_at INTEGER,
+    -- Whether a call has succeeded, although its message was not applied.
+    succeeded INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;
 
 -- The applied migrations.
@@ -585,7 +605,7 @@ CREATE TABLE handstamp_sweeps (
 CREATE TABLE handstamp_timers (
     -- When it fires. A schedule has 253402300799000, in the year 9999, and fires at `next_ms`.
     due_ms INTEGER NOT NULL,
-    -- The failed attempts of a postponed job, or the periods that a schedule has missed since its last run.
+    -- The failed attempts of a postponed job.
     attempts INTEGER NOT NULL DEFAULT 0,
     -- A job's consumer, or 0 for an event.
     consumer INTEGER NOT NULL,
@@ -614,7 +634,7 @@ CREATE TABLE handstamp_timers (
     local_ms INTEGER NOT NULL DEFAULT 0,
     -- How far a test has moved the schedule's clock ahead of the database's.
     ahead_ms INTEGER NOT NULL DEFAULT 0,
-    -- How many periods never ran.
+    -- Only workers of 0.1 count the periods that never ran.
     missed INTEGER NOT NULL DEFAULT 0,
     -- Until when no other schedule may replace a declared one. The workers that declare it renew this.
     declared_until INTEGER NOT NULL DEFAULT 0

@@ -63,7 +63,7 @@ pub async fn register<H: Handler<Arguments: handstamp_core::message::Arguments>>
     let registration =
         Registration { name: H::CONSUMER, key_definition, handler: H::path(), group: None, topics: &[] };
     let id = consumers::register(pool, &registration).await?;
-    handstamp_inbox::jobs::options::declare_of::<H, _>(pool, id).await?;
+    handstamp_inbox::api::job_options::declare_of::<H, _>(pool, id).await?;
     handstamp_inbox::apply::declare_on_dead(pool, id, H::ON_DEAD.as_ref()).await?;
     retention::declare_option(pool, id, H::OPTIONS.retention).await
 }

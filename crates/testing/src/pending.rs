@@ -45,7 +45,7 @@ pub async fn run_until_idle<DB: Store>(
     migrate::migrate(pool).await?;
     for Subscriber { consumer, .. } in subscribers {
         let id = consumers::register(pool, &consumer.registration(None, &[])).await?;
-        handstamp_inbox::jobs::options::declare(pool, id, consumer.spec()).await?;
+        handstamp_inbox::api::job_options::declare(pool, id, consumer.spec()).await?;
         handstamp_inbox::apply::declare_on_dead(pool, id, consumer.spec().on_dead.as_ref()).await?;
         retention::declare_option(pool, id, consumer.options().retention).await?;
         let own = Declaration::new(id, consumer.name(), consumer.options().schedule);

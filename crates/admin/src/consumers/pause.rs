@@ -9,7 +9,8 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::pauses;
 
 /// Some senders of webhooks never resend, so refusing them would lose events.
-pub(crate) const DIRECT_CALLS: &str = "New requests get 503, but webhooks and `apply` calls continue.";
+pub(crate) const DIRECT_CALLS: &str =
+    "New requests get 503, and webhooks are stored, but `apply` calls continue.";
 
 /// Stop a consumer's handler on every worker and endpoint, until it is resumed. Messages wait in the broker
 #[derive(Debug, Args)]

@@ -63,7 +63,7 @@ impl DropReport {
         };
         let in_doubt =
             if verdict.is_some() { Some(Vec::new()) } else { ids_in_doubt(pool, &letters).await? };
-        Ok(Self { in_doubt, letters, calling, failure_jobs })
+        Ok(Self { letters, calling, in_doubt, failure_jobs })
     }
 }
 

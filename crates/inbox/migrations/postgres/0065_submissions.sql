@@ -1,10 +1,11 @@
 -- A submission creates a job, repeats one exactly, or fails.
 
 -- Returns whether an id identifies a consumer's jobs. Otherwise their contents do, and the inbox decides which apply.
+-- That also holds until a worker has declared the handler's options.
 CREATE FUNCTION handstamp.has_job_ids(owner int2, definition text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN definition LIKE '%header("event_id")%' AND definition NOT LIKE '(%'
-        AND NOT EXISTS (SELECT FROM handstamp.job_options WHERE consumer = owner AND on_reuse = 'run');
+        AND EXISTS (SELECT FROM handstamp.job_options WHERE consumer = owner AND on_reuse <> 'run');
 END $$;
 
 -- Returns what is stored under these jobs' ids or digests. The caller's snapshot covers the rows and the timers, and a job
@@ -20,14 +21,16 @@ DECLARE
     by_id boolean;
     keys pg_catalog.bytea[];
     inbox_keys pg_catalog.bytea[];
-    copy record;
+    copy pg_catalog.record;
     is_called boolean;
 BEGIN
     -- A role that may only insert leaves the comparison to the inbox.
     IF NOT has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT') THEN RETURN; END IF;
     SELECT c.id, c.key_definition INTO owner, definition FROM handstamp.consumers c WHERE c.name = of_consumer;
     by_id := handstamp.has_job_ids(owner, definition);
-    IF by_id THEN
+    -- Until a worker has declared the handler's options, the id also finds the rows that 0.1 stored under other digests.
+    IF by_id OR definition LIKE '%header("event_id")%' AND definition NOT LIKE '(%'
+                AND NOT EXISTS (SELECT FROM handstamp.job_options WHERE consumer = owner AND on_reuse IS NOT NULL) THEN
         keys := ARRAY(SELECT CASE WHEN length(key) > 65 THEN E'\\005'::bytea || sha256(key) ELSE key END
                       FROM unnest(job_ids) AS id, LATERAL (SELECT E'\\002'::bytea || convert_to(id, 'UTF8') AS key) AS k);
         inbox_keys := keys;
@@ -53,10 +56,11 @@ BEGIN
                                  WHERE consumer = owner AND event_key = copy.event_key AND (open_calls > 0 OR confirmed));
         END IF;
         state := CASE
+            WHEN copy.failure_job IS NOT NULL AND copy.replay_at IS NULL THEN 'decided'
             WHEN copy.outcome <> 'dropped' THEN CASE WHEN is_called THEN 'waiting' END
             WHEN copy.replay_at IS NOT NULL THEN
                 CASE WHEN copy.taken + copy.attempts = 0 AND copy.replay_at > clock_timestamp() THEN 'postponed' ELSE 'waiting' END
-            WHEN is_called OR copy.failure_job IS NOT NULL THEN 'decided'
+            WHEN is_called THEN 'decided'
             WHEN copy.outcome = 'dropped' THEN 'cancelled'
             WHEN copy.reason IN ('unknown', 'transaction_ended_by_handler') OR copy.replay_error = 'stopped by an operator' THEN 'decided'
             WHEN copy.reason IN ('blocked', 'early') THEN 'waiting' ELSE 'failed' END;
@@ -92,8 +96,11 @@ BEGIN
     END IF;
 END $$;
 
--- As `canonical::write`, except for numbers that it writes with an exponent.
+-- As `canonical::write`.
 CREATE FUNCTION handstamp.canonical_json(document jsonb) RETURNS text LANGUAGE plpgsql IMMUTABLE STRICT AS $$
+DECLARE
+    plain pg_catalog.text;
+    digits pg_catalog.text;
 BEGIN
     CASE jsonb_typeof(document)
     WHEN 'object' THEN
@@ -102,7 +109,15 @@ BEGIN
     WHEN 'array' THEN
         RETURN (SELECT concat('[', string_agg(handstamp.canonical_json(value), ',' ORDER BY place), ']')
                 FROM jsonb_array_elements(document) WITH ORDINALITY AS element (value, place));
-    WHEN 'number' THEN RETURN trim_scale(document::numeric)::text;
+    WHEN 'number' THEN
+        plain := trim_scale(abs(document::numeric))::text;
+        digits := btrim(replace(plain, '.', ''), '0');
+        IF abs(document::numeric) >= 1e21 OR starts_with(plain, '0.000000') THEN
+            plain := rtrim(overlay(digits PLACING '.' FROM 2 FOR 0), '.')
+                || CASE WHEN starts_with(plain, '0.') THEN 'e-' || (length(plain) - length(digits) - 1)
+                        ELSE 'e+' || (length(split_part(plain, '.', 1)) - 1) END;
+        END IF;
+        RETURN CASE WHEN document::numeric < 0 THEN '-' || plain ELSE plain END;
     ELSE RETURN document::text;
     END CASE;
 END $$;
@@ -158,27 +173,32 @@ CREATE FUNCTION handstamp.is_new_job(of_consumer text, job_id text, digest bytea
                                      is_due boolean)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
-    copy record;
-    options record;
+    copy pg_catalog.record;
+    options pg_catalog.record;
     envelope pg_catalog.bytea;
     contents pg_catalog.int8;
     plain pg_catalog.int8[];
     is_same boolean;
 BEGIN
     SELECT * INTO copy FROM handstamp.find_jobs(of_consumer, ARRAY[job_id], digest) AS found_job
+    WHERE EXISTS (SELECT FROM handstamp.consumers c JOIN handstamp.job_options o ON o.consumer = c.id
+                  WHERE c.name = of_consumer AND o.on_reuse IS NOT NULL)
+       OR found_job.payload IS NULL OR found_job.payload = is_new_job.payload
+          AND handstamp.job_envelope(found_job.job_key, found_job.headers)
+              IS NOT DISTINCT FROM handstamp.job_envelope(is_new_job.job_key, is_new_job.headers)
     ORDER BY array_position('{decided,applied,waiting,postponed,failed,timer,cancelled}', found_job.state),
              found_job.payload IS DISTINCT FROM is_new_job.payload LIMIT 1;
     IF NOT FOUND THEN RETURN true; END IF;
     IF copy.state = 'decided' THEN
         RAISE object_not_in_prerequisite_state USING CONSTRAINT = 'job_needs_operator', MESSAGE = format(
             'a job was not submitted, because the job with its id may have taken effect, has a failure job, or was stopped; '
-            'see `handstamp dlq show %s`, or use a new id', copy.row_id);
+            'see row %s with `handstamp dlq show`, or use a new id', copy.row_id);
     ELSIF copy.state IN ('failed', 'cancelled') THEN
         RAISE object_not_in_prerequisite_state USING CONSTRAINT = 'job_has_ended', MESSAGE = format(
             'a job was not submitted, because the job with its id has failed or was cancelled (row %s); '
-            'run that again with `handstamp.retry_job`, or use a new id', copy.row_id);
+            'use a new id, or run that again with `handstamp.retry_job` (`handstamp dlq replay` without `key = job_id`)', copy.row_id);
     END IF;
-    SELECT coalesce(o.on_reuse, 'refuse') AS on_reuse, coalesce(o.volatile, '[]')::jsonb AS volatile INTO options
+    SELECT o.on_reuse, coalesce(o.volatile, '[]')::jsonb AS volatile INTO options
     FROM handstamp.consumers c LEFT JOIN handstamp.job_options o ON o.consumer = c.id WHERE c.name = of_consumer;
     envelope := handstamp.job_envelope(job_key, headers);
     contents := handstamp.payload_hash(payload, options.volatile);
@@ -212,7 +232,7 @@ CREATE FUNCTION handstamp.retry_job(consumer text, id text) RETURNS boolean LANG
 DECLARE
     consumer_name pg_catalog.text COLLATE "default" := consumer;
     ids pg_catalog.int8[];
-    copy record;
+    copy pg_catalog.record;
 BEGIN
     ids := ARRAY(SELECT row_id FROM handstamp.find_jobs(consumer_name, ARRAY[id], '') WHERE state IN ('failed', 'cancelled'));
     PERFORM FROM handstamp.dead_letters d WHERE d.id = ANY (ids) ORDER BY d.id FOR UPDATE;

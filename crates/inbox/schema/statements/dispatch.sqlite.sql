@@ -176,6 +176,7 @@ d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
 coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+d.timer_name IS NOT NULL AS is_named,
 CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
 WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'
@@ -216,6 +217,7 @@ d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
 coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+d.timer_name IS NOT NULL AS is_named,
 CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
 WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'
@@ -247,6 +249,7 @@ d.closed_at AS closed_at, d.outcome, d.erased_at AS erased_at,
 d.replay_at AS replay_at, d.replays, d.replay_error, d.relay_error,
 unixepoch() - d.retrying_since AS retried_for, coalesce(d.replay_at <= unixepoch(), false) AS is_due,
 coalesce(d.partition, d.unit) AS unit, d.overtaken, d.turn, d.entity, d.version, d.failure_job,
+d.timer_name IS NOT NULL AS is_named,
 CASE WHEN (d.source = 'apply' AND (d.reason = 'stored' OR d.was_stored)
     AND (instr(d.headers, x'000000086576656e745f6964') > 0 OR d.erased_at IS NOT NULL)) THEN CASE WHEN d.outcome = 'dropped' THEN 'cancelled' WHEN d.closed_at IS NOT NULL THEN 'applied'
 WHEN d.taken > 0 AND d.replay_at > unixepoch() THEN 'running'

@@ -267,6 +267,8 @@ pub struct BatchFailure {
     pub in_handler: bool,
     /// The message whose handler call failed, if the failure belongs to one call.
     pub culprit: Option<usize>,
+    /// Why the message was then parked, in another transaction. Only a webhook sets it.
+    pub parked: Option<Reason>,
     /// What it learned about sharing transactions and locks.
     pub sharing: SharingReport,
 }
@@ -291,7 +293,14 @@ impl BatchFailure {
 
     /// Wraps a failure that occurred outside the transaction's handler steps.
     pub fn elsewhere(failure: Failure) -> Self {
-        Self { at: 0, failure, in_handler: false, culprit: None, sharing: SharingReport::default() }
+        Self {
+            at: 0,
+            failure,
+            in_handler: false,
+            culprit: None,
+            parked: None,
+            sharing: SharingReport::default(),
+        }
     }
 }
 

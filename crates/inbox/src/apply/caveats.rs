@@ -15,8 +15,9 @@ pub enum CallPath {
     Broker,
     /// A worker has the handler, but no broker for it.
     Jobs,
-    /// Webhooks, requests and `apply`.
+    /// Requests and `apply`.
     Direct,
+    Webhook,
 }
 
 pub fn caveats<DB: Store>(spec: &HandlerSpec, path: CallPath) -> Vec<Caveat> {
@@ -28,9 +29,10 @@ pub fn caveats<DB: Store>(spec: &HandlerSpec, path: CallPath) -> Vec<Caveat> {
             .chain(in_worker::<DB>(spec))
             .collect(),
         CallPath::Jobs => on_jobs(spec).chain(in_worker::<DB>(spec)).collect(),
-        CallPath::Direct => {
-            on_direct_calls(options).chain(only_for_jobs(spec, "webhooks and `apply` calls")).collect()
-        }
+        CallPath::Direct | CallPath::Webhook => on_direct_calls(options)
+            .chain(only_for_jobs(spec, "webhooks and `apply` calls"))
+            .chain(only_for_kept_messages(options).filter(|_| path == CallPath::Direct))
+            .collect(),
     }
 }
 
@@ -51,6 +53,13 @@ fn ignored(
 fn only_for_jobs(spec: &HandlerSpec, place: &'static str) -> impl Iterator<Item = Caveat> {
     let rules = [(spec.on_dead.is_some(), "on_dead", "only a job gets a failure job")];
     ignored(place, "Remove it, unless this handler runs jobs too", rules)
+}
+
+fn only_for_kept_messages(options: &Options) -> impl Iterator<Item = Caveat> {
+    let retry_for = options.failures.retry_for;
+    let is_set = retry_for.is_some() && retry_for != FailurePolicy::DEFAULT.retry_for;
+    let rules = [(is_set, "retry_for", "the caller gets each failure, and decides about retries")];
+    ignored("`apply` calls", "Remove it, unless a worker runs this handler too", rules)
 }
 
 /// Explains why a handler that takes its payload as an `Option` never gets `None`.

@@ -55,7 +55,9 @@ impl<DB: Store> EntryPoints<DB> {
         run: |consumer, connections, messages, batch, cancel| {
             Box::pin(consumer.run_batch(connections, messages, batch, cancel))
         },
-        start: |consumer, connections| Box::pin(startup::check(consumer, connections)),
+        start: |consumer, connections| {
+            Box::pin(startup::check(consumer, connections, super::CallPath::Direct))
+        },
         apply: |consumer, connections, message, cancel| {
             Box::pin(consumer.register_and_apply(connections, message, cancel))
         },
@@ -335,7 +337,7 @@ impl<DB: Store> Consumer<DB> {
         mut cancel: Cancel<'_>,
     ) -> Result<BatchDone, BatchFailure> {
         let message = format::decode(self.spec().format, message).await.map_err(BatchFailure::elsewhere)?;
-        startup::check(self, connections).await.map_err(BatchFailure::elsewhere)?;
+        startup::check(self, connections, super::CallPath::Direct).await.map_err(BatchFailure::elsewhere)?;
         let messages: [&Message; 1] = [&message];
         let batch = Batch::direct();
         if let Some(done) =

@@ -12,7 +12,7 @@ use super::read::DecodedMessage;
 use super::{Origin, units};
 use crate::api::Store;
 use crate::api::handler::Options;
-use crate::db::{ConsumerId, Timed as _, sql};
+use crate::db::{ConsumerId, Timed as _};
 use crate::failure::{CancelCause, Failure};
 use crate::keys;
 use crate::waiting::order_keys::{self, KeyHead};
@@ -94,7 +94,7 @@ pub(super) async fn first_waiting<DB: Store>(
             && decoded.stored.as_ref() == Some(event_key)
             && options.lease.is_none()
             && !waiting_keys.contains(event_key)
-            && has_payload::<DB>(connection, *id, decoded.message.payload()).await?
+            && order_keys::has_payload::<DB>(connection, *id, decoded.message.payload()).await?
         {
             // A resend takes its event's place in the order. One with a call waits, because only one row may record its doubt.
             (decoded.resends, found.blocked) = (Some(*id), false);
@@ -119,18 +119,4 @@ pub(super) async fn first_waiting<DB: Store>(
         }
     }
     Ok(None)
-}
-
-async fn has_payload<DB: Store>(
-    connection: &mut DB::Connection,
-    id: i64,
-    payload: Option<&[u8]>,
-) -> Result<bool, Failure> {
-    sql("SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE id = $1 AND payload IS NOT DISTINCT FROM $2)")
-        .persistent(false)
-        .bind(id)
-        .bind(payload)
-        .fetch_one(connection)
-        .timed::<DB>("looking for held messages")
-        .await
 }

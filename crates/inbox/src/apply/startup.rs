@@ -24,6 +24,7 @@ static STARTED: RwLock<BTreeSet<(TypeId, String)>> = RwLock::new(BTreeSet::new()
 pub(super) async fn check<DB: Store>(
     consumer: &Consumer<DB>,
     connections: &Connections<DB>,
+    path: CallPath,
 ) -> Result<(), Failure> {
     let spec = consumer.spec();
     let id = (spec.type_id, server::address(connections.pool()));
@@ -45,7 +46,7 @@ pub(super) async fn check<DB: Store>(
     };
     // The next call confirms a write, which may have skipped a locked row or been rolled back by the application.
     if !has_written && STARTED.write().unwrap_or_else(PoisonError::into_inner).insert(id) {
-        for caveat in caveats::<DB>(spec, CallPath::Direct) {
+        for caveat in caveats::<DB>(spec, path) {
             warn!(consumer = spec.consumer, "{caveat}");
         }
     }

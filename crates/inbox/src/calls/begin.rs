@@ -60,6 +60,8 @@ pub struct CallLeaseResult {
     pub lease: Option<Lease>,
     /// The number of earlier calls that may have taken effect.
     pub open: u32,
+    /// Whether one of those is known to have succeeded.
+    pub has_succeeded: bool,
     /// Whether an operator has requested the replay since the last of those.
     pub is_requested: bool,
     /// Whether it must wait because another message of its unit is being called.
@@ -75,6 +77,7 @@ struct LockedLease {
     effect: Vec<u8>,
     consumer: ConsumerId,
     calls: CallHistory,
+    has_succeeded: bool,
     /// The last fencing token.
     token: i64,
     /// The key for the provider.
@@ -94,6 +97,7 @@ impl FromRow for LockedLease {
             effect: row.at(7)?,
             consumer: ConsumerId(row.at(6)?),
             calls,
+            has_succeeded: row.at(8)?,
             token: row.at(3)?,
             idempotency_key: row.at(5)?,
         })
@@ -243,7 +247,7 @@ async fn lock_leases<DB: TransactionStore>(
         ON CONFLICT (effect) DO UPDATE SET token = held.token
         RETURNING open_calls, coalesce(locked_until > clock_timestamp(), false), confirmed, token,
                   extract(epoch FROM clock_timestamp() - coalesce(first_called_at, called_at))::int8,
-                  idempotency_key, (SELECT id FROM handstamp.consumers WHERE name = $1), effect,
+                  idempotency_key, (SELECT id FROM handstamp.consumers WHERE name = $1), effect, succeeded,
                   (SELECT set_config('enable_seqscan', 'off', true) || set_config('jit', 'off', true))")
     .bind(terms.consumer)
     .bind(terms.key_definition)
@@ -295,6 +299,7 @@ async fn decide<DB: TransactionStore>(
         decision,
         lease: matches!(decision, CallDecision::Make | CallDecision::Skip).then_some(lease),
         open: calls.open,
+        has_succeeded: locked.has_succeeded,
         is_requested,
         is_unit_busy,
         rate,

@@ -3,8 +3,7 @@
 use sqlx::Pool;
 
 use super::{effect, split_prefix};
-use crate::api::follow_up::AsTransaction;
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, sql};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, Session, Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
 
@@ -25,33 +24,15 @@ impl FromRow for AbandonedCall {
     }
 }
 
-/// Records that the call with this idempotency key took effect, if and only if `transaction` commits. Returns whether such a
-/// call is open.
-///
-/// A provider's webhook may report success before the calling process learns of it. If that process crashed, the
-/// message is then applied without another call and without the statements that its handler would have recorded.
-/// Perform those writes in the same transaction.
-///
-/// ```no_run
-/// # async fn f(conn: &mut sqlx::PgConnection, event: &serde_json::Value) -> sqlx::Result<()> {
-/// if let Some(key) = event["data"]["object"]["metadata"]["idempotency_key"].as_str() {
-///     handstamp::confirm_call(conn, key).await?;
-/// }
-/// # Ok(()) }
-/// ```
-///
-/// # Errors
-/// Fails if the database does.
-pub async fn confirm_call<C: AsTransaction>(
-    transaction: &mut C,
-    idempotency_key: &str,
-) -> sqlx::Result<bool> {
+/// Records that a call took effect, and returns whether it was open.
+pub(crate) async fn confirm(session: &mut dyn Session, idempotency_key: &str) -> sqlx::Result<bool> {
     // A provider's account can serve several databases, and each gets the webhooks of all.
     const CONFIRM: &str = "
         UPDATE handstamp.leases SET confirmed = true
-        WHERE effect = $1 AND substr(idempotency_key, 1, length($2)) = $2 RETURNING ''";
+        WHERE effect = $1 AND CASE WHEN $2 = '' THEN substr(idempotency_key, 1, 3) <> 'db='
+                                   ELSE substr(idempotency_key, 1, length($2)) = $2 END RETURNING ''";
     let (prefix, key) = split_prefix(idempotency_key);
-    transaction.session().has_rows(CONFIRM, &[effect(key)[..].into(), prefix.into()]).await
+    session.has_rows(CONFIRM, &[effect(key)[..].into(), prefix.into()]).await
 }
 
 /// Returns up to 100 open calls whose lease has ended, oldest first. Omits calls whose waiting rows were dropped.

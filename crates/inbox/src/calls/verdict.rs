@@ -5,10 +5,15 @@
 use crate::db::{Fragments, Timed as _, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::transaction::TransactionStore;
-use crate::waiting::job_state::JOB_STATE;
+use crate::waiting::job_state::{DOUBT, JOB_STATE};
 use crate::waiting::transitions;
 
 const STEP: &str = "resolving external calls";
+const CALLS: Fragments = &[(
+    "of_rows",
+    "WHERE (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.dead_letters
+                                         WHERE id {in $1} AND closed_at IS NULL AND reason <> 'collision')",
+)];
 
 /// Whether a message in doubt has taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,20 +23,6 @@ pub enum Verdict {
     /// It counts as failed.
     NotActed,
 }
-
-/// Conditions on the row `d`. They need [`JOB_STATE`].
-pub(crate) const DOUBT: Fragments = &[
-    (
-        "is_in_doubt",
-        "(d.reason = 'transaction_ended_by_handler' OR d.reason <> 'collision' AND (d.consumer, d.event_key) IN (
-              SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0 OR confirmed)) IS TRUE",
-    ),
-    (
-        "needs_verdict",
-        "(d.consumer IN (SELECT consumer FROM handstamp.failure_handlers) AND d.failure_job IS NULL AND {is_job}
-          AND {is_in_doubt}) IS TRUE",
-    ),
-];
 
 /// Applies a verdict to locked rows that are about to be closed.
 ///
@@ -67,11 +58,6 @@ pub(crate) async fn settle<DB: TransactionStore>(
         let text = format!("nothing was dropped, because dead letter {id} {problem}");
         return Err(Failure::new(FailureKind::Configuration, text));
     }
-    const CALLS: Fragments = &[(
-        "of_rows",
-        "WHERE (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.dead_letters
-                                         WHERE id {in $1} AND closed_at IS NULL AND reason <> 'collision')",
-    )];
     let record = match verdict {
         None => return Ok(()),
         // A redelivery is then applied without a call.

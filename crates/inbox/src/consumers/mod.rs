@@ -11,6 +11,7 @@ pub mod queues;
 pub mod readers;
 mod registration;
 pub mod switches;
+pub(crate) mod webhooks;
 
 use serde_json::json;
 use sqlx::Pool;

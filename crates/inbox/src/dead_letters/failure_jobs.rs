@@ -6,11 +6,12 @@ use std::fmt::{self, Display, Formatter};
 use sqlx::Pool;
 
 use super::replay_plan::ReplayPlan;
-use crate::calls::{DOUBT, Verdict};
+use crate::calls::Verdict;
 use crate::db::{Fragments, SqlxSession, Timed as _, acquire, expand, sql};
 use crate::failure::{Failure, unless_denied};
 use crate::transaction::{HOUSEKEEPING, TransactionStore};
 use crate::waiting::job_copies::{FoundJob, JobKeys, KEYED_BY_ID};
+use crate::waiting::job_state::DOUBT;
 use crate::waiting::job_state::{JOB_STATE, JobState};
 pub use crate::waiting::transitions::FailureJobCounts;
 use handstamp_core::message::Message;
@@ -88,9 +89,10 @@ pub async fn expected_with_verdict<DB: TransactionStore>(
         "is_counted",
         "closed_at IS NULL AND {is_job} AND failure_job IS NULL AND reason <> 'collision' AND NOT ({stays_in_doubt})",
     )];
-    let text = match verdict {
-        Some(Verdict::NotActed) => expand!(COUNT, JOB_STATE, LACKS_ONE, &[("stays_in_doubt", "false")]),
-        _ => expand!(COUNT, JOB_STATE, LACKS_ONE, DOUBT, &[("stays_in_doubt", "{is_in_doubt}")]),
+    let text = if verdict == Some(Verdict::NotActed) {
+        expand!(COUNT, JOB_STATE, LACKS_ONE, &[("stays_in_doubt", "false")])
+    } else {
+        expand!(COUNT, JOB_STATE, LACKS_ONE, DOUBT, &[("stays_in_doubt", "{is_in_doubt}")])
     };
     count(pool, text, rows).await
 }

@@ -60,17 +60,17 @@ const FIND_ON_POSTGRES: &str = "
 const FIND_ON_SQLITE: &str = r#"
     -- :owner, :event_key, :inbox_key, :id, :digest, :is_keyed
     WITH rule AS (
-        SELECT :is_keyed AND on_reuse IS NOT 'run' AS by_id, on_reuse, volatile
+        SELECT :is_keyed AND (on_reuse <> 'run') IS TRUE AS by_id, on_reuse, volatile
         FROM (SELECT 1) LEFT JOIN handstamp.job_options ON consumer = :owner
     ), job_rows AS (
-        SELECT d.* FROM rule CROSS JOIN {job_rows :owner} AS d WHERE by_id
+        SELECT d.* FROM rule CROSS JOIN {job_rows :owner} AS d WHERE by_id OR :is_keyed AND on_reuse IS NULL
         UNION ALL
         SELECT d.* FROM rule CROSS JOIN handstamp.dead_letters d
         WHERE NOT by_id AND consumer = :owner AND source = 'apply' AND payload_digest = :digest AND "offset" IS NULL
     ), copies (state, row_id, name, payload, job_key, headers, fingerprint, canonical) AS (
-        SELECT CASE WHEN outcome <> 'dropped' THEN NULL
+        SELECT CASE WHEN failure_job IS NOT NULL AND replay_at IS NULL THEN 'decided'
+                    WHEN outcome <> 'dropped' THEN NULL
                     WHEN replay_at IS NOT NULL THEN iif(taken + attempts = 0 AND replay_at > {now}, 'postponed', 'waiting')
-                    WHEN failure_job IS NOT NULL THEN 'decided'
                     WHEN closed_at < {now} - (SELECT window_seconds FROM handstamp.sweeps WHERE consumer = :owner) THEN NULL
                     WHEN outcome = 'dropped' THEN 'cancelled'
                     WHEN reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error = 'stopped by an operator'
@@ -87,19 +87,36 @@ const FIND_ON_SQLITE: &str = r#"
                       hex(headers), fingerprint, canonical, on_reuse, volatile)
     FROM copies, rule WHERE state IS NOT NULL"#;
 
-/// Classifies each of these jobs. It ignores the copies that have the timer name `replaced`.
+/// When a job is compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    Submitting,
+    /// Its timer is being set, and replaces whatever waits under its name.
+    Scheduling,
+    /// Its timer fires. A cancellation deletes an id's timers, so this one is newer than any.
+    Firing,
+}
+
+/// Classifies each of these jobs.
 pub(super) async fn classify(
     session: &mut dyn Session,
     consumer: &str,
     jobs: &[NewJob],
-    replaced: Option<&str>,
+    occasion: Occasion,
 ) -> sqlx::Result<Vec<Submission>> {
     let mut copies: Vec<Vec<JobCopy>> = jobs.iter().map(|_| Vec::new()).collect();
     for copy in find(session, consumer, jobs).await? {
-        let is_replaced = replaced.is_some() && copy.name.as_deref() == replaced && copy.state.may_run();
-        if let Some(own) = copies.get_mut(copy.place - 1).filter(|_| !is_replaced) {
-            own.push(copy);
-        }
+        let index = copy.place - 1;
+        let counts = match occasion {
+            Occasion::Submitting => true,
+            Occasion::Scheduling => {
+                !(copy.name.is_some() && copy.name == jobs[index].name && copy.state.may_run())
+            }
+            Occasion::Firing => !matches!(copy.state, CopyState::Cancelled | CopyState::Timer),
+        };
+        // Until a worker has declared the handler's options, other contents make another job.
+        let is_copy = copy.on_reuse.is_some() || copy.equals(&jobs[index].message());
+        copies[index].extend((counts && is_copy).then_some(copy));
     }
     Ok(jobs.iter().zip(copies).map(|(job, copies)| compare(job, &copies)).collect())
 }
@@ -143,7 +160,7 @@ fn compare(job: &NewJob, copies: &[JobCopy]) -> Submission {
     let Some(state) = copies.iter().map(|copy| copy.state).min() else { return Submission::New };
     let mut copies = copies.iter().filter(|copy| copy.state == state).peekable();
     let (row, refuses) = copies.peek().map_or((0, true), |first| {
-        (first.row_id.unwrap_or_default(), first.on_reuse.as_deref().is_none_or(|rule| rule == "refuse"))
+        (first.row_id.unwrap_or_default(), first.on_reuse.as_deref() == Some("refuse"))
     });
     match state {
         CopyState::Decided => return Submission::Refused(ResubmissionRefused::decided(row)),

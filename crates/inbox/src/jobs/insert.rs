@@ -144,8 +144,8 @@ pub(crate) async fn insert_jobs(
         expand!(INSERT, &[("target", "")])
     };
     // `unnest` fills a shorter array with nulls.
-    let named = jobs.iter().rposition(|job| job.name.is_some()).map_or(0, |last| last + 1);
-    let names = serde_json::json!(jobs[..named].iter().map(|job| &job.name).collect::<Vec<_>>()).to_string();
+    let end = jobs.iter().rposition(|job| job.name.is_some()).map_or(0, |last| last + 1);
+    let names = serde_json::json!(jobs[..end].iter().map(|job| &job.name).collect::<Vec<_>>()).to_string();
     let chosen = array(&jobs.iter().map(|job| Some((!job.has_fresh_id).into())).collect::<Vec<_>>());
     let mut values =
         vec![consumer.into(), DIRECT_SOURCE.into(), Value::Integer(NO_UNIT.into()), bytes[..].into()];

@@ -6,7 +6,7 @@ mod cancellation;
 mod comparison;
 pub(crate) mod failure_handlers;
 mod insert;
-pub mod options;
+pub(crate) mod options;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 mod refusal;

@@ -2,40 +2,34 @@
 
 use sqlx::Pool;
 
-use crate::api::HandlerSpec;
-use crate::api::handler::{Handler, OnCollision, Options};
 use crate::db::{ConsumerId, Timed as _, acquire, sql};
 use crate::failure::Failure;
 use crate::transaction::TransactionStore;
-use handstamp_core::message::Arguments;
-use handstamp_flow::{Order, Versions};
 
-/// Like [`declare`], for a handler that no worker runs.
-pub async fn declare_of<H: Handler<Arguments: Arguments>, DB: TransactionStore>(
-    pool: &Pool<DB>,
-    id: ConsumerId,
-) -> Result<(), Failure> {
-    declare(pool, id, &HandlerSpec::of::<H>()).await
+pub(crate) struct JobOptions {
+    pub(crate) is_ordered: bool,
+    pub(crate) has_sequence: bool,
+    pub(crate) takes_period: bool,
+    pub(crate) on_reuse: &'static str,
+    /// A JSON array of pointers.
+    pub(crate) volatile: String,
 }
 
-/// Records a handler's options. They apply to the jobs that are submitted from now on.
-pub async fn declare<DB: TransactionStore>(
+pub(crate) async fn record<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,
-    spec: &HandlerSpec,
+    options: JobOptions,
 ) -> Result<(), Failure> {
-    let (step, is_ordered) = ("registering the consumer", spec.options.order != Order::None);
-    let has_sequence = spec.versions.is_some_and(|guard| matches!(guard.versions, Versions::Sequence { .. }));
-    let (on_reuse, volatile) =
-        (on_reuse(&spec.options), serde_json::json!(spec.options.volatile).to_string());
+    let JobOptions { is_ordered, has_sequence, takes_period, on_reuse, volatile } = options;
+    let step = "registering the consumer";
     let connection = &mut *acquire(pool).await?;
     let (was_ordered, is_current): (bool, bool) = sql("
         SELECT orders_jobs, coalesce(has_sequence, false) = $2 AND coalesce(takes_period, false) = $3
-                            AND coalesce(on_reuse, 'refuse') = $4 AND coalesce(volatile, '[]') = $5
+                            AND coalesce(on_reuse, '') = $4 AND coalesce(volatile, '[]') = $5
         FROM handstamp.consumers LEFT JOIN handstamp.job_options ON consumer = id WHERE id = $1")
     .bind(id.0)
     .bind(has_sequence)
-    .bind(spec.takes_period)
+    .bind(takes_period)
     .bind(on_reuse)
     .bind(&*volatile)
     .fetch_one(connection)
@@ -53,7 +47,7 @@ pub async fn declare<DB: TransactionStore>(
             ON CONFLICT (consumer) DO UPDATE SET has_sequence = $2, takes_period = $3, on_reuse = $4, volatile = $5")
         .bind(id.0)
         .bind(has_sequence)
-        .bind(spec.takes_period)
+        .bind(takes_period)
         .bind(on_reuse)
         .bind(&*volatile)
         .execute(connection)
@@ -61,13 +55,4 @@ pub async fn declare<DB: TransactionStore>(
         .await?;
     }
     Ok(())
-}
-
-/// Returns what becomes of a submission that reuses an id with other contents.
-fn on_reuse(options: &Options) -> &'static str {
-    match options.on_collision {
-        _ if options.upsert => "run",
-        OnCollision::Park => "refuse",
-        OnCollision::Skip | OnCollision::Off => "skip",
-    }
 }

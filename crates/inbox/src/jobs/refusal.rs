@@ -51,7 +51,7 @@ impl ResubmissionRefused {
 
     pub(super) fn ended(row: i64) -> Self {
         Self(format!(
-            "has failed or was cancelled (row {row}); run that again with `retry_job`, or use a new id"
+            "has failed or was cancelled (row {row}); use a new id, or run that again with `retry_job` (`handstamp dlq replay` without `key = job_id`)"
         ))
     }
 

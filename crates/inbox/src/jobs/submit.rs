@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
 
-use super::comparison::{self, Submission};
+use super::comparison::{self, Occasion, Submission};
 use super::{ResubmissionRefused, Submitter, insert, unattended, wakeups};
 use crate::db::{self, Dialect, Session, SqlxSession, Syntax, id_sequences};
 use crate::failure::{Condition, Failure, FailureKind};
@@ -158,9 +158,10 @@ impl NewJobs {
     /// Stores the jobs that are new. Returns the first refusal, or parks the refused jobs if the submitter cannot hear it.
     pub(crate) async fn submit(&self, session: &mut dyn Session, submitter: Submitter) -> sqlx::Result<()> {
         let mut first_refusal = None;
+        let occasion = if submitter == Submitter::Timer { Occasion::Firing } else { Occasion::Submitting };
         for (consumer, jobs) in &self.0 {
             for jobs in db::chunks(jobs, NewJob::size) {
-                for (job, refusal) in insert_all(session, consumer, jobs).await? {
+                for (job, refusal) in insert_all(session, consumer, jobs, occasion).await? {
                     if submitter.is_waiting() {
                         first_refusal.get_or_insert(refusal);
                     } else {
@@ -183,17 +184,34 @@ impl NewJobs {
     }
 }
 
-/// Fails if a timer's job would be refused now. The timer replaces the one with this name.
+/// Returns whether a timer's job is new, and fails if it would be refused now.
 pub(crate) async fn check_delayed(
     session: &mut dyn Session,
     consumer: &str,
-    job: &NewEvent,
-    name: Option<&str>,
-) -> sqlx::Result<()> {
-    match comparison::classify(session, consumer, &[NewJob::new(job.clone(), 0)?], name).await?.pop() {
+    job: NewJob,
+) -> sqlx::Result<bool> {
+    match comparison::classify(session, consumer, &[job], Occasion::Scheduling).await?.pop() {
         Some(Submission::Refused(refusal)) => Err(refusal.into_error()),
-        _ => Ok(()),
+        submission => Ok(submission == Some(Submission::New)),
     }
+}
+
+/// The same for the timers of `Effects`. Parks the refused jobs, and returns for each job whether it was.
+pub(crate) async fn park_refused(
+    session: &mut dyn Session,
+    consumer: &str,
+    jobs: &[NewJob],
+) -> sqlx::Result<Vec<bool>> {
+    let mut are_parked = Vec::with_capacity(jobs.len());
+    for (job, submission) in
+        jobs.iter().zip(comparison::classify(session, consumer, jobs, Occasion::Scheduling).await?)
+    {
+        are_parked.push(matches!(submission, Submission::Refused(_)));
+        if let Submission::Refused(refusal) = submission {
+            park_collision(session, consumer, job, &refusal).await?;
+        }
+    }
+    Ok(are_parked)
 }
 
 /// Returns the refused jobs.
@@ -201,6 +219,7 @@ async fn insert_all<'a>(
     session: &mut dyn Session,
     consumer: &str,
     jobs: &'a [NewJob],
+    occasion: Occasion,
 ) -> sqlx::Result<Vec<(&'a NewJob, ResubmissionRefused)>> {
     let (mut new, mut refused) = (Vec::from_iter(jobs), Vec::new());
     // SQLite has no round trips to save.
@@ -208,7 +227,7 @@ async fn insert_all<'a>(
         if jobs.iter().any(|job| !job.has_fresh_id) {
             new.clear();
             for (job, submission) in
-                jobs.iter().zip(comparison::classify(session, consumer, jobs, None).await?)
+                jobs.iter().zip(comparison::classify(session, consumer, jobs, occasion).await?)
             {
                 match submission {
                     Submission::New => new.push(job),
@@ -222,7 +241,7 @@ async fn insert_all<'a>(
         }
     }
     for job in new {
-        refused.extend(insert_one(session, consumer, job).await?.map(|refusal| (job, refusal)));
+        refused.extend(insert_one(session, consumer, job, occasion).await?.map(|refusal| (job, refusal)));
     }
     Ok(refused)
 }
@@ -231,6 +250,7 @@ async fn insert_one(
     session: &mut dyn Session,
     consumer: &str,
     job: &NewJob,
+    occasion: Occasion,
 ) -> sqlx::Result<Option<ResubmissionRefused>> {
     let checks_itself = job.has_fresh_id || matches!(session.syntax(), Syntax::Postgres);
     if checks_itself && insert::insert_job(session, consumer, job, !job.has_fresh_id).await? {
@@ -238,7 +258,7 @@ async fn insert_one(
     }
     let mut row = Cow::Borrowed(job);
     for attempt in 0..ATTEMPTS {
-        match comparison::classify(session, consumer, std::slice::from_ref(job), None).await?.pop() {
+        match comparison::classify(session, consumer, std::slice::from_ref(job), occasion).await?.pop() {
             Some(Submission::Repeat(postponed)) => {
                 return insert::wake(session, postponed).await.map(|()| None);
             }

@@ -6,7 +6,7 @@ use super::timing::Timing;
 use crate::db::{Session, Syntax, Value, expand};
 use crate::jobs::{JobState, JobStatus};
 use crate::waiting::job_state::JOB_STATE;
-use crate::waiting::transitions::wake_head;
+use crate::waiting::transitions::withdraw_job;
 
 /// The counterpart of PostgreSQL's routine `timer_jobs`.
 const JOBS_ON_SQLITE: &str = "
@@ -50,13 +50,7 @@ pub(super) async fn withdraw(
             let delete = "DELETE FROM handstamp.timers WHERE name = $1 AND consumer = $2 RETURNING ''";
             session.fetch(delete, &[name.into(), Value::Integer(owner)]).await?;
         } else {
-            session
-                .fetch(
-                    "DELETE FROM handstamp.dead_letters WHERE id = $1 RETURNING ''",
-                    &[Value::Integer(row)],
-                )
-                .await?;
-            wake_head(session, owner, &hex::decode(order_key).map_err(undecodable)?).await?;
+            withdraw_job(session, row, owner, &hex::decode(order_key).map_err(undecodable)?).await?;
         }
     }
     Ok(ids)

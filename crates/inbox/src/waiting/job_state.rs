@@ -33,6 +33,20 @@ pub(crate) const TIMER_STATE: (&str, &str) =
 
 pub(crate) const JOB_STATE: crate::db::Fragments = &[IS_JOB, ROW_STATE, IS_STOPPED, TIMER_STATE];
 
+/// Whether the row `d` may have taken effect, and whether its failure job waits for a verdict. They need [`JOB_STATE`].
+pub(crate) const DOUBT: crate::db::Fragments = &[
+    (
+        "is_in_doubt",
+        "(d.reason IN ('unknown', 'transaction_ended_by_handler') OR d.reason <> 'collision' AND (d.consumer, d.event_key) IN (
+              SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0 OR confirmed)) IS TRUE",
+    ),
+    (
+        "needs_verdict",
+        "(d.consumer IN (SELECT consumer FROM handstamp.failure_handlers) AND d.failure_job IS NULL AND {is_job}
+          AND {is_in_doubt}) IS TRUE",
+    ),
+];
+
 /// How far a job has come. It serializes as its name in lower case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]

@@ -152,6 +152,9 @@ impl BatchReporter {
         {
             self.metrics.parked(Reason::TransactionEnded);
         }
+        if let Some(reason) = failed.parked {
+            self.metrics.parked(reason);
+        }
         // The caller gets the error, and logs it.
         if self.source.is_direct() {
             return true;

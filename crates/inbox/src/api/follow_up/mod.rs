@@ -14,7 +14,7 @@ pub use self::job::{Job, JobArgument, JobHandler, JobKey};
 pub use self::timer::{Timer, TimerAction};
 pub use self::transaction::{AsConnection, AsTransaction};
 use crate::db::Session;
-use crate::jobs::submit::{NewJob, NewJobs, check_delayed};
+use crate::jobs::submit::{NewJob, NewJobs, check_delayed, park_refused};
 use crate::jobs::{JobCancellation, Submitter};
 use crate::outbox::publish::{self, EventOrigin};
 use crate::timers::timing::{self, Recipient, Timing, invalid};
@@ -75,7 +75,12 @@ impl FollowUp {
             let has_id = record.as_ref().is_ok_and(Record::has_event_id);
             let event = recipient.timer_event(record, &timing, derived_id)?;
             if let (true, Recipient::Consumer(consumer)) = (has_id, &recipient) {
-                check_delayed(session, consumer, &event, timing.name.as_deref()).await?;
+                // A named timer still replaces another.
+                if !check_delayed(session, consumer, delayed_job(&event, &timing)?).await?
+                    && timing.name.is_none()
+                {
+                    return Ok(event.event_id);
+                }
             }
             return timers::set(session, origin, &recipient, event, &timing).await;
         }
@@ -194,11 +199,30 @@ pub(crate) async fn change_timers(
     origin: EventOrigin<'_>,
     steps: Vec<(RecordedStep, Option<Uuid>)>,
 ) -> sqlx::Result<()> {
-    let mut changes = Vec::with_capacity(steps.len());
+    let (mut changes, mut chosen) =
+        (Vec::with_capacity(steps.len()), BTreeMap::<String, (Vec<_>, Vec<_>)>::new());
     for (step, derived_id) in steps {
-        changes.push(step.into_timer_change(origin, derived_id)?);
+        let has_id = matches!(&step, RecordedStep::Write(timer) if timer.record.as_ref().is_ok_and(Record::has_event_id));
+        let change = step.into_timer_change(origin, derived_id)?;
+        if let (true, TimerChange::Set { recipient: Recipient::Consumer(consumer), event, timing, .. }) =
+            (has_id, &change)
+        {
+            let (places, jobs) = chosen.entry(consumer.clone()).or_default();
+            places.push(changes.len());
+            jobs.push(delayed_job(event, timing)?);
+        }
+        changes.push(Some(change));
     }
-    timers::change_all(session, changes).await
+    for (consumer, (places, jobs)) in chosen {
+        for (place, is_parked) in places.into_iter().zip(park_refused(session, &consumer, &jobs).await?) {
+            changes[place].take_if(|_| is_parked);
+        }
+    }
+    timers::change_all(session, changes.into_iter().flatten().collect()).await
+}
+
+fn delayed_job(event: &NewEvent, timing: &Timing) -> sqlx::Result<NewJob> {
+    Ok(NewJob::new(event.clone(), 0)?.named(timing.name.as_deref().unwrap_or_default()))
 }
 
 /// A step that a handler recorded through `Effects`.

@@ -144,7 +144,7 @@ impl<DB: Store> Inbox<DB> {
 
     /// Cancels a timer if and only if the transaction commits. That includes its job, while it waits for a worker or a retry.
     ///
-    /// Returns `TooLate` if the job is running, may have taken effect or has failed, and leaves that alone. Returns `NotFound`
+    /// Returns `TooLate` if the job is running, may have taken effect or has failed, and leaves only that job alone. Returns `NotFound`
     /// if the timer was never set, its job has applied, or its event has reached the outbox.
     ///
     /// # Errors

@@ -105,6 +105,7 @@ impl<DB: Store> Executor<'_, DB> {
                         sharing: self.monitor.failed(&failure),
                         failure,
                         in_handler: self.in_handler,
+                        parked: None,
                         culprit: is_postponed.then_some(self.at).or(machine.culprit()),
                     });
                 }

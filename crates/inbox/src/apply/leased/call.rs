@@ -17,6 +17,16 @@ use crate::failure::{CancelCause, Failure, FailureKind, Reason};
 use crate::transaction::Connections;
 use handstamp_flow::OnUnknown;
 
+/// What follows if `check` finds no earlier call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfNotFound {
+    Call,
+    /// A call has succeeded, so the provider's lookup lags.
+    CheckAgain,
+    /// The message has no attempt left.
+    Fail,
+}
+
 /// An external call, and the lease that makes it exclusive.
 pub(super) struct Leased<'a, DB: Store> {
     pub(super) handler: &'a HandlerInstance<DB>,
@@ -26,8 +36,7 @@ pub(super) struct Leased<'a, DB: Store> {
     /// A lower bound on when the lease was last acquired or renewed.
     pub(super) since: Instant,
     pub(super) call: Call,
-    /// Whether the message has no attempt left, and runs only for its `check`.
-    pub(super) only_checks: bool,
+    pub(super) if_not_found: IfNotFound,
     pub(super) is_cancelled: &'a AtomicBool,
 }
 
@@ -46,10 +55,17 @@ impl<DB: Store> Leased<'_, DB> {
             let check = async { code.check(arguments()?, &mut effects).await };
             match self.waiting(check, cancel.as_mut()).await {
                 Ok(Some(true)) => return Ok(effects),
+                Ok(Some(false)) if self.if_not_found == IfNotFound::CheckAgain => {
+                    log_failure(calls::release(self.connections, self.lease, false).await);
+                    return Err(Failure::new(
+                        FailureKind::Handler,
+                        "`check` did not find a call that has succeeded",
+                    ));
+                }
                 Ok(Some(false)) => {
                     self.call.may_have_acted = false;
                     log_failure(calls::clear(self.connections, self.lease).await);
-                    if self.only_checks {
+                    if self.if_not_found == IfNotFound::Fail {
                         calls::release(self.connections, self.lease, false).await?;
                         let text = "`check` found that the last call had no effect";
                         return Err(Failure::new(FailureKind::Rejected, text).with_reason(Reason::Failed));

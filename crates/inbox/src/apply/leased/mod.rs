@@ -18,7 +18,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{maybe_done, select};
 use tokio::time::{Instant, sleep};
 
-use self::call::Leased;
+use self::call::{IfNotFound, Leased};
 pub(super) use self::renewals::Renewals;
 pub(super) use self::steps::CallGroups;
 pub use self::supervisor::{CallSupervisor, DelayedWrite};
@@ -179,6 +179,7 @@ impl<DB: Store> CallBatch<'_, DB> {
             decision,
             lease,
             open,
+            has_succeeded,
             is_requested,
             is_unit_busy,
             since,
@@ -198,9 +199,13 @@ impl<DB: Store> CallBatch<'_, DB> {
             }
             (CallDecision::Make, Some(lease)) => {
                 let call = Call { idempotency_key, attempt: batch.attempt, may_have_acted: open > 0 };
-                let only_checks = batch.is_unknown() && !is_requested;
+                let if_not_found = match (is_requested, has_succeeded, batch.is_unknown()) {
+                    (false, true, _) => IfNotFound::CheckAgain,
+                    (false, false, true) => IfNotFound::Fail,
+                    _ => IfNotFound::Call,
+                };
                 let leased =
-                    Leased { handler, connections, lease, duration, since, call, only_checks, is_cancelled };
+                    Leased { handler, connections, lease, duration, since, call, if_not_found, is_cancelled };
                 match leased.make(arguments, cancel).await {
                     Ok(effects) => Ok(CallOutcome::Made { lease, effects, is_repeat: open > 0 }),
                     Err(failure) if failure.kind() == FailureKind::Rejected && !batch.origin.is_broker() => {

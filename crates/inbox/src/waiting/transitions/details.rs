@@ -19,7 +19,7 @@ pub(crate) async fn erase<DB: TransactionStore>(
     let mut cleared: Vec<i64> = sql("
         UPDATE handstamp.dead_letters
         SET erased_at = {now}, payload = NULL, headers = $2, message_key = NULL, message_id = NULL, turn = NULL,
-            error = 'erased', replay_error = NULL, relay_error = NULL
+            timer_name = NULL, error = 'erased', replay_error = NULL, relay_error = NULL
         WHERE id {in $1} AND (closed_at IS NOT NULL AND erased_at IS NULL) IS TRUE
         RETURNING id")
     .persistent(false)

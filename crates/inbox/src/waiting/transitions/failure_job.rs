@@ -9,13 +9,13 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::{Closer, close_job, drop_rows, give_up_keys, wake_head};
-use crate::calls::DOUBT;
 use crate::db::{ConsumerId, SqlxSession, Syntax, Timed as _, expand, sql};
 use crate::failure::{Failure, Reason};
 use crate::keys::layout::BY_DAY;
 use crate::outbox;
 use crate::transaction::{Connections, HOUSEKEEPING, Transaction, TransactionStore};
 use crate::waiting::job_copies::JobKeys;
+use crate::waiting::job_state::DOUBT;
 use crate::waiting::job_state::{JOB_STATE, JobState};
 use crate::waiting::{DIRECT_SOURCE, NO_UNIT, NewRow, ROW, WaitingRow, order_keys, park};
 use handstamp_core::error::BoxError;

@@ -81,3 +81,16 @@ pub(crate) async fn wake_head(
         RETURNING ''";
     session.fetch(WAKE, &[Value::Integer(consumer), order_key.into()]).await.map(drop)
 }
+
+/// Deletes a job that has not begun, on SQLite, and lets its order key's next job run.
+pub(crate) async fn withdraw_job(
+    session: &mut dyn Session,
+    row: i64,
+    consumer: i64,
+    order_key: &[u8],
+) -> sqlx::Result<()> {
+    session
+        .fetch("DELETE FROM handstamp.dead_letters WHERE id = $1 RETURNING ''", &[Value::Integer(row)])
+        .await?;
+    wake_head(session, consumer, order_key).await
+}

@@ -6,7 +6,7 @@
 //! | `lease` | A row that may run | `Leased`, and back |
 //! | `failure` | `Leased` | `Queued`, `Retrying`, `Dead`, `Early` |
 //! | `close` | Any open state | `Closed`, and its successor to `Queued` |
-//! | `job` | Every open copy of a job | `Closed` |
+//! | `job` | Every open copy of a job | `Closed`, or no row |
 //! | `failure_job` | A job that is `Dead` or dropped | The same, and a new job to `Queued` |
 //! | `replay` | A dead letter | `Replaying`, `Stopped` |
 //! | `hold` | Any open state | The same, with another order key |

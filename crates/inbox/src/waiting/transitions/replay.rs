@@ -14,8 +14,8 @@ use crate::transaction::TransactionStore;
 use crate::waiting::STOPPED;
 use crate::waiting::key_set::KeySet;
 
-/// Makes these dead letters due, because the transaction applies their events. Each then closes as a duplicate, which
-/// releases its key. Skips one that a worker has.
+/// Makes these dead letters due, because their events were resent. One whose event has applied then closes as a duplicate,
+/// which releases its key. Skips one that a worker has.
 pub(crate) async fn schedule_resent<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
