@@ -34,7 +34,7 @@ pub use process::{ChildProcess, Signal, binary};
 pub use project::{Manifest, Project};
 pub use proxy::{AfterSilence, Cut, Proxy};
 pub use record::Record;
-pub use replay::replay_all;
+pub use replay::{replay_all, request_replays};
 pub use services::{kafka_brokers, postgres_direct_url, postgres_url};
 pub use template::create_with_inbox;
 pub use topic::TestTopic;

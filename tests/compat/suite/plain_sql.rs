@@ -58,8 +58,10 @@ async fn resubmitted_jobs_keep_their_rows(release: Release) {
     let released = database.column("d.id", &jobs).await;
     assert_eq!(released.len(), 4);
     database.execute(JOBS).await;
-    assert_eq!(Current.submit_to(&database, &["notes", "sql-1", "a"]).await, "accepted");
     assert_eq!(database.column("d.id", &jobs).await, released);
+    // This lacks the stored job's header. No worker has declared the handler's options, so the inbox decides which applies.
+    assert_eq!(Current.submit_to(&database, &["notes", "sql-1", "a"]).await, "accepted");
+    assert_eq!(database.column("d.id", &jobs).await.split_last().expect("a job").1, released);
 }
 
 async fn delayed_job_runs_once(release: Release) {

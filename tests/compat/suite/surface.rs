@@ -98,7 +98,7 @@ pub async fn json_keys() -> Surface {
     let declined = database.dead_letter("declined").await;
     let event = &database.column("min(id)", "handstamp.sink_outbox").await[0];
     invoke("dlq show", &declined).await;
-    invoke("dlq replay", "--consumer payments --limit 1 --rate 0.5 --no-wait").await;
+    invoke("dlq replay", "--consumer payments --limit 1 --rate 0.5 --no-wait --yes").await;
     invoke("dlq cancel", "--consumer payments").await;
     invoke("outbox list", "payments --via billing --topic receipts --limit 10").await;
     invoke("outbox show", event).await;
@@ -109,7 +109,7 @@ pub async fn json_keys() -> Surface {
     invoke("progress drop", "payments --topic folder:payments --yes").await;
     invoke("set-version", "ledger 9 --as text --to 41 --reason test --yes").await;
     invoke("dlq show", &database.dead_letter("balances-1").await).await;
-    invoke("dlq replay", "shipments --no-wait").await;
+    invoke("dlq replay", "shipments --no-wait --yes").await;
     invoke("dlq cancel", "shipments").await;
     invoke("dlq drop", "quotes --yes").await;
     invoke("consumers pause", "balances").await;

@@ -153,12 +153,13 @@ async fn an_empty_sqlite_database_is_named() {
 #[tokio::test]
 async fn a_bulk_replay_never_permits_repeating_an_effect() {
     let database = populated().await;
+    execute(database.pool(), "UPDATE handstamp.dead_letters SET reason = 'failed' WHERE id < 3").await;
     let console = ConsoleServer::start(&database.url(), &["--token", "sesame"]).await;
     let cookie = console.unlock("sesame").await;
     assert!(console.send("GET /letters", &cookie, "").await.contains(r#"value="2,1">Replay 2"#));
     assert_status(&console.send("POST /letters/replay", &cookie, "ids=").await, 400);
-    let result = console.send("POST /letters/replay", &cookie, "ids=1,2,4,99").await;
-    assert!(result.contains("2 dead letters queued") && result.contains("1 skipped"), "{result}");
+    let result = console.send("POST /letters/replay", &cookie, "ids=1,2,3,4,99").await;
+    assert!(result.contains("2 dead letters queued") && result.contains("2 skipped"), "{result}");
 
     let queued =
         "SELECT id, asked_at IS NOT NULL FROM handstamp.dead_letters WHERE replay_at IS NOT NULL ORDER BY id";

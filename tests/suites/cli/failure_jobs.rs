@@ -42,6 +42,14 @@ on_both! {
         Ok(list[0]["id"].as_str().unwrap_or_default().to_owned())
     }
 
+    /// As `delay`, without comparing the id with earlier jobs, as in 0.1.
+    async fn delay_unchecked(fixture: &Fixture<Db>, id: &str) -> anyhow::Result<String> {
+        let timer = delay(fixture, "unchecked").await?;
+        let rename = format!("UPDATE handstamp.timers SET event_id = '{id}' WHERE event_id = 'unchecked'");
+        fixture.execute(&rename).await;
+        Ok(timer)
+    }
+
     /// Row 1 is the payout `a`, which has failed. Row 2 is its refund.
     async fn with_refund() -> anyhow::Result<Fixture<Db>> {
         let fixture = Fixture::<Db>::new().await;
@@ -111,10 +119,10 @@ on_both! {
         submit(&fixture, "b").await.unwrap();
         mark_dead(&fixture.pool, passable(3), Reason::Failed, "down", 1, Some(HOUR)).await.unwrap();
         assert_has(cli.run(["dlq", "cancel", "3"]).await.done(), "only if you drop them");
-        let timer = delay(&fixture, "b").await.unwrap();
+        let timer = delay_unchecked(&fixture, "b").await.unwrap();
         assert_eq!(cli.json(["timers", "cancel", &timer, "--yes", "--json"]).await["failure_jobs"], json!({}));
         let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
-        let form = format!("rows=&timers={}", delay(&fixture, "b").await.unwrap());
+        let form = format!("rows=&timers={}", delay_unchecked(&fixture, "b").await.unwrap());
         assert_has(&console.send("POST /jobs/cancel", &console.unlock("sesame").await, &form).await, "1 job cancelled");
         console.stop().await;
         let job = cli.json(["jobs", "show", "3", "--json"]).await;
@@ -133,7 +141,7 @@ on_both! {
 
         submit(&fixture, "b").await.unwrap();
         mark_dead(pool, passable(3), Reason::Failed, "down", 1, Some(HOUR)).await.unwrap();
-        assert_has(&cli.run(["doctor"]).await.stdout, "`handstamp dlq replay payouts`. That skips the 1 that");
+        assert_has(&cli.run(["doctor"]).await.stdout, "`handstamp dlq replay payouts --yes`. That skips the 1 that");
         let page = console.send("GET /letters", &cookie, "").await;
         assert!(page.contains("Replay all 1<") && page.contains("Drop all 2…"), "{page}");
         let queued = console.send("POST /letters/replay", &cookie, "ids=3").await;
@@ -181,16 +189,16 @@ on_both! {
     #[tokio::test]
     async fn a_timer_with_a_refused_id_says_so() {
         let fixture = with_refund().await.unwrap();
-        let (cli, refused, accepted) = (&fixture.cli, delay(&fixture, "a").await.unwrap(), delay(&fixture, "b").await.unwrap());
+        let (cli, refused, accepted) = (&fixture.cli, delay_unchecked(&fixture, "a").await.unwrap(), delay(&fixture, "b").await.unwrap());
         assert_eq!(cli.json(["timers", "run", &accepted, "--json"]).await["refused"], json!(false));
-        assert_has(cli.run(["timers", "run", &refused]).await.done(), "is refused");
-        assert_has(cli.run(["timers", "run", &refused, "--yes"]).await.done(), "is refused");
+        assert_has(cli.run(["timers", "run", &refused]).await.done(), "is parked as a collision");
+        assert_has(cli.run(["timers", "run", &refused, "--yes"]).await.done(), "is parked as a collision");
 
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_writer(std::sync::Mutex::new(log.reopen().unwrap())).finish();
         let _guard = tracing::subscriber::set_default(subscriber);
         assert_eq!(timers::fire(&fixture.pool, 0).await.unwrap().len(), 1);
-        assert_has(&std::fs::read_to_string(log.path()).unwrap(), "a job was not submitted again");
-        assert_has(cli.run(["jobs", "list", "payouts"]).await.done(), "1 job in total: 1 failed");
+        assert_has(&std::fs::read_to_string(log.path()).unwrap(), "parked a collision: a job was not submitted");
+        assert_has(cli.run(["jobs", "list", "payouts"]).await.done(), "2 jobs in total: 2 failed");
     }
 }

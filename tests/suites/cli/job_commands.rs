@@ -198,11 +198,11 @@ impl Scene {
         let (preview, confirmation) = match &command[..10] {
             // It has no preview, and submits nothing.
             "dlq cancel" => return (run(&[]).await.code < 2).then_some(()).context("invalid arguments"),
-            "dlq replay" => ("--dry-run", "--no-wait"),
-            _ => ("--", "--yes"),
+            "dlq replay" => ("--dry-run", &["--no-wait", "--yes"][..]),
+            _ => ("--", &["--yes"][..]),
         };
         let (text, promised) = (run(&[preview]).await, run(&["--json", preview]).await);
-        let result = run(&["--json", confirmation]).await;
+        let result = run(&[&["--json"], confirmation].concat()).await;
         let context = format!("`{command}` for `{id}`: {text:?} {promised:?} {result:?}");
         let effect = Effect::of(&promised);
         ensure!(result.code < 2 && effect == Effect::of(&result), "{context}");

@@ -285,7 +285,7 @@ on_both! {
         let console = ConsoleServer::start(&fixture.url, &["--token", "sesame"]).await;
         console.wait_for(&format!("/timers/{digest}"), &["Timer digest", "&lt;b&gt;"]).await;
         let cookie = console.unlock("sesame").await;
-        for (id, headers, status) in [(digest, "", 403), (digest, &*cookie, 200), (digest, &*cookie, 200), (expire, &*cookie, 409)] {
+        for (id, headers, status) in [(digest, "", 403), (digest, &*cookie, 200), (digest, &*cookie, 409), (expire, &*cookie, 409)] {
             let response = console.send("POST /timers/run", headers, &format!("id={id}&run={}", uuid::Uuid::max())).await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
         }

@@ -192,12 +192,13 @@ on_both! {
     async fn a_cancelled_delayed_job_keeps_its_status_and_its_warning() {
         let (fixture, console) = populated().await.unwrap();
         let mut transaction = fixture.pool.begin().await.unwrap();
-        Outbox::without_relay().schedule(&mut transaction, Timer::after(HOUR, job("flaky", "c"))).await.unwrap();
+        Outbox::without_relay().schedule(&mut transaction, Timer::after(HOUR, job("later", "c"))).await.unwrap();
         transaction.commit().await.unwrap();
         // As if it was postponed after a call that timed out.
         fixture.execute("
             INSERT INTO handstamp.leases (effect, consumer, open_calls, event_key, idempotency_key)
             SELECT payload_digest, consumer, 1, event_key, 'flaky' FROM handstamp.dead_letters WHERE id = 4;
+            UPDATE handstamp.timers SET event_id = 'flaky' WHERE event_id = 'later';
             DELETE FROM handstamp.dead_letters WHERE id = 4").await;
         let cookie = console.unlock("sesame").await;
         let preview = console.send("GET /jobs/cancel?id=flaky", &cookie, "").await;
@@ -212,7 +213,7 @@ on_both! {
     async fn a_cancellation_continues_past_the_delayed_job_of_a_sequence() {
         let (fixture, console) = populated().await.unwrap();
         apply::<credit>(&fixture.pool, &Message::builder().header("event_id", "first").build()).await.unwrap();
-        fixture.execute("INSERT INTO handstamp.job_options SELECT id, true FROM handstamp.consumers WHERE name = 'credits'").await;
+        fixture.execute("INSERT INTO handstamp.job_options (consumer, has_sequence) SELECT id, true FROM handstamp.consumers WHERE name = 'credits'").await;
         let mut transaction = fixture.pool.begin().await.unwrap();
         let timer = Timer::after(2 * HOUR, Job::untyped("credits", &0).id("second").key("a"));
         Outbox::without_relay().schedule(&mut transaction, timer).await.unwrap();

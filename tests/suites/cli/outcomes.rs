@@ -40,12 +40,14 @@ async fn failing_webhooks_are_reported_without_a_worker() {
     }
     let console = ConsoleServer::start(&fixture.url, &[]).await;
     doctor_fails_with(&fixture.cli, &["`payments` is degraded", "every message from webhook", "cents"]).await;
-    console.wait_for("/", &["1 problem", "payments Degraded", "every message from webhook"]).await;
+    console.wait_for("/", &["payments Degraded", "every message from webhook", "5 dead letters"]).await;
 
     fixture.execute("ALTER TABLE payments RENAME cent TO cents").await;
-    assert!(post(0).await.is_success());
+    for id in 0..5 {
+        assert!(post(id).await.is_success());
+    }
     apply::<pay>(&fixture.pool, &event("direct")).await.unwrap();
-    console.wait_for("/", &["No problems found", "payments No worker", "2 applied"]).await;
+    console.wait_for("/", &["No problems found", "payments No worker", "6 applied"]).await;
     fixture.cli.run(["doctor"]).await.done();
     console.stop().await;
 }

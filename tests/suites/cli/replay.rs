@@ -60,7 +60,8 @@ async fn dead_letters_are_replayed_by_a_worker_and_stay_open_while_they_fail() {
     assert!(cli.run(["dlq", "show", &first]).await.done().contains("failed 1 time(s), last error:"));
 
     sqlx::query("CREATE TABLE accounts (event text)").execute(database.pool()).await.expect("it can be made");
-    let replayed = cli.run(["dlq", "replay", "--consumer", "cli-replays", "--reason", "failed"]).await;
+    let replayed =
+        cli.run(["dlq", "replay", "--consumer", "cli-replays", "--reason", "failed", "--yes"]).await;
     assert!(replayed.done().contains("replayed 4, already applied 0, failed 0"), "{replayed:?}");
     worker.stop().await.expect("a clean stop");
     let events: Vec<String> = sqlx::query_scalar("SELECT event FROM accounts ORDER BY event")

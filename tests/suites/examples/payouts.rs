@@ -207,14 +207,17 @@ async fn each_payout_ends_once_under_random_kills() {
 async fn settle_doubts(database: &TestDatabase, provider: &Provider) {
     let select =
         "SELECT id, row_number FROM handstamp.unfinished_jobs WHERE state = 'failed' AND may_have_acted";
-    let doubts: Vec<(String, i64)> = sqlx::query_as(select).fetch_all(database.pool()).await.unwrap();
+    let doubts: Vec<(String, i64)> =
+        sqlx::query_as(select).fetch_all(database.pool()).await.expect("list the payouts in doubt");
     for (id, row) in doubts {
         let selection = Selection { letters: vec![row], ..Selection::default() };
         assert!(replays::drop_letters(database.pool(), &selection).await.is_err(), "{id} needs a verdict");
         if provider.ledger.borrow().transfers.contains(&id) {
-            replays::request(database.pool(), &selection).await.unwrap();
+            replays::request(database.pool(), &selection).await.expect("replay the payout");
         } else {
-            replays::drop_with_verdict(database.pool(), &selection, Some(Verdict::NotActed)).await.unwrap();
+            replays::drop_with_verdict(database.pool(), &selection, Some(Verdict::NotActed))
+                .await
+                .expect("drop the payout");
         }
     }
 }

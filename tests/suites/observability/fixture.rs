@@ -11,7 +11,6 @@ use handstamp::{
     BoxError, EventId, Health, Inbox, Json, Kafka, Signature, State, Worker, WorkerBuilder, idempotent,
     reject,
 };
-use handstamp_inbox::dead_letters::{Selection, replays};
 use handstamp_ops::names::{ALL, Kind};
 use handstamp_tests::{
     Record, SESSION_TIMEOUT_MS, TestDatabase, TestTopic, eventually, kafka_brokers, postgres_url, unique,
@@ -266,7 +265,7 @@ impl MetricsFixture {
 
     /// Asks for all dead letters to be run again.
     pub async fn replay(&self) {
-        replays::request(self.database.pool(), &Selection::default()).await.expect("it is asked for");
+        handstamp_tests::request_replays(self.database.pool(), None).await.expect("it is asked for");
     }
 
     pub async fn execute(&self, statement: &'static str) {

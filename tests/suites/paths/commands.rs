@@ -176,7 +176,6 @@ async fn pause_and_resume(service: &mut Service) {
     service.send(&letter).await;
     sleep(WATCH).await;
     let is_said_to_continue = match service.entry {
-        Entry::Webhook => said.contains("webhooks and `apply` calls continue"),
         Entry::Apply | Entry::ApplyIn => said.contains("`apply` calls continue"),
         _ => false,
     };

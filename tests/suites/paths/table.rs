@@ -129,7 +129,8 @@ async fn recover_from_one_failure(mut cell: Cell, row: Row) {
     // The replayed messages were rejected, so by default they hold nothing once their replay has ended.
     let holds = row.order == Order::Key || (row.order == Order::Partition && !is_replay);
     assert_contained(&cell, holds).await;
-    cell.fixture.until_waiting(parked, (!row.path.is_direct()).into()).await;
+    let is_kept = !matches!(row.path, Path::Request | Path::Apply);
+    cell.fixture.until_waiting(parked, is_kept.into()).await;
     cell.worker.until_ready(true).await;
     assert_eq!(cell.failed_requests().await, usize::from(row.path.is_direct()));
 
@@ -142,7 +143,7 @@ async fn recover_from_one_failure(mut cell: Cell, row: Row) {
         cell.fixture.make_retries_due().await;
     }
     cell.assert_recovered((!holds).then_some(&bad)).await;
-    let new_letters = u64::from(!row.path.is_direct() && !row.path.starts_parked());
+    let new_letters = u64::from(is_kept && !row.path.starts_parked());
     cell.until_metric(PARKED_AS_FAILED, new_letters..=new_letters).await;
     cell.until_metric(HANDLER_FAILURES, 1..).await;
 }
@@ -186,6 +187,9 @@ async fn outage(row: Row) {
 async fn schema_change(row: Row) {
     let mut cell = Cell::new(row).await;
     cell.fixture.break_schema().await;
+    if row.path == Path::Leased {
+        return replay_unrecorded_calls(cell, row).await;
+    }
     send_until_unready(&mut cell, row).await;
     let parks = !row.path.is_direct() && !row.path.starts_parked();
     eventually(SOON, async || {
@@ -195,6 +199,18 @@ async fn schema_change(row: Row) {
     .await;
     cell.fixture.repair_schema().await;
     recover_from_total_failure(cell, row).await;
+}
+
+/// Each external call has succeeded, so only an operator repeats it.
+async fn replay_unrecorded_calls(mut cell: Cell, row: Row) {
+    cell.send_first().await;
+    let called = if row.order == Order::None { cell.first.len() } else { KEYS.len() };
+    cell.fixture.until_waiting("reason = 'unknown' AND replay_at IS NULL", called).await;
+    cell.fixture.repair_schema().await;
+    sleep(WATCH).await;
+    assert_eq!(cell.fixture.script.calls().len(), called);
+    cell.fixture.replay().await;
+    cell.assert_recovered(None).await;
 }
 
 async fn send_until_unready(cell: &mut Cell, row: Row) {
@@ -227,7 +243,7 @@ async fn recover_from_total_failure(mut cell: Cell, row: Row) {
     cell.assert_recovered(None).await;
 }
 
-/// An operator pauses the consumer, which stops everything but webhooks and `apply`.
+/// An operator pauses the consumer, which stops everything but `apply`.
 async fn pause(row: Row) {
     let mut cell = Cell::new(row).await;
     pauses::set(cell.fixture.pool(), CONSUMER, Some(pauses::BY_OPERATOR)).await.expect("a pause");
@@ -235,7 +251,7 @@ async fn pause(row: Row) {
     let calls = cell.fixture.script.calls();
     cell.send_first().await;
     cell.send(&KEYS).await;
-    if matches!(row.path, Path::Webhook | Path::Apply) {
+    if row.path == Path::Apply {
         cell.fixture.until_applied(&cell.fixture.events).await;
     } else {
         let refused = if row.path == Path::Request { cell.fixture.events.len() } else { 0 };

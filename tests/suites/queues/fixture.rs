@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use handstamp::testing::MemoryQueue;
 use handstamp::{BoxError, Inbox, Message, Worker, WorkerBuilder, reject};
-use handstamp_inbox::dead_letters::{self, Selection, replays};
+use handstamp_inbox::dead_letters;
 use handstamp_inbox::waiting::WaitingRow;
 use handstamp_tests::{TestDatabase, eventually, reached};
 use sqlx::{PgPool, Postgres};
@@ -62,7 +62,7 @@ impl QueueFixture {
 
     pub async fn fix_and_replay(&self) {
         self.execute("INSERT INTO fixed DEFAULT VALUES").await;
-        replays::request(self.pool(), &Selection::default()).await.expect("a replay request");
+        handstamp_tests::request_replays(self.pool(), None).await.expect("a replay request");
     }
 }
 

@@ -1,7 +1,7 @@
 //! One purchase handler of each kind. `shop.sql` has their tables and their provider.
 
 use handstamp::{BoxError, Effects, EventId, Inbox, Job, State, WorkerBuilder};
-use handstamp::{idempotent, reject};
+use handstamp::{ResubmissionRefused, idempotent, not_sent, reject};
 use sqlx::{PgPool, Postgres};
 
 use crate::shop::{Kind, Source};
@@ -24,7 +24,7 @@ impl Provider {
             "not found" => Ok(false),
             "lost" => Err("the provider did not answer".into()),
             "declined" => Err(reject("the provider declined").into()),
-            _ => Err(answer.into()),
+            _ => Err(not_sent(answer).into()),
         }
     }
 }
@@ -89,7 +89,8 @@ macro_rules! add_handler {
             provider.call(&id).await?;
             sqlx::query(INSERT).bind(&*id).execute(&mut **inbox).await?;
             if let Some(job) = mail_for(&id) {
-                inbox.submit(job).await?;
+                let error = inbox.submit(job).await.expect_err("the mail has ended");
+                assert!(ResubmissionRefused::of(&error).is_some(), "{error}");
             }
             Ok(())
         }

@@ -44,7 +44,7 @@ troubles! {
     an_outage_ends_without_an_operator: [connection = Connection];
     a_lost_answer_follows_on_unknown: [connection = Connection];
     a_later_failure_does_not_hide_a_lost_answer: [connection = Connection];
-    a_resubmitted_job_never_fails_its_submitter: [connection = Connection, effects = Effects];
+    an_ended_job_is_refused_and_its_submitter_can_commit: [connection = Connection, effects = Effects];
     a_shutdown_finishes_running_work: [connection = Connection, effects = Effects];
     a_shutdown_starts_no_call: [];
     a_trigger_sees_each_call_in_its_own_transaction: [connection = Connection, effects = Effects];
@@ -58,9 +58,9 @@ fn single_charge(kind: Kind) -> &'static str {
 /// One purchase violates a constraint, which is dropped once the purchase is parked.
 async fn a_failing_write_is_retried_unless_that_could_repeat_a_call(source: Source, kind: Kind) {
     let (reason, charges, rows) = match kind {
-        Kind::Connection | Kind::Retry => ("failed and retrying", "repeatedly", 1),
+        Kind::Connection => ("failed and retrying", "repeatedly", 1),
         Kind::Effects | Kind::Check => ("failed and retrying", single_charge(kind), 1),
-        Kind::Park => ("unknown", "once", 0),
+        Kind::Retry | Kind::Park => ("unknown", "once", 0),
     };
     let mut shop = Shop::new(source, kind).await;
     let worker = shop.worker().await;
@@ -148,7 +148,7 @@ async fn a_later_failure_does_not_hide_a_lost_answer(source: Source, kind: Kind)
 }
 
 /// Handlers, and then the application, submit three mails again: one in doubt, one rejected and one stopped.
-async fn a_resubmitted_job_never_fails_its_submitter(source: Source, kind: Kind) {
+async fn an_ended_job_is_refused_and_its_submitter_can_commit(source: Source, kind: Kind) {
     let (mut shop, mails) = (Shop::new(source, kind).await, unfinished("mails"));
     let worker = shop.worker().await;
     let ids = ["mail-unknown", "mail-rejected", "mail-stopped"];
@@ -173,10 +173,14 @@ async fn a_resubmitted_job_never_fails_its_submitter(source: Source, kind: Kind)
     shop.wait_until(&format!("NOT EXISTS (SELECT FROM {mails} AND replay_at IS NOT NULL)")).await;
     worker.stop().await;
     assert_eq!([shop.reasons().await, shop.charges().await], ["", single_charge(kind)]);
-    assert_eq!(shop.values("id", "provider.calls WHERE id LIKE 'mail-%'").await, "mail-rejected");
-    assert_eq!(shop.values("reason", &mails).await, "failed, unknown");
-    shop.submit("mails", &["mail-rejected"]).await.expect("an applied job is a duplicate");
-    for id in ["mail-unknown", "mail-stopped"] {
+    assert_eq!(shop.count("provider.calls WHERE id LIKE 'mail-%'").await, 0);
+    let collisions = if kind == Kind::Connection { 0 } else { 3 };
+    assert_eq!(shop.count(&format!("{mails} AND reason = 'collision'")).await, collisions);
+    assert_eq!(
+        shop.values("reason", &format!("{mails} AND reason <> 'collision'")).await,
+        "failed, rejected, unknown"
+    );
+    for id in ids {
         let error = shop.submit("mails", &[id]).await.expect_err(id);
         assert!(ResubmissionRefused::of(&error).is_some(), "{id}: {error}");
     }

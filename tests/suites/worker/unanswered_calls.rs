@@ -1,6 +1,6 @@
 //! A call goes unanswered, and later attempts fail for certain.
 
-use handstamp::{BoxError, Effects, Job, Json, Outbox, idempotent, reject};
+use handstamp::{BoxError, Effects, Job, Json, Outbox, idempotent, not_sent, reject};
 use handstamp_tests::{Record, Running, eventually};
 
 use crate::fixture::{SOON, WorkerFixture};
@@ -14,7 +14,7 @@ async fn call_bank(payout: &str, is_repeat: bool) -> Result<(), BoxError> {
     } else if payout.ends_with("rejected") {
         Err(reject("the bank answered 400").into())
     } else {
-        Err("the bank answered 503".into())
+        Err(not_sent("the bank answered 503").into())
     }
 }
 

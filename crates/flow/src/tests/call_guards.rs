@@ -148,6 +148,9 @@ fn only_park_limit_off_leaves_calls_without_a_guard() {
                 (Some(_), CallEnd::Unanswered, OnUnknown::Retry | OnUnknown::Check) => {
                     Some((Guard::Breaker, 5))
                 }
+                (Some(limit), CallEnd::Unanswered, _) => {
+                    Some((Guard::UnrecordedCount, (limit / 10).max(10).min(limit) + 1))
+                }
                 (Some(limit), _, _) => Some((Guard::UnrecordedCount, limit + 1)),
             };
             // Another guard may come before the count.

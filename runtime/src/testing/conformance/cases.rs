@@ -217,7 +217,8 @@ pub async fn a_bad_message_alone_is_parked(queue: &impl TestQueue) {
         "the numbers of effects and dead letters differ"
     );
     worker.controls.lock().is_fixed = true;
-    replays::request(&scene.pool, &Selection::default()).await.expect("a replay request");
+    let rejected = Selection { reason: Some("rejected".into()), ..Selection::default() };
+    replays::request(&scene.pool, &rejected).await.expect("a replay request");
     scene.verify(worker, &sent, &[]).await;
 }
 

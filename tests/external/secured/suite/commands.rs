@@ -137,7 +137,7 @@ async fn every_command_works() {
         "outbox reroute murmur2@other",
         "dlq list",
         "dlq show 1",
-        "dlq replay --consumer forward --no-wait",
+        "dlq replay --consumer forward --no-wait --yes",
         "dlq cancel 1",
         "dlq drop 1 --yes",
         "dlq erase 1 --yes",

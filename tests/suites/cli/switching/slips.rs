@@ -370,7 +370,7 @@ async fn the_predecessor_can_apply_a_dead_letter_whose_replay_is_then_a_duplicat
     assert_eq!(shop.count("processed_messages WHERE consumer = 'billing'").await, 19);
 
     shop.apply_as_predecessor(25..26).await;
-    shop.cli.run(["dlq", "replay", "billing"]).await.done();
+    shop.cli.run(["dlq", "replay", "billing", "--reason", "rejected", "--yes"]).await.done();
     worker.stop().await.expect("a clean stop");
     assert_eq!(shop.count("handstamp.dead_letters WHERE outcome = 'applied_elsewhere'").await, 1);
     assert_eq!(shop.count("effects WHERE handler = 'billing'").await, 30);

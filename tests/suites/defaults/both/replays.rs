@@ -6,6 +6,10 @@ use handstamp_inbox::dead_letters::{Selection, replays};
 use super::shop::Source::{Kafka, Queue};
 use super::shop::{BAD, DEFAULT, KNOWN, NEW, STOPPING, Shop, UNORDERED};
 
+fn rejected() -> Selection {
+    Selection { reason: Some("rejected".into()), ..Selection::default() }
+}
+
 async fn with_rejected(mut shop: Shop, count: i64) -> Shop {
     shop.send((0..count).map(|number| (number % 3, BAD))).await;
     let worker = shop.start(DEFAULT);
@@ -19,7 +23,7 @@ async fn several_workers_replay_a_keys_rejected_messages_in_order_and_before_new
     for source in [Kafka(1), Queue] {
         let mut shop = with_rejected(Shop::new(source).await, 90).await;
         shop.world().accepts_bad = true;
-        let plan = replays::request(&shop.pool, &Selection::default()).await.unwrap();
+        let plan = replays::request(&shop.pool, &rejected()).await.unwrap();
         assert_eq!((plan.letters.len(), plan.overtaken.len()), (90, 90));
         shop.send((0..3).map(|customer| (customer, KNOWN))).await;
         let workers = [shop.start(DEFAULT), shop.start(DEFAULT)];
@@ -35,7 +39,7 @@ async fn a_replay_that_fails_or_is_cancelled_freezes_no_key() {
     for (is_down, is_cancelled) in [(false, false), (true, false), (false, true)] {
         let mut shop = with_rejected(Shop::new(Kafka(1)).await, 6).await;
         shop.world().is_down = is_down;
-        replays::request(&shop.pool, &Selection::default()).await.unwrap();
+        replays::request(&shop.pool, &rejected()).await.unwrap();
         assert_eq!(shop.count("{}blocked").await, 3);
         if is_cancelled {
             assert_eq!(replays::cancel(&shop.pool, &Selection::default()).await.unwrap().len(), 6);
@@ -93,7 +97,7 @@ async fn a_dead_letter_that_held_no_key_takes_it_only_if_it_has_a_retry_schedule
 async fn a_slow_replay_holds_only_the_keys_that_it_must_order() {
     let shop = with_rejected(Shop::new(Kafka(1)).await, 4).await;
     let limits = ReplayLimits { rate: Some(0.001), ..ReplayLimits::default() };
-    replays::request_limited(&shop.pool, &Selection::default(), limits).await.unwrap();
+    replays::request_limited(&shop.pool, &rejected(), limits).await.unwrap();
     assert_eq!(
         shop.numbers(r#"SELECT "offset" FROM {}dead_letters WHERE order_key IS NOT NULL ORDER BY id"#).await,
         [0, 3]
@@ -111,7 +115,7 @@ async fn a_replay_of_many_keys_can_be_cancelled() {
            FROM numbers, {}dead_letters"#.replace("bytea", super::super::BYTES).as_str(),
     )
     .await;
-    replays::request(&shop.pool, &Selection::default()).await.unwrap();
+    replays::request(&shop.pool, &rejected()).await.unwrap();
     assert_eq!(shop.count("{}blocked").await, 20_000);
     assert_eq!(replays::cancel(&shop.pool, &Selection::default()).await.unwrap().len(), 20_000);
     assert_eq!(shop.count("{}blocked").await, 0);

@@ -5,6 +5,7 @@ use handstamp::{
     BoxError, Inbox, Job, JobCancellation, JobFailure, JobRef, JobState, JobStatus, Json,
     ResubmissionRefused, Timer, Worker, apply, idempotent, reject,
 };
+use handstamp_inbox::calls::Verdict;
 use handstamp_inbox::dead_letters::replay_plan::ReplayLimits;
 use handstamp_inbox::dead_letters::{Selection, bulk_replay, replays};
 use handstamp_inbox::failure::Reason;
@@ -41,6 +42,12 @@ async fn with_payouts(jobs: &[(&str, u32)]) -> Database<Store> {
         submit(&database, Job::new::<pay>(cents).id(*id)).await;
     }
     database
+}
+
+/// Lets an id get several rows, as a program of 0.1 gives it.
+async fn allow_copies(database: &Database<Store>, allows: bool) {
+    let rule = if allows { "NULL" } else { "'refuse'" };
+    super::execute(database, &format!("UPDATE {{job_options}} SET on_reuse = {rule}")).await;
 }
 
 /// Runs the due jobs, and returns all effects, sorted.
@@ -125,6 +132,7 @@ async fn withdraw(inbox: &mut Inbox<Store>) -> sqlx::Result<()> {
 #[tokio::test]
 async fn a_cancellation_commits_with_its_transaction_and_ends_every_copy() {
     let database = prepared().await;
+    allow_copies(&database, true).await;
     for (text, id) in [("first", "a"), ("copy", "a"), ("next", "b")] {
         submit(&database, job(text).id(id).key("k")).await;
     }
@@ -151,18 +159,19 @@ async fn a_worker_submits_one_failure_job_for_each_final_failure() {
     let worker = Running::start(
         Worker::builder(database.pool.clone()).consume_enqueued::<pay>().consume_enqueued::<refund>(),
     );
-    until_count(&database, "effect", 5).await;
+    until_count(&database, "effect", 4).await;
     worker.stop().await.unwrap();
-    replays::drop_letters(&database.pool, &Selection::default()).await.unwrap();
-    assert_eq!(
-        run(&database).await,
-        ["a 1 failed", "b 2 rejected", "d 4 crashed", "e 5 unknown true", "paid"]
-    );
+    replays::drop_letters(&database.pool, &Selection::default()).await.unwrap_err();
+    replays::drop_with_verdict(&database.pool, &Selection::default(), Some(Verdict::NotActed)).await.unwrap();
+    assert_eq!(run(&database).await, ["a 1 failed", "b 2 rejected", "d 4 crashed", "e 5 cancelled", "paid"]);
 }
 
 #[tokio::test]
 async fn only_a_replay_by_id_runs_a_job_after_its_failure_job() {
-    let database = with_payouts(&[("a", 5), ("a", 6)]).await;
+    let database = with_payouts(&[("a", 5)]).await;
+    allow_copies(&database, true).await;
+    submit(&database, Job::new::<pay>(&6).id("a")).await;
+    allow_copies(&database, false).await;
     let pool = &database.pool;
     mark_dead(pool, 1.into(), Reason::Failed, "down", 5, Some(HOUR)).await.unwrap();
     assert_eq!(number(&database, "SELECT count(failure_job) FROM {dead_letters}").await, 0);
@@ -202,8 +211,8 @@ async fn a_stopped_job_stays_stopped_however_its_running_retry_fails() {
             (JobState::Stopped, Some(reason.as_str()), None)
         );
     }
-    replays::drop_letters(pool, &Selection::default()).await.unwrap();
-    assert_eq!(run(&database).await, ["a 5 cancelled true"]);
+    replays::drop_with_verdict(pool, &Selection::default(), Some(Verdict::NotActed)).await.unwrap();
+    assert_eq!(run(&database).await, ["a 5 cancelled"]);
 }
 
 #[tokio::test]
@@ -236,7 +245,7 @@ async fn a_confirmed_call_has_acted_although_its_handler_failed() {
     assert_eq!(in_doubt[&1], "payouts:a");
     assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
     mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 1, None).await.unwrap();
-    assert_eq!(run(&database).await, ["a 5 failed true"]);
+    assert_eq!(run(&database).await, [""; 0]);
 }
 
 #[idempotent(consumer = "stalls", key = header("event_id"), attempts = 2, retry_for = off, breaker = off, timeout = "500 ms", on_dead = refund)]
@@ -281,6 +290,7 @@ async fn a_worker_without_on_dead_cannot_suppress_the_failure_job_of_one_with_it
 #[tokio::test]
 async fn a_copy_that_commits_after_the_failure_job_does_not_run() {
     let database = with_payouts(&[]).await;
+    allow_copies(&database, true).await;
     let mut slow = database.pool.begin().await.unwrap();
     OUTBOX.submit(&mut slow, Job::new::<pay>(&6).id("a")).await.unwrap();
     let give_up = async || {

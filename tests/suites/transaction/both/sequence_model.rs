@@ -87,7 +87,7 @@ impl Model {
             let result =
                 run_alone(&self.handler, &Connections::of(pool), &letter.message(), &batch, pending()).await;
             if result.is_err() && dead_letters::show(pool, letter.id).await.unwrap().reason != "early" {
-                transitions::replay_failed(pool, letter.id.into(), Reason::Rejected, "unusable", None)
+                transitions::replay_failed(pool, letter.id.into(), Reason::Failed, "unusable", None)
                     .await
                     .unwrap();
             }

@@ -189,7 +189,7 @@ async fn a_handler_hears_a_refusal_and_a_timer_parks_its_job() {
     let failure = apply::<order>(&database.pool, &message("a")).await.unwrap_err();
     assert!(failure.to_string().contains("use a new id"), "{failure}");
 
-    submit(&database, invoice("plain", "a", 1)).await;
+    OUTBOX.submit(&mut *database.pool.acquire().await.unwrap(), invoice("plain", "a", 1)).await.unwrap();
     let job = JobRef::new::<plain>("invoice-42");
     assert_eq!(run(&database).await, ["a 1"]);
     super::execute(&database, "UPDATE {timers} SET message_key = headers").await;
@@ -212,4 +212,20 @@ async fn an_id_that_returns_after_its_retention_gets_new_follow_ups() {
     assert_eq!(advance::<renew>(&database.pool, 8 * 24 * HOUR).await.unwrap(), 1);
     assert_eq!(submit(&database, Job::new::<renew>(&()).id("renew-7")).await, None);
     assert_eq!(run(&database).await, [" 9", " 9"]);
+}
+
+#[tokio::test]
+async fn an_older_programs_timer_runs_although_its_id_was_once_cancelled() {
+    let database = prepared().await;
+    let timer = || Timer::after(HOUR, invoice("plain", "a", 1));
+    let mut connection = database.pool.acquire().await.unwrap();
+    OUTBOX.schedule(&mut *connection, timer()).await.unwrap();
+    drop(OUTBOX.cancel_job(&mut *connection, JobRef::new::<plain>("invoice-42")).await.unwrap());
+    drop(connection);
+    let unchecked = Timer::after(HOUR, invoice("plain", "a", 1).id("unchecked"));
+    OUTBOX.schedule(&mut *database.pool.acquire().await.unwrap(), unchecked).await.unwrap();
+    super::execute(&database, "UPDATE {timers} SET event_id = 'invoice-42'").await;
+    run(&database).await;
+    skip_an_hour(&database).await;
+    assert_eq!(run(&database).await, ["a 1"]);
 }

@@ -8,7 +8,7 @@ use sea_orm::{DatabaseConnection, TransactionTrait as _};
 
 use super::handlers::record;
 use super::timers::{OUTBOX, job, note, notes, prepared};
-use super::{Connection, Store, effects, number, until_count};
+use super::{Connection, Store, effects, until_count};
 use crate::database::Database;
 use crate::messages::message;
 
@@ -99,11 +99,14 @@ async fn a_job_with_an_id_applies_once_however_often_it_is_submitted() {
 }
 
 #[tokio::test]
-async fn a_cancelled_job_that_is_submitted_again_keeps_its_place() {
+async fn an_id_whose_closed_row_remains_keeps_its_place() {
     let database = prepared().await;
     submit_all(&database, [job("b").id("b")]).await.unwrap();
-    let id = number(&database, "SELECT id FROM {dead_letters}").await;
-    jobs::cancel(&database.pool, vec![id]).await.unwrap();
+    super::execute(
+        &database,
+        "UPDATE {dead_letters} SET closed_at = parked_at, outcome = 'replayed', replay_at = NULL",
+    )
+    .await;
     submit_all(&database, ["a", "b", "c"].map(|text| job(text).id(text))).await.unwrap();
     assert_eq!(notes(&database).await, ["a", "b", "c"]);
 }

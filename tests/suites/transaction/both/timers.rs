@@ -131,8 +131,8 @@ async fn a_name_replaces_and_cancels_only_its_own_recipients_timer() {
         assert_eq!(cancel(&database, TimerName::event_via("sqs", "notes", "a")).await.unwrap(), was_waiting);
     }
     skip_an_hour(&database).await;
-    assert!(!cancel(&database, TimerName::job::<note>("a")).await.unwrap());
     assert_eq!(notes(&database).await, ["new"]);
+    assert!(!cancel(&database, TimerName::event("notes", "a")).await.unwrap());
     assert_eq!(number(&database, "SELECT count(*) FROM {outbox}").await, 2);
 }
 

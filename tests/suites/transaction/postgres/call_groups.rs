@@ -305,7 +305,7 @@ async fn calls_share_transactions_if_batch_is_above_1() {
 async fn a_failed_write_or_a_lost_lease_repeats_no_other_call() {
     for fault in [
         "ALTER TABLE effect ADD CHECK (event <> '5')",
-        "UPDATE {leases} SET token = 1, locked_until = NULL WHERE idempotency_key = 'calls:5'",
+        "UPDATE {leases} SET token = 1, locked_until = NULL WHERE idempotency_key LIKE '%:calls:5'",
     ] {
         let scene = Scene::new().await;
         let worker = scene.start();

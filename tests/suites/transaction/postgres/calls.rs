@@ -74,12 +74,13 @@ async fn c29_a_lease_is_exclusive_and_records_the_call_outcome() {
     assert!(!is_renewed(&database, first).await, "a recreated row reused a token");
     release(&Connections::of(&database.pool), second, true).await.unwrap();
     assert_eq!(ask(&database, OnUnknown::Park).await.decision, CallDecision::Park);
-    assert_eq!(abandoned(&database.pool).await.unwrap()[0].idempotency_key, "Credits:a");
+    let key = abandoned(&database.pool).await.unwrap().remove(0).idempotency_key;
+    assert!(key.ends_with(":Credits:a"), "{key}");
     let third = made(&database).await;
     assert!(third.token > second.token && !is_renewed(&database, second).await);
     release(&Connections::of(&database.pool), second, false).await.unwrap();
     assert_eq!(ask(&database, OnUnknown::Park).await.decision, CallDecision::Wait, "the lease is another's");
-    assert!(confirm_call(&mut *database.pool.acquire().await.unwrap(), "Credits:a").await.unwrap());
+    assert!(confirm_call(&mut *database.pool.acquire().await.unwrap(), &key).await.unwrap());
     release(&Connections::of(&database.pool), third, true).await.unwrap();
     assert_eq!(ask(&database, OnUnknown::Park).await.decision, CallDecision::Skip);
 }

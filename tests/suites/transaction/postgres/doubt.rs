@@ -146,6 +146,9 @@ async fn a_check_settles_the_last_attempt() {
     let bank = Bank::new("checks", "dropped").await;
     assert_eq!((bank.run().await, bank.state().await), ((1, 1), JobState::Failed));
     assert_eq!(effects(&bank.database).await, ["failed timed out"]);
+    // The provider's lookup lags behind a call that has succeeded.
+    let bank = Bank::new("checks", "unwritable").await;
+    assert_eq!(bank.run().await, (1, 0));
 }
 
 #[tokio::test]

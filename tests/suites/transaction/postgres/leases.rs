@@ -65,7 +65,14 @@ impl Payments {
 
     /// How often this event was charged, and asked for.
     fn charged(&self, event: &str) -> (usize, usize) {
-        self.charges.lock().unwrap().get(&format!("charges:{event}")).copied().unwrap_or_default()
+        let key = self.key(event);
+        self.charges.lock().unwrap().get(&key).copied().unwrap_or_default()
+    }
+
+    /// Returns the only idempotency key that this event was asked for with, or an empty text.
+    fn key(&self, event: &str) -> String {
+        let (charges, end) = (self.charges.lock().unwrap(), format!(":charges:{event}"));
+        charges.keys().filter(|key| key.ends_with(&end)).cloned().collect()
     }
 
     async fn serve(&self) -> Client {
@@ -146,7 +153,7 @@ macro_rules! charges {
             match client.charge(&fx.call().idempotency_key).await? {
                 200 => {}
                 504 => return Err("no answer in time".into()),
-                status => return Err(format!("refused with {status}").into()),
+                status => return Err(handstamp::not_sent(format!("refused with {status}")).into()),
             }
             fx.execute("INSERT INTO effect (event) VALUES ($1)", (format!("{id}{again}"),));
             Ok(())
@@ -243,7 +250,7 @@ async fn c29_a_crashed_call_is_retried_with_its_key_after_the_lease() {
     die(&database.pool, &payments, client, "a").await;
     let waits = retry(&database.pool, client, "a").await.unwrap_err();
     assert_eq!(waits.kind(), FailureKind::Cancelled, "{waits}");
-    assert!(waits.to_string().contains("`charges:a`"), "{waits}");
+    assert!(waits.to_string().contains(":charges:a`"), "{waits}");
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     assert_eq!(retry(&database.pool, client, "a").await.unwrap(), Applied);
     assert_eq!(payments.charged("a"), (1, 2), "the provider knows the key");
@@ -259,7 +266,7 @@ async fn c29_an_unknown_outcome_without_a_key_needs_an_operator() {
     assert_eq!((parked, payments.charged("a")), (Parked, (1, 1)));
     let letters = dead_letters::list(&database.pool, None, false, 9).await.unwrap();
     let [letter] = &letters[..] else { panic!("{letters:?}") };
-    assert!(letter.reason == "unknown" && letter.error.contains("`charges:a`"), "{letter:?}");
+    assert!(letter.reason == "unknown" && letter.error.contains(":charges:a`"), "{letter:?}");
     let consumer = Consumer::of::<parks>(&client);
     let replay = Batch { origin: Origin::replay(letter.id), ..Batch::direct() };
     let (connections, message) = (Connections::of(&database.pool), letter.message());
@@ -467,8 +474,8 @@ async fn a_handler_can_report_an_unknown_outcome() {
 async fn a_confirmed_call_is_not_repeated() {
     let (database, payments, client) = fixture().await;
     die(&database.pool, &payments, client, "a").await;
-    assert!(!confirm_call(&mut *database.pool.acquire().await.unwrap(), "charges:b").await.unwrap());
-    assert!(confirm_call(&mut *database.pool.acquire().await.unwrap(), "charges:a").await.unwrap());
+    assert!(!confirm_call(&mut *database.pool.acquire().await.unwrap(), "charges:a").await.unwrap());
+    assert!(confirm_call(&mut *database.pool.acquire().await.unwrap(), &payments.key("a")).await.unwrap());
     // The caller may still finish.
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     for expected in [Applied, Duplicate] {

@@ -78,7 +78,7 @@ async fn mail(
     tokio::task::yield_now().await;
     provider.start(&text);
     match (&*text, fx.call().attempt) {
-        ("flaky", 1) => return Err("try again".into()),
+        ("flaky", 1) => return Err(handstamp::not_sent("try again").into()),
         ("unanswered", 1) => return Err("no response".into()),
         _ => fx.execute("INSERT INTO effect (event) VALUES ($1)", (text,)),
     };

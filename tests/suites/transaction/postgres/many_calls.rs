@@ -39,7 +39,7 @@ async fn call(
     let number = provider.calls.fetch_add(1, Ordering::Relaxed);
     provider.answers.subscribe().wait_for(|answers| *answers).await?;
     if number < CALLS / 2 {
-        return Err("the provider is busy".into());
+        return Err(handstamp::not_sent("the provider is busy").into());
     }
     fx.execute("INSERT INTO effect (event) VALUES ($1)", (id,));
     Ok(())

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use handstamp::testing::register;
-use handstamp::{BoxError, Effects, Health, Inbox, Job, Json, Kafka, State, Worker, idempotent};
+use handstamp::{BoxError, Effects, Health, Job, Json, Kafka, State, Worker, idempotent};
 use handstamp_inbox::consumers::pauses;
 use handstamp_ops::Intervals;
 use handstamp_tests::{Record, Running, TestTopic, eventually, reached};
@@ -91,14 +91,6 @@ payment!(welcomes, [on_unknown = park], |fx| {
     fx.submit(welcome_job());
     Ok(())
 });
-
-#[idempotent(consumer = "payments", key = header("event_id"))]
-async fn welcomes_directly(Json(payment): Json<i64>, inbox: &mut Inbox<Postgres>) -> sqlx::Result<()> {
-    inbox.submit(welcome_job()).await?;
-    inbox.submit_all([welcome_job(), welcome_job()]).await?;
-    let insert = sqlx::query("INSERT INTO effect (event) VALUES ($1)").bind(payment.to_string());
-    insert.execute(&mut **inbox).await.map(drop)
-}
 
 #[idempotent(consumer = "welcome", key = header("event_id"))]
 fn welcome(_: &mut Effects) -> Result<(), BoxError> {
@@ -321,22 +313,29 @@ async fn unanswered_calls_open_the_breaker_despite_attempts_and_recover_unaided(
 }
 
 #[tokio::test]
-async fn a_handler_that_submits_an_unknown_or_stopped_job_succeeds() {
+async fn a_call_that_submits_an_unknown_or_stopped_job_is_recorded() {
     let stopped = "reason = 'failed', replay_error = 'stopped by an operator'";
     for (path, state) in [
         (Path::Jobs(Builder::consume_enqueued::<welcomes>), "reason = 'unknown'"),
         (Path::Kafka(|worker, topic| worker.consume::<welcomes>(topic)), "reason = 'unknown'"),
-        (Path::Jobs(Builder::consume_enqueued::<welcomes_directly>), stopped),
+        (Path::Jobs(Builder::consume_enqueued::<welcomes>), stopped),
     ] {
         let shop = Shop::new(path).await;
         register::<welcome>(&shop.database.pool).await.unwrap();
         OUTBOX.submit(&mut *shop.database.pool.acquire().await.unwrap(), welcome_job()).await.unwrap();
-        execute(&shop.database, &format!("UPDATE {{dead_letters}} SET replay_at = NULL, {state}")).await;
+        execute(
+            &shop.database,
+            &format!("UPDATE {{dead_letters}} SET replay_at = NULL, was_stored = true, {state}"),
+        )
+        .await;
         shop.send(0..3).await;
         let (worker, _) = shop.start();
         until_count(&shop.database, "effect", 3).await;
         worker.stop().await.unwrap();
-        assert_eq!(number(&shop.database, "SELECT count(*) FROM {dead_letters}").await, 1);
+        assert_eq!(
+            number(&shop.database, "SELECT count(*) FROM {dead_letters} WHERE reason = 'collision'").await,
+            3
+        );
         assert_eq!(number(&shop.database, "SELECT count(replay_at) FROM {dead_letters}").await, 0);
     }
 }

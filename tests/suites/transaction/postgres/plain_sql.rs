@@ -83,8 +83,8 @@ impl Input {
             (job, record) = (job.header(name, &**value), record.header(name, &**value));
         }
         let due = UNIX_EPOCH + Duration::from_micros(self.unix_us.unsigned_abs());
-        OUTBOX.submit(connection, job.clone()).await?;
-        OUTBOX.schedule(connection, Timer::at(due, job)).await?;
+        OUTBOX.schedule(connection, Timer::at(due, job.clone())).await?;
+        OUTBOX.submit(connection, job).await?;
         OUTBOX.publish(connection, record.clone()).await?;
         OUTBOX.publish(connection, record.via("sink")).await.map(drop)
     }
@@ -92,8 +92,8 @@ impl Input {
     async fn write_in_sql(&self, connection: &mut PgConnection) -> sqlx::Result<Vec<String>> {
         sqlx::query_scalar(
             "SELECT ARRAY[
-                 handstamp.submit(consumer => 'notes', payload => to_jsonb($1), id => $3, key => $4, headers => $5::jsonb),
                  handstamp.submit('notes', to_jsonb($1)::text, $3, $4, $5::jsonb, to_timestamp(0) + $6 * interval '1 us'),
+                 handstamp.submit(consumer => 'notes', payload => to_jsonb($1), id => $3, key => $4, headers => $5::jsonb),
                  handstamp.publish(topic => $1, payload => $2, id => $3, key => $4, headers => $5::jsonb),
                  handstamp.publish($1, $2, $3, $4, $5::jsonb, 'sink')]",
         )
@@ -137,13 +137,15 @@ async fn jobs_of_one_key_from_both_writers_apply_once_and_in_order() {
         call(&database, &format!(r#"submit('notes', '"{id}"', '{id}', 'k')"#)).await.unwrap()
     };
     in_rust("a").await;
-    execute(&database, "UPDATE {dead_letters} SET reason = 'failed', replay_at = NULL").await;
+    execute(&database, "UPDATE {dead_letters} SET reason = 'failed', was_stored = true, replay_at = NULL")
+        .await;
     in_sql("b").await;
     in_rust("c").await;
     in_sql("d").await;
     run_pending(&worker).await.unwrap();
     assert_eq!(effects(&database).await, [""; 0], "the failed job blocks its key");
 
+    execute(&database, "SELECT handstamp.retry_job('notes', 'a')").await;
     // The second round has only duplicates.
     for _ in 0..2 {
         in_rust("d").await;
@@ -156,7 +158,7 @@ async fn jobs_of_one_key_from_both_writers_apply_once_and_in_order() {
 
 #[tokio::test]
 async fn an_id_with_another_collation_finds_its_duplicate_in_as_few_pages() {
-    const PAGES: &str = "SELECT pg_stat_get_xact_blocks_fetched('handstamp.dead_letters_source'::regclass)";
+    const PAGES: &str = "SELECT pg_stat_get_xact_blocks_fetched('handstamp.dead_letters_job'::regclass)";
     let database = prepared().await;
     execute(&database, "SELECT {submit}('notes', '1', n::text) FROM generate_series(1, 1000) n").await;
     let mut transaction = database.pool.begin().await.unwrap();
@@ -179,12 +181,13 @@ async fn a_job_in_doubt_is_refused_until_its_row_is_closed() {
     const SUBMIT: &str = r#"submit('notes', '"a"', id => 'a')"#;
     let database = prepared().await;
     call(&database, SUBMIT).await.unwrap();
-    execute(&database, "UPDATE {dead_letters} SET reason = 'unknown', replay_at = NULL").await;
+    execute(&database, "UPDATE {dead_letters} SET reason = 'unknown', was_stored = true, replay_at = NULL")
+        .await;
     let error = call(&database, SUBMIT).await.unwrap_err();
-    assert!(error.to_string().contains("replay or drop dead letter 1"), "{error}");
+    assert!(error.to_string().contains("row 1 with `handstamp dlq show`"), "{error}");
     let error = error.as_database_error().unwrap();
     assert_eq!((error.code().as_deref(), error.constraint()), (Some("55000"), Some("job_needs_operator")));
-    execute(&database, "UPDATE {dead_letters} SET closed_at = now()").await;
+    execute(&database, "UPDATE {dead_letters} SET closed_at = now(), outcome = 'replayed'").await;
     call(&database, SUBMIT).await.unwrap();
     assert_eq!(notes(&database).await, ["a"]);
 }
@@ -333,7 +336,7 @@ async fn sql_writes_the_same_uuid_key_as_rust() {
 }
 
 #[tokio::test]
-async fn a_corrected_payload_replaces_a_failed_job_in_the_view() {
+async fn the_view_shows_a_retried_job_and_one_in_doubt() {
     const JOBS: &str =
         "SELECT concat_ws(' ', consumer, id, state, may_have_acted, convert_from(payload, 'UTF8'))
                         FROM handstamp.unfinished_jobs ORDER BY id";
@@ -344,11 +347,11 @@ async fn a_corrected_payload_replaces_a_failed_job_in_the_view() {
          UPDATE {dead_letters} SET reason = CASE id WHEN 1 THEN 'failed' ELSE 'unknown' END, was_stored = true, replay_at = NULL",
     )
     .await;
-    call(&database, "submit('notes', '2', 'a')").await.unwrap();
+    execute(&database, "SELECT handstamp.retry_job('notes', 'a'), handstamp.retry_job('notes', 'b')").await;
     let error = call(&database, "submit('notes', '2', 'b')").await.unwrap_err();
     assert_eq!(error.as_database_error().unwrap().constraint(), Some("job_needs_operator"));
     let jobs: Vec<String> = sqlx::query_scalar(JOBS).fetch_all(&database.pool).await.unwrap();
-    assert_eq!(jobs, ["notes a waiting f 2", "notes b failed t 1", "notes c waiting f 1"]);
+    assert_eq!(jobs, ["notes a waiting f 1", "notes b failed t 1", "notes c waiting f 1"]);
 }
 
 #[tokio::test]
@@ -369,7 +372,7 @@ async fn a_cancellation_is_too_late_for_a_call_that_its_snapshot_cannot_see() {
 }
 
 #[tokio::test]
-async fn another_payload_for_a_running_call_is_accepted_without_locking_it() {
+async fn a_running_call_is_submitted_again_without_locking_it() {
     let database = prepared().await;
     submit(&database, job("first").id("a")).await;
     execute(
@@ -380,9 +383,12 @@ async fn another_payload_for_a_running_call_is_accepted_without_locking_it() {
     )
     .await;
     let mut transaction = database.pool.begin().await.unwrap();
-    OUTBOX.submit(&mut transaction, job("second").id("a")).await.unwrap();
-    sqlx::query("SELECT handstamp.submit('notes', '3', 'a')").execute(&mut *transaction).await.unwrap();
+    OUTBOX.submit(&mut transaction, job("first").id("a")).await.unwrap();
+    sqlx::query(r#"SELECT handstamp.submit('notes', '"first"', 'a')"#)
+        .execute(&mut *transaction)
+        .await
+        .unwrap();
     execute(&database, "SELECT FROM {dead_letters} FOR UPDATE NOWAIT").await;
     transaction.commit().await.unwrap();
-    assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters}").await, 3);
+    assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters}").await, 1);
 }

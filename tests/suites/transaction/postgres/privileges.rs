@@ -181,11 +181,20 @@ pub async fn grant(service: &Service, sql: &str) {
 
 async fn assert_produces(service: &Service) {
     // The job is new, then has failed, then is closed.
-    for change in ["attempts = 0", "reason = 'failed', replay_at = NULL", "closed_at = now()"] {
+    for (change, is_refused) in [
+        ("attempts = 0", false),
+        ("reason = 'failed', replay_at = NULL", true),
+        ("closed_at = now(), outcome = 'replayed'", false),
+    ] {
         execute(service.database(), &format!("UPDATE {{dead_letters}} SET {change}")).await;
+        let mut refusals = 0;
         for call in CALLS {
-            sqlx::raw_sql(call).execute(&service.pool).await.unwrap();
+            if let Err(error) = sqlx::raw_sql(call).execute(&service.pool).await {
+                assert_eq!(error.as_database_error().unwrap().constraint(), Some("job_has_ended"), "{error}");
+                refusals += 1;
+            }
         }
+        assert_eq!(refusals > 0, is_refused, "{change}");
     }
 }
 

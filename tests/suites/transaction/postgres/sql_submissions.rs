@@ -31,7 +31,7 @@ async fn run(database: &Database<Postgres>) -> usize {
 }
 
 fn contents(cents: u32, at: u32) -> Value {
-    json!({ "cents": cents, "sent_at": at, "é\n": [1.5, null, {}], "lines": [{ "sku": "\"a\"", "at": at }] })
+    json!({ "cents": cents, "sent_at": at, "é\n": [1.5, -0.000_000_57, 1e-6, 5e-7, 1.25e22, 0, null, {}], "lines": [{ "sku": "\"a\"", "at": at }] })
 }
 
 /// Returns the name of the constraint that refuses the job.
@@ -125,6 +125,10 @@ async fn of_two_concurrent_submissions_of_an_id_one_is_refused() {
 #[idempotent(consumer = "orders", key = header("event_id"))]
 fn order(fx: &mut Effects) -> Result<(), BoxError> {
     fx.submit(Job::untyped("notes", &1).id("a"));
+    fx.schedule(handstamp::Timer::after(
+        std::time::Duration::from_hours(1),
+        Job::untyped("notes", &1).id("a"),
+    ));
     Ok(())
 }
 
@@ -138,7 +142,7 @@ async fn a_recorded_job_that_is_refused_is_parked() {
     assert_eq!(
         number(&database, "SELECT count(*) FROM {dead_letters} WHERE reason = 'collision' AND payload = '1'")
             .await,
-        1
+        2
     );
 }
 

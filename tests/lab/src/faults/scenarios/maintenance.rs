@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use handstamp_inbox::dead_letters::{Selection, replays};
+use handstamp_tests::request_replays;
 use sqlx::{PgConnection, PgPool};
 use tokio::time::{Instant, sleep};
 
@@ -62,7 +62,7 @@ async fn run(trial: Arc<Trial>) -> Result<()> {
             scenario_run.testbed.journal.until_applied(100).await,
             "the workers stopped applying records"
         );
-        request_replays(scenario_run.testbed.database.pool()).await?;
+        request_replays(scenario_run.testbed.database.pool(), None).await?;
         scenario_run.age_keys(&mut connection).await?;
         scenario_run.kill_one(&mut connection, &mut members, &specs).await?;
         scenario_run.until_pruned(&mut connection).await?;
@@ -174,12 +174,6 @@ async fn expire_sweep_leases(connection: &mut PgConnection) -> Result<()> {
     Ok(())
 }
 
-/// Requests a replay of every open dead letter. One that fails blocks the later ones with its order key.
-async fn request_replays(pool: &PgPool) -> Result<()> {
-    replays::request(pool, &Selection::default()).await.map_err(|failure| anyhow::anyhow!("{failure}"))?;
-    Ok(())
-}
-
 async fn replayed(connection: &mut PgConnection) -> Result<u64> {
     let count: i64 =
         sqlx::query_scalar("SELECT count(*) FROM handstamp.dead_letters WHERE outcome = 'replayed'")
@@ -194,7 +188,7 @@ pub async fn replay_all(pool: &PgPool) -> Result<Result<(), String>> {
     const OPEN: &str = "SELECT count(*) FROM handstamp.dead_letters WHERE closed_at IS NULL";
     let requests = async {
         loop {
-            request_replays(pool).await?;
+            request_replays(pool, None).await?;
             sleep(Duration::from_millis(500)).await;
         }
     };

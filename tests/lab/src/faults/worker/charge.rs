@@ -1,4 +1,4 @@
-use handstamp::{BoxError, Effects, Json, Position, State, idempotent, reject};
+use handstamp::{BoxError, Effects, Json, Position, State, idempotent, not_sent, reject};
 use handstamp_core::failpoint::{Point, reached};
 use sqlx::PgPool;
 
@@ -45,7 +45,7 @@ pub async fn charge(
     match deposit.trouble {
         HandlerFault::Rejected => return Err(reject("not a deposit").into()),
         HandlerFault::Fails(times) if call.attempt <= times => {
-            return Err(format!("failure {} of {times}", call.attempt).into());
+            return Err(not_sent(format!("failure {} of {times}", call.attempt)).into());
         }
         _ => {}
     }
