@@ -35,12 +35,14 @@ impl Copies {
         &self.topic
     }
 
-    /// Reads the dead letters from the database.
+    /// Reads the dead letters that must be copied. Those that only wait for another message are not.
     pub async fn letters(&self, connection: &mut PgConnection) -> sqlx::Result<BTreeSet<DeadLetter>> {
-        let rows: Vec<Columns> =
-            sqlx::query_as(r#"SELECT partition, "offset", message_key, payload FROM handstamp.dead_letters"#)
-                .fetch_all(connection)
-                .await?;
+        let rows: Vec<Columns> = sqlx::query_as(
+            r#"SELECT partition, "offset", message_key, payload FROM handstamp.dead_letters
+               WHERE reason NOT IN ('blocked', 'early')"#,
+        )
+        .fetch_all(connection)
+        .await?;
         let letter = |(partition, offset, key, payload)| DeadLetter { partition, offset, key, payload };
         Ok(rows.into_iter().map(letter).collect())
     }
