@@ -73,8 +73,15 @@ async fn a_blocked_key_leaves_room_for_the_others() {
     }
     fixture.publish("other", "free");
     let worker = Running::start(fixture.worker().consume_from::<by_key>(fixture.queue.source()));
-    until(async || {
-        sqlx::query("SELECT FROM effects").fetch_optional(fixture.pool()).await.unwrap().is_some()
+    handstamp_tests::eventually(crate::fixture::SOON, async || {
+        let counts = "SELECT (SELECT count(*) FROM effects), (SELECT count(*) FROM handstamp.dead_letters)";
+        let (effects, stored): (i64, i64) = sqlx::query_as(counts).fetch_one(fixture.pool()).await?;
+        if effects == 0 {
+            // Each stored message is progress.
+            handstamp_tests::reached(stored, 1_201)?;
+            anyhow::bail!("the other key's message is not applied");
+        }
+        Ok(())
     })
     .await;
     fixture.execute("INSERT INTO fixed DEFAULT VALUES").await;
