@@ -29,7 +29,8 @@ type Columns = (Release, &'static str, &'static [&'static str]);
 const TIMESTAMP_COLUMNS: &[Columns] = &[
     (V0_1_0, "audit", &["at"]),
     (V0_1_0, "blocked", &["blocked_at"]),
-    (V0_1_0, "consumers", &["registered_at", "updated_at"]),
+    // `registered_at` is part of the idempotency keys of external calls.
+    (V0_1_0, "consumers", &["updated_at"]),
     (V0_1_0, "dead_letters", &["parked_at", "closed_at", "relayed_at", "replay_at", "relay_at", "asked_at"]),
     (V0_1_0, "leases", &["called_at", "locked_until"]),
     (V0_1_0, "outbox", &["written_at", "retry_at"]),
@@ -166,7 +167,7 @@ impl Database {
 
     /// Moves the next run of every scheduled message by this many hours.
     pub async fn postpone(&self, hours: i32) {
-        let hour = if matches!(self, Self::Postgres(_)) { "interval '1 hour'" } else { "3600" };
+        let hour = self.hour();
         self.execute(&format!("UPDATE handstamp.dead_letters SET replay_at = replay_at + {hours} * {hour}"))
             .await;
     }
@@ -245,10 +246,23 @@ impl Database {
         .await;
     }
 
-    /// Returns the idempotency keys with this prefix that `build` applied, in order.
+    /// Returns the idempotency keys with this prefix that `build` applied, in order, and without a call's `db=…:`.
     pub async fn applied(&self, build: Build, prefix: &str) -> Vec<String> {
-        let filter = format!("build = '{}' AND idempotency_key LIKE '{prefix}%'", build.label());
-        self.column("idempotency_key", &format!("applied WHERE {filter} ORDER BY id")).await
+        let rows = format!(
+            "applied WHERE build = '{}' AND idempotency_key LIKE '%{prefix}%' ORDER BY id",
+            build.label()
+        );
+        let keys = self.column("idempotency_key", &rows).await;
+        let keys = keys.iter().map(|key| {
+            key.strip_prefix("db=").and_then(|key| key.split_once(':')).map_or(&**key, |(_, key)| key)
+        });
+        keys.filter(|key| key.starts_with(prefix)).map(str::to_owned).collect()
+    }
+
+    /// Returns the distinct `db=…` prefixes of the calls that a consumer has recorded. A call without one adds the consumer's name.
+    pub async fn call_prefixes(&self, consumer: &str) -> Vec<String> {
+        let calls = format!("applied WHERE idempotency_key ~ '^(db=[0-9a-f]+:)?{consumer}:' GROUP BY 1");
+        self.column("split_part(idempotency_key, ':', 1)", &calls).await
     }
 
     /// Returns the `FROM` clause for a consumer's open dead letters, stored messages and jobs.
@@ -259,10 +273,31 @@ impl Database {
 
     /// Returns the id of the dead letter of an event that has a text key.
     pub async fn dead_letter(&self, event_id: &str) -> String {
-        let bytes = if matches!(self, Self::Postgres(_)) { "bytea" } else { "blob" };
-        let from =
-            format!("handstamp.dead_letters WHERE substr(event_key, 2) = CAST('{event_id}' AS {bytes})");
+        let from = format!(
+            "handstamp.dead_letters WHERE substr(event_key, 2) = {} ORDER BY id",
+            self.bytes(event_id)
+        );
         self.column("id", &from).await.pop().unwrap_or_else(|| panic!("`{event_id}` has no dead letter"))
+    }
+
+    /// Returns the id of a consumer's oldest open row with this message key.
+    pub async fn first_row_of_key(&self, consumer: &str, key: &str) -> String {
+        let from = format!(
+            "{} AND message_key = {} ORDER BY id LIMIT 1",
+            Self::open_rows(consumer),
+            self.bytes(key)
+        );
+        self.column("id", &from).await.pop().unwrap_or_else(|| panic!("`{key}` has no open row"))
+    }
+
+    /// Returns the SQL for an hour.
+    pub fn hour(&self) -> &'static str {
+        if matches!(self, Self::Postgres(_)) { "interval '1 hour'" } else { "3600" }
+    }
+
+    /// Returns the SQL for a text's bytes.
+    pub fn bytes(&self, text: &str) -> String {
+        format!("CAST('{text}' AS {})", if matches!(self, Self::Postgres(_)) { "bytea" } else { "blob" })
     }
 }
 

@@ -23,7 +23,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Waits until the service's groups have committed the end offset of every partition.
 ///
-/// One handler keeps the group that all shared in 0.1.7. A worker registers the others before that one commits.
+/// One handler's group has the topic's name. A worker registers the others before that one commits.
 pub async fn wait_until_consumed(database: &database::Database, topic: &TestTopic, partitions: i32) {
     wait_until_committed(topic, topic.name(), partitions).await;
     let others = format!(r#"handstamp.consumers WHERE "group" LIKE '{}-%'"#, topic.name());

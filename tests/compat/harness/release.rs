@@ -21,6 +21,8 @@ pub enum Release {
     V0_1_6,
     /// Schema 57. Adds switches and imported ids.
     V0_1_7,
+    /// Schema 74. Every dead letter can hold its key, and a job's id is not reused.
+    V0_2_0,
 }
 
 /// Declares a test for each release from the given one on, which calls `$test(release, arguments…)`.
@@ -56,6 +58,10 @@ macro_rules! release_tests {
     };
     (since V0_1_7: $($call:tt)*) => {
         release_tests!(v0_1_7 = V0_1_7: $($call)*);
+        release_tests!(since V0_2_0: $($call)*);
+    };
+    (since V0_2_0: $($call:tt)*) => {
+        release_tests!(v0_2_0 = V0_2_0: $($call)*);
     };
     ($name:ident = $release:ident: $test:path $(, $argument:expr)*) => {
         #[tokio::test]
@@ -66,7 +72,7 @@ macro_rules! release_tests {
 }
 
 impl Release {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::V0_1_0,
         Self::V0_1_1,
         Self::V0_1_2,
@@ -75,6 +81,7 @@ impl Release {
         Self::V0_1_5,
         Self::V0_1_6,
         Self::V0_1_7,
+        Self::V0_2_0,
     ];
 
     pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];

@@ -53,10 +53,15 @@ pub async fn crash_on_message(database: &Database) {
 pub async fn park_late_event(database: &Database) {
     let apply = async |event: Event| Released.apply(database, "archives", &event.message()).await;
     assert_eq!(apply(Event::archived("pruned", 2020)).await, "applied");
-    let keys = "consumer = (SELECT id FROM handstamp.consumers WHERE name = 'archives')";
-    database.execute(&format!("UPDATE handstamp.inbox SET at = at - 3 * 86400 WHERE {keys}")).await;
-    run(Released.cli_on(database, "prune archives")).await;
+    prune_keys(database, "archives").await;
     assert_eq!(apply(Event::archived("late", 2020)).await, "parked");
+}
+
+/// Makes a consumer's keys ten days old, and prunes them.
+pub async fn prune_keys(database: &Database, consumer: &str) {
+    let keys = format!("consumer = (SELECT id FROM handstamp.consumers WHERE name = '{consumer}')");
+    database.execute(&format!("UPDATE handstamp.inbox SET at = at - 10 * 86400 WHERE {keys}")).await;
+    run(Released.cli_on(database, &format!("prune {consumer}"))).await;
 }
 
 pub async fn reach_every_job_state(database: &Database) {
@@ -88,12 +93,12 @@ pub async fn reach_every_job_state(database: &Database) {
     run(Released.cli_on(database, "jobs cancel --consumer labels --id cancelled --yes")).await;
 }
 
-/// Leaves a job whose failure job says that it may have acted, and a job whose call is in flight.
+/// Leaves a job that may have acted, whose failure job needs a verdict, and a job whose call is in flight.
 pub async fn leave_calls_in_doubt(database: &Database) {
     let mut worker = ChildProcess::spawn(during_outage(database, &["wire-worker"]));
     database.wait_for_count("handstamp.failure_handlers", 2).await;
     assert_eq!(Released.submit_to(database, &["wires", "in-doubt"]).await, "accepted");
-    database.wait_for_count(&Database::open_rows("recalls"), 1).await;
+    database.wait_for_count(&format!("{} AND reason = 'unknown'", Database::open_rows("wires")), 1).await;
     assert_eq!(Released.submit_to(database, &["wires", "calling"]).await, "accepted");
     assert!(worker.wait(TIMEOUT).await.success(), "{}", worker.output());
 }

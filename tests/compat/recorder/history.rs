@@ -26,14 +26,11 @@ pub async fn switch(database: &Database) {
     database.wait_for_count("applied WHERE idempotency_key LIKE '%:taken-over'", 2).await;
     worker.stop().await;
 
-    for (consumer, command) in [
-        ("usage", format!("consumers end-switch usage --yes --brokers {}", kafka_brokers())),
-        ("imported", r#"consumers import imported --key header("event_id")"#.to_owned()),
-    ] {
-        let mut command = Released.cli_on(database, &command);
-        command.args(["--query", &format!("SELECT id, at FROM processed WHERE consumer = '{consumer}'")]);
-        run(command).await;
-    }
+    let end = format!("consumers end-switch usage --yes --brokers {}", kafka_brokers());
+    run(Released.cli_on(database, &end)).await;
+    let mut import = Released.cli_on(database, r#"consumers import imported --key header("event_id")"#);
+    import.args(["--query", "SELECT id, at FROM processed WHERE consumer = 'imported'"]);
+    run(import).await;
     topic.delete().await;
 }
 

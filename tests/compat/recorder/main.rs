@@ -4,6 +4,7 @@ mod faults;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod history;
+mod holds;
 
 use std::time::Duration;
 
@@ -30,7 +31,12 @@ async fn sqlite() {
 }
 
 async fn record(dialect: Dialect) {
-    assert_eq!(Release::LATEST.version(), env!("CARGO_PKG_VERSION"), "check out the release to record");
+    let version = run(Released.cli("--version")).await;
+    assert_eq!(
+        version,
+        format!("handstamp {}", Release::LATEST.version()),
+        "name its commit in `build-release`"
+    );
     let database = &Database::new(dialect).await;
     faults::park_records(database).await;
     history::switch(database).await;
@@ -51,7 +57,10 @@ async fn record(dialect: Dialect) {
     faults::reach_every_job_state(database).await;
     if dialect == Dialect::Postgres {
         faults::leave_calls_in_doubt(database).await;
+        holds::hold_keys_in_doubt(database).await;
     }
+    holds::leave_waiting_jobs(database).await;
+    holds::hold_keys(database).await;
     run(Released.cli_on(database, "consumers pause audits")).await;
     run(Released.service(database, &["announce"])).await;
     // No worker runs from here on, so replay requests, outbox rows and jobs stay pending.
@@ -114,7 +123,7 @@ async fn consume_queues(database: &Database) {
         (Event::new("payments", "paid-2"), "a"),
         (Event::fragile("payments", "declined"), "b"),
         (Event::new("payments", "behind"), "b"),
-        (Event::fragile("transfers", "bounced"), "a"),
+        (Event::fragile("transfers", "bounced"), "b"),
         (Event::fragile("exports", "1"), "a"),
         (Event::new("exports", "2"), "a"),
     ] {
@@ -141,7 +150,7 @@ async fn consume_queues(database: &Database) {
 /// Leaves scheduled retries and rescued messages, from Kafka and from queues, with and without `order = key`.
 async fn hold_messages(database: &Database) {
     let (topic, broker) = (TestTopic::create(1).await, Broker::new());
-    // The third event overtakes the others by default. With `order = key`, the first one blocks them.
+    // The first event blocks the others.
     let events = |consumer| {
         let id = |number| format!("{consumer}-{number}");
         [Event::fragile(consumer, &id(1)), Event::fragile(consumer, &id(2)), Event::new(consumer, &id(3))]
@@ -166,8 +175,8 @@ async fn hold_messages(database: &Database) {
     let held = format!("dead_letters WHERE (source LIKE 'stream:%' OR topic = '{}')", topic.name());
     for (rows, count) in [
         (format!("{held} AND retrying_since IS NOT NULL AND replay_at IS NULL"), 1),
-        (format!("{held} AND reason = 'failed' AND replay_at IS NOT NULL AND replay_error IS NOT NULL"), 7),
-        (format!("{held} AND reason IN ('blocked', 'stored')"), 8),
+        (format!("{held} AND reason = 'failed' AND replay_at IS NOT NULL AND replay_error IS NOT NULL"), 5),
+        (format!("{held} AND reason IN ('blocked', 'stored')"), 12),
         (format!("{held} AND reason = 'stored' AND attempts = 1"), 2),
         ("queues WHERE bookmark IS NOT NULL".to_owned(), 2),
     ] {
@@ -308,9 +317,11 @@ async fn interrupt_calls(database: &Database) {
         assert_eq!(run(during_outage(database, &["apply", consumer, &message])).await, "interrupted");
     }
     // Only a second unanswered call records the time of the first. End the lease instead of waiting for it.
-    let lease = "idempotency_key = 'charges:unanswered'";
+    let lease = "idempotency_key LIKE '%:charges:unanswered'";
     database.execute(&format!("UPDATE handstamp.leases SET locked_until = now() WHERE {lease}")).await;
     let message = Event::fragile("charges", "unanswered").message().to_string();
     assert_eq!(run(during_outage(database, &["apply", "charges", &message])).await, "interrupted");
-    assert_eq!(run(Released.service(database, &["confirm", "charges:confirmed"])).await, "true");
+    let key =
+        database.column("idempotency_key", "handstamp.leases WHERE idempotency_key LIKE '%:confirmed'").await;
+    assert_eq!(run(Released.service(database, &["confirm", &key.concat()])).await, "true");
 }

@@ -3,9 +3,10 @@
 /// Declares the handlers and their workers, next to the items of `schedule_handlers!`.
 macro_rules! fault_handlers {
     ($db:ty) => {
-        /// In an outage, fails in the way that the event's id names.
+        /// In an outage, fails in the way that the first word of the event's id names.
         async fn misbehave(id: &str, inbox: &mut Inbox<$db>) -> Result<(), BoxError> {
-            match if crate::event::is_outage() { id } else { "" } {
+            match id.split('-').next().filter(|_| crate::event::is_outage()).unwrap_or_default() {
+                "postponed" => Err(handstamp::postpone(DAY).into()),
                 "refused" => Err(handstamp::reject("the claim is invalid").into()),
                 "retrying" | "stopped" | "recovered" => Err("simulated outage".into()),
                 "stuck" => Err(sqlx::Error::PoolTimedOut.into()),

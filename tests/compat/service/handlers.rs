@@ -85,6 +85,7 @@ macro_rules! shared_handlers {
         crate::payouts::payout_handlers!($db);
         crate::faults::fault_handlers!($db);
         crate::switches::switch_handlers!($db);
+        crate::holds::hold_handlers!($db);
 
         #[idempotent(consumer = "orders", key = header("event_id"), when = header("to") == "orders",
             order = key, attempts = 1, retry_for = off, breaker = off, retention = "30 days", on_late = apply)]
@@ -128,6 +129,9 @@ macro_rules! shared_handlers {
                     let disposition = match consumer {
                         "orders" => Box::pin(apply::<orders>(pool, &message)).await?,
                         "plans" => Box::pin(apply::<plans>(pool, &message)).await?,
+                        "accounts" => Box::pin(apply::<accounts>(pool, &message)).await?,
+                        "cards" => Box::pin(apply::<cards>(pool, &message)).await?,
+                        "copies" => Box::pin(apply::<copies>(pool, &message)).await?,
                         _ => apply_other(pool, consumer, &message).await?,
                     };
                     println!("{}", disposition.as_str());
@@ -167,6 +171,9 @@ macro_rules! shared_handlers {
                 }
                 ["label", command, id] => label(pool, command, id).await?,
                 ["switch-worker", topic] => Box::pin(crate::serve(pool, switch_worker(pool, topic)?, webhook)).await?,
+                ["hold-worker", topic] => Box::pin(crate::serve(pool, hold_worker(pool, topic)?, webhook)).await?,
+                ["errand-worker"] => Box::pin(crate::serve(pool, errand_worker(pool), webhook)).await?,
+                ["errand", ref arguments @ ..] => errand(pool, arguments).await?,
                 _ => return Err(format!("unknown command {arguments:?}").into()),
             }
             Ok(())

@@ -21,6 +21,9 @@
 //! compat-service label-worker             runs the jobs that reach every state
 //! compat-service label COMMAND ID         `submit` such a job, or `repeat` it on a schedule
 //! compat-service switch-worker TOPIC      replaces the group `billing-service`
+//! compat-service hold-worker TOPIC        holds keys, with the default order and with `order = key`
+//! compat-service errand-worker            runs the jobs that wait behind others, share an id or reach the park limit
+//! compat-service errand COMMAND CONSUMER ID TEXT [KEY]  `submit` or `delay` such a job
 //! ```
 //!
 //! On PostgreSQL only:
@@ -28,6 +31,7 @@
 //! ```text
 //! compat-service submit-to CONSUMER IDS [KEY]  submits a job for each word
 //! compat-service note-worker FOLDER            runs the jobs and sends the events that SQL wrote
+//! compat-service debit-worker TOPIC            holds keys behind calls in doubt
 //! compat-service wire-worker                   runs external calls and their failure jobs
 //! ```
 //!
@@ -35,11 +39,13 @@
 //! `COMPAT_OUTAGE` set, events marked `fragile` fail.
 
 mod broker;
+mod debits;
 mod durable;
 mod event;
 mod faults;
 mod handlers;
 mod held;
+mod holds;
 mod jobs;
 mod notes;
 mod payouts;
@@ -81,6 +87,7 @@ async fn main() -> Result<(), BoxError> {
             submit::submit(&pool, consumer, ids, key.first().copied()).await
         }
         ["note-worker", broker] => notes::run_worker(&pool, broker).await,
+        ["debit-worker", topic] => debits::run_worker(&pool, topic).await,
         ["wire-worker"] => wires::run_worker(&pool).await,
         _ => postgres::run(&pool, &arguments).await,
     }

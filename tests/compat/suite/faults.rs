@@ -119,10 +119,16 @@ async fn calls_stay_in_doubt(release: Release) {
     assert_eq!(database.applied(Current, "wires").await, ["wires:calling"]);
     assert_eq!(database.applied(Current, "recalls").await, [""; 0]);
 
-    // The release has submitted the failure job, which now waits for an operator.
-    let rows = format!("{} AND reason = 'unknown'", Database::open_rows("recalls"));
+    // Release 0.1.7 has submitted the failure job, which waits for an operator. Later ones wait with the job itself.
+    let (consumer, verdict) = if release == Release::V0_1_7 {
+        ("recalls", "dlq replay")
+    } else {
+        ("wires", "dlq drop --not-acted --yes")
+    };
+    let rows = format!("{} AND reason = 'unknown'", Database::open_rows(consumer));
     let id = database.column("id", &rows).await.concat();
-    Current.cli_json(&database, &format!("dlq replay {id}")).await;
+    Current.cli_json(&database, &format!("{verdict} {id}")).await;
+    database.wait_for_count(&Database::open_rows("recalls"), 0).await;
     worker.stop().await;
     assert_eq!(database.applied(Current, "recalls").await, ["recalls:in-doubt"]);
 }

@@ -226,7 +226,7 @@ async fn unanswered_call_is_repeated_with_on_unknown_retry(release: Release) {
         "repeating the call\napplied"
     );
     assert_eq!(database.applied(Current, "").await, ["charges:unanswered"]);
-    assert_eq!(database.count("handstamp.leases WHERE idempotency_key = 'charges:unanswered'").await, 0);
+    assert_eq!(database.count("handstamp.leases WHERE idempotency_key LIKE '%charges:unanswered'").await, 0);
 }
 
 async fn unanswered_call_is_parked_with_on_unknown_park(release: Release) {

@@ -74,11 +74,15 @@ async fn scheduled_retries_run_without_an_operator(release: Release, dialect: Di
     upgraded.wait_for_held_messages().await;
     worker.stop().await;
 
-    // The release let the third event overtake these, and gave them no order.
     for prefix in ["balances:balances-", "deposits:deposits-"] {
         let mut applied = upgraded.applied(prefix).await;
-        applied.sort();
-        assert_eq!(applied, ["1", "2"], "{prefix}");
+        if release >= Release::V0_2_0 {
+            assert_eq!(applied, ["1", "2", "3"], "{prefix}");
+        } else {
+            // The release let the third event overtake these, and gave them no order.
+            applied.sort();
+            assert_eq!(applied, ["1", "2"], "{prefix}");
+        }
     }
     for prefix in ["shipments:shipments-", "parcels:parcels-"] {
         assert_eq!(upgraded.applied(prefix).await, ["1", "2", "3"], "{prefix}");

@@ -51,18 +51,13 @@ async fn switches_continue(release: Release, dialect: Dialect) {
 
 async fn key_history_comes_from_the_audit_log(release: Release, dialect: Dialect) {
     let database = Database::from_fixture(release, dialect).await;
-    // The log may have been trimmed before the upgrade.
+    // Before 0.2, only the log had these events, and it may have been trimmed or had another name for a consumer.
+    let is_older = release < Release::V0_2_0;
     let untracked = database.count("handstamp.key_history WHERE event = 'untracked'").await;
-    assert_eq!(untracked, database.count("handstamp.consumers").await);
+    assert_eq!(untracked, if is_older { database.count("handstamp.consumers").await } else { 0 });
     let history = "handstamp.key_history JOIN handstamp.consumers ON id = consumer WHERE event <> 'untracked' ORDER BY 1";
-    assert_eq!(
-        database.column("name || ' ' || event", history).await,
-        [
-            "forgetful forgotten",
-            "mirror upsert",
-            "rekeyed key_changed",
-            "revisions offsets_set",
-            "well-named renamed"
-        ]
-    );
+    let mut expected =
+        vec!["forgetful forgotten", "mirror upsert", "rekeyed key_changed", "revisions offsets_set"];
+    expected.extend(is_older.then_some("well-named renamed"));
+    assert_eq!(database.column("name || ' ' || event", history).await, expected);
 }

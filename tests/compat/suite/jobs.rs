@@ -34,8 +34,9 @@ on_both_databases! { since V0_1_4:
 
 const SUBMITTED: &str = "reminders:submitted tenant=north priority=high";
 const TIMERS: usize = 8;
-/// The timers that do not repeat, and were set from Rust.
-const SINGLE_TIMERS: &str = "handstamp.timers WHERE schedule IS NULL AND event_id NOT LIKE 'sql-%'";
+/// The reminders' and deadlines' timers.
+const SINGLE_TIMERS: &str =
+    "handstamp.timers WHERE schedule IS NULL AND event_id NOT LIKE 'sql-%' AND event_id <> 'timed'";
 const OPEN_JOBS: &str = "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer
     WHERE closed_at IS NULL AND name = 'reminders'";
 

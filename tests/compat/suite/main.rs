@@ -32,6 +32,7 @@ mod faults;
 mod fixtures;
 mod held;
 mod history;
+mod holds;
 mod interfaces;
 mod jobs;
 mod payouts;

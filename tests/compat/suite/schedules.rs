@@ -79,4 +79,6 @@ async fn taken_permit_delays_the_next_call(release: Release) {
     database.execute("UPDATE handstamp.rate_limits SET last_micros = last_micros - 3600000000").await;
     assert_eq!(Current.apply(&database, "mails", &message).await, "applied");
     assert_eq!(database.applied(Current, "").await, ["mails:second"]);
+    let prefixes = database.call_prefixes("mails").await;
+    assert_eq!(prefixes.len(), 1, "the provider must get keys of the same form as before: {prefixes:?}");
 }

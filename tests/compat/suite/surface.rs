@@ -23,6 +23,7 @@ const SIGNATURE: &str =
 
 const JOBS: &str =
     "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE name = 'reminders'";
+const IDLE_SCHEDULES: &str = "handstamp.timers WHERE schedule IS NOT NULL AND name <> ''";
 const KEYED_JOBS: &str =
     "handstamp.dead_letters d JOIN handstamp.consumers c ON c.id = d.consumer WHERE name = 'statements'";
 const ROUTES: &str = "handstamp.relay_leases WHERE route IS NOT NULL";
@@ -127,7 +128,7 @@ pub async fn json_keys() -> Surface {
     invoke("erase-results", "bookings --older-than 1s --yes").await;
     invoke("outbox reroute", &database.column("route", ROUTES).await[0]).await;
     let timer = &database.column("min(id)", "handstamp.timers WHERE destination = 'alerts'").await[0];
-    let repeating = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
+    let repeating = &database.column("max(id)", IDLE_SCHEDULES).await[0];
     invoke("jobs show", &database.column("min(d.id)", KEYED_JOBS).await[0]).await;
     invoke("timers show", timer).await;
     invoke("timers run", &format!("{repeating} --yes")).await;
@@ -291,7 +292,7 @@ async fn console_routes() -> Surface {
         let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;
         surface.insert(format!("console {route} {}", response.status));
     }
-    let id = &database.column("max(id)", "handstamp.timers WHERE schedule IS NOT NULL").await[0];
+    let id = &database.column("max(id)", IDLE_SCHEDULES).await[0];
     let form = format!("id={id}&run=0194aaaa-0000-7000-8000-000000000001");
     for (route, form) in [("GET /timers/ID", ""), ("POST /timers/run", &*form)] {
         let response = console.request(&route.replace("ID", id), &[FORM, &cookie], form).await;

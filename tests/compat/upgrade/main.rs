@@ -1,6 +1,8 @@
 //! Released and current workers share their input and a database under load. Run it with `./rolling-upgrade`.
 
+#[path = "../harness/mod.rs"]
 mod harness;
+mod jobs;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -17,6 +19,7 @@ use harness::database::{Database, Dialect};
 use harness::events::Event;
 use harness::requests::request_samples;
 use harness::{TIMEOUT, wait_until_consumed};
+use jobs::{JobLoad, KEYED, SCHEDULED};
 
 const PARTITIONS: i32 = 4;
 /// A transactional, a stored and a leased handler, with the number of new events per tick for each.
@@ -30,6 +33,8 @@ const ENDPOINTS: [&str; 2] = ["bookings", "tickets"];
 /// How long an event of `held-worker` fails, if it does. It is parked meanwhile, and either version may retry it.
 const FAULT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(100);
+/// Submitting starts a process, so only one tick in this many has jobs.
+const TICKS_PER_JOB_ROUND: i32 = 5;
 /// The producer pauses at this many unapplied events, so that a slow machine builds no backlog that it cannot drain.
 const MAX_BACKLOG: usize = 100;
 
@@ -42,6 +47,7 @@ struct Deployment {
     held_topic: TestTopic,
     /// How many distinct requests were sent.
     requests: Cell<usize>,
+    jobs: JobLoad,
 }
 
 #[tokio::test]
@@ -52,8 +58,10 @@ async fn every_event_is_applied_exactly_once() {
         broker: Broker::new(),
         held_topic: TestTopic::create(PARTITIONS).await,
         requests: Cell::new(0),
+        jobs: JobLoad::default(),
     };
-    let Deployment { database, topic, broker, held_topic, requests } = &deployment;
+    let Deployment { database, topic, broker, held_topic, requests, jobs } = &deployment;
+    Released.migrate(database).await;
     let finished = Cell::new(false);
     let (events, workers) = tokio::join!(deployment.produce_until(&finished), async {
         let workers = deployment.upgrade().await;
@@ -66,14 +74,24 @@ async fn every_event_is_applied_exactly_once() {
     database.wait_for_count("handstamp.sink_outbox", 0).await;
     let ids: BTreeSet<_> = broker.sent().iter().map(|event| event["event_id"].to_string()).collect();
     let payments = events.iter().filter(|event| event.consumer == QUEUE).count();
-    assert_eq!(ids.len(), payments, "the sink must get one event id per payment");
-    database.wait_for_count("handstamp.timers", 0).await;
+    assert_eq!(
+        ids.len(),
+        payments + jobs.published.get(),
+        "the sink must get one id per payment and SQL event"
+    );
+    jobs.assert_every_period_ran(database).await;
+    database.wait_for_count("handstamp.timers WHERE schedule IS NULL", 0).await;
     wait_until_consumed(database, held_topic, PARTITIONS).await;
     database.wait_for_count("handstamp.dead_letters WHERE closed_at IS NULL", 0).await;
     let retried = database.count("handstamp.dead_letters WHERE reason IN ('failed', 'blocked')").await;
     println!("{retried} events were parked and retried");
     assert!(retried > 0, "no event was parked");
-    assert_shipments_kept_their_order(database).await;
+    assert_keys_kept_their_order(database).await;
+    assert_eq!(
+        database.call_prefixes("charges").await.len(),
+        1,
+        "both versions must give the provider the same keys"
+    );
     stop(workers).await;
 
     let (mut old, mut new) = (database.applied(Released, "").await, database.applied(Current, "").await);
@@ -81,6 +99,9 @@ async fn every_event_is_applied_exactly_once() {
     let answered = old.extract_if(.., is_request).count() + new.extract_if(.., is_request).count();
     println!("{} requests: {answered} applied", requests.get());
     assert_eq!(answered, requests.get(), "each request must apply once");
+    for applied in [&mut old, &mut new] {
+        applied.retain(|key| !key.starts_with(SCHEDULED));
+    }
     let expected: BTreeSet<_> =
         events.iter().map(|event| format!("{}:{}", event.consumer, event.id)).collect();
     let applied: BTreeSet<_> = old.iter().chain(&new).cloned().collect();
@@ -100,12 +121,11 @@ async fn every_event_is_applied_exactly_once() {
 }
 
 /// A key that one version blocked must also block the other version.
-async fn assert_shipments_kept_their_order(database: &Database) {
-    for key in 0..PARTITIONS {
-        let prefix = format!("shipments:{key}-");
+async fn assert_keys_kept_their_order(database: &Database) {
+    for prefix in (0..PARTITIONS).map(|key| format!("shipments:{key}-")).chain(jobs::key_prefixes()) {
         let from = format!("applied WHERE idempotency_key LIKE '{prefix}%' ORDER BY id");
         let applied = database.column("idempotency_key", &from).await;
-        assert!(!applied.is_empty() && applied.is_sorted(), "key {key} is out of order: {applied:?}");
+        assert!(!applied.is_empty() && applied.is_sorted(), "{prefix} is out of order: {applied:?}");
     }
 }
 
@@ -124,6 +144,7 @@ impl Deployment {
 
         let before = self.database.count("handstamp.migrations").await;
         Current.migrate(&self.database).await;
+        self.jobs.is_migrated.set(true);
         let after = self.database.count("handstamp.migrations").await;
         println!("migrated from schema version {before} to {after}");
         self.wait_for_progress(Released).await;
@@ -153,6 +174,8 @@ impl Deployment {
             build.worker(database, topic).await,
             build.queue_worker(database, broker).await,
             build.held_worker(database, held_topic, broker).await,
+            build.schedule_worker(database).await,
+            build.note_worker(database, broker).await,
             build.job_worker(database, broker, "east").await,
         ]
     }
@@ -177,9 +200,10 @@ impl Deployment {
 
     /// Waits until `build` has applied more events with each handler.
     async fn wait_for_progress(&self, build: Build) {
-        let queued = TIMED.into_iter().chain([QUEUE]);
-        for (consumer, per_tick) in LOAD.into_iter().chain(queued.map(|consumer| (consumer, 1))) {
-            let target = self.database.applied(build, consumer).await.len() + 5 * per_tick;
+        let queued = TIMED.into_iter().chain([QUEUE]).map(|consumer| (consumer, 1));
+        let streamed = LOAD.into_iter().chain(queued).map(|(consumer, per_tick)| (consumer, 5 * per_tick));
+        for (consumer, more) in streamed.chain(KEYED.map(|consumer| (consumer, 2))).chain([(SCHEDULED, 1)]) {
+            let target = self.database.applied(build, consumer).await.len() + more;
             eventually(TIMEOUT, async || {
                 let applied = self.database.applied(build, consumer).await.len();
                 ensure!(applied >= target, "{build:?} applied {applied} {consumer}, expected {target}");
@@ -203,7 +227,8 @@ impl Deployment {
         let mut tick = 0;
         while !finished.get() {
             ticks.tick().await;
-            if events.len() + self.requests.get() >= self.database.count("applied").await + MAX_BACKLOG {
+            let produced = events.len() + self.requests.get() + self.jobs.periods.get();
+            if produced >= self.database.count("applied").await + MAX_BACKLOG {
                 continue;
             }
             with_duplicates = !with_duplicates;
@@ -231,6 +256,9 @@ impl Deployment {
             broker.publish(reading.consumer, &reading.queued("a"));
             events.extend([reading, reminder]);
             events.push(self.produce_held(tick).await);
+            if tick % TICKS_PER_JOB_ROUND == 0 {
+                events.extend(self.jobs.produce(&self.database, tick / TICKS_PER_JOB_ROUND).await);
+            }
             tick += 1;
         }
         events
