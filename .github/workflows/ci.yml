@@ -26,11 +26,11 @@ defaults:
 jobs:
   # The scripts list their own steps, so a new step gets a job without a change here.
   plan:
-    runs-on: ubuntu-24.04
+    runs-on: ubuntu-26.04
     outputs:
       commands: ${{ steps.list.outputs.commands }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
         run: |
           if [[ $FULL == true ]]; then
@@ -47,7 +47,7 @@ jobs:
       fail-fast: false
       matrix:
         command: ${{ fromJSON(needs.plan.outputs.commands) }}
-    runs-on: ubuntu-24.04
+    runs-on: ubuntu-26.04
     timeout-minutes: 180
     container:
       # PgBouncer and PostgreSQL 15 come from Debian's packages. The Rust version is that of .ci/steps.sh.
@@ -57,7 +57,7 @@ jobs:
       RUSTUP_TOOLCHAIN: 1.100.1
       SERVICES_SOURCE: local
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # The rolling upgrade builds the previous release.
           fetch-depth: 0
@@ -67,22 +67,22 @@ jobs:
           apt-get update
           apt-get install --yes postgresql-client zstd
           rustup component add clippy rustfmt
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Install Java and Python
         run: |
           micromamba create --yes --prefix /opt/tools --channel conda-forge openjdk=25 "python=$(cat .python-version)" pip
           echo /opt/tools/bin >>"$GITHUB_PATH"
-      - uses: stCarolas/setup-maven@v5
+      - uses: stCarolas/setup-maven@v5.1
         with:
           maven-version: 3.10.3
       - if: env.FULL == 'true'
-        uses: actions/setup-node@v4
+        uses: actions/setup-node@v7
         with:
           node-version: 26
       - if: env.FULL == 'true'
-        uses: actions/setup-go@v5
+        uses: actions/setup-go@v7
         with:
           go-version-file: tests/scripts/provision/pubsub/go.mod
           cache: false

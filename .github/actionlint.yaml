@@ -1,0 +1,3 @@
+# GitHub hosts this runner, but it is newer than actionlint 1.7.12.
+self-hosted-runner:
+  labels: [ubuntu-26.04]
