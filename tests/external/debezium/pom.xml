@@ -1,18 +1,22 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>handstamp</groupId>
+  <parent>
+    <groupId>handstamp</groupId>
+    <artifactId>test-jars</artifactId>
+    <version>1</version>
+    <relativePath>../../scripts/provision/parent.xml</relativePath>
+  </parent>
   <artifactId>test-debezium</artifactId>
-  <version>1</version>
   <dependencies>
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>connect-runtime</artifactId>
-      <version>4.3.1</version>
+      <version>4.4.0</version>
     </dependency>
     <dependency>
       <groupId>io.debezium</groupId>
       <artifactId>debezium-connector-postgres</artifactId>
-      <version>3.7.1.Final</version>
+      <version>3.8.0.Final</version>
     </dependency>
     <dependency>
       <groupId>org.apache.logging.log4j</groupId>

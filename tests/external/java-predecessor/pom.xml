@@ -1,14 +1,18 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>handstamp</groupId>
+  <parent>
+    <groupId>handstamp</groupId>
+    <artifactId>test-jars</artifactId>
+    <version>1</version>
+    <relativePath>../../scripts/provision/parent.xml</relativePath>
+  </parent>
   <artifactId>java-predecessor</artifactId>
-  <version>0</version>
   <packaging>pom</packaging>
   <dependencies>
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-clients</artifactId>
-      <version>4.3.1</version>
+      <version>4.4.0</version>
     </dependency>
     <dependency>
       <groupId>org.postgresql</groupId>

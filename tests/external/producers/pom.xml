@@ -1,8 +1,13 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>handstamp</groupId>
+  <parent>
+    <groupId>handstamp</groupId>
+    <artifactId>test-jars</artifactId>
+    <version>1</version>
+    <relativePath>../../scripts/provision/parent.xml</relativePath>
+  </parent>
   <artifactId>producers</artifactId>
-  <version>1</version>
+  <!-- These are the versions that wrote the samples. -->
   <dependencies>
     <dependency>
       <groupId>org.apache.kafka</groupId>

@@ -16,7 +16,7 @@ broker_version() {
         redis) echo "${SERVICES_REDIS:-8.8.0}" ;;
         elasticmq) echo 1.7.1 ;;
         moto) echo 5.2.7 ;;
-        nats) echo "${SERVICES_NATS:-2.15.3}" ;;
+        nats) echo "${SERVICES_NATS:-2.15.4}" ;;
         pubsub) cat "$ROOT"/tests/scripts/provision/pubsub/* | sha256sum | cut -c 1-12 ;;
         servicebus) sha256sum <<<"${SERVICE_BUS_NPM[*]} $SERVICE_BUS_SDK" | cut -c 1-12 ;;
     esac
@@ -93,7 +93,7 @@ redis_serve() {
 elasticmq_install() {
     broker_needs elasticmq mvn
     mvn --quiet --batch-mode --file "$ROOT/tests/scripts/provision/elasticmq/pom.xml" "-Delasticmq.version=$(broker_version elasticmq)" \
-        org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DincludeScope=runtime "-DoutputDirectory=$1"
+        validate dependency:copy-dependencies -DincludeScope=runtime "-DoutputDirectory=$1"
 }
 
 elasticmq_serve() {
