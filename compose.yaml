@@ -14,7 +14,7 @@ services:
       retries: 120
 
   kafka:
-    image: apache/kafka:4.3.1
+    image: apache/kafka:4.4.0
     environment:
       CLUSTER_ID: handstampTestCluster0A
       KAFKA_LISTENERS: PLAINTEXT://:${KAFKA_PORT:-29192},CONTROLLER://127.0.0.1:9093

@@ -33,7 +33,7 @@ services:
       retries: 60
 
   kafka:
-    image: apache/kafka:4.3.1
+    image: apache/kafka:4.4.0
     environment:
       KAFKA_NODE_ID: 1
       KAFKA_PROCESS_ROLES: broker,controller
@@ -51,7 +51,7 @@ services:
 
   # Creates the topic and exits.
   topic:
-    image: apache/kafka:4.3.1
+    image: apache/kafka:4.4.0
     depends_on:
       kafka: { condition: service_healthy }
     command: >
@@ -59,14 +59,14 @@ services:
       --topic orders --partitions 6
 
   prometheus:
-    image: prom/prometheus:v3.5.0
+    image: prom/prometheus:v3.17.0
     volumes:
       - ./compose/prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ../../observability/alerts.yml:/etc/prometheus/alerts.yml:ro
     ports: ["127.0.0.1:9090:9090"]
 
   grafana:
-    image: grafana/grafana:12.1.0
+    image: grafana/grafana:13.4.1
     environment: { GF_AUTH_ANONYMOUS_ENABLED: "true", GF_AUTH_ANONYMOUS_ORG_ROLE: Admin }
     volumes:
       - ./compose/grafana/datasources.yml:/etc/grafana/provisioning/datasources/prometheus.yml:ro

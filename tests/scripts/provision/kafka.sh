@@ -1,7 +1,7 @@
 # One node of Apache Kafka from Maven's jars, controller included. Sourced by tests/services.
 # shellcheck shell=bash
 
-KAFKA_VERSION=${SERVICES_KAFKA:-4.3.1}
+KAFKA_VERSION=${SERVICES_KAFKA:-4.4.0}
 KAFKA_JARS=$CACHE/kafka-$KAFKA_VERSION
 KAFKA_FILES=$ROOT/tests/scripts/provision/kafka
 KAFKA_DIR=$STATE/kafka
@@ -15,26 +15,28 @@ kafka_java() {
         die "the test broker needs Java 25 or newer (found: ${version:-none}); install it, or start Docker, or set KAFKA_BROKERS"
 }
 
-kafka_fetch() { [[ -f $KAFKA_JARS/complete ]] || with_cache kafka_download; }
+kafka_fetch() { [[ -d $KAFKA_JARS/formatted ]] || with_cache kafka_download; }
 
 kafka_download() {
-    [[ ! -f $KAFKA_JARS/complete ]] || return 0
+    [[ ! -d $KAFKA_JARS/formatted ]] || return 0
     command -v mvn >/dev/null || die "Kafka: install Maven (mvn), or start Docker, or set KAFKA_BROKERS"
     echo "kafka: downloading $KAFKA_VERSION, once" >&2
     mvn --quiet --batch-mode -Dstyle.color=never --file "$KAFKA_FILES/pom.xml" "-Dkafka.version=$KAFKA_VERSION" \
-        org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
+        validate dependency:copy-dependencies \
         -DincludeScope=runtime "-DoutputDirectory=$work/jars" >"$work/log" 2>&1 ||
         die_with "$work/log" "Kafka: Maven cannot download $KAFKA_VERSION; set KAFKA_BROKERS to use another broker"
-    # Formatted once for all brokers: without this checkpoint the feature levels stay 0 and the new group
-    # protocol is refused, and StorageTool costs a second of JVM each time.
+    # Formatted once for all controllers: without the checkpoint that this writes, the feature levels stay 0 and the new
+    # group protocol is refused, and StorageTool costs a second of JVM each time.
     kafka_properties "$work/data" 1 >"$work/format.properties"
     java "${KAFKA_JVM[@]}" -cp "$work/jars/*" kafka.tools.StorageTool format \
         --cluster-id "$(kafka_random_id)" --config "$work/format.properties" >"$work/log" 2>&1 ||
         die_with "$work/log" "Kafka: cannot format its storage"
-    mv "$work/data/bootstrap.checkpoint" "$work/jars/"
+    rm "$work/data/meta.properties"
+    # Kafka lets only the owner read the checkpoint.
+    chmod -R a+rX "$work/data"
+    mv "$work/data" "$work/jars/formatted"
     rm -rf "$KAFKA_JARS"
     mv "$work/jars" "$KAFKA_JARS"
-    touch "$KAFKA_JARS/complete"
 }
 
 # 16 random bytes as Kafka writes ids.
@@ -90,7 +92,7 @@ kafka_start() {
     [[ -z ${secured-} ]] || secured_kafka_properties >>"$KAFKA_DIR/server.properties"
     if [[ ! -f $KAFKA_DIR/data/meta.properties ]]; then
         mkdir -p "$KAFKA_DIR/data"
-        cp "$KAFKA_JARS/bootstrap.checkpoint" "$KAFKA_DIR/data/"
+        [[ ${KAFKA_NODE_ID:-0} != 0 ]] || cp -R "$KAFKA_JARS/formatted/." "$KAFKA_DIR/data/"
         printf 'version=1\ncluster.id=%s\nnode.id=%s\ndirectory.id=%s\n' "${KAFKA_CLUSTER_ID:-$(kafka_random_id)}" \
             "${KAFKA_NODE_ID:-1}" "$(kafka_random_id)" >"$KAFKA_DIR/data/meta.properties"
     fi

@@ -22,7 +22,7 @@ require_tools() (
     origin=${SERVICES_SOURCE:-$(docker_usable && echo docker || echo local)}
     if [[ $1 == all || ($origin == local && -z ${KAFKA_BROKERS-}) ]]; then
         need "Java 25 or newer, for Kafka" kafka_java
-        [[ -f $KAFKA_JARS/complete ]] || need "Maven, to download Kafka" command -v mvn
+        [[ -d $KAFKA_JARS/formatted ]] || need "Maven, to download Kafka" command -v mvn
     fi
     if [[ $1 == all || ($origin == local && -z ${DATABASE_URL-}${POSTGRES_BIN-}) ]]; then
         need "Python 3 with pip, to download PostgreSQL" python3 -m pip --version

@@ -1,8 +1,12 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>handstamp</groupId>
+  <parent>
+    <groupId>handstamp</groupId>
+    <artifactId>test-jars</artifactId>
+    <version>1</version>
+    <relativePath>../parent.xml</relativePath>
+  </parent>
   <artifactId>test-broker</artifactId>
-  <version>1</version>
   <dependencies>
     <dependency>
       <groupId>org.apache.kafka</groupId>
