@@ -99,7 +99,6 @@ mod tests {
             key_definition: String::new(),
             handler: "a".into(),
             former_handler: String::new(),
-            sole_group: None,
             is_renamed: false,
             group: Some("a".into()),
             topics: vec![],

@@ -107,8 +107,12 @@ CREATE TABLE handstamp.consumers (
     former_handler text NOT NULL DEFAULT ''::text,
     -- Whether a new job's key becomes its order key. Otherwise it sets `dead_letters.turn`.
     orders_jobs boolean NOT NULL DEFAULT true,
+    -- Unused. Programs of 0.2 read and write it.
     sole_group text,
+    -- Whether its next registration in a group may have another handler and another group.
     is_renamed boolean NOT NULL DEFAULT false,
+    -- Whether the idempotency keys of its external calls begin with `db=`. Providers may know an older consumer's keys.
+    has_call_prefix boolean NOT NULL DEFAULT true,
     PRIMARY KEY (id),
     UNIQUE (name)
 );
@@ -219,7 +223,7 @@ CREATE INDEX dead_letters_early ON handstamp.dead_letters
     (consumer)
     WHERE reason = 'early'::text AND closed_at IS NULL;
 
--- `transitions::hold_retries` finds the retries that hold no order key. Workers of 0.1 search it by message key.
+-- `transitions::hold_retries` finds the retries that hold no order key.
 CREATE INDEX dead_letters_failed ON handstamp.dead_letters
     (consumer, sha256(COALESCE(message_key, '\x'::bytea)), overtaken, COALESCE(topic, source),
      (CASE WHEN message_key IS NULL THEN COALESCE(partition, unit, '-2'::integer) ELSE '-3'::integer END), (id + 0))
@@ -718,7 +722,7 @@ CREATE TABLE handstamp.timers (
     local_ms bigint NOT NULL DEFAULT 0,
     -- How far a test has moved the schedule's clock ahead of the database's.
     ahead_ms bigint NOT NULL DEFAULT 0,
-    -- Only workers of 0.1 count the periods that never ran.
+    -- Unused. A statement of 0.2 names it on SQLite.
     missed bigint NOT NULL DEFAULT 0,
     -- Until when no other schedule may replace a declared one. The workers that declare it renew this.
     declared_until bigint NOT NULL DEFAULT 0,
@@ -1254,55 +1258,6 @@ BEGIN
     RETURN substr(array_send(parts), 21);
 END $function$;
 
--- Takes shared locks on ordering units without waiting. Returns whether it got them and no failed message precedes
--- these message keys. Only workers of 0.1 call it.
-CREATE OR REPLACE FUNCTION handstamp.enter_units(
-    owner smallint,
-    locks bigint[],
-    origin text,
-    keys bytea[],
-    units integer[],
-    level integer
-)
- RETURNS boolean
- LANGUAGE plpgsql
- STRICT
- SET enable_seqscan TO 'off'
- SET enable_bitmapscan TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $function$
-DECLARE
-    one_key bytea;
-    unit_lock int8;
-BEGIN
-    FOREACH unit_lock IN ARRAY locks LOOP
-        IF NOT pg_try_advisory_xact_lock_shared(unit_lock) THEN
-            -- The transaction's snapshot is older than that retry, even if a later request gets the lock at once.
-            PERFORM set_config('handstamp.unit_was_busy', 'on', true);
-        END IF;
-    END LOOP;
-    IF current_setting('handstamp.unit_was_busy', true) = 'on' THEN RETURN false; END IF;
-    -- A few keys are cheaper to look up than the rows that an old snapshot keeps in the index.
-    IF cardinality(keys) <= 4 THEN
-        FOREACH one_key IN ARRAY keys LOOP
-            PERFORM FROM handstamp.dead_letters
-            WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
-           AND (overtaken = 0 OR replay_at IS NOT NULL)
-              AND sha256(coalesce(message_key, '')) = sha256(one_key) AND overtaken <= level LIMIT 1;
-            EXIT WHEN FOUND;
-        END LOOP;
-    ELSE
-        PERFORM FROM handstamp.dead_letters
-        WHERE consumer = owner AND reason = 'failed' AND order_key IS NULL AND closed_at IS NULL
-           AND (overtaken = 0 OR replay_at IS NOT NULL) LIMIT 1;
-    END IF;
-    IF NOT FOUND THEN RETURN true; END IF;
-    RETURN NOT EXISTS (
-        SELECT FROM handstamp.sample_failed(owner, keys, level, 9223372036854775807, 1) AS sample,
-                    handstamp.oldest_failed(owner, coalesce(sample.message_key, ''), origin, units || ARRAY[-2, -3], level,
-                                            0, 9223372036854775807, 1));
-END $function$;
-
 -- Returns the rows, timers and inbox keys that are stored under these jobs' ids or digests. Called by `comparison::find`,
 -- `insert_job` and `handstamp.is_new_job`.
 CREATE OR REPLACE FUNCTION handstamp.find_jobs(of_consumer text, job_ids text[], digests bytea)
@@ -1680,47 +1635,6 @@ BEGIN
         AND EXISTS (SELECT FROM handstamp.job_options WHERE consumer = owner AND on_reuse <> 'run');
 END $function$;
 
--- Returns whether an id has a row with another payload. Only programs of 0.1 call it.
-CREATE OR REPLACE FUNCTION handstamp.has_other_copies(
-    owner smallint,
-    definition text,
-    job_keys bytea[],
-    digests bytea[]
-)
- RETURNS boolean
- LANGUAGE plpgsql
- STABLE
- SET enable_seqscan TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $function$
-BEGIN
-    IF NOT has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT') THEN RETURN false; END IF;
-    IF definition LIKE 'uuid(%' THEN
-        job_keys := job_keys || ARRAY(SELECT handstamp.job_inbox_key(definition, key) FROM unnest(job_keys) AS key);
-    END IF;
-    PERFORM FROM handstamp.dead_letters
-    WHERE consumer = owner AND event_key = ANY (job_keys) AND source = 'apply' AND length(event_key) > 0
-      AND (failure_job IS NOT NULL OR payload_digest <> ALL (digests));
-    RETURN FOUND;
-END $function$;
-
--- The same for one job. Only programs of 0.1 call it.
-CREATE OR REPLACE FUNCTION handstamp.has_other_copy(owner smallint, definition text, job_key bytea, digest bytea)
- RETURNS boolean
- LANGUAGE plpgsql
- STABLE
- SET enable_seqscan TO 'off'
-AS $function$
-BEGIN
-    IF starts_with(definition, 'uuid(') OR NOT has_table_privilege('handstamp.dead_letters'::regclass, 'SELECT') THEN
-        RETURN handstamp.has_other_copies(owner, definition, ARRAY[job_key], ARRAY[digest]);
-    END IF;
-    PERFORM FROM handstamp.dead_letters
-    WHERE consumer = owner AND event_key = job_key AND source = 'apply' AND length(event_key) > 0
-      AND (failure_job IS NOT NULL OR payload_digest <> digest);
-    RETURN FOUND;
-END $function$;
-
 -- Returns a table's last id and, once that reaches `probe_from`, the transactions that may still commit a lower one.
 -- `writers` is null if they are unknown. `floors::observe` uses it to decide which ids a search may skip.
 CREATE OR REPLACE FUNCTION handstamp.id_status(
@@ -2087,52 +2001,6 @@ BEGIN
     RETURN true;
 END $function$;
 
--- Returns a message key's oldest failed messages between two ids: `max_rows` for each unit and each `overtaken` level
--- up to `level`. Only workers of 0.1 call it.
-CREATE OR REPLACE FUNCTION handstamp.oldest_failed(
-    owner smallint,
-    one_key bytea,
-    origin text,
-    units integer[],
-    level integer,
-    above bigint,
-    below bigint,
-    max_rows bigint
-)
- RETURNS TABLE(id bigint, source text, unit integer, message_key bytea, overtaken integer, is_scheduled boolean)
- LANGUAGE plpgsql
- STABLE
- SET enable_seqscan TO 'off'
- SET enable_bitmapscan TO 'off'
- SET enable_sort TO 'off'
- SET jit TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $function$
-DECLARE
-    one_level int4 := -1;
-    one_unit int4;
-BEGIN
-    WHILE one_level < level LOOP
-        SELECT d.overtaken INTO one_level FROM handstamp.dead_letters d
-        WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL
-          AND (d.overtaken = 0 OR d.replay_at IS NOT NULL) AND sha256(coalesce(d.message_key, '')) = sha256(one_key)
-          AND d.overtaken > one_level AND d.overtaken <= level
-        ORDER BY d.overtaken LIMIT 1;
-        EXIT WHEN NOT FOUND;
-        FOREACH one_unit IN ARRAY units LOOP
-            RETURN QUERY
-            SELECT d.id, coalesce(d.topic, d.source), coalesce(d.partition, d.unit), d.message_key, d.overtaken, d.replay_at IS NOT NULL
-            FROM handstamp.dead_letters d
-            WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL
-              AND (d.overtaken = 0 OR d.replay_at IS NOT NULL) AND sha256(coalesce(d.message_key, '')) = sha256(one_key)
-              AND d.overtaken = one_level AND coalesce(d.topic, d.source) = origin
-              AND CASE WHEN d.message_key IS NULL THEN coalesce(d.partition, d.unit, -2) ELSE -3 END = one_unit
-              AND d.id + 0 > above AND d.id + 0 < below
-            ORDER BY d.id + 0 LIMIT max_rows;
-        END LOOP;
-    END LOOP;
-END $function$;
-
 -- Hashes a payload in canonical form, without its volatile members. Called by `handstamp.is_new_job`.
 CREATE OR REPLACE FUNCTION handstamp.payload_hash(payload bytea, ignored jsonb)
  RETURNS bigint
@@ -2429,49 +2297,6 @@ BEGIN
     END LOOP;
 END $function$;
 
--- Gives a failed job a new payload. Only programs of 0.1 call it.
-CREATE OR REPLACE FUNCTION handstamp.replace_job(
-    of_consumer text,
-    job_key bytea,
-    digest bytea,
-    new_payload bytea
-)
- RETURNS SETOF text
- LANGUAGE plpgsql
- SET enable_seqscan TO 'off'
- SET jit TO 'off'
-AS $function$
-DECLARE
-    owner pg_catalog.int2;
-    inbox_key pg_catalog.bytea;
-    ids pg_catalog.int8[];
-    is_called boolean := false;
-    -- A role that may only insert adds a second row instead.
-    may_write boolean := has_table_privilege('handstamp.dead_letters', 'UPDATE')
-        AND has_table_privilege('handstamp.dead_letters', 'DELETE') AND has_table_privilege('handstamp.leases', 'SELECT');
-BEGIN
-    SELECT id, handstamp.job_inbox_key(key_definition, job_key) INTO owner, inbox_key FROM handstamp.consumers
-    WHERE name = of_consumer AND key_definition LIKE '%header("event_id")%' AND key_definition NOT LIKE '(%';
-    -- A lock on a job that may still run would block its worker until the application commits.
-    ids := ARRAY(SELECT id FROM handstamp.job_rows(owner, job_key, inbox_key)
-                 WHERE failure_job IS NOT NULL OR replay_at IS NULL AND (closed_at IS NOT NULL OR reason <> 'early'));
-    IF ids = '{}' THEN RETURN; END IF;
-    IF may_write THEN
-        PERFORM FROM handstamp.dead_letters WHERE id = ANY (ids) ORDER BY id FOR UPDATE;
-        is_called := EXISTS (SELECT FROM handstamp.leases WHERE consumer = owner AND event_key = inbox_key AND open_calls > 0);
-    END IF;
-    RETURN QUERY SELECT id::text FROM handstamp.job_rows(owner, job_key, inbox_key)
-                 WHERE failure_job IS NOT NULL OR closed_at IS NULL AND replay_at IS NULL AND payload_digest <> digest AND (
-                     is_called OR reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error = 'stopped by an operator');
-    IF FOUND OR NOT may_write THEN RETURN; END IF;
-    DELETE FROM handstamp.dead_letters WHERE id = ANY (ids) AND (outcome = 'dropped') IS TRUE;
-    UPDATE handstamp.dead_letters SET payload = new_payload, payload_digest = digest
-    WHERE id = (SELECT min(id) FROM handstamp.job_rows(owner, job_key, inbox_key)
-                WHERE id = ANY (ids) AND closed_at IS NULL AND replay_at IS NULL AND reason NOT IN ('early', 'blocked'))
-      AND NOT EXISTS (SELECT FROM handstamp.dead_letters
-                      WHERE consumer = owner AND source = 'apply' AND payload_digest = digest AND "offset" IS NULL);
-END $function$;
-
 -- Locks job ids in one order, so that two calls of `submit_all` cannot deadlock. An insert waits for the transaction that
 -- inserted its digest, even if that has deleted the row again. Called by `NewJobs::reserve`.
 CREATE OR REPLACE FUNCTION handstamp.reserve_jobs(of_consumer text, digests bytea)
@@ -2492,36 +2317,6 @@ BEGIN
     )
     SELECT array_agg(id) INTO ids FROM reserved;
     DELETE FROM handstamp.dead_letters WHERE id = ANY (ids);
-END $function$;
-
--- Makes failed and postponed jobs due. Only programs of 0.1 call it.
-CREATE OR REPLACE FUNCTION handstamp.resubmit_jobs(of_consumer text, digests bytea)
- RETURNS SETOF text
- LANGUAGE plpgsql
- SET enable_seqscan TO 'off'
- SET jit TO 'off'
-AS $function$
-DECLARE
-    target pg_catalog.int2 := (SELECT id FROM handstamp.consumers WHERE name = of_consumer);
-    ids pg_catalog.int8[];
-    kept pg_catalog.int8[];
-BEGIN
-    ids := ARRAY(SELECT id FROM generate_series(1, length(digests), 32) AS start,
-        LATERAL (SELECT id, closed_at, replay_at, taken, attempts FROM handstamp.dead_letters
-                 WHERE consumer = target AND source = 'apply' AND payload_digest = substr(digests, start, 32)
-                   AND "offset" IS NULL LIMIT 1) AS job
-        WHERE closed_at IS NULL AND (replay_at IS NULL OR taken + attempts = 0 AND replay_at > clock_timestamp()));
-    IF ids = '{}' THEN RETURN; END IF;
-    PERFORM FROM handstamp.dead_letters WHERE id = ANY (ids) ORDER BY id FOR UPDATE;
-    kept := ARRAY(SELECT id FROM handstamp.dead_letters WHERE id = ANY (ids) AND (closed_at IS NULL AND replay_at IS NULL AND (
-            reason IN ('unknown', 'transaction_ended_by_handler') OR replay_error IS NOT DISTINCT FROM 'stopped by an operator'
-            OR failure_job IS NOT NULL
-            OR (consumer, event_key) IN (SELECT consumer, event_key FROM handstamp.leases WHERE open_calls > 0))) IS TRUE);
-    UPDATE handstamp.dead_letters
-    SET replay_at = statement_timestamp(), reason = 'stored', attempts = 0, taken = 0, replay_error = NULL, retrying_since = NULL
-    WHERE id = ANY (ids) AND (id <> ALL (kept) AND closed_at IS NULL AND (replay_at IS NULL OR taken + attempts = 0)
-                              AND reason NOT IN ('collision', 'early', 'blocked')) IS TRUE;
-    RETURN QUERY SELECT unnest(kept)::text;
 END $function$;
 
 -- Public: runs a job again that has failed or was cancelled, and returns whether it does.
@@ -2545,35 +2340,6 @@ BEGIN
         retrying_since = NULL, gained_order_key = gained_order_key OR closed_at IS NOT NULL, closed_at = NULL, outcome = NULL
     WHERE d.id = copy.row_id AND d.id = ANY (ids) AND copy.state IN ('failed', 'cancelled') AND erased_at IS NULL;
     RETURN FOUND;
-END $function$;
-
--- Returns up to `max_rows` failed messages per message key, up to an `overtaken` level and an id. An empty key stands
--- for none. Only workers of 0.1 call it.
-CREATE OR REPLACE FUNCTION handstamp.sample_failed(
-    owner smallint,
-    keys bytea[],
-    level integer,
-    last bigint,
-    max_rows bigint
-)
- RETURNS TABLE(id bigint, source text, unit integer, message_key bytea, overtaken integer, is_scheduled boolean)
- LANGUAGE plpgsql
- STABLE
- SET enable_seqscan TO 'off'
- SET enable_bitmapscan TO 'off'
- SET enable_sort TO 'off'
- SET jit TO 'off'
- SET plan_cache_mode TO 'force_generic_plan'
-AS $function$
-BEGIN
-    RETURN QUERY
-    SELECT failed.* FROM (SELECT DISTINCT unnest(keys)) AS wanted (one_key), LATERAL (
-        SELECT d.id, coalesce(d.topic, d.source), coalesce(d.partition, d.unit), d.message_key, d.overtaken, d.replay_at IS NOT NULL
-        FROM handstamp.dead_letters d
-        WHERE d.consumer = owner AND d.reason = 'failed' AND d.order_key IS NULL AND d.closed_at IS NULL
-          AND (d.overtaken = 0 OR d.replay_at IS NOT NULL) AND sha256(coalesce(d.message_key, '')) = sha256(one_key)
-          AND d.overtaken <= level AND d.id + 0 <= last
-        ORDER BY d.overtaken LIMIT max_rows) AS failed;
 END $function$;
 
 -- As `fingerprint::hash`.

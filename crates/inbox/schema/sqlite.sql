@@ -110,7 +110,9 @@ CREATE TABLE handstamp_consumers (
     former_handler TEXT NOT NULL DEFAULT '',
     -- Whether a new job's key becomes its order key. Otherwise it sets `dead_letters.turn`.
     orders_jobs INTEGER NOT NULL DEFAULT 1,
+    -- Unused. Programs of 0.2 read and write it.
     sole_group TEXT,
+    -- Whether its next registration in a group may have another handler and another group.
     is_renamed INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
@@ -215,7 +217,7 @@ CREATE INDEX handstamp_dead_letters_due ON handstamp_dead_letters (consumer, rep
 CREATE INDEX handstamp_dead_letters_early ON handstamp_dead_letters (consumer)
     WHERE reason = 'early' AND closed_at IS NULL;
 
--- `transitions::hold_retries` finds the retries that hold no order key. Workers of 0.1 search it by message key.
+-- `transitions::hold_retries` finds the retries that hold no order key.
 CREATE INDEX handstamp_dead_letters_failed ON handstamp_dead_letters
     (consumer, coalesce(message_key, x''), overtaken, coalesce(topic, source),
      (CASE WHEN message_key IS NULL THEN coalesce(partition, unit, -2) ELSE -3 END), id)
@@ -647,7 +649,7 @@ CREATE TABLE handstamp_timers (
     local_ms INTEGER NOT NULL DEFAULT 0,
     -- How far a test has moved the schedule's clock ahead of the database's.
     ahead_ms INTEGER NOT NULL DEFAULT 0,
-    -- Only workers of 0.1 count the periods that never ran.
+    -- Unused. A statement of 0.2 names it on SQLite.
     missed INTEGER NOT NULL DEFAULT 0,
     -- Until when no other schedule may replace a declared one. The workers that declare it renew this.
     declared_until INTEGER NOT NULL DEFAULT 0

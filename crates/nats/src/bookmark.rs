@@ -131,7 +131,7 @@ pub(crate) fn predecessors(demand: &Demand, own: &Scope) -> Vec<String> {
 /// Returns whether a worker may have read a durable consumer with this name, even if it stored no bookmark.
 pub(crate) fn was_read(demand: &Demand, name: &str) -> bool {
     let lines = demand.bookmark.as_deref().unwrap_or_default();
-    // Version 0.1.2 replaces all lines with its own bookmark.
+    // A bookmark that 0.1.2 stored names no group.
     lines.lines().any(|line| group(line).is_none_or(|group| group == name))
 }
 

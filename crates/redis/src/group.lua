@@ -188,7 +188,7 @@ function operations.open()
   local info = group_info()
   local known, marked = unpack(redis.call('HMGET', state, 'epoch', 'marked'))
   local passed = redis.call('HGET', former_state, 'passed')
-  -- Version 0.1.2 adds no marker.
+  -- A group that only 0.1.2 has read has no marker.
   if not info or (marked or not known) and not has_own_consumer() then
     -- If the group has existed before, every entry may be new.
     if not info then redis.call('XGROUP', 'CREATE', stream, group, known and START or start, 'MKSTREAM') end

@@ -116,7 +116,6 @@ mod tests {
         for text in ["every 60000", "cron Europe/Berlin 0 2 * * MON-FRI"] {
             assert_eq!(Schedule::decode(text).unwrap().encode(), text);
         }
-        assert_eq!(Schedule::decode("every 60000 without overlap"), Schedule::decode("every 60000"));
         assert!(Schedule::decode("solar dawn").is_err());
     }
 }

@@ -52,9 +52,7 @@ impl Schedule {
 
     #[doc(hidden)]
     pub fn decode(text: &str) -> Result<Self, InvalidSchedule> {
-        // Release 0.1 stored this option, which now holds for every schedule.
-        let rule = text.trim_end_matches(" without overlap");
-        let rule = match rule.split_once(' ') {
+        let rule = match text.split_once(' ') {
             Some(("every", number)) => number.parse().ok().map(|milliseconds| Rule::Every { milliseconds }),
             Some(("cron", rest)) => rest.split_once(' ').map(|(zone, expression)| Rule::Cron {
                 expression: expression.to_owned(),

@@ -14,7 +14,7 @@ use handstamp_flow::admission::{Admission, Evidence, GroupOffsets, Members, Vaca
 use handstamp_flow::start::Refusal;
 use handstamp_flow::{NextOffset, TopicPartition};
 use handstamp_inbox::api::Store;
-use handstamp_inbox::consumers::{self, in_shell, progress};
+use handstamp_inbox::consumers::{in_shell, progress};
 use handstamp_inbox::status::heartbeats;
 use handstamp_kafka::{LookupError, MetadataClient, spawn_detached};
 
@@ -58,22 +58,17 @@ impl<DB: Store> StartResolver<DB> {
         }
         let committed: Vec<_> =
             answers.into_iter().filter_map(|(tp, answer)| Some((tp, NextOffset(answer.ok()??)))).collect();
-        let (mut ids, mut rows) = (self.handlers.ids(), Vec::new());
-        for (id, topic) in ids.iter().zip(self.topics.names()) {
+        let mut rows = Vec::new();
+        for (id, topic) in self.handlers.ids().iter().zip(self.topics.names()) {
             rows.push(progress::read(&self.pool, *id, topic).await?);
         }
         let with_row = |&(tp, offset): &(TopicPartition, NextOffset)| {
             let row = rows[usize::from(tp.topic)].iter().find(|row| row.partition.partition == tp.partition);
-            (offset, row.map(|row| NextOffset(row.passed.max(row.next))))
+            (offset, row.map(|row| NextOffset(row.passed)))
         };
         let offsets = GroupOffsets::compare(&committed.iter().map(with_row).collect::<Vec<_>>());
-        // Workers of 0.1.7 may run other consumers in the group.
-        let registered = consumers::list(&self.pool).await?.into_iter();
-        ids.extend(
-            registered.filter(|other| other.group.as_deref() == Some(&self.group)).map(|other| other.id),
-        );
         let heartbeats = heartbeats::latest(&self.pool).await?.into_iter();
-        let members = heartbeats.filter(|beat| ids.contains(&beat.consumer) && beat.reads_in(&self.group));
+        let members = heartbeats.filter(|beat| beat.reads_in(&self.group));
         // An age is the difference of two times in whole seconds.
         let heartbeat_age =
             members.map(|beat| Duration::from_secs(beat.age.max(0).unsigned_abs() + 1).into()).min();

@@ -231,7 +231,7 @@ impl<DB: Store> StartResolver<DB> {
             return Ok(None);
         };
         let (next, accepted) = (row.next, switches::accepted_to(&self.pool, id, &row.partition).await?);
-        match gap(NextOffset(row.passed.max(next)), committed, theirs, NextOffset(accepted)) {
+        match gap(NextOffset(row.passed), committed, theirs, NextOffset(accepted)) {
             Gap::None => {}
             Gap::Accept(to) => switches::accept_gap(&self.pool, id, &row.partition, to.0).await?,
             Gap::Check(Range { start, end }) => {

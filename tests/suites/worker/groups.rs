@@ -77,7 +77,7 @@ async fn a_new_handler_at_latest_gets_nothing_of_another_handlers_backlog() {
 }
 
 #[tokio::test]
-async fn handlers_that_shared_a_group_move_to_separate_deployments() {
+async fn handlers_of_one_worker_move_to_separate_deployments() {
     let fixture = WorkerFixture::new(2).await;
     let topic = fixture.topic.name();
     let credits = || fixture.worker().group_for::<credit>("production").consume::<credit>(topic);
@@ -85,13 +85,6 @@ async fn handlers_that_shared_a_group_move_to_separate_deployments() {
     let whole = Running::start(credits().consume::<send_receipt>(topic));
     fixture.until_effects(200).await;
     whole.stop().await.expect("a clean stop");
-    // This is how 0.1.7 registers them.
-    let shared = sqlx::query(r#"UPDATE handstamp.consumers SET "group" = $1, sole_group = NULL"#);
-    shared
-        .bind(format!("{}production", fixture.group))
-        .execute(fixture.database.pool())
-        .await
-        .expect("an update");
     fixture.topic.produce_all(events(200).skip(100)).await;
 
     let credits = Running::start(credits());

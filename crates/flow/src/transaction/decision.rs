@@ -40,7 +40,7 @@ pub(crate) struct Claim {
 pub struct ClaimedRow {
     /// The offset below which every record is processed. A reset can lower it.
     pub next: NextOffset,
-    /// The highest `next` ever reached. It can be below `next` in a row that 0.1.6 or earlier created.
+    /// The highest `next` ever reached.
     pub passed: NextOffset,
     /// Whether the row is missing out-of-order offsets that were committed above `next`.
     pub lost_ahead: bool,
@@ -158,7 +158,7 @@ impl Claim {
             if row.lost_ahead {
                 return Err(AbortReason::WentBack);
             }
-            late = self.status.ahead || place.offset.next() <= row.passed.max(row.next);
+            late = self.status.ahead || place.offset.next() <= row.passed;
         }
         Ok(if self.status.parked {
             ClaimDecision::AlreadyParked

@@ -226,8 +226,7 @@ async fn lock_rows<DB: TransactionStore>(
 /// Creates or locks each request's lease row. Also locks the consumer's name and key definition, on which idempotency keys
 /// depend, and returns no rows if they have changed.
 ///
-/// The microsecond of a consumer's registration tells its keys from those of another database. One that is older than
-/// migration 62 has no such prefix, because providers may know its keys.
+/// The microsecond of a consumer's registration tells its keys from those of another database.
 async fn lock_leases<DB: TransactionStore>(
     connection: &mut DB::Connection,
     terms: &CallTerms<'_>,
@@ -239,8 +238,7 @@ async fn lock_leases<DB: TransactionStore>(
         INSERT INTO handstamp.leases AS held (effect, consumer, event_key, idempotency_key)
         SELECT effect, id, key, prefix || CASE WHEN octet_length(prefix || provider_key) <= 255 THEN provider_key
                                                ELSE 'sha256=' || encode(effect, 'hex') END
-        FROM (SELECT id, CASE WHEN registered_at > (SELECT applied_at FROM handstamp.migrations WHERE version = 62)
-                              THEN 'db=' || to_hex({micros registered_at}) || ':' ELSE '' END AS prefix
+        FROM (SELECT id, CASE WHEN has_call_prefix THEN 'db=' || to_hex({micros registered_at}) || ':' ELSE '' END AS prefix
               FROM handstamp.consumers WHERE name = $1 AND key_definition = $2 FOR SHARE) AS consumer,
              unnest($3::bytea[], $4::bytea[], $5::text[]) AS asked (effect, key, provider_key)
         ORDER BY effect

@@ -118,8 +118,7 @@ async fn write<DB: TransactionStore>(
             sql(r#"
                 UPDATE handstamp.consumers
                 SET former_handler = CASE WHEN handler = $2 THEN former_handler ELSE handler END,
-                    handler = $2, "group" = COALESCE($3, "group"), sole_group = COALESCE($3, sole_group),
-                    is_renamed = is_renamed AND $3 IS NULL,
+                    handler = $2, "group" = COALESCE($3, "group"), is_renamed = is_renamed AND $3 IS NULL,
                     topics = CASE WHEN $4::text[] = {empty} THEN topics ELSE $4 END, updated_at = {now}
                 WHERE id = $1"#)
             .bind(id.0)
@@ -134,8 +133,8 @@ async fn write<DB: TransactionStore>(
         RegistrationStatus::New => {
             let id = next_id(&consumers)?;
             sql(r#"
-                INSERT INTO handstamp.consumers (id, name, key_definition, handler, "group", sole_group, topics)
-                VALUES ($1, $2, $3, $4, $5, $5, $6)"#)
+                INSERT INTO handstamp.consumers (id, name, key_definition, handler, "group", topics)
+                VALUES ($1, $2, $3, $4, $5, $6)"#)
             .bind(id.0)
             .bind(registration.name)
             .bind(registration.key_definition)
@@ -277,12 +276,14 @@ pub(super) async fn apply_edit<DB: TransactionStore>(
             UPDATE handstamp.consumers SET key_definition = $2, updated_at = {now} WHERE id = $1")
         .bind(id.0)
         .bind(definition),
-        Edit::Name(name) => sql("UPDATE handstamp.consumers SET name = $2, is_renamed = true, updated_at = {now} WHERE id = $1")
-            .bind(id.0)
-            .bind(name),
+        Edit::Name(name) => sql(
+            "UPDATE handstamp.consumers SET name = $2, is_renamed = true, updated_at = {now} WHERE id = $1",
+        )
+        .bind(id.0)
+        .bind(name),
         Edit::Owner => sql(r#"
             UPDATE handstamp.consumers
-            SET handler = '', "group" = NULL, sole_group = NULL, topics = {empty}, updated_at = {now} WHERE id = $1"#)
+            SET handler = '', "group" = NULL, topics = {empty}, updated_at = {now} WHERE id = $1"#)
         .bind(id.0),
     };
     update.execute(connection).timed::<DB>("changing the consumer").await.map(drop)

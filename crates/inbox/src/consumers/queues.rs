@@ -23,9 +23,6 @@ pub const NO_PARTITION: i32 = -1;
 /// The seconds without a report after which a queue counts as unread. Workers report twice a minute.
 pub const UNREAD_AFTER: i64 = 300;
 
-/// The seconds by which a worker of 0.1.7 may set the time of the last report back.
-const REPORT_SKEW: i64 = 2;
-
 /// A queue that a consumer reads or has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Queue {
@@ -53,7 +50,7 @@ impl Queue {
     /// Returns whether the database has lost the report that was written at this time.
     #[must_use]
     pub fn lacks_report(&self, at: ProcessedAt) -> bool {
-        self.seen_at < at.before(REPORT_SKEW)
+        self.seen_at < at
     }
 }
 
@@ -204,7 +201,7 @@ pub(super) async fn write<DB: TransactionStore>(
     .bind(backlog.is_some())
     .bind(is_active)
     .bind(merged_with.as_deref())
-    .bind(previous.map(|previous| previous.before(REPORT_SKEW).0))
+    .bind(previous.map(|previous| previous.0))
     // SQLite commits only after the last row is read.
     .fetch_all(connection)
     .timed::<DB>(step)

@@ -42,18 +42,17 @@ impl Registration<'_> {
         let Some(known) = consumers.iter().find(|consumer| consumer.name == self.name) else {
             return match consumers.iter().find(|consumer| consumer.has_had(self.handler)) {
                 Some(old) => Err(self.refuse_new_name(old)),
-                None => self.check_group(None, consumers).map(|()| RegistrationStatus::New),
+                None => self.check_group(consumers).map(|()| RegistrationStatus::New),
             };
         };
         if known.key_definition != self.key_definition {
             return Err(self.refuse_key(known));
         }
-        if self.is_another_owner(known, consumers) {
+        if self.is_another_owner(known) {
             return Err(self.refuse_owner(known));
         }
-        self.check_group(Some(known), consumers)?;
-        let is_recorded =
-            self.group.is_none() || (self.group == known.sole_group.as_deref() && !known.is_renamed);
+        self.check_group(consumers)?;
+        let is_recorded = self.group.is_none() || !known.is_renamed;
         let same = known.handler == self.handler
             && self.has_topics_of(known)
             && self.has_group_of(known)
@@ -61,22 +60,16 @@ impl Registration<'_> {
         Ok(if same { RegistrationStatus::Known(known.id) } else { RegistrationStatus::Changed(known.id) })
     }
 
-    /// Refuses a group in which another consumer reads one of the topics. Of those that shared it under 0.1.7, the first
-    /// to ask keeps it, because old workers go on registering the others there.
-    fn check_group(&self, known: Option<&Consumer>, consumers: &[Consumer]) -> Result<(), Failure> {
+    /// Refuses a group in which another consumer reads one of the topics.
+    fn check_group(&self, consumers: &[Consumer]) -> Result<(), Failure> {
         let Some(group) = self.group else { return Ok(()) };
-        let reads = |consumer: &Consumer, topic: &str| {
-            consumer.group.as_deref() == Some(group) && consumer.topics.iter().any(|own| own == topic)
+        let is_member = |other: &&Consumer| {
+            other.name != self.name
+                && !self.beside.contains(&&*other.name)
+                && other.group.as_deref() == Some(group)
         };
-        for other in
-            consumers.iter().filter(|other| other.name != self.name && !self.beside.contains(&&*other.name))
-        {
-            let is_taken = |topic: &&&str| {
-                let has_shared =
-                    known.is_some_and(|known| reads(known, topic)) && other.sole_group != other.group;
-                reads(other, topic) && !has_shared
-            };
-            if let Some(topic) = self.topics.iter().find(is_taken) {
+        for other in consumers.iter().filter(is_member) {
+            if let Some(topic) = other.topics.iter().find(|topic| self.topics.contains(&topic.as_str())) {
                 let text = format!(
                     "{}. If `{}` is retired, run `handstamp consumers release {}`",
                     shared_group([self.name, &other.name], group, topic),
@@ -91,15 +84,10 @@ impl Registration<'_> {
 
     /// Returns whether a different handler owns the name. A deploy may move the handler or change its topics or group,
     /// but rarely does both at once.
-    fn is_another_owner(&self, known: &Consumer, consumers: &[Consumer]) -> bool {
+    fn is_another_owner(&self, known: &Consumer) -> bool {
         let disjoint = !self.topics.is_empty() && !known.topics.is_empty() && !self.shares_topic_with(known);
-        let shares_group = |other: &Consumer| {
-            other.id != known.id && other.group == known.group && self.shares_topic_with(other)
-        };
-        // A rename changes the default group too, and a consumer has to leave a group that it shared under 0.1.7.
-        let must_regroup = known.is_renamed
-            || (known.sole_group.is_none() && known.group.is_some() && consumers.iter().any(shares_group));
-        let has_moved = disjoint || !(self.has_group_of(known) || must_regroup);
+        // A rename changes the default group too.
+        let has_moved = disjoint || !(self.has_group_of(known) || known.is_renamed);
         !known.handler.is_empty() && known.handler != self.handler && has_moved
     }
 
@@ -216,7 +204,6 @@ mod tests {
             key_definition: "header(\"event_id\")".into(),
             handler: "wallet::credit".into(),
             former_handler: String::new(),
-            sole_group: Some("wallet-credits".into()),
             is_renamed: false,
             group: Some("wallet-credits".into()),
             topics: vec!["deposits".into()],
@@ -335,29 +322,6 @@ mod tests {
         ] {
             assert_eq!(allowed.evaluate(&[registered()]).unwrap(), RegistrationStatus::New);
         }
-    }
-
-    #[test]
-    fn the_first_of_those_that_shared_a_group_keeps_it() {
-        let audit = |sole_group: Option<&str>| Consumer {
-            id: ConsumerId(2),
-            name: "audit".into(),
-            handler: "wallet::audit".into(),
-            sole_group: sole_group.map(Into::into),
-            ..registered()
-        };
-        let shared = Consumer { sole_group: None, ..registered() };
-        assert_eq!(
-            SAME.evaluate(&[shared.clone(), audit(None)]).unwrap(),
-            RegistrationStatus::Changed(ConsumerId(1))
-        );
-        assert!(AUDIT.evaluate(&[shared]).is_err(), "a newcomer has never shared it");
-        assert!(AUDIT.evaluate(&[registered(), audit(None)]).is_err());
-        let moved = Registration { handler: "auditor::audit", group: Some("audit"), ..AUDIT };
-        assert!(moved.evaluate(&[registered(), audit(None)]).is_ok());
-        assert!(moved.evaluate(&[audit(None)]).is_err(), "nothing shows that it had to leave its group");
-        // An old worker has restarted, and registered `audit` in the shared group again.
-        assert!(SAME.evaluate(&[registered(), audit(Some("audit"))]).is_ok());
     }
 
     #[test]

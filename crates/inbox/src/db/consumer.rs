@@ -19,8 +19,6 @@ pub struct Consumer {
     pub former_handler: String,
     /// Its Kafka group.
     pub group: Option<String>,
-    /// The group that it last registered as the only reader of its topics. Version 0.1.7 lets consumers share them.
-    pub sole_group: Option<String>,
     /// Whether it has not registered a group since an operator renamed it.
     pub is_renamed: bool,
     /// The topics it reads; empty for other sources.
@@ -50,7 +48,6 @@ impl FromRow for Consumer {
             handler: row.get("handler")?,
             former_handler: row.get("former_handler")?,
             group: row.get("group")?,
-            sole_group: row.get("sole_group")?,
             is_renamed: row.get("is_renamed")?,
             topics: row.list("topics")?,
         })
@@ -59,7 +56,7 @@ impl FromRow for Consumer {
 
 pub(crate) async fn all<DB: Dialect>(connection: &mut DB::Connection) -> sqlx::Result<Vec<Consumer>> {
     sql(r#"
-        SELECT id, name, key_definition, handler, former_handler, "group", sole_group, is_renamed, topics
+        SELECT id, name, key_definition, handler, former_handler, "group", is_renamed, topics
         FROM handstamp.consumers ORDER BY name"#)
     .fetch_all(connection)
     .await

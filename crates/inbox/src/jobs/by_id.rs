@@ -85,7 +85,7 @@ pub async fn status(session: &mut dyn Session, job: &JobRef) -> sqlx::Result<Opt
 pub async fn cancel(session: &mut dyn Session, job: &JobRef) -> sqlx::Result<JobCancellation> {
     if let Syntax::Sqlite = session.syntax() {
         // Takes the write lock, which SQLite may refuse after a read.
-        session.fetch("UPDATE handstamp.timers SET missed = 0 WHERE false RETURNING ''", &[]).await?;
+        session.fetch("UPDATE handstamp.timers SET turn = 0 WHERE false RETURNING ''", &[]).await?;
     }
     let keys = job.keys(session).await?;
     let Some(FoundJob { status, .. }) = keys.find(session).await? else {

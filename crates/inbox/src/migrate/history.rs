@@ -92,6 +92,11 @@ macro_rules! include_migrations {
             "0072_invoker_views"
             "0073_invoker_jobs"
             "0074_single_messages"
+            "0075_unused_routines"
+            "0076_shared_groups"
+            "0077_call_prefixes"
+            "0078_passed_offsets"
+            "0079_schedule_rules"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -32,7 +32,7 @@ pub struct WorkerStatus {
     pub exited: bool,
     /// The error that shut it down.
     pub error: Option<String>,
-    /// The consumer's Kafka group. Version 0.1.7 omits it.
+    /// The consumer's Kafka group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
     /// Whether the worker is no member of that group.
@@ -142,7 +142,7 @@ impl Heartbeat {
     #[must_use]
     pub fn reads_in(&self, group: &str) -> bool {
         let WorkerStatus { group: own, is_outside, partitions, .. } = &self.status;
-        self.is_live() && !is_outside && !partitions.is_empty() && own.as_ref().is_none_or(|own| own == group)
+        self.is_live() && !is_outside && !partitions.is_empty() && own.as_deref() == Some(group)
     }
 }
 

@@ -22,9 +22,7 @@ use handstamp_schedule::{Firing, InvalidSchedule, Occurrence, Schedule};
 
 const STEP: &str = "firing schedules";
 /// The request that set a timer is not the parent of every later run.
-const DROPPED_HEADERS: [&str; 4] = ["traceparent", "tracestate", Period::DUE, MISSED];
-/// A worker of 0.1 requires this header.
-const MISSED: &str = "period_missed";
+const DROPPED_HEADERS: [&str; 3] = ["traceparent", "tracestate", Period::DUE];
 
 /// Whether the timer `t` has no waiting, running, retrying or postponed job. One with no retry left counts as finished.
 ///
@@ -191,7 +189,6 @@ pub(super) fn with_period(headers: &Headers, due: i64) -> Headers {
     let own =
         headers.iter().filter(|(name, _)| DROPPED_HEADERS.iter().all(|dropped| dropped.as_bytes() != *name));
     let period = Message::builder().header(Period::DUE, due.to_string());
-    let period = period.header(MISSED, "0");
     own.fold(period, |all, (name, value)| all.header(name, value.unwrap_or_default())).build().headers()
 }
 

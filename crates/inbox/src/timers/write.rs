@@ -51,7 +51,7 @@ pub(crate) async fn set(
 pub(super) async fn check_key(session: &mut dyn Session, consumer: &str) -> sqlx::Result<()> {
     if let Syntax::Sqlite = session.syntax() {
         // Takes the write lock, which SQLite may refuse after a read.
-        session.fetch("UPDATE handstamp.timers SET missed = 0 WHERE false RETURNING ''", &[]).await?;
+        session.fetch("UPDATE handstamp.timers SET turn = 0 WHERE false RETURNING ''", &[]).await?;
     }
     let select = "SELECT key_definition FROM handstamp.consumers WHERE name = $1";
     let key = session.fetch(select, &[consumer.into()]).await?.pop();

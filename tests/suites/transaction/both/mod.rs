@@ -15,6 +15,7 @@ mod hooks;
 mod job_ends;
 pub mod jobs;
 mod late;
+mod old_rows;
 mod outbox;
 mod parking;
 mod partitions;

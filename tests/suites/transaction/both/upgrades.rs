@@ -54,7 +54,7 @@ fn event(pair: i64) -> String {
 }
 
 /// Tables as they were at a version, with a consumer that has been started.
-async fn tables_of(version: usize) -> Database<Store> {
+pub(super) async fn tables_of(version: usize) -> Database<Store> {
     let database = empty_database().await;
     for sql in &migrations()[..version] {
         run(&database.pool, sql.clone()).await.unwrap();
@@ -171,7 +171,7 @@ async fn the_rows_that_older_versions_left_in_the_way_are_repaired() {
     assert_eq!(super::number(&database, "SELECT count(*) FROM {blocked}").await, 2);
 }
 
-/// A program of 0.1.7 writes only the audit log, both before the migration and after it.
+/// The migration reads the earlier entries, and a trigger reads the later ones.
 #[tokio::test]
 async fn audit_entries_enter_the_key_history_and_outlive_the_log() {
     let entries = |reset_to: u8| {

@@ -29,7 +29,7 @@ const REASON: &str = "failed_job_reason";
 const ERROR: &str = "failed_job_error";
 /// The row of the job that failed.
 const ROW_ID: &str = "failed_job_row";
-/// A worker of 0.1 requires this header, and also submits failure jobs in which it is true.
+/// Is true in the failure jobs that 0.1 submitted for jobs in doubt. No migration stops its workers from submitting more.
 const MAY_HAVE_ACTED: &str = "failed_job_may_have_acted";
 
 /// Why a job ended without taking effect. The handler that `on_dead` names can take it as an argument.
@@ -68,7 +68,6 @@ impl JobFailure {
             (REASON, self.reason.as_str()),
             (ERROR, self.error.as_str()),
             (ROW_ID, row_id.as_str()),
-            (MAY_HAVE_ACTED, "false"),
         ];
         let mut message = Message::builder().payload(failed.payload.as_deref().unwrap_or_default());
         if let Some(key) = &failed.message_key {
@@ -78,7 +77,7 @@ impl JobFailure {
             message = message.header(name, value);
         }
         for (name, value) in &failed.headers {
-            if own.iter().all(|(taken, _)| taken.as_bytes() != name) {
+            if name != MAY_HAVE_ACTED.as_bytes() && own.iter().all(|(taken, _)| taken.as_bytes() != name) {
                 message = message.header(name, value.unwrap_or_default());
             }
         }

@@ -101,7 +101,7 @@ pub(crate) async fn is_scattered<DB: TransactionStore>(pool: &Pool<DB>, id: i64)
 }
 
 /// Makes a consumer's scheduled retries hold their keys, and those whose schedule has ended give up the keys that they held
-/// only for it. A worker of 0.1 does neither.
+/// only for it.
 pub async fn hold_retries<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: ConsumerId,
