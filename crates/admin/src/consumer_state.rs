@@ -1,6 +1,6 @@
 //! Derives a consumer's state from its workers' heartbeats.
 
-use maud::{Markup, Render, html};
+use maud::{Output, ToHtml, html};
 
 use crate::amounts::count;
 use handstamp_core::duration;
@@ -68,8 +68,8 @@ impl ConsumerState {
     }
 }
 
-impl Render for ConsumerState {
-    fn render(&self) -> Markup {
+impl ToHtml for ConsumerState {
+    fn append_html_to(&self, output: &mut Output) {
         let (class, label) = match self {
             Self::Halted => ("error", "Halted"),
             Self::Stopped => ("error", "Stopped"),
@@ -79,7 +79,7 @@ impl Render for ConsumerState {
             Self::Running => ("ok", "Running"),
             Self::NoWorker => ("muted", "No worker"),
         };
-        html! { span.badge.(class) { (label) } }
+        output.push(html! { span.badge.(class) { (label) } });
     }
 }
 

@@ -1,6 +1,6 @@
 use std::time::UNIX_EPOCH;
 
-use maud::{Markup, Render, html};
+use maud::{Output, ToHtml, html};
 
 use handstamp_core::duration;
 pub(super) use handstamp_core::utc::utc;
@@ -13,10 +13,11 @@ pub(super) fn now() -> i64 {
 /// Renders Unix seconds as "in 40 s" or "2 min ago", with the exact time on hover.
 pub(super) struct RelativeTime(pub(super) i64);
 
-impl Render for RelativeTime {
-    fn render(&self) -> Markup {
+impl ToHtml for RelativeTime {
+    fn append_html_to(&self, output: &mut Output) {
         let exact = utc(self.0);
-        html! { time datetime=(exact) title=(exact) { (relative(self.0.saturating_sub(now()))) } }
+        output
+            .push(html! { time datetime=(exact) title=(exact) { (relative(self.0.saturating_sub(now()))) } });
     }
 }
 

@@ -1,6 +1,6 @@
 //! Renders findings as the alerts of the overview.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::format::{count, prose, url};
 use crate::checks::{Evidence, Finding, Severity};
@@ -9,7 +9,7 @@ use crate::queues::TEXT_WIDTH;
 use crate::utc::RelativeTime;
 
 /// Returns a list item for each problem, errors first. The halted partitions of one consumer share an item.
-pub(super) fn render(mut findings: Vec<Finding>) -> Vec<Markup> {
+pub(super) fn render(mut findings: Vec<Finding>) -> Vec<Html> {
     // An option without effect is no incident, and would count as one until the next deploy.
     findings.retain(|finding| finding.severity != Severity::Ok && finding.check != "options");
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -20,7 +20,7 @@ pub(super) fn render(mut findings: Vec<Finding>) -> Vec<Markup> {
         .collect()
 }
 
-fn alert(finding: &Finding, more_halts: &[Finding]) -> Markup {
+fn alert(finding: &Finding, more_halts: &[Finding]) -> Html {
     let title =
         |finding: &Finding| html! { strong { (one_line(&finding.subject.replace('`', ""), TEXT_WIDTH)) } };
     html! {

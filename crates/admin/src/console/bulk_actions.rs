@@ -2,7 +2,7 @@
 
 use axum::extract::{Form, State};
 use axum::http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::context::SharedContext;
@@ -35,7 +35,7 @@ impl LettersForm {
 }
 
 /// Renders the buttons for some dead letters. Each counts only those that it would change.
-pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], states: &LetterStates) -> Markup {
+pub(super) fn buttons(suffix: &str, letters: &[&WaitingRow], states: &LetterStates) -> Html {
     let open = letters.iter().copied().filter(|letter| letter.closed_at.is_none());
     let idle = open.clone().filter(|letter| letter.replay_at.is_none() || letter.retry_at().is_some());
     let decided: Vec<_> =
@@ -147,7 +147,7 @@ pub(super) async fn discard<DB: Store>(
     Ok(Page::new("/letters", title, body))
 }
 
-fn link(id: i64) -> Markup {
+fn link(id: i64) -> Html {
     html! { a href={ "/letters/" (id) } { (id) } }
 }
 

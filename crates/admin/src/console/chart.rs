@@ -1,6 +1,6 @@
 //! Time series charts. The plot is an SVG that stretches; the axis labels are HTML, so they keep their size.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::format::number;
 use super::lag::ConsumerLag;
@@ -40,7 +40,7 @@ impl TimeRange {
 type Series = (&'static str, &'static str, fn(&MessageCounts) -> i64);
 
 /// Draws applied and duplicate messages.
-pub(super) fn messages(activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Markup {
+pub(super) fn messages(activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Html {
     let series: [Series; 2] = [
         ("applied", "applied", |counts| counts.applied),
         ("duplicates", "duplicate", |counts| counts.duplicates),
@@ -49,7 +49,7 @@ pub(super) fn messages(activity: &[MessageCounts], totals: MessageCounts, range:
 }
 
 /// Draws failed attempts and parked messages.
-pub(super) fn failures(activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Markup {
+pub(super) fn failures(activity: &[MessageCounts], totals: MessageCounts, range: TimeRange) -> Html {
     let series: [Series; 2] =
         [("failed", "failed", |counts| counts.failed), ("parked", "parked", |counts| counts.parked)];
     stacked("Failures", series, activity, totals, range)
@@ -61,7 +61,7 @@ fn stacked(
     activity: &[MessageCounts],
     totals: MessageCounts,
     range: TimeRange,
-) -> Markup {
+) -> Html {
     let [(lower_class, lower_name, lower), (upper_class, upper_name, upper)] = series;
     let sum = |counts: &MessageCounts| lower(counts) + upper(counts);
     let top = axis_top(activity.iter().map(sum).max().unwrap_or(0));
@@ -83,7 +83,7 @@ fn stacked(
 }
 
 /// Draws total lag as a line, with gaps where it was unknown.
-pub(super) fn lag(lag: &ConsumerLag, range: TimeRange, now: i64) -> Markup {
+pub(super) fn lag(lag: &ConsumerLag, range: TimeRange, now: i64) -> Html {
     let seconds = i64::from(range.step) * i64::from(range.intervals);
     let visible = lag.samples.iter().filter(|(at, _)| now - at <= seconds);
     let samples: Vec<_> =
@@ -110,7 +110,7 @@ pub(super) fn lag(lag: &ConsumerLag, range: TimeRange, now: i64) -> Markup {
     figure("Lag in messages", &caption, top, range, &lines)
 }
 
-fn figure(title: &str, caption: &Markup, top: i64, range: TimeRange, plot: &Markup) -> Markup {
+fn figure(title: &str, caption: &Html, top: i64, range: TimeRange, plot: &Html) -> Html {
     html! {
         figure {
             figcaption { strong { (title) } (caption) }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::chart::{self, TimeRange};
 use super::format::{count, number};
@@ -22,7 +22,7 @@ struct PartitionRow<'a> {
     halted: bool,
 }
 
-pub(super) fn render(snapshot: &ConsumerSnapshot, range: TimeRange, now: i64) -> Markup {
+pub(super) fn render(snapshot: &ConsumerSnapshot, range: TimeRange, now: i64) -> Html {
     let ConsumerSnapshot { consumer, stats, .. } = snapshot;
     html! {
         section.card id={ "consumer-" (consumer.id.0) } {
@@ -57,7 +57,7 @@ pub(super) fn render(snapshot: &ConsumerSnapshot, range: TimeRange, now: i64) ->
     }
 }
 
-fn queues(queues: &[Queue], now: i64) -> Markup {
+fn queues(queues: &[Queue], now: i64) -> Html {
     html! {
         @if !queues.is_empty() {
             div.scroll.partitions tabindex="0" { table {
@@ -76,7 +76,7 @@ fn queues(queues: &[Queue], now: i64) -> Markup {
 }
 
 /// Lists halted partitions first, then by descending lag.
-fn partitions(snapshot: &ConsumerSnapshot) -> Markup {
+fn partitions(snapshot: &ConsumerSnapshot) -> Html {
     let mut rows = BTreeMap::<(&str, i32), PartitionRow>::new();
     for (row, _) in &snapshot.stats.progress {
         let tracked = &row.progress.partition;

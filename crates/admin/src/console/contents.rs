@@ -1,6 +1,6 @@
 //! Renders the contents of a dead letter, a job or a timer.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::format::count;
 use crate::printable::printable;
@@ -10,13 +10,13 @@ use handstamp_core::message::Headers;
 const MAX_BYTES: usize = 64 * 1024;
 
 /// Renders the entries of a description list.
-pub(super) fn header_rows(headers: &Headers) -> Markup {
+pub(super) fn header_rows(headers: &Headers) -> Html {
     html! {
         @for (name, value) in headers { dt { "Header" } dd { (excerpt(name)) ": " (excerpt(value.unwrap_or(b"null"))) } }
     }
 }
 
-pub(super) fn payload_view(payload: &[u8]) -> Markup {
+pub(super) fn payload_view(payload: &[u8]) -> Html {
     html! {
         h2 { "Payload, " (count(payload.len(), "byte")) }
         pre { (excerpt(payload)) }
@@ -27,7 +27,7 @@ pub(super) fn payload_view(payload: &[u8]) -> Markup {
     }
 }
 
-pub(super) fn excerpt(bytes: &[u8]) -> Markup {
+pub(super) fn excerpt(bytes: &[u8]) -> Html {
     let (shown, rest) = bytes.split_at(bytes.len().min(MAX_BYTES));
     html! {
         (printable(shown))

@@ -1,7 +1,7 @@
 //! Everything that has one message key, like `handstamp find`.
 
 use axum::extract::{Query, State};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::context::SharedContext;
@@ -18,7 +18,7 @@ pub(super) struct FindQuery {
     key: String,
 }
 
-pub(super) fn form(key: &str) -> Markup {
+pub(super) fn form(key: &str) -> Html {
     html! {
         form.card action="/find" {
             label { "Message key " input name="key" value=(key) size="38" required; }
@@ -40,7 +40,7 @@ pub(super) async fn show<DB: Store>(
     Ok(Page::new("/keys", "Message key", html! { h1 { "Message key" } (form(key)) (results) }))
 }
 
-fn results(found: &Found) -> Markup {
+fn results(found: &Found) -> Html {
     let rows = found.rows.iter().map(|row| format!("/letters/{}", row.id));
     let timers = found.outgoing.timers.iter().map(|timer| format!("/timers/{}", timer.id));
     let events = found.outgoing.events.iter().map(|_| "/outbox".to_owned());

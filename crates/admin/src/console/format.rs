@@ -1,6 +1,6 @@
 //! Formats values for pages.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub(super) use crate::amounts::{count, number};
 use crate::dlq::{Submission, event_key};
@@ -13,7 +13,7 @@ use handstamp_inbox::keys::key_names;
 const KEY_WIDTH: usize = 48;
 
 /// Renders a diagnostic, with the parts in backticks as code.
-pub(super) fn prose(text: &str) -> Markup {
+pub(super) fn prose(text: &str) -> Html {
     html! {
         @for (index, part) in text.split('`').map(|part| printable(part.as_bytes())).enumerate() {
             @if index % 2 == 0 { (part) } @else { code { (part) } }
@@ -22,7 +22,7 @@ pub(super) fn prose(text: &str) -> Markup {
 }
 
 /// Renders a paragraph about an action's failure jobs, if it has any.
-pub(super) fn failure_job_notice(submission: Submission, counts: Option<&FailureJobCounts>) -> Markup {
+pub(super) fn failure_job_notice(submission: Submission, counts: Option<&FailureJobCounts>) -> Html {
     html! { @if let Some(sentence) = submission.sentence(counts) { p.warning { (prose(&sentence)) } } }
 }
 

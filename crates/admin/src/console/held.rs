@@ -1,7 +1,7 @@
 //! The message keys that a dead letter holds.
 
 use axum::extract::{Query, State};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::context::SharedContext;
@@ -68,7 +68,7 @@ pub(super) async fn show<DB: Store>(
 }
 
 /// A retry by id confirms that an effect may be repeated, so only a dead letter's own page offers it in that case.
-fn actions(cause: &WaitingRow, states: &LetterStates) -> Markup {
+fn actions(cause: &WaitingRow, states: &LetterStates) -> Html {
     let needs_check = (needs_request(&cause.reason) && !cause.has_reason(Reason::Rejected))
         || cause.failure_job.is_some()
         || states.may_have_acted(cause) != Some(false);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Form, Query, State};
 use axum::http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use sqlx::Pool;
 
@@ -214,7 +214,7 @@ impl CancellationProgress {
     }
 }
 
-fn row_links(warning: &str, rows: &[i64]) -> Markup {
+fn row_links(warning: &str, rows: &[i64]) -> Html {
     html! {
         @if !rows.is_empty() {
             p.error { (warning) @for row in rows { " " a href={ "/jobs/" (row) } { "row " (row) } } }

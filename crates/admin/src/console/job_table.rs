@@ -1,6 +1,6 @@
 //! The table of jobs in a list or a preview.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use sqlx::Pool;
 
 use super::contents::excerpt;
@@ -17,9 +17,9 @@ const PAYLOAD_WIDTH: usize = 80;
 /// The most characters of an error.
 const ERROR_WIDTH: usize = 200;
 
-pub(super) async fn load<DB: Store>(pool: &Pool<DB>, locations: &[JobLocation]) -> Result<Markup, Failure> {
+pub(super) async fn load<DB: Store>(pool: &Pool<DB>, locations: &[JobLocation]) -> Result<Html, Failure> {
     if locations.is_empty() {
-        return Ok(Markup::default());
+        return Ok(Html::default());
     }
     let (rows, delayed) = search::read(pool, locations).await?;
     let states = LetterStates::load(pool, rows.iter().map(|job| job.id).collect()).await?;
@@ -50,7 +50,7 @@ pub(super) async fn load<DB: Store>(pool: &Pool<DB>, locations: &[JobLocation]) 
     })
 }
 
-fn contents(consumer: &str, key: Option<&[u8]>, payload: Option<&[u8]>) -> Markup {
+fn contents(consumer: &str, key: Option<&[u8]>, payload: Option<&[u8]>) -> Html {
     html! {
         td data-label="Consumer" { (consumer) }
         td data-label="Key" { @if let Some(key) = key { (excerpt(key_names::name(key).as_bytes())) } }
@@ -58,7 +58,7 @@ fn contents(consumer: &str, key: Option<&[u8]>, payload: Option<&[u8]>) -> Marku
     }
 }
 
-fn failures(attempts: i32, error: &str) -> Markup {
+fn failures(attempts: i32, error: &str) -> Html {
     html! {
         td data-label="Failures" { (prose(&error_within(error, ERROR_WIDTH))) @if attempts > 0 { div.muted { (count(attempts, "attempt")) } } }
     }

@@ -1,7 +1,7 @@
 //! The list of unfinished jobs, including delayed ones.
 
 use axum::extract::{Query, State};
-use maud::{Markup, html};
+use maud::{Html, html};
 use sqlx::Pool;
 
 use super::contents::excerpt;
@@ -68,7 +68,7 @@ pub(super) async fn list<DB: Store>(
     Ok(Page::new("/jobs", "Jobs", body))
 }
 
-fn state_links(query: &JobQuery, counts: &JobCounts) -> Markup {
+fn state_links(query: &JobQuery, counts: &JobCounts) -> Html {
     let link = |label: &str, state: &str, jobs: i64| {
         html! {
             a href=(query.url_of_state(state)) aria-current=[(query.state == state).then_some("true")] {
@@ -89,7 +89,7 @@ async fn finished_jobs<DB: Store>(
     pool: &Pool<DB>,
     query: &JobQuery,
     consumers: &[Consumer],
-) -> Result<Vec<Markup>, Failure> {
+) -> Result<Vec<Html>, Failure> {
     let mut notices = Vec::new();
     for consumer in consumers {
         if query.id.is_empty() || (!query.consumer.is_empty() && query.consumer != consumer.name) {

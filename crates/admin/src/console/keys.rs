@@ -2,7 +2,7 @@
 
 use axum::extract::{Query, State};
 use clap::ValueEnum;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use sqlx::Pool;
 
@@ -74,11 +74,7 @@ pub(super) async fn show<DB: Store>(
     Ok(Page::new("/keys", "Key lookup", body))
 }
 
-async fn look_up<DB: Store>(
-    pool: &Pool<DB>,
-    consumer: &Consumer,
-    query: &KeyQuery,
-) -> Result<Markup, Failure> {
+async fn look_up<DB: Store>(pool: &Pool<DB>, consumer: &Consumer, query: &KeyQuery) -> Result<Html, Failure> {
     let candidates =
         match search::candidates(consumer, &query.key, KeyEncoding::from_str(&query.format, true).ok()) {
             Ok(candidates) => candidates,

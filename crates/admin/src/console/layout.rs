@@ -2,8 +2,8 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Response};
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use axum::response::{self, IntoResponse, Response};
+use maud::{DOCTYPE, Html, html};
 
 use super::format::prose;
 use handstamp_core::escape::Escaped;
@@ -26,18 +26,18 @@ pub(super) struct Page {
     /// The path of the navigation entry to highlight.
     section: &'static str,
     title: String,
-    content: Markup,
+    content: Html,
     /// Whether the browser reloads the page periodically.
     refresh: bool,
 }
 
 impl Page {
-    pub(super) fn new(section: &'static str, title: impl Into<String>, content: Markup) -> Self {
+    pub(super) fn new(section: &'static str, title: impl Into<String>, content: Html) -> Self {
         Self { status: StatusCode::OK, section, title: title.into(), content, refresh: false }
     }
 
     /// Creates the result of an action, with a link to the page that it came from.
-    pub(super) fn done(section: &'static str, title: &str, notices: &Markup, back: &str) -> Self {
+    pub(super) fn done(section: &'static str, title: &str, notices: &Html, back: &str) -> Self {
         Self::new(section, title, html! { h1 { (title) } (notices) p { a href=(back) { "Back" } } })
     }
 
@@ -91,7 +91,7 @@ pub(super) fn render(mut response: Response, database: &str, paused: &[String]) 
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 @if page.refresh { meta http-equiv="refresh" content="10"; }
                 title { (page.title) " · handstamp" }
-                style { (PreEscaped(include_str!("style.css"))) }
+                style { (Html::from_already_escaped_const(include_str!("style.css"))) }
             }
             body {
                 header {
@@ -115,5 +115,5 @@ pub(super) fn render(mut response: Response, database: &str, paused: &[String]) 
             }
         }
     };
-    (page.status, Html(document.into_string())).into_response()
+    (page.status, response::Html(document.into_string())).into_response()
 }

@@ -1,7 +1,7 @@
 //! The list of dead letters, grouped by error.
 
 use axum::extract::{Query, State};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use sqlx::Pool;
 
@@ -138,7 +138,7 @@ pub(super) async fn show<DB: Store>(
 }
 
 /// Renders the consumer field of a search form.
-pub(super) fn consumer_select(consumers: &[Consumer], selected: &str) -> Markup {
+pub(super) fn consumer_select(consumers: &[Consumer], selected: &str) -> Html {
     html! {
         label {
             "Consumer "
@@ -151,7 +151,7 @@ pub(super) fn consumer_select(consumers: &[Consumer], selected: &str) -> Markup 
     }
 }
 
-pub(super) fn table(letters: &[&WaitingRow], states: &LetterStates) -> Markup {
+pub(super) fn table(letters: &[&WaitingRow], states: &LetterStates) -> Html {
     html! {
         div.scroll { table.stacked.letters {
             thead { tr { @for name in ["ID", "Event key", "Message key", "Source", "Parked", "State"] { th { (name) } } } }

@@ -1,7 +1,7 @@
 //! The first page: what needs attention, then every consumer.
 
 use axum::extract::{Query, State};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::chart::TimeRange;
@@ -65,7 +65,7 @@ pub(super) async fn show<DB: Store>(
     Page::new("/", headline, body).with_refresh(refresh)
 }
 
-fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Markup {
+fn summary(snapshots: &[ConsumerSnapshot], range: TimeRange) -> Html {
     let cell = |label: &str, value: Option<i64>| html! { td.number data-label=(label) { @if let Some(value) = value { (number(value)) } @else { "–" } } };
     html! {
         div.card.scroll { table.stacked {

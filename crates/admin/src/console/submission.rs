@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
-use maud::{Markup, html};
+use maud::{Html, html};
 use uuid::Uuid;
 
 use super::context::SharedContext;
@@ -55,7 +55,7 @@ impl Submissions {
 }
 
 /// Renders the hidden field that every form which changes something must have.
-pub(super) fn id_field() -> Markup {
+pub(super) fn id_field() -> Html {
     html! { input type="hidden" name=(FIELD) value=(Uuid::now_v7()); }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Path, Query, RawQuery, State};
 use axum::http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use sqlx::Pool;
 use uuid::Uuid;
@@ -141,7 +141,7 @@ pub(super) async fn preview_run<DB: Store>(
 }
 
 /// Looks up a timer and renders its details, or returns an error page.
-async fn find<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<(TimerEntry, Markup), Page> {
+async fn find<DB: Store>(pool: &Pool<DB>, id: &str) -> Result<(TimerEntry, Html), Page> {
     let found = timers::find(pool, id).await?;
     let (timer, contents) = found.ok_or_else(|| Page::error(StatusCode::NOT_FOUND, GONE))?;
     let refusal = timers::refusal(pool, &timer).await?;
@@ -163,13 +163,13 @@ fn is_delayed_job(timer: &TimerEntry) -> bool {
     timer.route.is_none() && timer.schedule.is_none()
 }
 
-fn state(timer: &TimerEntry) -> Markup {
+fn state(timer: &TimerEntry) -> Html {
     let due = timers::due_at(timer);
     html! { time.warning[timer.is_overdue()] datetime=(due) title=(due) { (timers::state(timer)) } }
 }
 
 /// `search` is the query string of the list to return to.
-fn action_form(timer: &TimerEntry, search: &str, failure_handlers: &BTreeMap<String, String>) -> Markup {
+fn action_form(timer: &TimerEntry, search: &str, failure_handlers: &BTreeMap<String, String>) -> Html {
     html! {
         form method="post" action="/timers/cancel" {
             (id_field())

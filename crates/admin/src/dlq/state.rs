@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 use sqlx::Pool;
 
 use crate::amounts::count;
@@ -25,7 +25,7 @@ pub(crate) fn job_state(job: &WaitingRow) -> &'static str {
 }
 
 /// Renders that word in the colour of its urgency.
-pub(crate) fn state_badge(state: &str) -> Markup {
+pub(crate) fn state_badge(state: &str) -> Html {
     let colour = match state {
         "failed" | "stopped" => "error",
         "retrying" => "warning",
@@ -63,9 +63,9 @@ impl Display for StateText {
     }
 }
 
-impl Render for StateText {
-    fn render(&self) -> Markup {
-        html! {
+impl ToHtml for StateText {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! {
             @if let Some(state) = self.job_state { (state_badge(state)) }
             // The badge sets the word off, so it needs no comma.
             (self.text.trim_start_matches(','))
@@ -73,7 +73,7 @@ impl Render for StateText {
             @if self.may_have_acted { ", " span.error { "may have acted" } }
             @if let Some(rows) = &self.blocks { ", blocks " (rows) }
             @if let Some(id) = self.blocked_by { ", blocked by " a href={ "/letters/" (id) } { "dead letter " (id) } }
-        }
+        });
     }
 }
 
