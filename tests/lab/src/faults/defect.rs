@@ -11,6 +11,8 @@ pub enum Defect {
     KeyTooLong,
     /// The payload is truncated.
     PayloadTorn,
+    /// The record is a tombstone, and its handler does not skip those.
+    PayloadMissing,
 }
 
 const NOT_TEXT: &[u8] = b"\xff\xfe\xc3\x28";
@@ -18,6 +20,7 @@ const NOT_TEXT: &[u8] = b"\xff\xfe\xc3\x28";
 const LONG: usize = 990_000;
 
 impl Defect {
+    /// The defects for which every handler parks a record.
     pub const ALL: [Self; 6] = [
         Self::KeyMissing,
         Self::KeyNull,
@@ -36,6 +39,7 @@ impl Defect {
             Self::KeyNotText => record.header("event_id", NOT_TEXT).header(NOT_TEXT, NOT_TEXT),
             Self::KeyTooLong => record.header("event_id", "x".repeat(LONG)),
             Self::PayloadTorn => Record::new(r#"{"event":"#).header("event_id", id),
+            Self::PayloadMissing => record.header("event_id", id),
         }
     }
 
@@ -43,6 +47,7 @@ impl Defect {
     pub fn reason(self) -> &'static str {
         match self {
             Self::PayloadTorn => "decode",
+            Self::PayloadMissing => "tombstone",
             _ => "key",
         }
     }

@@ -53,7 +53,7 @@ pub enum Fate {
     Unreadable(Defect),
     /// Applied, with exactly one dead letter, because its handler ends the transaction.
     Listed(HandlerFault),
-    /// Neither applied nor parked, because it has no payload.
+    /// Neither applied nor parked, because it has no payload and its handler skips tombstones.
     Skipped,
 }
 
@@ -151,7 +151,7 @@ impl Ledger {
 impl LedgerState {
     /// Returns the ledger of a handler that applies every event with a payload, in partition order.
     pub fn without_failures(mut self) -> Self {
-        for event in self.events.iter_mut().filter(|event| event.fate != Fate::Skipped) {
+        for event in self.events.iter_mut().filter(|event| !event.fate.is_tombstone()) {
             event.fate = Fate::Applied(HandlerFault::None);
         }
         Self { keyed: false, ..self }
@@ -173,8 +173,8 @@ impl Event {
     pub fn payload(&self, number: usize) -> Option<Vec<u8>> {
         let trouble = match self.fate {
             Fate::Applied(trouble) | Fate::Parked(trouble) | Fate::Listed(trouble) => trouble,
+            Fate::Skipped | Fate::PARKED_TOMBSTONE => return None,
             Fate::Unreadable(_) => HandlerFault::None,
-            Fate::Skipped => return None,
         };
         let event = i64::try_from(number).expect("numbers fit");
         let deposit = Deposit { event, account: self.account, amount: self.amount, trouble };
@@ -193,6 +193,13 @@ impl Event {
 }
 
 impl Fate {
+    /// What becomes of a tombstone under default options.
+    pub const PARKED_TOMBSTONE: Self = Self::Unreadable(Defect::PayloadMissing);
+
+    pub fn is_tombstone(self) -> bool {
+        matches!(self, Self::Skipped | Self::PARKED_TOMBSTONE)
+    }
+
     /// Fails this many times, then succeeds.
     pub fn flaky(times: u32) -> Self {
         assert!(times < ATTEMPTS, "it would be parked");

@@ -38,6 +38,8 @@ pub struct Mix {
     pub replayable: u64,
     /// Events without a payload.
     pub tombstones: u64,
+    /// Whether the handler skips or parks those.
+    pub tombstone_fate: Fate,
     /// Every nth valid event of a partition calls the dependency. Random ones would form runs that look like a total
     /// outage.
     pub dependent_every: Option<u64>,
@@ -68,6 +70,7 @@ impl Default for Mix {
             poison: 2,
             replayable: 0,
             tombstones: 2,
+            tombstone_fate: Fate::Skipped,
             dependent_every: None,
             accounts: ACCOUNTS,
             slow: None,
@@ -217,7 +220,7 @@ impl Writer {
             return Fate::Applied(HandlerFault::Fails(ATTEMPTS));
         }
         if drawn < flaky + poison + replayable + tombstones {
-            return Fate::Skipped;
+            return self.mix.tombstone_fate;
         }
         self.valid[partition] += 1;
         if self.mix.dependent_every.is_some_and(|nth| self.valid[partition].is_multiple_of(nth)) {

@@ -47,8 +47,9 @@ impl LeftParked {
     fn among(letters: Vec<OpenDeadLetter>, state: &LedgerState) -> Self {
         let valid = |(consumer, partition, offset, reason): OpenDeadLetter| {
             let number = state.number_at(partition, offset)?;
+            let fate = state.events[number].fate;
             let is_valid =
-                consumer == Receipts::CONSUMER || matches!(state.events[number].fate, Fate::Applied(_));
+                matches!(fate, Fate::Applied(_)) || consumer == Receipts::CONSUMER && !fate.is_tombstone();
             let text =
                 format!("left parked by `{consumer}` as `{reason}`: event {number} at {partition}@{offset}");
             is_valid.then_some(((number, consumer), text))
@@ -63,11 +64,12 @@ mod tests {
     use crate::faults::ledger::Event;
     use crate::faults::worker::{CONSUMER, HandlerFault};
 
-    /// Counts the events left parked in a partition with a valid event, a crashing one, and the first once more.
+    /// Counts the events left parked in a partition with a valid event, a crashing one, the first once more, and a tombstone.
     fn left(consumer: &str, offsets: &[i64]) -> usize {
-        let events =
-            vec![Event::valid(1), Event { fate: Fate::Parked(HandlerFault::Crashes), ..Event::valid(1) }];
-        let state = LedgerState { events, logs: vec![vec![0, 1, 0]], ..LedgerState::default() };
+        let fates =
+            [Fate::Applied(HandlerFault::None), Fate::Parked(HandlerFault::Crashes), Fate::PARKED_TOMBSTONE];
+        let events = fates.map(|fate| Event { fate, ..Event::valid(1) }).into();
+        let state = LedgerState { events, logs: vec![vec![0, 1, 0, 2]], ..LedgerState::default() };
         let letters = offsets.iter().map(|offset| (consumer.to_owned(), 0, *offset, "crashed".to_owned()));
         LeftParked::among(letters.collect(), &state).0.len()
     }
@@ -75,6 +77,11 @@ mod tests {
     #[test]
     fn a_valid_event_counts_once_however_many_of_its_records_are_parked() {
         assert_eq!(left(CONSUMER, &[0, 2]), 1);
+    }
+
+    #[test]
+    fn a_tombstone_counts_for_no_handler() {
+        assert_eq!((left(CONSUMER, &[3]), left(Receipts::CONSUMER, &[3])), (0, 0));
     }
 
     #[test]

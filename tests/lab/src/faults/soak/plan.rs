@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use super::incident::Incident;
 use super::theme::Theme;
+use crate::faults::ledger::Fate;
 use crate::faults::load::{Mix, Slow};
 use crate::faults::testbed::Setup;
 use crate::faults::worker::{Handler, OrderingUnit};
@@ -188,7 +189,11 @@ impl Plan {
 
     /// The testbed for this plan. It leaves all buffer and fetch properties of the client at their defaults.
     pub fn setup(&self) -> Setup {
-        let mix = Mix { rate: 20, backlog: i64::MAX, ..Mix::default() };
+        let tombstone_fate = match self.handler {
+            Handler::Defaults | Handler::DefaultsKeyed => Fate::PARKED_TOMBSTONE,
+            _ => Fate::Skipped,
+        };
+        let mix = Mix { rate: 20, backlog: i64::MAX, tombstone_fate, ..Mix::default() };
         let mix = match self.incident {
             // Few accounts put events behind a parked one with the same key. A transient failure on a retry would
             // extend the outage. Slow calls give a retry time to overlap one.
@@ -196,7 +201,7 @@ impl Plan {
                 let slow = Some(Slow { usual: 15, long: 50 });
                 Mix { dependent_every: Some(one_in), accounts: 30, flaky: 0, slow, ..mix }
             }
-            // To the oracle, this is an outage that every event depends on. Skipped records would be successes. At a low
+            // To the oracle, this is an outage that every event depends on. Skipped duplicates would be successes. At a low
             // rate, some keys recover through their retries alone, and others meet a live event first.
             Some(Incident::BadMigration { .. }) => Mix {
                 rate: 4,

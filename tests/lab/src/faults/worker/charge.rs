@@ -33,7 +33,7 @@ impl Provider {
 /// Like `deposit`, after an external charge.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
-    effect = lease("1 second"), on_unknown = retry
+    on_tombstone = skip, effect = lease("1 second"), on_unknown = retry
 )]
 pub async fn charge(
     Json(deposit): Json<Deposit>,

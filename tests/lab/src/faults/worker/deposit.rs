@@ -52,10 +52,10 @@ pub enum HandlerFault {
     Crashes,
 }
 
-/// The handler of most scenarios.
+/// The handler of most scenarios. It skips tombstones, so that a partition also advances without a transaction.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
-    batch = 500
+    on_tombstone = skip, batch = 500
 )]
 pub async fn deposit(
     Json(deposit): Json<Deposit>,
@@ -121,7 +121,10 @@ pub async fn defaults_keyed(
 }
 
 /// Like `deposit`, with one transaction per message.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s")]
+#[idempotent(
+    consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
+    on_tombstone = skip
+)]
 pub async fn alone(
     message: Json<Deposit>,
     position: Position,
@@ -131,7 +134,10 @@ pub async fn alone(
 }
 
 /// Like `deposit`, with one call per batch.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s")]
+#[idempotent(
+    consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
+    on_tombstone = skip
+)]
 pub async fn together(
     messages: Vec<Json<Deposit>>,
     positions: Vec<Position>,
@@ -144,7 +150,10 @@ pub async fn together(
 }
 
 /// Like `deposit`, with recorded effects.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s")]
+#[idempotent(
+    consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
+    on_tombstone = skip
+)]
 pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effects) -> Result<(), BoxError> {
     deposit.record(&position, 1, fx);
     reached(Point::InHandler);
@@ -157,7 +166,7 @@ pub fn recorded(Json(deposit): Json<Deposit>, position: Position, fx: &mut Effec
 /// Like `deposit`, with `order = key`.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
-    batch = 500
+    on_tombstone = skip, batch = 500
 )]
 pub async fn keyed(
     message: Json<Deposit>,
@@ -170,8 +179,7 @@ pub async fn keyed(
 /// Also prunes keys after a retention window.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), order = key, attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
-    batch = 500,
-    retention = "8 days", on_late = apply
+    on_tombstone = skip, batch = 500, retention = "8 days", on_late = apply
 )]
 pub async fn kept(
     message: Json<Deposit>,
@@ -184,7 +192,7 @@ pub async fn kept(
 /// Like `deposit`, with `mode = stored`.
 #[idempotent(
     consumer = "laboratory", key = header("event_id"), mode = stored, workers = 2, attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
-    batch = 500
+    on_tombstone = skip, batch = 500
 )]
 pub async fn stored(
     message: Json<Deposit>,

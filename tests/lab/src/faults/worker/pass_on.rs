@@ -10,7 +10,10 @@ use super::deposit::{Deposit, HandlerFault, deposit};
 pub struct NextTopic(pub Arc<str>);
 
 /// Like `deposit`, and publishes the event to the next service.
-#[idempotent(consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s", batch = 500)]
+#[idempotent(
+    consumer = "laboratory", key = header("event_id"), attempts = 3, retry_for = off, breaker = off, timeout = "10 s",
+    on_tombstone = skip, batch = 500
+)]
 pub async fn pass_on(
     Json(message): Json<Deposit>,
     position: Position,
