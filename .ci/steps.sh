@@ -17,6 +17,12 @@ select_toolchain() {
 # Prints a Cargo argument that skips the build of librdkafka, for commands that link nothing.
 without_librdkafka() { echo "--config=target.$(rustc --print host-tuple).rdkafka.rustc-link-lib=[]"; }
 
+# Builds a workspace binary with the features of the test build, so that the two share all artifacts, and runs it.
+run_binary() {
+    cargo build --locked --quiet "${WORKSPACE[@]}" --bin "$1" --example torture &&
+        tests/services run "${CARGO_TARGET_DIR:-target}/debug/$1" "${@:2}"
+}
+
 # CI builds each target once, and neither debugs nor measures it.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=0
 # The value of .cargo/config.toml, for the projects that checks build outside the checkout but in its target directory.
