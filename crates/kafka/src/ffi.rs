@@ -66,7 +66,7 @@ impl Drop for Event {
 /// Re-adds the bootstrap brokers to a client.
 ///
 /// A cluster whose brokers are all fenced briefly advertises none. librdkafka then forgets every broker, including the
-/// bootstrap brokers, and never reconnects (seen in 2.12.1, <https://github.com/confluentinc/librdkafka/issues/5301>).
+/// bootstrap brokers, and never reconnects (as of 2.16, <https://github.com/confluentinc/librdkafka/issues/5301>).
 ///
 /// Known brokers are unaffected. Each call permanently uses a few bytes, so call this only while no broker responds.
 pub(super) fn add_brokers<C: ClientContext>(client: &Client<C>, brokers: &str) {
@@ -86,7 +86,7 @@ pub(super) fn inject_fatal_error<C: ClientContext>(client: &Client<C>) {
 /// Attaches a partition's queue to the consumer queue, or detaches it to hold back its records.
 ///
 /// Pausing a partition drops its fetched records, and resuming does not wake the fetch thread, which can idle for up to
-/// a second (librdkafka 2.12.1). A detached queue stays full and delivers as soon as it is reattached.
+/// a second (as of librdkafka 2.16). A detached queue stays full and delivers as soon as it is reattached.
 pub(super) fn deliver<C: ConsumerContext>(
     consumer: &BaseConsumer<C>,
     topic: &str,
@@ -129,9 +129,9 @@ pub(super) fn known_end<C: ConsumerContext>(
 
 /// Destroys a client after a fatal error, without leaving its group, which no longer relies on it.
 ///
-/// A normal close can wait indefinitely for a rebalance that is never delivered, while a librdkafka thread spins at
-/// full CPU (seen in 2.12.1). This function blocks until the client's threads exit. It leaks the context, which
-/// callbacks may still be using.
+/// librdkafka 2.16 then refuses a close, and skips it only for a static member or with KIP-848. Any other client would
+/// never end, while one of its threads spins. This function blocks until the client's threads exit. It leaks the context,
+/// which callbacks may still be using.
 pub(super) fn abandon<C: ConsumerContext>(consumer: BaseConsumer<C>) {
     let client = consumer.client().native_ptr();
     // Dropping it would close it.

@@ -323,8 +323,8 @@ impl Kafka {
             // A resumed partition waits for the fetch request already in flight. By default that takes half a second if
             // the other partitions are idle.
             ("fetch.wait.max.ms", "100"),
-            // A client waiting for metadata to join its group does not notice that the broker it queried was replaced
-            // (librdkafka 2.12.1). It recovers at this refresh, which defaults to five minutes.
+            // The default is five minutes. Only a refresh finds new partitions and topics, or makes a joining client notice
+            // that the broker which it queried was replaced.
             ("topic.metadata.refresh.interval.ms", &refresh_interval),
             ("max.poll.interval.ms", &max_poll_interval),
         ] {
