@@ -38,7 +38,7 @@ impl RateLimit {
 impl fmt::Display for RateLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let period = duration::format(self.period_ms);
-        write!(f, "\"{} per {}\"", self.calls, period.strip_prefix("1 ").unwrap_or(&period))
+        write!(f, "\"{} per {}\"", self.calls, period.trim_prefix("1 "))
     }
 }
 

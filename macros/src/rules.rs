@@ -402,7 +402,7 @@ mod tests {
             (r#"volatile = ["/a"], mode = upsert("safe")"#, "stores no keys"),
         ] {
             let errors = errors(attribute);
-            assert!(matches!(&*errors, [only] if only.contains(error)), "{attribute}: {errors:?}");
+            std::assert_matches!(&*errors, [only] if only.contains(error), "{attribute}: {errors:?}");
         }
     }
 
@@ -424,7 +424,7 @@ mod tests {
             (r#"schedule = cron("0 2 * * *", "Europe/Berln")"#, "unknown time zone"),
         ] {
             let errors = errors(attribute);
-            assert!(matches!(&*errors, [only] if only.contains(error)), "{attribute}: {errors:?}");
+            std::assert_matches!(&*errors, [only] if only.contains(error), "{attribute}: {errors:?}");
         }
     }
 
@@ -438,7 +438,7 @@ mod tests {
             r#"sequence(header("version"), per = json("/id"))"#,
         ] {
             let errors = errors(&format!("format = protobuf, {option}"));
-            assert!(matches!(&*errors, [only] if only.contains("cannot read JSON")), "{option}: {errors:?}");
+            std::assert_matches!(&*errors, [only] if only.contains("cannot read JSON"), "{option}: {errors:?}");
         }
     }
 }

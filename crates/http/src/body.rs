@@ -18,6 +18,6 @@ pub fn form_payload(body: &[u8]) -> Option<Vec<u8>> {
 /// Returns the unchanged bytes of each element, or `None` unless the whole body is a valid JSON array.
 #[must_use]
 pub fn array_elements(body: &[u8]) -> Option<Vec<&[u8]>> {
-    let elements: Vec<&RawValue> = serde_json::from_slice(body.strip_prefix(BOM).unwrap_or(body)).ok()?;
+    let elements: Vec<&RawValue> = serde_json::from_slice(body.trim_prefix(BOM)).ok()?;
     Some(elements.into_iter().map(|element| element.get().as_bytes()).collect())
 }

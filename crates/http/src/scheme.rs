@@ -74,7 +74,7 @@ impl Scheme {
     pub(crate) fn keys(self, secret: &[u8]) -> Result<Vec<Vec<u8>>, InvalidSecret> {
         let trimmed = secret.trim_ascii();
         let mut keys = if self == Self::StandardWebhooks {
-            let mut encoded = trimmed.strip_prefix(b"whsec_").unwrap_or(trimmed);
+            let mut encoded = trimmed.trim_prefix(b"whsec_");
             while let [rest @ .., b'='] = encoded {
                 encoded = rest;
             }

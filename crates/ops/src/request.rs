@@ -1,6 +1,5 @@
 //! Answers requests and reports them. Only the server's failures count against health.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -59,11 +58,7 @@ impl<DB: Store> Responder<DB> {
             .unwrap_or_else(|panic| finish(consumer, Err(Failure::new(FailureKind::CommitUnknown, panic))))
     }
 
-    async fn run(
-        &self,
-        message: &Message,
-        client: oneshot::Receiver<Infallible>,
-    ) -> Result<RequestOutcome, Failure> {
+    async fn run(&self, message: &Message, client: oneshot::Receiver<!>) -> Result<RequestOutcome, Failure> {
         let started = Instant::now();
         let report = |result| drop(self.reporter.call_ended(&self.pool, message, started, result));
         let abandoned = async { drop(client.await) };

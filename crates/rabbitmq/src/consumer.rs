@@ -1,6 +1,5 @@
 //! Consumes on one channel, acknowledges, and changes the prefetch count when [`Tags`] allows it.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -108,7 +107,7 @@ impl Consumer {
         connection: &Connection,
         stream: &mut Option<lapin::Consumer>,
         to: &Deliveries,
-    ) -> Result<Infallible, SourceError> {
+    ) -> Result<!, SourceError> {
         self.started_first.store(self.wait_for_predecessor(connection).await?, Ordering::Relaxed);
         loop {
             let count = self.tags().start_consumer();

@@ -3,7 +3,6 @@
 //! No handler runs before all parts have passed their checks, unless startup has to wait for a broker. The work that
 //! needs only the database then starts without it.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -229,7 +228,7 @@ impl<DB: Store> Startup<'_, DB> {
     }
 
     /// Starts the waiting messages once startup waits for a broker. Completes only if a consumer is refused.
-    async fn work_without_brokers(&mut self) -> Result<Infallible, Failure> {
+    async fn work_without_brokers(&mut self) -> Result<!, Failure> {
         // A starting worker serves only while it waits.
         while !self.context.health.is_serving() {
             sleep(self.context.intervals.stored_poll).await;

@@ -39,8 +39,7 @@ async fn metrics_and_labels_match_the_snapshot() {
 fn json_keys_cover_every_command_with_json_output() {
     let (commands, keys) =
         (include_str!("../interface/commands.txt"), include_str!("../interface/json-keys.txt"));
-    let with_json =
-        commands.lines().filter_map(|line| line.strip_prefix("handstamp ")?.strip_suffix(" --json"));
+    let with_json = commands.lines().filter_map(|line| line.strip_circumfix("handstamp ", " --json"));
     let covered = keys.lines().filter_map(|line| line.split(':').next());
     assert_eq!(covered.collect::<BTreeSet<_>>(), with_json.collect());
 }

@@ -31,6 +31,6 @@ fn run(bytes: &[u8]) {
         let request = Request::post("/").header("webhook-id", "1").header("webhook-timestamp", "1");
         let Ok(request) = request.header(header, bytes).body(()) else { return };
         // The input is also the body, and cannot contain its own signature.
-        assert!(matches!(signature.verify(&request.into_parts().0, bytes).now_or_never(), Some(Err(_))));
+        std::assert_matches!(signature.verify(&request.into_parts().0, bytes).now_or_never(), Some(Err(_)));
     }
 }

@@ -15,7 +15,7 @@ async fn dated(conn: &mut PgConnection) -> sqlx::Result<()> {
 
 async fn assert_stops(mut worker: Running, subject: &str) {
     let ended = worker.ended().await;
-    assert!(matches!(&ended, Err(WorkerError::Configuration(text)) if text.contains(subject)), "{ended:?}");
+    std::assert_matches!(&ended, Err(WorkerError::Configuration(text)) if text.contains(subject));
 }
 
 /// Asserts that a worker and `doctor` give this reason. Returns the error of `apply`.

@@ -150,11 +150,11 @@ on_both! {
         let fixture = published(&[["billing", "a", "1"], ["billing", "a", "2"]]).await;
         let next = async || LockedEvents::next(&fixture.pool, "billing", &Round::default()).await.unwrap();
         let expired = next().await.unwrap();
-        assert!(matches!(next().await, Err(NotLocked::Busy)));
+        assert_eq!(next().await.err(), Some(NotLocked::Busy));
         fixture.execute("UPDATE handstamp.relay_leases SET expires_at = LONG_AGO").await;
         let locked = next().await.unwrap();
         expired.done(&[], &[]).await.unwrap();
-        assert!(matches!(next().await, Err(NotLocked::Busy)), "an expired holder cannot release its successor's lease");
+        assert_eq!(next().await.err(), Some(NotLocked::Busy), "an expired holder cannot release its successor's lease");
 
         let [sent, unsent] = [0, 1].map(|index| locked.events[index].id);
         let dropping = fixture.cli.json(["outbox", "drop", "--via", "billing", "--all", "--yes", "--json"]);
@@ -225,5 +225,5 @@ async fn a_worker_rejects_invalid_and_repeated_destinations() {
 async fn a_publisher_rejects_a_record_for_a_sink() {
     let publisher = Publisher::new(&Kafka::new(kafka_brokers())).unwrap();
     let result = publisher.publish(Record::to(unique("invoices")).via("billing")).await;
-    assert!(matches!(result, Err(PublishError::Invalid { .. })), "{result:?}");
+    std::assert_matches!(result, Err(PublishError::Invalid { .. }));
 }

@@ -140,7 +140,7 @@ impl Service {
 
     async fn cancel(&self, id: &str) -> bool {
         let (status, _) = self.request("DELETE", &format!("/payouts/{id}"), "").await;
-        assert!(matches!(status, 204 | 409), "cancelling {id} returned {status}");
+        std::assert_matches!(status, 204 | 409, "cancelling {id} returned {status}");
         status == 204
     }
 }

@@ -33,7 +33,7 @@ with_attribute! {
 #[test]
 fn c35_handlers_can_be_written_by_macros() {
     assert_eq!(<wallet as Handler>::CONSUMER, "wallet-credits");
-    assert!(matches!(<wallet as Handler>::KEY, KeySource::Header("event_id")));
+    std::assert_matches!(<wallet as Handler>::KEY, KeySource::Header("event_id"));
     assert_eq!(<audit as Handler>::CONSUMER, "audit");
     assert_eq!(<whole as Handler>::CONSUMER, "whole");
 }

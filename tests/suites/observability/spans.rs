@@ -15,5 +15,5 @@ async fn handler_logs_are_in_the_handler_span() {
         "handstamp.apply{{consumer=\"observed\" topic=\"{}\" partition=0 offset=0 last_offset=0 messages=1 attempt=1",
         fixture.topic.name()
     );
-    assert!(matches!(&inside[..], [line] if line.contains(&span)), "no {span} in {lines:#?}");
+    std::assert_matches!(&inside[..], [line] if line.contains(&span), "no {span} in {lines:#?}");
 }

@@ -70,7 +70,7 @@ async fn a_failure_of_either_side_stops_the_other() {
         shutdown.await;
         stopped.send(()).map_err(|()| "nobody listens")
     });
-    assert!(matches!(ended.await, Err(WorkerError::MessageFailed { .. })));
+    std::assert_matches!(ended.await, Err(WorkerError::MessageFailed { .. }));
     was_stopped.await.unwrap();
 }
 

@@ -67,8 +67,7 @@ impl QueueFixture {
 }
 
 pub async fn until(condition: impl AsyncFn() -> bool) {
-    eventually(SOON, async || condition().await.then_some(()).ok_or_else(|| anyhow::anyhow!("not yet")))
-        .await;
+    eventually(SOON, async || condition().await.ok_or_else(|| anyhow::anyhow!("not yet"))).await;
 }
 
 /// Writes an effect. Until the fixture is fixed, rejects events named `bad…` and fails on `down…`.

@@ -149,7 +149,7 @@ async fn on_failure_stop_leaves_the_message_in_the_queue() {
         .ended()
         .await
         .unwrap_err();
-    assert!(matches!(&error, WorkerError::MessageFailed { error, .. } if error == "a bad event"), "{error}");
+    std::assert_matches!(&error, WorkerError::MessageFailed { error, .. } if error == "a bad event", "{error}");
     assert_eq!(fixture.queue.len(), 2);
 }
 
@@ -188,7 +188,7 @@ async fn keys_are_pruned_only_once_the_queue_has_caught_up() {
     worker.next(SOON, is_behind).await;
     fixture.execute("UPDATE handstamp.inbox SET at = at - 3 * 86400").await;
     for _ in 0..2 {
-        assert!(matches!(worker.next(SOON, is_behind).await, Notice::Swept { deleted: 0, .. }));
+        std::assert_matches!(worker.next(SOON, is_behind).await, Notice::Swept { deleted: 0, .. });
     }
     fixture.execute("DELETE FROM handstamp.queues WHERE source = 'memory:behind'").await;
     worker.next(SOON, |notice| matches!(notice, Notice::Swept { deleted: 1, .. })).await;

@@ -271,5 +271,5 @@ async fn a_cancelled_commit_on_a_plain_connection_does_not_either() {
 async fn a_savepoint_does_not_hide_that_the_handler_committed() {
     let (_fixture, mut worker, _) = start(Fault::CommitThenSavepoint).await;
     let stopped = worker.ended().await.expect_err("it stops");
-    assert!(matches!(stopped, WorkerError::TransactionEnded { .. }), "{stopped:?}");
+    std::assert_matches!(stopped, WorkerError::TransactionEnded { .. });
 }

@@ -146,7 +146,7 @@ async fn a_fleet_sees_no_refusal_through_scaling_added_partitions_and_restarts()
             matches!(notice, Notice::PartitionStarted { .. } | Notice::PartitionRefused { .. })
         };
         let notice = running.next(2 * SOON, is_outcome).await;
-        assert!(matches!(notice, Notice::PartitionStarted { .. }), "{notice:?}");
+        std::assert_matches!(notice, Notice::PartitionStarted { .. });
     };
     let mut fleet = vec![start(), start()];
     fixture.topic.produce_all(events(100)).await;

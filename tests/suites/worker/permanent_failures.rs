@@ -59,7 +59,7 @@ async fn on_failure_stop_names_the_message_and_resumes_at_it() {
     fixture.topic.produce_all([event("evt-1"), event("late-2"), event("never")]).await;
     let start = || Running::start(fixture.worker().consume::<stopping>(fixture.topic.name()));
     let error = start().ended().await.expect_err("it stops");
-    assert!(matches!(&error, WorkerError::GivenUp { position, .. } if position.offset == 1), "{error}");
+    std::assert_matches!(&error, WorkerError::GivenUp { position, .. } if position.offset == 1, "{error}");
     for fact in ["`stopping`", "there is no account", "Nothing was committed for this message"] {
         assert!(error.to_string().contains(fact), "{error}");
     }

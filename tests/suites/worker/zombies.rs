@@ -107,8 +107,8 @@ async fn a_member_evicted_by_max_poll_interval_finishes_late_and_the_new_owner_s
     heir.stop().await.expect("a clean stop");
     zombie.stop().await.expect("a clean stop");
     drop(own_threads);
-    assert!(matches!(first, Notice::Done { disposition: Applied, .. }), "{first:?}");
-    assert!(matches!(second, Notice::Done { disposition: Duplicate, .. }), "{second:?}");
+    std::assert_matches!(first, Notice::Done { disposition: Applied, .. });
+    std::assert_matches!(second, Notice::Done { disposition: Duplicate, .. });
     let effects = fixture.effects().await;
     assert_eq!(effects.iter().filter(|event| *event == "late").count(), 1);
 }

@@ -18,7 +18,7 @@ pub(crate) fn json(payload: &[u8]) -> &[u8] {
 }
 
 fn without_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
+    text.trim_prefix(b"\xef\xbb\xbf")
 }
 
 /// Returns whether `json` starts like an object or an array.

@@ -252,7 +252,7 @@ mod tests {
             let message = message.build();
             let time = |from| event_time(from, &source, &source.read(&message).unwrap(), &message);
             assert_eq!(time(TimeSource::Inferred), EventTime::Absent);
-            assert!(matches!(time(TimeSource::Key), EventTime::Unreadable { earliest: i64::MIN, .. }));
+            std::assert_matches!(time(TimeSource::Key), EventTime::Unreadable { earliest: i64::MIN, .. });
         }
     }
 
@@ -272,9 +272,12 @@ mod tests {
             r#""0001-01-01T00:00:00Z""#,
             "133826400000000000",
         ] {
-            assert!(matches!(named(value), EventTime::Unreadable { earliest: i64::MIN, .. }), "{value}");
+            std::assert_matches!(named(value), EventTime::Unreadable { earliest: i64::MIN, .. }, "{value}");
         }
-        assert!(matches!(named(r#""2025-01-30T06:00:00.123""#), EventTime::Unreadable { earliest: AT, .. }));
+        std::assert_matches!(
+            named(r#""2025-01-30T06:00:00.123""#),
+            EventTime::Unreadable { earliest: AT, .. }
+        );
     }
 
     #[test]

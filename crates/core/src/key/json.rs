@@ -75,7 +75,7 @@ fn leaf(json: &str) -> Result<Key, KeyError> {
             Err(error) => Err(KeyError::new(format!("invalid Unicode in a JSON string: {error}"))),
         },
         Some(b'-' | b'0'..=b'9') => {
-            let digits = json.strip_prefix('-').unwrap_or(json);
+            let digits = json.trim_prefix('-');
             if json == "-0" || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
                 return Err(KeyError::new("the number is not an integer literal"));
             }

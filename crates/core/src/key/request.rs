@@ -83,7 +83,7 @@ fn parameter<'a>(header: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     header.split(|byte| *byte == b';').skip(1).find_map(|parameter| {
         let (found, value) = parameter.trim_ascii().split_at_checked(name.len())?;
         let value = value.strip_prefix(b"=").filter(|_| found.eq_ignore_ascii_case(name))?;
-        Some(value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value))
+        Some(value.strip_circumfix(b"\"", b"\"").unwrap_or(value))
     })
 }
 

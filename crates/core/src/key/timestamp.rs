@@ -48,7 +48,7 @@ fn standard_layout(text: &str) -> Option<String> {
 
 /// Parses `/Date(1738166400000+0100)/`, whose milliseconds are in UTC whatever the offset.
 fn microsoft(text: &str) -> Option<i128> {
-    unix(text.strip_prefix("/Date(")?.strip_suffix(")/")?.split(['+', '-']).next()?)
+    unix(text.strip_circumfix("/Date(", ")/")?.split(['+', '-']).next()?)
 }
 
 /// Rewrites `12:00:00+0100` to `12:00:00+01:00`: ISO 8601 does not allow the basic and extended formats to mix.
@@ -81,7 +81,7 @@ pub(super) fn unix(text: &str) -> Option<i128> {
 
 /// Returns the shortest exact spelling of a number, such as `2` for `2.0`, or `None` if `text` is no number.
 pub(crate) fn decimal(text: &str) -> Option<String> {
-    let text = text.strip_prefix('+').unwrap_or(text);
+    let text = text.trim_prefix('+');
     let is_number = text.starts_with(|first: char| first.is_ascii_digit()) && text.parse::<f64>().is_ok();
     is_number.then(|| canonical_number(text)).flatten()
 }

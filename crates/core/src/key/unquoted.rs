@@ -17,7 +17,7 @@ pub(super) fn unquote(key: Key) -> Result<Key, KeyError> {
 
 /// Returns the content of `text` if it is one JSON string.
 pub(crate) fn unquote_text(text: &str) -> Option<Cow<'_, str>> {
-    let content = text.strip_prefix('"')?.strip_suffix('"')?;
+    let content = text.strip_circumfix('"', '"')?;
     if content.contains(['\\', '"']) {
         serde_json::from_str(text).ok().map(Cow::Owned)
     } else {

@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn foreign_offset_is_refused_even_if_other_partitions_have_rows() {
         let refusal = start(Some(7), &no_row(true, First::Beginning)).unwrap_err();
-        assert!(matches!(refusal, Refusal::UnknownProgress { committed: NextOffset(7), .. }), "{refusal}");
+        std::assert_matches!(refusal, Refusal::UnknownProgress { committed: NextOffset(7), .. }, "{refusal}");
     }
 
     #[test]
@@ -384,13 +384,13 @@ mod tests {
     #[test]
     fn recreated_topic_is_refused_with_both_ids() {
         let refusal = decide(&place(), None, &identity("c", ELSEWHERE), &row(5)).unwrap_err();
-        assert!(matches!(refusal, Refusal::TopicRecreated { stored: HERE, actual: ELSEWHERE, .. }));
+        std::assert_matches!(refusal, Refusal::TopicRecreated { stored: HERE, actual: ELSEWHERE, .. });
     }
 
     #[test]
     fn other_cluster_is_refused_before_its_topic_ids_are_compared() {
         let refusal = decide(&place(), None, &identity("d", ELSEWHERE), &row(5)).unwrap_err();
-        assert!(matches!(refusal, Refusal::OtherCluster { .. }));
+        std::assert_matches!(refusal, Refusal::OtherCluster { .. });
     }
 
     #[test]

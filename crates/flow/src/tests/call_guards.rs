@@ -184,7 +184,7 @@ fn messages_follow_attempts_and_the_park_limit_while_the_breaker_is_open() {
         let mut policy = HandlerPolicy::new(0, Millis(0));
         for _ in 0..10 {
             let verdict = cell.fail(&mut policy, CallEnd::Unanswered, 1, false);
-            assert!(matches!(verdict, Verdict::RetryAt(_) | Verdict::Defer(_)), "{verdict:?}");
+            std::assert_matches!(verdict, Verdict::RetryAt(_) | Verdict::Defer(_));
         }
         assert!(policy.is_circuit_open());
         assert_eq!(policy.admit(Millis(0), RetryState::default()), is_job, "the dispatcher slows jobs");

@@ -193,7 +193,7 @@ mod tests {
         for from in (0..3_000).step_by(7) {
             for rest in [1, 300, 10_000] {
                 let found = watch(SINGLE, from + 5_000 + rest, waits(from, from + 5_000));
-                assert!(matches!(found, Some((_, Interruption::LockWait))), "{from} {rest}: {found:?}");
+                std::assert_matches!(found, Some((_, Interruption::LockWait)), "{from} {rest}: {found:?}");
             }
         }
     }
@@ -216,7 +216,7 @@ mod tests {
         for from in (0..1_500).step_by(7) {
             for rest in [1, 300, 10_000] {
                 let found = |wait| watch(SINGLE, from + wait + rest, waits(from, from + wait));
-                assert!(matches!(found(1_000), Some((_, Interruption::LockWait))), "{from} {rest}");
+                std::assert_matches!(found(1_000), Some((_, Interruption::LockWait)), "{from} {rest}");
                 assert_eq!((found(850), found(1_250)), (None, None), "{from} {rest}");
             }
         }

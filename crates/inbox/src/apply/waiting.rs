@@ -148,7 +148,7 @@ impl WaitingOrigin {
         let may_back_off = first.has_failed && first.route == Some(Route::Waiting);
         let may_run = may_run::are_unchanged::<DB>(connection, &self.ids(), &tokens).await?
             && !(may_back_off && may_run::backs_off::<DB>(connection, consumer, first.id).await?);
-        may_run.then_some(()).ok_or_else(superseded)
+        may_run.ok_or_else(superseded)
     }
 
     /// Fails with `Superseded` after moving rescued messages behind the dead letters that hold their keys.
@@ -201,6 +201,6 @@ impl WaitingOrigin {
             transitions::lock_for_closing::<DB>(connection, ids).await?;
         }
         let were_open = transitions::close_applied::<DB>(connection, ids, outcomes, kept, *lease).await?;
-        were_open.then_some(()).ok_or_else(superseded)
+        were_open.ok_or_else(superseded)
     }
 }

@@ -3,7 +3,6 @@
 //! `NOTIFY` takes a server-wide lock until its transaction has committed, and fails that transaction if the server's queue is
 //! full. So another connection sends it, once it can see the job.
 
-use std::convert::Infallible;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -78,7 +77,7 @@ async fn notify_of_job(pool: &PgPool, consumer: &str, digests: &[[u8; 32]; 2]) -
     Ok(!rows?.is_empty())
 }
 
-pub(super) async fn listen(pool: &PgPool, wake: impl FnMut(&str) + Send) -> sqlx::Result<Infallible> {
+pub(super) async fn listen(pool: &PgPool, wake: impl FnMut(&str) + Send) -> sqlx::Result<!> {
     let channel = assembled(format!("SELECT {CHANNEL}")).fetch_one(pool);
     let channel: String = within(Postgres::STATEMENT_TIMEOUT, channel).await?.try_get(0)?;
     // sqlx keeps a listener's pool slot until its connection answers, which a dead one never does.
@@ -87,7 +86,7 @@ pub(super) async fn listen(pool: &PgPool, wake: impl FnMut(&str) + Send) -> sqlx
     pool.close_event().do_until(receive(&own, &channel, wake)).await?
 }
 
-async fn receive(own: &PgPool, channel: &str, mut wake: impl FnMut(&str)) -> sqlx::Result<Infallible> {
+async fn receive(own: &PgPool, channel: &str, mut wake: impl FnMut(&str)) -> sqlx::Result<!> {
     let mut listener = within(Postgres::STATEMENT_TIMEOUT, PgListener::connect_with(own)).await?;
     listener.eager_reconnect(false);
     within(Postgres::STATEMENT_TIMEOUT, listener.listen(channel)).await?;

@@ -1,8 +1,6 @@
 //! Tells workers that a job has committed. Polling finds the jobs that this misses.
 #![cfg_attr(not(feature = "postgres"), allow(unused_variables, reason = "only PostgreSQL notifies"))]
 
-use std::convert::Infallible;
-
 use sqlx::{Database, Pool};
 
 use crate::db::Syntax;
@@ -19,10 +17,7 @@ pub(super) fn announce_jobs(syntax: Syntax, consumer: &str, digests: [[u8; 32]; 
 
 /// Calls `wake` with the consumer of each notification from another process, until it loses its connection, which is not
 /// one of the pool's. SQLite has no notifications.
-pub async fn listen<DB: Database>(
-    pool: &Pool<DB>,
-    wake: impl FnMut(&str) + Send,
-) -> sqlx::Result<Infallible> {
+pub async fn listen<DB: Database>(pool: &Pool<DB>, wake: impl FnMut(&str) + Send) -> sqlx::Result<!> {
     #[cfg(feature = "postgres")]
     if let Some(pool) = <dyn std::any::Any + Send + Sync>::downcast_ref(pool) {
         return Box::pin(super::postgres::listen(pool, wake)).await;

@@ -38,7 +38,7 @@ pub fn split_property(text: &str) -> Option<(&str, &str)> {
 /// Removes a byte order mark, surrounding whitespace and one pair of quotes.
 pub(super) fn unquote(value: &str) -> &str {
     let value = trim(value);
-    ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(value)
+    ['"', '\''].into_iter().find_map(|quote| value.strip_circumfix(quote, quote)).unwrap_or(value)
 }
 
 fn trim(text: &str) -> &str {

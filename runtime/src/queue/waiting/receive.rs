@@ -1,6 +1,7 @@
 //! Leases waiting messages once they are due. [`handstamp_flow::waiting`] makes the decisions.
 
 use std::hash::BuildHasher as _;
+use std::mem::DropGuard;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::batch::WaitingMessage;
 use crate::context::stopped;
 use crate::queue::feed::{Binding, Item};
 use handstamp_flow::queue::Arrival;
-use handstamp_flow::waiting::{LeaseEnd, LeaseTransaction, NextLease, Route};
+use handstamp_flow::waiting::{LeaseEnd, NextLease, Route};
 use handstamp_flow::{Order, OrderKey};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::RateGate;
@@ -21,19 +22,6 @@ use handstamp_inbox::failure::Failure;
 use handstamp_inbox::waiting::dispatch::{self, LeaseRequest};
 use handstamp_inbox::waiting::{DIRECT_SOURCE, WaitingRow};
 use handstamp_ops::tasks::poller::WorkKind;
-
-/// Returns a lease to the dispatcher, even if its future is dropped.
-struct RunningLease<'a, DB: Store> {
-    feed: &'a WaitingFeed<DB>,
-    steps: LeaseTransaction,
-    end: LeaseEnd,
-}
-
-impl<DB: Store> Drop for RunningLease<'_, DB> {
-    fn drop(&mut self) {
-        self.feed.dispatcher().end(self.feed.now(), std::mem::take(&mut self.steps), self.end);
-    }
-}
 
 impl<DB: Store> WaitingFeed<DB> {
     /// Waits until messages are due, and leases them. Returns none once `cancel` is sent.
@@ -81,18 +69,22 @@ impl<DB: Store> WaitingFeed<DB> {
     async fn lease(&self) -> Result<Vec<Vec<WaitingRow>>, Failure> {
         let Binding { context, consumer, id, runner, .. } = &self.binding;
         let backoff = context.known.recent().backoff;
-        let mut running = {
+        let steps = {
             let mut dispatcher = self.dispatcher();
             dispatcher.set_backoff(backoff);
             dispatcher.suspect(runner.waiting.suspects.swap(0, Ordering::Relaxed));
-            RunningLease { feed: self, steps: dispatcher.begin(self.now()), end: LeaseEnd::Failed }
+            dispatcher.begin(self.now())
         };
+        // Returns the lease to the dispatcher, even if this future is dropped.
+        let mut running = DropGuard::new((steps, LeaseEnd::Failed), |(steps, end)| {
+            self.dispatcher().end(self.now(), steps, end);
+        });
+        let (steps, end) = &mut *running;
         let request =
             LeaseRequest { consumer: *id, follows_versions: consumer.buffers_gaps(), duration: self.lease };
-        let chains =
-            dispatch::lease(&context.resources.connections.borrowed(), &mut running.steps, request).await;
-        runner.waiting.has_backlog.store(running.steps.has_backlog(), Ordering::Relaxed);
-        running.end = if chains.is_ok() { LeaseEnd::Committed } else { LeaseEnd::Failed };
+        let chains = dispatch::lease(&context.resources.connections.borrowed(), steps, request).await;
+        runner.waiting.has_backlog.store(steps.has_backlog(), Ordering::Relaxed);
+        *end = if chains.is_ok() { LeaseEnd::Committed } else { LeaseEnd::Failed };
         drop(running);
         chains
     }

@@ -135,7 +135,7 @@ async fn the_share_consumer_cannot_poll_while_it_holds_a_record() -> Result<()> 
     let topic = topic_with(2).await?;
     let consumer = join(&topic).await?;
     consumer.renew(&receive(&consumer).await?)?;
-    assert!(matches!(consumer.poll(TICK).await, Err(KrafkaError::IllegalState { .. })));
+    std::assert_matches!(consumer.poll(TICK).await, Err(KrafkaError::IllegalState { .. }));
     topic.remove().await
 }
 

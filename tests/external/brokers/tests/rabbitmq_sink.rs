@@ -135,7 +135,7 @@ async fn an_alarm_is_waited_out_on_one_connection() -> Result<()> {
     proxy.alarm.send_replace(true);
     for _ in 0..4 {
         let results = send(&mut sink, &events).await?;
-        assert!(matches!(&results[0], Sent::Unknown(error) if error.contains("alarm")), "{results:?}");
+        std::assert_matches!(&results[0], Sent::Unknown(error) if error.contains("alarm"));
     }
     proxy.alarm.send_replace(false);
     send_all(&mut sink, events).await?;

@@ -173,7 +173,7 @@ async fn a_filtered_message_writes_nothing() {
     let database = new_database().await;
     let deposits = Consumer::of::<ForDeposits>(&());
     let assigned = Assigned::new(&database.pool, &deposits).await;
-    assert!(matches!(ForDeposits::FILTER, Filter::Header("type", "deposit")));
+    std::assert_matches!(ForDeposits::FILTER, Filter::Header("type", "deposit"));
     let of = |kind: &str, id: &str, offset| {
         let message = Message::builder().header("type", kind).header("event_id", id).payload("{}");
         message.position(Position::new(TOPIC, 0, offset)).build()

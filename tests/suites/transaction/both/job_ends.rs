@@ -119,7 +119,7 @@ async fn a_job_in_doubt_is_neither_replaced_nor_cancelled() {
     mark_dead(&database.pool, 1.into(), Reason::Unknown, "lost", 1, None).await.unwrap();
     assert_refused(&database, job("999").id("a")).await;
     let answer = cancel(&database, JobRef::new::<note>("a")).await;
-    assert!(matches!(answer, JobCancellation::TooLate(JobStatus { may_have_acted: true, .. })), "{answer:?}");
+    std::assert_matches!(answer, JobCancellation::TooLate(JobStatus { may_have_acted: true, .. }));
 }
 
 #[idempotent(consumer = "withdrawals", key = header("event_id"))]
@@ -145,7 +145,7 @@ async fn a_cancellation_commits_with_its_transaction_and_ends_every_copy() {
     apply::<withdraw>(&database.pool, &message("w")).await.unwrap();
     skip_an_hour(&database).await;
     assert_eq!(run(&database).await, ["Cancelled Some(Cancelled)", "next"]);
-    assert!(matches!(cancel(&database, JobRef::new::<note>("a")).await, JobCancellation::TooLate(_)));
+    std::assert_matches!(cancel(&database, JobRef::new::<note>("a")).await, JobCancellation::TooLate(_));
     for id in ["absent", "", "\0"] {
         assert_eq!(cancel(&database, JobRef::new::<note>(id)).await, JobCancellation::NotFound);
     }
@@ -183,7 +183,7 @@ async fn only_a_replay_by_id_runs_a_job_after_its_failure_job() {
     let by_reason = Selection { reason: Some("failed".to_owned()), ..Selection::default() };
     assert_eq!(replays::request(pool, &by_reason).await.unwrap().undecided, [1]);
     assert_eq!(bulk_replay::request(pool, &[1]).await.unwrap().undecided, [1]);
-    assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
+    std::assert_matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_));
     assert_eq!(run(&database).await, ["a 5 failed"]);
     assert_eq!(number(&database, "SELECT count(replay_at) FROM {dead_letters}").await, 0);
 
@@ -243,7 +243,7 @@ async fn a_confirmed_call_has_acted_although_its_handler_failed() {
     .await;
     let in_doubt = handstamp_inbox::calls::rows_in_doubt(&database.pool, &[1]).await.unwrap().unwrap();
     assert_eq!(in_doubt[&1], "payouts:a");
-    assert!(matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_)));
+    std::assert_matches!(cancel(&database, JobRef::new::<pay>("a")).await, JobCancellation::TooLate(_));
     mark_dead(&database.pool, 1.into(), Reason::Failed, "down", 1, None).await.unwrap();
     assert_eq!(run(&database).await, [""; 0]);
 }

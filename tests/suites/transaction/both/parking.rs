@@ -287,5 +287,5 @@ async fn an_ended_transaction_replaces_an_earlier_reason() {
     for reason in [Reason::Failed, Reason::TransactionEnded, Reason::Failed] {
         park(&database, reason, "a").await;
     }
-    assert!(matches!(&letters(&database).await[..], [only] if only.has_reason(Reason::TransactionEnded)));
+    std::assert_matches!(&letters(&database).await[..], [only] if only.has_reason(Reason::TransactionEnded));
 }

@@ -16,7 +16,7 @@ async fn expire(Json(text): Json<String>, inbox: &mut Inbox<Store>) -> Result<()
     match &*text {
         "postpones" => return Err(postpone(9 * HOUR).into()),
         "repeats" => drop(inbox.schedule(timer("next").if_absent()).await?),
-        "cancels" => assert!(matches!(inbox.cancel_timer(name()).await?, JobCancellation::TooLate(_))),
+        "cancels" => std::assert_matches!(inbox.cancel_timer(name()).await?, JobCancellation::TooLate(_)),
         _ => {}
     }
     Ok(record(&text, inbox).await?)

@@ -159,7 +159,7 @@ async fn of_concurrent_first_events_in_two_forms_one_is_parked() {
     for entity in 0..20 {
         let deliver = async |at| apply::<latest>(&database.pool, &event(entity, at)).await.unwrap();
         let outcomes = tokio::join!(deliver(TIMES[1][DATE]), deliver(TIMES[0][SECONDS]));
-        assert!(matches!(outcomes, (Applied, Parked) | (Parked, Applied)), "{outcomes:?}");
+        std::assert_matches!(outcomes, (Applied, Parked) | (Parked, Applied));
     }
 }
 

@@ -76,7 +76,7 @@ async fn a_cancellation_locks_the_job_first_if_the_handler_reads_from_a_snapshot
     let mut tx = pool.begin().await.unwrap();
     let (answer, ()) =
         tokio::join!(OUTBOX.cancel_job(&mut tx, JobRef::new::<pay_from_snapshot>("raced")), release);
-    assert!(matches!(answer.unwrap(), JobCancellation::TooLate(status) if status.state == JobState::Applied));
+    std::assert_matches!(answer.unwrap(), JobCancellation::TooLate(status) if status.state == JobState::Applied);
     tx.rollback().await.unwrap();
     worker.stop().await.unwrap();
 }

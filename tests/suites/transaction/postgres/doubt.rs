@@ -115,7 +115,7 @@ async fn a_timeout_is_charged_once_and_refunded_only_on_an_operators_word() {
         let mut connection = bank.database.pool.acquire().await.unwrap();
         let answer = OUTBOX.cancel_job(&mut *connection, JobRef::new::<parks>("a")).await.unwrap();
         drop(connection);
-        assert!(matches!(answer, JobCancellation::TooLate(_)), "{answer:?}");
+        std::assert_matches!(answer, JobCancellation::TooLate(_));
         assert!(bank.drop(None).await.unwrap_err().contains("--not-acted"));
         bank.drop(Some(verdict)).await.unwrap();
         assert_eq!((bank.run().await, bank.state().await), ((1, refunds), state));

@@ -368,7 +368,7 @@ async fn a_cancellation_is_too_late_for_a_call_that_its_snapshot_cannot_see() {
     )
     .await;
     let answer = OUTBOX.cancel_job(&mut transaction, handstamp::JobRef::new::<note>("a")).await.unwrap();
-    assert!(matches!(answer, handstamp::JobCancellation::TooLate(_)), "{answer:?}");
+    std::assert_matches!(answer, handstamp::JobCancellation::TooLate(_));
 }
 
 #[tokio::test]

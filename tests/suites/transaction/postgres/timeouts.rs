@@ -88,7 +88,7 @@ async fn a_lease_check_does_not_end_a_running_pass() {
         blocked(&database).await;
         observer.close().await.unwrap();
     });
-    assert!(matches!(step.unwrap(), Step::Finished(_)));
+    std::assert_matches!(step.unwrap(), Step::Finished(_));
 }
 
 #[tokio::test]

@@ -100,7 +100,7 @@ async fn an_expired_lock_is_reported_and_the_record_returns() -> Result<()> {
     let source = open(&topic, None).await?;
     let late = receive(&source).await?;
     sleep(LOCK + WAIT).await;
-    assert!(matches!(source.settle(&[&late.receipt], Settle::Ack).await[..], [Settled::Expired]));
+    std::assert_matches!(source.settle(&[&late.receipt], Settle::Ack).await[..], [Settled::Expired]);
     let again = receive(&source).await?;
     assert_eq!((&again.identity, again.deliveries), (&late.identity, Some(2)));
     assert!(is_accepted(&source, &again, Settle::Ack).await);

@@ -158,7 +158,7 @@ async fn records_deleted_before_their_delivery_are_reported_once() -> Result<()>
 
     let source = open(&topic, bookmark).await?;
     let result = source.receive(10, WAIT).await;
-    assert!(matches!(result, Err(SourceError::Lost { messages: 5, .. })), "{result:?}");
+    std::assert_matches!(result, Err(SourceError::Lost { messages: 5, .. }));
     assert_eq!(source.backlog().await?.messages, Some(2));
     assert_eq!(numbers(&take(&source, 2).await?), [8, 9]);
     topic.delete().await

@@ -188,7 +188,7 @@ async fn a_purge_or_an_expiry_between_workers_is_reported() -> Result<()> {
         let source = queue.source()?;
         source.open(&resumed).await?;
         let result = source.receive(9, HOLD).await;
-        assert!(matches!(result, Err(SourceError::Lost { messages: 3, .. })), "{verb}: {result:?}");
+        std::assert_matches!(result, Err(SourceError::Lost { messages: 3, .. }), "{verb}: {result:?}");
         queue.delete().await?;
     }
     Ok(())

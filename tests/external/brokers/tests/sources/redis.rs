@@ -235,6 +235,6 @@ async fn a_trimmed_entry_is_lost_only_with_the_worker_that_holds_it() -> Result<
         assert!(other.receive(9, WAIT).await?.is_empty());
     }
     settle(&holder, &held[..2], Settle::Ack).await;
-    assert!(matches!(other.receive(9, 5 * HOLD).await, Err(SourceError::Lost { messages: 1, .. })));
+    std::assert_matches!(other.receive(9, 5 * HOLD).await, Err(SourceError::Lost { messages: 1, .. }));
     queue.delete().await
 }

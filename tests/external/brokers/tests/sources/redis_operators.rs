@@ -44,7 +44,7 @@ async fn a_group_that_is_ahead_goes_back_unless_a_worker_reads_it() -> Result<()
     second.close().await;
     let mut of_a_copy = resumed.clone();
     of_a_copy.rereads = true;
-    assert!(matches!(second.open(&of_a_copy).await, Err(SourceError::Occupied(_))));
+    std::assert_matches!(second.open(&of_a_copy).await, Err(SourceError::Occupied(_)));
     first.close().await;
     second.open(&resumed).await?;
     let again = take(&second, 3).await?;
@@ -75,7 +75,7 @@ async fn entries_trimmed_while_the_group_was_deleted_or_renamed_are_reported() -
         resumed.group = Some(GROUP.into());
         let source = queue.source()?.group(group);
         source.open(&resumed).await?;
-        assert!(matches!(source.receive(9, WAIT).await, Err(SourceError::Lost { messages: 2, .. })));
+        std::assert_matches!(source.receive(9, WAIT).await, Err(SourceError::Lost { messages: 2, .. }));
         assert_eq!(numbers(&take(&source, 1).await?), [4]);
         queue.delete().await?;
     }

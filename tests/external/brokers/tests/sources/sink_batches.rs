@@ -80,7 +80,7 @@ async fn a_throttle_pauses_only_its_topic() {
     assert!(throttle.check("other").is_ok());
     tokio::time::advance(Duration::from_secs(1)).await;
     let held = batches::failed(&throttle.check("t").unwrap_err());
-    assert!(matches!(&held, Sent::Unknown(error) if error.contains("quota")) && !needs_reconnect(&held));
+    std::assert_matches!(&held, Sent::Unknown(error) if error.contains("quota") && !needs_reconnect(&held));
     tokio::time::advance(Duration::from_secs(1)).await;
     assert!(throttle.check("t").is_ok());
     assert!(needs_reconnect(&Sent::Unknown("timed out".into())));

@@ -311,7 +311,7 @@ mod tests {
         for theme in [Theme::PartialOutage, Theme::SwallowingTrigger, Theme::UncleanElections] {
             assert_eq!(first(theme).handler, Handler::Defaults, "{theme:?}");
         }
-        assert!(matches!(first(Theme::UncleanElections).protocol, Protocol::Eager));
+        std::assert_matches!(first(Theme::UncleanElections).protocol, Protocol::Eager);
         assert!(first(Theme::SeveralHandlers).receipts);
     }
 }

@@ -145,7 +145,7 @@ impl SweepStore for Postgres {
 
 impl Tid {
     fn parse(text: &str) -> sqlx::Result<Self> {
-        let parts = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')?.split_once(','));
+        let parts = text.strip_circumfix('(', ')').and_then(|text| text.split_once(','));
         parts
             .and_then(|(block, offset)| {
                 Some(Self { block: block.parse().ok()?, offset: offset.parse().ok()? })

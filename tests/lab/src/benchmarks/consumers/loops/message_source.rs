@@ -1,4 +1,3 @@
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
@@ -50,7 +49,7 @@ pub fn channels(task: &Task, offsets: Offsets) -> Result<Vec<MessageSource>> {
     Ok(message_sources)
 }
 
-async fn distribute(consumer: &StreamConsumer, senders: &[mpsc::Sender<Credit>]) -> Result<Infallible> {
+async fn distribute(consumer: &StreamConsumer, senders: &[mpsc::Sender<Credit>]) -> Result<!> {
     loop {
         let Ok(message) = consumer.recv().await.inspect_err(plain::report) else { continue };
         let credit = Credit::read(&message)?;

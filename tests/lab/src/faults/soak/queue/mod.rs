@@ -6,7 +6,6 @@ mod plan;
 mod supervisor;
 mod testbed;
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -63,7 +62,7 @@ async fn inject(testbed: &QueueTestbed<'_>, plan: &Plan, faults_hit: &mut usize)
     Ok(())
 }
 
-async fn trickle(testbed: &QueueTestbed<'_>) -> Result<Infallible> {
+async fn trickle(testbed: &QueueTestbed<'_>) -> Result<!> {
     loop {
         sleep(SAMPLE_INTERVAL).await;
         testbed.publish(5, 0).await?;
@@ -83,7 +82,7 @@ async fn recover(testbed: &QueueTestbed<'_>) -> Result<()> {
     Ok(())
 }
 
-async fn watch_readiness(testbed: &QueueTestbed<'_>, violations: &mut u64) -> Result<Infallible> {
+async fn watch_readiness(testbed: &QueueTestbed<'_>, violations: &mut u64) -> Result<!> {
     let mut last = (Progress::default(), Instant::now());
     loop {
         sleep(SAMPLE_INTERVAL).await;

@@ -1,6 +1,5 @@
 //! Restarts one worker whenever it exits.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -45,7 +44,7 @@ impl Supervisor {
         Ok(found.map(|line| format!("false alarm: {line}")))
     }
 
-    pub async fn run(&self, command: impl Fn() -> Command) -> Result<Infallible> {
+    pub async fn run(&self, command: impl Fn() -> Command) -> Result<!> {
         loop {
             let log = File::options().create(true).append(true).open(&self.log)?;
             let mut worker = command().stdout(Stdio::piped()).stderr(log).kill_on_drop(true).spawn()?;

@@ -1,6 +1,5 @@
 //! The queue and the workers of one seed, and the faults that hit them.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -70,7 +69,7 @@ impl<'a> QueueTestbed<'a> {
         self.supervisors().filter_map(|worker| worker.broker_link.as_ref()).chain(self.broker.shared_links())
     }
 
-    pub async fn supervise(&self) -> Result<Infallible> {
+    pub async fn supervise(&self) -> Result<!> {
         let running = self
             .workers
             .iter()
