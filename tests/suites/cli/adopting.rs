@@ -58,7 +58,7 @@ async fn adopting_a_legacy_table_applies_nothing_twice() {
     let copied = sqlx::query(COPY).execute(pool).await.expect("it runs as written");
     assert_eq!(copied.rows_affected(), 4);
     let cli = CliRunner::on(&database.url()).and_kafka();
-    cli.paste(&reason, "handstamp progress adopt", "").await.done();
+    cli.paste(&reason, "handstamp progress adopt", "--yes").await.done();
     let done = worker.until_done(4).await;
     worker.stop().await.expect("a clean stop");
     let became: Vec<_> = done.iter().map(|(position, disposition)| (position.offset, *disposition)).collect();

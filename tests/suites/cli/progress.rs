@@ -44,7 +44,7 @@ async fn progress_is_listed_with_kafka_offsets() {
     topic.commit_offset(&group, 0, 1).await;
     register(database.pool(), "position", &group, topic.name()).await.expect("it is new");
     let cli = CliRunner::on(&database.url()).and_kafka();
-    cli.run(["progress", "adopt", CONSUMER, "--topic", topic.name()]).await.done();
+    cli.run(["progress", "adopt", CONSUMER, "--topic", topic.name(), "--yes"]).await.done();
     let document = cli.json(["progress", "list", "--json"]).await;
     let log = json!({ "low": 0, "high": 3 });
     let kafka = json!({ "committed": 1, "log": log, "same_topic": true, "lag": 2, "behind_transaction": 0 });

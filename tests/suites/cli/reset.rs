@@ -136,7 +136,7 @@ async fn the_suggested_reset_resumes_after_unknown_progress() {
     fixture.topic.commit_offset(&fixture.group, 0, 3).await;
     let mut worker = fixture.start();
     let reason = refused(&mut worker).await;
-    fixture.cli.paste(&reason, "handstamp progress adopt", "").await.done();
+    fixture.cli.paste(&reason, "handstamp progress adopt", "--yes").await.done();
     assert_eq!(started(&mut worker).await, 3);
     assert_eq!(offsets(&worker.until_done(1).await), [(3, Applied)]);
     worker.stop().await.expect("a clean stop");
@@ -159,16 +159,22 @@ async fn the_suggested_reset_rereads_a_recreated_topic() {
 }
 
 #[tokio::test]
-async fn adopting_over_existing_progress_requires_yes() {
+async fn adopting_requires_yes() {
     let fixture = ResetFixture::new(4).await;
     fixture.topic.commit_offset(&fixture.group, 0, 3).await;
     register(fixture.database.pool(), r#"header("event_id")"#, &fixture.group, fixture.topic.name())
         .await
         .expect("it is new");
     let topic = fixture.topic.name();
+    let preview = async || {
+        let run = fixture.cli.run(["progress", "adopt", CONSUMER, "--topic", topic]).await;
+        assert!(run.refused().contains("add --yes") && run.stdout.contains("new offset"), "{run:?}");
+    };
+    preview().await;
+    assert_eq!(fixture.cli.json(["progress", "list", "--json"]).await, serde_json::json!([]));
+
     fixture.cli.run(["progress", "reset", CONSUMER, "--topic", topic, "--to-start", "--yes"]).await.done();
-    let run = fixture.cli.run(["progress", "adopt", CONSUMER, "--topic", topic]).await;
-    assert!(run.done().contains("no changes made"), "{run:?}");
+    preview().await;
     assert_eq!(fixture.next().await, 0);
     fixture.cli.run(["progress", "adopt", CONSUMER, "--topic", topic, "--yes"]).await.done();
     assert_eq!(fixture.next().await, 3);

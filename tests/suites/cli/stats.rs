@@ -96,7 +96,7 @@ async fn lag_is_shown_with_brokers() {
     topic.commit_offset(&group, 1, 1).await;
     register(database.pool(), "message_key", &group, topic.name()).await.expect("it is new");
     let cli = CliRunner::on(&database.url()).and_kafka();
-    cli.run(["progress", "adopt", CONSUMER, "--topic", topic.name()]).await.done();
+    cli.run(["progress", "adopt", CONSUMER, "--topic", topic.name(), "--yes"]).await.done();
     let document = cli.json(["stats", "--json"]).await;
     let lag = |partition: usize| document[0]["progress"][partition]["lag"].clone();
     assert_eq!((lag(0), lag(1)), (json!(2), json!(1)), "{document}");

@@ -130,7 +130,7 @@ async fn require_handed_over<DB: Store>(
             return Err(CliError::failed(format!(
                 "`{name}` has not caught up with group `{group}` on topic `{topic}`; start its workers with their \
                  `Predecessor`, check `handstamp doctor` for halted partitions, and run the command again. To switch \
-                 with a stop instead, run `handstamp progress adopt {name} --topic {topic} --group {} --yes` first",
+                 with a stop instead, run `handstamp progress adopt {name} --topic {topic} --group {}` first",
                 Word(group)
             )));
         }

@@ -11,7 +11,7 @@ use handstamp_kafka::Admin;
 
 /// Copy a consumer group's committed offsets from Kafka to the database
 ///
-/// If the offsets come from a consumer that ran without handstamp, run `consumers import` first.
+/// The consumer then skips the records before them. If the offsets come from a consumer that ran without handstamp, run `consumers import` first.
 #[derive(Debug, Args)]
 pub(crate) struct Adopt {
     /// Consumer name
@@ -24,7 +24,7 @@ pub(crate) struct Adopt {
     group: Option<String>,
     #[command(flatten)]
     brokers: Brokers,
-    /// Overwrite stored offsets that differ
+    /// Apply the change instead of previewing it
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -53,7 +53,10 @@ impl database::Command for Adopt {
         }
         let plan = Plan::new(pool, &consumer, &topic, &log, committed).await?;
         plan.require_own_records(pool).await?;
-        let otherwise = "no changes made: the stored offsets differ; add --yes to overwrite them";
-        plan.execute(pool, yes || !plan.overwrites(), otherwise, format).await
+        plan.execute(pool, yes, "no changes made", format).await?;
+        // A script that adopts must not appear to succeed.
+        yes.ok_or_else(|| {
+            CliError::failed("the records before these offsets would be skipped; add --yes to confirm")
+        })
     }
 }

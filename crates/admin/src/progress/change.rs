@@ -51,16 +51,6 @@ impl<'a> Plan<'a> {
         Ok(Self { consumer, changes: changes.collect() })
     }
 
-    /// Returns whether the plan would overwrite a row that has a different offset, topic id or cluster id.
-    pub(super) fn overwrites(&self) -> bool {
-        self.changes.iter().any(|change| {
-            change
-                .before
-                .as_ref()
-                .is_some_and(|before| before.next != change.next || !change.is_same_log(before))
-        })
-    }
-
     /// Returns each row of the current log that would not move forward, with its new offset.
     pub(super) fn rewinds(&self) -> impl Iterator<Item = (&Progress, i64)> {
         self.changes.iter().filter_map(|change| {

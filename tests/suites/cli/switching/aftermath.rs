@@ -123,7 +123,7 @@ async fn a_printed_command_quotes_the_group() {
     let worker = shop.builder().consume::<bill>(shop.topic.name());
     let mut worker =
         Running::start(worker.replaces(Predecessor::new(&*shop.group).claim::<bill>(BILLING_CLAIM)));
-    shop.cli.paste(&halt(&mut worker).await, "handstamp progress adopt", "").await.done();
+    shop.cli.paste(&halt(&mut worker).await, "handstamp progress adopt", "--yes").await.done();
     assert_eq!(shop.count("handstamp.progress WHERE next = 5").await, 1);
     worker.stop().await.expect("a clean stop");
 }

@@ -93,7 +93,7 @@ async fn a_table_that_has_pruned_every_committed_id_needs_an_operator() {
     let mut worker = shop.start_switching();
     let reason = halts(&mut worker).await;
     for consumer in ["billing", "counters"] {
-        shop.cli.paste(&reason, &format!("handstamp progress adopt {consumer}"), "").await.done();
+        shop.cli.paste(&reason, &format!("handstamp progress adopt {consumer}"), "--yes").await.done();
     }
     shop.assert_exact(30).await;
     worker.stop().await.expect("a clean stop");
@@ -111,8 +111,10 @@ async fn ids_that_are_missing_after_a_rollback_need_an_operator() {
         let reason = halts(&mut worker).await;
         for consumer in ["billing", "counters"] {
             assert!(reason.contains("its table lacks") && reason.contains("evt-30"), "{reason}");
-            let (command, extra) = (format!("handstamp progress {command} {consumer}"), ["--yes", ""]);
-            shop.cli.paste(&reason, &command, extra[usize::from(was_applied)]).await.done();
+            shop.cli
+                .paste(&reason, &format!("handstamp progress {command} {consumer}"), "--yes")
+                .await
+                .done();
         }
         shop.assert_exact(50).await;
         worker.stop().await.expect("a clean stop");
@@ -211,7 +213,7 @@ async fn a_refused_claim_can_be_given_up_for_a_switch_with_a_stop() {
     refusal(shop.worker().replaces(broken)).await;
     for consumer in ["billing", "counters"] {
         let refused = shop.follow_page("end-switch", consumer).await;
-        shop.cli.paste(refused.refused(), "handstamp progress adopt", "").await.done();
+        shop.cli.paste(refused.refused(), "handstamp progress adopt", "--yes").await.done();
     }
     end_switch(&shop).await;
     let worker = Running::start(shop.worker());

@@ -45,7 +45,7 @@ pub enum SwitchRefusal<'a> {
     #[error(
         "group `{group}` has committed offsets past `{consumer}`, but its table lacks {example}, the first id in \
          between. If it applied those records and has pruned their ids, skip them with \
-         `handstamp progress adopt {consumer} --topic {topic} --group {} --yes`. If it did not apply that record, \
+         `handstamp progress adopt {consumer} --topic {topic} --group {}`. If it did not apply that record, \
          apply each of this partition's missing ids with \
          `handstamp progress reset {consumer} --topic {topic} --partition {partition} --to {next}`",
         Word(group)
