@@ -18,12 +18,12 @@ pub struct Copies {
 pub struct DeadLetter {
     partition: i32,
     offset: i64,
-    key: Option<Vec<u8>>,
-    payload: Option<Vec<u8>>,
+    /// The key and the payload, unless they are erased.
+    contents: Option<[Option<Vec<u8>>; 2]>,
 }
 
-/// Partition, offset, key and payload.
-type Columns = (i32, i64, Option<Vec<u8>>, Option<Vec<u8>>);
+/// Partition, offset, key, payload and whether those are erased.
+type Columns = (i32, i64, Option<Vec<u8>>, Option<Vec<u8>>, bool);
 
 impl Copies {
     /// Refers to a topic's dead-letter topic, which the caller must create.
@@ -35,15 +35,20 @@ impl Copies {
         &self.topic
     }
 
-    /// Reads the dead letters that must be copied. Those that only wait for another message are not.
+    /// Reads the dead letters that must have a copy. Those that only wait for another message get none, nor do those that
+    /// apply first. One that has applied since its copy is erased.
     pub async fn letters(&self, connection: &mut PgConnection) -> sqlx::Result<BTreeSet<DeadLetter>> {
         let rows: Vec<Columns> = sqlx::query_as(
-            r#"SELECT partition, "offset", message_key, payload FROM handstamp.dead_letters
-               WHERE reason NOT IN ('blocked', 'early')"#,
+            r#"SELECT partition, "offset", message_key, payload, erased_at IS NOT NULL FROM handstamp.dead_letters
+               WHERE reason NOT IN ('blocked', 'early') AND (erased_at IS NULL OR relayed_at IS NOT NULL)"#,
         )
         .fetch_all(connection)
         .await?;
-        let letter = |(partition, offset, key, payload)| DeadLetter { partition, offset, key, payload };
+        let letter = |(partition, offset, key, payload, is_erased): Columns| DeadLetter {
+            partition,
+            offset,
+            contents: (!is_erased).then_some([key, payload]),
+        };
         Ok(rows.into_iter().map(letter).collect())
     }
 
@@ -52,7 +57,11 @@ impl Copies {
         let deadline = Instant::now() + LIMIT;
         loop {
             let records = self.topic.read_all().await;
-            let copies: BTreeSet<_> = records.into_iter().filter_map(DeadLetter::of_copy).collect();
+            let copies: BTreeSet<_> = records
+                .into_iter()
+                .filter_map(DeadLetter::of_copy)
+                .flat_map(|copy| [DeadLetter { contents: None, ..copy }, copy])
+                .collect();
             let Some(first) = letters.difference(&copies).next() else { return Ok(()) };
             if Instant::now() > deadline {
                 let missing = letters.difference(&copies).count();
@@ -76,7 +85,7 @@ impl DeadLetter {
         };
         let (partition, offset) = (worker_event("handstamp_partition")?, worker_event("handstamp_offset")?);
         let partition = i32::try_from(partition).ok()?;
-        Some(Self { partition, offset, key: record.key, payload: record.payload })
+        Some(Self { partition, offset, contents: Some([record.key, record.payload]) })
     }
 }
 
