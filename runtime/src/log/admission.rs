@@ -15,7 +15,7 @@ use handstamp_flow::start::Refusal;
 use handstamp_flow::{NextOffset, TopicPartition};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::consumers::{in_shell, progress};
-use handstamp_inbox::status::heartbeats;
+use handstamp_inbox::status::heartbeats::{self, Heartbeat};
 use handstamp_kafka::{LookupError, MetadataClient, spawn_detached};
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -67,36 +67,41 @@ impl<DB: Store> StartResolver<DB> {
             (offset, row.map(|row| NextOffset(row.passed)))
         };
         let offsets = GroupOffsets::compare(&committed.iter().map(with_row).collect::<Vec<_>>());
-        let heartbeats = heartbeats::latest(&self.pool).await?.into_iter();
-        let members = heartbeats.filter(|beat| beat.reads_in(&self.group));
-        // An age is the difference of two times in whole seconds.
-        let heartbeat_age =
-            members.map(|beat| Duration::from_secs(beat.age.max(0).unsigned_abs() + 1).into()).min();
+        let heartbeats = heartbeats::latest(&self.pool).await?;
+        let [heartbeat_age, exit_age] = [Heartbeat::reads_in, Heartbeat::has_left].map(|is_of_group| {
+            let beats = heartbeats.iter().filter(|beat| is_of_group(beat, &self.group));
+            // An age is the difference of two times in whole seconds.
+            beats.map(|beat| Duration::from_secs(beat.age.max(0).unsigned_abs() + 1).into()).min()
+        });
         let is_static = self.kafka.is_static_member();
-        Ok(match (Evidence { offsets, heartbeat_age, waited: waited.into(), is_static }).admission() {
-            Admission::Join => Verdict::Join,
-            Admission::JoinIfVacant => match vacancy.observe(waited.into(), self.has_members().await) {
-                Members::Gone => Verdict::Join,
-                Members::Unexplained => Verdict::Wait,
-                Members::Foreign => {
-                    Verdict::Refused(tps.into_iter().map(|tp| (tp, self.occupied())).collect())
+        Ok(
+            match (Evidence { offsets, heartbeat_age, exit_age, waited: waited.into(), is_static })
+                .admission()
+            {
+                Admission::Join => Verdict::Join,
+                Admission::JoinIfVacant => match vacancy.observe(waited.into(), self.has_members().await) {
+                    Members::Gone => Verdict::Join,
+                    Members::Unexplained => Verdict::Wait,
+                    Members::Foreign => {
+                        Verdict::Refused(tps.into_iter().map(|tp| (tp, self.occupied())).collect())
+                    }
+                },
+                Admission::StayOut => {
+                    // After an operator has set the other offsets, a partition without one would look like an added one.
+                    if let Err(error) = self.read_with_first_rows(&tps).await {
+                        debug!(%error, "failed to create the first progress rows");
+                    }
+                    let refusal = |(tp, committed): (TopicPartition, NextOffset)| {
+                        let (topic, consumer) = (
+                            self.topics.name(tp).to_string(),
+                            self.handlers.consumer(tp.topic).name().to_owned(),
+                        );
+                        (tp, Refusal::UnknownProgress { topic, consumer, committed }.to_string())
+                    };
+                    Verdict::Refused(committed.into_iter().map(refusal).collect())
                 }
             },
-            Admission::StayOut => {
-                // After an operator has set the other offsets, a partition without one would look like an added one.
-                if let Err(error) = self.read_with_first_rows(&tps).await {
-                    debug!(%error, "failed to create the first progress rows");
-                }
-                let refusal = |(tp, committed): (TopicPartition, NextOffset)| {
-                    let (topic, consumer) = (
-                        self.topics.name(tp).to_string(),
-                        self.handlers.consumer(tp.topic).name().to_owned(),
-                    );
-                    (tp, Refusal::UnknownProgress { topic, consumer, committed }.to_string())
-                };
-                Verdict::Refused(committed.into_iter().map(refusal).collect())
-            }
-        })
+        )
     }
 
     /// Returns whether members read the topics, if the broker tells.

@@ -38,6 +38,8 @@ pub struct Evidence {
     pub offsets: GroupOffsets,
     /// The most time that can have passed since a live worker of this database reported partitions of the group.
     pub heartbeat_age: Option<Millis>,
+    /// The same since one that had read in the group exited. A short-lived worker reports nothing else.
+    pub exit_age: Option<Millis>,
     /// How long this worker has been waiting.
     pub waited: Millis,
     /// Whether it is a static member. Those stay in the group while their processes restart.
@@ -65,7 +67,11 @@ impl Evidence {
             // A recent copy has the original's heartbeats, so only a later one counts.
             GroupOffsets::Ahead => self.heartbeat_age.is_some_and(|age| age <= self.waited),
         };
-        if is_own { Admission::Join } else { Admission::JoinIfVacant }
+        if is_own || self.exit_age.is_some_and(|age| age <= self.waited) {
+            Admission::Join
+        } else {
+            Admission::JoinIfVacant
+        }
     }
 }
 
@@ -153,9 +159,33 @@ mod tests {
             ("a restore, or an old copy", Ahead, None, false, JoinIfVacant),
             ("an empty database", Unknown, Some(5), true, StayOut),
         ] {
-            let evidence =
-                Evidence { offsets, heartbeat_age: age.map(Millis), waited: Millis(10), is_static };
+            let evidence = Evidence {
+                offsets,
+                heartbeat_age: age.map(Millis),
+                exit_age: None,
+                waited: Millis(10),
+                is_static,
+            };
             assert_eq!(evidence.admission(), expected, "{situation}");
         }
+    }
+
+    #[test]
+    fn a_member_that_exits_during_the_wait_accounts_for_the_others() {
+        let admission = |offsets, age| {
+            Evidence {
+                offsets,
+                heartbeat_age: None,
+                exit_age: Some(Millis(age)),
+                waited: Millis(10),
+                is_static: false,
+            }
+            .admission()
+        };
+        assert_eq!(
+            [admission(Covered, 5), admission(Ahead, 5), admission(Unknown, 5)],
+            [Join, Join, StayOut]
+        );
+        assert_eq!(admission(Covered, 25), JoinIfVacant, "a copy has the original's earlier exits");
     }
 }

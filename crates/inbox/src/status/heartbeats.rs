@@ -32,7 +32,7 @@ pub struct WorkerStatus {
     pub exited: bool,
     /// The error that shut it down.
     pub error: Option<String>,
-    /// The consumer's Kafka group.
+    /// The consumer's Kafka group. A worker that has exited names it only if it has read there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
     /// Whether the worker is no member of that group.
@@ -143,6 +143,12 @@ impl Heartbeat {
     pub fn reads_in(&self, group: &str) -> bool {
         let WorkerStatus { group: own, is_outside, partitions, .. } = &self.status;
         self.is_live() && !is_outside && !partitions.is_empty() && own.as_deref() == Some(group)
+    }
+
+    /// Returns whether the worker has exited after reading in this Kafka group.
+    #[must_use]
+    pub fn has_left(&self, group: &str) -> bool {
+        self.status.exited && self.status.group.as_deref() == Some(group)
     }
 }
 

@@ -78,6 +78,11 @@ impl Health {
         self.state().report(Instant::now())
     }
 
+    /// Returns whether the worker has ever read a partition as a member of this group.
+    pub(crate) fn has_read(&self, group: &str) -> bool {
+        self.state().has_read(group)
+    }
+
     #[doc(hidden)]
     pub fn update(&self, update: impl FnOnce(&mut State)) {
         update(&mut self.state());

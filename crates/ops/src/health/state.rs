@@ -72,6 +72,8 @@ struct Group {
     /// Whether the first assignment's start offsets are resolved. Partitions opened later do not make the
     /// worker unready.
     settled: bool,
+    /// Whether the worker has ever read a partition as a member.
+    has_read: bool,
     /// The error of the last start offset lookup, if it failed.
     lookup: Option<String>,
     partitions: BTreeMap<(Arc<str>, i32), Stage>,
@@ -171,7 +173,12 @@ impl State {
     pub fn reading(&mut self, group: &str, topic: &Arc<str>, partition: i32) {
         self.update_group(group, |group| {
             group.partitions.insert((Arc::clone(topic), partition), Stage::Reading);
+            group.has_read = true;
         });
+    }
+
+    pub(super) fn has_read(&self, group: &str) -> bool {
+        self.groups.get(group).is_some_and(|group| group.has_read)
     }
 
     #[doc(hidden)]

@@ -123,9 +123,14 @@ impl<DB: Store> MaintenanceTask for Heartbeat<DB> {
         let Some(Problem::Stopping { error }) = self.health.report().problems.into_iter().next() else {
             return;
         };
-        let status =
-            WorkerStatus { exited: true, error: error.as_ref().map(truncate), ..WorkerStatus::default() };
-        if !matches!(timeout(FINAL_WRITE_TIMEOUT, self.write(|_| status.clone())).await, Ok(Ok(()))) {
+        let health = self.health.clone();
+        let status = |scope: &ConsumerScope| WorkerStatus {
+            exited: true,
+            error: error.as_ref().map(truncate),
+            group: scope.group.as_deref().filter(|group| health.has_read(group)).map(str::to_owned),
+            ..WorkerStatus::default()
+        };
+        if !matches!(timeout(FINAL_WRITE_TIMEOUT, self.write(status)).await, Ok(Ok(()))) {
             debug!("the final heartbeat failed");
         }
     }
