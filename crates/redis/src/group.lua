@@ -175,6 +175,9 @@ local function rewind(resume, is_occupied)
   if precedes(earlier, position) then redis.call('HSET', state, 'delivered', position) end
 end
 
+-- Reads nothing, which shows that this consumer is alive. Before Redis 7.2, finding no new entry does not.
+local function show_life() redis.call('XREADGROUP', 'GROUP', group, consumer, 'COUNT', 1, 'STREAMS', stream, BEYOND_ALL) end
+
 local operations = {}
 
 -- Returns the epoch, which changes when the group is recreated, or nil if the stream is missing.
@@ -275,6 +278,7 @@ function operations.read()
     if not reply then break end
     add(reply[1][2])
   end
+  if #entries == 0 then show_life() end
   local unread_lost, position = count_lost(from, #entries - claimed)
   return { entries, claimed, lost + unread_lost, position, cursor, takes_over and 1 or 0 }
 end
@@ -286,8 +290,8 @@ end
 -- Returns, for each id, whether this consumer still holds it.
 function operations.extend()
   if redis.call('GET', lease) == consumer then redis.call('PEXPIRE', lease, hold) end
-  -- Reading nothing shows that this consumer is alive, even if all its entries are trimmed.
-  redis.call('XREADGROUP', 'GROUP', group, consumer, 'COUNT', 1, 'STREAMS', stream, BEYOND_ALL)
+  -- All its entries may be trimmed.
+  show_life()
   local held = {}
   for i = FIRST_ARGUMENT, #ARGV do
     local id = ARGV[i]

@@ -53,6 +53,23 @@ async fn a_group_that_is_ahead_goes_back_unless_a_worker_reads_it() -> Result<()
     queue.delete().await
 }
 
+/// Before Redis 7.2, a read that finds nothing is no sign of life.
+#[tokio::test]
+async fn a_copy_does_not_take_a_group_whose_reader_has_nothing_to_read() -> Result<()> {
+    let queue = RedisQueue::create().await?;
+    let (first, mut of_a_copy) = process(&queue).await?;
+    settle(&first, &take(&first, 3).await?, Settle::Ack).await;
+    let mut resumed = demand();
+    resumed.bookmark = first.backlog().await?.bookmark;
+    first.close().await;
+    let quiet = queue.source()?;
+    quiet.open(&resumed).await?;
+    assert!(quiet.receive(1, WAIT).await?.is_empty());
+    of_a_copy.rereads = true;
+    std::assert_matches!(queue.source()?.open(&of_a_copy).await, Err(SourceError::Occupied(_)));
+    queue.delete().await
+}
+
 #[tokio::test]
 async fn a_deliberate_rewind_is_kept() -> Result<()> {
     let queue = RedisQueue::create().await?;
