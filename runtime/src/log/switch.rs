@@ -10,7 +10,7 @@ use super::start::{StartResolver, StartState};
 use super::start_error::StartError;
 use handstamp_flow::start::Refusal;
 use handstamp_flow::switch::{
-    Entry, Gap, NewTopic, Sampled, Stage, SwitchRefusal, gap, has_returned, unexplained,
+    Entry, Gap, NewTopic, Proof, Sampled, Stage, SwitchRefusal, gap, has_returned, proof, unexplained,
 };
 use handstamp_flow::truncation::LogRange;
 use handstamp_flow::{NextOffset, TopicPartition};
@@ -20,6 +20,7 @@ use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::consumers;
 use handstamp_inbox::consumers::progress::{self, Progress, moves};
 use handstamp_inbox::consumers::switches::{self, Switch};
+use handstamp_inbox::db;
 use handstamp_inbox::failure::FailureKind;
 use handstamp_kafka::{Admin, spawn_detached};
 
@@ -81,6 +82,9 @@ impl<DB: Store> StartResolver<DB> {
                 offsets
             }
         };
+        if let Some(halt) = self.prove_claim(topic, switches).await? {
+            return Ok(Some(halt));
+        }
         let (topic_id, mut rows) = (read.identity(topic)?.topic_id, Vec::new());
         for (&partition, &offset) in &offsets {
             let tp = TopicPartition { topic, partition };
@@ -134,12 +138,7 @@ impl<DB: Store> StartResolver<DB> {
             other_group =
                 other_group.or((!self.offsets_of(other, partitions).await?.is_empty()).then_some(other));
         }
-        let claim_of =
-            |id| switches.iter().find(|switch| switch.consumer == id && switch.is_open)?.claim.as_ref();
-        let mut others = consumers
-            .iter()
-            .filter(|other| other.id != id && other.topics.iter().any(|known| known == topic));
-        let rival = others.find(|other| claim_of(other.id).is_some() && claim_of(other.id) == claim_of(id));
+        let rival = rival(handler, topic, switches, &consumers);
         let facts = NewTopic {
             stage,
             claims: handler.predecessor().is_some(),
@@ -155,8 +154,21 @@ impl<DB: Store> StartResolver<DB> {
                 if let Some(claim) = handler.predecessor().filter(|_| stage == Stage::Ended) {
                     claim.reopen(&self.pool, id).await?;
                 }
-                let refusal = self.check_sample(handler, group, first, &offsets).await?;
-                return Ok(if refusal.is_some() { Break(refusal) } else { Continue(offsets) });
+                let sample = match self.sample(first, &offsets).await? {
+                    Continue(sample) => sample,
+                    Break(halt) => return Ok(Break(Some(halt))),
+                };
+                if let Some(example) = unexplained(&sample) {
+                    return Ok(Break(Some(
+                        SwitchRefusal::UnknownIds { consumer, topic, group, example }.to_string(),
+                    )));
+                }
+                if let Some(claim) = handler.predecessor()
+                    && !switches::has_read(&self.pool, id).await?
+                {
+                    claim.mark_proved(&self.pool, id).await?;
+                }
+                return Ok(Continue(offsets));
             }
             Entry::UnknownProgress => {
                 let (topic, consumer, committed) =
@@ -164,24 +176,52 @@ impl<DB: Store> StartResolver<DB> {
                 return Ok(Break(Some(Refusal::UnknownProgress { topic, consumer, committed }.to_string())));
             }
             Entry::NoOffsets => SwitchRefusal::NoOffsets { consumer, topic, group },
-            Entry::SharedClaim => {
-                SwitchRefusal::SharedClaim { consumer, other: rival.map_or("", |rival| &rival.name) }
-            }
+            Entry::SharedClaim => SwitchRefusal::SharedClaim { consumer, other: rival.unwrap_or_default() },
             Entry::NoClaim => SwitchRefusal::NoClaim { consumer, topic, group: other_group.unwrap_or(group) },
             Entry::OnlyImported => SwitchRefusal::OnlyImported { consumer, topic },
         };
         Ok(Break(Some(refusal.to_string())))
     }
 
-    /// Returns why the handler cannot take over from `group`, if its claim does not find the ids that the group committed last.
-    async fn check_sample(
+    /// Samples every topic of a handler that has read under another claim, or without one. Returns why this one halts, if it does.
+    async fn prove_claim(&self, topic: u16, switches: &[Switch]) -> Result<Option<String>, StartError> {
+        let (handler, id) = (self.handlers.consumer(topic), self.handlers.id(topic));
+        let Some(claim) = handler.predecessor().filter(|claim| !claim.is_proved()) else { return Ok(None) };
+        // Another worker may have proved it since, or an operator may have chosen the offsets.
+        claim.register(&self.pool, id).await?;
+        if claim.is_proved() {
+            return Ok(None);
+        }
+        let (consumer, group, consumers) =
+            (handler.name(), &*claim.group, consumers::list(&self.pool).await?);
+        let mut samples = Vec::new();
+        for (topic, _) in (0..).zip(self.handlers.ids()).filter(|(_, other)| *other == id) {
+            let first = TopicPartition { topic, partition: 0 };
+            if let Some(other) = rival(handler, self.topics.name(first), switches, &consumers) {
+                return Ok(Some(SwitchRefusal::SharedClaim { consumer, other }.to_string()));
+            }
+            let offsets = self.offsets_of(group, &self.broker.partitions(topic).await?).await?;
+            match self.sample(first, &offsets).await? {
+                Continue(sample) => samples.push(sample),
+                Break(halt) => return Ok(Some(halt)),
+            }
+        }
+        let has_former = switches.iter().any(|switch| switch.consumer == id && switch.claim.is_some());
+        let refusal = match proof(&samples, has_former) {
+            Proof::Passed => return Ok(claim.mark_proved(&self.pool, id).await.map(|()| None)?),
+            Proof::Missing(example) => SwitchRefusal::ChangedClaim { consumer, group, example },
+            Proof::NoSample => SwitchRefusal::UntestedClaim { consumer, group },
+        };
+        Ok(Some(refusal.to_string()))
+    }
+
+    /// Looks up the ids that the predecessor committed last in each partition, unless the table and the key disagree on one.
+    async fn sample(
         &self,
-        handler: &Consumer<DB>,
-        group: &str,
         first: TopicPartition,
         offsets: &GroupOffsets,
-    ) -> Result<Option<String>, StartError> {
-        let (consumer, topic) = (handler.name(), &**self.topics.name(first));
+    ) -> Result<ControlFlow<String, Vec<Vec<Sampled<String>>>>, StartError> {
+        let handler = self.handlers.consumer(first.topic);
         let tps: Vec<_> = offsets.keys().map(|&partition| TopicPartition { partition, ..first }).collect();
         let (check, logs) = (self.log_check(), self.broker.log_ranges(tps.clone()).await);
         let mut sample = Vec::new();
@@ -190,7 +230,7 @@ impl<DB: Store> StartResolver<DB> {
             for message in check.messages(tp, (offset - SAMPLE).max(low)..offset.min(high)).await? {
                 match predecessor::look_up(&self.pool, handler, &message).await {
                     Err(failure) if failure.kind() == FailureKind::Handler => {
-                        return Ok(Some(failure.to_string()));
+                        return Ok(Break(failure.to_string()));
                     }
                     id => ids.extend(id?.map(|(id, is_found)| Sampled {
                         id,
@@ -201,8 +241,7 @@ impl<DB: Store> StartResolver<DB> {
             }
             sample.push(ids);
         }
-        Ok(unexplained(&sample)
-            .map(|example| SwitchRefusal::UnknownIds { consumer, topic, group, example }.to_string()))
+        Ok(Continue(sample))
     }
 
     /// Returns why a partition halts, if a handler would read records that its predecessor may have applied without a
@@ -296,4 +335,23 @@ impl<DB: Store> StartResolver<DB> {
         let refused = |error: String| StartError::Predecessor(error.replace("group: grant READ", DENIED));
         offsets.unwrap_or_else(|panic| Err(panic.to_string())).map_err(refused)
     }
+}
+
+/// Returns another consumer of the topic whose open switch has this handler's claim.
+fn rival<'a, DB: Store>(
+    handler: &Consumer<DB>,
+    topic: &str,
+    switches: &[Switch],
+    consumers: &'a [db::Consumer],
+) -> Option<&'a str> {
+    let claim = handler.predecessor()?.statement();
+    let has_claim = |id| {
+        switches
+            .iter()
+            .any(|switch| switch.consumer == id && switch.is_open && switch.claim.as_deref() == Some(claim))
+    };
+    let reads = |other: &db::Consumer| {
+        other.name != handler.name() && other.topics.iter().any(|known| known == topic)
+    };
+    consumers.iter().find(|other| reads(other) && has_claim(other.id)).map(|other| &*other.name)
 }

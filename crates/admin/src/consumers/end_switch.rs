@@ -18,6 +18,8 @@ use handstamp_inbox::consumers::{self, progress};
 use handstamp_inbox::db::Consumer;
 use handstamp_kafka::{Admin, MetadataClient, PartitionLog};
 
+const UNCOMPARED: &str = "warning: the old table cannot be read, so an event whose id was not imported applies again if it is resent\n";
+
 /// Import a predecessor's ids, so that its table and the `Predecessor` can go
 ///
 /// It imports exactly the ids that the handler's claim finds, so its role must be able to run that. It refuses while the predecessor runs, or is ahead of this consumer.
@@ -25,8 +27,8 @@ use handstamp_kafka::{Admin, MetadataClient, PartitionLog};
 pub(crate) struct EndSwitch {
     /// Consumer name
     name: String,
-    /// Import nothing, because the table is lost or `consumers import` has run; an event that only the predecessor applied,
-    /// and that was not imported, is applied again if it is resent or replayed
+    /// Import nothing, because the table is lost or `consumers import` has run. It refuses while the table has ids that were not
+    /// imported; if the table is lost, their events are applied again when they are resent or replayed
     #[arg(long)]
     without_ids: bool,
     #[command(flatten)]
@@ -60,6 +62,17 @@ impl database::Command for EndSwitch {
         }
         let offsets = require_handed_over(pool, &kafka, &consumer, group).await?;
         let query = query?;
+        let is_complete = match claim {
+            Some(claim) => !without_ids || require_imported(pool, &consumer, claim).await?,
+            None if without_ids => false,
+            None => {
+                return Err(CliError::failed(format!(
+                    "no worker has proved a claim of `{name}`, so its ids are unknown. Deploy a claim that finds them, or \
+                     import them with `handstamp consumers import` and add --without-ids"
+                )));
+            }
+        };
+        let caveat = if is_complete { "" } else { UNCOMPARED };
         if old_table::has_respelled_ids(pool, consumer.id).await? {
             return Err(CliError::failed(format!(
                 "`{name}` has parked events whose ids the table spells differently; change its key as their errors say, and \
@@ -68,7 +81,7 @@ impl database::Command for EndSwitch {
         }
         if !yes {
             let preview = format!(
-                "group `{group}` has stopped, and `{name}` has caught up with it. Once the switch has ended and \
+                "{caveat}group `{group}` has stopped, and `{name}` has caught up with it. Once the switch has ended and \
                  the `Predecessor` is removed, that consumer would apply events twice; no changes made, add --yes to confirm"
             );
             return format.print(preview, &document(false));
@@ -86,10 +99,28 @@ impl database::Command for EndSwitch {
         }
         switches::end(pool, &consumer, group).await?;
         let sentence = format!(
-            "{imported}The switch of `{name}` has ended. Before you remove the `Predecessor`, drop or fence the table of \
+            "{caveat}{imported}The switch of `{name}` has ended. Before you remove the `Predecessor`, drop or fence the table of \
              group `{group}`, so that its consumer cannot run again"
         );
         format.print(sentence, &document(true))
+    }
+}
+
+/// Checks that the inbox has every id that the claim finds. Returns `false` if the table cannot tell.
+async fn require_imported<DB: Store>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    claim: &str,
+) -> Result<bool, CliError> {
+    let Some(query) = OldTable::new(claim).stored_ids(pool).await? else { return Ok(false) };
+    match consumers::import::count_missing(pool, consumer, &query).await? {
+        0 => Ok(true),
+        missing => Err(CliError::failed(format!(
+            "`{}` lacks {missing} event key(s) for ids that the old table still has, so a resend would apply again. Import \
+             all of this consumer's ids with `handstamp consumers import`, and run the command again. If its \
+             `retention` prunes them, select CURRENT_TIMESTAMP as their time",
+            consumer.name
+        ))),
     }
 }
 

@@ -12,13 +12,15 @@ use super::call::caught;
 use super::{Consumer, format};
 use crate::api::{HandlerSpec, Store};
 use crate::consumers::old_table::{OTHER_KEY, OldTable, is_unfit, probes};
-use crate::consumers::switches;
+use crate::consumers::switches::{self, Switch};
 use crate::db::{ConsumerId, Syntax, within};
 use crate::failure::{Condition, Failure, FailureKind, describe};
 use crate::transaction::{HOUSEKEEPING, Transaction};
 use handstamp_core::key::{Key, KeyShape};
 use handstamp_core::message::{Message, Span};
 use handstamp_flow::switch::{self, IdColumn};
+
+const STEP: &str = "checking a predecessor's claim";
 
 /// One handler's claim in a predecessor's table.
 #[derive(Debug)]
@@ -27,6 +29,9 @@ pub struct PredecessorClaim {
     pub group: Arc<str>,
     table: OldTable,
     column: OnceLock<IdColumn>,
+    is_open: AtomicBool,
+    /// It stays set, because another version's statement may replace the stored one during a deploy.
+    is_proved: AtomicBool,
     is_retired: AtomicBool,
 }
 
@@ -38,7 +43,8 @@ pub(super) struct Spellings {
 
 impl PredecessorClaim {
     pub fn new(group: Arc<str>, claim: SqlStr) -> Self {
-        Self { group, table: OldTable { claim }, column: OnceLock::new(), is_retired: AtomicBool::new(false) }
+        let (is_open, is_proved, is_retired) = Default::default();
+        Self { group, table: OldTable { claim }, column: OnceLock::new(), is_open, is_proved, is_retired }
     }
 
     /// Returns why a handler cannot share a table with a predecessor, if it cannot.
@@ -64,7 +70,11 @@ impl PredecessorClaim {
 
     /// Opens the switch in the database, unless it has ended, and learns whether to claim. Returns whether the table accepts ids.
     pub async fn register<DB: Store>(&self, pool: &Pool<DB>, id: ConsumerId) -> Result<bool, Failure> {
-        let is_open = switches::open(pool, id, &self.group, self.table.claim.as_str()).await?;
+        // Read first, because any worker replaces the stored claim until then.
+        let has_read = switches::has_read(pool, id).await?;
+        let Switch { is_open, claim, .. } = switches::open(pool, id, &self.group, self.statement()).await?;
+        self.is_proved.fetch_or(has_read && claim.as_deref() == Some(self.statement()), Ordering::Relaxed);
+        self.is_open.store(is_open, Ordering::Relaxed);
         let accepts_ids = first_fault(pool, &[self]).await?.is_none();
         self.is_retired.store(!switch::claims(is_open, accepts_ids), Ordering::Relaxed);
         Ok(accepts_ids)
@@ -72,7 +82,24 @@ impl PredecessorClaim {
 
     /// Opens an ended switch again, for another topic of the predecessor.
     pub async fn reopen<DB: Store>(&self, pool: &Pool<DB>, id: ConsumerId) -> Result<(), Failure> {
-        switches::reopen(pool, id, self.table.claim.as_str()).await
+        self.is_open.store(true, Ordering::Relaxed);
+        switches::reopen(pool, id).await
+    }
+
+    pub fn statement(&self) -> &str {
+        self.table.claim.as_str()
+    }
+
+    /// Returns whether this statement is known to write the predecessor's rows.
+    pub fn is_proved(&self) -> bool {
+        self.is_proved.load(Ordering::Relaxed)
+    }
+
+    /// Records that this statement finds the ids that the predecessor committed last.
+    pub async fn mark_proved<DB: Store>(&self, pool: &Pool<DB>, id: ConsumerId) -> Result<(), Failure> {
+        switches::store_proved(pool, id, self.statement()).await?;
+        self.is_proved.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     pub(super) fn spellings(
@@ -111,6 +138,10 @@ impl PredecessorClaim {
         connection: &mut DB::Connection,
         ids: &Spellings,
     ) -> Result<Option<i64>, Failure> {
+        // A retry or a stored message runs even while its topic is halted.
+        if self.is_open.load(Ordering::Relaxed) && !self.is_proved() {
+            return Err(Failure::new(FailureKind::Environment, UNPROVED));
+        }
         let claim = async {
             match DB::SYNTAX {
                 Syntax::Postgres if self.take::<DB>(connection, ids).await? => {
@@ -164,14 +195,20 @@ fn failed(error: sqlx::Error) -> Failure {
 
 const MISSING_TABLE: &str = "the predecessor's table is missing or has changed: restore it, or end the switch with \
                              `handstamp consumers end-switch`";
+const UNPROVED: &str = "no worker has proved this claim in the predecessor's table; `handstamp doctor` lists the halted partitions";
 const USES_TABLE: &str = "uses its predecessor's table. The worker has already inserted the event's id there, so the old \
                           code's own check would skip every event: remove that insert or lookup from the handler";
 
-/// Checks that the claim of each of one topic's handlers inserts a new id once, in a row of its own. Writes nothing.
+/// Checks that the claim of each of one topic's handlers inserts a new id once, in a row of its own, and that another
+/// transaction waits for it. Writes nothing.
 pub async fn check_claims<DB: Store>(pool: &Pool<DB>, handlers: &[&Consumer<DB>]) -> Result<(), Failure> {
     let (names, claims): (Vec<_>, Vec<_>) =
         handlers.iter().filter_map(|handler| Some((handler.name(), handler.predecessor()?))).unzip();
-    first_fault(pool, &claims).await?.map_or(Ok(()), |(index, problem)| {
+    let fault = match first_fault(pool, &claims).await? {
+        None => first_race(pool, &claims).await?.map(|index| (index, RACES.to_owned())),
+        fault => fault,
+    };
+    fault.map_or(Ok(()), |(index, problem)| {
         let text = format!("the claim of `{}` in its predecessor's table {problem}", names[index]);
         Err(Failure::new(FailureKind::Configuration, text))
     })
@@ -182,7 +219,6 @@ async fn first_fault<DB: Store>(
     pool: &Pool<DB>,
     claims: &[&PredecessorClaim],
 ) -> Result<Option<(usize, String)>, Failure> {
-    const STEP: &str = "checking a predecessor's claim";
     let (mut transaction, ids) = (Transaction::begin(pool, HOUSEKEEPING).await?, probes());
     let connection = transaction.connection();
     let mut fault = None;
@@ -209,6 +245,24 @@ async fn first_fault<DB: Store>(
     transaction.rollback().await.map(|()| fault).map_err(|error| Failure::environment(STEP, error))
 }
 
+/// Returns the index of the first claim of an open switch that two transactions can make at once. SQLite has one writer.
+async fn first_race<DB: Store>(
+    pool: &Pool<DB>,
+    claims: &[&PredecessorClaim],
+) -> Result<Option<usize>, Failure> {
+    for (index, claim) in claims.iter().enumerate() {
+        if DB::WRITERS > 1
+            && claim.is_open.load(Ordering::Relaxed)
+            && !claim.table.excludes_others(pool).await?
+        {
+            return Ok(Some(index));
+        }
+    }
+    Ok(None)
+}
+
+const RACES: &str = "does not wait for another transaction with the same id, so both consumers could apply an event at once: \
+                     give the table a unique index on its id, and end the statement with `ON CONFLICT DO NOTHING`";
 const REPEATS: &str = "writes a known id again, so both consumers would apply each event: give the table a unique index \
                        on its id, and end the statement with `ON CONFLICT DO NOTHING`";
 const SKIPS: &str = "inserts no row for a new id, so the handler would miss events. Each handler of a topic needs a row \

@@ -47,6 +47,25 @@ pub async fn import<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: &Consumer,
     query: &str,
+    progress: impl FnMut(&Imported),
+) -> Result<Imported, Failure> {
+    read(pool, consumer, query, true, progress).await
+}
+
+/// Returns how many keys [`import`] would add. Writes nothing.
+pub async fn count_missing<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    query: &str,
+) -> Result<u64, Failure> {
+    Ok(read(pool, consumer, query, false, |_| {}).await?.new_keys)
+}
+
+async fn read<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    consumer: &Consumer,
+    query: &str,
+    commits: bool,
     mut progress: impl FnMut(&Imported),
 ) -> Result<Imported, Failure> {
     let shape = shape(consumer)?;
@@ -87,14 +106,14 @@ pub async fn import<DB: TransactionStore>(
                 continue;
             }
         }
-        if !chunk.is_empty() && !replace(&mut is_noted, true) {
+        if commits && !chunk.is_empty() && !replace(&mut is_noted, true) {
             switches::note_import(pool, consumer, query).await?;
         }
         let read = chunk.len();
         let own = own_ids(pool, table.as_ref(), take(&mut chunk)).await?;
         imported.foreign += (read - own.len()) as u64;
         let keys = imported.keys_of(&shape, &consumer.key_definition, own);
-        imported.new_keys += write(pool, consumer, keys).await?;
+        imported.new_keys += write(pool, consumer, keys, commits).await?;
         if row.is_none() {
             return Ok(imported);
         }
@@ -179,6 +198,7 @@ async fn write<DB: TransactionStore>(
     pool: &Pool<DB>,
     consumer: &Consumer,
     mut chunk: Vec<(Vec<u8>, ProcessedAt)>,
+    commits: bool,
 ) -> Result<u64, Failure> {
     // Claims lock their keys in this order too.
     chunk.sort_unstable_by(|one, other| one.0.cmp(&other.0));
@@ -199,6 +219,13 @@ async fn write<DB: TransactionStore>(
         .execute(transaction.connection())
         .timed::<DB>("importing ids")
         .await?;
+        if !commits {
+            return transaction
+                .rollback()
+                .await
+                .map(|()| inserted)
+                .map_err(|error| Failure::environment("counting ids", error));
+        }
         transaction.commit().await.map(|()| inserted)
     };
     despite_conflicts(insert).await

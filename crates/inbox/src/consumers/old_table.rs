@@ -136,6 +136,28 @@ impl OldTable {
         Ok((first, second, if is_same { column } else { IdColumn::Text }))
     }
 
+    /// Returns whether a second PostgreSQL transaction waits for one that has claimed the same id. Writes nothing.
+    pub(crate) async fn excludes_others<DB: TransactionStore>(
+        &self,
+        pool: &Pool<DB>,
+    ) -> Result<bool, Failure> {
+        let (mut first, [uuid, number]) = (Transaction::begin(pool, HOUSEKEEPING).await?, probes());
+        let hold = async {
+            let fits =
+                !self.lacks::<DB>(first.connection(), &uuid, None).await.is_err_and(|error| is_unfit(&error));
+            let id = if fits { uuid } else { number };
+            self.insert::<DB>(first.connection(), &id).await.map(|_| id)
+        };
+        let id = hold.timed::<DB>(STEP).await?;
+        let mut second = Transaction::begin(pool, HOUSEKEEPING).await?;
+        DB::run_script(second.connection(), "SET LOCAL lock_timeout = 1").timed::<DB>(STEP).await?;
+        let inserted = self.insert::<DB>(second.connection(), &id).timed::<DB>(STEP).await;
+        for transaction in [second, first] {
+            transaction.rollback().await.map_err(|error| Failure::environment(STEP, error))?;
+        }
+        inserted.map(|_| false).or_else(|failure| if failure.is_locked() { Ok(true) } else { Err(failure) })
+    }
+
     /// Returns a number that grows when this PostgreSQL transaction reads or writes the table, other than to check a foreign key.
     pub(crate) async fn uses<DB: Dialect>(&self, connection: &mut DB::Connection) -> sqlx::Result<i64> {
         sql("
@@ -203,7 +225,7 @@ impl OldTable {
         let [uuid, number] = probes();
         let mut cause = "no column has the id as it is".to_owned();
         // The first shows a statement that changes an id's spelling.
-        for id in [uuid.replace('-', "").to_uppercase(), uuid, number] {
+        for id in [format!("aB{}", &uuid.replace('-', "")[2..]), uuid, number] {
             match self.query_for(pool, &id).await? {
                 Ok(Some(query)) => return Ok(query),
                 Ok(None) => break,
@@ -213,6 +235,30 @@ impl OldTable {
         let text = format!(
             "cannot find the ids through the claim ({cause}). Import them with `handstamp consumers import`, unless the table is \
              lost, then end the switch with --without-ids"
+        );
+        Err(Failure::new(FailureKind::Configuration, text))
+    }
+
+    /// Like [`Self::all_ids`], but also if the claim changes an id's case. Returns `None` if the table is lost, or has the ids
+    /// in another form.
+    pub async fn stored_ids<DB: TransactionStore>(&self, pool: &Pool<DB>) -> Result<Option<String>, Failure> {
+        let ([uuid, number], mut refusals) = (probes(), Vec::new());
+        let ids = [uuid.to_uppercase(), uuid, number];
+        for id in &ids {
+            match self.query_for(pool, id).await? {
+                Ok(Some(query)) => return Ok(Some(query)),
+                Ok(None) => {}
+                Err(error) if is_unfit(&error) => refusals.push(describe(&error)),
+                Err(error) if Condition::of(&error) == Some(Condition::UndefinedObject) => return Ok(None),
+                Err(error) => return Err(Failure::environment(STEP, error)),
+            }
+        }
+        if refusals.len() < ids.len() {
+            return Ok(None);
+        }
+        let text = format!(
+            "the old table accepts no id ({}); remove its fence until the switch has ended",
+            refusals[0]
         );
         Err(Failure::new(FailureKind::Configuration, text))
     }

@@ -20,7 +20,7 @@ pub struct Switch {
     pub consumer: ConsumerId,
     /// The predecessor's Kafka group. `None` if the consumer has only imported its ids.
     pub group: Option<String>,
-    /// The statement that claims an id in the predecessor's table.
+    /// The statement that claims an id in the predecessor's table. Once the consumer has read, only a proved one is stored.
     pub claim: Option<String>,
     /// Whether an operator has yet to end it.
     pub is_open: bool,
@@ -68,39 +68,60 @@ async fn read<DB: TransactionStore>(connection: &mut DB::Connection) -> Result<V
         .map_err(|error| setup_failed(READING, error))
 }
 
-/// Opens a switch from `group`, unless the consumer has had one from it. Returns whether it is open.
+/// Opens a switch from `group`, unless the consumer has had one from it, and returns it.
+///
+/// It stores `claim` only for a consumer without progress. That begins once a worker has proved its claim, or an operator
+/// has chosen the offsets.
 pub async fn open<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,
     group: &str,
     claim: &str,
-) -> Result<bool, Failure> {
+) -> Result<Switch, Failure> {
     if let Some(known) = find(pool, id).await?.filter(|known| known.group.as_deref() == Some(group))
         && (!known.is_open || known.claim.as_deref() == Some(claim))
     {
-        return Ok(known.is_open);
+        return Ok(known);
     }
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    sql(r#"
-        INSERT INTO handstamp.predecessors AS p (consumer, "group", claim, is_open) VALUES ($1, $2, $3, true)
-        ON CONFLICT (consumer) DO UPDATE SET "group" = $2, claim = $3, is_open = p.is_open OR p."group" IS DISTINCT FROM $2"#)
+    let switch = sql(r#"
+        INSERT INTO handstamp.predecessors AS p (consumer, "group", claim, is_open)
+        VALUES ($1, $2, CASE WHEN NOT EXISTS (SELECT 1 FROM handstamp.progress WHERE consumer = $1) THEN $3 END, true)
+        ON CONFLICT (consumer) DO UPDATE
+        SET "group" = $2, claim = coalesce(excluded.claim, CASE WHEN p."group" = $2 THEN p.claim END),
+            is_open = p.is_open OR p."group" IS DISTINCT FROM $2
+        RETURNING consumer, "group", claim, is_open"#)
     .bind(id.0)
     .bind(group)
     .bind(claim)
-    .execute(transaction.connection())
+    .fetch_one(transaction.connection())
     .timed::<DB>(WRITING)
     .await?;
-    transaction.commit().await.map(|()| true)
+    transaction.commit().await.map(|()| switch)
+}
+
+/// Returns whether a consumer has progress on any topic.
+pub async fn has_read<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Result<bool, Failure> {
+    let select = sql("SELECT EXISTS (SELECT 1 FROM handstamp.progress WHERE consumer = $1)").bind(id.0);
+    select.fetch_one(&mut *acquire(pool).await?).timed::<DB>(READING).await
 }
 
 /// Opens a consumer's ended switch again.
-pub(crate) async fn reopen<DB: TransactionStore>(
+pub(crate) async fn reopen<DB: TransactionStore>(pool: &Pool<DB>, id: ConsumerId) -> Result<(), Failure> {
+    let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+    let update = sql("UPDATE handstamp.predecessors SET is_open = true WHERE consumer = $1");
+    update.bind(id.0).execute(transaction.connection()).timed::<DB>(WRITING).await?;
+    transaction.commit().await
+}
+
+/// Stores a claim that finds the predecessor's ids.
+pub(crate) async fn store_proved<DB: TransactionStore>(
     pool: &Pool<DB>,
     id: ConsumerId,
     claim: &str,
 ) -> Result<(), Failure> {
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
-    let update = sql("UPDATE handstamp.predecessors SET is_open = true, claim = $2 WHERE consumer = $1");
+    let update = sql("UPDATE handstamp.predecessors SET claim = $2 WHERE consumer = $1");
     update.bind(id.0).bind(claim).execute(transaction.connection()).timed::<DB>(WRITING).await?;
     transaction.commit().await
 }

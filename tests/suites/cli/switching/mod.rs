@@ -1,6 +1,7 @@
 //! A service switches from a hand-written consumer to handstamp, as the manual describes.
 
 mod aftermath;
+mod claims;
 mod first_offsets;
 mod import;
 mod ports;

@@ -151,7 +151,7 @@ async fn an_existing_role_can_use_later_tables_without_a_new_grant() {
     let (id, totals) = (db::ConsumerId(1), MessageCounts { applied: 1, ..MessageCounts::default() });
     heartbeats::write(&service.pool, id, Uuid::nil(), totals, &WorkerStatus::default()).await.unwrap();
     heartbeats::prune(&service.pool, id).await.unwrap();
-    assert!(consumers::switches::open(&service.pool, id, "old", "claim").await.unwrap());
+    assert!(consumers::switches::open(&service.pool, id, "old", "claim").await.unwrap().is_open);
     consumers::register(&service.pool, &Consumer::of::<Credits>(&()).registration(None, &[])).await.unwrap();
     consumers::key_history::record_upsert(&service.pool, "Credits", id).await.unwrap();
 }

@@ -99,6 +99,27 @@ pub fn unexplained<Id>(sample: &[Vec<Sampled<Id>>]) -> Option<&Id> {
     expected.filter(|it| !it.is_found).map(|it| &it.id).last()
 }
 
+/// What the samples say about the new claim of a consumer that has read before.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Proof<'a, Id> {
+    /// The handler may run.
+    Passed,
+    /// The claim should have found this id.
+    Missing(&'a Id),
+    /// The topics have no id to look up.
+    NoSample,
+}
+
+/// Judges a claim by a sample of each topic. It needs a found id to replace a former claim, which is known to work.
+#[must_use]
+pub fn proof<Id>(samples: &[Vec<Vec<Sampled<Id>>>], has_former: bool) -> Proof<'_, Id> {
+    match samples.iter().find_map(|sample| unexplained(sample)) {
+        Some(id) => Proof::Missing(id),
+        None if has_former && samples.iter().flatten().all(Vec::is_empty) => Proof::NoSample,
+        None => Proof::Passed,
+    }
+}
+
 /// How a predecessor's table compares ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdColumn {
@@ -179,6 +200,17 @@ mod tests {
         assert_eq!(unexplained(&[vec![missing(1), found(2)], vec![missing(3)]]), Some(&3));
         assert_eq!(unexplained(&[vec![found(1), missing(2), found(3)]]), Some(&2));
         assert_eq!(unexplained(&[vec![missing(1), missing(2)], vec![]]), Some(&2));
+    }
+
+    #[test]
+    fn only_a_found_id_lets_a_claim_replace_another() {
+        let topic = |is_found| vec![vec![Sampled { id: 1, is_found, timestamp: None }]];
+        assert_eq!(proof(&[vec![vec![]], topic(true)], true), Proof::Passed);
+        assert_eq!(proof(&[topic(true), topic(false)], false), Proof::Missing(&1));
+        assert_eq!(
+            [true, false].map(|has_former| proof::<u8>(&[], has_former)),
+            [Proof::NoSample, Proof::Passed]
+        );
     }
 
     #[test]

@@ -34,6 +34,20 @@ pub enum SwitchRefusal<'a> {
         Word(group)
     )]
     UnknownIds { consumer: &'a str, topic: &'a str, group: &'a str, example: &'a str },
+    /// The same, for a consumer that has read before. Its offsets are no remedy.
+    #[error(
+        "the claim of `{consumer}` is new or has changed, and does not find some ids that group `{group}` processed last, \
+         such as {example}, so both would apply such events: deploy the earlier statement, or one that gives the row that \
+         the predecessor writes. If that has pruned those ids, the topic resumes once it has applied a later event, or \
+         `handstamp consumers end-switch {consumer}` has run"
+    )]
+    ChangedClaim { consumer: &'a str, group: &'a str, example: &'a str },
+    /// The predecessor's offsets have expired, or its last records are deleted or filtered out.
+    #[error(
+        "the claim of `{consumer}` has changed, and group `{group}` has processed no recent record that could test it: \
+         deploy the earlier statement or, if the predecessor has stopped, run `handstamp consumers end-switch {consumer}`"
+    )]
+    UntestedClaim { consumer: &'a str, group: &'a str },
     /// The predecessor may have started past this partition's records, or pruned their ids.
     #[error(
         "the predecessor's group `{group}` has no committed offset on this partition, so `{consumer}` cannot tell which \

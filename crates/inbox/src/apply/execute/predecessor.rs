@@ -42,7 +42,7 @@ impl<DB: Store> Executor<'_, DB> {
     }
 
     /// After a rollback, finds out whether a claim failed because its table is gone or fenced. It then reruns the batch if the
-    /// switch has ended, and otherwise blames no message.
+    /// switch has ended or another worker has proved the claim, and otherwise blames no message.
     pub(super) async fn notice_end_of_switch(&mut self, consumer: ConsumerId) {
         let kind = self.failure.as_ref().map(Failure::kind).filter(|kind| *kind != FailureKind::Cancelled);
         let Some(claim) =
@@ -50,8 +50,9 @@ impl<DB: Store> Executor<'_, DB> {
         else {
             return;
         };
+        let was_proved = claim.is_proved();
         let accepts_ids = Box::pin(claim.register(self.context.connections.pool(), consumer)).await;
-        if !claim.is_active() {
+        if !claim.is_active() || claim.is_proved() != was_proved {
             self.monitor.report.needs_precaution = true;
             self.failure = Some(cancelled());
         } else if kind == Some(FailureKind::Handler) && !matches!(accepts_ids, Ok(true)) {
