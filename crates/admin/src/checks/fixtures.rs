@@ -35,6 +35,7 @@ pub(super) fn facts() -> PostgresInfo {
         missing_privileges: Vec::new(),
         inherited_grants: Vec::new(),
         public_routines: Vec::new(),
+        missing_standbys: None,
         asynchronous_standbys: Vec::new(),
         daily_table_publications: Vec::new(),
         pooling: Pooling::Own,

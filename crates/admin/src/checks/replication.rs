@@ -5,6 +5,14 @@ use super::settings::quoted;
 use handstamp_inbox::server::server_info::PostgresInfo;
 
 pub(super) fn evaluate(facts: &PostgresInfo) -> impl Iterator<Item = Finding> {
+    let missing = facts.missing_standbys.iter().map(|names| {
+        Finding::danger(
+            "synchronous_standby",
+            format!("no standby confirms commits (synchronous_standby_names = {})", quoted(names)),
+            "every commit waits, so nothing is applied, confirmed or sent",
+            "Restore the standby, or remove it from `synchronous_standby_names`. Do not cancel the waiting commits",
+        )
+    });
     let standbys = facts.asynchronous_standbys.iter().map(|name| {
         Finding::warning(
             "asynchronous_standby",
@@ -23,5 +31,5 @@ pub(super) fn evaluate(facts: &PostgresInfo) -> impl Iterator<Item = Finding> {
             "Publish only your own tables, or run `handstamp consumers move NAME --one-table`",
         )
     });
-    standbys.chain(publications)
+    missing.chain(standbys).chain(publications)
 }

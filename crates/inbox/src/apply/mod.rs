@@ -49,9 +49,9 @@ pub use self::rate_gate::{RateGate, without_rate_limits};
 pub use self::waiting::{BatchRow, Tenure, WaitingOrigin};
 use crate::api::DatabaseOf;
 use crate::api::handler::Handler;
-use crate::db::acquire;
 use crate::failure::{Failure, FailureKind};
 use crate::retention::results;
+use crate::transaction::Connections;
 use handstamp_core::key::{Comparison, fingerprint};
 use handstamp_core::message::{Arguments, Message};
 use handstamp_flow::AbortReason;
@@ -62,6 +62,8 @@ pub use handstamp_flow::Disposition;
 /// Returns `None` if the handler stored no result, an operator erased it, the key has been pruned, or the key was
 /// applied with a different payload. For an HTTP API, use `endpoint` or `respond` instead: `apply` parks a refused
 /// message, which an operator could replay, and does not separate callers.
+///
+/// If the primary has a synchronous standby, this waits for it, which needs the privileges of `apply`.
 ///
 /// # Errors
 /// Fails with `Key` if the message has no usable key, `Decode` if the result does not deserialize to `T`,
@@ -80,9 +82,7 @@ where
         reads_protobuf: H::Arguments::READS_PROTOBUF,
     };
     let fingerprint = fingerprint(comparison, message);
-    let stored =
-        results::read::<DatabaseOf<H>>(&mut *acquire(pool).await?, H::CONSUMER, &key.stored(), fingerprint)
-            .await?;
+    let stored = results::read(&Connections::of(pool), H::CONSUMER, &key.stored(), fingerprint).await?;
     let Some(result) = stored.json.filter(|_| stored.is_same) else {
         return Ok(None);
     };

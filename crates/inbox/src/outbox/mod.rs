@@ -38,6 +38,7 @@ use self::position::has_shards;
 pub use self::writer::EventWriter;
 use crate::db::{Dialect, FromRow, Row, Timed as _, acquire, expand, sql};
 use crate::failure::Failure;
+use crate::transaction::standby::STANDBY;
 use crate::transaction::{Connections, Transaction, TransactionStore};
 use handstamp_core::message::Headers;
 pub use handstamp_core::sink::{KAFKA, NewEvent};
@@ -205,10 +206,11 @@ impl<DB: OutboxStore> LockedEvents<DB> {
         let cause = if ready.is_empty() && probe.is_none() { NotLocked::Empty } else { NotLocked::Busy };
         let ready_count = ready.len();
         let of_probe = Vec::from_iter(probe.as_ref().map(|row| row.key.shard));
-        let mut shards = lock::<DB>(connection, destination, round, holder, of_probe).await?;
-        if shards.is_empty() {
-            (probe, shards) = (None, lock::<DB>(connection, destination, round, holder, ready).await?);
+        let mut locked = lock::<DB>(connection, destination, round, holder, of_probe).await?;
+        if locked.shards.is_empty() {
+            (probe, locked) = (None, lock::<DB>(connection, destination, round, holder, ready).await?);
         }
+        let LockedShards { shards, has_standby } = locked;
         // A missing shard looks like one that another relay holds.
         if has_shards::<DB>(destination)
             && shards.len() < ready_count.min(shards::PER_ROUND.into())
@@ -221,14 +223,14 @@ impl<DB: OutboxStore> LockedEvents<DB> {
             return transaction.rollback().await.map(|()| Err(cause)).map_err(unread);
         }
         let (mut pooled, mut open) = (None, None);
-        let connection = if DB::WRITERS == 1 {
+        let mut connection = if DB::WRITERS == 1 {
             transaction.commit().await?;
             &mut **pooled.insert(acquire(pool).await?)
         } else {
             open.insert(transaction).connection()
         };
         // Read only after locking, because another relay may have just sent the events.
-        let (rows, mut shape) = match probe {
+        let (mut rows, mut shape) = match probe {
             Some(row) => {
                 (vec![row], RoundShape { depth: 1, has_more: true, is_probe: true, has_other_shards: false })
             }
@@ -236,9 +238,19 @@ impl<DB: OutboxStore> LockedEvents<DB> {
                 position.select::<DB>(connection, destination, round, &shards).timed::<DB>(READING).await?
             }
         };
+        shape.has_other_shards = shards.len() < ready_count;
+        // The standby may lack these events, and has them once the shards' locks have committed. A lease commits below anyway.
+        if has_standby && !rows.is_empty() {
+            if let Some(transaction) = open.take() {
+                transaction.commit().await?;
+            }
+            connection = open.insert(Transaction::begin_search(connections).await?).connection();
+            let kept = lock::<DB>(connection, destination, round, holder, shards).await?.shards;
+            shape.has_other_shards |= rows.iter().any(|row| !kept.contains(&row.key.shard));
+            rows.retain(|row| kept.contains(&row.key.shard));
+        }
         let (events, rows) = load::<DB>(connection, destination, rows).timed::<DB>(READING).await?;
         drop(pooled);
-        shape.has_other_shards = shards.len() < ready_count;
         if let Some(transaction) = open.take_if(|_| !has_shards::<DB>(destination)) {
             transaction.commit().await?;
         }
@@ -288,6 +300,13 @@ impl<DB: OutboxStore> LockedEvents<DB> {
     }
 }
 
+#[derive(Default)]
+struct LockedShards {
+    shards: Vec<i16>,
+    /// Whether their transaction stays open during the send, although commits wait for a synchronous standby.
+    has_standby: bool,
+}
+
 /// Locks the first free ones of these shards, or leases a destination that has only one. Returns those that it got.
 async fn lock<DB: OutboxStore>(
     connection: &mut DB::Connection,
@@ -295,23 +314,25 @@ async fn lock<DB: OutboxStore>(
     round: &Round,
     holder: Uuid,
     shards: Vec<i16>,
-) -> Result<Vec<i16>, Failure> {
+) -> Result<LockedShards, Failure> {
     const LOCK: &str = "
-        SELECT shard FROM handstamp.outbox_shards WHERE shard = ANY ($1)
+        SELECT shard, {has_standby} FROM handstamp.outbox_shards WHERE shard = ANY ($1)
         ORDER BY array_position($1, shard) LIMIT $2 FOR UPDATE SKIP LOCKED";
     if shards.is_empty() {
-        Ok(shards)
+        Ok(LockedShards::default())
     } else if has_shards::<DB>(destination) {
-        sql(LOCK)
+        let locked: Vec<(i16, bool)> = sql(expand!(LOCK, STANDBY))
             .bind_list(shards)
             .bind(i64::from(round.size).min(shards::PER_ROUND.into()))
             .fetch_all(connection)
             .timed::<DB>(READING)
-            .await
+            .await?;
+        let has_standby = locked.iter().any(|&(_, has_standby)| has_standby);
+        Ok(LockedShards { shards: locked.into_iter().map(|(shard, _)| shard).collect(), has_standby })
     } else {
         let is_leased =
             relay_leases::take::<DB>(connection, destination, holder).timed::<DB>(READING).await?;
-        Ok(if is_leased { shards } else { Vec::new() })
+        Ok(LockedShards { shards: if is_leased { shards } else { Vec::new() }, has_standby: false })
     }
 }
 

@@ -6,10 +6,11 @@ use std::collections::HashMap;
 use sha2::{Digest as _, Sha256};
 use sqlx::Pool;
 
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Syntax, Timed as _, acquire, sql};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, Syntax, Timed as _, acquire, expand, sql};
 use crate::failure::Failure;
 use crate::keys::ProcessedAt;
-use crate::transaction::TransactionStore;
+use crate::transaction::standby::{self, STANDBY};
+use crate::transaction::{Connections, TransactionStore};
 use handstamp_flow::Fingerprint;
 
 /// The number of results deleted per statement.
@@ -144,7 +145,7 @@ pub(crate) struct StoredResult {
 
 /// Reads a key's result, and in the same round trip whether its consumer is paused.
 pub(crate) async fn read<DB: TransactionStore>(
-    connection: &mut DB::Connection,
+    connections: &Connections<DB>,
     consumer: &str,
     key: &[u8],
     fingerprint: Fingerprint,
@@ -164,22 +165,28 @@ pub(crate) async fn read<DB: TransactionStore>(
         )
         SELECT (SELECT result FROM handstamp.results
                 WHERE consumer = (SELECT id FROM consumer) AND event_key = $2 AND at IN (SELECT at FROM keys)),
-               at IS NOT NULL, fingerprint, canonical, message_key, paused IS NOT NULL
+               at IS NOT NULL, fingerprint, canonical, message_key, paused IS NOT NULL, {has_standby}
         FROM consumer LEFT JOIN keys ON true";
     const SQLITE: &str = "
-        SELECT r.result, i.at IS NOT NULL, i.fingerprint, i.canonical, i.message_key, c.paused IS NOT NULL
+        SELECT r.result, i.at IS NOT NULL, i.fingerprint, i.canonical, i.message_key, c.paused IS NOT NULL, false
         FROM handstamp.consumers c
         LEFT JOIN handstamp.inbox i ON i.consumer = c.id AND i.key = $2
         LEFT JOIN handstamp.results r ON r.consumer = c.id AND r.event_key = $2 AND r.at = i.at
         WHERE c.name = $1";
-    let row = sql(POSTGRES)
+    let mut connection = connections.acquire().await?;
+    let row: Option<KeyRow> = sql(expand!(POSTGRES, STANDBY))
         .sqlite(SQLITE)
         .bind(consumer)
         .bind(key)
-        .fetch_optional(connection)
+        .fetch_optional(&mut **connection)
         .timed::<DB>("reading a stored result")
         .await?;
-    let result = |KeyRow { json, is_applied, stored, is_paused }| {
+    if row.as_ref().is_some_and(|row| row.json.is_some() && row.has_standby) {
+        Box::pin(standby::wait(connection, connections, consumer)).await?;
+    } else {
+        connections.give_back(connection);
+    }
+    let result = |KeyRow { json, is_applied, stored, is_paused, .. }| {
         let is_same = is_applied && !stored.is_some_and(|stored| stored.collides_with(fingerprint));
         StoredResult { json, is_same, is_paused }
     };
@@ -191,13 +198,20 @@ struct KeyRow {
     is_applied: bool,
     stored: Option<Fingerprint>,
     is_paused: bool,
+    has_standby: bool,
 }
 
 impl FromRow for KeyRow {
     fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
         let (raw, canonical, message_key): (Option<i64>, _, _) = (row.at(2)?, row.at(3)?, row.at(4)?);
         let stored = raw.map(|raw| Fingerprint::stored(raw, canonical, message_key));
-        Ok(Self { json: row.at(0)?, is_applied: row.at(1)?, stored, is_paused: row.at(5)? })
+        Ok(Self {
+            json: row.at(0)?,
+            is_applied: row.at(1)?,
+            stored,
+            is_paused: row.at(5)?,
+            has_standby: row.at(6)?,
+        })
     }
 }
 

@@ -50,6 +50,8 @@ pub struct PostgresInfo {
     pub inherited_grants: Vec<(String, String)>,
     /// The routines that change data with the owner's privileges, and that every role may run.
     pub public_routines: Vec<String>,
+    /// `synchronous_standby_names`, if commits wait in vain for those.
+    pub missing_standbys: Option<String>,
     /// The names of connected standbys that commits do not wait for.
     pub asynchronous_standbys: Vec<String>,
     /// The publications that include daily inbox tables.

@@ -16,6 +16,7 @@ pub(crate) mod shared;
 pub mod sharing;
 #[cfg(feature = "sqlite")]
 pub(crate) mod sqlite;
+pub(crate) mod standby;
 pub(crate) mod tracking;
 
 use std::time::Duration;
@@ -254,6 +255,16 @@ impl<DB: TransactionStore> Transaction<DB> {
             self.home.unlink(self.connection);
             return Ok(());
         };
+        if matches!(&error, sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::TimedOut)
+            && let Some(names) = Box::pin(standby::awaited(self.home.pool())).await
+        {
+            standby::keep_slot(self.connection, self.home.pool().clone());
+            let text = format!(
+                "committing: no synchronous standby has confirmed the commit (synchronous_standby_names = '{names}'); restore \
+                 the standby, or remove it from that setting"
+            );
+            return Err(Failure::new(FailureKind::CommitUnknown, text));
+        }
         let kind = match Class::of_sqlx(&error) {
             Some(class) if !outcome_is_open(&error) => class.kind,
             _ => FailureKind::CommitUnknown,

@@ -3,41 +3,138 @@
 use std::time::Duration;
 
 use handstamp::testing::MemoryQueue;
-use handstamp::{Disposition, Worker, apply, idempotent};
+use handstamp::{
+    BoxError, Disposition, FailureKind, Inbox, Outbox, Record, Worker, apply, idempotent, respond,
+    stored_result,
+};
+use handstamp_inbox::outbox::{LockedEvents, NotLocked, Round};
 use handstamp_ops::Intervals;
-use handstamp_tests::{PrivatePostgres, Running, eventually};
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{PgConnection, PgPool};
+use handstamp_tests::{PrivatePostgres, Running, eventually, reached};
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use sqlx::{PgConnection, PgPool, Postgres};
 
 use super::both::handlers::Credits;
+use super::both::requests::{order, request};
 use crate::database::{TABLES, WAIT_TIMEOUT};
 use crate::messages::message;
 
+/// A server whose rows no synchronous standby has received, as after an operator has ended the commits' waits.
+struct Primary {
+    server: PrivatePostgres,
+    /// For the test's own statements, which do not wait.
+    local: PgPool,
+}
+
+impl Primary {
+    /// Runs `write`, and then names a standby that never connects.
+    async fn after(write: impl AsyncFnOnce(&PgPool)) -> Self {
+        let server = PrivatePostgres::launch().await;
+        let pool = PgPool::connect(server.url()).await.unwrap();
+        handstamp::migrate(&pool).await.unwrap();
+        sqlx::raw_sql(TABLES).execute(&pool).await.unwrap();
+        write(&pool).await;
+        sqlx::raw_sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'").execute(&pool).await.unwrap();
+        server.stop().await;
+        server.start().await;
+        // The first reads after a restart set hint bits, which writes WAL and would make any transaction wait.
+        let local =
+            server.url().parse::<PgConnectOptions>().unwrap().options([("synchronous_commit", "local")]);
+        let local = PgPool::connect_with(local).await.unwrap();
+        sqlx::raw_sql("VACUUM (FREEZE)").execute(&local).await.unwrap();
+        Self { server, local }
+    }
+
+    async fn pool(&self) -> PgPool {
+        PgPool::connect(self.server.url()).await.unwrap()
+    }
+
+    async fn waiting_commits(&self) -> i64 {
+        let count = sqlx::query_scalar("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'");
+        count.fetch_one(&self.local).await.unwrap()
+    }
+
+    async fn stop_waiting(&self) {
+        for statement in ["ALTER SYSTEM RESET synchronous_standby_names", "SELECT pg_reload_conf()"] {
+            sqlx::raw_sql(statement).execute(&self.local).await.unwrap();
+        }
+    }
+
+    /// Checks that `action` waits for the standby, and returns its result once that is no longer needed.
+    async fn after_waiting<T>(&self, action: impl Future<Output = T>) -> T {
+        let mut action = Box::pin(action);
+        tokio::select! {
+            _ = &mut action => panic!("it did not wait for the standby"),
+            () = eventually(WAIT_TIMEOUT, async || reached(self.waiting_commits().await, 1)) => {}
+        }
+        self.stop_waiting().await;
+        action.await
+    }
+}
+
 #[tokio::test]
 async fn a_duplicate_waits_for_the_synchronous_standby() {
-    let server = PrivatePostgres::launch().await;
-    let pool = PgPool::connect(server.url()).await.unwrap();
-    handstamp::migrate(&pool).await.unwrap();
-    sqlx::raw_sql(TABLES).execute(&pool).await.unwrap();
-    let event = message("evt-1");
-    assert_eq!(apply::<Credits>(&pool, &event).await.unwrap(), Disposition::Applied);
-    sqlx::raw_sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'").execute(&pool).await.unwrap();
-    server.stop().await;
-    server.start().await;
-    // The first reads after a restart set hint bits, which writes WAL and would make any transaction wait.
-    let local = server.url().parse::<PgConnectOptions>().unwrap().options([("synchronous_commit", "local")]);
-    let local = PgPool::connect_with(local).await.unwrap();
-    sqlx::raw_sql("VACUUM (FREEZE)").execute(&local).await.unwrap();
+    let credit = async |pool: &PgPool| apply::<Credits>(pool, &message("evt-1")).await.unwrap();
+    let primary = Primary::after(async |pool| assert_eq!(credit(pool).await, Disposition::Applied)).await;
+    assert_eq!(primary.after_waiting(credit(&primary.pool().await)).await, Disposition::Duplicate);
+}
 
-    let pool = PgPool::connect(server.url()).await.unwrap();
-    let waiting = eventually(WAIT_TIMEOUT, async || {
-        sqlx::query("SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'").fetch_one(&pool).await?;
-        Ok(())
-    });
-    tokio::select! {
-        result = apply::<Credits>(&pool, &event) => panic!("acknowledged without the standby: {result:?}"),
-        () = waiting => {}
+#[tokio::test]
+async fn a_saved_reply_waits_for_the_synchronous_standby() {
+    let send = async |pool: &PgPool| respond::<order>(pool, request("a", "basic")).await.status;
+    let primary = Primary::after(async |pool| assert_eq!(send(pool).await, 201)).await;
+    assert_eq!(primary.after_waiting(send(&primary.pool().await)).await, 201);
+}
+
+#[idempotent(consumer = "receipts", key = header("event_id"))]
+async fn receipt(inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    Ok(inbox.store_result(&"paid").await?)
+}
+
+#[tokio::test]
+async fn a_stored_result_waits_for_the_synchronous_standby() {
+    let event = message("evt-1");
+    let primary = Primary::after(async |pool| assert!(apply::<receipt>(pool, &event).await.is_ok())).await;
+    let result = primary.after_waiting(stored_result::<receipt, String>(&primary.pool().await, &event)).await;
+    assert_eq!(result.unwrap().as_deref(), Some("paid"));
+}
+
+#[tokio::test]
+async fn events_wait_for_the_synchronous_standby() {
+    for destination in ["kafka", "billing"] {
+        let publish = async |pool: &PgPool| {
+            let mut transaction = pool.begin().await.unwrap();
+            for key in ["a", "b", "a"] {
+                let record = Record::to("orders").key(key);
+                let record = if destination == "kafka" { record } else { record.via(destination) };
+                Outbox::without_relay().publish(&mut *transaction, record).await.unwrap();
+            }
+            transaction.commit().await.unwrap();
+        };
+        let (primary, round) = (Primary::after(publish).await, Round::default());
+        let pool = primary.pool().await;
+        let locked =
+            primary.after_waiting(LockedEvents::next(&pool, destination, &round)).await.unwrap().unwrap();
+        assert_eq!(locked.events.len(), 3, "{destination}");
+        let other = LockedEvents::next(&pool, destination, &round).await.unwrap();
+        assert_eq!(other.err(), Some(NotLocked::Busy), "another relay must not send them meanwhile");
     }
+}
+
+#[tokio::test]
+async fn unanswered_commits_keep_their_place_in_the_pool_and_name_the_standby() {
+    let credit = async |pool: &PgPool, id| apply::<Credits>(pool, &message(id)).await;
+    let primary = Primary::after(async |pool| assert!(credit(pool, "first").await.is_ok())).await;
+    let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(Duration::from_secs(8));
+    let pool = pool.connect(primary.server.url()).await.unwrap();
+    let failure = credit(&pool, "a").await.unwrap_err();
+    assert_eq!(failure.kind(), FailureKind::CommitUnknown, "{failure}");
+    assert!(failure.to_string().contains("synchronous_standby_names = 'absent'"), "{failure}");
+    credit(&pool, "c").await.unwrap_err();
+    assert_eq!(primary.waiting_commits().await, 1);
+
+    primary.stop_waiting().await;
+    assert_eq!(credit(&pool, "a").await.unwrap(), Disposition::Duplicate);
+    assert_eq!(credit(&pool, "c").await.unwrap(), Disposition::Applied);
 }
 
 #[idempotent(consumer = "without-standby", key = header("event_id"))]

@@ -157,12 +157,8 @@ impl<DB: Store> ConnectedRequest<'_, DB> {
     }
 
     async fn look_up(&self) -> Result<StoredResult, Failure> {
-        let (mut connection, spec) = (self.connections.acquire().await?, self.consumer.spec());
-        let stored =
-            results::read::<DB>(&mut connection, spec.consumer, &self.id.key, spec.fingerprint(self.message))
-                .await?;
-        self.connections.give_back(connection);
-        Ok(stored)
+        let spec = self.consumer.spec();
+        results::read(self.connections, spec.consumer, &self.id.key, spec.fingerprint(self.message)).await
     }
 
     /// Returns the answer if the key has a reply.

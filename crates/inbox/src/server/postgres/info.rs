@@ -126,6 +126,7 @@ async fn read(connection: &mut PgConnection) -> sqlx::Result<PostgresInfo> {
         missing_privileges,
         inherited_grants,
         public_routines: query_scalar(PUBLIC_ROUTINES).fetch_all(&mut *connection).await?,
+        missing_standbys: query_scalar(MISSING_STANDBYS).fetch_optional(&mut *connection).await?,
         asynchronous_standbys: query_scalar(ASYNCHRONOUS_STANDBYS).fetch_all(&mut *connection).await?,
         daily_table_publications: query_scalar(DAILY_TABLE_PUBLICATIONS).fetch_all(connection).await?,
         pooling: Pooling::Own,
@@ -181,6 +182,14 @@ FROM pg_catalog.pg_stat_replication r JOIN pg_catalog.pg_stat_activity a USING (
 WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal')
   AND coalesce(r.sync_state = 'async', current_setting('synchronous_standby_names') = '')
 ORDER BY 1";
+
+/// Every role sees which WAL senders exist, but only its own backends' waits without `pg_read_all_stats`.
+const MISSING_STANDBYS: &str = "
+SELECT names FROM current_setting('synchronous_standby_names') AS names
+WHERE names <> '' AND NOT pg_is_in_recovery()
+  AND (NOT EXISTS (SELECT FROM pg_catalog.pg_stat_replication WHERE (sync_state IN ('sync', 'quorum')) IS NOT FALSE)
+       OR EXISTS (SELECT FROM pg_catalog.pg_stat_activity
+                  WHERE wait_event = 'SyncRep' AND query_start < now() - interval '20 seconds'))";
 
 const DAILY_TABLE_PUBLICATIONS: &str = "
 SELECT DISTINCT p.pubname::text
