@@ -15,11 +15,16 @@ pub struct DatabaseState {
     pub letters: Vec<(i32, i64)>,
     /// The dead letters with reason `crashed`. The database cannot tell what caused a crash.
     pub crashed: BTreeSet<(i32, i64)>,
+    /// The records that wait behind one of those, because they have its message key.
+    pub behind_crashed: BTreeSet<(i32, i64)>,
     /// Partition and offset of every dead letter that is closed.
     pub closed: BTreeSet<(i32, i64)>,
     /// The balances of the accounts that received deposits.
     pub balances: HashMap<i64, i64>,
 }
+
+/// Partition and offset, and whether it is open, has crashed, and waits behind one that has.
+type Letter = (i32, i64, bool, bool, bool);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Effect {
@@ -60,23 +65,35 @@ impl DatabaseState {
             position,
         };
         let effects = effects.into_iter().map(effect).collect();
-        let letters: Vec<(i32, i64, bool, bool)> = sqlx::query_as(
-            r#"SELECT partition, "offset", closed_at IS NULL,
-                      coalesce(substring(error FROM '`([a-z]+)` after a call'), reason) = 'crashed'
-               FROM handstamp.dead_letters
-               WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1)"#,
+        let letters: Vec<Letter> = sqlx::query_as(
+            r#"WITH letters AS (
+                   SELECT *, closed_at IS NULL AS is_open,
+                          coalesce(substring(error FROM '`([a-z]+)` after a call'), reason) = 'crashed' AS is_crashed
+                   FROM handstamp.dead_letters WHERE consumer = (SELECT id FROM handstamp.consumers WHERE name = $1))
+               SELECT partition, "offset", is_open, is_crashed,
+                      reason = 'blocked' AND EXISTS (SELECT FROM letters head
+                          WHERE head.is_open AND head.is_crashed AND head.message_key = l.message_key AND head.id < l.id)
+               FROM letters l"#,
         )
         .bind(consumer)
         .fetch_all(&mut *connection)
         .await?;
         let (letters, closed): (Vec<_>, Vec<_>) =
-            letters.into_iter().partition(|(_, _, is_open, _)| *is_open);
-        let place = |&(partition, offset, ..): &(i32, i64, bool, bool)| (partition, offset);
+            letters.into_iter().partition(|(_, _, is_open, ..)| *is_open);
+        let place = |&(partition, offset, ..): &Letter| (partition, offset);
         let closed = closed.iter().map(place).collect();
-        let crashed = letters.iter().filter(|(.., crashed)| *crashed).map(place).collect();
+        let crashed = letters.iter().filter(|(.., crashed, _)| *crashed).map(place).collect();
+        let behind_crashed = letters.iter().filter(|(.., is_behind)| *is_behind).map(place).collect();
         let letters = letters.iter().map(place).collect();
         let balances: Vec<(i64, i64)> = sqlx::query_as(balances).fetch_all(connection).await?;
-        Ok(Self { effects, letters, crashed, closed, balances: balances.into_iter().collect() })
+        Ok(Self {
+            effects,
+            letters,
+            crashed,
+            behind_crashed,
+            closed,
+            balances: balances.into_iter().collect(),
+        })
     }
 
     /// Compares the contents with the ledger.
@@ -136,8 +153,9 @@ impl DatabaseState {
                 let dead = letters.get(&(partition, offset)).copied().unwrap_or(0);
                 let fate = state.events[*number].fate;
                 let gone = state.gone.contains(&(partition, offset));
-                let given_up = self.crashed.contains(&(partition, offset));
-                verdict.given_up += u64::from(given_up);
+                let has_crashed = self.crashed.contains(&(partition, offset));
+                verdict.given_up += u64::from(has_crashed);
+                let given_up = has_crashed || self.behind_crashed.contains(&(partition, offset));
                 let to_apply = !gone && !given_up && matches!(fate, Fate::Applied(_) | Fate::Listed(_));
                 let to_park = !gone && (given_up || matches!(fate, Fate::Parked(_) | Fate::Unreadable(_)));
                 let is_parked = matches!(fate, Fate::Listed(_));
@@ -270,6 +288,17 @@ mod tests {
             database_state.crashed.insert((0, 2));
         });
         assert_eq!(verdict, Verdict { given_up: 1, ..Verdict::default() });
+    }
+
+    #[test]
+    fn an_event_behind_a_crashed_one_is_not_lost_and_needs_no_kills() {
+        let verdict = judged(|database_state| {
+            database_state.effects.pop();
+            database_state.balances.insert(1, 10);
+            database_state.letters.push((0, 2));
+            database_state.behind_crashed.insert((0, 2));
+        });
+        assert_eq!(verdict, Verdict::default());
     }
 
     #[test]
