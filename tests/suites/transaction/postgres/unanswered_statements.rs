@@ -63,5 +63,6 @@ async fn an_unanswered_claim_fails_after_ten_seconds() {
 async fn an_unanswered_commit_is_unknown_after_thirty_seconds() {
     let (kind, took) = Box::pin(silence_at(b"COMMIT\0")).await;
     assert_eq!(kind, FailureKind::CommitUnknown);
-    assert_about(took, Duration::from_secs(30));
+    // It then asks whether the commit waits for a standby. The clock runs ahead to that question's limit of one second.
+    assert_about(took, Duration::from_secs(30 + 1));
 }
