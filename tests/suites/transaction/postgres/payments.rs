@@ -212,8 +212,14 @@ async fn failing_writes_pause_the_jobs_of_one_key() {
 #[tokio::test]
 async fn failing_writes_pause_kafka_records() {
     let retrying = Path::Kafka(|worker, topic| worker.consume::<live_retries>(topic));
-    assert_pauses(retrying, BAD_CHECK, "bad_deploy").await;
-    // These are parked at once, so the park limit may come first.
+    // These are parked at once, so the park limit may come first. Its pause refers to the dead letters for the cause.
+    let shop = Shop::new(retrying).await;
+    shop.until_paused(BAD_CHECK, "100").await.stop().await.unwrap();
+    assert!(shop.charges() <= BOUND, "{} payments were charged", shop.charges());
+    let explained = "
+        SELECT count(*) FROM {consumers} WHERE paused LIKE '%bad_deploy%'
+        OR paused LIKE '%dlq list%' AND true = ALL (SELECT error LIKE '%bad_deploy%' FROM {dead_letters})";
+    assert_eq!(number(&shop.database, explained).await, 1);
     assert_pauses(Path::Kafka(|worker, topic| worker.consume::<live_parks>(topic)), BAD_CHECK, "100").await;
 }
 
