@@ -20,7 +20,7 @@ use handstamp_flow::TopicPartition;
 #[derive(Clone)]
 pub struct Broker {
     slot: Slot,
-    topics: Topics,
+    pub(super) topics: Topics,
     commands: Sender<Command>,
     addresses: Arc<str>,
 }

@@ -117,6 +117,8 @@ pub enum Command {
     Resume(TopicPartition, Epoch),
     /// Replace the client, if it still owns this stalled partition.
     Rebuild(TopicPartition),
+    /// Replace a client that gets no answers.
+    Replace,
     /// Leave the group and exit the thread.
     Close,
 }

@@ -35,6 +35,7 @@ mod sampler;
 mod settings;
 mod topic_retention;
 mod topics;
+mod wedged;
 
 pub use admin::{Admin, PartitionLog, TopicLog};
 pub use broker::{Broker, Committed, LookupError};

@@ -117,6 +117,9 @@ impl Poll {
                     {
                         return ExitReason::Stalled("a partition stalled");
                     }
+                    Ok(Command::Replace) => {
+                        return ExitReason::Stalled("the brokers answer only new connections");
+                    }
                     Ok(Command::Join) => {
                         self.joins.set(true);
                         if let Err(error) = self.subscribe(consumer) {
@@ -223,7 +226,7 @@ impl Poll {
                     assignment.resume(consumer, topics, tp);
                 }
             }),
-            Command::Join | Command::Rebuild(_) | Command::Close => {}
+            Command::Join | Command::Rebuild(_) | Command::Replace | Command::Close => {}
         }
     }
 

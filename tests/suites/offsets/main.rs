@@ -23,3 +23,4 @@ mod restores;
 mod stalls;
 mod start;
 mod watermark;
+mod wedged;

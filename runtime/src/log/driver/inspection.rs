@@ -1,5 +1,7 @@
 //! The periodic inspection: reports the driver's state, and probes its topics and idle partitions.
 
+use std::sync::Arc;
+
 use uuid::Uuid;
 
 use super::{Driver, Membership};
@@ -39,9 +41,13 @@ impl<DB: Store> Driver<DB> {
         }
     }
 
+    /// Skips a turn while the last probe runs. A connection answers in order, so more probes would delay every request.
     fn probe_topics(&self) {
+        let Ok(probing) = Arc::clone(&self.probing).try_acquire_owned() else { return };
         let (broker, completion_sender) = (self.broker.clone(), self.completion_sender.clone());
+        let resolver = Arc::clone(&self.resolver);
         spawn_boxed(async move {
+            let _probing = probing;
             let ids = broker.topic_ids().await;
             let hidden = ids
                 .as_ref()
@@ -53,7 +59,12 @@ impl<DB: Store> Driver<DB> {
                     let _closed = completion_sender.send(Completion::TopicIds(ids));
                 }
                 // No broker responded, so re-add the bootstrap brokers. The next inspection checks the topics again.
-                Err(error) if error.is_unanswered() => broker.readd_brokers(),
+                Err(error) if error.is_unanswered() => {
+                    broker.readd_brokers();
+                    if broker.is_wedged(&resolver.kafka).await {
+                        broker.command(Command::Replace);
+                    }
+                }
                 Err(_) => {}
             }
         });

@@ -93,6 +93,8 @@ pub(super) struct Driver<DB: Store> {
     gate: TruncationGate<Fetched>,
     /// How many rounds of the gate's checks are running.
     check_rounds: usize,
+    /// Held while a task probes the topics.
+    probing: Arc<Semaphore>,
 
     reporter: GroupReporter,
     shutdown: Shutdown,
@@ -139,6 +141,7 @@ impl<DB: Store> Driver<DB> {
             stalls: StallDetector::new(Millis::from(context.intervals.idle)),
             gate: TruncationGate::default(),
             check_rounds: 0,
+            probing: Arc::new(Semaphore::new(1)),
             reporter,
             shutdown: Shutdown::default(),
         }
