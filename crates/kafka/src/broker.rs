@@ -54,6 +54,16 @@ impl LookupError {
         }
     }
 
+    /// Returns whether the broker lacks the request or forbids it, so that a retry cannot help.
+    pub fn is_refused(&self) -> bool {
+        use RDKafkaErrorCode::{ClusterAuthorizationFailed, UnsupportedFeature, UnsupportedVersion};
+        self.denial().is_some()
+            || matches!(
+                self,
+                Self::Code { code: UnsupportedFeature | UnsupportedVersion | ClusterAuthorizationFailed, .. }
+            )
+    }
+
     /// Returns whether the request failed without a response from any broker.
     pub fn is_unanswered(&self) -> bool {
         use RDKafkaErrorCode::{BrokerTransportFailure, OperationTimedOut};

@@ -107,6 +107,8 @@ pub struct Start {
 pub enum Command {
     /// Join the group. Until then, the client only serves lookups.
     Join,
+    /// Leave the group, and keep serving lookups.
+    Leave,
     /// Start fetching these partitions at the given offsets.
     Assign(Vec<Start>),
     /// Stop fetching this partition without giving up its ownership.

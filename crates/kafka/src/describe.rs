@@ -10,7 +10,7 @@ use super::client::{Client, LookupClient, REQUEST_TIMEOUT};
 use super::diagnostics::Diagnostics;
 use super::metadata::{fetch, lookup_client, unauthorized};
 use super::settings::settings;
-use super::{Kafka, ffi};
+use super::{Kafka, LookupError, ffi};
 
 pub struct MetadataClient {
     kafka: Kafka,
@@ -66,12 +66,12 @@ impl MetadataClient {
     }
 
     /// Returns whether a group's members have a partition of one of these topics, or are rebalancing and may get one.
-    pub fn may_read(&self, group: &str, topics: &[String]) -> Result<bool, String> {
+    pub fn may_read(&self, group: &str, topics: &[String]) -> Result<bool, LookupError> {
         match ffi::group_assignment(&self.client, group, REQUEST_TIMEOUT) {
             Ok(Some(partitions)) => Ok(partitions.iter().any(|(topic, _)| topics.contains(topic))),
             Ok(None) => Ok(true),
             Err(RDKafkaErrorCode::GroupIdNotFound) => Ok(false),
-            Err(code) => Err(code.to_string()),
+            Err(code) => Err(LookupError::Code { what: "describe the group", code }),
         }
     }
 }

@@ -126,6 +126,10 @@ impl Poll {
                             return ExitReason::Fatal(error);
                         }
                     }
+                    Ok(Command::Leave) => {
+                        self.joins.set(false);
+                        consumer.unsubscribe();
+                    }
                     Ok(command) => pending.push_back(command),
                     Err(TryRecvError::Empty) => break,
                 }
@@ -226,7 +230,7 @@ impl Poll {
                     assignment.resume(consumer, topics, tp);
                 }
             }),
-            Command::Join | Command::Rebuild(_) | Command::Replace | Command::Close => {}
+            Command::Join | Command::Leave | Command::Rebuild(_) | Command::Replace | Command::Close => {}
         }
     }
 

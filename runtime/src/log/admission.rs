@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::completion::Completion;
 use super::start::StartResolver;
@@ -49,7 +49,15 @@ impl<DB: Store> StartResolver<DB> {
         }
     }
 
-    async fn check_group(&self, waited: Duration, vacancy: &mut Vacancy) -> Result<Verdict, StartError> {
+    /// Returns whether the group has offsets, and this database knows none of them.
+    pub(super) async fn has_foreign_offsets(&self) -> bool {
+        self.group_offsets().await.is_ok_and(|(.., offsets)| offsets == GroupOffsets::Unknown)
+    }
+
+    /// Returns all partitions, their committed offsets, and how those compare with the progress rows.
+    async fn group_offsets(
+        &self,
+    ) -> Result<(Vec<TopicPartition>, Vec<(TopicPartition, NextOffset)>, GroupOffsets), StartError> {
         let tps = self.broker.all_partitions().await?;
         let answers = self.broker.committed(tps.clone()).await?;
         // One partition's error must not keep the worker from the others. It is checked again when it opens.
@@ -67,6 +75,11 @@ impl<DB: Store> StartResolver<DB> {
             (offset, row.map(|row| NextOffset(row.passed)))
         };
         let offsets = GroupOffsets::compare(&committed.iter().map(with_row).collect::<Vec<_>>());
+        Ok((tps, committed, offsets))
+    }
+
+    async fn check_group(&self, waited: Duration, vacancy: &mut Vacancy) -> Result<Verdict, StartError> {
+        let (tps, committed, offsets) = self.group_offsets().await?;
         let heartbeats = heartbeats::latest(&self.pool).await?;
         let [heartbeat_age, exit_age] = [Heartbeat::reads_in, Heartbeat::has_left].map(|is_of_group| {
             let beats = heartbeats.iter().filter(|beat| is_of_group(beat, &self.group));
@@ -79,7 +92,7 @@ impl<DB: Store> StartResolver<DB> {
                 .admission()
             {
                 Admission::Join => Verdict::Join,
-                Admission::JoinIfVacant => match vacancy.observe(waited.into(), self.has_members().await) {
+                Admission::JoinIfVacant => match self.members(waited, vacancy).await? {
                     Members::Gone => Verdict::Join,
                     Members::Unexplained => Verdict::Wait,
                     Members::Foreign => {
@@ -104,12 +117,29 @@ impl<DB: Store> StartResolver<DB> {
         )
     }
 
-    /// Returns whether members read the topics, if the broker tells.
-    async fn has_members(&self) -> Option<bool> {
+    /// Asks the broker whether members read the topics.
+    async fn members(&self, waited: Duration, vacancy: &mut Vacancy) -> Result<Members, StartError> {
         let (kafka, group) = (self.kafka.clone(), Arc::clone(&self.group));
         let topics: Vec<_> = self.topics.names().map(str::to_owned).collect();
+        let failed = |text| LookupError::Other { what: "describe the group", text };
         // The lookup has its own client, which must be dropped after a timeout.
-        spawn_detached(move || MetadataClient::new(&kafka)?.may_read(&group, &topics)).await.ok()?.ok()
+        let answer =
+            spawn_detached(move || MetadataClient::new(&kafka).map_err(failed)?.may_read(&group, &topics))
+                .await;
+        match answer.map_err(|panic| failed(panic.to_string()))? {
+            Ok(has_members) => Ok(vacancy.observe(waited.into(), Some(has_members))),
+            Err(error) if error.is_refused() => {
+                let members = vacancy.observe(waited.into(), None);
+                if members == Members::Gone {
+                    warn!(
+                        group = &*self.group,
+                        "joining without a check for another database's workers: {error}"
+                    );
+                }
+                Ok(members)
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn occupied(&self) -> String {

@@ -20,6 +20,8 @@ pub(super) enum Completion {
     Saved(Vec<Saved>),
     Committed(Vec<(TopicPartition, Epoch, NextOffset)>, Result<(), LookupError>),
     Admission(Result<Verdict, StartError>),
+    /// The group turned out to belong to another database after the worker had joined.
+    ForeignGroup,
     Resolved(ResolvedStarts),
     TopicIds(Vec<Option<Uuid>>),
     /// For each topic, whether describing it was denied. `None` if the request failed.

@@ -22,5 +22,5 @@ mod resets;
 mod restores;
 mod stalls;
 mod start;
+mod unanswered;
 mod watermark;
-mod wedged;

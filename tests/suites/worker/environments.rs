@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use handstamp::{Health, Kafka, Notice, Problem, Worker, WorkerBuilder};
 use handstamp_ops::Intervals;
-use handstamp_tests::{Running, eventually, kafka_brokers};
+use handstamp_tests::{ForeignMember, Running, eventually, kafka_brokers};
 use sqlx::{AssertSqlSafe, Postgres};
 
 use crate::command::findings;
@@ -115,6 +115,39 @@ async fn a_worker_with_a_recent_copy_takes_no_partition() {
 #[tokio::test]
 async fn a_worker_with_a_copy_of_an_idle_service_takes_no_partition() {
     staging_stays_out(Staging::IdleCopy, "members that do not use this database").await;
+}
+
+/// Two new databases found the group vacant, and the other one has committed first.
+#[tokio::test]
+async fn a_worker_that_loses_the_race_for_a_new_group_leaves_it() {
+    let fixture = WorkerFixture::new(2).await;
+    let run = async |sql: &'static str| sqlx::query(sql).execute(fixture.database.pool()).await.unwrap();
+    run("ALTER TABLE handstamp.progress ADD CONSTRAINT is_slow CHECK (false)").await;
+    let (health, mut running) = start(worker(&fixture, &fixture));
+    eventually(SOON, async || {
+        ensure!(format!("{:?}", health.report()).contains("is_slow"), "it has not joined");
+        Ok(())
+    })
+    .await;
+    let group: String = sqlx::query_scalar(r#"SELECT "group" FROM handstamp.consumers"#)
+        .fetch_one(fixture.database.pool())
+        .await
+        .unwrap();
+    let winner = ForeignMember::join(&fixture.topic, &group);
+    let until_winner_has = async |partitions| {
+        eventually(SOON, async || handstamp_tests::reached(winner.partitions(), partitions)).await;
+    };
+    until_winner_has(1).await;
+    winner.commit(&fixture.topic, 2);
+    running.next(SOON, |notice| matches!(notice, Notice::PartitionRefused { .. })).await;
+    until_winner_has(2).await;
+    eventually(SOON, async || {
+        let problems = health.report().problems;
+        ensure!(problems.iter().any(|problem| matches!(problem, Problem::Refused { .. })), "{problems:?}");
+        Ok(())
+    })
+    .await;
+    running.stop().await.expect("a clean stop");
 }
 
 #[tokio::test]

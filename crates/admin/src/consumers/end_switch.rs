@@ -133,7 +133,8 @@ async fn require_handed_over<DB: Store>(
     group: &str,
 ) -> Result<BTreeMap<String, BTreeMap<i32, i64>>, CliError> {
     let name = &consumer.name;
-    let may_read = MetadataClient::new(kafka).and_then(|client| client.may_read(group, &consumer.topics));
+    let may_read = MetadataClient::new(kafka)
+        .and_then(|client| client.may_read(group, &consumer.topics).map_err(|error| error.to_string()));
     let advice = "this needs DESCRIBE on the group, and on each topic that it reads";
     if may_read
         .map_err(|error| CliError::failed(format!("cannot describe group `{group}`: {error}; {advice}")))?

@@ -80,7 +80,7 @@ pub(super) async fn collect_facts<DB: Store>(
     for consumer in consumers.iter().filter(|consumer| consumer.topics.iter().any(|topic| wanted(&topic))) {
         let switch = switches.iter().find(|switch| switch.consumer == consumer.id);
         if let Some(group) = switch.and_then(|switch| switch.former_group(&consumers)) {
-            let is_reading = metadata.may_read(group, &consumer.topics);
+            let is_reading = metadata.may_read(group, &consumer.topics).map_err(|error| error.to_string());
             facts.predecessors.push(PredecessorFacts {
                 consumer: consumer.name.clone(),
                 group: group.to_owned(),

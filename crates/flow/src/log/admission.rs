@@ -101,7 +101,8 @@ impl Vacancy {
         Self { patience, occupied_at: None }
     }
 
-    /// Records whether members read the topics. A broker that has never told must not keep every worker out.
+    /// Records whether members read the topics. `None` means that the broker refuses to tell, which must not keep every
+    /// worker out.
     pub fn observe(&mut self, waited: Millis, has_members: Option<bool>) -> Members {
         let is_occupied = has_members.unwrap_or(self.occupied_at.is_some());
         self.occupied_at = is_occupied.then_some(waited).or(self.occupied_at);
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_members_keep_their_group_through_a_restart_or_a_failed_lookup() {
+    fn foreign_members_keep_their_group_through_a_restart_or_a_refused_lookup() {
         use Members::{Foreign, Gone, Unexplained};
         let (present, absent) = (Some(true), Some(false));
         for history in [

@@ -23,6 +23,7 @@ impl<DB: Store> Driver<DB> {
                 self.step(Event::Committed { offsets, ok: result.is_ok() });
             }
             Completion::Admission(verdict) => self.admission_checked(verdict),
+            Completion::ForeignGroup => self.leave(),
             Completion::Resolved(resolved) => self.resolved(resolved),
             Completion::TopicIds(ids) => self.compare_topic_ids(&ids),
             Completion::AccessProbed(hidden) => self.access_probed(hidden.as_deref()),

@@ -33,6 +33,8 @@ impl<DB: Store> Driver<DB> {
                     }
                 }
             }
+            // The client has been told to leave.
+            Input::Owned(_) if self.membership == Membership::Outside => {}
             Input::Owned(tps) => {
                 self.membership = Membership::Joined;
                 self.reporter.assigned(tps.len());

@@ -25,6 +25,7 @@ impl<DB: Store> Driver<DB> {
         self.start_checks();
         let halted = self.owned.all_halted();
         if self.membership != Membership::Outside && !halted.is_empty() {
+            self.review_admission();
             self.open(&halted);
         }
         self.probe_topics();

@@ -32,7 +32,6 @@ use handstamp_flow::{
     Action, BatchId, Event, LogScheduler, Millis, StallDetector, TopicPartition, TruncationGate,
 };
 use handstamp_inbox::api::Store;
-use handstamp_inbox::compact::spawn_boxed;
 use handstamp_kafka::{Broker, Command, Fetched, Input, Kafka, Topics};
 use handstamp_ops::tasks::pauses::{Paused, Pauses};
 
@@ -151,7 +150,7 @@ impl<DB: Store> Driver<DB> {
     pub(super) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<(), WorkerError> {
         let mut inspection = tokio::time::interval(self.inspect_interval);
         inspection.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        spawn_boxed(Arc::clone(&self.resolver).admit(self.inspect_interval, self.completion_sender.clone()));
+        self.seek_admission();
         let mut explain = self.clock_origin + JOIN_NOTICE_DELAY;
         let (mut completions, mut paused) = (Vec::new(), self.pauses.subscribe());
         while !self.shutdown.is_finished() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Driver, Membership};
 use crate::log::admission::Verdict;
-use crate::log::completion::{ResolvedStarts, StartOutcome};
+use crate::log::completion::{Completion, ResolvedStarts, StartOutcome};
 use crate::log::start_error::StartError;
 use handstamp_flow::{Epoch, Event, NextOffset, TopicPartition};
 use handstamp_inbox::api::Store;
@@ -17,6 +17,32 @@ use handstamp_kafka::{Command, Start};
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<DB: Store> Driver<DB> {
+    /// Checks the group until the worker may join it.
+    pub(super) fn seek_admission(&self) {
+        spawn_boxed(Arc::clone(&self.resolver).admit(self.inspect_interval, self.completion_sender.clone()));
+    }
+
+    /// Checks the group again if the worker can read none of its partitions. Two new databases can both find a group vacant.
+    pub(super) fn review_admission(&self) {
+        if self.owned.open().next().is_none() {
+            let (resolver, completion_sender) = (Arc::clone(&self.resolver), self.completion_sender.clone());
+            spawn_boxed(async move {
+                if resolver.has_foreign_offsets().await {
+                    let _closed = completion_sender.send(Completion::ForeignGroup);
+                }
+            });
+        }
+    }
+
+    /// Gives the partitions back to the group's other members.
+    pub(super) fn leave(&mut self) {
+        if self.membership == Membership::Joined && self.owned.open().next().is_none() {
+            self.membership = Membership::Outside;
+            self.broker.command(Command::Leave);
+            self.seek_admission();
+        }
+    }
+
     /// Joins the group, or reports why the worker stays out of it.
     pub(super) fn admission_checked(&mut self, verdict: Result<Verdict, StartError>) {
         self.reporter.looked_up(verdict.as_ref().err());
