@@ -7,6 +7,8 @@ use std::time::Duration;
 use handstamp_core::source::SourceError;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// An error that JetStream returned.
 #[derive(Debug, Default, Deserialize)]
@@ -102,6 +104,9 @@ pub(crate) struct StreamState {
     pub last_seq: u64,
 }
 
+/// How long a reader counts as live after its last message. A worker that restarts after a crash waits for longer.
+const LIVE_FOR: time::Duration = time::Duration::seconds(15);
+
 #[derive(Deserialize)]
 pub(crate) struct ConsumerInfo {
     pub created: String,
@@ -131,6 +136,19 @@ impl ConsumerInfo {
             return self.config.opt_start_seq.max(1);
         }
         self.delivered.stream_seq.saturating_sub(self.delivered.consumer_seq) + 1
+    }
+
+    /// Returns whether a client is reading. The server fills a busy one's pulls at once, so none of those waits.
+    pub fn has_reader(&self) -> bool {
+        let parse = |time: &str| OffsetDateTime::parse(time, &Rfc3339).ok();
+        let is_recent = |sequences: &Sequences| {
+            let times = parse(&self.ts).zip(sequences.last_active.as_deref().and_then(parse));
+            times.is_some_and(|(now, active)| now - active < LIVE_FOR)
+        };
+        self.num_waiting > 0
+            || is_recent(&self.delivered)
+            || is_recent(&self.ack_floor)
+            || self.priority_groups.iter().any(|group| !group.pinned_client_id.is_empty())
     }
 
     /// Returns whether every message for the consumer is acknowledged.

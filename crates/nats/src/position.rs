@@ -143,7 +143,7 @@ impl Position<'_> {
         let has_gaps = delivered.consumer_seq > ack_floor.consumer_seq + consumer.num_ack_pending;
         let last = if has_gaps { delivered.stream_seq } else { consumer.floor() };
         let is_ahead = self.has_message(&Filter::of(consumer.config.filters()), first, last + 1).await?;
-        if is_ahead && consumer.num_waiting > 0 && !self.demand.went_back {
+        if is_ahead && self.demand.rereads && !self.demand.went_back && consumer.has_reader() {
             return Err(SourceError::Occupied(self.spec.name.clone()));
         }
         Ok(is_ahead.then_some(first))

@@ -389,3 +389,27 @@ async fn a_recreated_consumer_skips_what_start_at_latest_skipped() -> Result<()>
     assert_eq!(skipped, [true, false]);
     queue.delete().await
 }
+
+/// With a backlog, the server fills each pull at once, so none waits.
+#[tokio::test]
+async fn a_copy_does_not_take_a_consumer_whose_reader_is_busy() -> Result<()> {
+    let queue = NatsQueue::with_settings(json!({}), None).await?;
+    configure(&queue, json!({})).await?;
+    queue.publish_to("eu", &numbered(0..50)).await?;
+    let (production, mut of_a_copy) = (queue.source()?, demand());
+    of_a_copy.ordered = false;
+    production.open(&of_a_copy).await?;
+    settle(&production, &take(&production, 1).await?, Settle::Ack).await;
+    (of_a_copy.bookmark, of_a_copy.group) = (production.backlog().await?.bookmark, Some(DURABLE.into()));
+    of_a_copy.rereads = true;
+    settle(&production, &take(&production, 5).await?, Settle::Ack).await;
+    assert_eq!(queue.call_consumer("INFO", None).await?["num_waiting"], 0);
+    std::assert_matches!(queue.source()?.open(&of_a_copy).await, Err(SourceError::Occupied(_)));
+
+    // Its reader has crashed.
+    production.close().await;
+    let restarted = queue.source()?;
+    eventually(async || Ok(restarted.open(&of_a_copy).await.is_ok())).await?;
+    assert_eq!(numbers(&take(&restarted, 1).await?), [1]);
+    queue.delete().await
+}
