@@ -75,9 +75,26 @@ async fn released_schemas_upgrade_under_load_without_loss() {
     upgrade_under_load([1, 14, 22, 28, 34, migrations().len() - 1]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn every_earlier_schema_upgrades_under_load_without_loss() {
-    upgrade_under_load(1..migrations().len()).await;
+/// Each takes every third schema, so that the three share the time.
+mod every_earlier_schema_upgrades_under_load_without_loss {
+    async fn from(first: usize) {
+        super::upgrade_under_load((first..super::migrations().len()).step_by(3)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn first_third() {
+        from(1).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn second_third() {
+        from(2).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn last_third() {
+        from(3).await;
+    }
 }
 
 async fn upgrade_under_load(versions: impl IntoIterator<Item = usize>) {
