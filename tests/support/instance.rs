@@ -107,6 +107,12 @@ impl PrivatePostgres {
         &self.address
     }
 
+    /// Shuts it down cleanly, and starts it again.
+    pub async fn restart(&self) {
+        self.run("down").await;
+        self.run("up").await;
+    }
+
     /// Keeps a copy of the data. The server must be stopped.
     pub async fn snapshot(&self) {
         self.run("snapshot").await;

@@ -106,11 +106,11 @@ pub struct Demand {
     pub group: Option<String>,
     /// The last [`Backlog::bookmark`] that a worker reported. Resume after it if the broker has no position for the group.
     pub bookmark: Option<String>,
-    /// Whether the database may have lost what the group acknowledged after the bookmark, because no worker has reported
-    /// lately or a report has vanished. A source that can replay must then read again from the bookmark, or return
-    /// [`SourceError::Occupied`] while the group has other readers. Without other readers, it should always read again.
+    /// Whether the database may have lost what the group acknowledged after the bookmark, because its server has changed, no
+    /// worker has reported lately, or a report has vanished. A source that can replay must then read again from the bookmark,
+    /// or return [`SourceError::Occupied`] while the group has other readers. Without other readers, it should always read again.
     pub rereads: bool,
-    /// Whether this worker's own report has vanished. The group's other readers then use the same database.
+    /// Whether the group's other readers are known to use the same database, so that they do not prevent reading again.
     pub went_back: bool,
     /// What the name of a group must start with. [`Self::group_name`] applies it.
     pub group_prefix: String,

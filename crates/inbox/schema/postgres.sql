@@ -578,6 +578,9 @@ CREATE TABLE handstamp.queues (
     probed_at integer,
     -- When a worker last had a message in flight.
     active_at integer,
+    -- The run of the database server on which a worker last opened the group. See `ServerRun`. Null on SQLite.
+    server_started_ms bigint,
+    timeline text,
     PRIMARY KEY (consumer, source)
 );
 

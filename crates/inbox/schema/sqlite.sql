@@ -510,6 +510,9 @@ CREATE TABLE handstamp_queues (
     probed_at INTEGER,
     -- When a worker last had a message in flight.
     active_at INTEGER,
+    -- The run of the database server on which a worker last opened the group. See `ServerRun`. Null on SQLite.
+    server_started_ms INTEGER,
+    timeline TEXT,
     PRIMARY KEY (consumer, source)
 ) STRICT, WITHOUT ROWID;
 

@@ -79,6 +79,7 @@ pub async fn advance<H: Handler>(pool: &Pool<DatabaseOf<H>>, duration: Duration)
                 done_until,
                 backlog: None,
                 previous: None,
+                server_run: None,
                 is_active: false,
             },
         )

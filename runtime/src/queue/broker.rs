@@ -12,6 +12,7 @@ use tracing::{error, info, warn};
 
 use super::erased::{AnyReceipt, AnySource};
 use super::feed::{BatchEnd, Binding, Feed, Item, Items};
+use super::recovery::Recovery;
 use super::start_gate::StartGate;
 use super::terms;
 use crate::batch::report::{self, MessageOrigin};
@@ -22,17 +23,18 @@ use crate::startup::retry_locked;
 use handstamp_core::escape::Escaped;
 use handstamp_core::failpoint::{self, Point};
 use handstamp_core::source::{Backlog, Delivery, Demand, Settle, Settled, SourceError, Terms, async_trait};
-use handstamp_flow::queue::{Arrival, HoldLimits, QueueBatch, QueueSnapshot, Settlement, first_prefetch};
+use handstamp_flow::queue::{
+    Arrival, HoldLimits, QueueBatch, QueueSnapshot, ServerRun, Settlement, first_prefetch,
+};
 use handstamp_flow::{Cause, Disposition, OrderKey};
 use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{Batch, BatchDone, Consumer, Origin, QueueOrigin, Task};
-use handstamp_inbox::consumers::queues::{self, QueueReport};
+use handstamp_inbox::consumers::queues::{self, QueueReport, Reported};
 use handstamp_inbox::consumers::{pending, readers};
 use handstamp_inbox::db::ConsumerId;
 use handstamp_inbox::failure::Failure;
-use handstamp_inbox::keys::ProcessedAt;
 use handstamp_inbox::retention;
-use handstamp_inbox::transaction::Connections;
+use handstamp_inbox::transaction::{Connections, server_run};
 use handstamp_inbox::waiting::transitions;
 use handstamp_ops::health::QueueHealth;
 use handstamp_ops::metrics::QueueMetrics;
@@ -53,7 +55,7 @@ const MAX_SETTLED: usize = 500;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a start waits for a broker to forget the readers that have crashed.
 const OCCUPIED_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a shutdown waits for the last bookmark.
+/// How long opening or closing the source waits for its bookmark.
 const BOOKMARK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct BrokerFeed<DB: Store> {
@@ -74,10 +76,7 @@ pub(crate) struct BrokerFeed<DB: Store> {
     pub(super) reconnect: Notify,
     /// Held from fetching a bookmark until it is stored, so that an older one never replaces a newer one.
     pub(super) reporting: tokio::sync::Mutex<()>,
-    /// When its last report was written.
-    reported_at: Mutex<Option<ProcessedAt>>,
-    /// Whether the database has lost that report, so that the source must be opened at the restored bookmark.
-    went_back: AtomicBool,
+    recovery: Mutex<Recovery>,
     /// Crash counts that an outage left too high, with their right values.
     unrestored: Mutex<Vec<(Vec<i64>, u32)>>,
     /// Set once the first receive may begin.
@@ -113,8 +112,7 @@ impl<DB: Store> BrokerFeed<DB> {
             is_rescuing: AtomicBool::default(),
             reconnect: Notify::new(),
             reporting: tokio::sync::Mutex::default(),
-            reported_at: Mutex::default(),
-            went_back: AtomicBool::default(),
+            recovery: Mutex::default(),
             unrestored: Mutex::default(),
             may_receive: OnceCell::new(),
             start_gate: StartGate::default(),
@@ -125,8 +123,7 @@ impl<DB: Store> BrokerFeed<DB> {
         };
         let began = Instant::now();
         // Other workers move the bookmark while this one waits for the broker.
-        while let Err(error) =
-            this.try_open(&this.resumed_demand().await.map_err(WorkerError::startup)?).await
+        while let Err(error) = this.try_open(this.resumed_demand().await.map_err(WorkerError::startup)?).await
         {
             if matches!(error, SourceError::Occupied(_)) && began.elapsed() < OCCUPIED_TIMEOUT {
                 tokio::time::sleep(FIRST_POLL).await;
@@ -172,7 +169,8 @@ impl<DB: Store> BrokerFeed<DB> {
         let keys_by_position = self.binding.consumer.spec().key.has_message_id() && terms.group.is_some();
         // The first bookmark keeps `start_at = latest` in force if the broker loses the group.
         let backlog = with_request_timeout(self.source.backlog()).await.ok();
-        let report = QueueReport { backlog: backlog.as_ref(), ..self.report(&terms) };
+        let run = self.opened_on();
+        let report = QueueReport { backlog: backlog.as_ref(), ..self.report(&terms, run.as_ref()) };
         for other in retry_locked(|| readers::register(&self.binding.context.pool, report, keys_by_position))
             .await
             .map_err(WorkerError::startup)?
@@ -186,20 +184,26 @@ impl<DB: Store> BrokerFeed<DB> {
         Ok(())
     }
 
-    /// Returns the demand with what the database knows about the consumer's earlier reading.
-    async fn resumed_demand(&self) -> Result<Demand, Failure> {
+    /// Returns the demand with what the database knows about the consumer's earlier reading, and the run of its server.
+    async fn resumed_demand(&self) -> Result<(Demand, ServerRun), Failure> {
         let (Binding { context, id, name, config, .. }, mut demand) = (&self.binding, self.demand.clone());
         demand.prefetch = first_prefetch(config);
         demand.group_prefix.clone_from(&context.group_prefix);
+        // It comes first, so that a failover during the other reads leaves it out of date.
+        let run = server_run::read(&context.pool, self.binding.consumer.options().upsert).await?;
         let sweeps = retention::record(&context.pool, *id).await?;
         demand.pruned_before =
             terms::pruned_before(sweeps.as_ref(), self.binding.consumer.options().retention);
-        if let Some(queue) = readers::find(&context.pool, *id, name).await? {
-            let previous = *lock(&self.reported_at);
+        let mut found = readers::find(&context.pool, *id, name).await?;
+        let latest = found.as_ref().and_then(|queue| lock(&self.recovery).follow_restart(queue, &run));
+        if let Some(latest) = latest {
+            self.record(None, Some(&latest), false).await?;
+            found = readers::find(&context.pool, *id, name).await?;
+        }
+        if let Some(queue) = found {
             if queue.bookmark.is_some() {
-                demand.went_back = self.went_back.load(Ordering::Relaxed)
-                    || previous.is_some_and(|at| queue.lacks_report(at));
-                demand.rereads = demand.went_back || queues::is_unreported(&context.pool, &queue).await?;
+                let is_unreported = queues::is_unreported(&context.pool, &queue).await?;
+                lock(&self.recovery).demand(&mut demand, &queue, &run, is_unreported);
             }
             (demand.starts_at_latest, demand.group, demand.bookmark) = (false, queue.group, queue.bookmark);
             // A quorum queue reorders if a worker takes only some of the returned messages, and returns those again.
@@ -207,11 +211,11 @@ impl<DB: Store> BrokerFeed<DB> {
                 demand.prefetch = prefetch.min(demand.max_messages);
             }
         }
-        Ok(demand)
+        Ok((demand, run))
     }
 
-    async fn try_open(&self, demand: &Demand) -> Result<(), SourceError> {
-        let mut terms = with_request_timeout(self.source.open(demand)).await?;
+    async fn try_open(&self, (demand, run): (Demand, ServerRun)) -> Result<(), SourceError> {
+        let mut terms = with_request_timeout(self.source.open(&demand)).await?;
         terms.warnings.extend(terms::warning(&terms));
         if let Err(reason) = terms::check(self.binding.consumer.spec(), &terms) {
             self.close().await;
@@ -229,18 +233,19 @@ impl<DB: Store> BrokerFeed<DB> {
                 Escaped(warning)
             );
         }
+        lock(&self.recovery).opened(&demand, terms.group.is_some().then_some(run));
         self.update_health(|queue| queue.warnings = terms.warnings);
-        if demand.rereads || demand.bookmark.is_none() {
-            *lock(&self.reported_at) = None;
-            self.went_back.store(false, Ordering::Relaxed);
-        }
         self.is_open.send_replace(true);
         Ok(())
     }
 
-    fn report<'a>(&'a self, terms: &'a Terms) -> QueueReport<'a> {
+    pub(super) fn opened_on(&self) -> Option<ServerRun> {
+        lock(&self.recovery).opened_on.clone()
+    }
+
+    fn report<'a>(&'a self, terms: &'a Terms, server_run: Option<&'a ServerRun>) -> QueueReport<'a> {
         let Binding { id, name, .. } = &self.binding;
-        let previous = *lock(&self.reported_at);
+        let previous = lock(&self.recovery).reported_at;
         QueueReport {
             consumer: *id,
             source: name,
@@ -249,6 +254,7 @@ impl<DB: Store> BrokerFeed<DB> {
             backlog: None,
             is_active: false,
             previous,
+            server_run,
         }
     }
 
@@ -261,20 +267,20 @@ impl<DB: Store> BrokerFeed<DB> {
         is_active: bool,
     ) -> Result<Duration, Failure> {
         let (Binding { context, id, .. }, terms) = (&self.binding, lock(&self.terms).clone());
+        let run = self.opened_on();
         // Another worker's report can hide the loss from the database's check.
-        let backlog = backlog.filter(|_| !self.went_back.load(Ordering::Relaxed));
-        let reported = queues::report(
-            &context.shared,
-            QueueReport { done_until, backlog, is_active, ..self.report(&terms) },
-        )
-        .await
-        .inspect_err(|failure| context.health.database_failed(failure))?;
-        if let Some(reported) = reported {
-            *lock(&self.reported_at) = Some(reported.at);
+        let backlog = backlog.filter(|_| !lock(&self.recovery).is_stale);
+        let report = QueueReport { done_until, backlog, is_active, ..self.report(&terms, run.as_ref()) };
+        let reported = queues::report(&context.shared, report)
+            .await
+            .inspect_err(|failure| context.health.database_failed(failure))?;
+        lock(&self.recovery).reported(reported);
+        let idle = if let Reported::Written { idle, .. } = reported {
+            idle
         } else {
-            self.went_back.store(true, Ordering::Relaxed);
             self.reconnect.notify_waiters();
-        }
+            Duration::ZERO
+        };
         // While messages are in flight, their batches show whether an outage is over.
         let mut is_idle = false;
         self.update_health(|queue| is_idle = queue.held == 0);
@@ -287,7 +293,16 @@ impl<DB: Store> BrokerFeed<DB> {
             let restored = queues::set_crashes(connections, *id, messages, *crashes).await;
             restored.inspect_err(|_| lock(&self.unrestored).extend_from_slice(&unrestored[index..]))?;
         }
-        Ok(reported.map_or(Duration::ZERO, |reported| reported.idle))
+        Ok(idle)
+    }
+
+    /// Stores the group's bookmark now, unless that takes long.
+    async fn store_bookmark(&self) {
+        let store = async {
+            let _reporting = self.reporting.lock().await;
+            self.record(None, Some(&self.source.backlog().await.ok()?), false).await.ok()
+        };
+        let _stale = timeout(BOOKMARK_TIMEOUT, store).await;
     }
 
     /// Waits for the messages that the consumer stored before `mode = stored` was removed.
@@ -437,8 +452,14 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
     }
 
     async fn open(&self) -> bool {
-        let Ok(demand) = self.resumed_demand().await else { return false };
-        self.try_open(&demand).await.inspect_err(|error| self.disconnected(error)).is_ok()
+        let Ok(resumed) = self.resumed_demand().await else { return false };
+        let rereads = resumed.0.rereads;
+        let is_open = self.try_open(resumed).await.inspect_err(|error| self.disconnected(error)).is_ok();
+        if is_open && rereads {
+            // This tells starting workers that the group has gone back.
+            self.store_bookmark().await;
+        }
+        is_open
     }
 
     async fn set_prefetch(&self, messages: usize) {
@@ -459,7 +480,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
 
     async fn receive(&self, room: usize, cancel: watch::Receiver<bool>) -> Option<Vec<Item<AnyReceipt>>> {
         let (consumer, source) = (self.binding.consumer.name(), &*self.binding.name);
-        if self.went_back.load(Ordering::Relaxed) {
+        if lock(&self.recovery).is_stale {
             return None;
         }
         let receive = async {
@@ -550,13 +571,14 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
 
     async fn close(&self) {
         let was_open = self.is_open.send_replace(false);
-        // The next worker would read again what follows the bookmark.
-        if was_open && *self.binding.context.stopping.borrow() && lock(&self.terms).group.is_some() {
-            let store = async {
-                let _reporting = self.reporting.lock().await;
-                self.record(None, Some(&self.source.backlog().await.ok()?), false).await.ok()
-            };
-            let _stale = timeout(BOOKMARK_TIMEOUT, store).await;
+        if was_open && lock(&self.terms).group.is_some() {
+            // The next reader would read again what follows the bookmark.
+            if *self.binding.context.stopping.borrow() {
+                self.store_bookmark().await;
+            } else if self.binding.consumer.options().upsert {
+                let backlog = timeout(BOOKMARK_TIMEOUT, self.source.backlog()).await;
+                lock(&self.recovery).closed_at = backlog.ok().and_then(Result::ok);
+            }
         }
         self.start_gate.release_handlers();
         let _abandoned = timeout(CLOSE_TIMEOUT, self.source.close()).await;
@@ -626,6 +648,7 @@ impl<DB: Store> Feed for BrokerFeed<DB> {
                 name: Arc::clone(name),
                 units: self.units(items),
                 keeps_order: self.keeps_order(),
+                server_started_ms: self.opened_on().and_then(|run| run.started_ms),
             }),
             task,
             coordination: Some(batch.coordination),

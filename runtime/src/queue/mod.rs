@@ -6,6 +6,7 @@ mod driver;
 mod erased;
 mod feed;
 mod monitor;
+mod recovery;
 mod reread;
 mod start_gate;
 mod terms;

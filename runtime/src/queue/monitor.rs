@@ -84,6 +84,7 @@ impl<DB: Store> MaintenanceTask for QueueMonitor<DB> {
             return Ok(Duration::ZERO);
         }
         let (started, _reporting) = (Instant::now(), feed.reporting.lock().await);
+        let run = feed.opened_on();
         let backlog =
             timeout(PROBE_TIMEOUT, feed.source.backlog()).await.unwrap_or_else(|_| Err(timed_out()));
         let (messages, mut done_until) = (backlog.as_ref().ok().and_then(|backlog| backlog.messages), None);
@@ -97,6 +98,10 @@ impl<DB: Store> MaintenanceTask for QueueMonitor<DB> {
             done_until = fetched
                 .inspect_err(|error| feed.failed("fetch the queue's catch-up time", error))
                 .unwrap_or_default();
+        }
+        // The group has gone back meanwhile, so this bookmark may pass lost messages.
+        if feed.opened_on() != run {
+            return Ok(Duration::ZERO);
         }
         let mut is_busy = feed.has_received.swap(false, Ordering::Relaxed);
         feed.update_health(|queue| is_busy |= queue.held > 0);

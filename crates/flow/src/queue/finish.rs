@@ -46,6 +46,11 @@ impl QueueScheduler {
         match outcome {
             Outcome::TransactionEnded => return self.stop(first, QueueStop::TransactionEnded),
             Outcome::Misconfigured => return self.stop(first, QueueStop::Misconfigured),
+            // Earlier messages may be lost, and only opening the source again brings them back.
+            Outcome::WentBack => {
+                self.drain();
+                return self.several_failed(&batch, outcome, report);
+            }
             // Such a source skips the messages that may not run yet, which says nothing about the handler.
             Outcome::Skipped if self.config.is_leased => {
                 self.batcher.remove(&batch.tickets);

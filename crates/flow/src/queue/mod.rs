@@ -16,6 +16,7 @@ mod prefetch;
 mod protocol;
 mod rescue;
 mod scheduler;
+mod server_run;
 mod stall;
 
 pub(crate) use give_back::BUSY_FOR;
@@ -26,4 +27,5 @@ pub use protocol::{
 };
 pub use rescue::start_delay;
 pub use scheduler::{QueueScheduler, QueueSnapshot};
+pub use server_run::ServerRun;
 pub use stall::{BacklogProbe, QueueStall, QueueStallDetector};

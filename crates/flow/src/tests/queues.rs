@@ -103,6 +103,18 @@ fn a_worker_without_a_database_returns_what_costs_no_delivery() {
     assert!(step(11_000, QueueEvent::Probed(false)).contains(&QueueAction::CancelReceive));
 }
 
+#[test]
+fn a_batch_on_another_server_closes_the_source_before_any_message_runs() {
+    let mut scheduler = scheduler(HoldLimits::default());
+    let batch = started(scheduler.step(Millis(0), received(0..2, Arrival::default())))[0].id;
+    let report = BatchReport::default();
+    let mut actions =
+        scheduler.step(Millis(0), QueueEvent::Finished { batch, outcome: Outcome::WentBack, report });
+    actions.extend(scheduler.step(Millis(5_000), QueueEvent::Received(Vec::new())));
+    assert!(actions.contains(&QueueAction::Close(vec![Ticket(0), Ticket(1)])), "{actions:?}");
+    assert_eq!(started(actions), []);
+}
+
 fn started(actions: Vec<QueueAction>) -> Vec<QueueBatch> {
     let batch = |action| if let QueueAction::Start(batch) = action { Some(batch) } else { None };
     actions.into_iter().filter_map(batch).collect()

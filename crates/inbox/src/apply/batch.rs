@@ -45,11 +45,13 @@ pub struct QueueOrigin {
     pub units: Vec<Option<Bytes>>,
     /// Whether a message that is stored makes the later ones of its unit wait.
     pub keeps_order: bool,
+    /// When the server started on which the queue's group was opened. The batch runs on no other.
+    pub server_started_ms: Option<i64>,
 }
 
 impl From<&str> for QueueOrigin {
     fn from(name: &str) -> Self {
-        Self { name: name.into(), units: Vec::new(), keeps_order: false }
+        Self { name: name.into(), units: Vec::new(), keeps_order: false, server_started_ms: None }
     }
 }
 
@@ -325,8 +327,9 @@ pub fn summarise(ended: &Result<BatchDone, BatchFailure>, messages: usize) -> (O
         &Err(BatchFailure { ref failure, at, in_handler, culprit, .. }) => {
             let is_postponed = failure.postponed_for().is_some();
             let retry_after = failure.retry_after().map(Millis::from);
+            let is_other_run = failure.cancel_cause() == Some(CancelCause::OtherServerRun);
             (
-                AbortReason::from(failure.kind()).into(),
+                if is_other_run { Outcome::WentBack } else { AbortReason::from(failure.kind()).into() },
                 BatchReport {
                     retry_after,
                     in_handler,

@@ -1,7 +1,7 @@
 //! Keeps the bookmarks and catch-up times of a queue's groups in one column.
 //!
-//! A line has a bookmark, a catch-up time, the time of the last report and a group, separated by tabs. The first two are
-//! empty until they are known. A replaced group's line lacks both times.
+//! A line has a bookmark, a catch-up time, the time of the last report, the start of the server run if it is known, and a
+//! group, separated by tabs. The first two are empty until they are known. A replaced group's line lacks all times.
 
 use super::queues::{Queue, UNREAD_AFTER};
 use crate::keys::ProcessedAt;
@@ -20,6 +20,8 @@ struct Group {
     caught_up_at: Option<i32>,
     /// `None` once it is replaced.
     seen_at: Option<i32>,
+    /// The run of the server on which it was last opened.
+    started_ms: Option<i64>,
 }
 
 impl Groups {
@@ -31,6 +33,7 @@ impl Groups {
                 bookmark: if bookmark.is_empty() { String::new() } else { format!("{bookmark} ") },
                 caught_up_at: queue.caught_up_at.map(|time| time.0),
                 seen_at: Some(queue.seen_at.0),
+                started_ms: None,
             }]),
             (lines, _) => Self::parse(lines),
         }
@@ -41,7 +44,9 @@ impl Groups {
             let mut fields = line.split('\t');
             let (bookmark, name) = (fields.next()?.to_owned(), fields.next_back()?.to_owned());
             let mut time = || fields.next()?.parse::<i32>().ok();
-            Some(Group { name, bookmark, caught_up_at: time(), seen_at: time() })
+            let (caught_up_at, seen_at) = (time(), time());
+            let started_ms = fields.next().and_then(|field| field.parse().ok());
+            Some(Group { name, bookmark, caught_up_at, seen_at, started_ms })
         });
         Self(groups.collect())
     }
@@ -66,6 +71,13 @@ impl Groups {
         }
     }
 
+    /// Records the server run on which a group was opened. Returns whether no current group still relies on another.
+    pub fn move_to_run(&mut self, name: &str, started_ms: Option<i64>) -> bool {
+        self.0.iter_mut().filter(|group| group.name == name).for_each(|group| group.started_ms = started_ms);
+        let mut current = self.0.iter().filter(|group| group.seen_at.is_some() && group.started_ms.is_some());
+        current.all(|group| group.started_ms == started_ms)
+    }
+
     /// Marks these groups as replaced, unless workers still read them and so need their keys.
     pub fn replace(&mut self, names: &[String], now: ProcessedAt) {
         let mut replaced = 0;
@@ -82,9 +94,10 @@ impl Groups {
     }
 
     pub fn encode(&self) -> String {
-        let lines = self.0.iter().map(|Group { name, bookmark, caught_up_at, seen_at }| {
+        let lines = self.0.iter().map(|Group { name, bookmark, caught_up_at, seen_at, started_ms }| {
             let caught_up_at = caught_up_at.map_or_default(|time| time.to_string());
-            let times = seen_at.map_or_default(|seen_at| format!("{caught_up_at}\t{seen_at}\t"));
+            let run = started_ms.map_or_default(|time| format!("{time}\t"));
+            let times = seen_at.map_or_default(|seen_at| format!("{caught_up_at}\t{seen_at}\t{run}"));
             format!("{bookmark}\t{times}{name}")
         });
         lines.collect::<Vec<_>>().join("\n")
@@ -93,6 +106,8 @@ impl Groups {
 
 #[cfg(test)]
 mod tests {
+    use handstamp_flow::queue::ServerRun;
+
     use super::{Groups, ProcessedAt, Queue};
 
     #[test]
@@ -100,6 +115,13 @@ mod tests {
         let mut groups = Groups::parse("b\t2\t3\tus\na\t1\t3\teu");
         groups.report("eu", Some("c".into()), None, ProcessedAt(9));
         assert_eq!(groups.encode(), "c\t1\t9\teu\nb\t2\t3\tus");
+    }
+
+    #[test]
+    fn a_queue_is_on_a_new_run_only_once_each_group_has_gone_back() {
+        let mut groups = Groups::parse("b\t2\t3\t70\tus\na\t1\t3\t70\teu\nc\told");
+        assert!(!groups.move_to_run("eu", Some(80)));
+        assert!(Groups::parse(&groups.encode()).move_to_run("us", Some(80)));
     }
 
     #[test]
@@ -135,6 +157,7 @@ mod tests {
             bookmark: Some("a".into()),
             prefetch: None,
             backlog: None,
+            server_run: ServerRun::default(),
         });
         groups.report("us", None, Some(8), ProcessedAt(9));
         assert_eq!(groups.encode(), "a \t2\t3\teu\n\t8\t9\tus");

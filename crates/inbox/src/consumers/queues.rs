@@ -9,13 +9,16 @@ use sqlx::Pool;
 use super::bookmarks::Groups;
 use super::pruning::CatchUpStatus;
 use crate::db::consumer::HEARTBEAT_TIMEOUT;
-use crate::db::{Consumer, ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, audit, sql};
+use crate::db::{Consumer, ConsumerId, Dialect, FromRow, Row, Timed as _, acquire, audit, expand, sql};
 use crate::failure::{Failure, FailureKind};
 use crate::keys::{self, ProcessedAt};
-use crate::transaction::{Connections, HOUSEKEEPING, SharedConnection, Transaction, TransactionStore};
+use crate::transaction::{
+    Connections, HOUSEKEEPING, SharedConnection, Transaction, TransactionStore, server_run,
+};
 use handstamp_core::message::Message;
 use handstamp_core::partition::TrackedPartition;
 use handstamp_core::source::{Backlog, Terms};
+use handstamp_flow::queue::ServerRun;
 
 /// The partition number that stands for a queue in reports about retention.
 pub const NO_PARTITION: i32 = -1;
@@ -44,6 +47,8 @@ pub struct Queue {
     pub prefetch: Option<usize>,
     /// How many messages waited in the broker when a worker last asked.
     pub backlog: Option<u64>,
+    /// The run on which a worker last opened its group.
+    pub server_run: ServerRun,
 }
 
 impl Queue {
@@ -68,6 +73,11 @@ impl FromRow for Queue {
             bookmark: row.get("bookmark")?,
             prefetch: row.get::<Option<i32>>("prefetch")?.and_then(|prefetch| prefetch.try_into().ok()),
             backlog: row.get::<Option<i64>>("backlog")?.map(i64::unsigned_abs),
+            server_run: ServerRun {
+                started_ms: row.get("server_started_ms")?,
+                timeline: row.get("timeline")?,
+                is_clean: false,
+            },
         })
     }
 }
@@ -87,14 +97,22 @@ pub struct QueueReport<'a> {
     /// When the worker's previous report was written. If the database has lost that one, this one is not written, because
     /// its bookmark would pass the lost messages.
     pub previous: Option<ProcessedAt>,
+    /// The run on which the worker opened its group. On another, the report is not written, for the same reason.
+    pub server_run: Option<&'a ServerRun>,
 }
 
-/// The result of a written report.
+/// The result of a report.
 #[derive(Clone, Copy, Debug)]
-pub struct Reported {
-    pub at: ProcessedAt,
-    /// The time since any of the consumer's workers last had a message in flight.
-    pub idle: Duration,
+pub enum Reported {
+    Written {
+        at: ProcessedAt,
+        /// The time since any of the consumer's workers last had a message in flight.
+        idle: Duration,
+    },
+    /// The database has lost the previous report.
+    WentBack,
+    /// The server has been restarted or replaced.
+    OtherRun,
 }
 
 impl From<Queue> for CatchUpStatus {
@@ -124,7 +142,7 @@ pub(crate) async fn read<DB: TransactionStore>(
 ) -> Result<Vec<Queue>, Failure> {
     sql(r#"
         SELECT source, added_at, seen_at, caught_up_at, window_seconds, warnings, server, "group", bookmark,
-               prefetch, backlog
+               prefetch, backlog, server_started_ms, timeline
         FROM handstamp.queues WHERE consumer = $1 ORDER BY source"#)
     .bind(consumer.0)
     .fetch_all(connection)
@@ -132,21 +150,45 @@ pub(crate) async fn read<DB: TransactionStore>(
     .await
 }
 
-/// Records that a consumer reads a queue. Returns `None` if the database has lost the previous report.
+/// Records that a consumer reads a queue.
 pub async fn report<DB: TransactionStore>(
     shared: &SharedConnection<DB>,
     report: QueueReport<'_>,
-) -> Result<Option<Reported>, Failure> {
+) -> Result<Reported, Failure> {
     let mut guard = shared.borrow().await?;
     let reported = write::<DB>(guard.connection(), report).await;
     guard.finish(reported)
 }
 
+const WRITE: &str = r#"
+    -- :consumer, :source, :now, :caught_up_at, :window, :warnings, :server, :group, :backlog, :bookmark,
+    -- :has_backlog, :is_active, :merged_with, :not_before, :started_ms, :timeline, :stores_run
+    INSERT INTO handstamp.queues AS q (consumer, source, added_at, seen_at, probed_at, active_at,
+                                       caught_up_at, window_seconds, warnings, server, "group", backlog,
+                                       bookmark, server_started_ms, timeline)
+    VALUES (:consumer, :source, :now, :now, :now, :now, :caught_up_at, :window, :warnings, :server, :group, :backlog, :bookmark,
+            :started_ms, :timeline)
+    ON CONFLICT (consumer, source) DO UPDATE
+    SET seen_at = {greatest q.seen_at, :now}, probed_at = :now, caught_up_at = coalesce(:caught_up_at, q.caught_up_at), window_seconds = :window,
+        warnings = :warnings, server = :server, "group" = :group, backlog = CASE WHEN :has_backlog THEN :backlog ELSE q.backlog END,
+        bookmark = CASE WHEN q.bookmark <> :merged_with THEN q.bookmark ELSE coalesce(:bookmark, q.bookmark) END,
+        server_started_ms = CASE WHEN :stores_run THEN :started_ms ELSE q.server_started_ms END,
+        timeline = CASE WHEN :stores_run THEN :timeline ELSE q.timeline END,
+        active_at = CASE WHEN :is_active THEN :now ELSE coalesce(q.active_at, q.seen_at) END
+    WHERE (q.bookmark IS NULL OR q.seen_at >= coalesce(:not_before, q.seen_at)) AND (:started_ms = {started_ms}) IS NOT FALSE
+    RETURNING active_at"#;
+
 pub(super) async fn write<DB: TransactionStore>(
     connection: &mut DB::Connection,
     report: QueueReport<'_>,
-) -> Result<Option<Reported>, Failure> {
-    let QueueReport { consumer, source, terms, done_until, backlog, is_active, previous } = report;
+) -> Result<Reported, Failure> {
+    let QueueReport { consumer, source, terms, done_until, backlog, is_active, previous, server_run } =
+        report;
+    if let Some(run) = server_run
+        && run.started_ms != server_run::started_ms::<DB>(connection).await?
+    {
+        return Ok(Reported::OtherRun);
+    }
     let step = "recording a queue";
     let seconds = |duration: Duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
     let now = keys::now::<DB>(connection).await?;
@@ -163,6 +205,8 @@ pub(super) async fn write<DB: TransactionStore>(
     let mut caught_up_at = lag.map(|lag| now.before(seconds(lag)).before(1).0);
     // If another worker replaces this meanwhile, its bookmarks stay until the next report.
     let mut merged_with: Option<String> = None;
+    // A source can note in its bookmark that it must read again, so the run is stored only with one.
+    let (started_ms, mut stores_run) = (server_run.and_then(|run| run.started_ms), bookmark.is_some());
     if terms.bookmark_per_group
         && let Some(group) = &terms.group
     {
@@ -171,43 +215,38 @@ pub(super) async fn write<DB: TransactionStore>(
         let mut groups = known.as_ref().map_or_default(Groups::of);
         groups.report(group, bookmark, caught_up_at, now);
         groups.replace(&terms.replaced_groups, now);
+        stores_run = stores_run && groups.move_to_run(group, started_ms);
         (bookmark, caught_up_at) = (Some(groups.encode()), groups.slowest());
         merged_with = Some(known.and_then(|queue| queue.bookmark).unwrap_or_default());
     }
-    let written: Vec<i32> = sql(r#"
-        -- :consumer, :source, :now, :caught_up_at, :window, :warnings, :server, :group, :backlog, :bookmark,
-        -- :has_backlog, :is_active, :merged_with, :not_before
-        INSERT INTO handstamp.queues AS q (consumer, source, added_at, seen_at, probed_at, active_at,
-                                           caught_up_at, window_seconds, warnings, server, "group", backlog,
-                                           bookmark)
-        VALUES (:consumer, :source, :now, :now, :now, :now, :caught_up_at, :window, :warnings, :server, :group, :backlog, :bookmark)
-        ON CONFLICT (consumer, source) DO UPDATE
-        SET seen_at = {greatest q.seen_at, :now}, probed_at = :now, caught_up_at = coalesce(:caught_up_at, q.caught_up_at), window_seconds = :window,
-            warnings = :warnings, server = :server, "group" = :group, backlog = CASE WHEN :has_backlog THEN :backlog ELSE q.backlog END,
-            bookmark = CASE WHEN q.bookmark <> :merged_with THEN q.bookmark ELSE coalesce(:bookmark, q.bookmark) END,
-            active_at = CASE WHEN :is_active THEN :now ELSE coalesce(q.active_at, q.seen_at) END
-        WHERE q.bookmark IS NULL OR q.seen_at >= coalesce(:not_before, q.seen_at)
-        RETURNING active_at"#)
-    .bind(consumer.0)
-    .bind(source)
-    .bind(now.0)
-    .bind(caught_up_at)
-    .bind(terms.window.map(seconds))
-    .bind(serde_json::json!(terms.warnings).to_string())
-    .bind(&terms.server)
-    .bind(&terms.group)
-    .bind(backlog.and_then(|backlog| i64::try_from(backlog.messages?).ok()))
-    .bind(bookmark.as_deref())
-    .bind(backlog.is_some())
-    .bind(is_active)
-    .bind(merged_with.as_deref())
-    .bind(previous.map(|previous| previous.0))
-    // SQLite commits only after the last row is read.
-    .fetch_all(connection)
-    .timed::<DB>(step)
-    .await?;
+    // A pooler can send this statement to another server than the check above.
+    let written: Vec<i32> = sql(expand!(WRITE, &[("started_ms", server_run::STARTED_MS)]))
+        .sqlite(expand!(WRITE, &[("started_ms", "NULL")]))
+        .bind(consumer.0)
+        .bind(source)
+        .bind(now.0)
+        .bind(caught_up_at)
+        .bind(terms.window.map(seconds))
+        .bind(serde_json::json!(terms.warnings).to_string())
+        .bind(&terms.server)
+        .bind(&terms.group)
+        .bind(backlog.and_then(|backlog| i64::try_from(backlog.messages?).ok()))
+        .bind(bookmark.as_deref())
+        .bind(backlog.is_some())
+        .bind(is_active)
+        .bind(merged_with.as_deref())
+        .bind(previous.map(|previous| previous.0))
+        .bind(started_ms)
+        .bind(server_run.and_then(|run| run.timeline.as_deref()))
+        .bind(stores_run)
+        // SQLite commits only after the last row is read.
+        .fetch_all(connection)
+        .timed::<DB>(step)
+        .await?;
     let idle = |active_at: i32| Duration::from_secs(now.0.saturating_sub(active_at).try_into().unwrap_or(0));
-    Ok(written.first().map(|active_at| Reported { at: now, idle: idle(*active_at) }))
+    Ok(written
+        .first()
+        .map_or(Reported::WentBack, |active_at| Reported::Written { at: now, idle: idle(*active_at) }))
 }
 
 /// Returns whether no worker has reported a queue lately.

@@ -25,6 +25,8 @@ pub enum CancelCause {
     RateLimited,
     /// A schema registry is unavailable.
     RegistryOutage,
+    /// The database server has been restarted or replaced since its queue was opened.
+    OtherServerRun,
     /// A copy of the request is running.
     RequestInProgress,
     /// The handler left this state in a batch's transaction.
@@ -45,6 +47,7 @@ impl CancelCause {
             | Self::CallElsewhere
             | Self::RateLimited
             | Self::RegistryOutage
+            | Self::OtherServerRun
             | Self::RequestInProgress
             | Self::LeftState(_) => false,
         }

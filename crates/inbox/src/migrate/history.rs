@@ -97,6 +97,7 @@ macro_rules! include_migrations {
             "0077_call_prefixes"
             "0078_passed_offsets"
             "0079_schedule_rules"
+            "0080_server_runs"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -167,6 +167,8 @@ pub struct Claim {
     pub uses_snapshot: bool,
     /// Whether it has locked the request's units.
     pub has_entered_units: bool,
+    /// When the server started, if the database has one. A claim of Kafka records may omit it.
+    pub server_started_ms: Option<i64>,
 }
 
 /// What has ended the transaction of a handler that failed.

@@ -12,6 +12,7 @@ pub(crate) mod pools;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 pub mod role;
+pub mod server_run;
 pub(crate) mod shared;
 pub mod sharing;
 #[cfg(feature = "sqlite")]

@@ -217,6 +217,7 @@ fn is_routine(cause: CancelCause) -> bool {
         | C::BehindFailed
         | C::OldSnapshot
         | C::RateLimited
+        | C::OtherServerRun
         | C::LeftState(_) => true,
         C::Interrupted
         | C::Unblocked

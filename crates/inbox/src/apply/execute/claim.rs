@@ -85,6 +85,7 @@ impl<DB: Store> Executor<'_, DB> {
             self.handler.days.forget();
         })?;
         let Some(consumer) = claim.consumer else { return Ok(None) };
+        self.check_server(&claim)?;
         self.monitor.report.uses_snapshot |= claim.uses_snapshot;
         self.check_waiting(consumer, &mut claim, inbox).await?;
         self.ages = claim.ages;

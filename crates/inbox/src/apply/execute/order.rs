@@ -3,7 +3,7 @@
 use super::Executor;
 use crate::api::{Inbox, Store};
 use crate::apply::context::CallPhase;
-use crate::apply::{holding, units};
+use crate::apply::{Origin, QueueOrigin, holding, units};
 use crate::db::ConsumerId;
 use crate::failure::{CancelCause, Failure};
 use crate::transaction::claim::{Claim, UnitWait};
@@ -14,6 +14,19 @@ impl<DB: Store> Executor<'_, DB> {
     fn must_wait(&mut self, index: usize, cause: CancelCause) -> Failure {
         self.at = index;
         units::waiting(cause)
+    }
+
+    /// Keeps a queue's messages from overtaking those that a failover may have lost. A call that was made is recorded.
+    pub(super) fn check_server(&self, claim: &Claim) -> Result<(), Failure> {
+        match self.context.batch.origin {
+            Origin::Queue(QueueOrigin { server_started_ms: opened_on @ Some(_), .. })
+                if opened_on != claim.server_started_ms && !matches!(self.phase, CallPhase::Made(_)) =>
+            {
+                let text = "the database server has been restarted or replaced; opening the queue again";
+                Err(Failure::cancelled(CancelCause::OtherServerRun, text))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether it had to wait.

@@ -21,7 +21,8 @@ pub(super) const NOW: &str = "(date_part('epoch', now()) - 1577836800)::int4";
 
 /// The columns that [`Claimed::read`] and [`uses_snapshot`] need.
 pub(super) const TRANSACTION: &str = "pg_current_xact_id()::text AS xid, current_setting('transaction_isolation') AS isolation,
-       current_setting('lock_timeout') AS lock_timeout, current_setting('deadlock_timeout') AS deadlock_timeout";
+       current_setting('lock_timeout') AS lock_timeout, current_setting('deadlock_timeout') AS deadlock_timeout,
+       (date_part('epoch', pg_postmaster_start_time()) * 1000)::int8 AS started_ms";
 
 /// Whether the transaction began with sequential and bitmap scans disabled. A plan that was cached while a table was
 /// small would scan it after it has grown, and a bitmap scan reads every version of a progress row.
@@ -60,6 +61,7 @@ pub(super) struct Claimed {
     pub(super) xid: String,
     pub(super) lock_timeout: String,
     pub(super) deadlock_timeout: String,
+    pub(super) started_ms: Option<i64>,
     /// Set if the claim also started a batch.
     pub(super) batch: Option<BatchBaseline>,
 }
@@ -70,6 +72,7 @@ impl Claimed {
             xid: row.try_get("xid")?,
             lock_timeout: row.try_get("lock_timeout")?,
             deadlock_timeout: row.try_get("deadlock_timeout")?,
+            started_ms: row.try_get("started_ms")?,
             batch: None,
         })
     }
@@ -169,6 +172,7 @@ async fn claim_any(
         rows,
         uses_snapshot: uses_snapshot(&row)?,
         has_entered_units: request.units.is_some() && row.try_get("has_entered")?,
+        server_started_ms: claimed.started_ms,
     };
     Ok((claimed, claim))
 }

@@ -26,6 +26,7 @@ use crate::db::ConsumerId;
 use crate::db::schema::here;
 use crate::transaction::Tracking;
 use crate::transaction::claim::{Claim, ClaimRequest};
+use crate::transaction::server_run::STARTED_MS;
 use crate::transaction::tracking::multirange;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Millis, NextOffset};
 
@@ -75,6 +76,8 @@ pub(super) async fn claim(
     };
     script.extend(begin.into_iter().flat_map(|begin| [begin, "; "]));
     let _ = write!(script, "{arguments}, '{acknowledged}', '{relied}', NULL)");
+    // A partition's progress row shows lost commits.
+    script.extend([", ", STARTED_MS].into_iter().filter(|_| request.partitions.is_empty()));
     let rows = connection.fetch_all(AssertSqlSafe(script)).await?;
     read(rows.last().ok_or(sqlx::Error::RowNotFound)?, request)
 }
@@ -121,8 +124,12 @@ fn read(row: &PgRow, request: &ClaimRequest<'_>) -> sqlx::Result<Option<(Claimed
         rows: expected_rows(request),
         uses_snapshot: !isolation.starts_with("read"),
         has_entered_units: request.units.is_some(),
+        server_started_ms: request.partitions.is_empty().then(|| row.try_get(1)).transpose()?,
     };
-    Ok(Some((Claimed { xid, lock_timeout, deadlock_timeout, batch: None }, claim)))
+    Ok(Some((
+        Claimed { xid, lock_timeout, deadlock_timeout, started_ms: claim.server_started_ms, batch: None },
+        claim,
+    )))
 }
 
 /// Returns progress rows that lead to the same decisions as the real ones, once a statement has found those as expected.

@@ -186,7 +186,7 @@ impl ClaimStore for Postgres {
                 }
             }
         }
-        let (Claimed { xid, lock_timeout, deadlock_timeout, batch }, mut claim) = match claimed {
+        let (Claimed { xid, lock_timeout, deadlock_timeout, batch, .. }, mut claim) = match claimed {
             Some(claimed) => claimed,
             None => claim::claim(connection, request, mark.scans).await?,
         };

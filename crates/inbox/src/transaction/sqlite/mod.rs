@@ -82,6 +82,7 @@ impl ClaimStore for Sqlite {
             rows: Vec::new(),
             uses_snapshot: false,
             has_entered_units: true,
+            server_started_ms: None,
         };
         let Some(id) = claim.consumer else { return Ok(claim) };
         let mut stored = Vec::new();
