@@ -120,6 +120,8 @@ macro_rules! page {
         #[doc = "[failures#postpone-a-message]: crate::docs::failures#postpone-a-message"]
         #[doc = "[failures]: crate::docs::failures"]
         #[doc = "[failures#dead-letters]: crate::docs::failures#dead-letters"]
+        #[doc = "[failures#final-answers]: crate::docs::failures#final-answers"]
+        #[doc = "[keys#collisions]: crate::docs::keys#collisions"]
         #[doc = "[failures#park-limit]: crate::docs::failures#park-limit"]
         #[doc = "[faq#how-do-i-handle-an-expected-sql-error]: crate::docs::faq#how-do-i-handle-an-expected-sql-error"]
         #[doc = "[faq]: crate::docs::faq"]

@@ -177,6 +177,7 @@ fn machine(messages: Vec<Message>, batch_size: usize) {
                         fingerprint: None,
                         version: None,
                         other_version: None,
+                        answer: None,
                     };
                     StepResult::Claimed { statuses: vec![found; messages.len()], rows: Vec::new() }
                 }

@@ -67,7 +67,7 @@ pub use self::order::Order;
 pub use self::time::Millis;
 pub use self::transaction::abort_reason::AbortReason;
 pub use self::transaction::calls::{CallDecision, CallHistory, OnUnknown};
-pub use self::transaction::decision::{Cause, ClaimStatus, ClaimedRow, Disposition, Place};
+pub use self::transaction::decision::{Cause, ClaimStatus, ClaimedRow, Disposition, FinalAnswer, Place};
 use self::transaction::decision::{Claim, ClaimDecision};
 pub use self::transaction::entry::{BatchEntry, Intent};
 pub use self::transaction::fingerprint::Fingerprint;

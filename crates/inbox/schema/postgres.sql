@@ -151,7 +151,7 @@ CREATE TABLE handstamp.dead_letters (
     "offset" bigint,
     -- For a message without a position: its queue, or 'apply' for a job or direct call.
     source text,
-    -- Identifies a message without a position. See `park::digest`.
+    -- Identifies a message without a position, and a dropped one after its erasure. See `park::digest`.
     payload_digest bytea,
     -- The idempotency key, encoded as `inbox.key`.
     event_key bytea,
@@ -165,7 +165,7 @@ CREATE TABLE handstamp.dead_letters (
     timestamp_ms bigint,
     parked_at timestamptz NOT NULL DEFAULT now(),
     closed_at timestamptz,
-    -- How it was closed: 'replayed', 'applied_elsewhere', 'stale' or 'dropped'.
+    -- How it was closed: 'replayed', 'applied_elsewhere', 'stale', 'dropped', or 'duplicate' for a copy of a final answer.
     outcome text,
     -- When it was copied to a Kafka dead-letter topic.
     relayed_at timestamptz,
@@ -228,6 +228,11 @@ CREATE INDEX dead_letters_failed ON handstamp.dead_letters
     (consumer, sha256(COALESCE(message_key, '\x'::bytea)), overtaken, COALESCE(topic, source),
      (CASE WHEN message_key IS NULL THEN COALESCE(partition, unit, '-2'::integer) ELSE '-3'::integer END), (id + 0))
     WHERE reason = 'failed'::text AND order_key IS NULL AND closed_at IS NULL AND (overtaken = 0 OR replay_at IS NOT NULL);
+
+-- Each claim finds the rejected and dropped messages with its event keys, and `final_answers::of_key` reads them.
+CREATE INDEX dead_letters_final ON handstamp.dead_letters
+    (consumer, event_key)
+    WHERE event_key IS NOT NULL AND (outcome = 'dropped'::text OR closed_at IS NULL AND (reason = ANY (ARRAY['rejected'::text, 'resent'::text])));
 
 -- `search::scan`, `search::ordered` and `lease` look for an order key's first row above a cached lowest id. They lower
 -- that bound to the oldest row that gained its order key later.
@@ -952,9 +957,12 @@ BEGIN
     END IF;
     -- A duplicate is checked again, because it may have waited for a transaction that processed this offset.
     LOOP
-        SELECT id INTO owner FROM handstamp.consumers
+        SELECT id INTO owner FROM handstamp.consumers c
         WHERE name = of_name AND key_definition = definition
           AND NOT EXISTS (SELECT FROM handstamp.blocked WHERE consumer = id AND order_key = ANY (order_keys))
+          AND NOT EXISTS (SELECT FROM handstamp.dead_letters d
+                          WHERE d.consumer = c.id AND d.event_key = claim_one.event_key
+                            AND (outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent')))
           AND (of_topic IS NULL OR (
               SELECT cluster = of_cluster AND topic_id = of_topic_id AND incarnation = of_incarnation AND next >= acknowledged
                      AND passed <= of_offset AND NOT ahead @> of_offset

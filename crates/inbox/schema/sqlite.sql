@@ -149,7 +149,7 @@ CREATE TABLE handstamp_dead_letters (
     "offset" INTEGER,
     -- For a message without a position: its queue, or 'apply' for a job or direct call.
     source TEXT,
-    -- Identifies a message without a position. See `park::digest`.
+    -- Identifies a message without a position, and a dropped one after its erasure. See `park::digest`.
     payload_digest BLOB,
     -- The idempotency key, encoded as `inbox.key`.
     event_key BLOB,
@@ -163,7 +163,7 @@ CREATE TABLE handstamp_dead_letters (
     timestamp_ms INTEGER,
     parked_at INTEGER NOT NULL DEFAULT (unixepoch()),
     closed_at INTEGER,
-    -- How it was closed: 'replayed', 'applied_elsewhere', 'stale' or 'dropped'.
+    -- How it was closed: 'replayed', 'applied_elsewhere', 'stale', 'dropped', or 'duplicate' for a copy of a final answer.
     outcome TEXT,
     -- When it was copied to a Kafka dead-letter topic.
     relayed_at INTEGER,
@@ -222,6 +222,10 @@ CREATE INDEX handstamp_dead_letters_failed ON handstamp_dead_letters
     (consumer, coalesce(message_key, x''), overtaken, coalesce(topic, source),
      (CASE WHEN message_key IS NULL THEN coalesce(partition, unit, -2) ELSE -3 END), id)
     WHERE reason = 'failed' AND order_key IS NULL AND closed_at IS NULL AND (overtaken = 0 OR replay_at IS NOT NULL);
+
+-- Each claim finds the rejected and dropped messages with its event keys, and `final_answers::of_key` reads them.
+CREATE INDEX handstamp_dead_letters_final ON handstamp_dead_letters (consumer, event_key)
+    WHERE event_key IS NOT NULL AND (outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent'));
 
 -- `JobKeys::find`, `close_job` and `comparison::find` find a job by its id. The condition on the length keeps other
 -- statements from using this index.

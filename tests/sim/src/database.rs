@@ -154,6 +154,7 @@ impl Database {
             fingerprint: item.event.and_then(stored_payload).map(|raw| Fingerprint::new(raw, None)),
             version: None,
             other_version: None,
+            answer: None,
         });
         let statuses: Vec<_> = statuses.collect();
         let rows = rows.iter().zip(parts).map(|(row, part)| {

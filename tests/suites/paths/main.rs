@@ -1,8 +1,8 @@
 //! Every path to the handler gives the same guarantees.
 //!
 //! `table` runs each fault on each path, `changes` each kind of deploy, `options` each option and `commands` each of the
-//! operator's commands. `exclusion`, `order`, `capacity`, `crashes` and `sqlite` force particular
-//! interleavings. The other modules are their fixture.
+//! operator's commands. `final_answers` resends rejected and dropped events. `exclusion`, `order`, `capacity`, `crashes`
+//! and `sqlite` force particular interleavings. The other modules are their fixture.
 
 mod capacity;
 mod cell;
@@ -10,6 +10,7 @@ mod changes;
 mod commands;
 mod crashes;
 mod exclusion;
+mod final_answers;
 mod fixture;
 mod handlers;
 mod options;

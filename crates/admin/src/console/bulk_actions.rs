@@ -79,7 +79,7 @@ pub(super) async fn replay<DB: Store>(
         (failure_job_notice(Submission::OnFailure, expected.as_ref()))
         @if !plan.undecided.is_empty() {
             section.card {
-                h2 { (plan.undecided.len()) " skipped: they were rejected, may have taken effect, or have a failure job" }
+                h2 { (plan.undecided.len()) " skipped: they were rejected or resent, may have taken effect, or have a failure job" }
                 p { "Check each one, then replay or drop it on its own page:" @for id in &plan.undecided { " " (link(*id)) } }
             }
         }

@@ -14,6 +14,8 @@ use handstamp_inbox::failure::Failure;
 
 /// Close dead letters permanently, without applying their messages
 ///
+/// Later copies that are waiting are closed too. One that arrives afterwards is parked as `resent`.
+///
 /// A job whose handler has `on_dead` gets its failure job, unless it already has one. If it may have taken effect,
 /// look it up at the provider, and add --acted or --not-acted.
 #[derive(Debug, Args)]
@@ -56,7 +58,7 @@ impl DropReport {
             let dropped = replays::drop_with_verdict(pool, selection, verdict).await?;
             (dropped.ids, Vec::new(), Some(dropped.failure_jobs))
         } else {
-            let letters = replays::selected(pool, selection).await?;
+            let letters = replays::preview_drop(pool, selection, verdict).await?;
             let calling = calls::rows_calling(pool, &letters).await?;
             let expected = failure_jobs::expected_with_verdict(pool, &letters, verdict).await?;
             (letters, calling, expected)

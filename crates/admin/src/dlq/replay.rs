@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// dead letter are replayed after it, and stay open if it fails.
 ///
 /// Without IDs, this only previews the replay until you add --yes. It then skips dead letters that are `rejected` or a `collision`, or
-/// may already have taken effect (`late`, `unknown`, `transaction_ended_by_handler`). Check those first, then select them by ID or --reason. A job whose
+/// may already have taken effect (`late`, `unknown`, `transaction_ended_by_handler`). Check those first, then select them by ID or --reason. One that is `resent` needs its ID. A job whose
 /// failure job (`on_dead`) was submitted needs its ID and --despite-failure-job, and is refused until that job has ended.
 ///
 /// Ctrl-C cancels the replays that have not started, as does `handstamp dlq cancel`.
@@ -236,8 +236,8 @@ fn describe_result(plan: &ReplayPlan, progress: &ReplayProgress) -> String {
 fn describe_exceptions(plan: &ReplayPlan) -> impl Iterator<Item = String> {
     let undecided = (!plan.undecided.is_empty()).then(|| {
         format!(
-            "\nskipped {} that were rejected, collide, may already have taken effect, or have a failure job: {}. Check them with \
-             `handstamp dlq show`, then replay them by ID or --reason, or drop them",
+            "\nskipped {} that were rejected or resent, collide, may already have taken effect, or have a failure job: {}. Check them with \
+             `handstamp dlq show`, then replay them by ID or (unless `resent`) by --reason, or drop them",
             plan.undecided.len(),
             output::ids(&plan.undecided)
         )

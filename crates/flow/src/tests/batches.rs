@@ -230,6 +230,7 @@ const NEW: ClaimStatus = ClaimStatus {
     fingerprint: None,
     version: None,
     other_version: None,
+    answer: None,
 };
 const KNOWN: ClaimStatus = ClaimStatus {
     inserted: false,
@@ -240,6 +241,7 @@ const KNOWN: ClaimStatus = ClaimStatus {
     fingerprint: None,
     version: None,
     other_version: None,
+    answer: None,
 };
 
 fn entry(offset: i64, intent: Intent, key: usize) -> BatchEntry {

@@ -10,6 +10,7 @@ const NEW: ClaimStatus = ClaimStatus {
     fingerprint: None,
     version: None,
     other_version: None,
+    answer: None,
 };
 const BLOCKED: ClaimStatus = ClaimStatus { blocked: true, ..NEW };
 

@@ -14,6 +14,7 @@ const fn known(fingerprint: Option<i64>) -> ClaimStatus {
         fingerprint,
         version: None,
         other_version: None,
+        answer: None,
     }
 }
 

@@ -30,6 +30,7 @@ const NEW: ClaimStatus = ClaimStatus {
     fingerprint: None,
     version: None,
     other_version: None,
+    answer: None,
 };
 const KNOWN: ClaimStatus = ClaimStatus {
     inserted: false,
@@ -40,6 +41,7 @@ const KNOWN: ClaimStatus = ClaimStatus {
     fingerprint: None,
     version: None,
     other_version: None,
+    answer: None,
 };
 const PARKED: ClaimStatus = ClaimStatus {
     inserted: false,
@@ -50,6 +52,7 @@ const PARKED: ClaimStatus = ClaimStatus {
     fingerprint: None,
     version: None,
     other_version: None,
+    answer: None,
 };
 
 /// Returns the step that follows these results.

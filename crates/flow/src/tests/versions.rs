@@ -52,6 +52,7 @@ fn run_stamped(versions: Versions, numbers: &[i64], last: Option<i64>, known: bo
         fingerprint: None,
         version: last,
         other_version: None,
+        answer: None,
     };
     let row = Some(ClaimedRow { next: NextOffset(0), passed: NextOffset(0), lost_ahead: false });
     loop {

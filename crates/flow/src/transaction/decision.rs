@@ -20,6 +20,17 @@ pub struct ClaimStatus {
     pub version: Option<i64>,
     /// With `newer`, the entity's last applied date if the message has a number, and the reverse.
     pub other_version: Option<i64>,
+    /// What became of an earlier copy, if the key is new.
+    pub answer: Option<FinalAnswer>,
+}
+
+/// How an event ended without being applied. It leaves no key in the inbox, so that a corrected message can apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FinalAnswer {
+    /// It has a dead letter that only an operator can replay.
+    Parked,
+    /// An operator dropped it, or the message may be a copy. Only an operator can tell whether it is wanted.
+    NeedsOperator,
 }
 
 /// The inputs to one message's claim decision.
@@ -78,10 +89,12 @@ pub enum ClaimDecision {
     Collision,
     /// Its key is not stored, but its offset was already processed.
     LateDuplicate,
-    /// It already has a dead letter.
+    /// It already has a dead letter, or a copy of it has a final one.
     AlreadyParked,
     /// Its key is not stored, but the event predates the retention cutoff and may have been applied.
     Expired,
+    /// It may be a deliberate resend of an event that has a final answer.
+    Resent,
     /// It must wait behind a parked message with the same ordering key.
     Blocked,
     /// It is new, but a later version of its entity has been applied.
@@ -108,7 +121,7 @@ pub enum Disposition {
     Expired,
     /// It is new, but a later version of its entity has been applied (`newer`, `sequence`); the handler was not called.
     Stale,
-    /// It already has a dead letter; the handler was not called.
+    /// It already has a dead letter, or is a copy of a rejected message; the handler was not called.
     AlreadyParked,
     /// It was stored as a dead letter.
     Parked,
@@ -171,8 +184,12 @@ impl Claim {
             }
         } else if late {
             ClaimDecision::LateDuplicate
+        } else if self.status.answer == Some(FinalAnswer::Parked) {
+            ClaimDecision::AlreadyParked
         } else if self.status.expired {
             ClaimDecision::Expired
+        } else if self.status.answer == Some(FinalAnswer::NeedsOperator) {
+            ClaimDecision::Resent
         } else if self.blocked {
             ClaimDecision::Blocked
         } else {
@@ -187,7 +204,7 @@ impl ClaimDecision {
         match (self, task) {
             (Self::Fresh, TransactionTask::Apply) => Disposition::Applied,
             (Self::Fresh, TransactionTask::Park)
-            | (Self::Blocked | Self::VersionConflict | Self::Early, _) => Disposition::Parked,
+            | (Self::Blocked | Self::Resent | Self::VersionConflict | Self::Early, _) => Disposition::Parked,
             (Self::Stale, _) => Disposition::Stale,
             (Self::Duplicate(_), _) => Disposition::Duplicate,
             (Self::Collision, _) => Disposition::Collision,

@@ -229,12 +229,18 @@ impl TransactionMachine {
         self.decisions.get(index) == Some(&ClaimDecision::Blocked)
     }
 
+    /// Returns whether a message is to be parked because it may be a deliberate resend.
+    #[must_use]
+    pub fn is_resent(&self, index: usize) -> bool {
+        self.decisions.get(index) == Some(&ClaimDecision::Resent)
+    }
+
     /// Returns whether a message's dead letter makes the later messages with its ordering key wait.
     #[must_use]
     pub fn holds_key(&self, index: usize) -> bool {
         // An early message must not block the predecessors that it waits for. Stored messages need no block, because
         // workers process them in order.
-        if !self.is_parked(index) || self.is_early(index) || self.is_stored(index) {
+        if !self.is_parked(index) || self.is_early(index) || self.is_stored(index) || self.is_resent(index) {
             return false;
         }
         let Some(&(rule, prospect)) = self.holds.get(index) else { return true };
@@ -309,13 +315,13 @@ impl TransactionMachine {
 
     /// Counts the messages that count towards `park_limit` after a successful commit.
     ///
-    /// Stored and blocked messages never count. Those after a sequence gap count only if too many are waiting
+    /// Stored, blocked and resent messages never count. Those after a sequence gap count only if too many are waiting
     /// (`crowded`).
     #[must_use]
     pub fn count_towards_park_limit(&self, crowded: bool) -> usize {
         let counts = |index: &usize| {
             let waits = self.is_blocked(*index) || (self.is_early(*index) && !crowded);
-            self.is_parked(*index) && !self.is_stored(*index) && !waits
+            self.is_parked(*index) && !self.is_stored(*index) && !self.is_resent(*index) && !waits
         };
         (0..self.entries.len()).filter(counts).count()
     }
@@ -514,6 +520,7 @@ impl TransactionMachine {
             || self.is_collision(index)
             || self.is_expired(index)
             || self.is_blocked(index)
+            || self.is_resent(index)
             || self.is_version_conflict(index)
             || self.is_early(index)
     }

@@ -161,6 +161,8 @@ pub struct BatchDone {
     pub scheduled: usize,
     /// How many messages were not attempted because an earlier dead letter blocks their message key.
     pub blocked: usize,
+    /// Each skipped copy of a message that has a final dead letter: its index, and the id of that dead letter.
+    pub copies: Vec<(usize, i64)>,
     /// The duplicates, in message order.
     pub duplicates: Vec<Duplicate>,
     /// How many keys are in quotes. The same ids without quotes would not be detected as duplicates.
@@ -179,14 +181,16 @@ impl BatchDone {
     /// Splits the result of a batch that parked nothing by message. What concerns the whole transaction goes to the first.
     pub(super) fn split(mut self) -> Vec<Self> {
         let mut duplicates = take(&mut self.duplicates).into_iter();
+        let copies = take(&mut self.copies);
         let messages = take(&mut self.dispositions).into_iter().zip(take(&mut self.keys));
-        let part = |(disposition, key)| Self {
+        let part = |(index, (disposition, key))| Self {
+            copies: copies.iter().filter(|copy| copy.0 == index).map(|copy| (0, copy.1)).collect(),
             dispositions: vec![disposition],
             keys: vec![key],
             duplicates: duplicates.by_ref().take((disposition == Disposition::Duplicate).into()).collect(),
             ..take(&mut self)
         };
-        messages.map(part).collect()
+        messages.enumerate().map(part).collect()
     }
 }
 

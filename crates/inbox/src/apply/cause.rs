@@ -44,6 +44,15 @@ pub(super) fn late(event_time: Option<&EventTime>, attempts: u32) -> ParkCause {
     ParkCause { reason: Reason::Late, error, attempts }
 }
 
+/// Describes a message that repeats a dropped one, or that may repeat a rejected or dropped one.
+pub(super) fn resent(earlier: i64, attempts: u32) -> ParkCause {
+    let error = format!(
+        "dead letter {earlier} had this event, and was dropped or rejected. If this resend is wanted, replay it by its ID; \
+         otherwise drop it"
+    );
+    ParkCause { reason: Reason::Resent, error, attempts }
+}
+
 /// Describes a message blocked by an earlier dead letter with the same message key.
 pub(super) fn blocked() -> ParkCause {
     let error = "blocked by an earlier dead letter with the same message key; replay that \

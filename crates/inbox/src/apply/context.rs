@@ -56,6 +56,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
     pub(super) fn claimed<'r>(&self, decoded: &'r DecodedMessage<'_>) -> ClaimItem<'r> {
         ClaimItem {
             key: decoded.stored.as_deref(),
+            event_key: decoded.stored.as_deref(),
             place: self.place(decoded.message),
             order_key: decoded.order_key.as_ref().map(<[u8; 16]>::as_slice),
             unit_key: decoded.unit_key.as_ref().map(<[u8; 16]>::as_slice),

@@ -61,7 +61,7 @@ pub(super) async fn first_waiting<DB: Store>(
     // The claim stores the fingerprint of the first message with an event key.
     let mut waiting_keys = BTreeSet::new();
     for (index, (decoded, found)) in batch.iter_mut().zip(found).enumerate() {
-        if !found.blocked {
+        if !found.blocked || found.answer.is_some() {
             continue;
         }
         let runs = decoded.intent == Intent::Apply && (found.inserted || decoded.stored.is_none());

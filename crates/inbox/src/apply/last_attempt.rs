@@ -88,8 +88,8 @@ async fn holds<DB: Store>(
     reason: Reason,
     will_retry: bool,
 ) -> Result<bool, Failure> {
-    if row.began_as_job() {
-        return Ok(true);
+    if row.began_as_job() || reason == Reason::Resent {
+        return Ok(reason != Reason::Resent);
     }
     let has_key = row.message_key.is_some();
     let may_scatter = !has_key && row.topic.is_some() && row.order_key.is_some();

@@ -29,6 +29,8 @@ pub(super) struct DecodedMessage<'a> {
     pub(super) hold: HoldRule,
     /// The dead letter that holds its key, if that is the same event.
     pub(super) resends: Option<i64>,
+    /// The row of the final answer that it repeats.
+    pub(super) answered_by: Option<i64>,
     /// Takes the place of `order_key` while it is stored, if it must keep its order among other keys.
     pub(super) unit_key: Option<OrderDigest>,
     /// The unit to store with it.
@@ -87,6 +89,7 @@ impl<'a> DecodedMessage<'a> {
             order_key: None,
             hold: HoldRule::Never,
             resends: None,
+            answered_by: None,
             unit_key: None,
             unit: NO_UNIT,
             fingerprint: None,

@@ -13,8 +13,8 @@ use crate::transaction::guard::Closing;
 use crate::waiting::may_run::LeaseToken;
 use crate::waiting::order_keys::{self, OrderDigest};
 use crate::waiting::{
-    APPLIED_ELSEWHERE, DIRECT_SOURCE, NO_UNIT, REPLAYED, STALE, STOPPED, WaitingRow, may_run, superseded,
-    transitions,
+    APPLIED_ELSEWHERE, DIRECT_SOURCE, DUPLICATE, NO_UNIT, REPLAYED, STALE, STOPPED, WaitingRow, may_run,
+    superseded, transitions,
 };
 use handstamp_flow::waiting::Route;
 use handstamp_flow::{Disposition, Order};
@@ -168,6 +168,7 @@ impl WaitingOrigin {
         let outcome = |disposition| match disposition {
             Disposition::Applied => REPLAYED,
             Disposition::Stale => STALE,
+            Disposition::AlreadyParked => DUPLICATE,
             _ => APPLIED_ELSEWHERE,
         };
         let (ids, outcomes): (Vec<_>, Vec<_>) = self.ids().into_iter().zip(dispositions.map(outcome)).unzip();

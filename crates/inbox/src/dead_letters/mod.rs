@@ -4,6 +4,7 @@ pub mod bulk_replay;
 pub mod copies;
 pub mod erasure;
 pub mod failure_jobs;
+pub(crate) mod final_answers;
 pub mod held_keys;
 pub mod replay_plan;
 pub mod replays;

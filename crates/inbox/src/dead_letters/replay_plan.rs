@@ -16,9 +16,10 @@ fn may_be_done(reason: &str) -> bool {
 }
 
 /// Returns whether a replay leaves a dead letter alone unless it selects that by id or reason. A rejection is the handler's
-/// final answer, such as a declined payment. A collision may be a second submission of such a job.
+/// final answer, such as a declined payment. A collision may be a second submission of such a job. A resend needs its id.
 pub fn needs_request(reason: &str) -> bool {
-    may_be_done(reason) || [Reason::Rejected, Reason::Collision].map(Reason::as_str).contains(&reason)
+    may_be_done(reason)
+        || [Reason::Rejected, Reason::Resent, Reason::Collision].map(Reason::as_str).contains(&reason)
 }
 
 /// The properties of an open dead letter that determine when it can be replayed.

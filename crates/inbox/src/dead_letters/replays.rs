@@ -14,7 +14,7 @@ use sqlx::Pool;
 
 use super::failure_jobs::{FailureJobCounts, replay_refusal};
 use super::replay_plan::{ReplayCandidate, ReplayLimits, ReplayPlan};
-use super::{SELECTION, Selection};
+use super::{SELECTION, Selection, final_answers};
 use crate::calls::{self, Verdict};
 use crate::compact::CollectTree as _;
 use crate::db::{
@@ -211,7 +211,7 @@ async fn planned<DB: TransactionStore>(
 ) -> Result<(ReplayPlan, Vec<ReplayCandidate>), Failure> {
     let requested = open_ids::<DB>(connection, selection).await?;
     let mut open = candidates::<DB>(connection, &requested).await?;
-    if selection.reason.is_some() {
+    if selection.reason.as_deref().is_some_and(|reason| reason != Reason::Resent.as_str()) {
         // A reason says whether an effect may exist, but not whether a failure job has compensated for its absence.
         for letter in &mut open {
             letter.needs_request = false;
@@ -411,7 +411,7 @@ pub struct DroppedRows {
     pub failure_jobs: FailureJobCounts,
 }
 
-/// Closes dead letters permanently without applying them. The messages that they blocked run next.
+/// Closes dead letters and their later copies permanently without applying them. The messages that they blocked run next.
 ///
 /// # Errors
 /// `Configuration` if one has an external call in progress, which would go unrecorded. Nothing is dropped in that case.
@@ -432,7 +432,7 @@ pub async fn drop_with_verdict<DB: VersionStore>(
     let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
     let connection = transaction.connection();
     let mut dropped = DroppedRows::default();
-    for ids in open_ids::<DB>(connection, selection).await?.chunks(DROP_BATCH) {
+    for ids in droppable::<DB>(connection, selection, verdict).await?.chunks(DROP_BATCH) {
         transitions::lock_for_closing::<DB>(connection, ids).await?;
         // The rows are locked now, so no further call can begin.
         let called = calls::with_calls::<DB>(connection, ids, calls::OpenCalls::InProgress).await?;
@@ -463,6 +463,33 @@ pub async fn drop_with_verdict<DB: VersionStore>(
     };
     record::<DB>(connection, action, selection, &dropped.ids).await?;
     transaction.commit().await.map(|()| dropped)
+}
+
+/// Returns the ids that [`drop_with_verdict`] would close, in ascending order.
+pub async fn preview_drop<DB: TransactionStore>(
+    pool: &Pool<DB>,
+    selection: &Selection,
+    verdict: Option<Verdict>,
+) -> Result<Vec<i64>, Failure> {
+    let step = "reading the dead letters";
+    let mut transaction = begin_reading(pool).await.map_err(|error| Failure::environment(step, error))?;
+    let ids = droppable::<DB>(&mut transaction, selection, verdict).await?;
+    transaction.commit().timed::<DB>(step).await.map(|()| ids)
+}
+
+async fn droppable<DB: TransactionStore>(
+    connection: &mut DB::Connection,
+    selection: &Selection,
+    verdict: Option<Verdict>,
+) -> Result<Vec<i64>, Failure> {
+    let mut ids = open_ids::<DB>(connection, selection).await?;
+    // After a call that acted, its copies are duplicates.
+    if verdict != Some(Verdict::Acted) {
+        ids.extend(final_answers::later_copies::<DB>(connection, &ids).await?);
+        ids.sort_unstable();
+        ids.dedup();
+    }
+    Ok(ids)
 }
 
 /// How many rows one statement drops.

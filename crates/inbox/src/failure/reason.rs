@@ -10,6 +10,8 @@ pub enum Reason {
     Decode,
     /// The handler rejected it.
     Rejected,
+    /// An operator dropped a copy of it, or it may be a copy of a rejected message.
+    Resent,
     /// The handler exhausted its attempts.
     Failed,
     /// It has no payload, which its handler, key or filter needs.
@@ -42,7 +44,7 @@ impl Reason {
     /// Returns what can still become of a dead letter. `has_retries` says whether a `failed` one is retried.
     pub(crate) fn prospect(self, has_retries: bool) -> Prospect {
         match self {
-            Self::Key | Self::Rejected | Self::Collision => Prospect::Hopeless,
+            Self::Key | Self::Rejected | Self::Resent | Self::Collision => Prospect::Hopeless,
             Self::Failed if has_retries => Prospect::Retry,
             _ => Prospect::Replay,
         }
@@ -55,6 +57,7 @@ impl Reason {
             Self::Key => "key",
             Self::Decode => "decode",
             Self::Rejected => "rejected",
+            Self::Resent => "resent",
             Self::Failed => "failed",
             Self::Tombstone => "tombstone",
             Self::Filter => "filter",

@@ -98,6 +98,7 @@ macro_rules! include_migrations {
             "0078_passed_offsets"
             "0079_schedule_rules"
             "0080_server_runs"
+            "0081_final_answers"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -118,6 +118,8 @@ pub enum UnitWait {
 pub struct ClaimItem<'a> {
     /// The stored form of the key, or `None` to read the message's status without claiming.
     pub key: Option<&'a [u8]>,
+    /// The key to look for among the final answers, even if it is not claimed.
+    pub event_key: Option<&'a [u8]>,
     /// The message's position in [`ClaimRequest::partitions`].
     pub place: Option<Place>,
     /// The order key, if the message must wait behind a dead letter with the same one.
@@ -165,6 +167,8 @@ pub struct Claim {
     pub rows: Vec<Option<ClaimedRow>>,
     /// Whether the transaction reads from one snapshot, and so fails if another updates the same progress row.
     pub uses_snapshot: bool,
+    /// The event keys that a rejected or dropped message has.
+    pub answered: Vec<Vec<u8>>,
     /// Whether it has locked the request's units.
     pub has_entered_units: bool,
     /// When the server started, if the database has one. A claim of Kafka records may omit it.

@@ -38,6 +38,9 @@ pub const APPLIED_ELSEWHERE: &str = "applied_elsewhere";
 /// The outcome of a replay that skipped the message, because its entity had moved past its version.
 pub const STALE: &str = "stale";
 
+/// The outcome of a waiting copy of a message that has a final dead letter.
+pub const DUPLICATE: &str = "duplicate";
+
 /// The outcome of a dead letter that an operator dropped.
 pub const DROPPED: &str = "dropped";
 

@@ -60,6 +60,11 @@ impl NewRow<'_> {
         self.retry_in.is_some() && self.reason != Reason::Stored
     }
 
+    /// Returns the column `payload_digest`. A Kafka record needs it only to be told from a correction after its erasure.
+    pub(super) fn stored_digest(&self) -> Option<[u8; 32]> {
+        (self.position.is_none() || self.key.is_some()).then(|| self.digest())
+    }
+
     /// Returns the [`digest`] of the message, or a unique one if it waits without a key. With `mode = upsert`, an
     /// equal message may undo one in between.
     #[must_use]

@@ -74,6 +74,14 @@ impl BatchLog {
     pub(super) fn parked(&self, batch: BatchInfo<'_>, done: &BatchDone) {
         let consumer = self.consumer;
         let group = self.group();
+        for &(index, letter) in &done.copies {
+            if let Some(repeats) = self.should_log("copy") {
+                warn!(
+                    group, consumer, position = %(batch.position)(index), key = key(done, index), letter, repeats,
+                    "skipped a copy of a rejected or resent message; to run it, use `handstamp dlq replay {letter}`"
+                );
+            }
+        }
         let parked =
             (0..).zip(&done.dispositions).filter(|(_, disposition)| **disposition == Disposition::Parked);
         for ((index, _), ParkedMessage { reason, error, letter }) in parked.zip(&done.parked) {

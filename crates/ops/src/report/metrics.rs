@@ -175,9 +175,10 @@ fn cause(cause: Cause) -> &'static str {
 }
 
 /// The reasons for which a message can be parked.
-const REASONS: [Reason; 15] = [
+const REASONS: [Reason; 16] = [
     Reason::Failed,
     Reason::Rejected,
+    Reason::Resent,
     Reason::Decode,
     Reason::Key,
     Reason::Collision,

@@ -9,6 +9,7 @@ mod delivery;
 mod dispatch;
 mod duplicates;
 mod failing_jobs;
+mod final_answers;
 pub mod handlers;
 mod heartbeats;
 mod hooks;

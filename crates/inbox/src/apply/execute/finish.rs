@@ -22,7 +22,7 @@ use crate::transaction::role::Role;
 use crate::waiting::transitions;
 use crate::waiting::versions::Reached;
 use handstamp_core::version::VersionGuard;
-use handstamp_flow::{StepResult, TransactionMachine};
+use handstamp_flow::{Disposition, StepResult, TransactionMachine};
 
 impl<'a, DB: Store> Executor<'a, DB> {
     pub(super) async fn guard(
@@ -176,7 +176,12 @@ impl<'a, DB: Store> Executor<'a, DB> {
         let duplicates =
             (0..).zip(ages).filter_map(|(index, age)| Some(Duplicate { cause: machine.cause(index)?, age }));
         let has_schedule = handler.spec.options.failures.retry_schedule().is_some();
+        let copies =
+            processed.iter().zip(&dispositions).enumerate().filter_map(|(index, (decoded, outcome))| {
+                Some((index, decoded.answered_by.filter(|_| *outcome == Disposition::AlreadyParked)?))
+            });
         BatchDone {
+            copies: copies.collect(),
             dispositions,
             scheduled: parked.iter().filter(|parked| has_schedule && parked.reason == Reason::Failed).count(),
             parked,

@@ -13,10 +13,11 @@
 //! 5. **An unanswered COMMIT has an unknown outcome.** Only the next claim can tell whether it applied. Checked by
 //!    `a_lost_commit_response_is_unknown_then_a_duplicate` and `a_lost_commit_request_is_unknown_then_applied`.
 //!
-//! The tests are in `tests/suites/transaction`. A batch enters at `rerun`, and passes `prepare`, `claim` and `order`, then
-//! `handle` or `parking`, and `finish`.
+//! The tests are in `tests/suites/transaction`. A batch enters at `rerun`, and passes `prepare`, `claim`,
+//! `final_answers` and `order`, then `handle` or `parking`, and `finish`.
 
 mod claim;
+mod final_answers;
 mod finish;
 mod handle;
 mod order;

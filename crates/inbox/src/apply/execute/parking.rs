@@ -2,7 +2,9 @@
 
 use super::{Executor, out_of_order};
 use crate::api::{Inbox, Store};
-use crate::apply::cause::{Gap, ParkCause, blocked, collision, form_conflict, late, version_conflict};
+use crate::apply::cause::{
+    Gap, ParkCause, blocked, collision, form_conflict, late, resent, version_conflict,
+};
 use crate::apply::{ParkedMessage, park};
 use crate::calls;
 use crate::db::ConsumerId;
@@ -74,6 +76,9 @@ impl<DB: Store> Executor<'_, DB> {
         }
         if machine.is_expired(index) {
             return late(decoded.map(|decoded| &decoded.event_time), attempts);
+        }
+        if machine.is_resent(index) {
+            return resent(decoded.and_then(|decoded| decoded.answered_by).unwrap_or_default(), attempts);
         }
         if machine.is_blocked(index) {
             return blocked();

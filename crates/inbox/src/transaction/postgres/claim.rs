@@ -11,6 +11,7 @@ use super::{claim_in_order, units};
 use crate::db::ConsumerId;
 use crate::db::citus::{CLUSTER, Cluster, IS_CITUS};
 use crate::db::schema::assembled;
+use crate::dead_letters::final_answers::IS_FINAL;
 use crate::transaction::claim::{Claim, ClaimItem, ClaimRequest};
 use crate::transaction::tracking::multirange;
 use handstamp_core::partition::TrackedPartition;
@@ -139,6 +140,7 @@ async fn claim_any(
         .bind(messages.iter().flat_map(ClaimItem::order_keys).collect::<Vec<_>>())
         .bind(units::lock_ids(request.consumer, request.units.unwrap_or_default()))
         .bind(&message_keys)
+        .bind(messages.iter().filter_map(|message| message.event_key).collect::<Vec<_>>())
         .fetch_one(&mut *connection)
         .await?;
     let claimed = Claimed::verify(connection, &row, request.by_day).await?;
@@ -169,6 +171,7 @@ async fn claim_any(
         consumer,
         found: found.collect(),
         ages: Vec::new(),
+        answered: row.try_get("answered")?,
         rows,
         uses_snapshot: uses_snapshot(&row)?,
         has_entered_units: request.units.is_some() && row.try_get("has_entered")?,
@@ -192,6 +195,7 @@ async fn claim_any(
 /// | `$14` | Order keys |
 /// | `$15` | The ids of the units' shared locks |
 /// | `$16` | Per message: the hash of its message key |
+/// | `$17` | The event keys to look for among the final answers |
 fn statement(table: &str, scans: Scans) -> String {
     let row = progress_row("(SELECT id FROM consumer)", "$3", "wanted");
     let (restore, enter) = (scans.restore(), units::try_lock("$15::int8[]", false));
@@ -228,6 +232,8 @@ SELECT {TRANSACTION}, {IS_CITUS}, (SELECT id FROM consumer) AS consumer,
        (SELECT has_entered FROM consumer) IS TRUE AS has_entered, ARRAY (SELECT key FROM stamped) AS stamped,
        ARRAY (SELECT number FROM asked WHERE is_parked) AS parked, ARRAY (SELECT number FROM asked WHERE is_ahead) AS ahead,
        ARRAY (SELECT unnest(ARRAY[part, next, passed, forgot::int4]) FROM tracked) AS rows,
+       ARRAY (SELECT DISTINCT event_key FROM handstamp.dead_letters
+              WHERE consumer = (SELECT id FROM consumer) AND event_key = ANY ((SELECT $17)::bytea[]) AND {IS_FINAL}) AS answered,
        ARRAY (SELECT order_key FROM handstamp.blocked
               WHERE consumer = (SELECT id FROM consumer) AND order_key = ANY ((SELECT $14)::bytea[])) AS blocked{restore}"#
     )

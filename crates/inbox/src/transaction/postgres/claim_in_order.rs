@@ -13,12 +13,14 @@ use super::sharing::{BatchBaseline, entry_columns, fallback_lock};
 use super::units;
 use crate::db::ConsumerId;
 use crate::db::schema::in_schema;
+use crate::dead_letters::final_answers::IS_FINAL;
 use crate::transaction::Tracking;
 use crate::transaction::claim::{Claim, ClaimItem, ClaimRequest};
 use handstamp_flow::ClaimStatus;
 
 /// Claims the keys, if each progress row is as expected, has no offset of the request and nothing in `ahead`, no order
-/// key is blocked, the units are free and some key is new. Otherwise writes nothing and returns `None`.
+/// key is blocked, no event key has a final answer, the units are free and some key is new.
+/// Otherwise writes nothing and returns `None`.
 pub(super) async fn claim(
     connection: &mut PgConnection,
     request: &ClaimRequest<'_>,
@@ -48,6 +50,7 @@ fn read(request: &ClaimRequest<'_>, row: &PgRow) -> sqlx::Result<(Claimed, Claim
         consumer: Some(ConsumerId(row.try_get("consumer")?)),
         found: found.collect(),
         ages: Vec::new(),
+        answered: Vec::new(),
         rows: expected_rows(request),
         uses_snapshot: uses_snapshot(row)?,
         has_entered_units: request.units.is_some(),
@@ -86,7 +89,9 @@ fn statement(request: &ClaimRequest<'_>, scans: Scans, parameters: &mut Paramete
         "WITH stamped AS (
              INSERT INTO {table} (at, consumer, key, fingerprint, canonical, message_key)
              SELECT {NOW}, id, unnest({keys}), unnest({raw}), unnest({canonical}), unnest({message_keys})
-             FROM handstamp.consumers WHERE {conditions}
+             FROM handstamp.consumers c WHERE {conditions}
+               AND NOT EXISTS (SELECT FROM handstamp.dead_letters
+                               WHERE consumer = c.id AND event_key = ANY ((SELECT {keys})::bytea[]) AND {IS_FINAL})
              {on_conflict} RETURNING consumer, key
          )
          SELECT min(consumer) AS consumer, {stamped} AS stamped, {TRANSACTION}{entry}{} FROM stamped HAVING count(*) > 0",

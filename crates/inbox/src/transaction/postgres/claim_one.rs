@@ -121,6 +121,7 @@ fn read(row: &PgRow, request: &ClaimRequest<'_>) -> sqlx::Result<Option<(Claimed
         consumer: Some(ConsumerId(consumer.parse().map_err(|_| malformed())?)),
         found: vec![ClaimStatus { inserted: is_new == "true", ..ClaimStatus::default() }],
         ages: Vec::new(),
+        answered: Vec::new(),
         rows: expected_rows(request),
         uses_snapshot: !isolation.starts_with("read"),
         has_entered_units: request.units.is_some(),

@@ -16,7 +16,8 @@ use uuid::Uuid;
 use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, Ending};
 use super::guard::{Guard, GuardFailure, Guarded, GuardedPartition};
 use super::{Tracking, nesting, tracking};
-use crate::db::{ConsumerId, Dialect as _};
+use crate::db::{ConsumerId, Dialect as _, expand, sql};
+use crate::dead_letters::final_answers::IS_FINAL;
 use crate::keys;
 use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets, Place};
@@ -79,6 +80,7 @@ impl ClaimStore for Sqlite {
             consumer: consumer.map(ConsumerId),
             found: Vec::new(),
             ages: Vec::new(),
+            answered: Vec::new(),
             rows: Vec::new(),
             uses_snapshot: false,
             has_entered_units: true,
@@ -109,6 +111,11 @@ impl ClaimStore for Sqlite {
                     new.insert(key);
                 }
             }
+            if let Some(key) = asked.event_key
+                && has_final_answer(connection, id, key).await?
+            {
+                claim.answered.push(key.to_vec());
+            }
             let mut blocked = false;
             for order_key in asked.order_keys() {
                 blocked |= keys::is_blocked::<Self>(connection, id, order_key).await?;
@@ -122,6 +129,7 @@ impl ClaimStore for Sqlite {
                 fingerprint: None,
                 version: None,
                 other_version: None,
+                answer: None,
             });
         }
         for (found, asked) in found.iter_mut().zip(request.messages) {
@@ -340,4 +348,16 @@ async fn stamp(
     .execute(connection)
     .await?;
     Ok(inserted.rows_affected() == 1)
+}
+
+async fn has_final_answer(
+    connection: &mut SqliteConnection,
+    consumer: ConsumerId,
+    key: &[u8],
+) -> sqlx::Result<bool> {
+    let select: crate::db::Statement<Sqlite> = sql(expand!(
+        "SELECT EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE consumer = $1 AND event_key = $2 AND {is_final})",
+        &[("is_final", IS_FINAL)]
+    ));
+    select.bind(consumer.0).bind(key).fetch_one(connection).await
 }

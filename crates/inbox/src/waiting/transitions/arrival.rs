@@ -11,7 +11,7 @@ pub(crate) async fn insert<DB: TransactionStore>(
 ) -> sqlx::Result<Option<i64>> {
     let (partition, offset) = row.position.unzip();
     let (entity, version) = row.sequence.unzip();
-    let direct = partition.is_none().then(|| row.digest());
+    let digest = row.stored_digest();
     let written: Vec<i64> = sql(r#"
         INSERT INTO handstamp.dead_letters
             (consumer, reason, error, attempts, cluster, topic, topic_id, partition, "offset", source,
@@ -29,8 +29,8 @@ pub(crate) async fn insert<DB: TransactionStore>(
     .bind(partition.map(|partition| partition.topic_id))
     .bind(partition.map(|partition| partition.partition))
     .bind(offset)
-    .bind(direct.map(|_| row.source))
-    .bind(direct.as_ref().map(<[u8; 32]>::as_slice))
+    .bind(partition.is_none().then_some(row.source))
+    .bind(digest.as_ref().map(<[u8; 32]>::as_slice))
     .bind(row.key)
     .bind(row.message.key())
     .bind(row.message.payload())

@@ -29,7 +29,7 @@ pub(crate) async fn store_all<DB: Dialect>(
     .bind_list(column(rows, |row| Some(row.position?.0.topic_id)))
     .bind_list(column(rows, |row| Some(row.position?.0.partition)))
     .bind_list(column(rows, |row| row.position.map(|(_, offset)| offset)))
-    .bind_list(column(rows, |row| partition.is_none().then(|| row.digest())))
+    .bind_list(column(rows, NewRow::stored_digest))
     .bind_list(column(rows, |row| row.key))
     .bind_list(column(rows, |row| row.message.key()))
     .bind_list(column(rows, |row| row.message.payload()))

@@ -98,7 +98,7 @@ pub async fn mark_dead<DB: TransactionStore>(
 }
 
 /// Records a failed replay. The dead letter stays open. If it holds its key, the replays behind it are cancelled. Its reason
-/// changes only if it was `early` or `blocked`, if it is now rejected, or if doubt begins or ends. It is retried after `retry_in`, unless
+/// changes only if it was `early` or `blocked`, if it is now `rejected` or `resent`, or if doubt begins or ends. It is retried after `retry_in`, unless
 /// an operator has stopped it meanwhile. It then stays stopped, and gets no failure job.
 pub async fn replay_failed<DB: TransactionStore>(
     pool: &Pool<DB>,
@@ -143,7 +143,7 @@ async fn record_replay<DB: TransactionStore>(
             error = CASE WHEN reason IN ('early', 'blocked') OR {is_stopped} THEN $2 ELSE error END,
             reason = CASE WHEN reason IN ('early', 'blocked')
               OR $3 IN ('unknown', 'transaction_ended_by_handler') OR $6
-              OR $3 = 'rejected' AND reason NOT IN ('unknown', 'transaction_ended_by_handler')
+              OR $3 IN ('rejected', 'resent') AND reason NOT IN ('unknown', 'transaction_ended_by_handler')
                           THEN $3 ELSE reason END
         WHERE id = $1 AND closed_at IS NULL RETURNING consumer, order_key, replay_at IS NULL AND {holds_while_scheduled}",
         JOB_STATE,

@@ -15,7 +15,7 @@ use crate::waiting::STOPPED;
 use crate::waiting::key_set::KeySet;
 
 /// Makes these dead letters due, because their events were resent. One whose event has applied then closes as a duplicate,
-/// which releases its key. Skips one that a worker has.
+/// which releases its key. Skips one that a worker has, and a final answer.
 pub(crate) async fn schedule_resent<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
@@ -23,7 +23,8 @@ pub(crate) async fn schedule_resent<DB: TransactionStore>(
     sql("
         UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL
         WHERE id IN (SELECT id FROM handstamp.dead_letters
-                     WHERE id {in $1} AND (closed_at IS NULL AND taken = 0) IS TRUE {FOR UPDATE SKIP LOCKED})")
+                     WHERE id {in $1} AND (closed_at IS NULL AND taken = 0 AND reason NOT IN ('rejected', 'resent')) IS TRUE
+                     {FOR UPDATE SKIP LOCKED})")
     .persistent(false)
     .bind_list(letters)
     .execute(connection)

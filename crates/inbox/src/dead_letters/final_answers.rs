@@ -1,0 +1,83 @@
+//! The rows of events that ended unapplied: those that a handler rejected or an operator dropped.
+//!
+//! Such an event leaves no key in the inbox, so no program can take it for applied. Each claim looks for its row instead.
+
+use crate::db::{ConsumerId, Dialect, Fragments, FromRow, Row, Timed as _, expand, sql};
+use crate::failure::Failure;
+use crate::waiting::job_state::JOB_STATE;
+use crate::waiting::{ROW, WaitingRow};
+
+const STEP: &str = "looking for rejected and dropped messages";
+
+/// The condition of the index `dead_letters_final`. `handstamp.claim_one` has a copy.
+pub(crate) const IS_FINAL: &str =
+    "(outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent'))";
+
+const FINAL: Fragments = &[
+    ("is_final", IS_FINAL),
+    // Only an operator's decision or the rules of external calls make such a row run.
+    ("is_decided", "('rejected', 'resent', 'unknown', 'transaction_ended_by_handler')"),
+];
+
+/// The row of an event's final answer.
+pub(crate) struct FinalRow {
+    pub(crate) row: WaitingRow,
+    /// See [`digest`](crate::waiting::digest). It outlasts an erasure. Release 0.2 stored none for a Kafka record.
+    pub(crate) digest: Option<Vec<u8>>,
+}
+
+impl FromRow for FinalRow {
+    fn from_row<DB: Dialect>(row: &Row<DB>) -> sqlx::Result<Self> {
+        Ok(Self { row: WaitingRow::from_row(row)?, digest: row.get("payload_digest")? })
+    }
+}
+
+/// Returns an event key's final answers, unless they do not bind the waiting row `own`.
+///
+/// A producer can send any number of events with one key, so this returns only the latest and those with this digest.
+pub(crate) async fn of_key<DB: Dialect>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    key: &[u8],
+    digest: &[u8],
+    own: Option<i64>,
+) -> Result<Vec<FinalRow>, Failure> {
+    sql(expand!(
+        "SELECT d.payload_digest, d.payload, {other_columns}
+         WHERE d.id IN (SELECT id FROM handstamp.dead_letters WHERE consumer = $1 AND event_key = $2 AND {is_final}
+                        ORDER BY (payload_digest = $3) IS TRUE DESC, id DESC LIMIT 100)
+           AND NOT EXISTS (SELECT 1 FROM handstamp.dead_letters WHERE id = $4 AND reason IN {is_decided})",
+        ROW,
+        FINAL
+    ))
+    .persistent(false)
+    .bind(consumer.0)
+    .bind(key)
+    .bind(digest)
+    .bind(own)
+    .fetch_all(connection)
+    .timed::<DB>(STEP)
+    .await
+}
+
+/// Returns the open rows that repeat one of these byte for byte, and arrived after it. A job has rules of its own.
+///
+/// Only a handler knows which other differences count. It parks such a copy when that is due.
+pub(super) async fn later_copies<DB: Dialect>(
+    connection: &mut DB::Connection,
+    ids: &[i64],
+) -> Result<Vec<i64>, Failure> {
+    sql(expand!(
+        "SELECT DISTINCT d.id FROM handstamp.dead_letters given
+         JOIN handstamp.dead_letters d ON d.consumer = given.consumer AND d.event_key = given.event_key AND d.id > given.id
+         WHERE given.id {in $1} AND d.closed_at IS NULL AND d.reason NOT IN ('unknown', 'transaction_ended_by_handler')
+           AND d.payload IS NOT DISTINCT FROM given.payload AND d.message_key IS NOT DISTINCT FROM given.message_key
+           AND {is_job} IS NOT TRUE",
+        JOB_STATE
+    ))
+    .persistent(false)
+    .bind_list(ids)
+    .fetch_all(connection)
+    .timed::<DB>(STEP)
+    .await
+}
