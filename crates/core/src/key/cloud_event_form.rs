@@ -6,7 +6,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::value::RawValue;
 
 use super::fingerprint::{canonical_form, hash, json_form, without_members};
-use super::{ContentMode, canonical, content_mode, is_json};
+use super::{ContentMode, Spelling, canonical, content_mode, is_json};
 use crate::format::frame;
 use crate::message::Message;
 
@@ -89,6 +89,17 @@ impl CloudEventForm {
         fields.sort_unstable();
         fields.dedup();
         Some(Self(fields))
+    }
+
+    pub(super) fn spelled(mut self, spelling: Option<&Spelling>) -> Self {
+        for (name, value) in &mut self.0 {
+            match (&name[..], spelling) {
+                (b"source", Some(spelling)) => *value = spelling.source.clone().into(),
+                (b"id", Some(spelling)) => *value = spelling.id.clone().into(),
+                _ => {}
+            }
+        }
+        self
     }
 
     pub(super) fn hash_all(&self) -> i64 {

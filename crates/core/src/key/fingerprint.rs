@@ -5,7 +5,7 @@ use sha2::{Digest, Sha256};
 
 use super::canonical::{self, CanonicalError};
 use super::cloud_event_form::CloudEventForm;
-use super::{KeySource, debezium, protobuf_form, unquote_text};
+use super::{KeySource, Spelling, debezium, protobuf_form, unquote_text};
 use crate::format::{Decoded, connect_payload, frame};
 use crate::message::Message;
 
@@ -31,8 +31,18 @@ impl<'a> Comparison<'a> {
 ///
 /// The inbox has stored the results, so a hash that equals a stored one must keep doing so.
 pub fn fingerprint(comparison: Comparison<'_>, message: &Message) -> Fingerprint {
+    fingerprint_as(comparison, message, None)
+}
+
+/// Like [`fingerprint`], but as if a `CloudEvent` had this spelling.
+pub fn fingerprint_as(
+    comparison: Comparison<'_>,
+    message: &Message,
+    spelling: Option<&Spelling>,
+) -> Fingerprint {
     let Comparison { key, volatile, reads_protobuf } = comparison;
-    let event = key.has_cloudevents().then(|| CloudEventForm::of(message, &[])).flatten();
+    let form = |volatile| CloudEventForm::of(message, volatile).map(|event| event.spelled(spelling));
+    let event = key.has_cloudevents().then(|| form(&[])).flatten();
     let canonical = match &event {
         Some(event) if matches!(key, KeySource::CloudEvents) => Some(event.hash_all()),
         _ => canonical_hash(message),
@@ -41,7 +51,7 @@ pub fn fingerprint(comparison: Comparison<'_>, message: &Message) -> Fingerprint
     let declared = without_members(&[volatile, implied].concat(), message).as_deref().map(hash);
     let stable = match event {
         Some(event) if volatile.is_empty() => Some(event.hash_event()),
-        Some(_) => CloudEventForm::of(message, volatile).map(|event| event.hash_event()),
+        Some(_) => form(volatile).map(|event| event.hash_event()),
         None => declared.or_else(|| protobuf_hash(message, reads_protobuf)),
     };
     let message_key = message.key().filter(|_| !key.has_message_key()).and_then(message_key_hash);

@@ -25,6 +25,7 @@ mod protobuf_form;
 pub mod request;
 mod shape;
 mod source;
+mod spelling;
 mod stored;
 pub mod timestamp;
 mod unquoted;
@@ -39,12 +40,14 @@ pub use error::KeyError;
 pub(crate) use event_time::raw as written_value;
 pub use event_time::{EventTime, FIRST_UUID_TIME, TimeSource, event_time, uuid_timestamp};
 pub(crate) use field::{Field, Literal};
-pub use fingerprint::{Comparison, fingerprint};
+pub use fingerprint::{Comparison, fingerprint, fingerprint_as};
 pub use header::without_copies;
 pub(crate) use json::{Lookup as JsonLookup, kind as json_kind, resolve as resolve_pointer};
 pub(crate) use number::canonical as canonical_number;
 pub use shape::KeyShape;
 pub use source::{KeyFunction, KeySource};
+#[doc(hidden)]
+pub use spelling::Spelling;
 pub use stored::Kind;
 pub(crate) use unquoted::unquote_text;
 

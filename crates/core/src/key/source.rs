@@ -162,7 +162,7 @@ impl KeySource {
     }
 
     /// Returns whether a `CloudEvent`'s identity is part of the key.
-    pub(super) fn has_cloudevents(&self) -> bool {
+    pub fn has_cloudevents(&self) -> bool {
         match self {
             Self::Composite(parts) => parts.iter().any(Self::has_cloudevents),
             _ => matches!(self, Self::CloudEvents),

@@ -13,7 +13,7 @@ use crate::failure::{Failure, FailureKind};
 use handstamp_core::error::BoxError;
 use handstamp_core::filter::Filter;
 use handstamp_core::format::Format;
-use handstamp_core::key::{Comparison, Key, KeySource, TimeSource, fingerprint};
+use handstamp_core::key::{Comparison, Key, KeySource, Spelling, TimeSource, fingerprint_as};
 use handstamp_core::message::{Arguments, Message, Span};
 use handstamp_core::version::VersionGuard;
 use handstamp_flow::Fingerprint;
@@ -53,12 +53,16 @@ pub struct HandlerSpec {
 
 impl HandlerSpec {
     pub(crate) fn fingerprint(&self, message: &Message) -> Fingerprint {
+        self.fingerprint_as(message, None)
+    }
+
+    pub(crate) fn fingerprint_as(&self, message: &Message, spelling: Option<&Spelling>) -> Fingerprint {
         let comparison = Comparison {
             key: &self.key,
             volatile: self.options.volatile,
             reads_protobuf: self.reads_protobuf,
         };
-        let payload = fingerprint(comparison, message);
+        let payload = fingerprint_as(comparison, message, spelling);
         if self.options.is_request { request::fingerprint(payload, message) } else { payload }
     }
 

@@ -26,6 +26,8 @@ pub(super) struct BatchContext<'a, DB: Store> {
     pub(super) only_stores: bool,
     /// Whether the messages that it stores block later ones, which is needless if all messages are stored.
     pub(super) stored_block: bool,
+    /// Whether a statement after the claim looks for other spellings of its keys.
+    pub(super) has_spellings: bool,
     /// The schedule of `failed` dead letters.
     pub(super) retries: Option<RetrySchedule>,
     /// The initial version of an entity with no applied events.
@@ -77,6 +79,7 @@ impl<'a, DB: Store> BatchContext<'a, DB> {
             is_lookup: self.only_stores,
             starts_batch: self.batch.coordination != Some(Coordination::Serial)
                 && !self.only_stores
+                && !self.has_spellings
                 && messages.len() > 1
                 && messages.iter().all(|message| message.entity.is_none() && message.event_time.is_none()),
             start: self.start,

@@ -59,7 +59,7 @@ impl BatchLog {
                 consumer,
                 repeats,
                 "event keys begin and end with a quote, so the same id without quotes would be applied again; wrap the key in \
-                 `unquoted(…)`, or replace `cloudevents` with `(unquoted(header(\"ce_source\")), header(\"ce_id\"))`"
+                 `unquoted(…)`"
             );
         }
         for (index, disposition) in done.dispositions.iter().enumerate() {

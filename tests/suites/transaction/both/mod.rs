@@ -38,6 +38,7 @@ mod schema;
 mod schema_file;
 mod sea_orm;
 mod sequence_model;
+mod spellings;
 mod stats;
 mod submissions;
 mod submit_all;

@@ -87,6 +87,9 @@ impl<DB: Store> Executor<'_, DB> {
         let Some(consumer) = claim.consumer else { return Ok(None) };
         self.check_server(&claim)?;
         self.monitor.report.uses_snapshot |= claim.uses_snapshot;
+        if self.context.has_spellings {
+            Box::pin(self.check_spellings(consumer, &mut claim, inbox)).await?;
+        }
         if !claim.answered.is_empty() {
             Box::pin(self.check_final_answers(consumer, &mut claim, inbox)).await?;
         }

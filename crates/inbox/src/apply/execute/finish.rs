@@ -188,7 +188,7 @@ impl<'a, DB: Store> Executor<'a, DB> {
             given_up: machine.count_towards_park_limit(crowded == Some(true)),
             blocked: machine.count_blocked(),
             duplicates: duplicates.collect(),
-            quoted: keys.filter(|key| key.is_quoted()).count(),
+            quoted: keys.filter(|key| key.is_quoted() && !handler.spec.key.has_cloudevents()).count(),
             unusable: unusable.collect(),
             times,
             reply,

@@ -14,7 +14,7 @@
 //!    `a_lost_commit_response_is_unknown_then_a_duplicate` and `a_lost_commit_request_is_unknown_then_applied`.
 //!
 //! The tests are in `tests/suites/transaction`. A batch enters at `rerun`, and passes `prepare`, `claim`,
-//! `final_answers` and `order`, then `handle` or `parking`, and `finish`.
+//! `spellings`, `final_answers` and `order`, then `handle` or `parking`, and `finish`.
 
 mod claim;
 mod final_answers;
@@ -26,6 +26,7 @@ mod predecessor;
 mod prepare;
 mod rerun;
 mod savepoint;
+mod spellings;
 
 use std::time::Duration;
 

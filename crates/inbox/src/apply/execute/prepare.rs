@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::pin::pin;
 
-use super::Executor;
 use super::rerun::Precautions;
 use super::savepoint::Savepoints;
+use super::{Executor, spellings};
 use crate::api::handler::{OnCollision, OnLate};
 use crate::api::{HandlerSpec, Store};
 use crate::apply::call::Cancel;
@@ -43,6 +43,7 @@ pub(super) async fn execute_once<DB: Store>(
         expects_new,
         retries: spec.options.failures.retry_schedule(),
         only_stores: batch.only_stores(spec),
+        has_spellings: spec.key.has_cloudevents() && !batch.only_stores(spec),
         stored_block: spec.options.workers.is_none(),
         start,
         batch,
@@ -58,6 +59,9 @@ pub(super) async fn execute_once<DB: Store>(
     if spec.format.is_some() || spec.reads_protobuf {
         let checked = Box::pin(handler.record_types.check(spec, connections, batch, &mut members));
         checked.await.map_err(BatchFailure::elsewhere)?;
+    }
+    if context.has_spellings {
+        spellings::unify(spec, &mut members);
     }
     holding::assign_keys(handler, &mut members, &batch.origin);
     if by_day {
