@@ -15,7 +15,7 @@ const GRAPH: &[(&str, &str)] = &[
     ("sim", "flow"),
     ("core", "flow schedule"),
     ("avro", "core"),
-    ("inbox", "core flow macros schedule sqlx"),
+    ("inbox", "avro core flow macros schedule sqlx"),
     ("kafka", "core flow rdkafka"),
     ("nats", "core"),
     ("pubsub", "core"),

@@ -10,6 +10,7 @@ use schema_registry_converter::async_impl::schema_registry::{
 use schema_registry_converter::error::SRCError;
 use schema_registry_converter::schema_registry_common::{RawError, SchemaType};
 
+use crate::proto_file;
 use crate::schema::WriterSchema;
 
 const MAX_REFERENCES: usize = 1_000;
@@ -31,9 +32,7 @@ pub(crate) async fn fetch(client: &SrSettings, id: u32) -> Result<WriterSchema, 
         SchemaType::Avro => {}
         SchemaType::Json => return Ok(WriterSchema::Json),
         SchemaType::Protobuf => {
-            return Err(FetchError::Unusable(
-                "the schema's type is Protobuf, not Avro; set `format = protobuf`".into(),
-            ));
+            return Ok(WriterSchema::Protobuf(proto_file::message_names(&root.schema).unwrap_or_default()));
         }
         other => {
             return Err(FetchError::Unusable(format!("the schema's type is {other:?}, not Avro")));

@@ -6,6 +6,7 @@
 mod config;
 mod fetch;
 mod normalize;
+mod proto_file;
 mod registry;
 mod schema;
 

@@ -126,6 +126,14 @@ impl Registry for SchemaRegistry {
     fn record_type(&self, datum: Datum<'_>) -> Option<RecordType> {
         self.cached(datum.schema_id)?.record_type(datum.bytes)
     }
+
+    async fn message_name(&self, schema_id: u32, index: &[u64]) -> Result<Option<String>, RegistryError> {
+        match self.schema(self.client()?, schema_id).await.as_deref() {
+            Ok(WriterSchema::Protobuf(names)) => Ok(names.get(index).cloned()),
+            Ok(_) | Err(FetchError::Unusable(_)) => Ok(None),
+            Err(FetchError::Unavailable(cause)) => Err(RegistryError::Unavailable(cause.clone())),
+        }
+    }
 }
 
 fn convert(schema: &WriterSchema, datum: Datum<'_>) -> Result<Vec<u8>, String> {

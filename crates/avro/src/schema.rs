@@ -1,5 +1,7 @@
 //! Converts Avro data to JSON. Keys and fingerprints depend on this mapping, so it must not change.
 
+use std::collections::HashMap;
+
 use apache_avro::reader::datum::GenericDatumReader;
 use apache_avro::schema::{NamesRef, ResolvedSchema};
 use apache_avro::types::Value as Avro;
@@ -22,6 +24,8 @@ pub(crate) enum WriterSchema {
     Avro(AvroSchema),
     /// A JSON Schema, whose data is JSON already.
     Json,
+    /// The names of a `.proto` file's messages, by index. Empty if the file cannot be parsed.
+    Protobuf(HashMap<Vec<u64>, String>),
 }
 
 /// Each list has the referenced schemas, each after its own references, and then the message's.
@@ -68,6 +72,9 @@ impl WriterSchema {
     pub(crate) fn to_json(&self, datum: Datum<'_>) -> Result<Vec<u8>, BoxError> {
         match self {
             Self::Json => Ok(datum.bytes.to_vec()),
+            Self::Protobuf(_) => {
+                Err("the schema's type is Protobuf, not Avro; set `format = protobuf`".into())
+            }
             Self::Avro(schema) if !schema.is_bytes => schema.to_json(datum.bytes, datum.tagged),
             Self::Avro(_) if datum.is_key => Err(
                 "serializers disagree on the encoding of a schema that is just `bytes`; use `Message::key`"

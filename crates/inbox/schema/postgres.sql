@@ -600,7 +600,7 @@ CREATE TABLE handstamp.rate_limits (
 -- The first Avro record or Protobuf message that a handler took from a topic. Another one may have the same fields.
 CREATE TABLE handstamp.record_types (
     consumer smallint NOT NULL,
-    -- Empty for messages that are not from Kafka.
+    -- Empty for messages that are not from Kafka. With the suffix ' by name', the row has a Protobuf message's full name.
     topic text NOT NULL,
     name text NOT NULL,
     PRIMARY KEY (consumer, topic)

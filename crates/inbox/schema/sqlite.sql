@@ -530,7 +530,7 @@ CREATE TABLE handstamp_rate_limits (
 -- The first Avro record or Protobuf message that a handler took from a topic. Another one may have the same fields.
 CREATE TABLE handstamp_record_types (
     consumer INTEGER NOT NULL,
-    -- Empty for messages that are not from Kafka.
+    -- Empty for messages that are not from Kafka. With the suffix ' by name', the row has a Protobuf message's full name.
     topic TEXT NOT NULL,
     name TEXT NOT NULL,
     PRIMARY KEY (consumer, topic)

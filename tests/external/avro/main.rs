@@ -21,7 +21,7 @@ use handstamp_tests::{Record, Running, TestDatabase, TestTopic, eventually, kafk
 use serde_json::{Value, json};
 use sqlx::{PgPool, Postgres};
 
-use self::server::{DOWN, INVALID_DEFAULTS, Server, UNION, java_samples};
+use self::server::{DOWN, INVALID_DEFAULTS, PROTOBUF, Server, UNION, java_samples};
 
 const SOON: Duration = Duration::from_mins(1);
 const AMOUNT: i64 = (1 << 53) + 1;
@@ -512,14 +512,49 @@ async fn the_environment_configures_the_default_registry() {
             Applied
         );
     }
+    assert_eq!(run_with_registry("the_environment_configures"), 1);
+}
+
+#[tokio::test]
+async fn a_protobuf_type_is_known_by_its_name() {
+    #[idempotent(consumer = "deposits", key = header("event_id"))]
+    #[expect(clippy::unused_async, reason = "handlers must be async")]
+    async fn credit(_deposit: handstamp::Protobuf<()>, _inbox: &mut Inbox<Postgres>) -> sqlx::Result<()> {
+        Ok(())
+    }
+    if std::env::var_os("AVRO_TEST_CHILD").is_none() {
+        return assert_eq!(run_with_registry("a_protobuf_type_is_known"), 3);
+    }
+    let (database, [old, new], unknown) = (database().await, PROTOBUF, 95);
+    let (first, second, nested) = (&[0][..], &[2, 2][..], &[4, 2, 0][..]);
+    let cases = [
+        (old, first, Applied),
+        (new, first, Parked),
+        (new, second, Applied),
+        (new, nested, Parked),
+        (old, first, Applied),
+        (unknown, first, Applied),
+    ];
+    for (id, (schema, index, expected)) in cases.into_iter().enumerate() {
+        let message = Message::builder().header("event_id", id.to_string());
+        let message = message.payload([&[0, 0, 0, 0, schema], index].concat()).build();
+        assert_eq!(apply::<credit>(database.pool(), &message).await.unwrap(), expected, "{id}");
+    }
+    let letters = handstamp_inbox::dead_letters::list(database.pool(), None, false, 9).await.unwrap();
+    assert!(letters[0].error.contains("`bank.Deposit.Line`") && letters[1].error.contains("`bank.Refund`"));
+}
+
+/// Runs a test in a process whose environment names a registry. Returns how many requests that got.
+fn run_with_registry(test: &str) -> usize {
     let (server, file) = (Server::start().unwrap(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&file, &server.certificate).unwrap();
     let output = Command::new(std::env::current_exe().unwrap())
-        .arg("the_environment_configures")
+        .arg(test)
         .envs([("AVRO_TEST_CHILD", "1"), ("SCHEMA_REGISTRY_URL", &server.url)])
         .envs([("SCHEMA_REGISTRY_USERNAME", "user"), ("SCHEMA_REGISTRY_PASSWORD", "secret\n")])
         .env("SCHEMA_REGISTRY_CA_FILE", file.path())
         .output()
         .unwrap();
-    assert!(output.status.success() && server.requests() == 1, "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+    server.requests()
 }

@@ -23,6 +23,15 @@ pub const INVALID_DEFAULTS: u8 = 100;
 /// The id of a union of `bank.Deposit` and `bank.Refund`, which both have the wire format of the sample `avro`.
 pub const UNION: u8 = 98;
 
+/// The ids of two versions of a `.proto` file. The second declares `Refund` above `Deposit`.
+pub const PROTOBUF: [u8; 2] = [96, 97];
+
+fn proto_file(names: &[&str]) -> Value {
+    let message = |name| format!("message {name} {{ map<string, string> tags = 2; message Line {{}} }}");
+    let messages: String = names.iter().map(message).collect();
+    json!({ "schemaType": "PROTOBUF", "schema": format!("syntax = \"proto3\"; package bank; {messages}") })
+}
+
 fn union() -> Value {
     let fields = json!([
         { "name": "id", "type": "string" },
@@ -109,6 +118,9 @@ impl Server {
         responses[format!("/schemas/ids/{INVALID_DEFAULTS}")] =
             json!({ "schema": invalid_defaults().to_string() });
         responses[format!("/schemas/ids/{UNION}")] = json!({ "schema": union().to_string() });
+        for (id, names) in PROTOBUF.into_iter().zip([&["Deposit"][..], &["Refund", "Deposit"]]) {
+            responses[format!("/schemas/ids/{id}")] = proto_file(names);
+        }
         for (schema, payload) in java_samples()?.into_values() {
             responses[format!("/schemas/ids/{}", payload[4])] = json!({ "schema": schema });
         }

@@ -29,6 +29,9 @@ pub trait Registry: Sync {
 
     /// Returns the type of a datum that has been converted, if it is a record.
     fn record_type(&self, datum: Datum<'_>) -> Option<RecordType>;
+
+    /// Returns the full name of a Protobuf message, or `None` if the registry has no such schema or message.
+    async fn message_name(&self, schema_id: u32, index: &[u64]) -> Result<Option<String>, RegistryError>;
 }
 
 /// The type of a payload's outermost Avro record or Protobuf message.

@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 
 use super::Message;
 use crate::format::appearance::{self, Part};
-use crate::format::{Decoded, Format, RecordType, RegistryError, frame};
+use crate::format::{Decoded, Format, RecordType, Registry, RegistryError, frame};
 
 impl Format {
     /// Returns `message` with its decoded payload attached. An invalid payload fails later, when it is read.
@@ -70,6 +70,17 @@ impl Message {
         }
         let (registry, datum) = format?.registry_request(self.content().ok())?;
         registry().ok()?.record_type(datum)
+    }
+
+    /// Returns the full name of a framed Protobuf payload's type, if the registry knows it.
+    ///
+    /// # Errors
+    /// Fails if the registry is unavailable.
+    #[doc(hidden)]
+    pub async fn protobuf_name(&self, registry: &dyn Registry) -> Result<Option<String>, RegistryError> {
+        let frame = |content| Some((frame::split(content)?.0, frame::protobuf(content).ok()?.0?));
+        let Some((schema_id, index)) = self.content().ok().and_then(frame) else { return Ok(None) };
+        registry.message_name(schema_id, &index).await
     }
 
     /// Returns a decoded record of a union without the member that names its type.

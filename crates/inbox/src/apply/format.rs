@@ -3,7 +3,7 @@
 use super::call::{Cancel, cancelled};
 use super::{Batch, Task};
 use crate::failure::{CancelCause, Failure, FailureKind};
-use handstamp_core::format::{Format, RegistryError};
+use handstamp_core::format::{Format, Registry, RegistryError};
 use handstamp_core::message::Message;
 
 /// Decodes a batch's messages. Returns `None` if they are to be used as they are.
@@ -41,6 +41,16 @@ pub(super) async fn decode(format: Option<Format>, message: &Message) -> Result<
 /// Decodes one message without I/O. Returns `None` if its schema is not cached.
 pub(super) fn decode_offline(format: Option<Format>, message: &Message) -> Option<Message> {
     format.map_or_else(|| Some(message.clone()), |format| format.decode_offline(message))
+}
+
+/// Returns the name of a Protobuf message's type, if the environment configures a registry that knows it.
+pub(super) async fn protobuf_name(message: &Message) -> Result<Option<String>, Failure> {
+    let registry: Option<&dyn Registry> = cfg_select! {
+        feature = "registry" => handstamp_avro::SchemaRegistry::global().ok(),
+        _ => None,
+    };
+    let Some(registry) = registry else { return Ok(None) };
+    message.protobuf_name(registry).await.map_err(failure)
 }
 
 /// An unavailable registry makes the message wait: it costs no attempt, and does not count as a database outage.

@@ -1,13 +1,14 @@
 //! Keeps a second record type from a handler that cannot tell it from the first.
 //!
-//! An Avro record's name and a Protobuf message's index are not among its fields, so a refund decodes as a deposit.
+//! An Avro record's name and a Protobuf message's index are not among its fields, so a refund decodes as a deposit. An
+//! index is only a position in one version of a file, so a registry's name for it takes precedence.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::Batch;
 use super::cause::ParkCause;
 use super::read::DecodedMessage;
+use super::{Batch, format};
 use crate::api::{HandlerSpec, Store};
 use crate::consumers::record_types;
 use crate::failure::{Failure, Reason};
@@ -44,22 +45,45 @@ impl RecordTypes {
                 continue;
             };
             let topic = message.position().map_or("", |position| &position.topic);
-            let mut stored = self.cache().stored.get(topic).cloned();
-            if stored.as_ref() == Some(&name)
-                || (is_one_of_several && self.tells_apart(spec, batch, message, &name))
-            {
+            let is_known = self.cache().stored.get(topic) == Some(&name);
+            if !is_known && is_one_of_several && self.tells_apart(spec, batch, message, &name) {
                 continue;
             }
-            if stored.is_none() {
-                stored = record_types::settle(connections, spec.consumer, topic, &name).await?;
-                self.cache().stored.extend(stored.clone().map(|stored| (topic.to_owned(), stored)));
+            let first =
+                self.first(spec, connections, topic, Some(&name)).await?.filter(|first| *first != name);
+            let mut error = first.map(|first| other_type(spec.reads_protobuf, &name, &first));
+            if spec.reads_protobuf
+                && let Some(name) = format::protobuf_name(message).await?
+            {
+                // Only a message with the first index may set the name, because earlier workers stored only the index.
+                let proposed = error.is_none().then_some(&*name);
+                if let Some(first) =
+                    self.first(spec, connections, &format!("{topic} by name"), proposed).await?
+                {
+                    error = (first != name).then(|| other_message(&name, &first));
+                }
             }
-            if let Some(stored) = stored.filter(|stored| *stored != name) {
-                let error = other_type(spec.reads_protobuf, &name, &stored);
+            if let Some(error) = error {
                 decoded.refuse(ParkCause { reason: Reason::Decode, error, attempts: batch.attempt });
             }
         }
         Ok(())
+    }
+
+    /// Returns the type that is stored for a topic, after storing `proposed` if there is none.
+    async fn first<DB: Store>(
+        &self,
+        spec: &HandlerSpec,
+        connections: &Connections<DB>,
+        topic: &str,
+        proposed: Option<&str>,
+    ) -> Result<Option<String>, Failure> {
+        if let Some(stored) = self.cache().stored.get(topic) {
+            return Ok(Some(stored.clone()));
+        }
+        let stored = record_types::settle(connections, spec.consumer, topic, proposed).await?;
+        self.cache().stored.extend(stored.clone().map(|stored| (topic.to_owned(), stored)));
+        Ok(stored)
     }
 
     /// Returns whether the handler's filter or arguments need the `$type` that a record of a union has.
@@ -82,8 +106,8 @@ impl RecordTypes {
 fn other_type(is_protobuf: bool, found: &str, first: &str) -> String {
     if is_protobuf {
         format!(
-            "the Protobuf payload has message index {found}, but this handler first took {first}; name each index that it \
-             takes, as in `format = protobuf(index = {first}, index = {found})`, and use `when` to skip other types"
+            "the Protobuf payload has message index {found}, but this handler first took {first}, and inserting a message in \
+             the `.proto` file moves the later ones; name each index that it takes, as in `format = protobuf(index = {first}, index = {found})`, and use `when` to skip other types"
         )
     } else {
         format!(
@@ -91,4 +115,11 @@ fn other_type(is_protobuf: bool, found: &str, first: &str) -> String {
              the types that it takes, as in `when = json(\"/$type\") == \"{first}\"`"
         )
     }
+}
+
+fn other_message(found: &str, first: &str) -> String {
+    format!(
+        "the Protobuf message is `{found}`, but this handler first took `{first}`; use `when` to skip other types, or name \
+         each index that it takes, as in `format = protobuf(index = [0])`"
+    )
 }

@@ -9,13 +9,14 @@ pub(crate) async fn settle<DB: TransactionStore>(
     connections: &Connections<DB>,
     consumer: &str,
     topic: &str,
-    first: &str,
+    first: Option<&str>,
 ) -> Result<Option<String>, Failure> {
     const READ: &str =
         "SELECT r.name FROM handstamp.record_types r JOIN handstamp.consumers c ON c.id = r.consumer
                         WHERE c.name = $1 AND r.topic = $2";
     const STORE: &str = "INSERT INTO handstamp.record_types (consumer, topic, name)
-                         SELECT id, $2, $3 FROM handstamp.consumers WHERE name = $1 ON CONFLICT DO NOTHING";
+                         SELECT id, $2, $3 FROM handstamp.consumers WHERE name = $1 AND $3::text IS NOT NULL
+                         ON CONFLICT DO NOTHING";
     let mut transaction =
         Transaction::begin_on(connections.link(None).await?, connections, connections.housekeeping()).await?;
     let store = sql(STORE).bind(consumer).bind(topic).bind(first);
