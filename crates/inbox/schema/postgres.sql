@@ -863,6 +863,21 @@ CREATE VIEW handstamp.unfinished_jobs AS
      JOIN handstamp.consumers c ON c.id = j.consumer
   WHERE j.id IS NOT NULL;
 
+-- Locks a row, so that a commit that wrote nothing waits for a synchronous standby.
+-- Called by `handstamp.is_new_job` and `jobs::comparison`.
+CREATE OR REPLACE FUNCTION handstamp.await_standby(of_consumer text)
+ RETURNS boolean
+ LANGUAGE plpgsql
+ SECURITY DEFINER
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS $function$
+BEGIN
+    IF current_setting('synchronous_standby_names') <> '' THEN
+        PERFORM FROM handstamp.consumers WHERE name = of_consumer FOR KEY SHARE;
+    END IF;
+    RETURN true;
+END $function$;
+
 -- Deletes a named timer and returns its id. Called by `timers::cancel`.
 CREATE OR REPLACE FUNCTION handstamp.cancel_timer(
     of_name text,
@@ -1717,6 +1732,7 @@ BEGIN
     ORDER BY array_position('{decided,applied,waiting,postponed,failed,timer,cancelled}', found_job.state),
              found_job.payload IS DISTINCT FROM is_new_job.payload LIMIT 1;
     IF NOT FOUND THEN RETURN true; END IF;
+    PERFORM handstamp.await_standby(of_consumer);
     IF copy.state = 'decided' THEN
         RAISE object_not_in_prerequisite_state USING CONSTRAINT = 'job_needs_operator', MESSAGE = format(
             'a job was not submitted, because the job with its id may have taken effect, has a failure job, or was stopped; '

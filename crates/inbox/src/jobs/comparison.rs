@@ -55,7 +55,8 @@ const FIND_ON_POSTGRES: &str = "
     SELECT json_build_array(place, state, row_id, j.name, encode(payload, 'hex'), encode(job_key, 'hex'),
                             encode(headers, 'hex'), fingerprint, canonical, on_reuse, volatile)::text
     FROM handstamp.find_jobs($1, ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)), $3) AS j
-    LEFT JOIN handstamp.job_options ON consumer = (SELECT id FROM handstamp.consumers WHERE name = $1)";
+    LEFT JOIN handstamp.job_options ON consumer = (SELECT id FROM handstamp.consumers WHERE name = $1)
+    WHERE CASE WHEN j.place IS NOT NULL THEN handstamp.await_standby($1) END";
 
 const FIND_ON_SQLITE: &str = r#"
     -- :owner, :event_key, :inbox_key, :id, :digest, :is_keyed

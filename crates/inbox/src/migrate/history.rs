@@ -99,6 +99,7 @@ macro_rules! include_migrations {
             "0079_schedule_rules"
             "0080_server_runs"
             "0081_final_answers"
+            "0082_repeated_jobs"
         )
     };
     ($folder:literal: $($stem:literal)*) => {

@@ -4,19 +4,22 @@ use std::time::Duration;
 
 use handstamp::testing::MemoryQueue;
 use handstamp::{
-    BoxError, Disposition, FailureKind, Inbox, Outbox, Record, Worker, apply, idempotent, respond,
+    BoxError, Disposition, FailureKind, Inbox, Job, Json, Outbox, Record, Worker, apply, idempotent, respond,
     stored_result,
 };
+use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::db::ConsumerId;
+use handstamp_inbox::dead_letters::copies::Uncopied;
 use handstamp_inbox::outbox::{LockedEvents, NotLocked, Round};
 use handstamp_ops::Intervals;
 use handstamp_tests::{PrivatePostgres, Running, eventually, reached};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{PgConnection, PgPool, Postgres};
 
-use super::both::handlers::Credits;
+use super::both::handlers::{Credits, Rejects};
 use super::both::requests::{order, request};
 use crate::database::{TABLES, WAIT_TIMEOUT};
-use crate::messages::message;
+use crate::messages::{Assigned, message, message_at};
 
 /// A server whose rows no synchronous standby has received, as after an operator has ended the commits' waits.
 struct Primary {
@@ -96,6 +99,49 @@ async fn a_stored_result_waits_for_the_synchronous_standby() {
     let primary = Primary::after(async |pool| assert!(apply::<receipt>(pool, &event).await.is_ok())).await;
     let result = primary.after_waiting(stored_result::<receipt, String>(&primary.pool().await, &event)).await;
     assert_eq!(result.unwrap().as_deref(), Some("paid"));
+}
+
+#[idempotent(consumer = "charges", key = job_id)]
+#[expect(clippy::unused_async, reason = "handlers must be async")]
+async fn charge(_amount: Json<i32>, _inbox: &mut Inbox<Postgres>) -> Result<(), BoxError> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_repeated_job_waits_for_the_synchronous_standby() {
+    for is_sql in [false, true] {
+        let submit = async |pool: &PgPool| {
+            let mut transaction = pool.begin().await.unwrap();
+            if is_sql {
+                let submit = sqlx::query("SELECT handstamp.submit('charges', '5'::jsonb, id => 'a')");
+                submit.execute(&mut *transaction).await.unwrap();
+            } else {
+                Outbox::without_relay()
+                    .submit(&mut transaction, Job::new::<charge>(&5).id("a"))
+                    .await
+                    .unwrap();
+            }
+            transaction.commit().await.unwrap();
+        };
+        let primary = Primary::after(async |pool| {
+            Assigned::new(pool, &Consumer::of::<charge>(&())).await;
+            submit(pool).await;
+        })
+        .await;
+        primary.after_waiting(submit(&primary.pool().await)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_dead_letters_copy_waits_for_the_synchronous_standby() {
+    let primary = Primary::after(async |pool| {
+        let rejects = Consumer::of::<Rejects>(&());
+        Assigned::new(pool, &rejects).await.run(&rejects, &message_at("a", 0)).await.unwrap();
+    })
+    .await;
+    let uncopied =
+        primary.after_waiting(Uncopied::take(&primary.pool().await, &[ConsumerId(1)], 0, 10)).await;
+    assert_eq!(uncopied.unwrap().letters.len(), 1);
 }
 
 #[tokio::test]
