@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::error::Error as _;
 
 use handstamp_core::error::report;
+use handstamp_core::escape::Escaped;
 use schema_registry_converter::async_impl::schema_registry::{
     SrSettings, get_referenced_schema, get_schema_by_id,
 };
@@ -32,7 +33,14 @@ pub(crate) async fn fetch(client: &SrSettings, id: u32) -> Result<WriterSchema, 
         SchemaType::Avro => {}
         SchemaType::Json => return Ok(WriterSchema::Json),
         SchemaType::Protobuf => {
-            return Ok(WriterSchema::Protobuf(proto_file::message_names(&root.schema).unwrap_or_default()));
+            let names = proto_file::message_names(&root.schema).inspect_err(|error| {
+                tracing::warn!(
+                    schema_id = id,
+                    "comparing this Protobuf schema's types by index: {}",
+                    Escaped(error)
+                );
+            });
+            return Ok(WriterSchema::Protobuf(names.unwrap_or_default()));
         }
         other => {
             return Err(FetchError::Unusable(format!("the schema's type is {other:?}, not Avro")));

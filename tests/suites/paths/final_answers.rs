@@ -17,6 +17,7 @@ crate::own_process::tests! {
     a_dropped_record_holds_no_key: dropped(Fixture::kafka(), handlers::ONCE_BY_KEY);
     a_dropped_delivery_stays_dropped: dropped(Fixture::queue(), handlers::ONCE);
     a_dropped_call_is_not_made: dropped(Fixture::kafka(), handlers::LEASED_ONCE);
+    an_original_keeps_its_place_when_a_spare_copy_is_dropped: spare_copy();
     a_resent_webhook_does_not_retry_a_rejection: webhook();
 }
 
@@ -96,6 +97,26 @@ async fn dropped(fixture: impl Future<Output = Fixture>, handler: Consume) {
     }
     replays::request(fixture.pool(), &letters(&fixture, "resent").await).await.unwrap();
     fixture.assert_applied_once().await;
+    worker.stop().await;
+}
+
+/// The operator may have meant the event, or only the copy.
+async fn spare_copy() {
+    let mut fixture = Fixture::kafka().await;
+    let original = fixture.send_keyed(&["a"], Behaviour::Fail).await;
+    fixture.send_keyed(&["a"], Behaviour::Succeed).await;
+    fixture.send(&original).await;
+    let worker = fixture.start(handlers::ONCE).await;
+    fixture.until_waiting("true", 3).await;
+    let spare = Selection {
+        letters: letters(&fixture, "blocked").await.letters[1..].to_vec(),
+        ..Selection::default()
+    };
+    replays::drop_letters(fixture.pool(), &spare).await.unwrap();
+    fixture.until_waiting("reason = 'resent'", 1).await;
+    fixture.script.set_all(Behaviour::Succeed);
+    fixture.replay().await;
+    fixture.assert_applied_in_order().await;
     worker.stop().await;
 }
 

@@ -136,7 +136,11 @@ pub(super) async fn change_letter<DB: Store>(
                 _ => None,
             });
             let dropped = replays::drop_with_verdict(&context.pool, &selection, verdict).await?;
-            if dropped.ids.is_empty() { "was already closed, so it was not dropped" } else { "is dropped" }
+            match dropped.ids.len() {
+                0 => "was already closed, so it was not dropped",
+                1 => "is dropped",
+                _ => "is dropped, with its waiting copies",
+            }
         }
         "erase" => {
             let letter = letter::find(&context.pool, id).await?;

@@ -38,6 +38,8 @@ pub struct TransactionMachine {
     undated: Vec<usize>,
     /// Whether messages may become dead letters at all.
     parks: bool,
+    /// Whether resends may anyway. No change to the handler could let one run.
+    parks_resends: bool,
     /// Each message's rule, and its prospect if its intent is to park it. Without them, every dead letter holds its key.
     holds: Vec<(HoldRule, Prospect)>,
     /// The version rule, if the handler has one.
@@ -110,6 +112,12 @@ impl TransactionMachine {
         Self { parks: false, ..self }
     }
 
+    /// Parks resends of final answers even if parking is disabled.
+    #[must_use]
+    pub fn parking_resends(self) -> Self {
+        Self { parks_resends: true, ..self }
+    }
+
     /// Sets each message's rule, and its prospect if its intent is to park it.
     #[must_use]
     pub fn holding(self, holds: Vec<(HoldRule, Prospect)>) -> Self {
@@ -146,6 +154,7 @@ impl TransactionMachine {
             parks_expired: true,
             undated: Vec::new(),
             parks: true,
+            parks_resends: false,
             holds: Vec::new(),
             versions: None,
             keeps_early: true,
@@ -310,7 +319,8 @@ impl TransactionMachine {
     /// Returns the first message that needs parking. With parking disabled, this is the cause of the rollback.
     #[must_use]
     pub fn first_parked(&self) -> Option<usize> {
-        (0..self.entries.len()).find(|&index| self.is_parked(index))
+        (0..self.entries.len())
+            .find(|&index| self.is_parked(index) && !(self.parks_resends && self.is_resent(index)))
     }
 
     /// Counts the messages that count towards `park_limit` after a successful commit.

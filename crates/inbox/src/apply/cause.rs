@@ -44,12 +44,13 @@ pub(super) fn late(event_time: Option<&EventTime>, attempts: u32) -> ParkCause {
     ParkCause { reason: Reason::Late, error, attempts }
 }
 
-/// Describes a message that repeats a dropped one, or that may repeat a rejected or dropped one.
-pub(super) fn resent(earlier: i64, attempts: u32) -> ParkCause {
-    let error = format!(
-        "dead letter {earlier} had this event, and was dropped or rejected. If this resend is wanted, replay it by its ID; \
-         otherwise drop it"
-    );
+/// Describes a message that may repeat the one in the row `earlier`, or one whose call was made in another spelling.
+pub(super) fn resent(earlier: Option<i64>, attempts: u32) -> ParkCause {
+    let cause = match earlier {
+        Some(earlier) => format!("dead letter {earlier} had this event, and was dropped or rejected"),
+        None => "this event's call may have been made, with other quotes around its source or id".to_owned(),
+    };
+    let error = format!("{cause}. If this resend is wanted, replay it by its ID; otherwise drop it");
     ParkCause { reason: Reason::Resent, error, attempts }
 }
 

@@ -88,9 +88,15 @@ async fn holds<DB: Store>(
     reason: Reason,
     will_retry: bool,
 ) -> Result<bool, Failure> {
-    if row.began_as_job() || reason == Reason::Resent {
-        return Ok(reason != Reason::Resent);
+    if row.began_as_job() {
+        return Ok(true);
     }
+    // A row that has failed before is the original, and an operator may have dropped only a spare copy.
+    let reason = match reason {
+        Reason::Resent if !row.has_failed() => return Ok(false),
+        Reason::Resent => Reason::Failed,
+        reason => reason,
+    };
     let has_key = row.message_key.is_some();
     let may_scatter = !has_key && row.topic.is_some() && row.order_key.is_some();
     let is_kept = !(may_scatter && transitions::is_scattered(pool, row.id).await?);

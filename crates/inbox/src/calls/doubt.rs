@@ -19,7 +19,11 @@ const STEP: &str = "reading leases";
 /// Returns whether a reason tells an operator that the message has failed without effect.
 fn implies_no_effect(reason: Reason) -> bool {
     let waits = matches!(reason, Reason::Stored | Reason::Blocked | Reason::Early);
-    !waits && !matches!(reason, Reason::Unknown | Reason::TransactionEnded | Reason::Late | Reason::Collision)
+    !waits
+        && !matches!(
+            reason,
+            Reason::Unknown | Reason::TransactionEnded | Reason::Late | Reason::Collision | Reason::Resent
+        )
 }
 
 const AFTER_CALL: &str = "` after a call that may have taken effect)";

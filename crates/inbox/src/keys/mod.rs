@@ -5,8 +5,9 @@ pub mod layout;
 
 use std::collections::HashSet;
 
-use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, sql};
+use crate::db::{ConsumerId, Dialect, FromRow, Row, Timed as _, expand, sql};
 use crate::failure::Failure;
+use handstamp_flow::Fingerprint;
 
 /// The time at which a key was claimed, in seconds since 2020-01-01 00:00 UTC by the database's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -72,6 +73,32 @@ pub(crate) async fn processed_at<DB: Dialect>(
     .bind(key)
     .fetch_optional(connection)
     .await
+}
+
+/// Replaces the fingerprint of a key that this transaction has claimed.
+pub(crate) async fn set_fingerprint<DB: Dialect>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    by_day: bool,
+    key: &[u8],
+    fingerprint: Option<Fingerprint>,
+) -> Result<(), Failure> {
+    const UPDATE: &str = "UPDATE {table} SET fingerprint = $3, canonical = $4, message_key = $5 WHERE consumer = $1 AND key = $2";
+    let update = if by_day {
+        expand!(UPDATE, &[("table", "handstamp.inbox_by_day")])
+    } else {
+        expand!(UPDATE, &[("table", "handstamp.inbox")])
+    };
+    sql(update)
+        .bind(consumer.0)
+        .bind(key)
+        .bind(fingerprint.map(Fingerprint::primary))
+        .bind(fingerprint.and_then(Fingerprint::distinct_canonical))
+        .bind(fingerprint.and_then(|fingerprint| fingerprint.message_key))
+        .execute(connection)
+        .timed::<DB>("storing a fingerprint")
+        .await
+        .map(drop)
 }
 
 /// Returns whether an order key is blocked. If so, no other transaction can unblock it until this one ends.

@@ -72,7 +72,10 @@ impl NewRow<'_> {
         let waits =
             self.reason == Reason::Stored || (self.reason == Reason::Blocked && self.message.id().is_none());
         let mut digest = digest(self.message, self.key);
-        if waits && self.key.is_none() {
+        if self.reason == Reason::Resent && self.position.is_none() {
+            // It must not replace the dropped row, for which a sequence may be waiting.
+            digest = Sha256::digest(digest).into();
+        } else if waits && self.key.is_none() {
             // A reread finds the row by the first half.
             digest[PREFIX_BYTES..].copy_from_slice(Uuid::now_v7().as_bytes());
         }

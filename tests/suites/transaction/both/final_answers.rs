@@ -35,6 +35,7 @@ macro_rules! handlers {
 handlers! {
     withdraw(volatile = ["/sent_at"]);
     uncompared(on_collision = off);
+    stopping(on_failure = stop);
     upsert(mode = upsert("a test"));
 }
 
@@ -146,4 +147,16 @@ async fn dropping_a_copy_leaves_its_original_and_other_payloads_open() {
     let ids = replays::selected(&database.pool, &Selection::default()).await.unwrap();
     let second = Selection { letters: vec![ids[1]], ..Selection::default() };
     assert_eq!(replays::drop_letters(&database.pool, &second).await.unwrap().ids, [ids[1], ids[3]]);
+}
+
+#[tokio::test]
+async fn a_resend_keeps_the_dropped_row_and_stops_no_worker() {
+    let (database, message) = (new_database().await, event("w", WITHDRAWAL, 0));
+    assert_eq!(apply::<withdraw>(&database.pool, &message).await.unwrap(), Parked);
+    drop_all(&database).await;
+    execute(&database, "UPDATE {consumers} SET former_handler = replace(handler, 'withdraw', 'stopping')")
+        .await;
+    assert_eq!(apply::<stopping>(&database.pool, &message).await.unwrap(), Parked);
+    assert_eq!(open_reasons(&database).await, ["resent"]);
+    assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters} WHERE outcome = 'dropped'").await, 1);
 }

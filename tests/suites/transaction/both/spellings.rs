@@ -1,8 +1,10 @@
 //! A `CloudEvent` that is resent with or without JSON quotes around its source or id.
 
-use handstamp::Disposition::{Applied, Duplicate, Parked};
+use handstamp::Disposition::{AlreadyParked, Applied, Duplicate, Parked};
 use handstamp::{Inbox, Message, Position, apply, idempotent};
-use handstamp_inbox::apply::Consumer;
+use handstamp_inbox::apply::{Consumer, Task};
+use handstamp_inbox::dead_letters::{Selection, replays};
+use handstamp_inbox::failure::Reason;
 
 use super::{Store, effects, keys, new_database};
 use crate::messages::{Assigned, TOPIC};
@@ -69,4 +71,31 @@ async fn racing_spellings_apply_once() {
         let outcomes = [one.unwrap(), other.unwrap()];
         assert!(outcomes.contains(&Applied) && outcomes.contains(&Duplicate), "{outcomes:?}");
     }
+}
+
+#[tokio::test]
+async fn a_final_answer_binds_every_spelling() {
+    let (database, consumer, quoted) = (new_database().await, Consumer::of::<order>(&()), quote(PLAIN));
+    let assigned = Assigned::new(&database.pool, &consumer).await;
+    let reject = Task::Park { reason: Reason::Rejected, error: String::new(), attempts: 1 };
+    assigned.run_task(&consumer, &event(&quoted, "a", "{}", 0), reject).await.unwrap();
+    assert_eq!(assigned.run(&consumer, &event(PLAIN, "a", "{}", 1)).await.unwrap(), AlreadyParked);
+    replays::drop_letters(&database.pool, &Selection::default()).await.unwrap();
+    assert_eq!(assigned.run(&consumer, &event(PLAIN, "a", "{}", 2)).await.unwrap(), Parked);
+    assert_eq!(assigned.run(&consumer, &event(PLAIN, "a", "[1]", 3)).await.unwrap(), Applied);
+}
+
+#[tokio::test]
+async fn a_drop_keeps_a_waiting_correction_of_an_attribute() {
+    let (database, consumer) = (new_database().await, Consumer::of::<order>(&()));
+    let assigned = Assigned::new(&database.pool, &consumer).await;
+    for (offset, subject) in (0..).zip(["wrong", "right", "wrong"]) {
+        let message =
+            Message::builder().header("ce_source", PLAIN).header("ce_id", "a").header("ce_subject", subject);
+        let message = message.payload("{}").position(Position::new(TOPIC, 0, offset)).build();
+        let fail = Task::Park { reason: Reason::Stuck, error: String::new(), attempts: 1 };
+        assigned.run_task(&consumer, &message, fail).await.unwrap();
+    }
+    let first = Selection { letters: vec![1], ..Selection::default() };
+    assert_eq!(replays::drop_letters(&database.pool, &first).await.unwrap().ids, [1, 3]);
 }

@@ -397,3 +397,21 @@ async fn finished_calls_are_written_before_new_ones_start() {
     assert_eq!(usize::try_from(recorded), Ok(shop.charges()));
     assert_eq!(number(&shop.database, "SELECT count(*) FROM {leases}").await, 0);
 }
+
+#[tokio::test]
+async fn a_cloudevent_in_another_spelling_does_not_repeat_a_call_in_doubt() {
+    static CALLS: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
+    #[handstamp::idempotent(consumer = "spelled", key = cloudevents, effect = lease("60 seconds"), on_unknown = retry)]
+    async fn pay(_effects: &mut Effects) -> Result<(), BoxError> {
+        CALLS.fetch_add(1, Ordering::SeqCst);
+        tokio::task::yield_now().await;
+        Err("the provider timed out".into())
+    }
+    let database = new_database().await;
+    let event = |source| {
+        handstamp::Message::builder().header("ce_source", source).header("ce_id", "a").payload("{}").build()
+    };
+    handstamp::apply::<pay>(&database.pool, &event("\"/shop\"")).await.unwrap_err();
+    let resent = handstamp::apply::<pay>(&database.pool, &event("/shop")).await.unwrap();
+    assert_eq!((resent, CALLS.load(Ordering::SeqCst)), (handstamp::Disposition::Parked, 1));
+}

@@ -87,11 +87,12 @@ impl<DB: Store> Executor<'_, DB> {
         let Some(consumer) = claim.consumer else { return Ok(None) };
         self.check_server(&claim)?;
         self.monitor.report.uses_snapshot |= claim.uses_snapshot;
+        let mut others = Vec::new();
         if self.context.has_spellings {
-            Box::pin(self.check_spellings(consumer, &mut claim, inbox)).await?;
+            others = Box::pin(self.check_spellings(consumer, &mut claim, inbox)).await?;
         }
-        if !claim.answered.is_empty() {
-            Box::pin(self.check_final_answers(consumer, &mut claim, inbox)).await?;
+        if !claim.answered.is_empty() || !others.is_empty() {
+            Box::pin(self.check_final_answers(consumer, &mut claim, &others, inbox)).await?;
         }
         self.check_waiting(consumer, &mut claim, inbox).await?;
         self.ages = claim.ages;

@@ -1,6 +1,7 @@
 //! The executor's check that a new message is no copy of one that was rejected or dropped.
 
 use super::Executor;
+use super::spellings::OtherKey;
 use crate::api::handler::OnCollision;
 use crate::api::{HandlerSpec, Inbox, Store};
 use crate::apply::context::CallPhase;
@@ -8,52 +9,77 @@ use crate::apply::format;
 use crate::db::ConsumerId;
 use crate::dead_letters::final_answers::{self, FinalRow};
 use crate::failure::Failure;
+use crate::keys;
 use crate::transaction::claim::Claim;
 use crate::waiting::digest;
+use handstamp_core::key::Spelling;
 use handstamp_core::message::Message;
-use handstamp_flow::FinalAnswer;
+use handstamp_flow::{FinalAnswer, Intent};
 
 impl<DB: Store> Executor<'_, DB> {
-    /// Compares the messages whose keys the claim has found among the final answers. A job's submission decides whether it
-    /// runs, and a call that was made is recorded.
+    /// Compares each new message with the final answers that the claim has found for its key, and with those of its `others`.
+    /// A job's submission decides whether it runs, and a call that was made is recorded.
     pub(super) async fn check_final_answers(
         &mut self,
         consumer: ConsumerId,
         claim: &mut Claim,
+        others: &[OtherKey],
         inbox: &mut Inbox<DB>,
     ) -> Result<(), Failure> {
         let (spec, batch) = (&self.handler.spec, self.context.batch);
         if spec.options.is_request || matches!(self.phase, CallPhase::Made(_)) {
             return Ok(());
         }
+        let (connection, mut skipped) = (inbox.transaction().connection(), Vec::new());
         for (index, (decoded, found)) in self.members.iter_mut().zip(&mut claim.found).enumerate() {
             let is_new = found.inserted && !found.parked && batch.submitted_at(index).is_none();
-            let Some(key) = decoded.stored.as_ref().filter(|key| is_new && claim.answered.contains(key))
-            else {
-                continue;
-            };
+            let Some(own_key) = decoded.stored.as_ref().filter(|_| is_new) else { continue };
             let own = batch.waiting().and_then(|waiting| waiting.rows.get(index)).map(|row| row.id);
-            let (connection, digest) = (inbox.transaction().connection(), digest(decoded.message, Some(key)));
-            for letter in final_answers::of_key::<DB>(connection, consumer, key, &digest, own).await? {
-                let answer = match is_copy(spec, decoded.message, &digest, &letter).await? {
-                    Some(true) if letter.row.closed_at.is_none() => FinalAnswer::Parked,
-                    Some(true) | None => FinalAnswer::NeedsOperator,
-                    Some(false) => continue,
-                };
-                (found.answer, decoded.answered_by) = (Some(answer), Some(letter.row.id));
-                if answer == FinalAnswer::Parked {
-                    break;
+            let mut candidates = Vec::from_iter(claim.answered.contains(own_key).then_some((own_key, None)));
+            let others = others.iter().filter(|other| other.index == index);
+            candidates.extend(others.map(|other| (&other.stored, Some(&other.spelling))));
+            for (key, spelling) in candidates {
+                let digest = digest(decoded.message, Some(key));
+                for letter in final_answers::of_key::<DB>(connection, consumer, key, &digest, own).await? {
+                    let answer = match is_copy(spec, (decoded.message, spelling), &digest, &letter).await? {
+                        _ if found.answer == Some(FinalAnswer::Parked) => break,
+                        Some(true) if letter.row.closed_at.is_none() => FinalAnswer::Parked,
+                        Some(true) | None => FinalAnswer::NeedsOperator,
+                        Some(false) => continue,
+                    };
+                    (found.answer, decoded.answered_by) = (Some(answer), Some(letter.row.id));
                 }
+                // Its own call would have another idempotency key.
+                if found.answer.is_none()
+                    && spelling.is_some()
+                    && final_answers::has_call::<DB>(connection, consumer, key, own).await?
+                {
+                    found.answer = Some(FinalAnswer::NeedsOperator);
+                }
+            }
+            if found.answer.is_some() {
+                skipped.push(own_key.clone());
+            } else if decoded.intent == Intent::Apply && skipped.contains(own_key) {
+                // The claim has stored the fingerprint of the copy that precedes this correction.
+                skipped.retain(|key| key != own_key);
+                keys::set_fingerprint::<DB>(
+                    connection,
+                    consumer,
+                    spec.options.by_day,
+                    own_key,
+                    decoded.fingerprint,
+                )
+                .await?;
             }
         }
         Ok(())
     }
 }
 
-/// Returns whether a message repeats the one in a row with its event key, or `None` if nothing can tell.
+/// Returns whether a message, in this spelling, repeats the one in a row with its event key. `None` if nothing can tell.
 async fn is_copy(
     spec: &HandlerSpec,
-    message: &Message,
+    (message, spelling): (&Message, Option<&Spelling>),
     digest: &[u8],
     letter: &FinalRow,
 ) -> Result<Option<bool>, Failure> {
@@ -62,7 +88,7 @@ async fn is_copy(
         stored == digest
     } else {
         let earlier = format::decode(spec.format, &letter.row.message()).await?;
-        !spec.fingerprint(&earlier).collides_with(spec.fingerprint(message))
+        !spec.fingerprint(&earlier).collides_with(spec.fingerprint_as(message, spelling))
     };
     // A handler turns the comparison off because its copies differ.
     Ok((is_equal || spec.options.on_collision != OnCollision::Off).then_some(is_equal))

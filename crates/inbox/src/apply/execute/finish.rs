@@ -21,6 +21,7 @@ use crate::transaction::guard::{Guard, GuardedPartition};
 use crate::transaction::role::Role;
 use crate::waiting::transitions;
 use crate::waiting::versions::Reached;
+use handstamp_core::key::KeySource;
 use handstamp_core::version::VersionGuard;
 use handstamp_flow::{Disposition, StepResult, TransactionMachine};
 
@@ -188,7 +189,9 @@ impl<'a, DB: Store> Executor<'a, DB> {
             given_up: machine.count_towards_park_limit(crowded == Some(true)),
             blocked: machine.count_blocked(),
             duplicates: duplicates.collect(),
-            quoted: keys.filter(|key| key.is_quoted() && !handler.spec.key.has_cloudevents()).count(),
+            quoted: keys
+                .filter(|key| key.is_quoted() && !matches!(handler.spec.key, KeySource::CloudEvents))
+                .count(),
             unusable: unusable.collect(),
             times,
             reply,

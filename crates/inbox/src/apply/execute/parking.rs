@@ -78,7 +78,7 @@ impl<DB: Store> Executor<'_, DB> {
             return late(decoded.map(|decoded| &decoded.event_time), attempts);
         }
         if machine.is_resent(index) {
-            return resent(decoded.and_then(|decoded| decoded.answered_by).unwrap_or_default(), attempts);
+            return resent(decoded.and_then(|decoded| decoded.answered_by), attempts);
         }
         if machine.is_blocked(index) {
             return blocked();

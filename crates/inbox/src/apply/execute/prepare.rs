@@ -69,44 +69,7 @@ pub(super) async fn execute_once<DB: Store>(
         let missing = handler.days.missing(stored);
         handler.days.make(connections, spec.consumer, missing).await.map_err(BatchFailure::elsewhere)?;
     }
-    let entries = entries(spec, &context, &members);
-    let machine = match spec.span {
-        Span::Many => TransactionMachine::together(entries),
-        Span::One | Span::Any => TransactionMachine::new(entries),
-    };
-    let prospect = |decoded: &DecodedMessage<'_>| {
-        decoded
-            .park_cause
-            .as_ref()
-            .map_or(Prospect::Replay, |cause| cause.reason.prospect(context.retries.is_some()))
-    };
-    let machine = machine.holding(members.iter().map(|decoded| (decoded.hold, prospect(decoded))).collect());
-    let machine = if spec.records { machine.recorded() } else { machine };
-    let machine = if context.only_stores { machine.without_claims() } else { machine };
-    let machine = match spec.options.on_collision {
-        OnCollision::Park | OnCollision::Off => machine,
-        OnCollision::Skip => machine.skipping_collisions(),
-    };
-    let machine = match spec.options.on_late {
-        OnLate::Park | OnLate::Apply => machine,
-        OnLate::Skip => {
-            let undated = (0..)
-                .zip(&members)
-                .filter(|(_, decoded)| matches!(decoded.event_time, EventTime::Unreadable { .. }));
-            machine.skipping_expired().with_undated(undated.map(|(index, _)| index).collect())
-        }
-    };
-    let machine = match spec.options.failures.on_failure {
-        OnFailure::Park if batch.letter().is_none() => machine,
-        _ => machine.without_parking(),
-    };
-    let machine = match spec.versions {
-        Some(guard) => machine.versioned(guard.versions),
-        None => machine,
-    };
-    // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
-    let direct = matches!(batch.origin, Origin::Direct);
-    let machine = if direct { machine.returning_early() } else { machine };
+    let machine = machine(spec, &context, &members);
     let mut never = pin!(std::future::pending());
     let (cancel, abandoned): (Cancel<'_>, Option<Cancel<'_>>) =
         if spec.options.is_request { (never.as_mut(), Some(cancel)) } else { (cancel, None) };
@@ -133,6 +96,53 @@ pub(super) async fn execute_once<DB: Store>(
         monitor: BatchMonitor::new(batch, messages.len(), handler, is_unobserved),
     };
     executor.run_machine(machine).await
+}
+
+fn machine<DB: Store>(
+    spec: &HandlerSpec,
+    context: &BatchContext<'_, DB>,
+    members: &[DecodedMessage<'_>],
+) -> TransactionMachine {
+    let batch = context.batch;
+    let entries = entries(spec, context, members);
+    let machine = match spec.span {
+        Span::Many => TransactionMachine::together(entries),
+        Span::One | Span::Any => TransactionMachine::new(entries),
+    };
+    let prospect = |decoded: &DecodedMessage<'_>| {
+        decoded
+            .park_cause
+            .as_ref()
+            .map_or(Prospect::Replay, |cause| cause.reason.prospect(context.retries.is_some()))
+    };
+    let machine = machine.holding(members.iter().map(|decoded| (decoded.hold, prospect(decoded))).collect());
+    let machine = if spec.records { machine.recorded() } else { machine };
+    let machine = if context.only_stores { machine.without_claims() } else { machine };
+    let machine = match spec.options.on_collision {
+        OnCollision::Park | OnCollision::Off => machine,
+        OnCollision::Skip => machine.skipping_collisions(),
+    };
+    let machine = match spec.options.on_late {
+        OnLate::Park | OnLate::Apply => machine,
+        OnLate::Skip => {
+            let undated = (0..)
+                .zip(members)
+                .filter(|(_, decoded)| matches!(decoded.event_time, EventTime::Unreadable { .. }));
+            machine.skipping_expired().with_undated(undated.map(|(index, _)| index).collect())
+        }
+    };
+    let machine = match spec.options.failures.on_failure {
+        OnFailure::Park if batch.letter().is_none() => machine,
+        _ if batch.letter().is_none() => machine.without_parking().parking_resends(),
+        _ => machine.without_parking(),
+    };
+    let machine = match spec.versions {
+        Some(guard) => machine.versioned(guard.versions),
+        None => machine,
+    };
+    // A worker later replays the early messages that it parks. A caller of `apply` must resubmit them instead.
+    let direct = matches!(batch.origin, Origin::Direct);
+    if direct { machine.returning_early() } else { machine }
 }
 
 fn entries<DB: Store>(

@@ -7,12 +7,20 @@ use super::Executor;
 use crate::api::{HandlerSpec, Inbox, Store};
 use crate::apply::read::DecodedMessage;
 use crate::db::{ConsumerId, Timed as _, sql};
+use crate::dead_letters::final_answers;
 use crate::failure::Failure;
 use crate::transaction::claim::{Claim, ClaimItem};
 use handstamp_core::key::Spelling;
 use handstamp_flow::ClaimStatus;
 
 const STEP: &str = "looking for other spellings of a key";
+
+/// The key that a batch's message would have in another spelling.
+pub(super) struct OtherKey {
+    pub(super) index: usize,
+    pub(super) spelling: Spelling,
+    pub(super) stored: Vec<u8>,
+}
 
 fn spellings(spec: &HandlerSpec, decoded: &DecodedMessage<'_>) -> Vec<Spelling> {
     let key = decoded.key.as_ref().filter(|_| decoded.stored.is_some());
@@ -41,12 +49,13 @@ pub(super) fn unify(spec: &HandlerSpec, members: &mut [DecodedMessage<'_>]) {
 
 impl<DB: Store> Executor<'_, DB> {
     /// Releases each new key whose event the inbox has under another spelling. That message is a duplicate or a collision.
+    /// Returns the other keys, unless the database knows none of them.
     pub(super) async fn check_spellings(
         &mut self,
         consumer: ConsumerId,
         claim: &mut Claim,
         inbox: &mut Inbox<DB>,
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<OtherKey>, Failure> {
         let (spec, mut others, mut awaited) = (&self.handler.spec, Vec::new(), Vec::new());
         for (index, decoded) in
             self.members.iter().enumerate().filter(|(index, _)| claim.found[*index].inserted)
@@ -56,7 +65,7 @@ impl<DB: Store> Executor<'_, DB> {
                     let stored = spelling.key.stored();
                     // Two spellings meet at the plain one. A snapshot would hide the other even after the wait.
                     awaited.extend((place == 0 || claim.uses_snapshot).then(|| stored.clone()));
-                    others.push((index, spelling, stored));
+                    others.push(OtherKey { index, spelling, stored });
                 }
             }
         }
@@ -64,7 +73,11 @@ impl<DB: Store> Executor<'_, DB> {
         if !awaited.is_empty() && DB::WRITERS > 1 {
             await_claims::<DB>(connection, consumer, &awaited).await?;
         }
-        let items = others.iter().map(|(index, _, stored)| ClaimItem {
+        let keys: Vec<_> = others.iter().map(|other| &other.stored[..]).collect();
+        if keys.is_empty() || !final_answers::is_any_known::<DB>(connection, consumer, &keys).await? {
+            return Ok(Vec::new());
+        }
+        let items = others.iter().map(|OtherKey { index, stored, .. }| ClaimItem {
             key: Some(stored),
             ..self.context.claimed(&self.members[*index])
         });
@@ -73,7 +86,7 @@ impl<DB: Store> Executor<'_, DB> {
         let request = self.context.request(&items);
         let ages = DB::recall(connection, consumer, &request, &mut statuses).timed::<DB>(STEP).await?;
         let mut released = Vec::new();
-        for (((index, spelling, _), status), age) in others.iter().zip(statuses).zip(ages) {
+        for ((OtherKey { index, spelling, .. }, status), age) in others.iter().zip(statuses).zip(ages) {
             if age.is_some() {
                 let (decoded, found) = (&self.members[*index], &mut claim.found[*index]);
                 let respelled = spec.fingerprint_as(decoded.message, Some(spelling));
@@ -82,10 +95,10 @@ impl<DB: Store> Executor<'_, DB> {
                 released.extend(decoded.stored.as_deref());
             }
         }
-        if released.is_empty() {
-            return Ok(());
+        if !released.is_empty() {
+            inbox.release_claims(consumer, false, &released).await?;
         }
-        inbox.release_claims(consumer, false, &released).await
+        Ok(others)
     }
 }
 
