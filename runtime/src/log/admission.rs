@@ -123,9 +123,13 @@ impl<DB: Store> StartResolver<DB> {
         let topics: Vec<_> = self.topics.names().map(str::to_owned).collect();
         let failed = |text| LookupError::Other { what: "describe the group", text };
         // The lookup has its own client, which must be dropped after a timeout.
-        let answer =
-            spawn_detached(move || MetadataClient::new(&kafka).map_err(failed)?.may_read(&group, &topics))
-                .await;
+        let answer = spawn_detached(move || {
+            let client = MetadataClient::new(&kafka).map_err(failed)?;
+            // Connecting has a longer timeout than a request.
+            client.brokers().map_err(failed)?;
+            client.may_read(&group, &topics)
+        })
+        .await;
         match answer.map_err(|panic| failed(panic.to_string()))? {
             Ok(has_members) => Ok(vacancy.observe(waited.into(), Some(has_members))),
             Err(error) if error.is_refused() => {

@@ -23,6 +23,8 @@ pub(super) enum Completion {
     /// The group turned out to belong to another database after the worker had joined.
     ForeignGroup,
     Resolved(ResolvedStarts),
+    /// The client gets no answers, but a new one does.
+    Wedged,
     TopicIds(Vec<Option<Uuid>>),
     /// For each topic, whether describing it was denied. `None` if the request failed.
     AccessProbed(Option<Vec<bool>>),

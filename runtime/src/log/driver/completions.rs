@@ -25,6 +25,7 @@ impl<DB: Store> Driver<DB> {
             Completion::Admission(verdict) => self.admission_checked(verdict),
             Completion::ForeignGroup => self.leave(),
             Completion::Resolved(resolved) => self.resolved(resolved),
+            Completion::Wedged => self.wedged(),
             Completion::TopicIds(ids) => self.compare_topic_ids(&ids),
             Completion::AccessProbed(hidden) => self.access_probed(hidden.as_deref()),
             Completion::Checked(check, is_intact) => self.checked(check, is_intact),

@@ -63,12 +63,19 @@ impl<DB: Store> Driver<DB> {
                 Err(error) if error.is_unanswered() => {
                     broker.readd_brokers();
                     if broker.is_wedged(&resolver.kafka).await {
-                        broker.command(Command::Replace);
+                        let _closed = completion_sender.send(Completion::Wedged);
                     }
                 }
                 Err(_) => {}
             }
         });
+    }
+
+    /// A quota can delay the probes of a client that reads, and an open partition has its own check for stalls.
+    pub(super) fn wedged(&self) {
+        if self.owned.open().next().is_none() {
+            self.broker.command(Command::Replace);
+        }
     }
 
     pub(super) fn access_probed(&mut self, hidden: Option<&[bool]>) {
