@@ -52,6 +52,11 @@ impl Broker {
         !self.majority.is_empty() || self.kafka.is_some()
     }
 
+    /// Returns whether it keeps acknowledged messages.
+    pub fn can_redeliver(&self) -> bool {
+        matches!(&*self.name, "redis" | "nats" | "share-groups")
+    }
+
     pub fn keeps_order(&self) -> bool {
         self.kafka.is_none()
     }

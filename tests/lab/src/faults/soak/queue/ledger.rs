@@ -1,7 +1,10 @@
 //! The database of one seed, and what it says about each event.
 
 use anyhow::Result;
-use handstamp_tests::TestDatabase;
+use handstamp_tests::{PrivatePostgres, Proxy};
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Connection as _, PgConnection, PgPool};
+use tokio::sync::Mutex;
 
 use crate::faults::soak::report::Violations;
 
@@ -14,7 +17,10 @@ const SCHEMA: &str = "
         FROM handstamp.dead_letters WHERE closed_at IS NULL;";
 
 pub struct Ledger {
-    pub database: TestDatabase,
+    primary: Mutex<PrivatePostgres>,
+    /// The address that follows a failover.
+    endpoint: Proxy,
+    pool: PgPool,
 }
 
 #[derive(Default, PartialEq, Eq)]
@@ -27,19 +33,43 @@ pub struct Progress {
 
 impl Ledger {
     pub async fn create() -> Result<Self> {
-        let database = TestDatabase::with_inbox().await;
-        sqlx::raw_sql(SCHEMA).execute(database.pool()).await?;
-        Ok(Self { database })
+        let primary = PrivatePostgres::primary().await;
+        let endpoint = Proxy::to(&primary.url().parse()?).await;
+        let pool = PgPool::connect_with(endpoint.route(primary.url().parse()?)).await?;
+        handstamp::migrate(&pool).await?;
+        sqlx::raw_sql(SCHEMA).execute(&pool).await?;
+        Ok(Self { primary: primary.into(), endpoint, pool })
+    }
+
+    pub fn options(&self) -> PgConnectOptions {
+        (*self.pool.connect_options()).clone()
+    }
+
+    /// Promotes a replica that lacks what is committed while `meanwhile` runs.
+    pub async fn fail_over(&self, meanwhile: impl Future<Output = Result<()>>) -> Result<()> {
+        let address = self.primary.lock().await.url().parse()?;
+        let replication = Proxy::to(&address).await;
+        let replica = PrivatePostgres::replica_of(replication.port()).await;
+        replication.silence();
+        meanwhile.await?;
+        let mut primary = self.primary.lock().await;
+        primary.stop().await;
+        drop(replication);
+        sqlx::query("SELECT pg_promote()").execute(&mut PgConnection::connect(replica.url()).await?).await?;
+        self.endpoint.redirect(&replica.url().parse()?);
+        *primary = replica;
+        Ok(())
     }
 
     pub async fn progress(&self) -> Result<Progress> {
+        let _running = self.primary.lock().await;
         let (applied, convicted, parked, copied): (i64, i64, i64, i64) = sqlx::query_as(
             "SELECT (SELECT count(DISTINCT event) FROM effects), count(*) FILTER (WHERE is_convicted),
                  count(DISTINCT event) FILTER (WHERE event NOT IN (SELECT event FROM effects)),
                  count(DISTINCT event) FILTER (WHERE event IN (SELECT event FROM effects))
              FROM parked",
         )
-        .fetch_one(self.database.pool())
+        .fetch_one(&self.pool)
         .await?;
         Ok(Progress {
             finished: (applied - copied + convicted).unsigned_abs(),
@@ -54,7 +84,7 @@ impl Ledger {
             "SELECT (SELECT count(*) - count(DISTINCT event) FROM effects), count(*) FILTER (WHERE event < newest)
              FROM (SELECT event, max(event) OVER (PARTITION BY account ORDER BY id) AS newest FROM effects) applied",
         )
-        .fetch_one(self.database.pool())
+        .fetch_one(&self.pool)
         .await?;
         (violations.lost, violations.left_parked) =
             (published.saturating_sub(taken), taken.saturating_sub(finished));
@@ -63,6 +93,6 @@ impl Ledger {
             "SELECT format('%s events are parked as `%s`, such as %s', count(*), reason, min(event)) FROM parked
              WHERE NOT is_convicted GROUP BY reason",
         );
-        Ok(examples.fetch_all(self.database.pool()).await?)
+        Ok(examples.fetch_all(&self.pool).await?)
     }
 }

@@ -24,6 +24,8 @@ pub enum Fault {
     LostMajority,
     /// Every worker is killed twice in the middle of a burst.
     Kills,
+    /// A replica that lacks the last three seconds is promoted.
+    Failover,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -69,7 +71,10 @@ impl Plan {
             protocol: broker.name.clone(),
             workers: random.pick(&[1, 2]),
             backlog: random.between(500, 2_000),
-            waves: vec![wave],
+            waves: [Some(wave), broker.can_redeliver().then(|| vec![Fault::Failover])]
+                .into_iter()
+                .flatten()
+                .collect(),
         }
     }
 }

@@ -47,7 +47,7 @@ impl<'a> QueueTestbed<'a> {
         let (ledger, outage_file, mut workers) = (Ledger::create().await?, logs.join("outage"), Vec::new());
         let is_keyed = plan.handler == Handler::DefaultsKeyed;
         for number in 0..plan.workers {
-            let (database, (broker_link, server)) = (ledger.database.options(), broker.link().await?);
+            let (database, (broker_link, server)) = (ledger.options(), broker.link().await?);
             let link = Proxy::to(&database).await;
             let mut command =
                 queue.consumer(if is_keyed { "soak_by_key" } else { "soak" }, &link.url(database));
@@ -159,6 +159,10 @@ impl<'a> QueueTestbed<'a> {
                 self.broker.kill_majority().await;
                 sleep(LONG_OUTAGE).await;
                 self.broker.restore_majority().await;
+            }
+            Fault::Failover => {
+                let lost = async { tokio::join!(self.publish(BURST, 0), sleep(Duration::from_secs(3))).0 };
+                self.ledger.fail_over(lost).await?;
             }
             Fault::Kills => {
                 self.publish(4 * BURST, 0).await?;
