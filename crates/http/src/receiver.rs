@@ -127,6 +127,8 @@ impl WebhookReceiver {
 
     /// Counts an event's result and logs a failure. Returns only what the sender may learn.
     fn record(&self, result: Result<Disposition, Failure>) -> Result<&'static str, FailureKind> {
+        // A sender gets the same answer for each copy of a rejected event.
+        let result = result.map(|it| if it == Disposition::AlreadyParked { Disposition::Parked } else { it });
         let result = result.map(Disposition::as_str).map_err(|failure| {
             let error = Escaped(&failure);
             warn!(consumer = self.consumer, key = failure.key(), "failed to apply a webhook event: {error}");

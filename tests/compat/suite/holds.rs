@@ -64,6 +64,12 @@ async fn keys_stay_held_until_their_dead_letter_closes(release: Release, dialect
         retried.retain(|key| !key.ends_with("-dropped"));
         assert_eq!(retried, ["retrying", "after-retrying"].map(|id| format!("{consumer}:{id}")));
 
+        // The release left the dropped message's resend waiting.
+        let resend = database.first_row_of_key(consumer, "retrying-dropped").await;
+        assert_eq!(Current.cli_json(&database, &format!("dlq show {resend}")).await["reason"], "resent");
+        assert_eq!(database.count(&effect(&format!("{consumer}:retrying-dropped"))).await, 0);
+        Current.cli_json(&database, &format!("dlq drop --yes {resend}")).await;
+
         for (key, reason, held_in) in KEYS {
             let successor = format!("{consumer}:after-{key}");
             let was_applied = database.applied(Released, &successor).await.contains(&successor);

@@ -447,6 +447,8 @@ pub async fn maintenance() {
     fixture.topic.produce(event("late", "apply")).await;
     running.until_done(1).await;
     fixture.gate.send_replace(true);
+    // A rejection would stop the copy.
+    fixture.execute("UPDATE handstamp.dead_letters SET reason = 'failed' WHERE closed_at IS NULL").await;
     fixture.topic.produce(event("late", "apply")).await;
     running.until_done(1).await;
     fixture.replay().await;

@@ -57,11 +57,25 @@ async fn repeats_and_dead_letters_leave_the_rest_of_a_batch_in_order() {
 }
 
 #[tokio::test]
-async fn a_resent_message_that_was_dropped_keeps_its_place_in_the_batch() {
+async fn a_resent_message_whose_row_is_closed_keeps_its_place_in_the_batch() {
+    let fixture = QueueFixture::new().await;
+    store(&fixture, &[event("b")]).await;
+    fixture
+        .execute(
+            "UPDATE handstamp.dead_letters SET closed_at = now(), outcome = 'replayed', replay_at = NULL",
+        )
+        .await;
+    assert_eq!(ids(&store(&fixture, &["a", "b", "c"].map(event)).await), ["a", "b", "c"]);
+}
+
+#[tokio::test]
+async fn a_resent_message_that_was_dropped_is_parked_and_the_rest_is_stored() {
     let fixture = QueueFixture::new().await;
     store(&fixture, &[event("b")]).await;
     fixture
         .execute("UPDATE handstamp.dead_letters SET closed_at = now(), outcome = 'dropped', replay_at = NULL")
         .await;
-    assert_eq!(ids(&store(&fixture, &["a", "b", "c"].map(event)).await), ["a", "b", "c"]);
+    assert_eq!(ids(&store(&fixture, &["a", "b", "c"].map(event)).await), ["a", "c"]);
+    let letters = fixture.dead_letters().await;
+    assert_eq!((ids(&letters), &*letters[0].reason), (vec!["b"], "resent"));
 }

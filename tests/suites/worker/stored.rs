@@ -131,6 +131,9 @@ async fn an_applied_resend_closes_a_stored_messages_dead_letter() {
     let mut worker = start(&fixture);
     worker.next(SOON, |notice| matches!(notice, Notice::Replayed { error: Some(_), .. })).await;
     sqlx::query("CREATE TABLE accounts ()").execute(fixture.database.pool()).await.expect("it can be made");
+    // A rejection would stop the copy.
+    let failed = sqlx::query("UPDATE handstamp.dead_letters SET reason = 'failed'");
+    failed.execute(fixture.database.pool()).await.expect("the row can be changed");
     fixture.topic.produce(event("late-1")).await;
     assert_eq!(effects(&fixture, 1).await, ["late-1"]);
     eventually(SOON, async || {

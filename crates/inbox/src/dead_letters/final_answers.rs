@@ -4,14 +4,11 @@
 
 use crate::db::{ConsumerId, Dialect, Fragments, FromRow, Row, Timed as _, expand, sql};
 use crate::failure::Failure;
+use crate::transaction::claim::IS_FINAL;
 use crate::waiting::job_state::JOB_STATE;
 use crate::waiting::{ROW, WaitingRow};
 
 const STEP: &str = "looking for rejected and dropped messages";
-
-/// The condition of the index `dead_letters_final`. `handstamp.claim_one` has a copy.
-pub(crate) const IS_FINAL: &str =
-    "(outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent'))";
 
 const FINAL: Fragments = &[
     ("is_final", IS_FINAL),
@@ -46,6 +43,7 @@ pub(crate) async fn of_key<DB: Dialect>(
         "SELECT d.payload_digest, d.payload, {other_columns}
          WHERE d.id IN (SELECT id FROM handstamp.dead_letters WHERE consumer = $1 AND event_key = $2 AND {is_final}
                         ORDER BY (payload_digest = $3) IS TRUE DESC, id DESC LIMIT 100)
+           AND d.id IS DISTINCT FROM $4
            AND NOT EXISTS (SELECT 1 FROM handstamp.dead_letters own
                            WHERE id = $4 AND (reason IN {is_decided} OR reason <> 'blocked' AND asked_at >= d.closed_at))",
         ROW,

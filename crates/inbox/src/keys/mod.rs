@@ -75,6 +75,24 @@ pub(crate) async fn processed_at<DB: Dialect>(
     .await
 }
 
+/// Waits for the transactions that have claimed these keys, and makes later ones wait for this one. Returns the keys that it
+/// has inserted for that, which the caller must release.
+pub(crate) async fn await_claims<DB: Dialect>(
+    connection: &mut DB::Connection,
+    consumer: ConsumerId,
+    keys: &[Vec<u8>],
+) -> Result<Vec<Vec<u8>>, Failure> {
+    let inserted: Vec<(Vec<u8>, i32)> = sql("
+        INSERT INTO handstamp.inbox (at, consumer, key) SELECT 0, $1, key FROM unnest($2::bytea[]) AS key ORDER BY key
+        ON CONFLICT DO NOTHING RETURNING key, at")
+    .bind(consumer.0)
+    .bind_list(keys.iter().map(Vec::as_slice).collect::<Vec<_>>())
+    .fetch_all(connection)
+    .timed::<DB>("waiting for the claims of keys")
+    .await?;
+    Ok(inserted.into_iter().map(|(key, _)| key).collect())
+}
+
 /// Replaces the fingerprint of a key that this transaction has claimed.
 pub(crate) async fn set_fingerprint<DB: Dialect>(
     connection: &mut DB::Connection,

@@ -9,6 +9,10 @@ use crate::db::{ConsumerId, Dialect};
 use handstamp_flow::waiting::UnitLocks;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, Place};
 
+/// Selects the rows of final answers, as the index `dead_letters_final` does. `handstamp.claim_one` has a copy.
+pub(crate) const IS_FINAL: &str =
+    "(outcome = 'dropped' OR closed_at IS NULL AND reason IN ('rejected', 'resent'))";
+
 /// The isolation level of a handler's transactions on PostgreSQL. SQLite is always serializable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -86,10 +86,12 @@ impl Model {
             };
             let result =
                 run_alone(&self.handler, &Connections::of(pool), &letter.message(), &batch, pending()).await;
-            if result.is_err() && dead_letters::show(pool, letter.id).await.unwrap().reason != "early" {
-                transitions::replay_failed(pool, letter.id.into(), Reason::Failed, "unusable", None)
-                    .await
-                    .unwrap();
+            if let Err(failure) = result
+                && dead_letters::show(pool, letter.id).await.unwrap().reason != "early"
+            {
+                let reason =
+                    failure.reason().filter(|reason| *reason == Reason::Resent).unwrap_or(Reason::Failed);
+                transitions::replay_failed(pool, letter.id.into(), reason, "unusable", None).await.unwrap();
             }
         }
     }
@@ -150,6 +152,12 @@ impl Model {
             }
         }
         self.replay(&self.open().await).await;
+        // A copy of a dropped message needs a decision of its own.
+        let mut decided = BTreeSet::new();
+        while let Some(copy) = self.open().await.into_iter().find(|letter| letter.reason == "resent") {
+            assert!(decided.insert(copy.id), "seed {seed}: {copy:#?}");
+            self.replay(&self.open().await).await;
+        }
         assert_eq!(self.open().await.len(), 0, "seed {seed}: {:#?}", self.open().await);
         assert_eq!(
             self.deliver(VERSIONS + 1, Some(VERSIONS + 1), None).await,

@@ -6,9 +6,10 @@ use std::collections::hash_map::Entry;
 use super::Executor;
 use crate::api::{HandlerSpec, Inbox, Store};
 use crate::apply::read::DecodedMessage;
-use crate::db::{ConsumerId, Timed as _, sql};
+use crate::db::{ConsumerId, Timed as _};
 use crate::dead_letters::final_answers;
 use crate::failure::Failure;
+use crate::keys;
 use crate::transaction::claim::{Claim, ClaimItem};
 use handstamp_core::key::Spelling;
 use handstamp_flow::ClaimStatus;
@@ -71,7 +72,9 @@ impl<DB: Store> Executor<'_, DB> {
         }
         let connection = inbox.transaction().connection();
         if !awaited.is_empty() && DB::WRITERS > 1 {
-            await_claims::<DB>(connection, consumer, &awaited).await?;
+            let inserted = keys::await_claims::<DB>(connection, consumer, &awaited).await?;
+            let inserted: Vec<_> = inserted.iter().map(Vec::as_slice).collect();
+            DB::unclaim(connection, consumer, false, &inserted).timed::<DB>(STEP).await?;
         }
         let keys: Vec<_> = others.iter().map(|other| &other.stored[..]).collect();
         if keys.is_empty() || !final_answers::is_any_known::<DB>(connection, consumer, &keys).await? {
@@ -100,22 +103,4 @@ impl<DB: Store> Executor<'_, DB> {
         }
         Ok(others)
     }
-}
-
-/// Waits for the transactions that have claimed these keys, and makes later ones wait for this one.
-async fn await_claims<DB: Store>(
-    connection: &mut DB::Connection,
-    consumer: ConsumerId,
-    keys: &[Vec<u8>],
-) -> Result<(), Failure> {
-    let inserted: Vec<(Vec<u8>, i32)> = sql("
-        INSERT INTO handstamp.inbox (at, consumer, key) SELECT 0, $1, key FROM unnest($2::bytea[]) AS key ORDER BY key
-        ON CONFLICT DO NOTHING RETURNING key, at")
-    .bind(consumer.0)
-    .bind_list(keys.iter().map(Vec::as_slice).collect::<Vec<_>>())
-    .fetch_all(connection)
-    .timed::<DB>(STEP)
-    .await?;
-    let inserted: Vec<_> = inserted.iter().map(|(key, _)| &key[..]).collect();
-    DB::unclaim(connection, consumer, false, &inserted).timed::<DB>(STEP).await
 }

@@ -11,7 +11,7 @@ use super::{claim_in_order, units};
 use crate::db::ConsumerId;
 use crate::db::citus::{CLUSTER, Cluster, IS_CITUS};
 use crate::db::schema::assembled;
-use crate::dead_letters::final_answers::IS_FINAL;
+use crate::transaction::claim::IS_FINAL;
 use crate::transaction::claim::{Claim, ClaimItem, ClaimRequest};
 use crate::transaction::tracking::multirange;
 use handstamp_core::partition::TrackedPartition;

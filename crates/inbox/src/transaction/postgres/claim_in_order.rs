@@ -13,8 +13,8 @@ use super::sharing::{BatchBaseline, entry_columns, fallback_lock};
 use super::units;
 use crate::db::ConsumerId;
 use crate::db::schema::in_schema;
-use crate::dead_letters::final_answers::IS_FINAL;
 use crate::transaction::Tracking;
+use crate::transaction::claim::IS_FINAL;
 use crate::transaction::claim::{Claim, ClaimItem, ClaimRequest};
 use handstamp_flow::ClaimStatus;
 

@@ -17,8 +17,8 @@ use super::claim::{Activity, Begin, Claim, ClaimItem, ClaimRequest, ClaimStore, 
 use super::guard::{Guard, GuardFailure, Guarded, GuardedPartition};
 use super::{Tracking, nesting, tracking};
 use crate::db::{ConsumerId, Dialect as _, expand, sql};
-use crate::dead_letters::final_answers::IS_FINAL;
 use crate::keys;
+use crate::transaction::claim::IS_FINAL;
 use handstamp_core::partition::TrackedPartition;
 use handstamp_flow::{ClaimStatus, ClaimedRow, Fingerprint, NextOffset, Offsets, Place};
 
