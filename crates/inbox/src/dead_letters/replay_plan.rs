@@ -105,6 +105,8 @@ impl ReplayPlan {
         let mut plan = Self { undecided, ..Self::default() };
         for letter in open {
             match &letter.order_key {
+                // It holds nothing unless it is replayed.
+                Some(_) if letter.takes_key && !requested.contains(&letter.id) => {}
                 Some(order_key) => orders.entry((letter.consumer, order_key)).or_default().push(letter),
                 None if requested.contains(&letter.id) => plan.letters.push(letter.id),
                 None => {}
@@ -146,7 +148,9 @@ impl ReplayPlan {
     /// hold each key until its turn, so there only a key with several dead letters is taken.
     pub(super) fn taking(&self, open: &[ReplayCandidate], is_slow: bool) -> (Vec<i64>, KeySet) {
         let mut letters = BTreeMap::<_, usize>::new();
-        for letter in open {
+        for letter in
+            open.iter().filter(|letter| !letter.takes_key || self.letters.binary_search(&letter.id).is_ok())
+        {
             *letters.entry((letter.consumer, &letter.order_key)).or_default() += 1;
         }
         let (mut ids, mut keys) = (Vec::new(), KeySet::default());
@@ -254,6 +258,14 @@ mod tests {
         assert_eq!((unnamed.letters, unnamed.waiting, unnamed.undecided), (vec![3], vec![(2, 1)], vec![1]));
         let named = ReplayPlan::of(&requested, &open, true);
         assert_eq!((named.letters, named.waiting, named.undecided), (vec![1, 2, 3], vec![], vec![]));
+    }
+
+    #[test]
+    fn a_rejection_that_holds_nothing_blocks_no_replay() {
+        let rejected = ReplayCandidate { needs_request: true, takes_key: true, ..letter(1, Some(7), false) };
+        let open = [rejected, letter(2, Some(7), false), letter(3, Some(7), true)];
+        assert_eq!(plan(&[1, 2, 3], &open), (vec![2, 3], vec![]));
+        assert_eq!(ReplayPlan::of(&BTreeSet::from([1, 2]), &open, true).letters, [1, 2, 3]);
     }
 
     #[test]
