@@ -149,6 +149,6 @@ async fn close<DB: Store>(connections: &Connections<DB>, row: i64) -> Result<(),
 async fn schedule<DB: Store>(connections: &Connections<DB>, row: i64) -> Result<(), Failure> {
     let mut transaction =
         Transaction::begin_on(connections.acquire().await?, connections, HOUSEKEEPING).await?;
-    transitions::schedule_resent::<DB>(transaction.connection(), &[row]).await?;
+    transitions::schedule_resent::<DB>(transaction.connection(), &[row], false).await?;
     transaction.commit().await
 }

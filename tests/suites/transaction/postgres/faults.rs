@@ -1,4 +1,4 @@
-use handstamp::{Disposition, Failure, FailureKind, apply};
+use handstamp::{Disposition, Failure, FailureKind, Message, Position, apply};
 use handstamp_inbox::apply::{Consumer, Task};
 use handstamp_inbox::consumers::progress::{self, TrackedPartition};
 use handstamp_inbox::failure::Reason;
@@ -8,9 +8,10 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::both::handlers::{Credits, Gate, Waits};
+use super::both::number;
 use super::{Store, effects, execute, keys, new_database};
 use crate::database::{Database, WAIT_TIMEOUT, server};
-use crate::messages::{Assigned, kind, message, message_at};
+use crate::messages::{Assigned, TOPIC, kind, message, message_at};
 
 /// Waits until a transaction of the inbox waits for a lock, and returns its backend's process id.
 pub(super) async fn blocked(database: &Database<Store>) -> i32 {
@@ -146,6 +147,34 @@ async fn a_lost_commit_response_is_unknown_then_a_duplicate() {
     assert_eq!(kind(apply::<Credits>(&pool, &message("evt-1")).await), FailureKind::CommitUnknown);
     assert_eq!(apply::<Credits>(&pool, &message("evt-1")).await.unwrap(), Disposition::Duplicate);
     assert_eq!(effects(&database).await, ["warm-up", "evt-1"]);
+}
+
+/// Parks an event that holds its message key and has no retry left, and returns its resend.
+pub(super) async fn park_for_resend(
+    database: &Database<Store>,
+    assigned: &Assigned<Store>,
+    consumer: &Consumer<Store>,
+) -> Message {
+    let [first, resend] = [0, 1].map(|offset| {
+        let message = Message::builder().header("event_id", "evt-1").key("a").payload("{}");
+        message.position(Position::new(TOPIC, 0, offset)).build()
+    });
+    let task = Task::Park { reason: Reason::Decode, error: "unknown type".into(), attempts: 1 };
+    assert_eq!(assigned.run_task(consumer, &first, task).await.unwrap(), Disposition::Parked);
+    execute(database, "UPDATE {dead_letters} SET replays = 1").await;
+    resend
+}
+
+#[tokio::test]
+async fn a_resend_releases_its_key_although_the_commit_response_is_lost() {
+    let (database, credits) = (new_database().await, Consumer::of::<Credits>(&()));
+    let proxy = Proxy::to(&server()).await;
+    let assigned = Assigned::new(&database.pool_as(|options| proxy.route(options)).await, &credits).await;
+    let resend = park_for_resend(&database, &assigned, &credits).await;
+    proxy.cut(Cut::AFTER_COMMIT);
+    assigned.run(&credits, &resend).await.unwrap_err();
+    assert_eq!(effects(&database).await, ["evt-1"]);
+    assert_eq!(number(&database, "SELECT count(*) FROM {dead_letters} WHERE replay_at IS NOT NULL").await, 1);
 }
 
 #[tokio::test]

@@ -96,3 +96,41 @@ async fn at_commit(database: &crate::database::Database<super::Store>, body: &st
     );
     execute(database, &sql).await;
 }
+
+#[tokio::test]
+async fn a_swallowed_database_error_is_the_handlers_failure_in_a_resend() {
+    let (database, swallows) = (new_database().await, Consumer::of::<Swallows>(&()));
+    let assigned = Assigned::new(&database.pool, &swallows).await;
+    let resend = super::faults::park_for_resend(&database, &assigned, &swallows).await;
+    let failure = assigned.run(&swallows, &resend).await.unwrap_err();
+    assert_eq!(failure.kind(), FailureKind::Handler, "{failure}");
+}
+
+#[tokio::test]
+async fn a_swallowed_database_error_is_the_handlers_failure_with_versions() {
+    #[handstamp::idempotent(consumer = "latest", key = header("id"), newer(header("id"), per = header("id"), equal = skip))]
+    async fn latest(conn: &mut sqlx::PgConnection) -> sqlx::Result<()> {
+        sqlx::query("SELECT * FROM missing").execute(conn).await.unwrap_err();
+        Ok(())
+    }
+    let (database, latest) = (new_database().await, Consumer::of::<latest>(&()));
+    let assigned = Assigned::new(&database.pool, &latest).await;
+    let position = handstamp::Position::new(crate::messages::TOPIC, 0, 0);
+    let event = handstamp::Message::builder().header("id", "1").payload("{}").position(position).build();
+    let failure = assigned.run(&latest, &event).await.unwrap_err();
+    assert_eq!(failure.kind(), FailureKind::Handler, "{failure}");
+}
+
+#[tokio::test]
+async fn a_resend_whose_handler_rolls_back_schedules_no_replay() {
+    handler!(Undoes, Options::new(), |(EventId(id), ()): (EventId, ()), conn| {
+        run("ROLLBACK", conn).await?;
+        Ok(record(&id, conn).await?)
+    });
+    let (database, undoes) = (new_database().await, Consumer::of::<Undoes>(&()));
+    let assigned = Assigned::new(&database.pool, &undoes).await;
+    let resend = super::faults::park_for_resend(&database, &assigned, &undoes).await;
+    assigned.run(&undoes, &resend).await.unwrap_err();
+    let due = "SELECT count(*) FROM {dead_letters} WHERE replay_at IS NOT NULL";
+    assert_eq!(super::both::number(&database, due).await, 0);
+}

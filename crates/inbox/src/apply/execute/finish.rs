@@ -15,7 +15,7 @@ use crate::apply::units::BatchUnits;
 use crate::apply::{BatchDone, Duplicate, UnusableValue, WaitingOrigin, holding};
 use crate::compact::CollectTree as _;
 use crate::db::{ConsumerId, Syntax};
-use crate::failure::{Condition, FailureKind, Reason};
+use crate::failure::{Condition, Failure, FailureKind, Reason};
 use crate::transaction::claim::{ClaimRequest, Opening};
 use crate::transaction::guard::{Guard, GuardedPartition};
 use crate::transaction::role::Role;
@@ -58,8 +58,11 @@ impl<'a, DB: Store> Executor<'a, DB> {
         if let Err(failure) = inbox.use_role(Role::Worker).await {
             return self.failed(failure);
         }
+        // The guard tells why a transaction is aborted.
+        let is_reported = |failure: &Failure| failure.condition() != Some(Condition::TransactionAborted);
         if let Some(VersionGuard { versions, .. }) = self.handler.spec.versions
             && let Err(failure) = inbox.raise_versions(consumer, versions, self.reached(machine)).await
+            && is_reported(&failure)
         {
             return self.failed(failure);
         }
@@ -73,6 +76,15 @@ impl<'a, DB: Store> Executor<'a, DB> {
             Syntax::Postgres => !partitions.is_empty() || (is_last && inbox.transaction().is_cached()),
             Syntax::Sqlite => false,
         };
+        if may_commit
+            && !resent.is_empty()
+            && let Err(failure) =
+                Box::pin(transitions::schedule_resent::<DB>(inbox.transaction().connection(), &resent, true))
+                    .await
+            && is_reported(&failure)
+        {
+            return self.failed(failure);
+        }
         let next = self.next_record(inbox);
         let claimed = next.as_ref().map(|(decoded, _)| [self.context.claimed(decoded)]);
         let next = claimed.as_ref().zip(next.as_ref()).map(|(claimed, (_, units))| ClaimRequest {
@@ -95,9 +107,13 @@ impl<'a, DB: Store> Executor<'a, DB> {
         {
             guarded = waiting.close::<DB>(inbox.transaction().connection(), closing).await;
         }
-        if guarded.is_ok() && !resent.is_empty() {
-            guarded =
-                Box::pin(transitions::schedule_resent::<DB>(inbox.transaction().connection(), &resent)).await;
+        if guarded.is_ok() && !may_commit && !resent.is_empty() {
+            guarded = Box::pin(transitions::schedule_resent::<DB>(
+                inbox.transaction().connection(),
+                &resent,
+                false,
+            ))
+            .await;
         }
         self.answer(guarded)
     }

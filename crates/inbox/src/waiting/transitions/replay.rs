@@ -16,15 +16,23 @@ use crate::waiting::key_set::KeySet;
 
 /// Makes these dead letters due, because their events were resent. One whose event has applied then closes as a duplicate,
 /// which releases its key. Skips one that a worker has, and a final answer.
+///
+/// Before PostgreSQL's guard, the handler may have ended the transaction that `has_claimed`. Nothing is scheduled then.
 pub(crate) async fn schedule_resent<DB: TransactionStore>(
     connection: &mut DB::Connection,
     letters: &[i64],
+    has_claimed: bool,
 ) -> Result<(), Failure> {
-    sql("
+    const UPDATE: &str = "
         UPDATE handstamp.dead_letters SET replay_at = {now}, replay_error = NULL
         WHERE id IN (SELECT id FROM handstamp.dead_letters
                      WHERE id {in $1} AND (closed_at IS NULL AND taken = 0 AND reason NOT IN ('rejected', 'resent')) IS TRUE
-                     {FOR UPDATE SKIP LOCKED})")
+                       AND {is_open} {FOR UPDATE SKIP LOCKED})";
+    sql(if has_claimed {
+        expand!(UPDATE, &[("is_open", "pg_current_xact_id_if_assigned() IS NOT NULL")])
+    } else {
+        expand!(UPDATE, &[("is_open", "true")])
+    })
     .persistent(false)
     .bind_list(letters)
     .execute(connection)
