@@ -28,8 +28,9 @@ pub(super) fn schedules(overdue: Result<&[(String, i64)], &Failure>) -> Vec<Find
             format!("a schedule of `{consumer}` is overdue by {}", duration::approximate(delay_ms / 1000)),
             "its job does not run",
             format!(
-                "Start a worker that has its handler, and read its log. If the handler is gone, run `handstamp timers cancel \
-                 --consumer {consumer}`"
+                "If `handstamp dlq list {consumer}` shows a run that keeps failing, fix or drop it. Otherwise start a worker \
+                 that has its handler, and read its log. If the handler is gone, run `handstamp timers cancel --consumer \
+                 {consumer}`"
             ),
         )
     };

@@ -24,17 +24,21 @@ const STEP: &str = "firing schedules";
 /// The request that set a timer is not the parent of every later run.
 const DROPPED_HEADERS: [&str; 3] = ["traceparent", "tracestate", Period::DUE];
 
-/// Whether the timer `t` has no waiting, running, retrying or postponed job. One with no retry left counts as finished.
+/// The waiting, running, retrying and postponed jobs of the timer `t`. One with no retry left counts as finished.
 ///
 /// The ids of a timer's periods share their last 22 characters, even after its job has changed. See `dead_letters_series`.
-const IS_IDLE: &str = "
-    (SELECT true FROM handstamp.dead_letters d {indexed dead_letters_series}
-     WHERE d.consumer = t.consumer AND substr(headers, 31, 22) = {series}
-       AND replay_at IS NOT NULL AND substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565} LIMIT 1) IS NULL";
-pub(super) const ON_POSTGRES: Fragments =
-    &[("is_idle", IS_IDLE), ("series", "convert_to(substr(t.event_id, 15), 'UTF8')")];
+const UNFINISHED: &str = "
+    SELECT true FROM handstamp.dead_letters d {indexed dead_letters_series}
+    WHERE d.consumer = t.consumer AND substr(headers, 31, 22) = {series}
+      AND replay_at IS NOT NULL AND substr(headers, 53, 14) = {bytes 0000000a706572696f645f647565}";
+const IS_IDLE: &str = "({unfinished} LIMIT 1) IS NULL";
+pub(super) const ON_POSTGRES: Fragments = &[
+    ("is_idle", IS_IDLE),
+    ("unfinished", UNFINISHED),
+    ("series", "convert_to(substr(t.event_id, 15), 'UTF8')"),
+];
 pub(super) const ON_SQLITE: Fragments =
-    &[("is_idle", IS_IDLE), ("series", "CAST(substr(t.event_id, 15) AS BLOB)")];
+    &[("is_idle", IS_IDLE), ("unfinished", UNFINISHED), ("series", "CAST(substr(t.event_id, 15) AS BLOB)")];
 
 /// The stored schedules that this program cannot follow, each with the reason. Another program may.
 pub type Unreadable = BTreeMap<String, InvalidSchedule>;
@@ -193,12 +197,13 @@ pub(super) fn with_period(headers: &Headers, due: i64) -> Headers {
 }
 
 /// Returns the consumers that are not paused and have an overdue schedule, each with the delay in milliseconds. A schedule
-/// that waits for its own run is not overdue.
+/// that waits for its own run is overdue only once that has failed.
 pub async fn overdue<DB: TransactionStore>(pool: &Pool<DB>) -> Result<Vec<(String, i64)>, Failure> {
     const SELECT: &str = "
         SELECT name, delay FROM (
             SELECT c.name, {unix_ms} - (SELECT t.next_ms FROM handstamp.timers t {indexed timers_repeating}
-                                        WHERE t.consumer = c.id AND t.due_ms = {repeats} AND {is_idle}
+                                        WHERE t.consumer = c.id AND t.due_ms = {repeats}
+                                          AND ({unfinished} AND d.reason = 'stored' LIMIT 1) IS NULL
                                         ORDER BY t.next_ms LIMIT 1) AS delay
             FROM handstamp.consumers c WHERE c.paused IS NULL
         ) AS delays WHERE delay >= $1 ORDER BY name";

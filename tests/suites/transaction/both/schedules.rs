@@ -416,7 +416,9 @@ async fn a_retrying_run_holds_its_schedule_until_it_fails_permanently() {
     assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 1);
     let id = number(&database, "SELECT id FROM {dead_letters}").await;
     mark_dead(pool, passable(id), Reason::Failed, "outage", 5, Some(DAY)).await.unwrap();
-    assert_eq!(advance_timers(pool, HOUR).await.unwrap(), 0);
+    assert_eq!(timers::schedules::overdue(pool).await.unwrap(), []);
+    assert_eq!(advance_timers(pool, 2 * HOUR).await.unwrap(), 0);
+    assert_eq!(timers::schedules::overdue(pool).await.unwrap().len(), 1);
     for (retry_in, jobs) in [(Some(DAY), 0), (None, 1)] {
         replay_failed(pool, id.into(), Reason::Failed, "outage", retry_in).await.unwrap();
         assert_eq!(advance_timers(pool, HOUR).await.unwrap(), jobs);
