@@ -23,7 +23,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::apply::{banner, predecessor};
 use handstamp_inbox::compact::CollectTree as _;
 use handstamp_inbox::compact::spawn_boxed;
-use handstamp_inbox::consumers::Registration;
+use handstamp_inbox::consumers::{Registration, progress};
 use handstamp_kafka::{self as kafka, Broker, DlqForwarder, Kafka, NotReady, Topics};
 use handstamp_ops::tasks::{self, ConsumerScope};
 
@@ -81,6 +81,8 @@ pub(crate) struct LogSupervisor<DB: Store> {
     /// The subscriptions with their patterns expanded.
     reading: Vec<Subscription<DB>>,
     excluded: Vec<ExcludedTopic<DB>>,
+    /// Whether it reads no topic, although its consumers have read some. Kafka hides topics from wrong credentials.
+    has_lost_topics: bool,
 }
 
 impl<DB: Store> LogSupervisor<DB> {
@@ -102,6 +104,7 @@ impl<DB: Store> LogSupervisor<DB> {
             matching: Matching::new(),
             reading: Vec::new(),
             excluded: Vec::new(),
+            has_lost_topics: false,
         };
         while let Err(error) = this.subscribe_first().await {
             // A deployment with wrong credentials must fail, and not replace the processes that work.
@@ -126,7 +129,11 @@ impl<DB: Store> LogSupervisor<DB> {
     async fn subscribe(&mut self) -> Result<(), WorkerError> {
         loop {
             match self.check_topics().await {
-                Ok(()) => return self.register().await,
+                Ok(()) => {
+                    self.register().await?;
+                    self.has_lost_topics = self.reading.is_empty() && self.has_progress().await?;
+                    return Ok(());
+                }
                 // A matched topic may have just been deleted.
                 Err(error @ WorkerError::Configuration(_)) => {
                     match Patterns::new(&self.subscriptions)?.matching(&self.kafka).await {
@@ -141,8 +148,8 @@ impl<DB: Store> LogSupervisor<DB> {
 
     async fn check_topics(&mut self) -> Result<(), WorkerError> {
         let patterns = Patterns::new(&self.subscriptions)?;
-        for pattern in patterns.unmatched(&self.matching) {
-            warn!("no topic matches `{pattern}`; watching for new topics");
+        for warning in patterns.unmatched(&self.matching) {
+            warn!("{warning}");
         }
         self.reading = patterns.on(&self.matching);
         check_sharing(&self.reading)?;
@@ -156,6 +163,13 @@ impl<DB: Store> LogSupervisor<DB> {
         WorkerError::joined(kafka::spawn_detached(check).await)?;
         self.excluded = retention::check(&mut self.reading, &self.kafka).await?;
         Ok(())
+    }
+
+    async fn has_progress(&self) -> Result<bool, WorkerError> {
+        let is_own = |name| self.subscriptions.iter().any(|own| own.consumer.name() == name);
+        let ids: Vec<_> =
+            self.scopes.borrow().iter().filter(|scope| is_own(scope.name)).map(|scope| scope.id.0).collect();
+        progress::exists(&self.context.pool, &ids).await.map_err(WorkerError::startup)
     }
 
     async fn register(&self) -> Result<(), WorkerError> {
@@ -223,8 +237,10 @@ impl<DB: Store> LogSupervisor<DB> {
         &self,
         stopping: &watch::Receiver<bool>,
     ) -> Result<Option<Matching>, WorkerError> {
+        let patterns = Patterns::new(&self.subscriptions)?;
         self.context.health.update(|health| {
-            health.running(groups(if self.reading.is_empty() { &self.subscriptions } else { &self.reading }));
+            health.running(groups(if self.has_lost_topics { &self.subscriptions } else { &self.reading }));
+            health.set_unmatched_patterns(patterns.unmatched(&self.matching));
             health.set_excluded_topics(self.excluded.iter().map(ExcludedTopic::problem).collect());
         });
         let (stop, parked, mut drivers) = (StopSignal::default(), Arc::new(Notify::new()), JoinSet::new());
@@ -240,7 +256,6 @@ impl<DB: Store> LogSupervisor<DB> {
             let task = Forwarding::new(self.context.pool.clone(), forwarder, ids, parked);
             forwarding.spawn(tasks::run(task, stop.subscribe()).boxed());
         }
-        let patterns = Patterns::new(&self.subscriptions)?;
         let changed = pin!(patterns.changed(&self.kafka, &self.matching, &self.excluded));
         let mut result = tokio::select! {
             () = stopped(stopping.clone()) => Ok(None),

@@ -13,6 +13,7 @@ use handstamp_inbox::api::Store;
 use handstamp_inbox::api::handler::StartAt;
 use handstamp_inbox::compact::CollectTree as _;
 use handstamp_kafka::{self as kafka, Kafka, NotReady};
+use handstamp_ops::health::Warning;
 
 /// Kafka's maximum length for a topic name.
 const MAX_NAME_LENGTH: usize = 249;
@@ -113,12 +114,18 @@ impl<'a, DB: Store> Patterns<'a, DB> {
         subscriptions
     }
 
-    /// Patterns that no topic matches.
-    pub(super) fn unmatched(&self, matching: &Matching) -> Vec<&str> {
+    /// Returns a warning for each pattern that no topic matches.
+    pub(super) fn unmatched(&self, matching: &Matching) -> Vec<Warning> {
         let is_matched = |pattern: &str| {
             Regex::new(pattern).is_ok_and(|regex| matching.iter().any(|t| matches(&regex, t)))
         };
-        self.patterns().map(AsRef::as_ref).filter(|pattern| !is_matched(pattern)).collect()
+        let unmatched = self.subscriptions.iter().filter(|own| own.by_pattern && !is_matched(&own.topic));
+        unmatched
+            .map(|own| Warning::UnmatchedPattern {
+                consumer: own.consumer.name(),
+                pattern: own.topic.to_string(),
+            })
+            .collect()
     }
 
     /// Waits until the set of matching topics changes or an excluded topic becomes readable, and returns the current

@@ -1,7 +1,7 @@
 //! Topics that are read because they match a pattern (C17).
 
 use anyhow::ensure;
-use handstamp::{EventId, Kafka, Problem, idempotent};
+use handstamp::{EventId, Kafka, Problem, Warning, idempotent};
 use handstamp_tests::{Record, Running, TestTopic, eventually, kafka_brokers, unique};
 use sqlx::PgConnection;
 
@@ -60,20 +60,37 @@ async fn c17_a_pattern_reads_new_topics_but_not_dlq_topics() {
 }
 
 #[tokio::test]
-async fn c17_an_unmatched_pattern_waits_and_is_not_ready() {
+async fn c17_an_unmatched_pattern_is_ready_until_it_has_read_a_topic() {
     let fixture = WorkerFixture::new(1).await;
     let orders = unique("orders");
     let worker = fixture.worker().kafka(kafka(&fixture)).consume::<credit>(format!("^{orders}"));
     let health = worker.health();
     let worker = Running::start(worker);
     eventually(SOON, async || {
+        let report = health.report();
+        ensure!(
+            report.ready && matches!(report.warnings[..], [Warning::UnmatchedPattern { .. }]),
+            "{report:?}"
+        );
+        Ok(())
+    })
+    .await;
+    let first = topic(&orders).await;
+    first.produce(event("first")).await;
+    applied(&fixture, &["first"]).await;
+    assert_eq!(health.report().warnings, []);
+    worker.stop().await.expect("a clean stop");
+
+    // Credentials that may not describe the topics would see the same.
+    first.delete().await;
+    let worker = fixture.worker().kafka(kafka(&fixture)).consume::<credit>(format!("^{orders}"));
+    let (health, worker) = (worker.health(), Running::start(worker));
+    eventually(SOON, async || {
         let problems = health.report().problems;
         ensure!(matches!(problems[..], [Problem::NoAssignment { .. }]), "{problems:?}");
         Ok(())
     })
     .await;
-    topic(&orders).await.produce(event("first")).await;
-    applied(&fixture, &["first"]).await;
     worker.stop().await.expect("a clean stop");
 }
 

@@ -350,6 +350,13 @@ pub enum Warning {
         /// The consumer.
         consumer: &'static str,
     },
+    /// No topic matches a pattern. The worker reads any that is created later.
+    UnmatchedPattern {
+        /// The consumer.
+        consumer: &'static str,
+        /// The pattern.
+        pattern: String,
+    },
     /// A timer has been due for a minute and has not fired.
     TimersOverdue {
         /// How long the oldest has been due.
@@ -515,6 +522,9 @@ impl fmt::Display for Warning {
                 f,
                 "a dead letter of consumer {consumer} blocks later jobs or messages; see `handstamp dlq show {letter}`"
             ),
+            Self::UnmatchedPattern { pattern, .. } => {
+                write!(f, "no topic matches `{pattern}`; watching for new topics")
+            }
             Self::TimersOverdue { seconds } => {
                 write!(f, "a timer is overdue by {seconds} s; see `handstamp timers list --overdue`")
             }

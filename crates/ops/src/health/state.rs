@@ -21,6 +21,7 @@ pub struct State {
     groups: BTreeMap<Arc<str>, Group>,
     /// Topics that match a pattern but are skipped.
     excluded_topics: Vec<Problem>,
+    unmatched_patterns: Vec<Warning>,
     outage: Option<Outage>,
     /// Consumers whose circuit breaker is open.
     open_circuits: BTreeMap<&'static str, usize>,
@@ -118,6 +119,12 @@ impl State {
     #[doc(hidden)]
     pub fn set_excluded_topics(&mut self, topics: Vec<Problem>) {
         self.excluded_topics = topics;
+    }
+
+    /// Records the patterns that no topic matches.
+    #[doc(hidden)]
+    pub fn set_unmatched_patterns(&mut self, warnings: Vec<Warning>) {
+        self.unmatched_patterns = warnings;
     }
 
     /// Records that the worker is draining. `error` is `None` for a requested shutdown.
@@ -371,7 +378,8 @@ impl State {
             .chain(failing.map(|(consumer, error)| Warning::Failing { consumer, error: error.clone() }));
         let warnings = warnings.chain(self.outbox_warnings.iter().chain(&self.outcome_warnings).cloned());
         let warnings = warnings.chain(self.overdue_timers.clone()).chain(self.unattended.clone());
-        let warnings = warnings.chain(self.unread.values().flatten().cloned());
+        let warnings =
+            warnings.chain(self.unread.values().flatten().chain(&self.unmatched_patterns).cloned());
         let registry = self.registry_failure.iter().filter(|(at, _)| now < *at + REGISTRY_WARNING_PERIOD);
         let warnings =
             warnings.chain(registry.map(|(_, error)| Warning::SchemaRegistry { error: error.clone() }));

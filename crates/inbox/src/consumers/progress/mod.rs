@@ -191,6 +191,15 @@ pub enum Saved {
     Superseded,
 }
 
+/// Returns whether any of the consumers with these ids has a progress row.
+pub async fn exists<DB: TransactionStore>(pool: &Pool<DB>, consumers: &[i16]) -> Result<bool, Failure> {
+    sql("SELECT EXISTS (SELECT 1 FROM handstamp.progress WHERE consumer {in $1})")
+        .bind_list(consumers)
+        .fetch_one(&mut *acquire(pool).await?)
+        .timed::<DB>("reading progress")
+        .await
+}
+
 /// Returns a consumer's progress rows for `topic`.
 pub async fn read<DB: TransactionStore>(
     pool: &Pool<DB>,
