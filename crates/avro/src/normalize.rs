@@ -3,7 +3,7 @@
 //! Registries and Java accept names, defaults and attributes that the specification forbids, and none of them affects
 //! decoding. The library's name validators are global, so replacing them would change the application's own use of it.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 
 use handstamp_core::error::BoxError;
@@ -18,12 +18,17 @@ const ESCAPED: &str = "_x_";
 pub(crate) struct Normalizer {
     defined: HashSet<String>,
     keeps_uuids: bool,
+    /// The library would resolve references by these too.
+    pub(crate) aliases: Aliases,
 }
+
+/// The aliases of each record, all as full names.
+pub(crate) type Aliases = HashMap<String, Vec<String>>;
 
 impl Normalizer {
     /// Without `keeps_uuids`, a `uuid` becomes its underlying type, which the library does not validate.
     pub(crate) fn new(keeps_uuids: bool) -> Self {
-        Self { defined: HashSet::new(), keeps_uuids }
+        Self { defined: HashSet::new(), keeps_uuids, aliases: Aliases::new() }
     }
 
     pub(crate) fn schema(&mut self, schema: &Json, namespace: &str) -> Result<Json, BoxError> {
@@ -67,6 +72,8 @@ impl Normalizer {
     fn record(&mut self, schema: &Json, namespace: &str) -> Result<Json, BoxError> {
         let name = self.define(schema, namespace)?;
         let namespace = name.rsplit_once('.').map_or("", |(namespace, _)| namespace);
+        let aliases = schema["aliases"].as_array().into_iter().flatten().filter_map(Json::as_str);
+        self.aliases.insert(name.clone(), aliases.map(|alias| full_name(alias, namespace)).collect());
         let mut fields = Vec::new();
         for field in list(schema, "fields")? {
             let field_name = field["name"].as_str().ok_or("a field has no name")?;

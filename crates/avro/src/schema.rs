@@ -11,7 +11,7 @@ use handstamp_core::error::BoxError;
 use handstamp_core::format::{Datum, RecordType};
 use serde_json::{Value as Json, json};
 
-use crate::normalize::{Normalizer, original};
+use crate::normalize::{Aliases, Normalizer, original};
 
 /// Bounds a decimal's scale and its size in bytes, because printing it takes quadratic time.
 const MAX_DECIMAL: u64 = 1_000;
@@ -35,21 +35,24 @@ pub(crate) struct AvroSchema {
     lenient: Option<Vec<Schema>>,
     /// Whether the whole schema is `bytes`, which most of Confluent's serializers write without a length.
     is_bytes: bool,
+    aliases: Aliases,
 }
 
 impl WriterSchema {
     pub(crate) fn parse(definitions: &[String]) -> Result<Self, BoxError> {
         let definitions = definitions.iter().map(|text| text.parse()).collect::<Result<Vec<Json>, _>>()?;
-        let (exact, lenient) = (normalize(&definitions, true)?, normalize(&definitions, false)?);
+        let ((exact, aliases), (lenient, _)) =
+            (normalize(&definitions, true)?, normalize(&definitions, false)?);
         Ok(Self::Avro(AvroSchema {
             lenient: (lenient != exact).then(|| parse_fields(&lenient)).transpose()?,
             schemas: parse_fields(&exact)?,
+            aliases,
             is_bytes: definitions.last().is_some_and(|root| *root == "bytes" || root["type"] == "bytes"),
         }))
     }
 
     pub(crate) fn record_type(&self, mut datum: &[u8]) -> Option<RecordType> {
-        let Self::Avro(AvroSchema { schemas, .. }) = self else { return None };
+        let Self::Avro(AvroSchema { schemas, aliases, .. }) = self else { return None };
         let (root, is_one_of_several) = match schemas.last()? {
             Schema::Union(union) => {
                 // A union starts with the index of its branch.
@@ -66,7 +69,8 @@ impl WriterSchema {
             Schema::Ref { name } => name,
             _ => return None,
         };
-        Some(RecordType { name: original(name.to_string()), is_one_of_several })
+        let name = original(name.to_string());
+        Some(RecordType { aliases: aliases.get(&name).cloned().unwrap_or_default(), name, is_one_of_several })
     }
 
     pub(crate) fn to_json(&self, datum: Datum<'_>) -> Result<Vec<u8>, BoxError> {
@@ -112,14 +116,14 @@ impl AvroSchema {
 }
 
 /// Makes the definitions the fields of one record, which keeps their order. `Schema::parse_list` does not.
-fn normalize(definitions: &[Json], keeps_uuids: bool) -> Result<Json, BoxError> {
+fn normalize(definitions: &[Json], keeps_uuids: bool) -> Result<(Json, Aliases), BoxError> {
     let (mut normalizer, mut fields) = (Normalizer::new(keeps_uuids), Vec::new());
     for definition in definitions {
         fields.push(
             json!({ "name": format!("f{}", fields.len()), "type": normalizer.schema(definition, "")? }),
         );
     }
-    Ok(json!({ "type": "record", "name": "HandstampDefinitions", "fields": fields }))
+    Ok((json!({ "type": "record", "name": "HandstampDefinitions", "fields": fields }), normalizer.aliases))
 }
 
 fn parse_fields(record: &Json) -> Result<Vec<Schema>, BoxError> {

@@ -601,6 +601,7 @@ CREATE TABLE handstamp.rate_limits (
 CREATE TABLE handstamp.record_types (
     consumer smallint NOT NULL,
     -- Empty for messages that are not from Kafka. With the suffix ' by name', the row has a Protobuf message's full name.
+    -- With ' after ' and an Avro alias, it has the name that replaced the alias.
     topic text NOT NULL,
     name text NOT NULL,
     PRIMARY KEY (consumer, topic)

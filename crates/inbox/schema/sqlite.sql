@@ -531,6 +531,7 @@ CREATE TABLE handstamp_rate_limits (
 CREATE TABLE handstamp_record_types (
     consumer INTEGER NOT NULL,
     -- Empty for messages that are not from Kafka. With the suffix ' by name', the row has a Protobuf message's full name.
+    -- With ' after ' and an Avro alias, it has the name that replaced the alias.
     topic TEXT NOT NULL,
     name TEXT NOT NULL,
     PRIMARY KEY (consumer, topic)

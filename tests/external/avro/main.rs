@@ -21,7 +21,7 @@ use handstamp_tests::{Record, Running, TestDatabase, TestTopic, eventually, kafk
 use serde_json::{Value, json};
 use sqlx::{PgPool, Postgres};
 
-use self::server::{DOWN, INVALID_DEFAULTS, PROTOBUF, Server, UNION, java_samples};
+use self::server::{DOWN, INVALID_DEFAULTS, PROTOBUF, RENAMED, Server, UNION, java_samples};
 
 const SOON: Duration = Duration::from_mins(1);
 const AMOUNT: i64 = (1 << 53) + 1;
@@ -207,6 +207,37 @@ async fn a_second_record_type_with_equal_fields_is_parked() {
     let letters = handstamp_inbox::dead_letters::list(database.pool(), None, false, 1).await.unwrap();
     let cause = "is `bank.Refund`, but this handler first took `bank.Deposit`; set `format = avro(tagged)`";
     assert!(letters[0].error.contains(cause), "{}", letters[0].error);
+}
+
+#[tokio::test]
+async fn an_alias_renames_a_record_once() {
+    registry!();
+    handler!(credit, key = header("id"), format = avro(registry = REGISTRY));
+    let [renamed, twice, sibling] =
+        RENAMED.map(|(id, ..)| [&[0, 0, 0, 0, id], &sample("avro")[5..]].concat());
+    let (original, refund) = (sample("avro"), sample("avro_refund"));
+    for versions in [[&original, &renamed, &twice], [&twice, &renamed, &original]] {
+        let (database, consumer) = (database().await, Consumer::of::<credit>(&()));
+        handstamp_inbox::consumers::register(database.pool(), &consumer.registration(None, &[]))
+            .await
+            .unwrap();
+        let cases = versions
+            .map(|payload| (payload, Applied))
+            .into_iter()
+            .chain([(&refund, Parked), (&sibling, Parked)]);
+        for (id, (payload, expected)) in cases.enumerate() {
+            let event = Message::builder().header("id", id.to_string()).payload(payload).build();
+            let (connections, batch) = (Connections::of(database.pool()), Batch::direct());
+            let done = consumer.run(&connections, &[&event], &batch, Box::pin(std::future::pending())).await;
+            assert_eq!(done.unwrap().dispositions, [expected], "{id}");
+        }
+        let letters = handstamp_inbox::dead_letters::list(database.pool(), None, false, 1).await.unwrap();
+        assert!(
+            letters[0].error.contains(r#"|| json("/$type") == "ledger.Deposit""#),
+            "{}",
+            letters[0].error
+        );
+    }
 }
 
 #[tokio::test]

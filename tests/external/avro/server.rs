@@ -32,15 +32,24 @@ fn proto_file(names: &[&str]) -> Value {
     json!({ "schemaType": "PROTOBUF", "schema": format!("syntax = \"proto3\"; package bank; {messages}") })
 }
 
-fn union() -> Value {
+/// Schemas with the wire format of the sample `avro`, each with its id, name and aliases.
+pub const RENAMED: [(u8, &str, &[&str]); 3] = [
+    (90, "bank.Credit", &["Deposit"]),
+    (91, "ledger.Credit", &["bank.Credit"]),
+    (92, "ledger.Deposit", &["bank.Credit"]),
+];
+
+fn deposit(name: &str, aliases: &[&str]) -> Value {
     let fields = json!([
         { "name": "id", "type": "string" },
         { "name": "amount", "type": "long" },
         { "name": "note", "type": "string" },
     ]);
-    ["bank.Deposit", "bank.Refund"]
-        .map(|name| json!({ "type": "record", "name": name, "fields": fields }))
-        .into()
+    json!({ "type": "record", "name": name, "aliases": aliases, "fields": fields })
+}
+
+fn union() -> Value {
+    ["bank.Deposit", "bank.Refund"].map(|name| deposit(name, &[])).into()
 }
 
 fn invalid_defaults() -> Value {
@@ -118,6 +127,9 @@ impl Server {
         responses[format!("/schemas/ids/{INVALID_DEFAULTS}")] =
             json!({ "schema": invalid_defaults().to_string() });
         responses[format!("/schemas/ids/{UNION}")] = json!({ "schema": union().to_string() });
+        for (id, name, aliases) in RENAMED {
+            responses[format!("/schemas/ids/{id}")] = json!({ "schema": deposit(name, aliases).to_string() });
+        }
         for (id, names) in PROTOBUF.into_iter().zip([&["Deposit"][..], &["Refund", "Deposit"]]) {
             responses[format!("/schemas/ids/{id}")] = proto_file(names);
         }

@@ -39,6 +39,8 @@ pub trait Registry: Sync {
 pub struct RecordType {
     /// A record's full name, or a message's index. The database stores it.
     pub name: String,
+    /// The full names that the writer's schema declares as the record's earlier ones.
+    pub aliases: Vec<String>,
     /// Whether the schema has other records in its place, so that the JSON names this one.
     pub is_one_of_several: bool,
 }

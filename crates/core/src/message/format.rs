@@ -66,7 +66,11 @@ impl Message {
         }
         if reads_protobuf {
             let index = frame::protobuf(self.content().ok()?).ok()?.0?;
-            return Some(RecordType { name: format!("{index:?}"), is_one_of_several: false });
+            return Some(RecordType {
+                name: format!("{index:?}"),
+                aliases: Vec::new(),
+                is_one_of_several: false,
+            });
         }
         let (registry, datum) = format?.registry_request(self.content().ok())?;
         registry().ok()?.record_type(datum)

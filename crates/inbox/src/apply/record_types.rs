@@ -39,7 +39,7 @@ impl RecordTypes {
     ) -> Result<(), Failure> {
         for decoded in members.iter_mut().filter(|decoded| decoded.intent == Intent::Apply) {
             let message = decoded.message;
-            let Some(RecordType { name, is_one_of_several }) =
+            let Some(RecordType { name, aliases, is_one_of_several }) =
                 message.unchecked_record_type(spec.reads_protobuf)
             else {
                 continue;
@@ -49,8 +49,18 @@ impl RecordTypes {
             if !is_known && is_one_of_several && self.tells_apart(spec, batch, message, &name) {
                 continue;
             }
-            let first =
-                self.first(spec, connections, topic, Some(&name)).await?.filter(|first| *first != name);
+            let mut first = self.first(spec, connections, topic, Some(&name)).await?;
+            // The JSON of a union's record has its name, and so may its key.
+            let has_aliases = !spec.reads_protobuf && !is_one_of_several;
+            if let Some(stored) = &first
+                && if has_aliases {
+                    self.is_first(spec, connections, (topic, stored), &name, &aliases).await?
+                } else {
+                    *stored == name
+                }
+            {
+                first = None;
+            }
             let mut error = first.map(|first| other_type(spec.reads_protobuf, &name, &first));
             if spec.reads_protobuf
                 && let Some(name) = format::protobuf_name(message).await?
@@ -68,6 +78,33 @@ impl RecordTypes {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a record is a topic's first type under an earlier or later name.
+    ///
+    /// The database keeps each alias's successor, because producers of several versions run concurrently. An alias has
+    /// only one, so that two types cannot merge through it.
+    async fn is_first<DB: Store>(
+        &self,
+        spec: &HandlerSpec,
+        connections: &Connections<DB>,
+        (topic, first): (&str, &str),
+        name: &str,
+        aliases: &[String],
+    ) -> Result<bool, Failure> {
+        let after = |name: &str| format!("{topic} after {name}");
+        let (mut last, mut seen) = (first.to_owned(), HashSet::new());
+        while last != name && !self.cache().stored.contains_key(&after(name)) && seen.insert(last.clone()) {
+            let proposed = aliases.contains(&last).then_some(name);
+            last = self.first(spec, connections, &after(&last), proposed).await?.unwrap_or(last);
+        }
+        if last != name && self.first(spec, connections, &after(name), None).await?.is_none() {
+            return Ok(false);
+        }
+        for alias in aliases {
+            self.first(spec, connections, &after(alias), Some(name)).await?;
+        }
+        Ok(true)
     }
 
     /// Returns the type that is stored for a topic, after storing `proposed` if there is none.
@@ -110,9 +147,12 @@ fn other_type(is_protobuf: bool, found: &str, first: &str) -> String {
              the `.proto` file moves the later ones; name each index that it takes, as in `format = protobuf(index = {first}, index = {found})`, and use `when` to skip other types"
         )
     } else {
+        let alias = if first.contains('.') { first.to_owned() } else { format!(".{first}") };
         format!(
             "the Avro record is `{found}`, but this handler first took `{first}`; set `format = avro(tagged)`, and select \
-             the types that it takes, as in `when = json(\"/$type\") == \"{first}\"`"
+             the types that it takes. If it is the same type, select both, as in \
+             `when = json(\"/$type\") == \"{first}\" || json(\"/$type\") == \"{found}\"`, or let its producer add \
+             `{alias}` to its `aliases`, and replay this once such a record has applied. Otherwise select only the first"
         )
     }
 }
