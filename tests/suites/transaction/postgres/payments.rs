@@ -169,8 +169,11 @@ impl Shop {
             assert!(self.charges() <= BOUND, "{} payments were charged", self.charges());
             let problems = format!("{:?}", health.report().problems);
             let is_paused = problems.contains("Paused") && problems.contains(cause);
-            ensure!(is_paused, "after {} charges: {problems}", self.charges());
-            Ok(())
+            if is_paused {
+                return Ok(());
+            }
+            // Each charge extends the deadline, because the calls of one key take turns.
+            reached(self.charges(), usize::MAX).map_err(|error| error.context(problems))
         })
         .await;
         until_count(&self.database, "{consumers} WHERE paused IS NOT NULL", 1).await;
