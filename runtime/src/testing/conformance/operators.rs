@@ -105,7 +105,7 @@ pub async fn a_restored_database_rereads_what_it_lost(queue: &impl CanDeleteGrou
     scene.verify(worker, &sent, &[]).await;
 }
 
-/// A reread skips open, dropped and erased dead letters and their copies, but not a copy that is sent after the drop.
+/// A reread skips open, dropped and erased dead letters and their copies. It parks a copy that is sent after the drop.
 pub async fn a_reread_applies_no_dead_letter(queue: &impl CanDeleteGroup) {
     let scene = Scene::new(queue, &[]).await;
     let sent = ["bad-erased", "bad-dropped", "bad-resent", "bad-open"].map(|id| event(id, "unit"));
@@ -130,6 +130,14 @@ pub async fn a_reread_applies_no_dead_letter(queue: &impl CanDeleteGroup) {
     queue.delete_group().await;
     let worker = scene.start(Fault::None);
     worker.controls.lock().is_fixed = true;
+    let resent = async || {
+        scene.dead_letters().await.into_iter().find(|letter| letter.payload.as_deref() == sent[2].payload())
+    };
+    until("the later copy is parked", async || resent().await.is_some()).await;
+    let letter = resent().await.expect("the copy");
+    assert_eq!((&*letter.reason, scene.effects().await), ("resent", Vec::new()));
+    let selection = Selection { letters: vec![letter.id], ..Selection::default() };
+    replays::request(&scene.pool, &selection).await.expect("a replay");
     scene.verify(worker, &sent[2..3], &["rejected"]).await;
 }
 
