@@ -87,12 +87,11 @@ async fn a_job_with_an_id_applies_once_however_often_it_is_submitted() {
     }
     assert_eq!(notes(&database).await, ["a", "b", "c"]);
     let worker = Running::start(Worker::builder(database.pool.clone()).consume_enqueued::<note>());
-    let resubmit = async |size| {
-        for _ in 0..100 {
-            submit_all(&database, jobs().into_iter().take(size)).await.unwrap();
-        }
-    };
-    tokio::join!(resubmit(1), resubmit(4));
+    let resubmit = async |size| submit_all(&database, jobs().into_iter().take(size)).await.unwrap();
+    // SQLite's lock is not fair, so one loop would starve another.
+    for _ in 0..100 {
+        tokio::join!(resubmit(1), resubmit(4));
+    }
     until_count(&database, "{dead_letters}", 0).await;
     worker.stop().await.unwrap();
     assert_eq!(effects(&database).await, ["a", "b", "c"]);
