@@ -70,6 +70,7 @@ impl Client<AdminClient<Diagnostics>> {
         let mut config = kafka.producer();
         // An idempotent producer requests a producer id, which fails fatally without a WRITE ACL.
         config.remove("enable.idempotence").remove("enable.gapless.guarantee");
+        config.set("allow.auto.create.topics", "false");
         Self::new(kafka, &config, Diagnostics::default())
     }
 }

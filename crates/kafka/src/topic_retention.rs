@@ -35,11 +35,14 @@ pub async fn topic_retention(kafka: &Kafka, topics: &[&str]) -> Vec<Result<Topic
 }
 
 /// Returns how long Kafka retains an empty group's offsets, or `None` if the setting cannot be read.
-pub async fn offsets_retention(kafka: &Kafka) -> Option<Duration> {
+///
+/// The lookup of a broker describes `topic`, or every topic of the cluster if there is none.
+pub async fn offsets_retention(kafka: &Kafka, topic: Option<String>) -> Option<Duration> {
     let kafka = kafka.clone();
     let lookup = crate::spawn_detached(move || {
         let client = Client::admin(&kafka).ok()?;
-        let broker = client.inner().fetch_metadata(None, REQUEST_TIMEOUT).ok()?.brokers().first()?.id();
+        let broker =
+            client.inner().fetch_metadata(topic.as_deref(), REQUEST_TIMEOUT).ok()?.brokers().first()?.id();
         Some((client, broker))
     });
     let (client, broker) = lookup.await.ok()??;

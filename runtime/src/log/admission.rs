@@ -126,7 +126,7 @@ impl<DB: Store> StartResolver<DB> {
         let answer = spawn_detached(move || {
             let client = MetadataClient::new(&kafka).map_err(failed)?;
             // Connecting has a longer timeout than a request.
-            client.brokers().map_err(failed)?;
+            let _connected = topics.first().map(|topic| client.size(topic));
             client.may_read(&group, &topics)
         })
         .await;

@@ -85,8 +85,8 @@ async fn evaluate<DB: Store>(
 }
 
 /// Warns if Kafka's retention of committed offsets is short.
-pub(super) async fn warn_of_offset_expiry(kafka: Kafka) {
-    if let Some(text) = offsets_retention(&kafka).await.and_then(retention::offsets_expire) {
+pub(super) async fn warn_of_offset_expiry(kafka: Kafka, topic: Option<String>) {
+    if let Some(text) = offsets_retention(&kafka, topic).await.and_then(retention::offsets_expire) {
         warn!(brokers = kafka.brokers(), "{text}");
     }
 }

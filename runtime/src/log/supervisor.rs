@@ -209,7 +209,8 @@ impl<DB: Store> LogSupervisor<DB> {
 
     /// Runs until shutdown or a fatal error.
     pub(crate) async fn run(mut self, stopping: watch::Receiver<bool>) -> Result<(), WorkerError> {
-        spawn_boxed(retention::warn_of_offset_expiry(self.kafka.clone()));
+        let topic = self.reading.first().map(|own| own.topic.to_string());
+        spawn_boxed(retention::warn_of_offset_expiry(self.kafka.clone(), topic));
         while let Some(matching) = self.read_until_change(&stopping).await? {
             self.matching = matching;
             let resubscribe = async {
