@@ -75,7 +75,7 @@ kafka_pid() { cat "$KAFKA_DIR/pid" 2>/dev/null || true; }
 kafka_alive() { runs "$(kafka_pid)" "$KAFKA_DIR/server.properties"; }
 
 kafka_ready() {
-    wait_until_not 90 kafka_starting || die_with "$KAFKA_DIR/broker.log" "Kafka is not up after 90 s; its log is $KAFKA_DIR/broker.log"
+    wait_until_not 240 kafka_starting || die_with "$KAFKA_DIR/broker.log" "Kafka is not up after 240 s; its log is $KAFKA_DIR/broker.log"
     kafka_alive || die_with "$KAFKA_DIR/broker.log" "Kafka does not start; its log is $KAFKA_DIR/broker.log"
 }
 
@@ -91,6 +91,8 @@ kafka_start() {
     [[ -z ${KAFKA_CLUSTER_ID-} ]] || kafka_cluster_properties "$(port kafka)" >>"$KAFKA_DIR/server.properties"
     [[ -z ${secured-} ]] || secured_kafka_properties >>"$KAFKA_DIR/server.properties"
     if [[ ! -f $KAFKA_DIR/data/meta.properties ]]; then
+        # A new single node has no former registration to outwait, so no stall needs to fence it.
+        [[ -n ${KAFKA_CLUSTER_ID-} ]] || echo broker.session.timeout.ms=120000 >>"$KAFKA_DIR/server.properties"
         mkdir -p "$KAFKA_DIR/data"
         [[ ${KAFKA_NODE_ID:-0} != 0 ]] || cp -R "$KAFKA_JARS/formatted/." "$KAFKA_DIR/data/"
         printf 'version=1\ncluster.id=%s\nnode.id=%s\ndirectory.id=%s\n' "${KAFKA_CLUSTER_ID:-$(kafka_random_id)}" \
