@@ -89,7 +89,9 @@ async fn the_stock_is_reported_each_night(pool: PgPool) -> Result<(), BoxError> 
         advance::<report_stock>(&pool, Duration::from_hours(25)).await?;
         run_worker(&pool).await?;
     }
-    assert_eq!(number(&pool, "SELECT count(DISTINCT night) FROM stock_reports WHERE reserved = 2").await?, 2);
+    let nights = number(&pool, "SELECT count(DISTINCT night) FROM stock_reports WHERE reserved = 2").await?;
+    assert_eq!(number(&pool, "SELECT count(*) FROM stock_reports").await?, nights);
+    assert!((2..=3).contains(&nights), "50 hours have two or three nights, not {nights}");
     Ok(())
 }
 
