@@ -45,9 +45,12 @@ on_both! {
         let queue = MemoryQueue::with_terms("<new deposits>", terms);
         queue.publish(&event("good", "1"));
         queue.publish(&event("bad", "not JSON"));
-        let worker = Running::start(Worker::builder(fixture.pool.clone()).consume_from::<credit>(queue.source()));
+        let pool = sqlx::Pool::<Db>::connect_lazy_with((*fixture.pool.connect_options()).clone());
+        let worker = Running::start(Worker::builder(pool.clone()).consume_from::<credit>(queue.source()));
         until("the queue is empty", async || queue.is_empty()).await;
         worker.stop().await.expect("stop the worker");
+        // A statement that the shutdown has abandoned may still run.
+        pool.close().await;
     }
 
     #[tokio::test]
