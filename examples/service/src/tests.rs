@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use handstamp::testing::{
-    advance, advance_timers, json_message, parked, published, run_pending, torture, torture_with_state,
+    advance, enqueued, json_message, parked, published, run_pending, torture, torture_with_state,
 };
 use handstamp::{
     BoxError, Disposition, Failure, Message, Reply, Request, Scope, Worker, apply, apply_with_state, respond,
@@ -98,7 +98,7 @@ async fn the_stock_is_reported_each_night(pool: PgPool) -> Result<(), BoxError> 
 #[sqlx::test]
 async fn an_expired_order_is_not_charged(pool: PgPool) -> Result<(), BoxError> {
     place(&pool, "a", 2).await?;
-    advance_timers(&pool, TIME_TO_PAY).await?;
+    advance::<expire_order>(&pool, TIME_TO_PAY).await?;
     // This worker lacks `charge`, so that job waits, as in a provider's outage.
     run_pending(&Worker::builder(pool.clone()).consume_enqueued::<expire_order>()).await?;
     assert_eq!(run_worker(&pool).await?, 3, "the charge's job and the order's two events");
@@ -109,7 +109,8 @@ async fn an_expired_order_is_not_charged(pool: PgPool) -> Result<(), BoxError> {
 #[sqlx::test]
 async fn a_payment_that_overtakes_the_fired_timer_keeps_its_order(pool: PgPool) -> Result<(), BoxError> {
     let id = place(&pool, "a", 2).await?;
-    assert_eq!(advance_timers(&pool, TIME_TO_PAY).await?, 1);
+    advance::<expire_order>(&pool, TIME_TO_PAY).await?;
+    assert_eq!(enqueued::<expire_order>(&pool).await?.len(), 1);
     apply::<record_payment>(&pool, &payment("evt_1", &id)).await?;
     run_worker(&pool).await?;
     assert_eq!(number(&pool, "SELECT count(*) FROM orders WHERE paid AND NOT cancelled").await?, 1);
