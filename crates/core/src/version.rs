@@ -28,6 +28,8 @@ pub struct EntityVersion {
     /// The entity's id in its stored encoding.
     pub entity: Vec<u8>,
     pub number: i64,
+    /// Whether it is written as a Unix time with a fraction.
+    pub is_fraction: bool,
 }
 
 /// An entity has a version of each kind.
@@ -46,7 +48,7 @@ impl EntityVersion {
 
     /// Creates a place in the sequence of the entity with this stored key.
     pub fn in_sequence(key: &[u8], number: i64) -> Self {
-        Self { entity: [&[NUMBER], key].concat(), number }
+        Self { entity: [&[NUMBER], key].concat(), number, is_fraction: false }
     }
 }
 
@@ -84,13 +86,14 @@ impl VersionGuard {
             entity.extend(self.tag());
         }
         entity.extend(self.per.read(message)?.stored());
-        Ok(EntityVersion { entity, number })
+        Ok(EntityVersion { entity, number, is_fraction: kind == TIME && text.parse::<f64>().is_ok() })
     }
 
     /// Returns a version with its form.
     #[must_use]
     pub fn written(&self, version: &EntityVersion) -> WrittenVersion {
         let form = match self.versions {
+            Versions::Newer { .. } if version.is_fraction => VersionForm::Fraction,
             Versions::Newer { .. } if version.is_time() => VersionForm::Date,
             Versions::Newer { .. } if !self.reads_lsn() => VersionForm::Number,
             _ => VersionForm::Counter,
@@ -166,7 +169,11 @@ mod tests {
             r#""1799064000.123456789""#,
             r#""2027-01-04 12:00:00.123456789 +0000 UTC""#,
         ] {
-            assert_eq!(read(NEWER, version).unwrap(), expected, "{version}");
+            assert_eq!(
+                EntityVersion { is_fraction: false, ..read(NEWER, version).unwrap() },
+                expected,
+                "{version}"
+            );
         }
         assert!(read(NEWER, "1799064000.000000000").unwrap().is_time());
         assert_eq!(read(NEWER, "2.0"), read(NEWER, "2"));

@@ -53,7 +53,7 @@ impl Event {
 
     /// A profile with a number for the entity whose versions are times.
     pub fn undated() -> Self {
-        Self::with_fields("profiles", "undated", r#","entity":8,"version":1767225600"#)
+        Self::with_fields("profiles", "undated", r#","entity":8,"version":1767225600000"#)
     }
 
     /// An event of `archives` from this year.

@@ -4,7 +4,7 @@ use super::version_form::LastVersions;
 use crate::{
     AbortReason, BatchEntry, Cause, Claim, ClaimDecision, ClaimStatus, ClaimedRow, Disposition, HoldRule,
     Intent, NextOffset, Offset, Offsets, OutOfOrderOffsets, Place, Prospect, Step, StepResult,
-    TransactionTask, Version, VersionForm, Versions, WrittenVersion,
+    TransactionTask, Version, Versions, WrittenVersion,
 };
 
 /// The most rejections per transaction. `park_limit` is checked only between transactions.
@@ -648,7 +648,7 @@ fn advance_version(
     can_park: bool,
 ) -> Result<ClaimDecision, WrittenVersion> {
     let [number, date] = reached;
-    let (own, other) = if event.form == VersionForm::Date { (date, number) } else { (number, date) };
+    let (own, other) = if event.form.is_date() { (date, number) } else { (number, date) };
     let last = LastVersions {
         own: own.or(status.version).map(|number| WrittenVersion { number, ..event }),
         other: other

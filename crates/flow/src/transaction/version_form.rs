@@ -10,6 +10,8 @@ pub const PLAUSIBLE_TIMES: Range<i64> = 100_000_000..4_102_444_800;
 /// A second, a millisecond, a microsecond and a nanosecond, in nanoseconds.
 const UNITS: [i64; 4] = [SECOND, 1_000_000, 1_000, 1];
 const SECOND: i64 = 1_000_000_000;
+/// In seconds.
+const DAY: i64 = 86_400;
 
 /// How a version is written. An entity has one stored version for dates, and one for the other forms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +22,16 @@ pub enum VersionForm {
     Number,
     /// A date, converted to Unix nanoseconds.
     Date,
+    /// A Unix time with a fraction. It is stored as a date.
+    Fraction,
+}
+
+impl VersionForm {
+    /// Returns whether it is stored as a date.
+    #[must_use]
+    pub fn is_date(self) -> bool {
+        matches!(self, Self::Date | Self::Fraction)
+    }
 }
 
 /// A version and its form.
@@ -34,7 +46,7 @@ pub struct WrittenVersion {
 impl WrittenVersion {
     /// Returns the form of the entity's other stored version.
     pub(crate) fn other_form(self) -> VersionForm {
-        if self.form == VersionForm::Date { VersionForm::Number } else { VersionForm::Date }
+        if self.form.is_date() { VersionForm::Number } else { VersionForm::Date }
     }
 
     /// Returns its unit in nanoseconds, if it is a time.
@@ -44,7 +56,20 @@ impl WrittenVersion {
             VersionForm::Number => {
                 UNITS.into_iter().find(|unit| PLAUSIBLE_TIMES.contains(&(self.number / (SECOND / unit))))
             }
-            VersionForm::Date => Some(1),
+            VersionForm::Date | VersionForm::Fraction => Some(1),
+        }
+    }
+
+    /// Compares it with `last` if one of them is a whole number of seconds, because JavaScript and Go omit a fraction that is
+    /// zero. A whole number says nothing about a date in the same second, and one that is long before it may be a counter.
+    fn cmp_whole_second(self, last: Self) -> Option<Ordering> {
+        match (self.form, self.unit(), last.unit()) {
+            (VersionForm::Number, Some(SECOND), _) => {
+                let ahead = self.number - last.number / SECOND;
+                (ahead != 0 && ahead > -DAY).then_some(ahead.cmp(&0))
+            }
+            (VersionForm::Fraction, _, Some(SECOND)) => Some(self.number.cmp(&(last.number * SECOND))),
+            _ => None,
         }
     }
 
@@ -90,6 +115,8 @@ impl LastVersions {
         }
         let Some(other) = self.other.filter(|_| decision == Fresh) else { return Ok(decision) };
         match (event.cmp_times(other), self.own) {
+            _ if event.cmp_whole_second(other) == Some(Ordering::Greater) => Ok(Fresh),
+            _ if event.cmp_whole_second(other) == Some(Ordering::Less) => Ok(Stale),
             (Some(Ordering::Greater), own) if own.is_some() || !can_park => Ok(Fresh),
             (Some(Ordering::Less), _) if !can_park => Ok(Stale),
             // Earlier releases stored both a counter and a date. Each then remains comparable with its own kind.

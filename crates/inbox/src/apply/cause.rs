@@ -3,7 +3,7 @@
 use crate::failure::Reason;
 use handstamp_core::key::{EventTime, Key, KeySource};
 use handstamp_core::version::EntityVersion;
-use handstamp_flow::{VersionForm, WrittenVersion};
+use handstamp_flow::WrittenVersion;
 
 /// Why a message is written to `dead_letters`: it failed, must wait, or is stored for later.
 pub(super) struct ParkCause {
@@ -84,7 +84,7 @@ pub(super) fn form_conflict(stated: WrittenVersion, last: WrittenVersion, attemp
 }
 
 fn readable(WrittenVersion { form, number }: WrittenVersion) -> String {
-    if form == VersionForm::Date { date(number.into()) } else { number.to_string() }
+    if form.is_date() { date(number.into()) } else { number.to_string() }
 }
 
 /// A message that arrived before an earlier version of its entity.

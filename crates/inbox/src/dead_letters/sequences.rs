@@ -27,7 +27,7 @@ impl Early<'_> {
         pool: &Pool<DB>,
         versions: Versions,
     ) -> Result<(), Failure> {
-        let Self { consumer, letter, place: EntityVersion { entity, number }, error } = self;
+        let Self { consumer, letter, place: EntityVersion { entity, number, .. }, error } = self;
 
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
@@ -71,7 +71,7 @@ impl SetVersion<'_> {
     /// `Environment` or `CommitUnknown`.
     pub async fn run<DB: VersionStore>(self, pool: &Pool<DB>) -> Result<Option<i64>, Failure> {
         let failed = |error| Failure::environment("setting a version", error);
-        let EntityVersion { entity, number } = EntityVersion::in_sequence(self.entity, self.version);
+        let EntityVersion { entity, number, .. } = EntityVersion::in_sequence(self.entity, self.version);
         let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
         let connection = transaction.connection();
         let consumer = db::consumer::find::<DB>(connection, self.consumer).await?.id;

@@ -90,7 +90,7 @@ async fn an_older_event_in_another_form_never_wins() {
 
 #[tokio::test]
 async fn replaying_a_later_event_changes_the_form_of_its_entity() {
-    for (old, new) in [(DATE, SECONDS), (MILLISECONDS, DATE), (MILLISECONDS, SECONDS)] {
+    for (old, new) in [(DATE, MILLISECONDS), (MILLISECONDS, DATE), (MILLISECONDS, SECONDS)] {
         let database = new_database().await;
         let deliver = async |at| apply::<latest>(&database.pool, &event("a", at)).await.unwrap();
         assert_eq!((deliver(TIMES[0][old]).await, deliver(TIMES[1][new]).await), (Applied, Parked));
@@ -184,5 +184,20 @@ async fn an_lsn_is_never_read_as_a_time() {
     let database = new_database().await;
     for (lsn, outcome) in [("1700000000", Applied), ("1600000000000", Applied), ("1750000000", Stale)] {
         assert_eq!(apply::<logged>(&database.pool, &event("a", lsn)).await.unwrap(), outcome);
+    }
+}
+
+#[tokio::test]
+async fn a_fractional_time_may_fall_on_a_whole_second() {
+    let database = new_database().await;
+    for (entity, times) in [
+        ("a", ["1799063999.999", "1799064000", "1799064000.001", "1799064001"]),
+        ("b", ["1799064000", "1799064000.001", "1799064000.5", "1799064002"]),
+    ] {
+        let deliver = async |at| apply::<latest>(&database.pool, &event(entity, at)).await.unwrap();
+        for time in times {
+            assert_eq!(deliver(time).await, Applied, "{entity} {time}");
+        }
+        assert_eq!((deliver("1799064000.7").await, deliver("1799063999").await), (Stale, Stale));
     }
 }
