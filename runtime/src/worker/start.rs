@@ -62,10 +62,12 @@ pub(super) async fn start<DB: Store>(
     let server = startup::check_database(&config.pool).await?;
     if consumers.iter().any(WorkerConsumer::reads_broker) {
         let pool = &config.pool;
-        let readers = startup::retry_locked(|| Readers::read(pool)).await;
-        readers
-            .and_then(|readers| check_names(&readers, &config, &consumers))
-            .map_err(WorkerError::startup)?;
+        let readers = startup::retry_locked(|| Readers::read(pool)).await.map_err(WorkerError::startup)?;
+        check_names(&readers, &config, &consumers).map_err(WorkerError::startup)?;
+        let own: Vec<_> = consumers.iter().map(|consumer| consumer.handler.name()).collect();
+        let recorded =
+            startup::retry_locked(|| readers.record_elsewhere(pool, &own, &config.elsewhere)).await;
+        recorded.map_err(WorkerError::startup)?;
     }
     sharing::check(&config.pool, &consumers).await?;
     names::describe();

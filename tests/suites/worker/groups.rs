@@ -138,3 +138,18 @@ async fn a_fatal_consumer_error_stops_the_others_gracefully() {
 async fn end_transaction(conn: &mut PgConnection) -> sqlx::Result<()> {
     sqlx::raw_sql("ROLLBACK").execute(conn).await.map(drop)
 }
+
+#[tokio::test]
+async fn a_consumer_that_another_deployment_has_named_may_start_after_it() {
+    let fixture = WorkerFixture::new(1).await;
+    let topic = fixture.topic.name();
+    fixture.topic.produce(event("evt-1")).await;
+    let receipts =
+        Running::start(fixture.worker().deployed_elsewhere(["credits"]).consume::<send_receipt>(topic));
+    fixture.until_effects(1).await;
+    let credits = Running::start(fixture.worker().consume::<credit>(topic));
+    fixture.until_effects(2).await;
+    for worker in [credits, receipts] {
+        worker.stop().await.expect("a clean stop");
+    }
+}

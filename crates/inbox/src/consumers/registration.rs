@@ -87,8 +87,17 @@ impl Registration<'_> {
     fn is_another_owner(&self, known: &Consumer) -> bool {
         let disjoint = !self.topics.is_empty() && !known.topics.is_empty() && !self.shares_topic_with(known);
         // A rename changes the default group too.
-        let has_moved = disjoint || !(self.has_group_of(known) || known.is_renamed);
+        let has_moved =
+            disjoint || !(self.has_group_of(known) || known.is_renamed || self.is_preview_of(known));
         !known.handler.is_empty() && known.handler != self.handler && has_moved
+    }
+
+    /// Returns whether the same module runs it with only another group prefix, as on a copy of the database.
+    fn is_preview_of(&self, known: &Consumer) -> bool {
+        let (Some(wanted), Some(group)) = (self.group, known.group.as_deref()) else { return false };
+        let is_prefixed =
+            wanted.ends_with(group) || [wanted, group].iter().all(|group| group.ends_with(self.name));
+        is_prefixed && module(self.handler) == module(&known.handler)
     }
 
     fn shares_topic_with(&self, known: &Consumer) -> bool {
@@ -174,6 +183,10 @@ impl Registration<'_> {
     }
 }
 
+fn module(handler: &str) -> Option<&str> {
+    Some(handler.rsplit_once("::")?.0)
+}
+
 fn owner(handler: &str, group: Option<&str>, topics: String) -> String {
     let topics = if topics.is_empty() { "none".to_owned() } else { topics };
     format!("{handler} (group {}, topics {topics})", group.unwrap_or("none"))
@@ -244,6 +257,16 @@ mod tests {
         assert!(text.contains("wallet::credit") && text.contains("email::receipt"), "{text}");
         let other = Registration { handler: "email::receipt", group: Some("email"), ..SAME };
         assert!(refusal(&other).contains("email::receipt"));
+    }
+
+    #[test]
+    fn a_preview_may_rename_the_function_but_another_service_may_not_take_the_name() {
+        let preview =
+            Registration { handler: "wallet::deposit", group: Some("pr-12.wallet-credits"), ..SAME };
+        assert_eq!(preview.evaluate(&[registered()]).unwrap(), RegistrationStatus::Changed(ConsumerId(1)));
+        assert!(
+            refusal(&Registration { handler: "wallet::email::credit", ..preview }).contains("belongs to")
+        );
     }
 
     #[test]

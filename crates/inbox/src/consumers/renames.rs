@@ -14,6 +14,9 @@ use crate::transaction::{HOUSEKEEPING, Transaction, TransactionStore};
 /// The audit entry that records an admission.
 const ADMIT: &str = "consumers admit";
 
+/// The audit entry that records that a worker has named a consumer in `deployed_elsewhere`.
+const ELSEWHERE: &str = "deployed elsewhere";
+
 /// The registered consumers, and what they read.
 #[derive(Debug)]
 pub struct Readers {
@@ -21,6 +24,8 @@ pub struct Readers {
     /// Each consumer's id with a queue's name.
     queues: Vec<(i16, String)>,
     admitted: Vec<String>,
+    /// Each consumer that a worker has named in `deployed_elsewhere`, with one of that worker's own.
+    beside: Vec<(String, String)>,
 }
 
 impl Readers {
@@ -28,7 +33,12 @@ impl Readers {
         let (connection, step) = (&mut *acquire(pool).await?, "reading the consumers");
         let queues = sql("SELECT consumer, source FROM handstamp.queues");
         let admitted = sql("SELECT consumer FROM handstamp.audit WHERE action = $1").bind(ADMIT);
+        let beside = sql(
+            "SELECT consumer, CAST(details AS jsonb) ->> 'beside' FROM handstamp.audit WHERE action = $1",
+        )
+        .sqlite("SELECT consumer, details ->> 'beside' FROM handstamp.audit WHERE action = $1");
         Ok(Self {
+            beside: beside.bind(ELSEWHERE).fetch_all(connection).timed::<DB>(step).await?,
             consumers: consumer::all::<DB>(connection).timed::<DB>(step).await?,
             queues: queues.fetch_all(connection).timed::<DB>(step).await?,
             admitted: admitted.fetch_all(connection).timed::<DB>(step).await?,
@@ -48,18 +58,16 @@ impl Readers {
         let name = registration.name;
         // A webhook or `apply` in another process can register the new name before any worker does.
         let known = self.consumers.iter().find(|known| known.name == name);
-        let is_established = |known: &Consumer| {
-            known.handler.is_empty() || known.group.is_some() || self.sources(known).next().is_some()
-        };
-        if known.is_some_and(is_established) {
+        if self.is_established(name) {
             return Ok(());
         }
         // If the function has kept its name, the registry knows more.
         registration.evaluate(&self.consumers)?;
-        let missing = self
-            .consumers
-            .iter()
-            .filter(|other| !other.handler.is_empty() && !present.contains(&&*other.name));
+        let missing = self.consumers.iter().filter(|other| {
+            !other.handler.is_empty()
+                && !present.contains(&&*other.name)
+                && !self.is_beside(name, &other.name)
+        });
         let suspects: Vec<_> = missing
             .filter_map(|other| Some((&*other.name, self.sources(other).find(|source| reads(source))?)))
             .collect();
@@ -67,6 +75,39 @@ impl Readers {
             return Ok(());
         }
         Err(Failure::new(FailureKind::Configuration, refusal(name, known.is_none(), &suspects)))
+    }
+
+    /// Records that the consumers `elsewhere` are none of a worker's `own` under a new name, so that they can start later.
+    pub async fn record_elsewhere<DB: TransactionStore>(
+        &self,
+        pool: &Pool<DB>,
+        own: &[&str],
+        elsewhere: &[String],
+    ) -> Result<(), Failure> {
+        for name in elsewhere.iter().filter(|name| !self.is_established(name)) {
+            for own in own.iter().filter(|own| !self.is_beside(name, own)) {
+                let mut transaction = Transaction::begin(pool, HOUSEKEEPING).await?;
+                audit::record::<DB>(
+                    transaction.connection(),
+                    ELSEWHERE,
+                    Some(name),
+                    &json!({ "beside": own }),
+                )
+                .await?;
+                transaction.commit().await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_beside(&self, name: &str, other: &str) -> bool {
+        self.beside.iter().any(|pair| pair.0 == name && pair.1 == other)
+    }
+
+    fn is_established(&self, name: &str) -> bool {
+        self.consumers.iter().find(|known| known.name == name).is_some_and(|known| {
+            known.handler.is_empty() || known.group.is_some() || self.sources(known).next().is_some()
+        })
     }
 
     fn sources<'a>(&'a self, consumer: &'a Consumer) -> impl Iterator<Item = &'a str> {
