@@ -46,7 +46,9 @@ async fn switches_continue(release: Release, dialect: Dialect) {
     database.wait_for_count("applied WHERE idempotency_key IN ('billing:new', 'usage:new')", 2).await;
     worker.stop().await;
     assert_eq!(database.applied(Current, "").await.len(), 2);
-    assert_eq!(database.column("consumer", "processed WHERE id = 'new'").await, ["billing", "usage"]);
+    let mut consumers = database.column("consumer", "processed WHERE id = 'new'").await;
+    consumers.sort_unstable();
+    assert_eq!(consumers, ["billing", "usage"]);
 }
 
 async fn key_history_comes_from_the_audit_log(release: Release, dialect: Dialect) {
