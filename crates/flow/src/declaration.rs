@@ -19,6 +19,14 @@ pub struct StoredDeclaration<'a> {
     pub now: Millis,
 }
 
+impl StoredDeclaration<'_> {
+    /// Returns whether it was renewed by a clock that was over a minute ahead.
+    #[must_use]
+    pub fn is_from_the_future(self, interval: Millis) -> bool {
+        self.until > self.now + Millis(interval.0 * LEASE_INTERVALS + 60_000)
+    }
+}
+
 /// What a worker does about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeclarationStep<'a> {

@@ -22,6 +22,7 @@ use handstamp_inbox::compact::spawn_boxed;
 use handstamp_inbox::failure::{Failure, Reason, report};
 use handstamp_inbox::waiting::{WaitingRow, transitions};
 use handstamp_ops::report::{BatchInfo, WaitingFailure};
+use handstamp_ops::tasks::poller::WorkKind;
 use handstamp_ops::{circuit, spans};
 
 /// The shortest time between two successful retries that each bring the others forward.
@@ -121,6 +122,10 @@ impl<DB: Store> BatchRunner<DB> {
             self.notify(row, None);
             if disposition == Disposition::Applied {
                 self.retry_others(row);
+            }
+            // The schedule's next period may be due already.
+            if row.is_period() {
+                self.context.known.hint(WorkKind::Schedules, "");
             }
         }
     }

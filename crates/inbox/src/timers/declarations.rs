@@ -58,16 +58,29 @@ impl Declaration {
     }
 }
 
-/// Brings the stored schedules in line with this worker's, which calls again within `interval` while one is active.
+/// Brings the stored schedules in line with this worker's, which calls again within `interval` while one is active. Returns
+/// whether the clock has gone back.
 pub async fn declare<DB: TransactionStore>(
     pool: &Pool<DB>,
     own: &mut [Declaration],
     interval: Duration,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
+    let mut went_back = false;
     let stored: Vec<StoredSchedule> =
         sql(SELECT).fetch_all(&mut *acquire(pool).await?).timed::<DB>(STEP).await?;
     for own in own {
         let stored = stored.iter().find(|stored| stored.consumer == own.id.0);
+        if let Some(stored) = stored.filter(|stored| stored.declaration().is_from_the_future(interval.into()))
+        {
+            went_back = true;
+            sql("UPDATE handstamp.timers SET declared_until = $2 WHERE name = '' AND consumer = $1")
+                .persistent(false)
+                .bind(own.id.0)
+                .bind(stored.now_ms + 60_000)
+                .execute(&mut *acquire(pool).await?)
+                .timed::<DB>(STEP)
+                .await?;
+        }
         let step = own.step(stored, interval);
         if step == DeclarationStep::Keep {
             continue;
@@ -88,7 +101,7 @@ pub async fn declare<DB: TransactionStore>(
         }
         transaction.commit().await?;
     }
-    Ok(())
+    Ok(went_back)
 }
 
 async fn set<DB: TransactionStore>(

@@ -5,6 +5,7 @@
 pub mod admin;
 mod backdate;
 mod bulk;
+pub mod clock;
 pub mod declarations;
 mod fire;
 mod named_jobs;

@@ -131,7 +131,13 @@ impl WaitingRow {
     /// Returns whether a job stays in this table while it is postponed.
     #[must_use]
     pub fn keeps_its_row(&self) -> bool {
-        self.order_key.is_some() || self.is_named || self.headers.get_all(Period::DUE).next().is_some()
+        self.order_key.is_some() || self.is_named || self.is_period()
+    }
+
+    /// Returns whether it is a run of a schedule.
+    #[must_use]
+    pub fn is_period(&self) -> bool {
+        self.headers.get_all(Period::DUE).next().is_some()
     }
 
     /// Returns the id that `submit` returned, unless it is no job or was erased.

@@ -53,6 +53,11 @@ impl KnownWork {
         self.waker((kind, name.to_owned())).notified().await;
     }
 
+    /// Completes [`Self::until_hinted`], because this process has committed such work.
+    pub fn hint(&self, kind: WorkKind, name: &str) {
+        self.waker((kind, name.to_owned())).notify_one();
+    }
+
     pub(super) fn waker(&self, subject: (WorkKind, String)) -> Arc<Notify> {
         self.wakers.lock().unwrap_or_else(PoisonError::into_inner).entry(subject).or_default().clone()
     }

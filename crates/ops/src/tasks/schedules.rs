@@ -18,8 +18,12 @@ use handstamp_core::escape::Escaped;
 use handstamp_flow::poll::DueCursor;
 use handstamp_inbox::api::Store;
 use handstamp_inbox::failure::Failure;
+use handstamp_inbox::timers::clock;
 use handstamp_inbox::timers::declarations::{self, Declaration};
 use handstamp_inbox::timers::schedules::{self, Unreadable};
+
+/// The delay after a check against the clock has failed.
+const CLOCK_RETRY: Duration = Duration::from_mins(1);
 
 pub struct ScheduleTask<DB: Store> {
     pool: Pool<DB>,
@@ -29,6 +33,8 @@ pub struct ScheduleTask<DB: Store> {
     declarations: Vec<Declaration>,
     consumers: Vec<ConsumerSchedules>,
     clock_origin: Instant,
+    next_clock_check: Instant,
+    seen_ahead: clock::SeenAhead,
     fired: Counter,
 }
 
@@ -54,6 +60,8 @@ impl<DB: Store> ScheduleTask<DB> {
             declarations: scopes.iter().map(declaration).collect(),
             consumers: scopes.iter().map(consumer).collect(),
             clock_origin: Instant::now(),
+            next_clock_check: Instant::now(),
+            seen_ahead: clock::SeenAhead::new(),
             fired: names::TIMERS_FIRED.counter(&[]),
         }
     }
@@ -69,6 +77,9 @@ impl<DB: Store> ScheduleTask<DB> {
             cursor.back_off(started, self.known.recent().backoff);
         }
         fired.oldest.inspect(|oldest| cursor.reached(*oldest));
+        if fired.jobs > 0 {
+            self.known.hint(WorkKind::Due, consumer);
+        }
         self.fired.increment(fired.jobs as u64);
         if let Some(error) = unreadable.values().next()
             && log.should_log("unreadable", Instant::now()).is_some()
@@ -83,7 +94,12 @@ impl<DB: Store> MaintenanceTask for ScheduleTask<DB> {
     const ACTIVITY: &'static str = "firing schedules";
 
     async fn pass(&mut self) -> Result<Duration, BoxError> {
-        declarations::declare(&self.pool, &mut self.declarations, self.interval).await?;
+        let went_back = declarations::declare(&self.pool, &mut self.declarations, self.interval).await?;
+        if went_back || self.next_clock_check <= Instant::now() {
+            self.next_clock_check = Instant::now() + CLOCK_RETRY;
+            let delay = clock::recover(&self.pool, &self.declarations, &mut self.seen_ahead).await?;
+            self.next_clock_check = Instant::now() + delay;
+        }
         let mut has_more = false;
         for index in 0..self.declarations.len() {
             let own = &self.declarations[index];
@@ -95,11 +111,21 @@ impl<DB: Store> MaintenanceTask for ScheduleTask<DB> {
     }
 
     async fn wait(&mut self, delay: Duration) {
-        tokio::time::sleep(delay).await;
         let is_active = self.declarations.iter().any(Declaration::is_active);
+        let due = async {
+            tokio::time::sleep(delay).await;
+            let limit = if is_active {
+                self.interval
+            } else {
+                self.next_clock_check.saturating_duration_since(Instant::now())
+            };
+            let _elapsed = tokio::time::timeout(limit, self.known.until(WorkKind::Schedules, None)).await;
+        };
+        // A schedule that is behind fires as soon as its run has ended.
+        let is_behind = self.known.has(WorkKind::Schedules, None);
         tokio::select! {
-            () = self.known.until(WorkKind::Schedules, None) => {}
-            () = tokio::time::sleep(self.interval), if is_active => {}
+            () = due => {}
+            () = self.known.until_hinted(WorkKind::Schedules, ""), if is_behind => {}
         }
     }
 }

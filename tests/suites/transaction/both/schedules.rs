@@ -437,3 +437,37 @@ async fn a_due_period_survives_a_new_schedule_but_not_its_removal() {
         assert_eq!(advance_timers(&database.pool, Duration::ZERO).await.unwrap(), jobs);
     }
 }
+
+#[tokio::test]
+async fn a_schedule_that_a_wrong_clock_left_ahead_resumes_unless_its_periods_have_run() {
+    #[idempotent(consumer = "ticks", key = job_id, schedule = every("1 second"))]
+    async fn tick(conn: &mut Connection) -> sqlx::Result<()> {
+        record("tick", conn).await
+    }
+    let database = new_database().await;
+    let worker = start(builder(&database).consume_enqueued::<tick>().consume_enqueued::<hourly>());
+    until_count(&database, "{timers}", 2).await;
+    let ahead = "UPDATE {timers} SET next_ms = next_ms + 7200000, declared_until = declared_until + 7200000";
+    execute(&database, ahead).await;
+    let periods = "SELECT max(next_ms) FROM {timers}";
+    let (ticks, next_period) = (effects(&database).await.len(), number(&database, periods).await);
+    eventually(WAIT_TIMEOUT, async || {
+        handstamp_tests::reached(effects(&database).await.len().min(ticks + 3), ticks + 3)
+    })
+    .await;
+    worker.stop().await.unwrap();
+    assert_eq!(number(&database, periods).await, next_period);
+}
+
+#[tokio::test]
+async fn a_schedule_catches_up_on_each_period_once() {
+    let database = new_database().await;
+    let worker = start(builder(&database).consume_enqueued::<hourly>());
+    until_count(&database, "{timers}", 1).await;
+    worker.stop().await.unwrap();
+    execute(&database, "UPDATE {timers} SET next_ms = next_ms - 1800000000").await;
+    let worker = start(builder(&database).consume_enqueued::<hourly>());
+    until_count(&database, "effect", 500).await;
+    worker.stop().await.unwrap();
+    assert_eq!(periods(&database, HOUR).await.len(), 500);
+}
